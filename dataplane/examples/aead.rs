@@ -15,9 +15,9 @@ use dataplane::aead::{AuthError, Backend, Cipher, Key};
 use dataplane::cpu::tsc;
 
 const TURNS: usize = 4001;
-/// Packets per turn: as many long ones as a first-level cache holds.
+/// Packets per round: as many long ones as fit the L1 cache.
 const PACKETS: usize = 16;
-/// Bytes per packet: what VXLAN makes of 64 and 1,434.
+/// Packet lengths: frames of 64 and 1,434 bytes in VXLAN.
 const LENGTHS: [usize; 2] = [84, 1452];
 const AAD: [u8; 8] = [1; 8];
 
@@ -37,7 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Prints a line per back-end that has the cipher.
+/// Prints one line for each back-end that implements the cipher.
 fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
     let mut measured = Vec::new();
     for backend in Backend::usable() {
@@ -61,7 +61,7 @@ fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Clocks per packet to seal all of them, and to open them again.
+/// TSC cycles per packet to encrypt all packets, and to decrypt them.
 fn turn(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthError> {
     let mut icvs = [[0; 16]; PACKETS];
     let begin = tsc();

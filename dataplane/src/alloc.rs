@@ -1,4 +1,5 @@
-//! A global allocator that counts, so that a measurement can show that the walk allocates nothing.
+//! A counting global allocator, by which tests and benchmarks show that the pipeline does not
+//! allocate.
 //!
 //! The binary installs [`Counting`] as its `#[global_allocator]`. Each thread has its own count:
 //! one addition to a thread-local word per allocation, and nothing that threads share.
@@ -9,16 +10,16 @@ use std::cell::Cell;
 use std::hint::black_box;
 
 thread_local! {
-    /// Neither made lazily nor dropped, so it may be used at any moment of a thread's life.
+    /// Has no lazy initialisation and no destructor, so it is usable throughout a thread's life.
     static COUNT: Cell<u64> = const { Cell::new(0) };
 }
 
-/// The system's allocator, with a count of what each thread asks of it.
+/// The system allocator, with a per-thread count of allocations.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Counting;
 
-/// How often the calling thread has allocated or reallocated memory; zero for ever if
-/// [`Counting`] is not the process's allocator.
+/// The calling thread's number of allocations and reallocations. Always zero if [`Counting`] is not
+/// the global allocator.
 pub fn allocations() -> u64 {
     COUNT.get()
 }
@@ -39,7 +40,7 @@ fn count() {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
-        // SAFETY: the caller's promise is the one that the system allocator asks for.
+        // SAFETY: the caller upholds the system allocator's contract.
         unsafe { System.alloc(layout) }
     }
 

@@ -22,7 +22,7 @@ pub(crate) struct Object {
     pub(crate) maps: HashMap<String, OwnedFd>,
 }
 
-/// The kernel's refusal of a program.
+/// The kernel rejected a program.
 #[derive(Debug, thiserror::Error)]
 #[error("BPF_PROG_LOAD failed with the verifier log {log:?}")]
 pub(crate) struct LoadError {
@@ -97,13 +97,13 @@ impl Object {
         Ok(Self { parsed, maps })
     }
 
-    /// The names of its programs.
+    /// The names of the object's programs.
     pub(crate) fn programs(&self) -> impl Iterator<Item = &String> {
         self.parsed.programs.keys()
     }
 
-    /// Loads a program with the type of its section. Where the program moves the first constant of
-    /// a pair in `replacements` into a register, it gets the second.
+    /// Loads a program with the type of its section. `replacements` patches constants that the
+    /// program moves into registers, as `(old, new)`.
     pub(crate) fn load(
         &self,
         name: &str,
@@ -131,7 +131,7 @@ impl Object {
             _ => return Err(unknown()),
         };
         let mut attributes = NO_ATTRIBUTES;
-        // SAFETY: zeroes are a value of every member.
+        // SAFETY: all zeroes are valid for every member of the union.
         let load = unsafe { &mut attributes.__bindgen_anon_3 };
         (load.prog_type, load.prog_flags) = (kind as u32, flags);
         (load.expected_attach_type, load.prog_name) = (attach_type, short_name(name));
@@ -139,7 +139,8 @@ impl Object {
         load.license = address(c"Dual MIT/GPL".as_ptr());
         // SAFETY: the instructions and the licence outlive the call, which returns a new descriptor.
         unsafe { create(bpf_cmd::BPF_PROG_LOAD, &mut attributes) }.map_err(|source| {
-            // Only now, since a log that overflows makes the kernel refuse a valid program.
+            // The log is requested only on a retry, since a log overflow makes the kernel reject a
+            // valid program.
             let mut log = [0_u8; 4096];
             attributes.__bindgen_anon_3.log_buf = address(log.as_mut_ptr());
             attributes.__bindgen_anon_3.log_size = 4096;
@@ -155,7 +156,7 @@ impl Object {
 /// Creates a map. An array is zeroed.
 pub(crate) fn create_map(name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
     let mut attributes = NO_ATTRIBUTES;
-    // SAFETY: zeroes are a value of every member.
+    // SAFETY: all zeroes are valid for every member of the union.
     let map = unsafe { &mut attributes.__bindgen_anon_1 };
     [map.map_type, map.key_size, map.value_size, map.max_entries, map.map_flags] = shape;
     map.map_name = short_name(name);
@@ -219,7 +220,7 @@ pub(crate) fn test_run(program: BorrowedFd<'_>, frame: &[u8]) -> Result<(u32, Ve
     }
 }
 
-// SAFETY: zeroes are a value of this plain C union. The kernel requires them in unused fields.
+// SAFETY: all zeroes are valid for this plain C union. The kernel requires them in unused fields.
 const NO_ATTRIBUTES: bpf_attr = unsafe { std::mem::zeroed() };
 
 /// # Safety

@@ -18,7 +18,7 @@ pub const GAP: &str = "  ";
 /// Writes the headings and one line per row, with `gap` between columns and no trailing spaces.
 ///
 /// # Errors
-/// That of the formatter.
+/// The formatter's error.
 pub fn write(
     f: &mut fmt::Formatter<'_>,
     columns: &[Column],
@@ -55,13 +55,13 @@ pub fn escape_controls(text: &str, kept: &[char]) -> String {
     escaped
 }
 
-/// The control characters that lay out a text.
+/// The control characters for text layout: newline and tab.
 pub const LAYOUT: &[char] = &['\n', '\t'];
 
 /// Writes a left-aligned table without the columns that are empty in every row.
 ///
 /// # Errors
-/// That of the formatter.
+/// The formatter's error.
 pub fn write_compact<const N: usize>(
     f: &mut fmt::Formatter<'_>,
     headings: [&str; N],

@@ -4,60 +4,62 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::drops::Reason;
 
-/// A number that one thread raises and others read, relaxed: exact once the writer is quiet.
+/// A single-writer counter with relaxed ordering: readers see the exact value once the writer is
+/// idle.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Raises the number. Only the counter's one writer may call this: it is a load and a store,
-    /// which needs no locked instruction.
+    /// Increments the counter with a load and a store, without a locked instruction. Only its
+    /// single writer may call this.
     #[inline(always)]
     pub fn add(&self, amount: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(amount), Ordering::Relaxed);
     }
 
-    /// Goes on from another number. It is for who has the counter to himself.
+    /// Sets the value. The caller must be the only writer.
     pub fn set(&self, number: u64) {
         self.0.store(number, Ordering::Relaxed);
     }
 
-    /// The number as it is now.
+    /// The current value.
     #[inline(always)]
     pub fn read(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// What one worker counts at one port. Frames are conserved: over all ports and workers,
-/// received (or sent by the host stack) + copies + segments = transmitted + punted + drops, once nothing is in flight.
+/// One worker's counters for one port. Frames are conserved: over all ports and workers, received
+/// (or sent by the host stack) + copies + segments = transmitted + punted + drops, once nothing is
+/// in flight.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct PortCounters {
-    /// Frames that came in by the port.
+    /// Frames received on the port.
     pub rx_packets: Counter,
-    /// Their bytes, Ethernet header included, FCS not.
+    /// Bytes received, with the Ethernet header and without the FCS.
     pub rx_bytes: Counter,
     /// Frames handed to the port's device.
     pub tx_packets: Counter,
-    /// Their bytes.
+    /// Bytes transmitted.
     pub tx_bytes: Counter,
-    /// Further copies made of frames that came in here and were flooded.
+    /// Extra copies made when flooding frames received here.
     pub copies: Counter,
-    /// Further frames made by cutting super-packets that came in here.
+    /// Extra frames made by segmenting GSO packets received here.
     pub segments: Counter,
-    /// Frames from here that were given to heddle's own host stack.
+    /// Frames received here and punted to heddle's host stack.
     pub punted: Counter,
-    /// Frames that went no further, by [`Reason::index`], counted at the port they came in by.
+    /// Dropped frames by [`Reason::index`], counted at their ingress port.
     pub drops: Drops,
 }
 
 impl PortCounters {
-    /// Adds what others have counted. As with [`Counter::add`], only the one writer may call this.
+    /// Adds another set of counters to these. Only the single writer may call this.
     pub fn absorb(&self, others: &Self) {
         self.all().zip(others.all()).for_each(|(own, other)| own.add(other.read()));
     }
 
-    /// Counts frames that arrived and were lost before they became packets.
+    /// Counts frames that were received but dropped before the pipeline.
     #[inline(always)]
     pub fn count_lost(&self, reason: Reason, frames: u64) {
         self.rx_packets.add(frames);
@@ -89,7 +91,7 @@ impl Drops {
         &self.0[reason.index()]
     }
 
-    /// All drops, whatever the reason.
+    /// The sum over all reasons.
     pub fn total(&self) -> u64 {
         self.0.iter().map(Counter::read).sum()
     }

@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 
 use libc::{c_int, sched_param};
 
-/// Asks for the cache line at the start of `target`, to be used soon, in all cache levels. A hint:
-/// it never faults and changes nothing that a program can see. Does nothing on processors other
-/// than x86-64.
+/// Prefetches the cache line at `target` into all cache levels. It never faults, and does nothing
+/// on architectures other than x86-64.
 #[inline(always)]
 pub fn prefetch<T>(target: *const T) {
     #[cfg(target_arch = "x86_64")]
@@ -22,12 +21,12 @@ pub fn prefetch<T>(target: *const T) {
     let _ = target;
 }
 
-/// The same for `N` consecutive cache lines.
+/// Prefetches `N` consecutive cache lines.
 pub(crate) fn prefetch_lines<const N: usize>(start: *const u8) {
     (0..N).for_each(|line| prefetch(start.wrapping_add(64 * line)));
 }
 
-/// How the scheduler treats a thread (sched(7)).
+/// A thread's scheduling policy and priority (sched(7)).
 #[derive(Clone, Copy, Debug)]
 pub struct Scheduling {
     policy: c_int,
@@ -35,15 +34,16 @@ pub struct Scheduling {
 }
 
 impl Scheduling {
-    /// Before all others without a deadline: for what takes no time and must not wait.
+    /// Real-time priority, for short work that must not wait.
     pub const URGENT: Self = Self { policy: libc::SCHED_FIFO, priority: 1 };
-    /// Before those, too: for who ends their urgency, since they may never pause.
+    /// One priority above [`Self::URGENT`], for the thread that demotes urgent threads, which may
+    /// never sleep.
     pub const FIRST: Self = Self { policy: libc::SCHED_FIFO, priority: 2 };
 
-    /// Has the calling thread treated so from now on, and answers how it was until now. Without the right to it nothing
-    /// changes.
+    /// Applies this policy to the calling thread, and returns the previous one. Has no effect
+    /// without the privilege.
     pub fn begin(self) -> Self {
-        // SAFETY: `sched_param` is plain old data, for which zeroes are a value.
+        // SAFETY: all zeroes are a valid `sched_param`.
         let (mut before, mut next): (sched_param, sched_param) = unsafe { std::mem::zeroed() };
         next.sched_priority = self.priority;
         // SAFETY: zero is the calling thread; the kernel writes and reads one `sched_param` each, which outlive the calls.
@@ -57,9 +57,8 @@ impl Scheduling {
     }
 }
 
-/// The time-stamp counter, read after everything before it has been done and before anything
-/// after it begins: two of these bracket the code between them. In units of
-/// [`tsc_frequency`], nanoseconds on processors other than x86-64.
+/// Reads the time-stamp counter between fences, so that two reads bracket the code between them. It
+/// counts at [`tsc_frequency`]; on architectures other than x86-64 it counts nanoseconds.
 #[inline(always)]
 pub fn tsc() -> u64 {
     #[cfg(target_arch = "x86_64")]
@@ -78,8 +77,8 @@ pub fn tsc() -> u64 {
     nanoseconds_since_first_call()
 }
 
-/// Counts of [`tsc`] per second. Read from CPUID where it says so, else measured once against
-/// the monotonic clock, which takes 10 ms.
+/// The frequency of [`tsc`] in Hz: from CPUID if reported, otherwise measured once against the
+/// monotonic clock, which takes 10 ms.
 pub fn tsc_frequency() -> u64 {
     static FREQUENCY: OnceLock<u64> = OnceLock::new();
     *FREQUENCY.get_or_init(|| stated_frequency().unwrap_or_else(measured_frequency))

@@ -5,7 +5,7 @@
 #[repr(transparent)]
 pub struct Reason(u8);
 
-/// What people are told about a reason.
+/// The name and description of a drop reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Explanation {
     /// The reason that is explained.
@@ -17,7 +17,7 @@ pub struct Explanation {
 }
 
 impl Reason {
-    /// How many reasons there can be: those of the loop, then those of the pipeline.
+    /// The maximum number of reasons: those of the worker loop, then those of the pipeline.
     pub const COUNT: usize = 96;
 
     /// The first number that belongs to the pipeline.

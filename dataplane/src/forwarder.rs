@@ -13,32 +13,32 @@ use crate::port::Port;
 use crate::port::af_xdp::{self, AfXdp, Claim, ClaimError, Driven, Umem};
 use crate::time::Nanos;
 
-/// Frames in the fill ring of each queue: as many as a queue of a switch with few ports has.
+/// Frames in each queue's fill ring, as in a switch with few ports.
 const FRAMES: u32 = 1024;
 
-/// Beside those, each port's transmit ring and a batch.
+/// Room for the fill rings, the transmit rings and a batch.
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * FRAMES as usize, runs: 64 };
 
-/// Why there is no forwarder.
+/// Why a forwarder could not be opened or closed.
 #[derive(Debug, Error)]
 pub enum ForwarderError {
-    /// No packet memory.
+    /// The packet memory could not be allocated.
     #[error(transparent)]
     Memory(#[from] ArenaError),
-    /// It can't be registered.
+    /// The UMEM could not be registered.
     #[error(transparent)]
     Socket(#[from] af_xdp::Error),
-    /// A device can't be had.
+    /// A device could not be claimed or released.
     #[error(transparent)]
     Claim(#[from] ClaimError),
 }
 
-/// What one side did.
+/// The counters of one device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tally {
-    /// Frames that the device took.
+    /// Frames transmitted.
     pub sent: u64,
-    /// Frames that arrived and were lost in the kernel.
+    /// Received frames that the kernel dropped.
     pub lost: u64,
 }
 
@@ -51,7 +51,6 @@ pub struct Forwarder {
     batch: Vec<Packet>,
 }
 
-/// One device.
 #[derive(Debug)]
 struct Side {
     claim: Claim,
@@ -60,12 +59,8 @@ struct Side {
 }
 
 impl Forwarder {
-    /// Takes all frames of two devices in the calling thread's namespace. Programs stay attached until
+    /// Claims two devices in the calling thread's namespace. The XDP programs stay attached until
     /// [`Forwarder::close`].
-    ///
-    /// # Errors
-    ///
-    /// [`ForwarderError`].
     pub fn open(pins: &Pins, devices: [&str; 2]) -> Result<Self, ForwarderError> {
         let pool = Arena::create(GEOMETRY)?.remove(0);
         let umem = Umem::register(Arc::new(Ledger::new(Arc::clone(pool.arena()))))?;
@@ -75,29 +70,28 @@ impl Forwarder {
         Ok(Self { left, right, pool, batch: Vec::with_capacity(BATCH) })
     }
 
-    /// Takes one batch from each queue of each device to the other one.
+    /// Forwards one batch from each queue of each device to the other device.
     pub fn turn(&mut self) {
         let Self { left, right, pool, batch } = self;
         carry(left, right, pool, batch);
         carry(right, left, pool, batch);
     }
 
-    /// How each device is driven.
+    /// The XDP and copy mode of each device.
     pub fn driven(&self) -> [Driven; 2] {
         [&self.left, &self.right].map(|side| side.claim.driven())
     }
 
-    /// What each side did so far.
+    /// The counters of each device.
     pub fn tallies(&self) -> [Tally; 2] {
         [&self.left, &self.right]
             .map(|side| Tally { sent: side.counters.tx_packets.read(), lost: side.claim.lost() })
     }
 
-    /// Lets the devices go. To be called in their namespace.
+    /// Releases the devices. Call it in their namespace.
     ///
     /// # Errors
-    ///
-    /// [`ForwarderError::Claim`] if a program can't be taken off.
+    /// [`ForwarderError::Claim`] if a program cannot be detached.
     pub fn close(self) -> Result<(), ForwarderError> {
         let Self { left, right, mut pool, .. } = self;
         let mut frames = Vec::new();
@@ -110,7 +104,7 @@ impl Forwarder {
     }
 }
 
-/// One batch from each queue of a device to the first one of the other.
+/// Forwards one batch from each queue of `from` to the first queue of `to`.
 fn carry(from: &mut Side, to: &mut Side, pool: &mut Pool, batch: &mut Vec<Packet>) {
     let Some(out) = to.ports.first_mut() else { return };
     for port in &mut from.ports {

@@ -27,14 +27,14 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 pub struct MacAddr(pub [u8; 6]);
 
 impl MacAddr {
-    /// All ones: every station of the segment.
+    /// The broadcast address.
     pub const BROADCAST: Self = Self([0xff; 6]);
 
     /// The address in the low 48 bits of a word, first octet highest.
     #[inline(always)]
     pub const fn to_u64(self) -> u64 {
         let [a, b, c, d, e, f] = self.0;
-        // Two loads; of eight octets a compiler makes six.
+        // Compiles to two loads; `u64::from_be_bytes` would take six.
         (u32::from_be_bytes([a, b, c, d]) as u64) << 16 | u16::from_be_bytes([e, f]) as u64
     }
 
@@ -51,14 +51,14 @@ impl MacAddr {
         self.to_u64() & GROUP_BIT != 0
     }
 
-    /// Whether no bit is set; no station has this address.
+    /// Whether it is the all-zero address, which no interface has.
     #[inline(always)]
     pub const fn is_zero(self) -> bool {
         self.to_u64() == 0
     }
 }
 
-/// The I/G bit in the word of an address.
+/// The I/G bit in [`MacAddr::to_u64`].
 pub const GROUP_BIT: u64 = 1 << 40;
 
 impl fmt::Display for MacAddr {
@@ -74,7 +74,7 @@ impl fmt::Debug for MacAddr {
     }
 }
 
-/// A text that is not six octets in hex.
+/// A string that is not a MAC address.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("`{0}` is not a MAC address like 02:42:0a:00:09:41")]
 pub struct BadMac(pub String);
@@ -109,11 +109,11 @@ pub struct PortId(pub u16);
 pub struct SegmentId(pub u16);
 
 impl SegmentId {
-    /// The segment of rows that have none: nothing is ever forwarded in it.
+    /// No segment: nothing is forwarded in it.
     pub const NONE: Self = Self(0);
 }
 
-/// A worker thread, counted from zero; also the home of the frames that it owns.
+/// A worker thread, counted from zero. It also identifies the pool that owns a frame.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
 pub struct WorkerId(pub u8);
@@ -121,7 +121,7 @@ pub struct WorkerId(pub u8);
 macro_rules! plain_number {
     ($($name:ident),*) => {$(
         impl $name {
-            /// The number as an index into rows.
+            /// The number as a table index.
             #[inline(always)]
             pub const fn index(self) -> usize {
                 self.0 as usize
@@ -150,7 +150,7 @@ plain_number!(PortId, SegmentId, WorkerId);
 pub struct Vni(u32);
 
 impl Vni {
-    /// The identifier `number`, or `None` from 2^24 on.
+    /// The VNI `number`, or `None` if it exceeds 24 bits.
     pub const fn new(number: u32) -> Option<Self> {
         if number >> 24 == 0 { Some(Self(number)) } else { None }
     }
@@ -174,14 +174,14 @@ impl fmt::Debug for Vni {
     }
 }
 
-/// A security parameters index (RFC 4303, 2.1): by it a receiver finds the association that an ESP
-/// packet belongs to. From 256 on; what is below is reserved.
+/// A security parameters index (RFC 4303, 2.1), which identifies the receiver's SA for an ESP
+/// packet. Values below 256 are reserved.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 #[repr(transparent)]
 pub struct Spi(u32);
 
-/// A number that is no SPI of an association.
+/// A reserved SPI value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("the SPI {0} is reserved")]
 pub struct Reserved(pub u32);
@@ -190,7 +190,7 @@ impl Spi {
     /// The lowest number that is not reserved.
     pub(crate) const FIRST: u32 = 256;
 
-    /// The index `number`, or `None` if it is reserved.
+    /// The SPI `number`, or `None` if it is reserved.
     #[inline(always)]
     pub const fn new(number: u32) -> Option<Self> {
         if number < Self::FIRST { None } else { Some(Self(number)) }
@@ -238,7 +238,7 @@ impl Mtu {
     /// Ethernet's usual payload.
     pub const ETHERNET: Self = Self(1500);
 
-    /// The least that there is.
+    /// The minimum MTU.
     pub const LEAST: Self = Self(68);
 
     /// An MTU of `bytes`, or `None` below [`Mtu::LEAST`].

@@ -1,28 +1,28 @@
-//! A packet's offload state: its pending checksum and segmentation (GSO). A *super-packet* is a GSO
-//! packet.
+//! A packet's offload state: its pending checksum and segmentation (GSO).
 //!
-//! The content is that of a virtio-net header (virtio 1.2, 5.1.6.2; `linux/virtio_net.h`). Steps
-//! keep it valid when they change headers; what the egress device cannot do is done in software.
+//! The content is that of a virtio-net header (virtio 1.2, 5.1.6.2; `linux/virtio_net.h`). Pipeline
+//! stages keep it valid when they change headers; what the egress device cannot do is done in
+//! software.
 
-/// How far the layer 4 checksum of a packet is right.
+/// The state of a packet's layer 4 checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
 pub enum Checksum {
-    /// The field claims to be complete and nobody has looked.
+    /// The checksum is complete but has not been verified.
     #[default]
     Unverified,
-    /// The field is complete and was found right by a device or by us.
+    /// The checksum is complete, and a device or heddle has verified it.
     Verified,
     /// The field holds the pseudo-header's sum only; the sum over the bytes from
     /// [`Offload::csum_start`] to the end is still to be folded in. The contents are trusted.
     Partial,
 }
 
-/// Into what a super-packet is to be cut.
+/// The segmentation type of a GSO packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
 pub enum Gso {
-    /// Not a super-packet.
+    /// Not a GSO packet.
     #[default]
     None,
     /// TCP segments over IPv4.
@@ -37,9 +37,9 @@ pub enum Gso {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(C)]
 pub struct Offload {
-    /// How far the layer 4 checksum is right.
+    /// The state of the layer 4 checksum.
     pub checksum: Checksum,
-    /// Whether, and into what, the packet is to be cut.
+    /// The segmentation type.
     pub gso: Gso,
     /// Payload bytes of each segment but the last; zero without [`Offload::gso`].
     pub gso_size: u16,
@@ -52,7 +52,7 @@ pub struct Offload {
 const _: () = assert!(size_of::<Offload>() == 8);
 
 impl Offload {
-    /// A frame as it comes from a plain wire: nothing owed, nothing known.
+    /// No pending offload and an unverified checksum, as from a physical link.
     pub const PLAIN: Self = Self {
         checksum: Checksum::Unverified,
         gso: Gso::None,
@@ -61,21 +61,21 @@ impl Offload {
         csum_offset: 0,
     };
 
-    /// Whether the packet is to be cut before it meets a wire.
+    /// Whether it is a GSO packet, which must be segmented for a physical link.
     #[inline(always)]
     pub const fn is_super(self) -> bool {
         !matches!(self.gso, Gso::None)
     }
 }
 
-/// What a port's device settles by itself; the rest is settled before transmission.
+/// The offloads that a port's device supports. The others are done in software before transmission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Capabilities {
     /// Completes partial checksums, or hands them to a kernel that understands them.
     pub checksum: bool,
-    /// Takes TCP super-packets whole.
+    /// Accepts TCP GSO packets.
     pub tcp_gso: bool,
-    /// Takes UDP super-packets whole (`UDP_SEGMENT`, kernel 6.2 and later on TAP).
+    /// Accepts UDP GSO packets (`UDP_SEGMENT`; on a TAP, Linux 6.2 and later).
     pub udp_gso: bool,
 }
 
@@ -83,7 +83,7 @@ impl Capabilities {
     /// A kernel device with a virtio-net header and every offload.
     pub const VNET: Self = Self { checksum: true, tcp_gso: true, udp_gso: true };
 
-    /// Whether a packet with this state can be handed over as it is.
+    /// Whether the device accepts a packet with this state unchanged.
     #[inline(always)]
     pub const fn takes(self, offload: Offload) -> bool {
         let whole = match offload.gso {

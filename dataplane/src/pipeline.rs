@@ -7,56 +7,56 @@ use crate::ids::{PortId, SegmentId, WorkerId};
 use crate::memory::Packet;
 use crate::time::Nanos;
 
-/// A way out for one packet, once its copy is made. Aligned, so that it is compared as one word.
+/// The egress port and segment of one packet. Aligned, so that it is compared as one word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(align(4))]
 pub struct Egress {
-    /// The port to leave by.
+    /// The egress port.
     pub port: PortId,
-    /// The segment that the decision was made in: checked again when the packet leaves.
+    /// The segment in which the decision was made. It is checked again at egress.
     pub segment: SegmentId,
 }
 
-/// Which of a segment's ports a flood is for: a number that the pipeline gives and understands.
+/// A flood list: a subset of a segment's ports, numbered by the pipeline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct List(pub u16);
 
 impl List {
-    /// All of them.
+    /// All ports of the segment.
     pub const ALL: Self = Self(u16::MAX);
 }
 
-/// The end of a packet's walk, in 8 bytes: aligned, so that it moves as one word.
+/// The pipeline's decision for a packet, in 8 bytes. Aligned, so that it moves as one word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(align(8))]
 pub enum Verdict {
-    /// Leaves by one port.
+    /// Transmit on one port.
     Forward(Egress),
-    /// Leaves by all ports of a segment that [`Pipeline::copy`] names.
+    /// Replicate to the ports of a segment that [`Pipeline::copy`] returns.
     Flood(SegmentId, List),
-    /// Rewritten in place, goes back where it came from.
+    /// Transmit on the ingress port, after the packet was rewritten in place.
     Reply(Egress),
-    /// Is for heddle's own host stack, which has this port in the network.
+    /// Pass to heddle's host stack, which has this port in the network.
     Punt(PortId),
-    /// Is another worker's to walk, from the start.
+    /// Pass to another worker, which runs the pipeline from the start.
     Handoff(WorkerId),
-    /// Goes no further.
+    /// Drop and count.
     Drop(Reason),
 }
 
 const _: () = assert!(size_of::<Verdict>() <= 8);
 
-/// What a step answers: go on with a value, or end the walk.
+/// The result of a pipeline step: continue with a value, or stop with a verdict.
 pub type Step<T = ()> = ControlFlow<Verdict, T>;
 
 /// The result of [`Pipeline::emit_run`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Emitted {
-    /// The number of packets, from the first on, that are ready to leave.
+    /// The number of leading packets that are ready for transmission.
     pub packets: usize,
-    /// Their bytes before they were prepared.
+    /// Their total length before encapsulation.
     pub bytes: u64,
-    /// Why the next one cannot leave, if there is one. Those behind it are unchanged.
+    /// The verdict that stopped the next packet, if any. Later packets are unchanged.
     pub refused: Option<Verdict>,
 }
 
@@ -76,18 +76,18 @@ impl Emitted {
     }
 }
 
-/// Whether somebody watches a walk, who is told its steps or takes copies of its packets: a type,
-/// so that the copy of the code that nobody watches costs nothing.
+/// Whether tracing or capture is active. It is a type parameter, so that the untraced code has no
+/// overhead.
 pub trait Trace {
-    /// Whether the walk is watched.
+    /// Whether tracing or capture is active.
     const ON: bool;
 }
 
-/// Nobody watches.
+/// Tracing and capture are off.
 #[derive(Debug)]
 pub enum Untraced {}
 
-/// Somebody watches.
+/// Tracing or capture is on.
 #[derive(Debug)]
 pub enum Traced {}
 
@@ -99,52 +99,53 @@ impl Trace for Traced {
     const ON: bool = true;
 }
 
-/// The decisions of a switch. One value per worker; nothing here blocks, allocates or reads a
-/// clock.
+/// The forwarding logic of a switch, one instance per worker. No method blocks, allocates or reads
+/// a clock.
 pub trait Pipeline {
-    /// Starts a batch at `now`: the place to take up newer tables.
+    /// Starts a batch at `now`, and adopts newer tables.
     fn begin(&mut self, now: Nanos);
 
-    /// Whether batches are to be walked with [`Traced`].
+    /// Whether batches must be processed with [`Traced`].
     fn tracing(&self) -> bool;
 
-    /// Decides, once per packet, super-packets whole: appends one verdict for each packet of
-    /// `part`, which is small enough for a first-level cache. Loop one parses and hashes, and
-    /// prefetches the rows that the walk will read; loop two walks.
+    /// Appends one verdict for each packet of `part`, which fits the L1 cache. GSO packets are
+    /// decided unsegmented. A first pass parses, hashes and prefetches table rows; a second one
+    /// decides.
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>);
 
-    /// Prepares one copy or segment for its way out. Only a drop ends it.
+    /// Applies egress processing to one packet, copy or segment. The only verdict that it returns
+    /// is a drop.
     fn emit<T: Trace>(&mut self, egress: Egress, packet: &mut Packet) -> Step;
 
-    /// [`emit`](Self::emit) for untraced packets with the same way out.
+    /// [`emit`](Self::emit) for untraced packets with the same egress.
     fn emit_run(&mut self, egress: Egress, packets: &mut [Packet]) -> Emitted {
         Emitted::of(packets, |packet| self.emit::<Untraced>(egress, packet))
     }
 
-    /// Completes packets that leave by tunnels: those that were emitted since the last time, in their
-    /// order. It is called before they are transmitted and before the next [`begin`](Self::begin), for no other
-    /// port, and is for what would have to wait for bytes that emitting has only just written.
+    /// Completes the tunnel packets that were emitted since the last call, in order. It is called
+    /// only for the underlay port, before transmission and before the next [`begin`](Self::begin).
+    /// It is for work that would stall on bytes that `emit` has just stored.
     fn complete(&mut self, _packets: &mut [Packet]) {}
 
     /// Is called when all packets so far have been handed to their ports.
     fn flushed(&mut self) {}
 
-    /// When the packets that it has handed off to its own worker are to be walked again.
+    /// When the packets that it has handed off to its own worker are due for another pass.
     fn held_until(&self) -> Nanos {
         Nanos(0)
     }
 
-    /// Is called before they are.
+    /// Called before that pass.
     fn release_held(&mut self) {}
 
-    /// Is told of a packet that goes no further although it was decided, or emitted, otherwise:
-    /// there was no way, or no memory for it.
+    /// Reports a packet that the engine dropped after a verdict or `emit`, for lack of a queue or
+    /// of memory.
     fn lost<T: Trace>(&mut self, _reason: Reason, _packet: &Packet) {}
 
-    /// How many ways out a flood of `segment` may have.
+    /// The number of entries in a flood list.
     fn copies(&self, flood: (SegmentId, List)) -> usize;
 
-    /// The way out number `index`, unless this packet does not take it.
+    /// The egress of a flood list's entry, or `None` if this packet skips it.
     fn copy(&self, flood: (SegmentId, List), index: usize, packet: &Packet) -> Option<Egress>;
 
     /// Runs `wait`, during which the worker uses no tables and no grace period waits for it.

@@ -1,10 +1,9 @@
 //! RCU-style publication of immutable snapshots to workers, with grace periods.
 //!
-//! Control publishes a whole new snapshot under a new [`Generation`]; each worker compares one
-//! number per batch and takes the snapshot only when that number moved. A worker that reports
-//! generation `g` promises that it uses nothing older any more, so what control made
-//! unreachable before it published `g` may be used again once every worker has reported at
-//! least `g` or is offline: that is the grace period.
+//! The control thread publishes each snapshot under a new [`Generation`]. Workers compare that
+//! number once per batch, and take the snapshot when it has changed. A worker that reports
+//! generation `g` no longer uses anything older. So anything unreachable from `g` may be reused
+//! once every worker has reported at least `g` or is offline: that is the grace period.
 //!
 //! | state | writer | reader | freed |
 //! |---|---|---|---|
@@ -22,9 +21,8 @@
 //!   are read, with a fence between. Swapped on either side, a worker may come back with an old
 //!   generation at the moment in which control finds it offline.
 //!
-//! Workers hold an `Arc` each, but a snapshot's last reference is always control's: it is kept
-//! in `retired` until the count says that it is the only one left, so a large table is never
-//! freed by a worker.
+//! Workers hold an `Arc` each, but the control thread always has the last reference: it keeps a
+//! snapshot in `retired` until the count is one, so a worker never frees a large table.
 
 use std::fmt;
 use std::sync::PoisonError;
@@ -48,7 +46,7 @@ pub struct Generation(u64);
 impl Generation {
     const FIRST: Self = Self(1);
 
-    /// The number itself, for people.
+    /// The number, for display.
     pub const fn number(self) -> u64 {
         self.0
     }
@@ -69,9 +67,9 @@ pub enum SubscribeError {
     /// The publication was made for fewer workers.
     #[error("worker {worker} subscribes to a publication made for {workers} workers")]
     Unknown {
-        /// Who asked.
+        /// The worker.
         worker: WorkerId,
-        /// For how many workers the publication was made.
+        /// The number of workers of the publication.
         workers: usize,
     },
     /// The worker has subscribed already, and a report has one writer.
@@ -79,7 +77,7 @@ pub enum SubscribeError {
     Taken(WorkerId),
 }
 
-/// Control's side: the current snapshot and what workers reported.
+/// The control thread's side: the current snapshot and the workers' reports.
 pub struct Publication<T> {
     shared: Arc<Shared<T>>,
 }
@@ -130,8 +128,8 @@ impl<T> Publication<T> {
         generation
     }
 
-    /// Begins a new generation with the snapshot as it is: the start of a grace period for what
-    /// is not part of a snapshot, such as slots of a shared table.
+    /// Starts a new generation with the same snapshot. This begins a grace period for state outside
+    /// the snapshot, such as slots of a shared table.
     pub fn advance(&self) -> Generation {
         self.shared.step(&mut self.shared.lock())
     }
@@ -146,11 +144,11 @@ impl<T> Publication<T> {
         self.shared.lock().current.clone()
     }
 
-    /// Whether every worker has reported `generation` or a newer one, or is offline. Whatever
-    /// was unreachable before `generation` was published is then used by no worker.
+    /// Whether every worker has reported `generation` or a newer one, or is offline. No worker then
+    /// uses anything that was unreachable when `generation` was published.
     pub fn quiesced(&self, generation: Generation) -> bool {
-        // Between the generation's store, which came before this call, and the reports' loads:
-        // see the module's head.
+        // Orders the earlier store of the generation before the loads of the reports: see the
+        // module documentation.
         fence(Ordering::SeqCst);
         self.shared.reports.iter().all(|report| report.load(Ordering::Acquire) >= generation.0)
     }
@@ -169,10 +167,9 @@ impl<T> Publication<T> {
         left
     }
 
-    /// Gives `worker` its side, online and up to date.
+    /// Subscribes `worker`, online and with the current snapshot.
     ///
     /// # Errors
-    ///
     /// [`SubscribeError::Unknown`] beyond the number of workers, [`SubscribeError::Taken`] while
     /// an earlier subscriber of the same worker lives.
     pub fn subscribe(&self, worker: WorkerId) -> Result<Subscriber<T>, SubscribeError> {
@@ -194,11 +191,11 @@ impl<T> Publication<T> {
 
 impl<T> Shared<T> {
     fn lock(&self) -> MutexGuard<'_, Snapshots<T>> {
-        // No code that holds the lock can leave half a change behind.
+        // No critical section can leave a partial change behind.
         self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins the next generation, and says so to workers.
+    /// Increments and publishes the generation.
     fn step(&self, snapshots: &mut Snapshots<T>) -> Generation {
         snapshots.generation += 1;
         self.generation.store(snapshots.generation, Ordering::Release);
@@ -215,9 +212,9 @@ pub struct Subscriber<T> {
 }
 
 impl<T> Subscriber<T> {
-    /// Takes the newest snapshot, if there is a newer one, and reports its generation; says whether
-    /// there was. Call it between batches, when nothing found in the old snapshot or in a shared
-    /// table is still in use. One load and one compare in the common case.
+    /// Adopts a newer snapshot, if there is one, reports its generation and returns true. Call it
+    /// between batches, when nothing from the old snapshot or a shared table is in use. The common
+    /// case is one load and one comparison.
     #[inline(always)]
     pub fn refresh(&mut self) -> bool {
         let stale = self.is_stale();
@@ -227,7 +224,7 @@ impl<T> Subscriber<T> {
         stale
     }
 
-    /// Whose side this is: no other subscriber has the same as long as this one lives.
+    /// The subscribed worker. It has no other subscriber while this one lives.
     pub fn worker(&self) -> WorkerId {
         self.worker
     }
@@ -243,7 +240,7 @@ impl<T> Subscriber<T> {
         Generation(self.seen)
     }
 
-    /// Whether a newer generation awaits a refresh: to be asked again before going to sleep.
+    /// Whether a newer generation is available. Check it again before sleeping.
     #[inline(always)]
     pub fn is_stale(&self) -> bool {
         self.shared.generation.load(Ordering::Acquire) != self.seen
@@ -269,8 +266,8 @@ impl<T> Subscriber<T> {
         self.report(self.seen);
     }
 
-    /// Ends being offline. The report comes first, with the last generation that was used, so
-    /// that either control sees it or the refresh sees what control published.
+    /// Goes online. The report of the last used generation comes first, so that either the control
+    /// thread sees it or the refresh sees the new publication.
     fn rejoin(&mut self) {
         self.report(self.seen);
         fence(Ordering::SeqCst);

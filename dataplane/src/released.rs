@@ -159,14 +159,14 @@ mod flows {
     use crate::flows::{Entry, Error, Fields, Programs, Table};
 
     impl Fields {
-        /// The same for any source port.
+        /// These fields with a wildcard source port.
         #[deprecated]
         #[must_use]
         pub const fn any_source_port(self) -> Self {
             self.with_ports([0, self.ports()[1]])
         }
 
-        /// The same for any destination port.
+        /// These fields with a wildcard destination port.
         #[deprecated]
         #[must_use]
         pub const fn any_destination_port(self) -> Self {

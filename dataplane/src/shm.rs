@@ -23,12 +23,12 @@ use crate::sync::AtomicU64;
 #[repr(C, align(64))]
 pub struct Line(pub [AtomicU64; 8]);
 
-/// What the lines hold: chosen by the table on top, checked when a successor maps them.
+/// Identifies a table's format. A process checks it when it maps inherited lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
-    /// Eight letters that name the table.
+    /// The table's 8-byte name.
     pub name: [u8; 8],
-    /// To be raised when the meaning of a word changes.
+    /// Incremented when the meaning of a word changes.
     pub version: u32,
 }
 
@@ -39,7 +39,7 @@ pub struct SharedLines {
     backing: Backing,
 }
 
-/// Keeps the lines where they are until it is dropped.
+/// Owns the memory of the lines.
 enum Backing {
     Heap {
         notes: Box<Line>,
@@ -63,7 +63,7 @@ impl SharedLines {
         Self { lines, count, backing: Backing::Heap { notes: Box::default(), _lines: boxed } }
     }
 
-    /// Eight words that travel with the lines, for the table's own parameters.
+    /// Eight extra words in the header, for the table's parameters.
     pub fn notes(&self) -> &Line {
         match &self.backing {
             Backing::Heap { notes, .. } => notes,
@@ -141,7 +141,7 @@ mod tests {
     fn lines_cost_memory_only_when_touched() {
         let lines = SharedLines::create("heddle-test", LAYOUT, 1 << 24).unwrap();
         assert_eq!(std::ptr::from_ref(&lines[0]).addr() % 64, 0);
-        // In units of 512 bytes; a huge page may have come for the header.
+        // `st_blocks` counts 512 bytes; the header may have got a huge page.
         assert!(fstat(lines.fd().unwrap()).unwrap().st_blocks <= (2 << 20) / 512);
     }
 

@@ -8,7 +8,7 @@ use std::{mem, ptr};
 
 use libc::{c_int, c_uint, c_void, siginfo_t};
 
-/// What the kernel says with SIGSYS: the part of `siginfo_t` that is for it (`asm-generic/siginfo.h`, `_sigsys`).
+/// The SIGSYS part of `siginfo_t` (`asm-generic/siginfo.h`, `_sigsys`).
 #[repr(C)]
 struct SigsysInfo {
     signal: c_int,
@@ -19,20 +19,19 @@ struct SigsysInfo {
     machine: c_uint,
 }
 
-/// Has such a call end the process, with a line on standard error and the exit code 1.
+/// Installs the handler, which prints a line on standard error and exits with status 1.
 ///
 /// # Errors
-///
 /// Those of sigaction(2).
 pub fn install_handler() -> io::Result<()> {
     static ONCE: Once = Once::new();
     let mut outcome = Ok(());
     ONCE.call_once(|| {
-        // SAFETY: all zeroes are an action without flags and mask.
+        // SAFETY: all zeroes are a valid action, without flags or mask.
         let mut action: libc::sigaction = unsafe { mem::zeroed() };
         action.sa_sigaction = end as extern "C" fn(_, _, _) as usize;
         action.sa_flags = libc::SA_SIGINFO;
-        // SAFETY: the action outlives the call, and its function does only what a signal's may.
+        // SAFETY: the action outlives the call, and its handler is async-signal-safe.
         if unsafe { libc::sigaction(libc::SIGSYS, &action, ptr::null_mut()) } != 0 {
             outcome = Err(io::Error::last_os_error());
         }
@@ -40,9 +39,10 @@ pub fn install_handler() -> io::Result<()> {
     outcome
 }
 
-/// Neither allocates nor locks, since the thread may have been doing that.
+/// Neither allocates nor locks, since the signal may have interrupted either.
 extern "C" fn end(_signal: c_int, about: *const siginfo_t, _context: *const c_void) {
-    // SAFETY: with SA_SIGINFO it points to what the kernel has written, which is larger than the part that is read.
+    // SAFETY: with SA_SIGINFO, `info` points to a `siginfo_t`, which is larger than the part that
+    // is read.
     let call = unsafe { (*about.cast::<SigsysInfo>()).call };
     let mut name = [0_u8; 16];
     // SAFETY: the kernel writes 16 bytes at most.

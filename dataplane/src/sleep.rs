@@ -16,10 +16,9 @@ use crossbeam_utils::CachePadded;
 
 use crate::sync::{AtomicBool, Ordering, fence};
 
-/// What ends the sleep of a worker. A wake before the sleep has begun must end it too, as with
-/// an eventfd.
+/// Wakes a sleeping worker. As with an eventfd, a wake-up before the sleep begins must also end it.
 pub trait Wake {
-    /// Ends the sleep, or the next one.
+    /// Ends the current sleep, or the next one.
     fn wake(&self) -> io::Result<()>;
 }
 
@@ -29,10 +28,10 @@ impl Wake for mio::Waker {
     }
 }
 
-/// Wakes a thread that sleeps on readiness.
+/// The doorbell of a thread that sleeps in epoll.
 pub type Bell = Doorbell<mio::Waker>;
 
-/// Wakes one worker, if it sleeps. Shared by the worker and everyone who has work for it.
+/// Wakes one worker, if it sleeps. Shared by the worker and all its producers.
 #[derive(Debug)]
 pub struct Doorbell<W> {
     asleep: CachePadded<AtomicBool>,
@@ -45,8 +44,8 @@ impl<W: Wake> Doorbell<W> {
         Self { asleep: CachePadded::new(AtomicBool::new(false)), waker }
     }
 
-    /// Declares the worker, the only one who may call this, asleep until the value is dropped. It
-    /// must look for work afterwards, and sleep only if there is none:
+    /// Marks the worker as asleep until the guard is dropped. Only the worker may call this. It
+    /// must check for work afterwards, and sleep only if there is none:
     ///
     /// ```
     /// # fn sleep_until_woken() {}
@@ -66,13 +65,11 @@ impl<W: Wake> Doorbell<W> {
         Asleep { flag: &self.asleep }
     }
 
-    /// To be called after work for the worker was made visible (a push to its ring, a
-    /// publication): wakes it, if it sleeps and nobody else has. One fence and one load
-    /// otherwise, so ring once per batch.
+    /// Wakes the worker if it sleeps and has not been woken yet. Call it after publishing work,
+    /// such as a push to its ring. It costs a fence and a load, so ring once per batch.
     ///
     /// # Errors
-    ///
-    /// Those of the waker; the worker then sleeps on until its own timeout.
+    /// The waker's error; the worker then sleeps until its own timeout.
     #[inline]
     pub fn ring(&self) -> io::Result<()> {
         fence(Ordering::SeqCst);
@@ -83,7 +80,7 @@ impl<W: Wake> Doorbell<W> {
     }
 }
 
-/// While this lives, its worker counts as asleep.
+/// A guard that marks its worker as asleep.
 pub struct Asleep<'a> {
     flag: &'a AtomicBool,
 }
@@ -148,7 +145,7 @@ mod loom_tests {
     use super::*;
     use crate::sync::{Arc, AtomicU32, Mutex};
 
-    /// An eventfd: a wake before the wait ends it, too.
+    /// A model of an eventfd: a wake-up before the wait also ends it.
     #[derive(Default)]
     struct Event {
         woken: Mutex<bool>,
@@ -173,8 +170,8 @@ mod loom_tests {
         }
     }
 
-    /// Sleeps until `amount` of work has come. If a wake-up is lost, all threads wait for each
-    /// other, which loom reports.
+    /// Sleeps until `amount` of work has arrived. A lost wake-up causes a deadlock, which loom
+    /// reports.
     fn work_until(amount: u32, doorbell: &Doorbell<Event>, work: &AtomicU32) {
         while work.load(Ordering::Relaxed) < amount {
             let asleep = doorbell.prepare();

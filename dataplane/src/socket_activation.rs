@@ -8,11 +8,11 @@ use std::{env, process};
 
 use rustix::io::{FdFlags, fcntl_setfd};
 
-/// The first of them.
+/// The first inherited descriptor (`SD_LISTEN_FDS_START`).
 const START: RawFd = 3;
 
-/// A copy of the socket that listens at this path, if there is one. The one of systemd stays open as long as this process lives,
-/// and is given again to the next one.
+/// A duplicate of the inherited socket that listens at this path, if there is one. The original
+/// stays open, and systemd passes it to the next process again.
 pub fn listener(path: &Path) -> Option<OwnedFd> {
     let number = |name| env::var(name).ok()?.parse::<u32>().ok();
     if number("LISTEN_PID") != Some(process::id()) {
@@ -20,7 +20,7 @@ pub fn listener(path: &Path) -> Option<OwnedFd> {
     }
     let count = RawFd::try_from(number("LISTEN_FDS")?).ok()?;
     (START..START.checked_add(count)?).find_map(|number| {
-        // SAFETY: systemd says that it is open, and nothing here closes what it has not opened itself.
+        // SAFETY: systemd passed it open, and this process closes only descriptors that it opened.
         let given = unsafe { BorrowedFd::borrow_raw(number) };
         fcntl_setfd(given, FdFlags::CLOEXEC).ok()?;
         let listener = UnixListener::from(given.try_clone_to_owned().ok()?);

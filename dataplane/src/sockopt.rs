@@ -8,19 +8,15 @@ use libc::{sock_filter, sock_fprog, socklen_t};
 use rustix::io::Errno;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 
-// SAFETY: all zeroes is a value of this plain C struct.
+// SAFETY: all zeroes are valid for this plain C struct.
 pub(crate) const NO_MESSAGE: libc::mmsghdr = unsafe { std::mem::zeroed() };
 
-/// A filter that takes nothing.
+/// A filter that drops every packet.
 pub(crate) const CLOSED: [sock_filter; 1] =
-    // BPF_RET | BPF_K (`linux/bpf_common.h`): the bytes that a packet is cut to.
+    // BPF_RET | BPF_K (`linux/bpf_common.h`) with a snap length of zero.
     [sock_filter { code: 0x06, jt: 0, jf: 0, k: 0 }];
 
-/// Attaches a classic filter in place of the one before.
-///
-/// # Errors
-///
-/// The kernel's, when it refuses the program.
+/// Attaches a classic BPF filter, replacing the previous filter.
 pub(crate) fn attach_filter(socket: impl AsFd, program: &[sock_filter]) -> Result<(), Errno> {
     let len = u16::try_from(program.len()).map_err(|_| Errno::INVAL)?;
     // The kernel only reads what `filter` points to.
@@ -29,11 +25,7 @@ pub(crate) fn attach_filter(socket: impl AsFd, program: &[sock_filter]) -> Resul
     unsafe { set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program) }
 }
 
-/// Attaches a BPF socket filter in place of the filter before.
-///
-/// # Errors
-///
-/// The kernel's.
+/// Attaches an eBPF socket filter, replacing the previous filter.
 pub fn attach_program(socket: impl AsFd, program: impl AsFd) -> Result<(), Errno> {
     /// `asm-generic/socket.h`.
     const SO_ATTACH_BPF: c_int = 50;
@@ -41,27 +33,22 @@ pub fn attach_program(socket: impl AsFd, program: impl AsFd) -> Result<(), Errno
     unsafe { set(socket, libc::SOL_SOCKET, SO_ATTACH_BPF, &program.as_fd().as_raw_fd()) }
 }
 
-/// Has a socket hear nothing until [`hear`]: what comes meanwhile is lost, and who asks for a connection asks again.
-///
-/// # Errors
-///
-/// The kernel's.
+/// Makes a socket drop all packets until [`hear`] is called. TCP clients retransmit their SYN.
 pub fn deafen(socket: impl AsFd) -> Result<(), Errno> {
     attach_filter(socket, &CLOSED)
 }
 
-/// Has a socket hear what comes to it from now on.
+/// Removes a socket's filter.
 ///
 /// # Errors
-///
-/// The kernel's: `ENOENT` for one that has heard all along.
+/// `ENOENT` if it has none.
 pub fn hear(socket: impl AsFd) -> Result<(), Errno> {
-    // SAFETY: the value is not looked at.
+    // SAFETY: the kernel ignores the value.
     unsafe { set(socket, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, &0) }
 }
 
-/// Packets are never fragmented, not even where a path is known to be narrow: the kernel refuses what
-/// is too long for the device, and the path's routers report the rest.
+/// Disables fragmentation and ignores the cached path MTU: the kernel rejects packets above the
+/// device's MTU, and routers report smaller limits.
 pub(crate) fn never_fragment(socket: impl AsFd, v4: bool) -> Result<(), Errno> {
     if v4 {
         return sockopt::set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::PROBE);
@@ -69,14 +56,10 @@ pub(crate) fn never_fragment(socket: impl AsFd, v4: bool) -> Result<(), Errno> {
     sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::PROBE)
 }
 
-/// Lets only messages of these types come to a raw socket for ICMP, or for ICMPv6
-/// (`linux/icmp.h`, `linux/icmpv6.h`). Over IPv4, types from 32 on come always.
-///
-/// # Errors
-///
-/// The kernel's.
+/// Restricts a raw ICMP or ICMPv6 socket to these message types (`linux/icmp.h`, `linux/icmpv6.h`).
+/// ICMP types from 32 on cannot be filtered.
 pub(crate) fn filter_icmp(socket: impl AsFd, v4: bool, passed: &[u8]) -> Result<(), Errno> {
-    // A bit for each type that is left out.
+    // One bit per blocked type.
     let mut blocked = [u32::MAX; 8];
     for &kind in passed {
         blocked[usize::from(kind / 32)] &= !(1 << (kind % 32));
@@ -98,13 +81,8 @@ const ICMPV6_FILTER: c_int = 1;
 
 /// Sets an option from the bytes of `value`.
 ///
-/// # Errors
-///
-/// The kernel's.
-///
 /// # Safety
-///
-/// If the option reads through an address in `value`, what it reads there outlives the call.
+/// Any memory that the option reads through a pointer in `value` must outlive the call.
 pub(crate) unsafe fn set<T>(
     socket: impl AsFd,
     level: c_int,
@@ -118,13 +96,8 @@ pub(crate) unsafe fn set<T>(
 
 /// Reads an option into the bytes of `value`.
 ///
-/// # Errors
-///
-/// The kernel's.
-///
 /// # Safety
-///
-/// Whatever bytes the kernel writes are a `T`.
+/// Any bytes that the kernel writes must be a valid `T`.
 pub(crate) unsafe fn get<T>(
     socket: impl AsFd,
     level: c_int,
@@ -137,21 +110,17 @@ pub(crate) unsafe fn get<T>(
     outcome(unsafe { libc::getsockopt(fd, level, option, pointer, &raw mut len) })
 }
 
-/// The size of a value whose type is a few dozen bytes at most.
+/// The size of a small value as a `socklen_t`.
 pub(crate) fn length_of<T>(value: &T) -> socklen_t {
     socklen_t::try_from(size_of_val(value)).unwrap_or(0)
 }
 
-/// The error of a call that has answered less than zero.
-///
-/// # Errors
-///
-/// The kernel's.
+/// Converts a system call's return value: a negative one means `errno`.
 pub(crate) fn outcome(answer: c_int) -> Result<(), Errno> {
     if answer >= 0 { Ok(()) } else { Err(last_error()) }
 }
 
-/// Why the thread's last system call failed.
+/// The calling thread's `errno`.
 pub(crate) fn last_error() -> Errno {
     let code = std::io::Error::last_os_error().raw_os_error();
     code.map_or(Errno::IO, Errno::from_raw_os_error)

@@ -14,13 +14,13 @@ static COUNTING: Counting = Counting;
 
 static BACKENDS: LazyLock<Vec<Backend>> = LazyLock::new(|| Backend::usable().collect());
 
-/// Every cipher by every back-end.
+/// Every combination of back-end and cipher.
 fn all() -> Vec<(Backend, Cipher)> {
     let with_ciphers = |&backend| Cipher::ALL.map(|cipher| (backend, cipher));
     BACKENDS.iter().flat_map(with_ciphers).collect()
 }
 
-/// The key of a test that needs any.
+/// A fixed key.
 fn key((backend, cipher): (Backend, Cipher)) -> Key {
     Key::by(backend, cipher, &[7; 32][..cipher.key_length()], [1, 2, 3, 4]).unwrap()
 }
@@ -30,7 +30,7 @@ fn has_vaes() -> bool {
     is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vaes")
 }
 
-/// Usable is what answers published packets right. Our own code and Intel's library must, where they run.
+/// heddle's own code must pass the self-test wherever the processor supports it.
 #[test]
 fn every_back_end_is_usable() {
     assert!(BACKENDS.contains(&Backend::AwsLc));
@@ -117,8 +117,8 @@ proptest! {
     }
 }
 
-/// Every length up to three spans of the AVX-512 code and around the carry out of the counter's lowest
-/// byte, in the middle of other bytes.
+/// Covers every length up to 3,100 bytes and around the carry out of the counter's lowest byte, in
+/// the middle of a larger buffer.
 #[test]
 fn every_length_is_sealed_as_by_aws_lc_and_nothing_around_it_changes() {
     let buffer: Vec<u8> = (0..=250).cycle().take(4300).collect();
@@ -134,7 +134,7 @@ fn every_length_is_sealed_as_by_aws_lc_and_nothing_around_it_changes() {
     }
 }
 
-/// Every bit of a packet: of its AAD, its IV, its text and its ICV.
+/// Flips every bit of the AAD, IV, ciphertext and ICV.
 #[test]
 fn no_flipped_bit_opens() {
     const TEXT: usize = 67;
@@ -199,7 +199,7 @@ fn new_keys_are_of_the_chosen_back_end() {
     assert_eq!(Key::new(Cipher::Aes256Gcm, &[0; 32], [0; 4]).unwrap().backend(), chosen);
 }
 
-/// Also what is damaged.
+/// Including packets that fail authentication.
 #[test]
 fn sealing_and_opening_allocate_nothing() {
     assert!(is_counting());

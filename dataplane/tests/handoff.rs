@@ -20,11 +20,11 @@ const OUT: PortId = PortId(1);
 const ROUNDS: u8 = 67;
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Sends everything to `OUT`, walked by the worker `home`.
+/// Forwards everything to `OUT`, after a handoff to the worker `decider`.
 struct Onwards {
     home: WorkerId,
     here: WorkerId,
-    /// Whether somebody watches, and how many packets he has seen leave.
+    /// If tracing is on, the number of traced packets at egress.
     watched: Option<Arc<AtomicUsize>>,
 }
 
@@ -66,7 +66,7 @@ impl Pipeline for Onwards {
     }
 }
 
-/// Two workers: the first has `IN`, the second `OUT`. The packets of the third pool come in.
+/// Two workers: the first has `IN`, the second `OUT`. Input packets come from a third pool.
 struct Bench {
     workers: Vec<Handle<Onwards>>,
     pool: Pool,
@@ -75,7 +75,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// Packets are walked by the worker `home`.
+    /// The worker `decider` runs the pipeline.
     fn new(home: WorkerId) -> Self {
         let mut pools = Arena::create(Geometry { owners: 3, small: 257, runs: 1 }).unwrap();
         let pool = pools.pop().unwrap();

@@ -51,7 +51,7 @@ proptest! {
     }
 }
 
-/// Does everything that can be done with a frame, twice over.
+/// Runs every parser and offload function on a frame.
 fn survive(mut frame: Vec<u8>, mut offload: Offload) {
     if let Some(layers) = Layers::of(&frame) {
         assert!(layers.l3 < layers.l4 && layers.l4 <= layers.end && layers.end <= frame.len());

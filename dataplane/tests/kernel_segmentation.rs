@@ -26,10 +26,10 @@ use zerocopy::IntoBytes;
 use packets::{SOURCE, Shape, any_shape};
 use wire_end::{in_a_namespace, packet_socket};
 
-/// Super-packets of any shape that are compared.
+/// The number of random GSO packets that are compared.
 const CASES: usize = 257;
 
-/// How long the kernel may take to hand out what it has.
+/// The timeout for reading a segment.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// A TAP without offloads and a packet socket that sends into it.
@@ -79,11 +79,11 @@ fn the_kernel_cuts_what_was_coalesced_into_what_it_was() {
     });
 }
 
-/// The least payload of TCP's segments that Linux 7 cuts (`TCP_MIN_GSO_SIZE` in include/net/tcp.h): it takes that in place of
-/// less.
+/// Linux 7 raises smaller TCP segment sizes to this (`TCP_MIN_GSO_SIZE` in include/net/tcp.h).
 const MIN_GSO_SIZE: u16 = 8;
 
-/// The next shape that the kernel takes as it is: it drops a super-packet that has only one segment.
+/// A random packet description that the kernel accepts: it drops a GSO packet with only one
+/// segment.
 fn shape(runner: &mut TestRunner) -> Shape {
     let shape = any_shape().new_tree(runner).unwrap().current();
     let gso_size = if shape.udp { shape.gso_size } else { shape.gso_size.max(MIN_GSO_SIZE) };
@@ -91,7 +91,7 @@ fn shape(runner: &mut TestRunner) -> Shape {
     Shape { payload, gso_size, ..shape }
 }
 
-/// All segments of a super-packet, complete.
+/// All segments of a GSO packet, with complete checksums.
 fn cut(frame: &[u8], offload: Offload) -> Vec<Vec<u8>> {
     let plan = Segmentation::plan(frame, offload).unwrap();
     let segment = |index| {
@@ -103,7 +103,8 @@ fn cut(frame: &[u8], offload: Offload) -> Vec<Vec<u8>> {
     (0..plan.count()).map(segment).collect()
 }
 
-/// The super-packet of the first run and how many segments it has, if more than one.
+/// Coalesces the first run, and returns its GSO packet and segment count if it has several
+/// segments.
 fn coalesce(segments: &[Vec<u8>]) -> Option<(Vec<u8>, Offload, usize)> {
     let (first, rest) = segments.split_first()?;
     let mut run = Run::start(first, Offload::PLAIN)?;
@@ -140,7 +141,7 @@ impl Wire {
         Ok(())
     }
 
-    /// The next frame of ours, which must come before the deadline.
+    /// Waits for the next test frame.
     fn receive(&mut self) -> io::Result<Vec<u8>> {
         let deadline = Instant::now() + DEADLINE;
         loop {
@@ -154,7 +155,7 @@ impl Wire {
         }
     }
 
-    /// The next frame of ours that is there: the namespace's own stack speaks, too.
+    /// The next queued test frame, skipping the namespace's own traffic.
     fn try_receive(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut frame = vec![0; 1 << 17];
         loop {
@@ -171,9 +172,9 @@ impl Wire {
     }
 }
 
-/// A request about the one interface of these tests.
+/// An `ifreq` for the test's interface.
 fn interface_request(flags: i32) -> libc::ifreq {
-    // SAFETY: all zeroes is a value of this plain C struct.
+    // SAFETY: all zeroes are valid for this plain C struct.
     let mut request: libc::ifreq = unsafe { mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(*b"cut0") {
         *to = from.cast_signed();
@@ -183,7 +184,7 @@ fn interface_request(flags: i32) -> libc::ifreq {
 }
 
 fn interface_ioctl(fd: &impl AsFd, number: u64, request: &mut libc::ifreq) -> io::Result<()> {
-    // SAFETY: these numbers take an ifreq, which lives and is ours for the time of the call.
+    // SAFETY: these requests take an `ifreq`, which outlives the call.
     let result = unsafe { libc::ioctl(fd.as_fd().as_raw_fd(), number, request) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -49,7 +49,7 @@ impl Pipeline for Nothing {
     }
 }
 
-/// Holds frames, and closes when it is told to.
+/// A port that holds frames, and whose `close` blocks until it is signalled.
 struct Slow {
     frames: Vec<Frame>,
     closing: Sender<()>,
@@ -92,7 +92,7 @@ impl Port for Slow {
     }
 }
 
-/// A worker with one port, the ends of which tell when it is being closed, and let it.
+/// A worker with one such port, and the channels that observe and release its `close`.
 struct Bench {
     worker: Handle<Nothing>,
     closing: Receiver<()>,
@@ -131,7 +131,7 @@ fn a_worker_goes_on_while_a_queue_is_closed() {
     thread::scope(|scope| {
         let leaving = scope.spawn(|| bench.worker.detach(PORT));
         bench.closing.recv_timeout(PATIENCE).unwrap();
-        // The worker answers, and the frames are still out.
+        // The worker still runs commands, and the frames are not freed yet.
         assert_eq!(bench.free(), (GEOMETRY.small - 67, GEOMETRY.runs - 1));
         bench.close.send(()).unwrap();
         leaving.join().unwrap().unwrap();

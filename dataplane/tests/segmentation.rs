@@ -13,10 +13,10 @@ use proptest::prelude::*;
 
 use packets::{Shape, any_shape, naive_sum};
 
-/// Datagrams that coalesce at most.
+/// The maximum number of datagrams that are coalesced.
 const UDP_SEGMENTS: usize = 64;
 
-/// All segments of a super-packet, with what each owes.
+/// All segments of a GSO packet, with their offload states.
 fn cut(frame: &[u8], offload: Offload, finish: Finish) -> Vec<(Vec<u8>, Offload)> {
     let plan = Segmentation::plan(frame, offload).unwrap();
     let mut slot = vec![0xee; plan.segment_len()];
@@ -28,7 +28,7 @@ fn cut(frame: &[u8], offload: Offload, finish: Finish) -> Vec<(Vec<u8>, Offload)
         .collect()
 }
 
-/// Coalesces what belongs together; gives each packet with its state.
+/// Coalesces all runs, and returns each packet with its offload state.
 fn coalesce(segments: &[(Vec<u8>, Offload)]) -> Vec<(Vec<u8>, Offload)> {
     let mut packets = Vec::new();
     let mut rest = segments.iter().peekable();
@@ -88,7 +88,7 @@ fn read(frame: &[u8]) -> (u16, u32, u8, Vec<u8>) {
     }
 }
 
-/// A shape that is often used: `segments` full segments and 67 bytes.
+/// A bulk-transfer packet: `segments` full segments and 67 bytes.
 fn bulk(udp: bool, v6: bool, segments: usize) -> Shape {
     Shape {
         v6,
@@ -176,7 +176,7 @@ proptest! {
         prop_assume!(size < 60_000 && shape.payload <= UDP_SEGMENTS * usize::from(shape.gso_size));
         let shape = Shape { flags: shape.flags & !tcp::CWR, ..shape };
         let (frame, offload) = shape.build();
-        // Cut into super-packets, each of which is `pieces` segments, whose state we know.
+        // Splits it into smaller GSO packets of `pieces` segments each.
         let large = Offload { gso_size: u16::try_from(size).unwrap(), ..offload };
         let mut parts = cut(&frame, large, Finish::Partial);
         let headers = frame.len() - shape.payload;

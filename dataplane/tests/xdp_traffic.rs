@@ -1,6 +1,6 @@
-//! The XDP program on a device that the host uses, too: what it takes never reaches the host, what
-//! it passes does, also while heddle changes its rules, dies, comes back and goes. A namespace is
-//! the host; frames come from the other end of its veth. Needs root.
+//! The XDP program on a device that is shared with the host: redirected frames never reach the host
+//! and passed ones do, across rule changes, exit, restart and detach. A namespace is the host, and
+//! frames come from its veth's peer. Needs root.
 
 mod wire_end;
 
@@ -26,13 +26,13 @@ const PEER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 const OWN: u16 = 7000;
 const PUBLISHED: u16 = 7001;
 
-/// How long a frame may take from one end to the other.
+/// The timeout for a frame to cross the veth.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Datagrams per kind: not a round number of anything.
+/// Datagrams per check.
 const COUNT: u64 = 67;
 
-/// The host, and the wire that leads to it.
+/// The host's device and sockets, and a packet socket on the veth's peer.
 struct Host {
     index: u32,
     mac: MacAddr,
@@ -57,7 +57,7 @@ fn a_host_keeps_what_is_its_own_through_heddles_life() {
             host.expect_split();
             assert!(first.counters().unwrap().unserved >= COUNT, "heddle's, without a socket");
 
-            // Reloaded: another network, which is none of the host's business.
+            // A reload changes the VNI, which does not affect the host.
             first.set_rules([published(), vxlan(8)]).unwrap();
             host.expect_split();
             drop(first);
@@ -67,7 +67,7 @@ fn a_host_keeps_what_is_its_own_through_heddles_life() {
             second.set_rules([published()]).unwrap();
             host.expect_split();
 
-            // Not published any more, and published again.
+            // Unpublishes the port, and publishes it again.
             second.remove_rule(&published()).unwrap();
             host.expect_at_published(COUNT);
             second.add_rule(published()).unwrap();
@@ -85,7 +85,7 @@ fn a_station_of_heddles_is_unseen_by_the_host() {
         let host = Host::new();
         let pins = Pins::open(&host.bpffs, "67").unwrap();
         let mut program = Program::load_with_rules(&pins, host.index).unwrap();
-        // The host's own address, as if it were heddle's: only so would it notice otherwise.
+        // The rule has the host's own MAC address; the host would ignore any other anyway.
         program.set_rules([Rule::Station(host.mac)]).unwrap();
         program.attach(None).unwrap();
         let passed = program.counters().unwrap().passed;
@@ -115,7 +115,7 @@ impl Host {
         netlink.add_address(near.index, (HOST.into(), 24)).unwrap();
         netlink.set_up(near.index).unwrap();
         netlink.set_up(far.index).unwrap();
-        // Until both run, what is sent is lost.
+        // Frames are lost until both ends are running.
         let deadline = Instant::now() + DEADLINE;
         while [near.index, far.index].map(|at| netlink.link_at(at).unwrap().unwrap().running)
             != [true; 2]
@@ -137,7 +137,7 @@ impl Host {
         }
     }
 
-    /// heddle's datagrams first, so that none of them is on its way when the host's are here.
+    /// Sends heddle's datagrams first, so that none is in flight once the host's have arrived.
     fn expect_split(&self) {
         (0..COUNT).for_each(|_| self.send(self.mac, PUBLISHED));
         self.expect_at_own(COUNT);
@@ -162,7 +162,7 @@ impl Host {
         let packet = PacketBuilder::ethernet2([2, 0, 0, 0, 0, 9], to.0)
             .ipv4(PEER.octets(), HOST.octets(), 64)
             .udp(40_000, port);
-        // Without offloads.
+        // A virtio-net header without offloads.
         let mut frame = vec![0; size_of::<vnet::Header>()];
         packet.write(&mut frame, &[7; 100]).unwrap();
         let sent = rustix::net::send(&self.wire, &frame, rustix::net::SendFlags::empty()).unwrap();
@@ -170,7 +170,7 @@ impl Host {
     }
 }
 
-/// Datagrams that come until there are as many as expected, and those that are there beyond.
+/// Waits for `expected` datagrams, and also counts any further ones that are queued.
 fn arrived(socket: &UdpSocket, expected: u64) -> u64 {
     let mut buffer = [0; 2048];
     let mut count = 0;

@@ -7,14 +7,14 @@ use aws_lc_rs::aead::{
 use super::backend::Sealer;
 use super::{Cipher, ICV_LENGTH};
 
-/// Why sealing can't fail: the shortest limit is that of GCM, 64 GiB.
+/// Encryption cannot fail: the lowest length limit is GCM's 64 GiB.
 const SHORT_ENOUGH: &str = "a packet is shorter than what one nonce may seal";
 
-/// A key that AWS-LC holds, and wipes when it frees it.
+/// An expanded key, which AWS-LC wipes when it is freed.
 pub(super) struct Expanded(LessSafeKey);
 
 impl Expanded {
-    /// Nothing if the key's length is not the cipher's.
+    /// `None` if the key length does not match the cipher.
     pub(super) fn new(cipher: Cipher, key: &[u8]) -> Option<Self> {
         let key = UnboundKey::new(algorithm(cipher), key).ok()?;
         Some(Self(LessSafeKey::new(key)))

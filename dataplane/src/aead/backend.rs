@@ -123,7 +123,7 @@ impl fmt::Display for Backend {
 
 /// What a back-end does with a key that it has expanded.
 pub(super) trait Sealer {
-    /// Encrypts in place, and answers the ICV.
+    /// Encrypts in place, and returns the ICV.
     fn seal(&self, nonce: Nonce, aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH];
 
     /// Decrypts in place, and says whether the ICV holds. If not, what is in `text` is not to be used.

@@ -110,7 +110,7 @@ impl Expanded {
         Some(Self { key: data, seal, open })
     }
 
-    /// Seals or opens in place, and answers the ICV that the text should have.
+    /// Seals or opens in place, and returns the ICV that the text should have.
     #[inline(always)]
     fn process(
         &self,
@@ -121,8 +121,8 @@ impl Expanded {
     ) -> [u8; ICV_LENGTH] {
         let (mut context, mut icv) = (Context([0; _]), [0; ICV_LENGTH]);
         let place = text.as_mut_ptr();
-        // SAFETY: the key was expanded for these calls, on this processor. All else are references to
-        // what is as long as is said; the text may be read and written in one place.
+        // SAFETY: the key was expanded for these calls, on this processor. All else are references
+        // to what is as long as its stated length; the text may be read and written in one place.
         unsafe {
             process(
                 &raw const *self.key,

@@ -2,7 +2,7 @@
 
 use super::{Backend, Cipher, ICV_LENGTH, Key};
 
-/// What a document says that sealing gives.
+/// A published test vector.
 pub(super) struct KnownAnswer {
     pub(super) cipher: Cipher,
     key: &'static [u8],
@@ -14,14 +14,13 @@ pub(super) struct KnownAnswer {
     icv: [u8; ICV_LENGTH],
 }
 
-/// Bytes from their hexadecimal digits, when compiled.
+/// Decodes a hexadecimal string at compile time.
 macro_rules! hex {
     ($digits:literal) => {
         const { &bytes::<{ $digits.len() / 2 }>($digits) }
     };
 }
 
-/// The packets.
 pub(super) const PACKETS: [KnownAnswer; 3] = [
     // draft-mcgrew-gcm-test-01 section 4: an extended sequence number.
     KnownAnswer {
@@ -42,7 +41,7 @@ pub(super) const PACKETS: [KnownAnswer; 3] = [
         ),
         icv: *hex!("459018148f6cbe722fd04796562dfdb4"),
     },
-    // As above: a long key, a short sequence number.
+    // The same draft: a 256-bit key and a 32-bit sequence number.
     KnownAnswer {
         cipher: Cipher::Aes256Gcm,
         key: hex!("abbccddef00112233445566778899aababbccddef00112233445566778899aab"),
@@ -81,7 +80,7 @@ pub(super) const PACKETS: [KnownAnswer; 3] = [
 ];
 
 impl KnownAnswer {
-    /// Whether a back-end seals and opens the packet as published.
+    /// Whether a back-end encrypts and decrypts the packet as published.
     pub(super) fn holds(&self, backend: Backend) -> bool {
         let Ok(key) = Key::by(backend, self.cipher, self.key, self.salt) else { return false };
         let mut text = self.text.to_vec();

@@ -8,9 +8,8 @@
 //! change a key, allocate, lock or make a system call, except that AWS-LC allocates a thread's
 //! error queue at the first packet that fails authentication there.
 //!
-//! The back ends are AWS-LC, heddle's own AES-GCM for processors with VAES, and Intel's library with the
-//! feature `ipsec-mb`. When the first key is created, each runs known-answer tests, and the fastest
-//! correct one is used for all keys. A packet that fails authentication is wiped.
+//! The back-ends are heddle's own AES-GCM for processors with VAES, and AWS-LC; [`Backend::chosen`]
+//! selects one for all keys. A packet that fails authentication is wiped.
 
 use std::fmt;
 use std::str::FromStr;
@@ -39,7 +38,7 @@ pub const ICV_LENGTH: usize = 16;
 /// The salt, then the IV (RFC 4106 section 4, RFC 7634 section 2).
 type Nonce = [u8; 12];
 
-/// Which algorithm protects a security association.
+/// The AEAD algorithm of a security association.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Cipher {
@@ -52,7 +51,7 @@ pub enum Cipher {
 }
 
 impl Cipher {
-    /// All of them.
+    /// All supported ciphers.
     pub const ALL: [Self; 3] = [Self::Aes128Gcm, Self::Aes256Gcm, Self::ChaCha20Poly1305];
 
     /// Length of a key in bytes, without the salt.
@@ -74,7 +73,7 @@ impl fmt::Display for Cipher {
     }
 }
 
-/// A text that names no cipher.
+/// An unknown cipher name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("unknown cipher `{0}`: expected aes-128-gcm, aes-256-gcm or chacha20-poly1305")]
 pub struct UnknownCipher(pub String);
@@ -88,13 +87,13 @@ impl FromStr for Cipher {
     }
 }
 
-/// A key whose length is not its cipher's.
+/// A key whose length does not match its cipher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("a key of {cipher} has {} bytes, not {found}", cipher.key_length())]
 pub struct BadKey {
-    /// The cipher that it was for.
+    /// The cipher.
     pub cipher: Cipher,
-    /// The length that it has, in bytes.
+    /// The key's length, in bytes.
     pub found: usize,
 }
 
@@ -103,7 +102,6 @@ pub struct BadKey {
 #[error("integrity check failed")]
 pub struct AuthError;
 
-/// By its name.
 impl TryFrom<String> for Cipher {
     type Error = UnknownCipher;
 
@@ -118,8 +116,7 @@ impl From<Cipher> for String {
     }
 }
 
-/// An expanded key with its salt. It never shows what it holds, can't be copied, and is wiped when
-/// it goes.
+/// An expanded key with its salt. It cannot be printed or copied, and is wiped on drop.
 pub struct Key {
     cipher: Cipher,
     salt: Zeroizing<[u8; 4]>,
@@ -127,19 +124,17 @@ pub struct Key {
 }
 
 impl Key {
-    /// Expands `key`, which remains the caller's to wipe, by the [chosen](Backend::chosen) back-end.
+    /// Expands `key` with the [chosen](Backend::chosen) back-end. The caller must wipe `key`.
     ///
     /// # Errors
-    ///
     /// [`BadKey`] if its length is not [`Cipher::key_length`].
     pub fn new(cipher: Cipher, key: &[u8], salt: [u8; 4]) -> Result<Self, BadKey> {
         Self::by(Backend::chosen(), cipher, key, salt)
     }
 
-    /// As [`new`](Self::new), by a certain back-end; by AWS-LC if that one can't.
+    /// Like [`new`](Self::new), with a given back-end. Falls back to AWS-LC if that is unavailable.
     ///
     /// # Errors
-    ///
     /// As `new`.
     pub fn by(backend: Backend, cipher: Cipher, key: &[u8], salt: [u8; 4]) -> Result<Self, BadKey> {
         let bad = BadKey { cipher, found: key.len() };
@@ -147,26 +142,25 @@ impl Key {
         Ok(Self { cipher, salt: salt.into(), expanded })
     }
 
-    /// The algorithm that it is for.
+    /// The key's algorithm.
     pub fn cipher(&self) -> Cipher {
         self.cipher
     }
 
-    /// Whose code it is sealed and opened by.
+    /// The back-end that encrypts and decrypts with this key.
     pub fn backend(&self) -> Backend {
         self.expanded.backend()
     }
 
-    /// Encrypts `text` in place, and answers the ICV of it and of `aad`.
+    /// Encrypts `text` in place, and returns the ICV over it and `aad`.
     pub fn seal(&self, iv: [u8; 8], aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH] {
         self.expanded.sealer().seal(self.nonce(iv), aad, text)
     }
 
-    /// Decrypts `text` in place if `icv` is what sealing it and `aad` gave.
+    /// Verifies `icv` over `text` and `aad`, and decrypts `text` in place.
     ///
     /// # Errors
-    ///
-    /// [`AuthError`] if not; then `text` is all zeros.
+    /// [`AuthError`] if the ICV is wrong; `text` is then zeroed.
     pub fn open(
         &self,
         iv: [u8; 8],
@@ -181,8 +175,8 @@ impl Key {
         Err(AuthError)
     }
 
-    /// Written in the pieces in which it is read, 8 bytes and 4: a read that takes from two writes waits
-    /// until both are in the cache, and so would the whole packet.
+    /// Writes the nonce as 8 and 4 bytes, as the cipher reads it. A load that spans two stores
+    /// defeats store forwarding and would stall the packet.
     #[inline(always)]
     fn nonce(&self, iv: [u8; 8]) -> Nonce {
         let (salt, iv) = (u32::from_le_bytes(*self.salt), u64::from_le_bytes(iv));

@@ -1,5 +1,4 @@
 //! heddle's own AES-GCM, for processors with VAES and VPCLMULQDQ: two blocks per instruction.
-//! [`wide`] is the version for AVX-512.
 //!
 //! Carry-less multiplication is the bottleneck (on Zen 3 two cycles per product, the time of four
 //! AES rounds), so it has to run continuously: a part of sixteen blocks is hashed while a key
@@ -31,11 +30,11 @@ use crate::cpu::prefetch_lines;
 use aes::RoundKeys;
 use ghash::{Powers, Sum};
 
-/// Bytes of a block.
+/// The AES block size in bytes.
 const BLOCK: usize = 16;
 /// Two blocks, which one register holds.
 type Pair = [u8; 2 * BLOCK];
-/// Pairs between two reductions.
+/// Block pairs between two GHASH reductions.
 const PAIRS: usize = 8;
 type Part = [Pair; PAIRS];
 
@@ -52,8 +51,8 @@ struct Schedule {
 }
 
 impl Expanded {
-    /// Nothing if the cipher is not AES-GCM, the key has another length, or the processor lacks
-    /// an instruction.
+    /// `None` if the cipher is not AES-GCM, the key length is wrong, or the processor lacks an
+    /// instruction.
     pub(super) fn new(cipher: Cipher, key: &[u8]) -> Option<Self> {
         if !is_gcm_key(cipher, key) || !is_supported() {
             return None;
@@ -84,7 +83,7 @@ impl Schedule {
         self.powers.fill(_mm_shuffle_epi8(self.aes.encrypt(ZERO), REVERSE));
     }
 
-    /// Encrypts or decrypts in place. Answers the ICV that the text should have (NIST SP 800-38D, 7).
+    /// Encrypts or decrypts in place, and returns the computed ICV (NIST SP 800-38D, 7).
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn process<const SEAL: bool>(
         &self,
@@ -106,7 +105,7 @@ impl Schedule {
         let (parts, pairs): (&mut [Part], _) = pairs.as_chunks_mut();
         let blocks = 2 * pairs.len() + tail.len().div_ceil(BLOCK);
         let mut at = Powers::FIRST - blocks;
-        // The last product of the AAD's hash is made with the first of the text's.
+        // The last multiplication of the AAD's hash is combined with the first of the text's.
         let mut hash_at = at - 1;
         if !parts.is_empty() {
             (hash, hash_at) = (ghash::multiply(hash, self.powers.first()), at);
@@ -171,8 +170,8 @@ impl Schedule {
         sum.add(blocks, &self.powers, [at, at + 1]);
     }
 
-    /// The next pairs of the key stream, at least `count`. Something else is done meanwhile, in as many
-    /// steps as a part has pairs.
+    /// Generates at least `count` pairs of key stream. Calls `interleaved` between AES rounds, once
+    /// for each pair of a part.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn stream(
@@ -234,7 +233,7 @@ impl Schedule {
     }
 }
 
-/// Whether the processor has what is used here, and the kernel its registers.
+/// Whether the processor has the required instructions and the kernel saves their registers.
 pub(super) fn is_supported() -> bool {
     has!("aes") && has!("pclmulqdq") && has!("avx2") && has!("vaes") && has!("vpclmulqdq")
 }
@@ -248,7 +247,7 @@ fn is_same_icv(a: [u8; ICV_LENGTH], b: [u8; ICV_LENGTH]) -> bool {
     u128::from_ne_bytes(a) == u128::from_ne_bytes(b)
 }
 
-/// The hash of the AAD, but for its last product.
+/// The GHASH of the AAD, without its last multiplication.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
 fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
@@ -257,7 +256,7 @@ fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
         if index > 0 {
             hash = ghash::multiply(hash, hash_key);
         }
-        // Read as it was written, in words: see `Key::nonce`.
+        // Loads words as they were stored, for store forwarding: see `Key::nonce`.
         let next = match bytes.split_first_chunk() {
             Some((high, low)) => block(start_of_word(low), u64::from_be_bytes(*high)),
             None => block(0, start_of_word(bytes)),
@@ -267,16 +266,16 @@ fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
     hash
 }
 
-/// Does nothing at this place in the program. Compilers would take one pair through all rounds before the
-/// next, where each instruction has to wait for the one before.
+/// A compiler barrier. Without it, one pair goes through all rounds before the next, and each
+/// instruction waits for the previous one.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
 fn stay(pair: &mut __m256i) {
-    // SAFETY: there is no instruction in it.
+    // SAFETY: the assembly contains no instruction.
     unsafe { asm!("/* {} */", inout(ymm_reg) * pair, options(nomem, nostack, preserves_flags)) };
 }
 
-/// Encrypts or decrypts a pair; answers what is sealed of the two.
+/// XORs a pair with the key stream, and returns the ciphertext.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
 fn apply<const SEAL: bool>(pair: &mut Pair, key: __m256i) -> __m256i {
@@ -286,7 +285,8 @@ fn apply<const SEAL: bool>(pair: &mut Pair, key: __m256i) -> __m256i {
     if SEAL { after } else { before }
 }
 
-/// The same for less than a pair, of which `end` has the last bytes. Zeros follow in the answer.
+/// Like [`apply`] for less than a pair; `end` holds the text's last bytes. The result is
+/// zero-padded.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
 fn apply_to_tail<const SEAL: bool>(tail: &mut [u8], end: __m128i, key: __m256i) -> __m256i {
@@ -309,7 +309,7 @@ fn apply_to_tail<const SEAL: bool>(tail: &mut [u8], end: __m128i, key: __m256i) 
     }
 }
 
-/// Moves the last so many bytes of a block to its start, and zeros behind them.
+/// A shuffle that moves the last `length` bytes of a block to its start and zeroes the rest.
 #[inline(always)]
 fn shift(length: usize) -> __m128i {
     const FROM: [[u8; BLOCK]; 2] =
@@ -317,20 +317,20 @@ fn shift(length: usize) -> __m128i {
     window(&FROM, length)
 }
 
-/// So many bytes of ones.
+/// A mask of the first `length` bytes.
 #[inline(always)]
 fn mask(length: usize) -> __m128i {
     window(&[[0xff; BLOCK], [0; BLOCK]], length)
 }
 
-/// Of two blocks what begins so many bytes in front of the second.
+/// The 16 bytes that start `length` bytes before the second block.
 #[inline(always)]
 fn window(blocks: &[[u8; BLOCK]; 2], length: usize) -> __m128i {
     let window = blocks.as_flattened()[BLOCK - length..].first_chunk();
     window.map_or(ZERO, |window: &[u8; BLOCK]| transmute!(*window))
 }
 
-/// Writes less than a block, in pieces whose lengths are known.
+/// Writes less than a block, with fixed-size stores.
 #[inline(always)]
 fn write(mut place: &mut [u8], mut bytes: u128) {
     for length in [8, 4, 2, 1] {
@@ -342,7 +342,7 @@ fn write(mut place: &mut [u8], mut bytes: u128) {
     }
 }
 
-/// The last 16 bytes, or what there is with zeros in front.
+/// The last 16 bytes of the text, zero-padded in front if it is shorter.
 #[inline(always)]
 fn last_block(text: &[u8]) -> __m128i {
     text.last_chunk().map_or_else(
@@ -355,10 +355,10 @@ fn last_block(text: &[u8]) -> __m128i {
     )
 }
 
-/// Up to eight bytes as the first of a big-endian word.
+/// Loads up to eight bytes into the high end of a big-endian word.
 #[inline(always)]
 fn start_of_word(bytes: &[u8]) -> u64 {
-    // Of ESP's 12 bytes with an extended sequence number, the last.
+    // The common case: the last 4 bytes of ESP's 12-byte AAD with extended sequence numbers.
     if let Ok(bytes) = bytes.try_into() {
         return u64::from(u32::from_be_bytes(bytes)) << 32;
     }
@@ -375,12 +375,12 @@ fn block(low: u64, high: u64) -> __m128i {
 
 const ZERO: __m128i = transmute!([0_u64; 2]);
 const ZERO_PAIR: __m256i = transmute!([ZERO; 2]);
-/// For shuffles that reverse the bytes of blocks, or of the counter at their ends.
+/// Shuffle masks that reverse the bytes of a block, or of the counter at its end.
 const REVERSE: __m128i = transmute!([15_u8, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0]);
 const REVERSE_PAIR: __m256i = transmute!([REVERSE; 2]);
 const COUNTER: __m128i = transmute!([0_u8, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 14, 13, 12]);
 const COUNTER_PAIR: __m256i = transmute!([COUNTER; 2]);
-/// What is added to the counters of a pair.
+/// Increments for the two counters of a pair.
 const TO_ZERO_AND_ONE: __m256i = transmute!([0_i32, 0, 0, -1, 0, 0, 0, 0]);
 const PART_BLOCKS: __m256i = transmute!([0_u32, 0, 0, 16, 0, 0, 0, 16]);
 /// 2, 4, … 14 in the last byte of both blocks.

@@ -20,12 +20,12 @@ const ETHTOOL_SFEATURES: u32 = 0x3b;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
 const ETHTOOL_SCHANNELS: u32 = 0x3d;
 const ETH_SS_FEATURES: u32 = 4;
-/// Words of `struct ethtool_channels`: command, four limits, and the numbers for receiving, for
-/// sending, for other things, and for both.
+/// Words of `struct ethtool_channels`: the command, four maximums, and the rx, tx, other and
+/// combined counts.
 const CHANNELS_WORDS: usize = 9;
 /// Bytes of one feature's name with its padding (`ETH_GSTRING_LEN`).
 const STRING_BYTES: usize = 32;
-/// More features than any kernel has; it had 60 in 2025.
+/// An upper bound on the number of features; Linux had 60 in 2025.
 const MAX_FEATURES: u32 = 4096;
 /// Words of `struct ethtool_get_features_block`: available, requested, active, never changed.
 const GET_WORDS: usize = 4;
@@ -34,8 +34,7 @@ const SET_WORDS: usize = 2;
 /// Words in front of the blocks: command and number of blocks.
 const HEAD_WORDS: usize = 2;
 
-/// What [`set_offloads`] turns on and off: what lets a container's kernel send super-packets
-/// and partial checksums, and what lets it merge what it receives.
+/// The features that [`set_offloads`] switches: checksum offload, GSO and GRO.
 pub const OFFLOADS: [&str; 12] = [
     "tx-checksum-ipv4",
     "tx-checksum-ip-generic",
@@ -51,19 +50,18 @@ pub const OFFLOADS: [&str; 12] = [
     "rx-gro",
 ];
 
-/// What keeps VLAN tags beside the frames that a device sends, until hardware puts them in. A veth
-/// hands them over so, and an XDP program at its other end sees frames without a tag.
+/// Hardware VLAN tag insertion. With it a veth passes tags as metadata, so an XDP program on its
+/// peer sees untagged frames.
 pub const TAG_INSERTION: [&str; 2] = ["tx-vlan-hw-insert", "tx-vlan-stag-hw-insert"];
 
-/// What takes VLAN tags out of the frames that a device receives. An XDP program sees frames
-/// without a tag then.
+/// Hardware VLAN tag stripping. With it an XDP program sees untagged frames.
 pub const TAG_STRIPPING: [&str; 2] = ["rx-vlan-hw-parse", "rx-vlan-stag-hw-parse"];
 
-/// What makes a device merge received segments before its driver sees them. An XDP program gets
-/// frames of up to 64 KiB then, without their segment size.
+/// Hardware receive coalescing (LRO and hardware GRO). With it an XDP program gets frames of up to
+/// 64 KiB without their segment size.
 pub const MERGING: [&str; 2] = ["rx-lro", "rx-gro-hw"];
 
-/// What went wrong with a device's features or queues.
+/// An error of an ethtool request.
 #[derive(Debug, Error)]
 pub enum Error {
     /// The kernel refused an operation.
@@ -73,13 +71,13 @@ pub enum Error {
         operation: &'static str,
         /// The device's name.
         device: String,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
     /// A device's name must have 1 to 15 bytes and no NUL.
     #[error("`{0}` is not a valid network device name")]
     BadName(String),
-    /// This kernel knows no feature of this name.
+    /// The kernel has no feature of this name.
     #[error("unknown device feature `{0}`")]
     UnknownFeature(String),
 }
@@ -97,18 +95,18 @@ impl Error {
 pub struct Feature {
     /// The kernel's name for it, as `ethtool -k` shows it.
     pub name: String,
-    /// Whether it is in use.
+    /// Whether it is enabled.
     pub active: bool,
     /// Whether it can be switched: the driver allows it and it is not fixed.
     pub changeable: bool,
 }
 
-/// The queues that a device uses.
+/// A device's numbers of active queues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Queues {
-    /// Those by which it receives.
+    /// Receive queues.
     pub receive: u32,
-    /// Those by which it sends; some may be the same.
+    /// Transmit queues. Combined queues count in both.
     pub send: u32,
 }
 
@@ -133,8 +131,8 @@ pub fn features(device: &str) -> Result<Vec<Feature>, Error> {
     Ok(named.map(feature).collect())
 }
 
-/// Switches features by name. What the device can't do stays as it is, and what depends on
-/// another feature may change with it, as with `ethtool -K`: read the outcome with [`features`].
+/// Sets features by name. As with `ethtool -K`, unsupported ones stay unchanged and dependent ones
+/// may change too: read the result with [`features`].
 ///
 /// # Errors
 /// As [`features`]; [`Error::UnknownFeature`], and nothing is changed.
@@ -155,7 +153,7 @@ pub fn set_features(device: &str, wanted: &[(&str, bool)]) -> Result<(), Error> 
     request.exchange("set the features of", &mut words)
 }
 
-/// Turns all of [`OFFLOADS`] that the device can switch on or off.
+/// Enables or disables those [`OFFLOADS`] that are changeable.
 ///
 /// # Errors
 /// As [`features`].
@@ -163,7 +161,7 @@ pub fn set_offloads(device: &str, on: bool) -> Result<(), Error> {
     switch(device, &OFFLOADS, on)
 }
 
-/// Turns those of the named features on or off that the device can switch.
+/// Enables or disables those of the named features that are changeable.
 ///
 /// # Errors
 /// As [`features`].
@@ -174,7 +172,7 @@ pub fn switch(device: &str, names: &[&str], on: bool) -> Result<(), Error> {
     set_features(device, &wanted)
 }
 
-/// Those of the named features that are in use.
+/// The enabled features among `names`.
 ///
 /// # Errors
 /// As [`features`].
@@ -184,8 +182,8 @@ pub fn active<'n>(device: &str, names: &[&'n str]) -> Result<Vec<&'n str>, Error
     Ok(names.iter().filter(active).copied().collect())
 }
 
-/// The queues that a device in the calling thread's namespace uses, or `None` if its driver can't
-/// say. It may have more.
+/// The active queues of a device in the calling thread's namespace, or `None` if its driver does
+/// not report them. More may be allocated.
 ///
 /// # Errors
 /// As [`features`].
@@ -200,10 +198,11 @@ pub fn queues(device: &str) -> Result<Option<Queues>, Error> {
     }
 }
 
-/// Has a device use so many queues for receiving and for sending, whose driver counts them apart.
+/// Sets the numbers of active queues, for drivers that count receive and transmit queues
+/// separately.
 ///
 /// # Errors
-/// As [`features`]; `EINVAL` if it has not so many, or is in a state that forbids it.
+/// As [`features`]; `EINVAL` if the device has fewer queues, or its state forbids the change.
 pub fn set_queues(device: &str, queues: Queues) -> Result<(), Error> {
     let request = Request::new(device)?;
     let mut words = channels(&request)?;
@@ -229,7 +228,7 @@ struct InterfaceRequest {
 
 const _: () = assert!(size_of::<InterfaceRequest>() == size_of::<libc::ifreq>());
 
-/// A socket to ask by, and the device in question.
+/// A socket for the ioctl, and the device's name.
 struct Request<'a> {
     socket: OwnedFd,
     device: &'a str,
@@ -272,7 +271,7 @@ impl<'a> Request<'a> {
         Ok(words[4].min(MAX_FEATURES))
     }
 
-    /// Gives the kernel a command with its arguments, and takes its answer in the same place.
+    /// Runs a command. The kernel writes its result into `words`.
     fn exchange(&self, operation: &'static str, words: &mut [u32]) -> Result<(), Error> {
         let request = InterfaceRequest { name: self.name, data: words.as_mut_ptr(), rest: [0; 2] };
         // SAFETY: the request has the layout of `struct ifreq`, and its pointer stays valid for

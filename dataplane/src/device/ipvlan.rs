@@ -17,11 +17,11 @@ static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/ipvlan.o");
 /// An endpoint or a gateway whose MAC address is translated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Station {
-    /// The tag of its frames on the wire.
+    /// The VLAN of its frames on the wire.
     pub vlan: Option<Vid>,
     /// Its own MAC address.
     pub mac: MacAddr,
-    /// The IP addresses by which incoming frames are recognised as its own.
+    /// The IP addresses that identify its incoming frames.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -33,11 +33,8 @@ struct Key {
     address: [u8; 16],
 }
 
-/// Translates the addresses of these stations on `parent`, in place of those of an earlier call with
-/// the same `handle`. [`Netlink::remove_classifiers`] ends it.
-///
-/// # Errors
-/// [`Error`].
+/// Translates the MAC addresses of `stations` on `parent`, replacing an earlier call with the same
+/// `handle`. [`Netlink::remove_classifiers`] undoes it.
 pub fn attach(
     netlink: &mut Netlink,
     parent: &Link,
@@ -71,7 +68,7 @@ mod tests {
     use super::*;
     use crate::device::netns::tests::Guard;
 
-    /// Its object has a `.rodata` section, which is no map.
+    /// The object has a `.rodata` section, which must not be loaded as a map.
     #[test]
     fn the_kernel_accepts_both_programs() {
         let guard = Guard::new();

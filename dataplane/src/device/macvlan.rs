@@ -1,5 +1,5 @@
-//! Bridges between heddle's stations on a parent and the host's macvlan devices there. Two tc programs
-//! do it (`dataplane/xdp/macvlan.c`), and stay when heddle exits.
+//! Bridges between heddle's endpoints on a parent and the host's macvlan devices there. Two tc
+//! programs do it (`dataplane/xdp/macvlan.c`), and stay when heddle exits.
 
 use aya::include_bytes_aligned;
 use zerocopy::{Immutable, IntoBytes};
@@ -9,12 +9,12 @@ pub use super::tc::Error;
 use crate::bpf::Object;
 use crate::ids::MacAddr;
 
-/// The most macvlan devices of one parent that receive the stations' multicast.
+/// The maximum number of macvlan devices per parent that receive the endpoints' multicast.
 pub const MAX_DEVICES: u16 = 64;
 
 static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/macvlan.o");
 
-/// In the map, in place of a device's index.
+/// The map value for a MAC address of heddle's, instead of a device index.
 const STATION: u32 = 0;
 
 #[derive(IntoBytes, Immutable)]
@@ -24,11 +24,8 @@ struct Key {
     position: u16,
 }
 
-/// Bridges between `stations` and `devices`, each with its index, on the parent with this index. It
-/// replaces an earlier call with the same `handle`. [`Netlink::remove_classifiers`] ends it.
-///
-/// # Errors
-/// [`Error`].
+/// Bridges between heddle's `macs` and the macvlan `devices` (index and MAC) on a parent, replacing
+/// an earlier call with the same `handle`. [`Netlink::remove_classifiers`] undoes it.
 pub fn attach(
     netlink: &mut Netlink,
     parent: u32,

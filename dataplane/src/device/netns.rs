@@ -18,7 +18,7 @@ use thiserror::Error;
 
 use super::netlink::{self, Netlink};
 
-/// Where named namespaces are bound, as iproute2 has it.
+/// The directory of named namespaces, as in iproute2.
 pub const RUN_DIR: &str = "/run/netns";
 
 /// The namespace of the calling thread.
@@ -30,7 +30,7 @@ const NSFS_MAGIC: u64 = 0x6e73_6673;
 /// The index of `lo`, which the kernel gives it in every namespace.
 const LOOPBACK: u32 = 1;
 
-/// What went wrong with a namespace.
+/// An error of a network namespace operation.
 #[derive(Debug, Error)]
 pub enum Error {
     /// The kernel refused a step.
@@ -40,14 +40,14 @@ pub enum Error {
         operation: &'static str,
         /// The namespace's file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// The file is there, but no namespace is bound to it: it was deleted halfway, or is
-    /// something else.
+    /// The file exists, but no namespace is mounted on it: its removal was interrupted, or it is
+    /// another file.
     #[error("{} is not a network namespace", .0.display())]
     NotNamespace(PathBuf),
-    /// A name for a new namespace that can't be a file's name.
+    /// The name is not a valid file name.
     #[error("`{0}` is not a valid network namespace name: it must be a plain file name")]
     BadName(String),
     /// The namespace's loopback device could not be set up.
@@ -55,7 +55,7 @@ pub enum Error {
     Loopback {
         /// The namespace's file.
         path: PathBuf,
-        /// What rtnetlink said.
+        /// The netlink error.
         source: netlink::Error,
     },
 }
@@ -66,23 +66,23 @@ impl Error {
         matches!(self, Self::Refused { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Whether there is no such namespace any more: its file does not exist, or nothing is bound to it.
+    /// Whether the namespace is gone: its file is missing, or nothing is mounted on it.
     pub fn is_gone(&self) -> bool {
         self.is_not_found() || matches!(self, Self::NotNamespace(_))
     }
 }
 
-/// What tells a namespace from every other that exists at the same time. The kernel may give
-/// the numbers of a namespace that has ended to a new one, so compare while one of them is open.
+/// Identifies a namespace. The kernel reuses the numbers of destroyed namespaces, so compare only
+/// while one of the two is open.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Identity {
-    /// The device number of the kernel's file system of namespaces.
+    /// The device number of nsfs.
     pub device: u64,
-    /// The namespace's inode in it.
+    /// The namespace's inode number.
     pub inode: u64,
 }
 
-/// An open network namespace. It lives at least as long as this value, even if its name goes.
+/// An open network namespace. It lives at least as long as this value, even if its name is removed.
 #[derive(Debug)]
 pub struct Netns {
     fd: OwnedFd,
@@ -114,7 +114,7 @@ impl Netns {
         Self::open(OWN)
     }
 
-    /// Makes a namespace called `name`, as `ip netns add` does, and sets its `lo` up.
+    /// Creates a named namespace, as `ip netns add` does, and brings up its `lo`.
     ///
     /// # Errors
     /// [`Error::BadName`]; [`Error::Refused`], with `AlreadyExists` if the name is taken;
@@ -129,14 +129,14 @@ impl Netns {
         let made = bind_new_namespace(&path).and_then(|()| Self::open(&path));
         let made = made.and_then(|namespace| namespace.set_loopback_up().map(|()| namespace));
         if made.is_err() {
-            // The first error is what matters; the rest of the way back is a best effort.
+            // The clean-up is best effort; the first error is reported.
             let _ = Self::remove(name);
         }
         made
     }
 
-    /// Removes the name of a namespace, as `ip netns delete` does. The namespace itself ends
-    /// when nobody is inside it and nobody holds it open.
+    /// Removes a namespace's name, as `ip netns delete` does. The namespace is destroyed when no
+    /// thread or descriptor refers to it.
     ///
     /// # Errors
     /// [`Error::Refused`], with `NotFound` if there is no such name.
@@ -155,15 +155,14 @@ impl Netns {
     /// The namespace's identity, see [`identity_of`].
     ///
     /// # Errors
-    /// [`Error::Refused`] if the kernel can't say.
+    /// [`Error::Refused`] if fstat(2) fails.
     pub fn identity(&self) -> Result<Identity, Error> {
         let found = fstat(&self.fd).map_err(|e| refused("inspect", &self.path)(e.into()))?;
         Ok(Identity { device: found.st_dev, inode: found.st_ino })
     }
 
-    /// Runs `work` inside the namespace, on a thread of its own, and waits for it. Sockets and
-    /// devices that `work` opens belong to the namespace also afterwards. A panic of `work`
-    /// goes on in the caller.
+    /// Runs `work` on a new thread inside the namespace, and waits for it. Sockets and devices that
+    /// it opens stay in the namespace. A panic propagates to the caller.
     ///
     /// # Errors
     /// [`Error::Refused`] if the thread can't be started or can't enter.
@@ -174,7 +173,7 @@ impl Netns {
         })
     }
 
-    /// Moves the calling thread into the namespace, for good: for a thread that stays inside.
+    /// Moves the calling thread into the namespace permanently.
     ///
     /// # Errors
     /// [`Error::Refused`] without `CAP_SYS_ADMIN`.
@@ -183,7 +182,7 @@ impl Netns {
             .map_err(|e| refused("enter", &self.path)(e.into()))
     }
 
-    /// Sets the namespace's `lo` up.
+    /// Brings up the namespace's `lo`.
     ///
     /// # Errors
     /// As [`Netns::run`]; [`Error::Loopback`].
@@ -199,8 +198,8 @@ impl AsFd for Netns {
     }
 }
 
-/// The identity of the namespace that a name or path leads to now: compared with
-/// [`Netns::identity`] of an open one, it shows that a namespace was deleted or made anew.
+/// The identity of the namespace that a name or path currently refers to. Comparing it with
+/// [`Netns::identity`] detects that a namespace was deleted or recreated.
 ///
 /// # Errors
 /// [`Error::Refused`], with `NotFound` if the name is gone.
@@ -220,9 +219,9 @@ fn refused(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Er
     move |source| Error::Refused { operation, path: path.to_owned(), source }
 }
 
-/// Makes the directory of names a shared mount, so that a name removed here also goes from
-/// mount namespaces that were copied from ours; otherwise they would keep the namespace alive.
-/// The lock is the one that iproute2 takes.
+/// Makes [`RUN_DIR`] a shared mount, so that removing a name propagates to copies of this mount
+/// namespace, which would otherwise keep the network namespace alive. It takes the same lock as
+/// iproute2.
 fn share_run_dir() -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o755).create(RUN_DIR)?;
     let directory = fs::File::open(RUN_DIR)?;
@@ -258,8 +257,8 @@ pub fn isolated<R: Send>(work: impl FnOnce() -> R + Send) -> Result<R, Error> {
     })
 }
 
-/// Runs `work` on a new thread, because a thread that has changed its namespace is of no use
-/// to anyone else, and waits for it.
+/// Runs `work` on a new thread and waits for it. A thread that has changed its namespace cannot be
+/// reused.
 fn on_a_thread<R: Send>(
     path: &Path,
     work: impl FnOnce() -> Result<R, Error> + Send,
@@ -279,7 +278,7 @@ pub(crate) mod tests {
     use std::process;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    /// A namespace of a test, removed with its guard.
+    /// A temporary namespace, removed on drop.
     pub(crate) struct Guard {
         pub(crate) netns: Netns,
     }

@@ -23,14 +23,13 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// Delivers what arrives for `address` in `netns` to a bound UDP socket and a listening TCP
-    /// socket of that namespace. This overrides sockets bound to the port, and earlier redirects.
+    /// Delivers packets for `address` in `netns` to a bound UDP socket and a listening TCP socket
+    /// of that namespace. This overrides sockets bound to the port, and earlier redirects.
     ///
     /// Accepted connections have `address` as their local address. Datagrams sent through `udp` do
     /// not: they have the port that it is bound to.
     ///
     /// # Errors
-    ///
     /// Those of bpf(2): the kernel lacks the feature, the caller lacks privileges, or the namespace
     /// has 64 programs.
     pub fn attach(

@@ -9,10 +9,10 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 /// namespace (`real_num_tx_queues`). An AF_XDP socket in copy mode silently sends nothing on a queue
 /// beyond them. ethtool reports more where the driver adds queues for XDP, as virtio-net does.
 ///
-/// `/sys` shows the namespace of whoever mounted it, so this reads a detached mount of its own.
+/// `/sys` shows the namespace in which it was mounted, so this reads a new detached mount.
 ///
 /// # Errors
-/// The kernel's: without `CAP_SYS_ADMIN`, or if there is no such device.
+/// The kernel's error: without `CAP_SYS_ADMIN`, or if there is no such device.
 pub fn transmit_queues(device: &str) -> io::Result<u32> {
     let context = fsopen("sysfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;

@@ -15,13 +15,13 @@ use crate::pipeline::{Egress, Pipeline};
 /// Returns a packet's layers if it is to be mirrored.
 pub type MirrorFilter = Box<dyn Fn(&Packet) -> Option<Layers> + Send>;
 
-/// What of a port's packets is copied, and where to.
+/// A port mirror: its destination and its filter.
 pub struct Mirror {
-    /// By which port copies leave.
+    /// The egress of the copies.
     pub to: Egress,
-    /// Bytes of a copy, at most.
+    /// The maximum length of a copy, in bytes.
     pub snaplen: usize,
-    /// Which packets are.
+    /// Selects the packets to copy.
     pub pick: MirrorFilter,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct QueueMirror {
 }
 
 impl QueueMirror {
-    /// Copies those of `packets` that are wanted.
+    /// Copies the packets that the filter selects.
     pub(super) fn reflect(&mut self, packets: &[Packet], pool: &mut Pool, counters: &PortCounters) {
         for packet in packets {
             let Some(layers) = (self.mirror.pick)(packet) else { continue };
@@ -54,12 +54,13 @@ impl QueueMirror {
     fn copy(&mut self, packet: &Packet, layers: Layers, pool: &mut Pool) -> Result<(), Reason> {
         let data = packet.data();
         let shown = data.len().min(self.mirror.snaplen);
-        // As what goes back to where it came from, which no rules of that port are about.
+        // The copy has the destination as its ingress port, like a reply, so that port's ACLs do
+        // not apply.
         let mut copy = Packet::holding(pool, self.mirror.to.port, &data[..shown])?;
         if shown == data.len() {
             (copy.offload, copy.layers) = (packet.offload, layers);
         } else {
-            // Nobody can complete the rest of it.
+            // The offloads of a truncated copy cannot be completed.
             copy.offload = Offload::PLAIN;
         }
         match self.ring.push(WorkerMessage::Transmit(self.mirror.to, copy)) {
@@ -73,7 +74,7 @@ impl QueueMirror {
 }
 
 impl<P: Pipeline> Engine<P> {
-    /// Has copies made of what comes in and leaves by our queue of a port, or no longer.
+    /// Starts or stops mirroring both directions of this worker's queue of a port.
     pub fn mirror(&mut self, port: PortId, mirror: Option<Mirror>) {
         let is_in_use =
             |ring: &mut Consumer<WorkerMessage>| !(ring.is_abandoned() && ring.is_empty());

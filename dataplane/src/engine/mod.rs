@@ -33,22 +33,21 @@ use queue::{Queue, Sender, Slot};
 pub use restart::QueueHandoff;
 pub use rings::{Punted, RingSender, Rings, WorkerMessage};
 
-/// Packets of one batch at most, and of one transmit array before it is flushed.
+/// The maximum number of packets in a batch, and in a transmit array before it is flushed.
 pub const BATCH: usize = 256;
 
-/// Packets that are classified before they are walked: with their rows they fit into a
-/// first-level cache of 32 KiB.
+/// Packets per call of [`Pipeline::decide`]: with their table rows they fit a 32 KiB L1 cache.
 const PART: usize = 64;
 
-/// Which worker transmits by a port.
+/// Where a port's packets are transmitted.
 pub enum Placement {
-    /// This worker, by this queue.
+    /// On this queue of this worker.
     Here(Box<dyn Port>),
-    /// The one worker that has the port's only queue.
+    /// On the worker that has the port's only queue.
     At(WorkerId),
-    /// heddle's own host stack: the gateway's port of a network.
+    /// To heddle's host stack: the port is a network's gateway.
     Host,
-    /// Whoever has that port, by its queue: a tunnel's packets leave by the underlay's.
+    /// On another port's queue: a tunnel transmits on the underlay port.
     Through(PortId),
 }
 
@@ -60,9 +59,9 @@ pub struct Engine<P> {
     /// Ports whose transmit array is not empty.
     dirty: Vec<PortId>,
     neighbours: Rings,
-    /// The port that tunnels lead through, if there are any.
+    /// The underlay port, if there are tunnels.
     underlay: Option<PortId>,
-    /// Of the batch at hand, in its order; empty between batches.
+    /// The verdicts of the current batch, in order; empty between batches.
     verdicts: Vec<Verdict>,
     /// Scratch space for the segments of a GSO packet.
     segments: Vec<Packet>,
@@ -84,7 +83,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Puts a port in its place. An earlier holder of the number must have been detached.
+    /// Attaches a port. An earlier port with the same number must have been detached.
     pub fn attach(&mut self, port: PortId, place: Placement, counters: Arc<PortCounters>) {
         if self.slots.len() <= port.index() {
             self.slots.resize_with(port.index() + 1, || None);
@@ -95,8 +94,8 @@ impl<P: Pipeline> Engine<P> {
         self.slots[port.index()] = Some(Slot { counters, place: place.into() });
     }
 
-    /// Takes a port out; what waits in its transmit array is sent first. The answer is the queue
-    /// that was ours: to be closed by somebody who can wait, see [`Port::close`].
+    /// Flushes and detaches a port, and returns this worker's queue of it. A thread that may block
+    /// must close the queue: see [`Port::close`].
     #[must_use]
     pub fn detach(&mut self, port: PortId) -> Option<Box<dyn Port>> {
         self.flush();
@@ -108,7 +107,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Takes a port out and closes its queue, for who has nothing to do meanwhile.
+    /// Detaches a port and closes its queue, which may block.
     pub fn close(&mut self, port: PortId) {
         let mut frames = Vec::new();
         if let Some(queue) = self.detach(port) {
@@ -117,7 +116,7 @@ impl<P: Pipeline> Engine<P> {
         frames.into_iter().for_each(|frame| self.pool.give(frame));
     }
 
-    /// The queue of a port that is ours.
+    /// This worker's queue of a port.
     pub fn queue(&self, port: PortId) -> Option<&dyn Port> {
         match self.slots.get(port.index())? {
             Some(Slot { place: Sender::Queue(queue), .. }) => Some(&*queue.port),
@@ -132,17 +131,17 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// The decisions.
+    /// The pipeline.
     pub fn pipeline(&mut self) -> &mut P {
         &mut self.pipeline
     }
 
-    /// The packet memory.
+    /// This worker's frame pool.
     pub fn pool(&mut self) -> &mut Pool {
         &mut self.pool
     }
 
-    /// Takes up to `budget` frames from one of our ports into `batch`.
+    /// Receives up to `budget` frames from a port into `batch`.
     pub fn receive(
         &mut self,
         port: PortId,
@@ -162,8 +161,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Takes a batch that came in by `port` through the pipeline; afterwards `batch` is empty, and
-    /// what is to leave waits in transmit arrays for [`Engine::flush`].
+    /// Runs a batch from `port` through the pipeline and empties it. Outgoing packets wait in the
+    /// transmit arrays for [`Engine::flush`].
     #[inline]
     pub fn process(&mut self, port: PortId, batch: &mut Vec<Packet>, now: Nanos) {
         self.pipeline.begin(now);
@@ -174,7 +173,7 @@ impl<P: Pipeline> Engine<P> {
         self.run(batch);
     }
 
-    /// Does what other workers have asked for. Answers whether there was anything.
+    /// Processes held packets and messages from other workers. Returns whether there were any.
     pub fn run_errands(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         let mut busy = self.walk_held(batch, now);
         for index in 0..self.neighbours.from.len() {
@@ -198,12 +197,12 @@ impl<P: Pipeline> Engine<P> {
         busy
     }
 
-    /// When [`Engine::run_errands`] will walk the packets that are held, if there are any.
+    /// When [`Engine::run_errands`] will process the held packets, if there are any.
     pub fn held_until(&self) -> Option<Nanos> {
         (!self.neighbours.held.is_empty()).then(|| self.pipeline.held_until())
     }
 
-    /// Walks the held packets again if they are due. Returns whether it has.
+    /// Processes the held packets again if they are due, and returns whether it did.
     fn walk_held(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         if self.held_until().is_none_or(|due| now < due) {
             return false;
@@ -247,7 +246,7 @@ impl<P: Pipeline> Engine<P> {
         self.complete();
     }
 
-    /// Has the pipeline complete what leaves by tunnels, with the tables by which it was emitted.
+    /// Completes pending tunnel packets, with the same tables that emitted them.
     #[inline(always)]
     fn complete(&mut self) {
         if let Some(underlay) = self.underlay
@@ -258,14 +257,14 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// On its own, so that the walk's registers are not shared with what is around it.
+    /// Not inlined, so that the pipeline does not compete with its caller for registers.
     #[inline(never)]
     fn run_untraced(&mut self, batch: &mut Vec<Packet>) {
         self.decide::<Untraced>(batch);
         self.dispose(batch);
     }
 
-    /// Packet by packet, so that what is told of one is not mixed with what is told of another.
+    /// One packet at a time, so that the traces of packets do not interleave.
     #[cold]
     #[inline(never)]
     fn run_traced(&mut self, batch: &mut Vec<Packet>) {
@@ -276,8 +275,8 @@ impl<P: Pipeline> Engine<P> {
         });
     }
 
-    /// Decides, in parts whose prefetched lines stay in the first-level cache. Packets are walked
-    /// where they are and moved once, when it is known where to.
+    /// Decides in parts whose prefetched lines stay in the L1 cache. Packets are processed in place
+    /// and moved once, after the verdict.
     #[inline(always)]
     fn decide<T: Trace>(&mut self, batch: &mut [Packet]) {
         let entry = batch.first().map(|packet| packet.in_port);
@@ -289,8 +288,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Counts what has come in by tunnels, beside the port that they lead through: packets that
-    /// have been decided know which tunnel that was.
+    /// Counts decapsulated packets on their tunnel port, in addition to the underlay port. After
+    /// the decision, `in_port` is the tunnel.
     #[inline(never)]
     fn note_arrivals(&self, batch: &[Packet]) {
         for run in batch.chunk_by(|packet, next| packet.in_port == next.in_port) {
@@ -302,7 +301,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Carries out the verdicts: for runs of packets with the same way out together.
+    /// Executes the verdicts. Consecutive packets with the same egress are sent together.
     #[inline(always)]
     fn dispose(&mut self, batch: &mut Vec<Packet>) {
         let mut verdicts = std::mem::take(&mut self.verdicts);
@@ -327,8 +326,8 @@ impl<P: Pipeline> Engine<P> {
         self.verdicts = verdicts;
     }
 
-    /// Sends up to `count` packets that a queue of this worker takes as they are. Returns how many it
-    /// has consumed.
+    /// Sends up to `count` packets that a local queue accepts without software offloads. Returns
+    /// how many it consumed.
     #[inline(never)]
     fn send_run(&mut self, egress: Egress, packets: &mut Drain<'_>, count: usize) -> usize {
         let tunnel = match self.slots.get(egress.port.index()) {
@@ -359,7 +358,7 @@ impl<P: Pipeline> Engine<P> {
 
     #[inline(always)]
     fn dispatch<T: Trace>(&mut self, verdict: Verdict, packet: Packet) {
-        // By far the most frequent verdict is asked for first: a jump table costs more.
+        // Tests the most frequent verdict first: a jump table costs more.
         match verdict {
             Verdict::Forward(egress) => self.send::<T>(egress, packet),
             other => self.dispatch_other::<T>(other, packet),
@@ -377,7 +376,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Sends a packet by one port: as it is where the port takes it, else settled before.
+    /// Sends a packet on one port, with software offloads where the port needs them.
     #[inline(always)]
     fn send<T: Trace>(&mut self, egress: Egress, packet: Packet) {
         if let Some(Some(Slot { counters, place: Sender::Queue(queue) })) =
@@ -398,7 +397,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Takes the last packet of a transmit array out again: it can't leave.
+    /// Removes the last packet of a transmit array after `emit` has dropped it.
     #[cold]
     #[inline(never)]
     fn retract(&mut self, port: PortId, verdict: Verdict) {
@@ -411,7 +410,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Sends what has no queue of ours, or one that does not take it as it is.
+    /// Sends a packet whose port has no local queue, or needs software offloads.
     #[inline(never)]
     fn send_elsewhere<T: Trace>(&mut self, egress: Egress, packet: Packet) {
         let Some(Some(slot)) = self.slots.get(egress.port.index()) else {
@@ -427,13 +426,13 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Sends a packet that is emitted for a tunnel by the port that tunnels lead through.
+    /// Sends a tunnel's packet on the underlay port.
     fn tunnel<T: Trace>(&mut self, through: PortId, egress: Egress, packet: Packet) {
         let Some(Some(slot)) = self.slots.get_mut(through.index()) else {
             return self.lose::<T>(drops::NO_QUEUE, packet);
         };
         match &mut slot.place {
-            // What a device could settle is inside, where it does not look.
+            // The device's offloads do not reach the inner packet.
             Sender::Queue(queue) if Accepted::NO_OFFLOADS.contains(packet.offload) => {
                 if queue.transmit.len() == BATCH {
                     queue.complete(&mut self.pipeline);
@@ -457,7 +456,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Counts packets that have left by a tunnel, beside the port that it leads through.
+    /// Counts transmitted packets on their tunnel port, in addition to the underlay port.
     fn sent(&self, tunnel: PortId, (packets, bytes): (u64, u64)) {
         if let Some(counters) = self.counters(tunnel) {
             counters.tx_packets.add(packets);
@@ -465,8 +464,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Gives a packet to the host stack, whose port in the network is `to`: from there on that
-    /// number says which network the packet belongs to, and beside it stands where it came from.
+    /// Passes a packet to the host stack. `to`, the stack's port in the network, replaces `in_port`
+    /// to identify the network; the ingress port is passed separately.
     fn punt<T: Trace>(&mut self, to: PortId, mut packet: Packet) {
         let Some(host) = &mut self.neighbours.host else {
             return self.lose::<T>(drops::NO_HOST_STACK, packet);
@@ -488,7 +487,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Discards a packet for a reason that the pipeline does not know yet.
+    /// Drops a packet, and reports the reason to the pipeline.
     #[cold]
     #[inline(never)]
     fn lose<T: Trace>(&mut self, reason: Reason, packet: Packet) {
@@ -503,7 +502,6 @@ impl<P: Pipeline> Engine<P> {
         self.pool.give(packet.into_frame());
     }
 
-    /// Counts a packet that goes no further.
     fn miss(&mut self, reason: Reason, in_port: PortId) {
         if let Some(counters) = self.counters(in_port) {
             counters.drops.of(reason).add(1);
@@ -520,7 +518,7 @@ fn bytes(packets: &[Packet]) -> u64 {
     packets.iter().map(|packet| packet.len() as u64).sum()
 }
 
-/// The reason in a verdict that ended an emission.
+/// The drop reason in a verdict from `emit`.
 fn reason_of(verdict: Verdict) -> Reason {
     match verdict {
         Verdict::Drop(reason) => reason,

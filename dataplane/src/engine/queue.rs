@@ -11,13 +11,13 @@ use crate::offload::{Accepted, Capabilities};
 use crate::pipeline::Pipeline;
 use crate::port::Port;
 
-/// A port's place and counters.
+/// A port's placement and counters.
 pub(super) struct Slot {
     pub(super) counters: Arc<PortCounters>,
     pub(super) place: Sender,
 }
 
-/// Who sends by the port.
+/// The engine's form of a [`Placement`].
 pub(super) enum Sender {
     Queue(Box<Queue>),
     At(WorkerId),
@@ -36,20 +36,20 @@ impl From<Placement> for Sender {
     }
 }
 
-/// A port's queue of this worker, with what waits to be sent by it.
+/// This worker's queue of a port, with its transmit array.
 pub(super) struct Queue {
     pub(super) port: Box<dyn Port>,
     pub(super) takes: Capabilities,
-    /// The same, for the test that every packet passes.
+    /// The capabilities as a bit table, for the per-packet test.
     pub(super) accepted: Accepted,
     pub(super) transmit: Vec<Packet>,
-    /// How many of `transmit`, from the first on, the pipeline has completed.
+    /// The number of leading packets in `transmit` that the pipeline has completed.
     complete: usize,
     /// Bytes in `transmit`.
     pub(super) bytes: u64,
     /// Whether the port is listed as dirty.
     pub(super) dirty: bool,
-    /// Who copies what comes in and leaves, if anybody does.
+    /// The port's mirror, if any.
     pub(super) reflector: Option<Box<QueueMirror>>,
 }
 
@@ -68,7 +68,7 @@ impl Queue {
         }
     }
 
-    /// Appends a packet; answers where it is now.
+    /// Appends a packet, and returns a reference to it.
     #[inline(always)]
     pub(super) fn push(
         &mut self,
@@ -88,7 +88,7 @@ impl Queue {
         }
     }
 
-    /// Has the pipeline complete what it has not.
+    /// Completes the packets that were added since the last call.
     #[inline(always)]
     pub(super) fn complete(&mut self, pipeline: &mut impl Pipeline) {
         if self.complete < self.transmit.len() {

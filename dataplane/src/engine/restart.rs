@@ -14,7 +14,7 @@ use crate::time::Nanos;
 /// The state of a queue that the new process takes over in a hot restart.
 #[derive(Debug)]
 pub struct QueueHandoff {
-    /// Of which port it is.
+    /// The queue's port.
     pub port: PortId,
     /// Copies of its [descriptors](crate::port::Port::descriptors).
     pub files: Vec<OwnedFd>,
@@ -23,8 +23,9 @@ pub struct QueueHandoff {
 }
 
 impl<P: Pipeline> Engine<P> {
-    /// Finishes what has been taken from devices and what others have asked for, and takes nothing more.
-    /// Answers whether there was anything: others may have been given something by it.
+    /// Processes the packets that ports have buffered and other workers have handed off, without
+    /// receiving more. Returns whether there were any, in which case other workers may have got new
+    /// ones.
     pub fn finish(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         let mut busy = false;
         for port in (0..=u16::MAX).map(PortId).take(self.slots.len()) {
@@ -42,11 +43,11 @@ impl<P: Pipeline> Engine<P> {
         busy
     }
 
-    /// What another process needs to go on with our queues; a queue with which nobody can is left out.
+    /// The state that a new process needs to take over this worker's queues. Queues that cannot be
+    /// handed off are omitted.
     ///
     /// # Errors
-    ///
-    /// The system's, when it has no descriptor left.
+    /// If the process is out of file descriptors.
     pub fn bequests(&self) -> io::Result<Vec<QueueHandoff>> {
         let ports = (0..=u16::MAX).map(PortId);
         let queues =
@@ -65,11 +66,10 @@ impl<P: Pipeline> Engine<P> {
         bequests.filter(can_be_had).collect()
     }
 
-    /// Copies of the descriptors of one of our queues.
+    /// Duplicates the descriptors of this worker's queue of a port.
     ///
     /// # Errors
-    ///
-    /// The system's, when it has no descriptor left.
+    /// If the process is out of file descriptors.
     pub fn descriptors(&self, port: PortId) -> io::Result<Vec<OwnedFd>> {
         let Some(Some(Slot { place: Sender::Queue(queue), .. })) = self.slots.get(port.index())
         else {
@@ -78,7 +78,7 @@ impl<P: Pipeline> Engine<P> {
         queue.port.descriptors().iter().map(|one| one.try_clone_to_owned()).collect()
     }
 
-    /// Goes on with our queues, and with packet memory, after another process has had them.
+    /// Resumes with the queues and packet memory after another process has used them.
     pub fn resume(&mut self, ledger: &Ledger, lent: &Lent, left: Reclaim) {
         self.pool.take_over(ledger, left);
         for slot in self.slots.iter_mut().flatten() {

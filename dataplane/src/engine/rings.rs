@@ -12,18 +12,18 @@ use crate::sleep::Bell;
 /// A message from one worker to another.
 #[derive(Debug)]
 pub enum WorkerMessage {
-    /// Walk this packet from the start.
+    /// Run the pipeline on this packet from the start.
     Walk(Packet),
-    /// Send this packet by a port whose queue is yours.
+    /// Transmit this packet on a queue of the receiving worker.
     Transmit(Egress, Packet),
 }
 
 /// A packet for heddle's own host stack.
 #[derive(Debug)]
 pub struct Punted {
-    /// The port that it came in by.
+    /// The ingress port.
     pub from: PortId,
-    /// It; [`Packet::in_port`] is the stack's own port in the network.
+    /// The packet. Its [`Packet::in_port`] is the host stack's port in the network.
     pub packet: Packet,
 }
 
@@ -31,40 +31,39 @@ pub struct Punted {
 #[derive(Debug)]
 pub struct RingSender<T> {
     ring: Producer<T>,
-    /// `None` where the other side is driven by hand.
+    /// `None` if the consumer is polled, as in tests.
     bell: Option<Arc<Bell>>,
     /// Whether something was pushed since the bell was rung.
     pushed: bool,
 }
 
 impl<T> RingSender<T> {
-    /// A way over `ring` to a thread that `bell` wakes.
+    /// A sender on `ring` to a thread that `bell` wakes.
     pub fn new(ring: Producer<T>, bell: Option<Arc<Bell>>) -> Self {
         Self { ring, bell, pushed: false }
     }
 
-    /// Puts something on the ring.
+    /// Pushes an item.
     ///
     /// # Errors
-    ///
-    /// Gives it back if the ring is full.
+    /// Returns the item if the ring is full.
     pub fn push(&mut self, item: T) -> Result<(), T> {
         self.pushed = true;
         self.ring.push(item).map_err(|PushError::Full(item)| item)
     }
 
-    /// Whether the other side has gone.
+    /// Whether the consumer was dropped.
     pub fn is_abandoned(&self) -> bool {
         self.ring.is_abandoned()
     }
 
-    /// Wakes the other side, if there is something new for it.
+    /// Wakes the consumer, if anything was pushed since the last call.
     #[inline]
     pub fn ring(&mut self) {
         if std::mem::take(&mut self.pushed)
             && let Some(bell) = &self.bell
         {
-            // If the wake-up fails, what was pushed waits for the next one.
+            // If the wake-up fails, the items wait for the next one.
             let _ = bell.ring();
         }
     }
@@ -73,22 +72,23 @@ impl<T> RingSender<T> {
 /// The rings for packets that do not leave by this worker's own queues.
 #[derive(Debug, Default)]
 pub struct Rings {
-    /// To the other workers, by number; our own place is empty.
+    /// Rings to the other workers, by worker number; this worker's entry is `None`.
     pub to: Vec<Option<RingSender<WorkerMessage>>>,
     /// Hand-off rings from the other workers, and from the host stack.
     pub from: Vec<Consumer<WorkerMessage>>,
-    /// To heddle's own host stack.
+    /// The ring to heddle's host stack.
     pub host: Option<RingSender<Punted>>,
-    /// What a worker hands to itself: it is walked again when the pipeline asks for that.
+    /// Packets that this worker handed off to itself, until the pipeline releases them.
     pub held: Vec<Packet>,
 }
 
-/// Packets that may be held at a time, and those of one port: a datagram has up to 45 fragments of 1,500 bytes.
+/// The maximum numbers of held packets, in total and per port. A datagram has up to 45 fragments of
+/// 1,500 bytes.
 pub(super) const HELD: usize = 128;
 const HELD_PER_PORT: usize = 64;
 
 impl Rings {
-    /// Hands an errand to a worker, or gives it back.
+    /// Sends a message to a worker, or returns it if there is no room.
     pub(super) fn hand_off(
         &mut self,
         worker: WorkerId,
@@ -108,7 +108,7 @@ impl Rings {
         }
     }
 
-    /// Wakes everyone who was given something since the last time.
+    /// Wakes every consumer that has new items.
     #[inline]
     pub(super) fn ring(&mut self) {
         self.to.iter_mut().flatten().for_each(RingSender::ring);

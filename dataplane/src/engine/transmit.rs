@@ -11,15 +11,14 @@ use crate::wire::checksum;
 use crate::wire::gso::{Finish, Segmentation};
 
 /// The maximum number of segments of a GSO packet. Kernels send none of less than 8 bytes
-/// (`TCP_MIN_GSO_SIZE` of `net/tcp.h`), which comes to fewer; more would only waste this worker's
-/// time.
+/// (`TCP_MIN_GSO_SIZE` of `net/tcp.h`), which gives fewer; the limit bounds the work per packet.
 const MAX_SEGMENTS: usize = 8192;
 
 /// Segments are sent in groups of this many, so that they are encrypted from the first-level cache.
 pub(super) const SEGMENT_GROUP: usize = 8;
 
 impl<P: Pipeline> Engine<P> {
-    /// Settles what the port can't: cuts a super-packet, or completes a checksum.
+    /// Does the offload that the port lacks: segments a GSO packet, or completes a checksum.
     pub(super) fn settle<T: Trace>(&mut self, egress: Egress, mut packet: Packet) {
         if packet.offload.is_super() {
             return self.cut::<T>(egress, packet);
@@ -28,13 +27,13 @@ impl<P: Pipeline> Engine<P> {
         if checksum::complete(packet.data_mut(), &mut offload).is_err() {
             return self.lose::<T>(drops::BAD_OFFLOAD, packet);
         }
-        // Verified now, so that the port takes it: this can't come back here.
+        // The checksum is now complete and the port accepts the packet, so this does not recurse.
         packet.offload = offload;
         debug_assert!(packet.offload.checksum != Checksum::Partial);
         self.send::<T>(egress, packet);
     }
 
-    /// Cuts a super-packet into segments that the port takes, and sends them in order.
+    /// Segments a GSO packet, and sends the segments in order.
     fn cut<T: Trace>(&mut self, egress: Egress, packet: Packet) {
         let cut = match Segmentation::plan(packet.data(), packet.offload) {
             Ok(cut) if cut.count() <= MAX_SEGMENTS => cut,
@@ -83,7 +82,7 @@ impl<P: Pipeline> Engine<P> {
         packets.each(count - sent, |packet| self.send::<T>(egress, packet));
     }
 
-    /// Sends a copy by each way out of a flood; the last takes the packet itself.
+    /// Sends a copy to each egress of a flood list; the last one gets the original.
     #[cold]
     #[inline(never)]
     pub(super) fn replicate<T: Trace>(&mut self, flood: (SegmentId, List), packet: Packet) {
@@ -114,7 +113,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Takes from the pool; when that is empty, sends what waits and takes what comes home first.
+    /// Allocates from the pool. If it is empty, flushes, collects returned frames and tries again.
     fn with_memory<R>(
         &mut self,
         take: impl Fn(&mut Pool) -> Result<R, Reason>,

@@ -18,7 +18,7 @@ struct Header {
 
 /// The types and names of one BTF file.
 pub(super) struct Btf<'b> {
-    /// By ID, from 1.
+    /// Indexed by type ID minus 1.
     types: Vec<Type<'b>>,
     strings: &'b [u8],
 }
@@ -26,7 +26,7 @@ pub(super) struct Btf<'b> {
 struct Type<'b> {
     name: u32,
     kind: u32,
-    /// What follows `struct btf_type`.
+    /// The bytes after `struct btf_type`.
     data: &'b [u8],
 }
 

@@ -1,5 +1,5 @@
 //! The description of a forwarding decision: the header fields that it depends on, and their values
-//! on the way out. The tc programs and the workers' flow caches both execute it.
+//! at egress. The tc programs and the workers' flow caches both execute it.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -26,7 +26,7 @@ impl DeviceId {
     /// No device, for a decision that a worker executes between its ports. Frames may have any padding.
     pub const NONE: Self = Self(0);
 
-    /// The near end of a veth, by its index.
+    /// The switch's end of a veth in heddle's private namespace, by its index.
     pub const fn private(index: u32) -> Self {
         Self(index)
     }
@@ -78,26 +78,26 @@ pub struct Fields {
 
 const TUNNELLED: u32 = 1 << 31;
 
-/// A card pads shorter frames.
+/// NICs pad shorter frames.
 const MIN_FRAME: usize = 60;
 
 /// A packet that a decision can match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Segment {
-    /// Its flow.
+    /// The flow's header fields.
     pub fields: Fields,
     /// Its TTL or hop limit.
     pub ttl: u8,
-    /// Zero for UDP.
+    /// The TCP flags; zero for UDP.
     pub tcp_flags: u8,
 }
 
-/// What happens to the packets of a flow.
+/// The forwarding action for a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Decision {
     /// The packets that it applies to.
     pub matched: Fields,
-    /// Where they leave, and their headers there.
+    /// The egress device and the rewritten headers.
     pub result: Fields,
     /// Longer IP packets or segments are left to the pipeline.
     pub mtu: u16,
@@ -122,7 +122,7 @@ impl Fields {
         Some((Ipv6Addr::from(self.peer).to_canonical(), Vni::new(self.vni ^ TUNNELLED)?))
     }
 
-    /// The same in VXLAN, from or to this host.
+    /// These fields inside a VXLAN tunnel with `peer`.
     #[must_use]
     pub fn through(self, peer: IpAddr, vni: Vni) -> Self {
         Self { peer: mapped(peer), vni: vni.to_u32() | TUNNELLED, ..self }
@@ -140,7 +140,7 @@ impl Fields {
         [MacAddr(self.macs[1]), MacAddr(self.macs[0])]
     }
 
-    /// Whether it names one connection.
+    /// Whether both ports are set, so that it identifies one connection.
     pub fn has_ports(&self) -> bool {
         !self.ports.contains(&[0; 2])
     }
@@ -150,25 +150,25 @@ impl Fields {
         (self.ports[0] == [0; 2]) != (self.ports[1] == [0; 2])
     }
 
-    /// The same without a DSCP.
+    /// These fields without a DSCP.
     #[must_use]
     pub(super) const fn unmarked(self) -> Self {
         Self { dscp: 0, ..self }
     }
 
-    /// The same for any ports.
+    /// These fields with wildcard ports.
     #[must_use]
     pub const fn any_ports(self) -> Self {
         self.with_ports([0, 0])
     }
 
-    /// The same with another source and destination port.
+    /// These fields with another source and destination port.
     #[must_use]
     pub const fn with_ports(self, [source, destination]: [u16; 2]) -> Self {
         Self { ports: [source.to_be_bytes(), destination.to_be_bytes()], ..self }
     }
 
-    /// Those of a reply that is not marked.
+    /// The fields of the reverse direction, without a DSCP.
     #[must_use]
     pub fn reversed(mut self) -> Self {
         self.ports.reverse();
@@ -195,7 +195,8 @@ impl Segment {
     /// The length of [`Segment::write`]'s longest frame.
     pub const MAX_LEN: usize = ethernet::HEADER_LEN + TAG_LEN + ipv6::HEADER_LEN + tcp::HEADER_LEN;
 
-    /// Parses a frame exactly as `parse` in `packet.h` does. `None` for what that leaves to workers.
+    /// Parses a frame exactly as `parse` in `packet.h` does. `None` for frames that it leaves to
+    /// workers.
     pub fn parse(device: DeviceId, frame: &[u8]) -> Option<Self> {
         let (macs, rest) = <[[u8; 6]; 2]>::read_from_prefix(frame).ok()?;
         let is_tagged = device.is_parent() && Tag::outermost(frame).is_some();
@@ -249,7 +250,7 @@ impl Segment {
         (ttl > 1 && fields.has_ports()).then_some(Self { fields, ttl, tcp_flags })
     }
 
-    /// Writes such a frame, without payload or transport checksum, and returns it.
+    /// Writes a frame with these headers, without payload or transport checksum, and returns it.
     pub fn write<'b>(&self, buffer: &'b mut [u8; Self::MAX_LEN]) -> &'b [u8] {
         let Self { fields: Fields { ports, macs, protocol, dscp, addresses, .. }, ttl, .. } = *self;
         let mut length = 0;
@@ -327,7 +328,7 @@ impl Decision {
         (self.matched.addresses, self.matched.ports) != (self.result.addresses, self.result.ports)
     }
 
-    /// The same with both sets of fields changed.
+    /// Applies `change` to both sets of fields.
     #[must_use]
     pub fn map(self, change: impl Fn(Fields) -> Fields) -> Self {
         Self { matched: change(self.matched), result: change(self.result), ..self }
@@ -359,8 +360,8 @@ impl Decision {
     }
 }
 
-/// What replacing `old` by `new` adds to a ones' complement sum in the CPU's byte order. It has at
-/// most 21 bits.
+/// The checksum delta for replacing `old` by `new`, in the CPU's byte order. It has at most 21
+/// bits.
 fn change(old: &[u8], new: &[u8]) -> u32 {
     let word = |bytes: &[u8; 2]| u16::from_ne_bytes(*bytes);
     let words = old.as_chunks().0.iter().zip(new.as_chunks().0);

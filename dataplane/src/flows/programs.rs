@@ -40,7 +40,7 @@ static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
 #[derive(Debug)]
 pub struct Programs {
     object: Object,
-    /// By name.
+    /// The lazily loaded programs, by name.
     loaded: HashMap<String, OnceLock<Result<OwnedFd, Errno>>>,
     table: Arc<Table>,
     /// The bit offsets of [`SKB_MEMBERS`], if programs can read them.
@@ -52,7 +52,7 @@ pub struct Programs {
 /// Where a tc program runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
-    /// The near end of a container's veth. Its packet sockets need [`Programs::socket_filter`].
+    /// The switch's end of a container's veth. Its packet sockets need [`Programs::socket_filter`].
     Veth,
     /// The TAP by which the host's kernel reaches heddle.
     HostLink,
@@ -62,7 +62,7 @@ pub enum Hook {
     Tunnel,
     /// The transit veth's end in heddle's namespace.
     TransitInner,
-    /// Its end in the host's namespace.
+    /// The transit veth's end in the host's namespace.
     TransitOuter,
 }
 
@@ -86,9 +86,6 @@ pub enum Error {
 impl Programs {
     /// Loads the programs over the maps of an earlier process, or over new ones. `seed` must be
     /// random. Without `pins`, the maps are new and end with their last user.
-    ///
-    /// # Errors
-    /// [`enum@Error`].
     pub fn load(pins: Option<&Pins>, seed: u64) -> Result<Self, Error> {
         let directory = pins.map(|pins| pins.path().join(DIRECTORY));
         let lock = pins.map(|pins| pins.share(DIRECTORY)).transpose()?;
@@ -121,16 +118,13 @@ impl Programs {
         pinned_table(pins).exists()
     }
 
-    /// The directory of such a table, which [`Programs::discard`] removes with its contents.
+    /// The directory of the pinned table, which [`Programs::discard`] removes.
     pub fn directory(pins: &Path) -> PathBuf {
         pins.join(DIRECTORY)
     }
 
-    /// Ends all flows of such a table, and removes its pins. Programs that are still attached then
-    /// pass every packet.
-    ///
-    /// # Errors
-    /// [`enum@Error`].
+    /// Disables all flows of a pinned table, and removes its pins. Programs that are still attached
+    /// then pass every packet.
     pub fn discard(pins: &Path) -> Result<(), Error> {
         if Self::are_pinned(pins) {
             let array = bpf::open_pinned(&pinned_table(pins)).map_err(io::Error::from)?;
@@ -153,7 +147,7 @@ impl Programs {
         self.program(FILTER)
     }
 
-    /// The same for a parent's packet sockets. It also keeps the host's frames from them.
+    /// The filter for a parent's packet sockets, which also excludes the host's frames.
     ///
     /// # Errors
     /// [`Error::Program`].

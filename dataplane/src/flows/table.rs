@@ -27,7 +27,7 @@ use super::decision::{DECISION_WORDS, Decision, Fields};
 use crate::time::Nanos;
 use crate::wire::ipv6::mapped;
 
-/// The most flows that the table holds.
+/// The maximum number of flows.
 pub const SLOTS: usize = 1 << 16;
 const WAYS: usize = 8;
 const BACKLOG_ROWS: usize = 128;
@@ -84,7 +84,7 @@ struct Slot {
     _unused: [AtomicU64; 2],
 }
 
-/// What heddle records about a flow. It lasts across a restart.
+/// Userspace metadata of a flow. It survives a restart.
 #[derive(Debug)]
 #[repr(C)]
 pub struct Notes {
@@ -98,7 +98,7 @@ pub struct Notes {
     pub flags: AtomicU64,
 }
 
-/// From when a new flow takes packets.
+/// When a new flow becomes active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     /// When no earlier packet of it waits for a worker.
@@ -123,7 +123,7 @@ pub struct Events {
     pub has_fin: bool,
 }
 
-/// The hashes of a packet's flow for any ports, and with its own.
+/// The hashes of a packet's flow, with wildcard ports and with its own.
 #[derive(Debug, Clone, Copy)]
 pub struct FlowHash {
     row: usize,
@@ -170,7 +170,7 @@ impl Table {
         self.shared().lease_ns.store(until.0, Release);
     }
 
-    /// Names the transit veth's ends in heddle's namespace and in the host's, by their indices.
+    /// Sets the device indices of the transit veth's ends in heddle's namespace and in the host's.
     pub fn set_transit(&self, ends: [u32; 2]) {
         self.shared()
             .transit
@@ -179,7 +179,7 @@ impl Table {
             .for_each(|(own, end)| own.store(end.into(), Release));
     }
 
-    /// Names this host's end of the tunnels, and the index of the TAP for their misses.
+    /// Sets the local tunnel endpoint, and the index of the TAP that receives tunnel misses.
     pub fn set_underlay(&self, local: SocketAddr, tap: u32) {
         let [high, low]: [u64; 2] = zerocopy::transmute!(mapped(local.ip()));
         let words = [high, low, tap.into()];
@@ -233,7 +233,7 @@ impl Table {
         true
     }
 
-    /// Counts a missed packet that a worker has sent on or dropped.
+    /// Counts a missed packet that a worker has forwarded or dropped.
     pub fn settle(&self, FlowHash { row, pair, exact }: FlowHash) {
         for hash in [pair, exact] {
             let column = (hash >> 56) as usize;
@@ -241,8 +241,8 @@ impl Table {
         }
     }
 
-    /// Writes off each backlog that is the same as at the last call: a full socket has dropped those
-    /// packets, or there was none. `before` keeps the backlogs from call to call.
+    /// Resets each backlog that is unchanged since the last call: a full socket has dropped those
+    /// packets. `before` keeps the backlogs between calls.
     pub fn write_off(&self, before: &mut Vec<u64>) {
         let backlogs = &self.shared().backlogs;
         before.resize(backlogs.len(), 0);
@@ -307,7 +307,7 @@ impl Drop for Table {
 }
 
 impl<'t> Entry<'t> {
-    /// What the programs do with its packets.
+    /// The flow's forwarding action.
     pub fn decision(&self) -> Decision {
         Decision::decode(self.slot.decision.each_ref().map(|word| word.load(Relaxed)))
     }
@@ -341,7 +341,7 @@ impl<'t> Entry<'t> {
         Some(Events { has_data: events & NEW_DATA != 0, has_fin: events & NEW_FIN != 0 })
     }
 
-    /// What heddle has recorded.
+    /// The flow's userspace metadata.
     pub const fn notes(&self) -> &'t Notes {
         &self.slot.notes
     }

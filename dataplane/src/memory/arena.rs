@@ -22,11 +22,11 @@ pub(crate) const HUGE_PAGE: usize = 2 << 20;
 /// How many slots the arena has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Geometry {
-    /// Owners of slots, at most 256: workers, and the host stack where there is one.
+    /// The number of slot owners, at most 256: the workers and the host stack.
     pub owners: u16,
     /// Small slots for each owner.
     pub small: usize,
-    /// Runs for each owner.
+    /// Runs (large slots for GSO packets) for each owner.
     pub runs: usize,
 }
 
@@ -43,63 +43,63 @@ impl Geometry {
     }
 }
 
-/// Why there is no arena.
+/// Why an arena could not be created or mapped.
 #[derive(Debug, Error)]
 pub enum ArenaError {
-    /// More owners than a frame's tag can name, or none.
+    /// The number of owners is zero, or exceeds what a frame's tag can encode.
     #[error("packet memory for {0} workers: the number must be 1 to 256")]
     Owners(u16),
-    /// Not a single slot.
+    /// The geometry has no slots of one size class.
     #[error("packet memory of {0:?} has no slots: raise `host.memory`")]
     Empty(Geometry),
-    /// The kernel refused.
+    /// A system call failed.
     #[error("packet memory of {bytes} bytes: {step}: {source}")]
     System {
-        /// Bytes asked for.
+        /// The requested size in bytes.
         bytes: usize,
         /// The call that failed.
         step: &'static str,
-        /// Its error.
+        /// The kernel's error.
         source: rustix::io::Errno,
     },
-    /// The memory of another process is not as large.
+    /// The inherited memory is too small.
     #[error("the inherited packet memory has {bytes} bytes, but {wanted} are required")]
     Short {
-        /// Its bytes.
+        /// Its size in bytes.
         bytes: u64,
-        /// Those of the geometry.
+        /// The size that the geometry needs.
         wanted: usize,
     },
 }
 
-/// The mapping on a memfd, shared by the pools that it was cut into. It lies in huge pages where
-/// the host has set enough of them aside (`/proc/sys/vm/nr_hugepages`). Other pages are touched on
-/// first use, so that an arena which is never filled costs little.
+/// The packet memory: a mapped memfd that all pools share. It uses huge pages if the host has
+/// reserved enough (`/proc/sys/vm/nr_hugepages`). Ordinary pages are allocated on first use, so a
+/// mostly idle arena costs little.
 ///
-/// It is unmapped when its pools are gone and every slot has come home; if a frame is still
-/// abroad, the mapping stays for the rest of the process.
+/// It is unmapped when all pools are dropped and every frame has returned. If a frame is still
+/// outstanding, the mapping stays until the process exits.
 #[derive(Debug)]
 pub struct Arena {
     base: NonNull<u8>,
-    /// Bytes of the mapping: those of the slots, up to the end of the last page.
+    /// The mapping's size in bytes, rounded up to whole pages.
     mapped: usize,
     geometry: Geometry,
     memfd: OwnedFd,
-    /// Slots that dropped pools had in their free lists.
+    /// The number of free slots in pools that have been dropped.
     home: AtomicUsize,
 }
 
-// SAFETY: the base pointer is only used to cut frames at creation and to unmap at the end.
+// SAFETY: the base pointer is only used to create frames and to unmap.
 unsafe impl Send for Arena {}
 // SAFETY: as above; shared access reads plain numbers and an atomic.
 unsafe impl Sync for Arena {}
 
 impl Arena {
-    /// Maps an arena and cuts it into one pool per owner, in the order of their numbers.
+    /// Maps an arena and divides it into one pool per owner, in worker order.
     ///
     /// # Errors
-    ///
-    /// [`ArenaError`] when the geometry is empty or too wide, or the kernel refuses the memory.
+    /// [`ArenaError`] when the geometry is empty or has too many owners, or the kernel refuses the
+    /// memory.
     pub fn create(geometry: Geometry) -> Result<Vec<Pool>, ArenaError> {
         if geometry.owners == 0 || geometry.owners > 256 {
             return Err(ArenaError::Owners(geometry.owners));
@@ -112,11 +112,10 @@ impl Arena {
         Ok(Pool::family(&arena, frames))
     }
 
-    /// Maps the arena of another process, of the same geometry. The pools have no frames until they
-    /// [take over](Pool::take_over) those of that one's.
+    /// Maps another process's arena of the same geometry. The pools are empty until they [take
+    /// over](Pool::take_over) that process's frames.
     ///
     /// # Errors
-    ///
     /// [`ArenaError`] when it is too small, or the kernel refuses.
     pub fn take_over(memfd: OwnedFd, geometry: Geometry) -> Result<Vec<Pool>, ArenaError> {
         if geometry.owners == 0 || geometry.owners > 256 {
@@ -132,7 +131,7 @@ impl Arena {
         Ok(Pool::family(&arena, (0..geometry.owners).map(|_| Default::default()).collect()))
     }
 
-    /// How many slots there are.
+    /// The numbers of owners and slots.
     pub fn geometry(&self) -> Geometry {
         self.geometry
     }
@@ -142,25 +141,24 @@ impl Arena {
         self.memfd.as_fd()
     }
 
-    /// The mapping, as a device is told of it: its address in this process, and its bytes.
+    /// The mapping's address and length in bytes, for UMEM registration.
     pub fn span(&self) -> (u64, u64) {
         (self.base.as_ptr().addr() as u64, self.geometry.bytes() as u64)
     }
 
-    /// How many slots there are, small ones and runs.
+    /// The total number of slots of both size classes.
     pub(super) fn slots(&self) -> usize {
         usize::from(self.geometry.owners) * (self.geometry.small + self.geometry.runs)
     }
 
-    /// Where the slot of `frame` begins, in bytes from the start of the mapping; `None` if it is
-    /// a slot of another arena.
+    /// The byte offset of a frame's slot in the mapping; `None` if it belongs to another arena.
     #[inline(always)]
     pub(super) fn offset_of(&self, frame: &Frame) -> Option<usize> {
         let offset = frame.start().addr().wrapping_sub(self.base.as_ptr().addr());
         (offset < self.geometry.bytes()).then_some(offset)
     }
 
-    /// The number of the slot around a byte, counted from zero: small ones first, then runs.
+    /// The index of the slot that contains an offset: small slots come first, then runs.
     #[inline(always)]
     pub(super) fn slot_at(&self, offset: usize) -> Option<usize> {
         let chunk = offset / SMALL_BYTES;
@@ -172,28 +170,27 @@ impl Arena {
         (slot < self.slots()).then_some(slot)
     }
 
-    /// Where the slot with this number begins: what [`Arena::slot_at`] inverts.
+    /// The offset of a slot: the inverse of [`Arena::slot_at`].
     #[inline(always)]
     pub(super) fn start_of(&self, slot: usize) -> usize {
         let small = self.small();
         slot.min(small) * SMALL_BYTES + slot.saturating_sub(small) * RUN_BYTES
     }
 
-    /// The token of the slot around a byte.
+    /// Recreates the token of the slot that contains `offset`.
     ///
     /// # Safety
-    ///
     /// `offset` lies in a slot of this arena, `tag` is [`Frame::tag`] of its token, and that
     /// token is gone.
     #[inline(always)]
     pub(super) unsafe fn frame_at(&self, offset: usize, tag: u16) -> Frame {
         let start = self.slot_at(offset).map_or(0, |slot| self.start_of(slot));
-        // SAFETY: a slot's start lies inside the mapping, on a chunk's border; the rest is the
-        // caller's promise.
+        // SAFETY: a slot starts inside the mapping, on a chunk boundary; the caller guarantees the
+        // rest.
         unsafe { Frame::tagged(self.base.add(start), tag) }
     }
 
-    /// The numbers of an owner's slots: its small ones, and its runs.
+    /// The index ranges of an owner's small slots and runs.
     pub(super) fn slots_of(&self, owner: WorkerId) -> [Range<usize>; 2] {
         let Geometry { small, runs, .. } = self.geometry;
         let of = |first: usize, each: usize| {
@@ -206,12 +203,11 @@ impl Arena {
     /// The token of an owner's slot.
     ///
     /// # Safety
-    ///
-    /// `slot` is one of [`Arena::slots_of`] that owner, and nobody in this process has its token.
+    /// `slot` is one of [`Arena::slots_of`] that owner, and no token for it exists in this process.
     pub(super) unsafe fn frame_of(&self, slot: usize, owner: WorkerId) -> Frame {
         let size = if slot < self.small() { Size::Small } else { Size::Run };
-        // SAFETY: a slot's start lies inside the mapping, on a chunk's border; the rest is the
-        // caller's promise.
+        // SAFETY: a slot starts inside the mapping, on a chunk boundary; the caller guarantees the
+        // rest.
         unsafe { Frame::new(self.base.add(self.start_of(slot)), size, owner) }
     }
 
@@ -220,7 +216,7 @@ impl Arena {
         usize::from(self.geometry.owners) * self.geometry.small
     }
 
-    /// Notes slots that are home for good, since their pool goes.
+    /// Counts the free slots of a pool that is being dropped.
     pub(super) fn retire(&self, slots: usize) {
         self.home.fetch_add(slots, Ordering::AcqRel);
     }
@@ -232,7 +228,7 @@ impl Arena {
             .or_else(|_| Self::map_pages(geometry, bytes, MemfdFlags::empty()))
     }
 
-    /// Maps pages of one kind. Huge ones are reserved by it, or refused.
+    /// Maps pages of one size. Huge pages are reserved here, or the call fails.
     fn map_pages(geometry: Geometry, bytes: usize, kind: MemfdFlags) -> Result<Self, ArenaError> {
         let failed = |step| move |source| ArenaError::System { bytes, step, source };
         let memfd = rustix::fs::memfd_create("heddle-packets", MemfdFlags::CLOEXEC | kind)
@@ -241,11 +237,10 @@ impl Arena {
         Self::map_file(geometry, bytes, memfd)
     }
 
-    /// Maps a file of so many bytes.
     fn map_file(geometry: Geometry, bytes: usize, memfd: OwnedFd) -> Result<Self, ArenaError> {
         let failed = |step| move |source| ArenaError::System { bytes, step, source };
         let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED);
-        // SAFETY: a new mapping at an address of the kernel's choice touches no memory of ours.
+        // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing.
         let base =
             unsafe { rustix::mm::mmap(std::ptr::null_mut(), bytes, protection, flags, &memfd, 0) }
                 .map_err(failed("mmap"))?;
@@ -256,15 +251,15 @@ impl Arena {
         Ok(Self { base, mapped: bytes, geometry, memfd, home: AtomicUsize::new(0) })
     }
 
-    /// Makes the one frame of each slot of `owner`: small ones first, then runs.
+    /// Creates the only token of each slot of `owner`: small slots and runs.
     fn cut(&self, owner: u16) -> (Vec<Frame>, Vec<Frame>) {
         let Geometry { owners, small, runs } = self.geometry;
         #[expect(clippy::cast_possible_truncation, reason = "owners were checked against 256")]
         let (owner, home) = (usize::from(owner), WorkerId(owner as u8));
         let runs_area = usize::from(owners) * small * SMALL_BYTES;
         let make = |offset: usize, size| {
-            // SAFETY: every (owner, class, index) names its own range inside the mapping, a
-            // memfd is zeroed, and `cut` runs once per owner.
+            // SAFETY: every (owner, class, index) names its own range inside the mapping, a memfd
+            // is zeroed, and `create_frames` runs once per owner.
             unsafe { Frame::new(self.base.add(offset), size, home) }
         };
         let small_frames =
@@ -280,8 +275,8 @@ impl Drop for Arena {
     fn drop(&mut self) {
         let Geometry { owners, small, runs } = self.geometry;
         if *self.home.get_mut() == usize::from(owners) * (small + runs) {
-            // SAFETY: every frame is home in a pool that is gone, so no token to the range is
-            // left. An error would leave the range mapped, which harms nothing.
+            // SAFETY: every frame was free in a dropped pool, so no token for the range exists. An
+            // error would only leave the range mapped.
             let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped) };
         }
     }

@@ -1,7 +1,7 @@
 //! Moves packets out of a batch, singly or in runs.
 //!
-//! `Vec::drain` passes each one through an `Option<Packet>`. That is told apart by a byte in the middle of
-//! the packet, so it is copied in pieces, which the processor cannot forward to the next copy.
+//! `Vec::drain` passes each packet through an `Option<Packet>`, whose discriminant is a byte in the
+//! middle. The packet is then copied in pieces, which defeats store forwarding.
 #![allow(unsafe_code)]
 
 use super::Packet;

@@ -9,7 +9,7 @@ use crate::ids::WorkerId;
 /// Bytes of a small slot: one chunk, the largest that AF_XDP takes.
 pub const SMALL_BYTES: usize = 4096;
 
-/// Bytes of a run: adjacent chunks that hold a super-packet of 64 KiB with its head- and tailroom.
+/// Bytes of a run: adjacent chunks that hold a 64 KiB GSO packet with headroom and tailroom.
 pub const RUN_BYTES: usize = 17 * SMALL_BYTES;
 
 /// The two classes of slots.
@@ -34,9 +34,9 @@ impl Size {
 
 /// An owned slot of packet memory, in 8 bytes.
 ///
-/// The word is the slot's address; slots start on 4 KiB, so the low bits carry the worker that
-/// the slot comes home to and its class. A frame that is forgotten is a slot lost, never memory
-/// freed in use: the arena stays mapped while any frame is abroad.
+/// The word is the slot's address. Slots are 4 KiB-aligned, so the low bits hold the owning worker
+/// and the size class. Dropping a frame leaks its slot but is safe: the arena stays mapped while
+/// any frame is outstanding.
 #[must_use = "a frame that is dropped is a slot lost: give it back to a pool"]
 pub struct Frame(NonNull<u8>);
 
@@ -66,18 +66,17 @@ impl Frame {
         })
     }
 
-    /// The token for the slot at `start`, from the tag of its last one.
+    /// Recreates the token for the slot at `start` from its saved tag.
     ///
     /// # Safety
-    ///
-    /// As [`Frame::new`], and `tag` is what [`Frame::tag`] said of a token of this slot.
+    /// As [`Frame::new`], and `tag` is the [`Frame::tag`] of a token of this slot.
     #[inline(always)]
     pub(super) unsafe fn tagged(start: NonNull<u8>, tag: u16) -> Self {
         // SAFETY: the tag only sets bits below the alignment, so the address stays non-null.
         Self(unsafe { NonNull::new_unchecked(start.as_ptr().map_addr(|a| a | usize::from(tag))) })
     }
 
-    /// The low bits of the word, below 512: whose it is and its class.
+    /// The word's low bits, below 512: the owner and the size class.
     #[inline(always)]
     pub(super) fn tag(&self) -> u16 {
         #[expect(clippy::cast_possible_truncation, reason = "masked to twelve bits")]
@@ -85,7 +84,7 @@ impl Frame {
         tag
     }
 
-    /// The worker whose pool the frame comes home to.
+    /// The worker whose pool owns the frame.
     #[inline(always)]
     pub fn home(&self) -> WorkerId {
         #[expect(clippy::cast_possible_truncation, reason = "masked to eight bits")]
@@ -107,7 +106,8 @@ impl Frame {
     /// The whole slot.
     #[inline(always)]
     pub fn bytes(&self) -> &[u8] {
-        // SAFETY: the constructor's promise: the slot is ours, initialised and mapped.
+        // SAFETY: the constructor guarantees that the slot is exclusively owned, initialised and
+        // mapped.
         unsafe { std::slice::from_raw_parts(self.start(), self.size().bytes()) }
     }
 
@@ -125,7 +125,7 @@ impl Frame {
     /// `offset + length` is at most `self.size().bytes()`.
     #[inline(always)]
     pub(super) unsafe fn window(&self, offset: usize, length: usize) -> &[u8] {
-        // SAFETY: within the slot by the caller's promise; else as in `bytes`.
+        // SAFETY: the caller guarantees the bounds; otherwise as in `bytes`.
         unsafe { std::slice::from_raw_parts(self.start().add(offset), length) }
     }
 
@@ -136,7 +136,7 @@ impl Frame {
     /// `offset + length` is at most `self.size().bytes()`.
     #[inline(always)]
     pub(super) unsafe fn window_mut(&mut self, offset: usize, length: usize) -> &mut [u8] {
-        // SAFETY: within the slot by the caller's promise; else as in `bytes_mut`.
+        // SAFETY: the caller guarantees the bounds; otherwise as in `bytes_mut`.
         unsafe { std::slice::from_raw_parts_mut(self.start().add(offset), length) }
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! | entry | writer | reader |
 //! |---|---|---|
-//! | of a slot that is at home | whoever has its token, in [`Ledger::lend`] | nobody is misled: it has no parts |
+//! | of a slot that is not lent | the token's holder, in [`Ledger::lend`] | any borrower; it never matches |
 //! | of a slot that is lent | its borrower, in [`Ledger::reclaim`] | any borrower that is given its address |
 //!
 //! Relaxed ordering is enough: between one borrower's last write and the next one's first, the
@@ -16,8 +16,8 @@
 //! The ledger is in shared memory, so that a new process can take over the arena and its sockets in
 //! a hot restart. Tokens cannot cross processes: the old one records its free frames
 //! ([`Ledger::set_free`]), and the new one makes tokens for them ([`Ledger::take`]). Lent frames
-//! stay lent, and return to the process that has the socket by then. The remaining frames are taken
-//! once the old process has exited.
+//! stay lent, and return to the process that has the socket at that time. The remaining frames are
+//! taken once the old process has exited.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
@@ -33,45 +33,46 @@ use crate::shm::SharedLines;
 use crate::shm::{Layout, SharedError};
 use crate::sync::{AtomicU64, Ordering};
 
-/// What the lines are: one word for each slot. To be raised as well when a slot has other bytes.
+/// The ledger's format: one word per slot. A change of the slot sizes also needs a new version.
 #[cfg(not(loom))]
 const LEDGER: Layout = Layout { name: *b"heddlPKT", version: 1 };
 
-/// Why a socket has a frame.
+/// The ring on which a frame is lent to the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
-    /// To be filled with what arrives.
+    /// The fill ring.
     Fill,
-    /// To be sent.
+    /// The transmit ring.
     Transmit,
 }
 
-/// What a returned address is worth.
+/// The result of reclaiming an address that the kernel returned.
 #[derive(Debug)]
 pub enum Return {
-    /// The slot's frame: all of it is back.
+    /// The slot's frame: all its descriptors have returned.
     Frame(Frame),
-    /// Nothing yet: other parts of the slot are still out.
+    /// Other descriptors of the slot are still outstanding.
     Part,
-    /// Nothing: this borrower has no such slot for this purpose.
+    /// This borrower does not hold the slot for this purpose.
     Foreign,
 }
 
-/// One socket's account. There is one for each number, so whoever has it exclusively is the only
-/// one to change its entries. While another process has the socket ([`Ledger::borrower_again`]), nothing is done by ours.
+/// The identity under which one socket borrows frames. It is unique, so `&mut Borrower` gives
+/// exclusive access to its entries. It must not be used while another process has the socket
+/// ([`Ledger::borrower_again`]).
 #[derive(Debug)]
 pub struct Borrower(u64);
 
 /// Which slots of the old process to take over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reclaim {
-    /// Those that it has set free: it may still use others.
+    /// Only those that it has released: it may still use the others.
     Free,
-    /// All that are not lent: it has ended.
+    /// All that are not lent to the kernel: it has exited.
     All,
 }
 
-/// How many frames each borrower has: to be filled, and to be sent.
+/// The number of frames that each borrower has on its fill and transmit rings.
 #[derive(Debug, Default)]
 pub struct Lent(HashMap<u64, [u32; 2]>);
 
@@ -79,26 +80,24 @@ pub struct Lent(HashMap<u64, [u32; 2]>);
 #[derive(Debug)]
 pub struct Ledger {
     arena: Arc<Arena>,
-    /// The last number given is in their first note.
+    /// The first header word holds the last allocated ID.
     lines: SharedLines,
-    /// The entry of a slot that this process has.
+    /// The entry value for a slot whose token is in this process.
     home: u64,
 }
 
-/// Entries in a line.
 const ENTRIES: usize = 8;
 
 impl Ledger {
-    /// A ledger in which nothing is lent, for this process alone.
+    /// An empty ledger in private memory.
     pub fn new(arena: Arc<Arena>) -> Self {
         let lines = SharedLines::heap(arena.slots().div_ceil(ENTRIES));
         Self { arena, lines, home: 0 }
     }
 
-    /// The same with lines that another process can go on with.
+    /// An empty ledger in shared memory, which another process can take over.
     ///
     /// # Errors
-    ///
     /// [`SharedError`] when the kernel refuses the memory.
     #[cfg(not(loom))]
     pub fn create(arena: Arc<Arena>) -> Result<Self, SharedError> {
@@ -110,8 +109,7 @@ impl Ledger {
     /// The ledger of an arena that was [taken over](Arena::take_over) with it.
     ///
     /// # Errors
-    ///
-    /// [`SharedError`] if the file is something else.
+    /// [`SharedError`] if the file is not a ledger.
     #[cfg(not(loom))]
     pub fn take_over(arena: Arc<Arena>, file: OwnedFd) -> Result<Self, SharedError> {
         let mut this = Self { arena, lines: SharedLines::map(file, LEDGER)?, home: 0 };
@@ -119,7 +117,7 @@ impl Ledger {
         Ok(this)
     }
 
-    /// The file that another process maps; `None` for lines of this process alone.
+    /// The file that another process maps; `None` for a ledger in private memory.
     #[cfg(not(loom))]
     pub fn file(&self) -> Option<BorrowedFd<'_>> {
         self.lines.fd()
@@ -130,27 +128,28 @@ impl Ledger {
         &self.arena
     }
 
-    /// A new account. Its number is never given again: 40 bits outlast all processes.
+    /// A new borrower. IDs have 40 bits and are never reused.
     pub fn borrower(&self) -> Borrower {
         Borrower(self.next_number())
     }
 
-    /// The account that another process has had by this [number](Borrower::number), which lets go of it.
+    /// Recreates a borrower of another process from its [number](Borrower::number). That process
+    /// must stop using it.
     pub fn borrower_again(&self, number: u64) -> Borrower {
         Borrower(number)
     }
 
-    /// Of borrowers and processes alike, so that neither can be taken for the other. None has zero but the first process.
+    /// Allocates an ID. Borrowers and processes share the ID space, and only the first process has
+    /// zero.
     fn next_number(&self) -> u64 {
         self.lines.notes().0[0].fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Lends a frame, in `parts` (at least one) that come back one by one. Answers where its slot
-    /// begins, in bytes from the start of the arena.
+    /// Lends a frame as `parts` descriptors (at least one), which return separately. Returns the
+    /// slot's byte offset in the arena.
     ///
     /// # Errors
-    ///
-    /// Gives the frame back when it is of another arena.
+    /// Returns the frame if it belongs to another arena.
     #[inline]
     pub fn lend(
         &self,
@@ -167,7 +166,7 @@ impl Ledger {
         Ok(start)
     }
 
-    /// Takes one part back: any address inside the slot names it.
+    /// Reclaims one descriptor, given any address inside its slot.
     #[inline]
     pub fn reclaim(&self, from: &mut Borrower, purpose: Purpose, address: usize) -> Return {
         let Some(entry) = self.entry(address) else { return Return::Foreign };
@@ -183,8 +182,8 @@ impl Ledger {
         Return::Frame(self.token(address, value))
     }
 
-    /// Takes back all that `from` has for this purpose, whatever parts are out: for a socket that
-    /// is closed, so that the kernel touches none of it any more.
+    /// Reclaims all of a borrower's frames for this purpose, including outstanding descriptors. The
+    /// socket must be closed, so that the kernel no longer uses them.
     pub fn reclaim_all(&self, from: &mut Borrower, purpose: Purpose, mut give: impl FnMut(Frame)) {
         for (slot, entry) in self.entries().enumerate() {
             let value = entry.load(Ordering::Relaxed);
@@ -195,15 +194,15 @@ impl Ledger {
         }
     }
 
-    /// Leaves a slot to whoever goes on with this memory. Its token goes.
+    /// Releases a slot to the process that takes over this memory, and consumes its token.
     pub fn set_free(&self, frame: Frame) {
         if let Some(entry) = self.arena.offset_of(&frame).and_then(|start| self.entry(start)) {
             entry.store(FREE, Ordering::Relaxed);
         }
     }
 
-    /// Takes the slots of an owner that another process has left, each only once. Of one that still runs nothing but
-    /// what it has set free may be taken: it would write into the rest.
+    /// Takes over an owner's slots from another process, each only once. While that process runs,
+    /// only [`Reclaim::Free`] is safe: it may write to the other slots.
     pub fn take(&self, owner: WorkerId, left: Reclaim, mut give: impl FnMut(Frame)) {
         for slot in self.arena.slots_of(owner).into_iter().flatten() {
             let Some(entry) = self.at(slot) else { return };
@@ -214,14 +213,14 @@ impl Ledger {
             };
             if is_left {
                 entry.store(self.home, Ordering::Relaxed);
-                // SAFETY: nobody in this process has a token of it, or the entry would be `home`, or lent; from now
-                // on it is.
+                // SAFETY: if this process had a token for the slot, the entry would be `held` or
+                // lent. From now on it is `held`.
                 give(unsafe { self.arena.frame_of(slot, owner) });
             }
         }
     }
 
-    /// How many frames each borrower has.
+    /// Counts the lent frames of every borrower.
     pub fn lent_by_all(&self) -> Lent {
         let mut lent = Lent::default();
         for value in self.entries().map(|entry| entry.load(Ordering::Relaxed)) {
@@ -250,36 +249,36 @@ impl Ledger {
         Some(&self.lines.get(slot / ENTRIES)?.0[slot % ENTRIES])
     }
 
-    /// By slot.
+    /// The entries in slot order.
     fn entries(&self) -> impl Iterator<Item = &AtomicU64> {
         self.lines.iter().flat_map(|line| &line.0).take(self.arena.slots())
     }
 
-    /// The token of the slot that an entry, cleared just now, was about.
+    /// Recreates the token of a slot whose entry was just cleared.
     #[inline(always)]
     fn token(&self, address: usize, entry: u64) -> Frame {
         #[expect(clippy::cast_possible_truncation, reason = "the lower 16 bits are wanted")]
         let tag = entry as u16;
-        // SAFETY: the entry was made from the slot's only token, which `lend` consumed; it was
-        // this borrower's, so nobody else can have cleared it, and it is cleared now.
+        // SAFETY: `lend` consumed the slot's only token to make the entry. Only this borrower can
+        // clear it, and it just has.
         unsafe { self.arena.frame_at(address, tag & TAG_MASK) }
     }
 }
 
 impl Lent {
-    /// What this one has: frames to be filled, and frames to be sent.
+    /// A borrower's numbers of frames on the fill ring and on the transmit ring.
     pub fn of(&self, borrower: &Borrower) -> [u32; 2] {
         self.0.get(&borrower.0).copied().unwrap_or_default()
     }
 }
 
 impl Borrower {
-    /// By which another process knows the account.
+    /// The ID that identifies the borrower across processes.
     pub fn number(&self) -> u64 {
         self.0
     }
 
-    /// What the owner's bits of an entry are.
+    /// The borrower and purpose bits of an entry.
     #[inline(always)]
     const fn owns(&self, purpose: Purpose) -> u64 {
         let purpose = match purpose {
@@ -290,11 +289,12 @@ impl Borrower {
     }
 }
 
-// An entry, from the low end: the frame's tag, the purpose, the parts that are out, the
-// borrower's number. Of a slot that is not lent the parts are zero, and the number is that of the process that has it.
+// An entry, from the low bits: the frame's tag, the purpose, the number of outstanding descriptors,
+// the borrower's ID. A slot that is not lent has no descriptors, and the ID of the process that
+// holds it.
 const TAG_MASK: u16 = 0x1ff;
 const TRANSMIT: u64 = 1 << 9;
-/// The entry of a slot that nobody has.
+/// The entry of a released slot.
 const FREE: u64 = 1 << 10;
 const PARTS_SHIFT: u32 = 16;
 const PARTS_MASK: u64 = 0xff << PARTS_SHIFT;
@@ -387,7 +387,7 @@ mod tests {
         others[0].give(refused);
     }
 
-    /// One process after the other, as far as one process can be two: both have maps of the same files.
+    /// Simulates two processes with two mappings of the same files.
     #[test]
     fn another_process_goes_on_with_all_of_it() {
         let mut before = Arena::create(GEOMETRY).unwrap();
@@ -423,7 +423,7 @@ mod tests {
         let Return::Frame(frame) = next.reclaim(&mut socket, Purpose::Fill, at) else { panic!() };
         assert_eq!((frame.home(), frame.size()), (WorkerId(0), Size::Small));
         pools[0].give(frame);
-        // The first process ends.
+        // The first process exits.
         let _ = in_use;
         pools.iter_mut().for_each(|pool| pool.take_over(&next, Reclaim::All));
         assert_eq!(home(&mut pools), SLOTS - 1);
@@ -432,7 +432,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever sockets borrow, return and invent, no slot is lost and none appears twice.
+        /// For any sequence of loans, returns and forged addresses, no slot is lost or duplicated.
         #[test]
         fn the_sum_of_slots_is_constant(
             steps in prop::collection::vec(

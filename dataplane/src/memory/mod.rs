@@ -1,9 +1,9 @@
-//! Packet memory: one arena per process, cut into slots, owned through tokens.
+//! Packet memory: one arena per process, divided into slots that are owned through tokens.
 //!
-//! A [`Frame`] is the only way to a slot's bytes, and it is neither `Clone` nor `Copy`: a slot is
-//! in exactly one place at any time (a free list, a batch, a transmit array, a ring), which is
-//! what makes handing a frame from port to port, or from worker to worker, free of copies and of
-//! locks. Frames go home to the [`Pool`] of the worker that they were cut for.
+//! A [`Frame`] is the only access to a slot's bytes, and is neither `Clone` nor `Copy`. A slot is
+//! therefore in exactly one place (a free list, a batch, a transmit array, a ring), and moves
+//! between ports and workers without copies or locks. A freed frame returns to the [`Pool`] of the
+//! worker that owns it.
 //!
 //! The arena is a memfd, so that a hot restart can pass it on. Slots are small (4 KiB) or runs of 17
 //! chunks, which hold a GSO packet of 64 KiB with headroom and tailroom. Frames start at a headroom of

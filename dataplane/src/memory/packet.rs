@@ -16,11 +16,11 @@ pub const HEADROOM: usize = 256;
 /// Bytes behind the largest received frame, at least: room for an ICV and padding.
 pub const TAILROOM: usize = 64;
 
-/// Which family the bytes after the Ethernet header and its tags belong to.
+/// The network protocol after the Ethernet header and its tags.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
 pub enum Kind {
-    /// Anything that is not one of the others.
+    /// Any other protocol.
     #[default]
     Other,
     /// An IPv4 header, complete and of version 4.
@@ -38,25 +38,25 @@ pub enum Kind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(C, align(4))]
 pub struct Layers {
-    /// What follows the Ethernet header and its tags.
+    /// The network protocol.
     pub kind: Kind,
-    /// Where that is; zero when that was not looked for.
+    /// The offset of the network header; zero if the frame was not parsed.
     pub l3: u8,
-    /// Where the transport header is; zero when there is none in this frame (a later fragment,
-    /// a truncated or unknown header).
+    /// The offset of the transport header; zero if the frame has none (a later fragment, a
+    /// truncated or unknown header).
     pub l4: u8,
     /// The IP protocol number of the transport header; zero when `l4` is.
     pub protocol: u8,
-    /// What the tag that was taken off said, and the next one is to say.
+    /// The type and priority of the stripped VLAN tag, which an egress tag inherits.
     pub marking: Marking,
     /// Bytes of outer headers that are in front of the frame; zero for none.
     pub outer: u8,
-    /// Whether something is still to be encrypted, before anybody else sees it.
+    /// Whether encryption is still pending, so that the packet must not be transmitted or copied.
     pub unsealed: bool,
 }
 
 impl Layers {
-    /// Those of a frame that nobody has looked at.
+    /// The layers of an unparsed frame.
     pub const UNKNOWN: Self = Self {
         kind: Kind::Other,
         l3: 0,
@@ -74,7 +74,7 @@ impl Layers {
     }
 }
 
-/// One packet: the frame that holds it, where it lies, what it still owes, what parsing found.
+/// One packet: its frame, its position in the slot, its offload state and its parsed layers.
 ///
 /// `start + len` never leaves the slot; everything else about the bytes is untrusted.
 #[derive(Debug)]
@@ -83,22 +83,21 @@ pub struct Packet {
     frame: Frame,
     len: u32,
     start: u16,
-    /// The port it came in by.
+    /// The ingress port.
     pub in_port: PortId,
     /// Checksum and segmentation state.
     pub offload: Offload,
-    /// What parsing found.
+    /// The parsed header offsets.
     pub layers: Layers,
 }
 
 const _: () = assert!(size_of::<Packet>() == 32);
 
 impl Packet {
-    /// An empty packet in `frame`, with its head where received frames begin.
+    /// An empty packet in `frame`, at the offset for received frames.
     ///
-    /// Frames would all begin at the same offset of a 4 KiB page and so compete for the same few
-    /// sets of the first-level cache: 256 headers would not fit. The head is therefore coloured
-    /// by the slot's number.
+    /// At one offset in every 4 KiB page, 256 headers would compete for a few sets of the L1 cache.
+    /// The offset therefore varies with the slot (cache colouring).
     #[inline(always)]
     pub fn new(frame: Frame, in_port: PortId) -> Self {
         let colour = (frame.start().addr() / SMALL_BYTES) % COLOURS;
@@ -107,11 +106,11 @@ impl Packet {
         Self { frame, len: 0, start, in_port, offload: Offload::PLAIN, layers: Layers::UNKNOWN }
     }
 
-    /// A packet of `len` bytes that a device has written to `frame`, `start` bytes from its head.
+    /// A packet of `len` bytes that a device has written to `frame`, `start` bytes from the slot's
+    /// start.
     ///
     /// # Errors
-    ///
-    /// Gives the frame back when they don't lie inside.
+    /// Returns the frame if the range exceeds the slot.
     #[inline(always)]
     pub fn received(
         frame: Frame,
@@ -156,7 +155,7 @@ impl Packet {
         Err(drops::OVERSIZED)
     }
 
-    /// Bytes of the packet.
+    /// The packet's length in bytes.
     #[inline(always)]
     #[expect(clippy::len_without_is_empty, reason = "an empty packet is not a state worth a name")]
     pub fn len(&self) -> usize {
@@ -177,7 +176,7 @@ impl Packet {
         unsafe { self.frame.window_mut(usize::from(self.start), self.len as usize) }
     }
 
-    /// Asks for the line of the packet's first header.
+    /// Prefetches the cache line of the packet's first header.
     #[inline(always)]
     pub fn prefetch(&self) {
         prefetch(self.data().as_ptr());
@@ -194,13 +193,13 @@ impl Packet {
         }
     }
 
-    /// Asks for the line that outer headers will be written to.
+    /// Prefetches the cache line that outer headers will be written to.
     #[inline(always)]
     pub fn prefetch_headroom(&self) {
         prefetch(self.data().as_ptr().wrapping_sub(LINE));
     }
 
-    /// Asks for the lines around the packet that outer headers and a trailer will be written to.
+    /// Prefetches the cache lines that outer headers and a trailer will be written to.
     #[inline(always)]
     pub fn prefetch_surroundings(&self) {
         let first = self.frame.start().wrapping_add(self.start.into());
@@ -221,7 +220,7 @@ impl Packet {
         self.frame.size().bytes() - usize::from(self.start)
     }
 
-    /// Everything behind the packet's first byte, to be filled; [`Packet::set_len`] follows.
+    /// The slot from the packet's first byte on. Fill it, then call [`Packet::set_len`].
     #[inline(always)]
     pub fn room(&mut self) -> &mut [u8] {
         let (start, capacity) = (usize::from(self.start), self.capacity());
@@ -229,7 +228,7 @@ impl Packet {
         unsafe { self.frame.window_mut(start, capacity) }
     }
 
-    /// Sets the length, or answers false and changes nothing when the slot is smaller.
+    /// Sets the length. Returns false and changes nothing if it exceeds the capacity.
     #[inline(always)]
     #[must_use = "the length is unchanged when it does not fit"]
     pub fn set_len(&mut self, len: usize) -> bool {
@@ -242,8 +241,8 @@ impl Packet {
         fits
     }
 
-    /// Opens `bytes` in front of the packet; `None` when the headroom is smaller. What they held
-    /// is left over from earlier packets. Layer and checksum offsets are not moved.
+    /// Extends the packet by `bytes` at the front; `None` if the headroom is smaller. The new bytes
+    /// hold stale data. Layer and checksum offsets are not adjusted.
     #[inline(always)]
     pub fn push_front(&mut self, bytes: u16) -> Option<()> {
         self.start = self.start.checked_sub(bytes)?;
@@ -251,7 +250,7 @@ impl Packet {
         Some(())
     }
 
-    /// Cuts `bytes` off the packet's front; `None`, and nothing changed, when it is shorter.
+    /// Removes `bytes` from the packet's front; `None`, without a change, if it is shorter.
     #[inline(always)]
     pub fn pull_front(&mut self, bytes: u16) -> Option<()> {
         let len = self.len.checked_sub(u32::from(bytes))?;
@@ -269,7 +268,7 @@ impl Packet {
         Some(unsafe { self.frame.window_mut(start, bytes + self.len as usize) })
     }
 
-    /// The slot without the packet: its metadata is forgotten.
+    /// Discards the metadata, and returns the frame.
     #[inline(always)]
     pub fn into_frame(self) -> Frame {
         self.frame

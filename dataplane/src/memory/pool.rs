@@ -13,14 +13,14 @@ use crate::ids::WorkerId;
 
 /// The free list of one owner of frames, with a return ring from and to every other owner.
 ///
-/// The last frame given is the first taken, since its lines are still in the cache. A return
-/// ring can hold every frame of its home, so giving a frame back never fails and never waits.
+/// The list is LIFO, since the last freed frame is still in the cache. A return ring has room for
+/// every frame of its owner, so freeing a frame never fails or blocks.
 #[derive(Debug)]
 pub struct Pool {
     owner: WorkerId,
     small: Vec<Frame>,
     runs: Vec<Frame>,
-    /// By owner number; our own place is empty.
+    /// Return rings to the other owners, by worker number; this owner's entry is `None`.
     abroad: Vec<Option<Producer<Frame>>>,
     homecoming: Vec<Consumer<Frame>>,
     arena: Arc<Arena>,
@@ -52,12 +52,12 @@ impl Pool {
         pools
     }
 
-    /// Whose pool this is.
+    /// The worker that owns the pool.
     pub fn owner(&self) -> WorkerId {
         self.owner
     }
 
-    /// The arena that the frames are cut from.
+    /// The arena of the frames.
     pub fn arena(&self) -> &Arc<Arena> {
         &self.arena
     }
@@ -71,20 +71,21 @@ impl Pool {
         }
     }
 
-    /// Sends a frame home, be it ours or another owner's.
+    /// Frees a frame, into this pool or onto its owner's return ring.
     #[inline(always)]
     pub fn give(&mut self, frame: Frame) {
         let home = frame.home();
         if home == self.owner {
             self.keep(frame);
         } else if let Some(Some(ring)) = self.abroad.get_mut(home.index()) {
-            // A full ring can't be: it has a place for each frame of its home. Were it so, the
-            // slot would be lost, and the accounting of the tests would show it.
+            // The ring cannot be full: it has room for all of its owner's frames. A failure would
+            // leak the slot, which the tests' accounting detects.
             let _ = ring.push(frame);
         }
     }
 
-    /// Takes in what other owners have returned. Called once per turn of the worker.
+    /// Collects the frames that other workers have returned. Called once per iteration of the
+    /// worker loop.
     #[inline]
     pub fn collect(&mut self) {
         for index in 0..self.homecoming.len() {
@@ -99,13 +100,13 @@ impl Pool {
         }
     }
 
-    /// Leaves all free frames to another process that goes on with this memory, by way of the ledger.
+    /// Releases all free frames through the ledger to the process that takes over this memory.
     pub fn leave(&mut self, ledger: &Ledger) {
         self.collect();
         self.small.drain(..).chain(self.runs.drain(..)).for_each(|frame| ledger.set_free(frame));
     }
 
-    /// Takes what another process has left to this owner.
+    /// Takes over this owner's frames from another process.
     pub fn take_over(&mut self, ledger: &Ledger, left: Reclaim) {
         let (small, runs) = (&mut self.small, &mut self.runs);
         ledger.take(self.owner, left, |frame| keep(small, runs, frame));
@@ -179,7 +180,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is taken, held and given by whom, no slot is lost and none appears twice.
+        /// For any sequence of allocations and frees by any owners, no slot is lost or duplicated.
         #[test]
         fn the_sum_of_slots_is_constant(
             steps in prop::collection::vec((0usize..3, any::<bool>(), any::<bool>()), 1..257)

@@ -6,12 +6,11 @@ use crate::offload::{Checksum, Offload};
 use crate::wire::ethernet::{self, TAG_LEN};
 use crate::wire::vlan::Tag;
 
-/// Puts a tag in front of everything else in the frame. Offsets of layers and of a partial checksum
-/// move with what they point to; a transport header that is then too far behind for its offset
-/// counts as not found.
+/// Inserts an outermost tag, and adjusts the layer and partial-checksum offsets. A transport header
+/// whose offset then overflows counts as absent.
 ///
-/// `None`, and nothing changed, if the packet has no Ethernet header, no headroom, or a checksum
-/// that starts where no header can be.
+/// Returns `None` and changes nothing if the packet has no Ethernet header, no headroom, or an
+/// impossible checksum offset.
 #[inline]
 pub fn push(packet: &mut Packet, tag: Tag) -> Option<()> {
     if packet.len() < ethernet::HEADER_LEN {
@@ -28,7 +27,7 @@ pub fn push(packet: &mut Packet, tag: Tag) -> Option<()> {
     Some(())
 }
 
-/// Takes the outermost tag off; offsets move as in [`push`].
+/// Removes the outermost tag, and adjusts offsets as [`push`] does.
 ///
 /// `None`, and nothing changed, if there is no whole tag, or a partial checksum starts within it.
 #[inline]
@@ -43,7 +42,7 @@ pub fn pull(packet: &mut Packet) -> Option<Tag> {
     Some(tag)
 }
 
-/// Moves the start of a partial checksum; `None` where it can't be there.
+/// Adjusts the start of a partial checksum; `None` if it is out of range.
 #[inline(always)]
 fn moved(offload: Offload, to: impl FnOnce(u16) -> Option<u16>) -> Option<Offload> {
     match offload.checksum {
@@ -52,7 +51,7 @@ fn moved(offload: Offload, to: impl FnOnce(u16) -> Option<u16>) -> Option<Offloa
     }
 }
 
-/// Layers behind one more tag. Layer 3 is behind so few that its offset has room.
+/// The layers after a tag was inserted. The layer 3 offset is too small to overflow.
 #[inline(always)]
 fn farther(layers: Layers) -> Layers {
     let l3 = if layers.l3 == 0 { 0 } else { layers.l3.saturating_add(TAG_U8) };
@@ -65,17 +64,17 @@ fn farther(layers: Layers) -> Layers {
     }
 }
 
-/// Layers behind one tag fewer; zero stays zero.
+/// The layers after a tag was removed; zero offsets stay zero.
 #[inline(always)]
 fn nearer(layers: Layers) -> Layers {
     let (l3, l4) = (layers.l3.saturating_sub(TAG_U8), layers.l4.saturating_sub(TAG_U8));
     Layers { l3, l4, ..layers }
 }
 
-/// Bytes in front of a tag: the addresses.
+/// The length of the two MAC addresses before a tag.
 const ADDRESSES: usize = 12;
 
-/// [`TAG_LEN`] as offsets want it.
+/// [`TAG_LEN`] in the integer types of the offsets.
 const TAG: u16 = 4;
 
 const TAG_U8: u8 = 4;
@@ -91,7 +90,7 @@ mod tests {
     use crate::memory::{Arena, Geometry, Kind};
     use crate::offload::Gso;
 
-    /// Lets `test` have a packet with these bytes.
+    /// Runs `test` on a packet with these bytes.
     fn with<R>(frame: &[u8], test: impl FnOnce(&mut Packet) -> R) -> R {
         let geometry = Geometry { owners: 1, small: 1, runs: 1 };
         let mut pool = Arena::create(geometry).unwrap().remove(0);
@@ -200,7 +199,7 @@ mod tests {
     }
 
     proptest! {
-        /// What a tag moved, its removal moves back: bytes, layers, and what is owed.
+        /// Bytes, layers and offload state are all restored.
         #[test]
         fn push_then_pull_gives_back_the_packet(
             frame in prop::collection::vec(any::<u8>(), 14..2_000),

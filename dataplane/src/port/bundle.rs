@@ -17,20 +17,19 @@ pub struct Bundle {
     next: usize,
     /// The last queue that had frames. Once all are empty, it is the most likely to have the next.
     last_active: usize,
-    /// Selects the packets that the last queue transmits instead; and room for them.
+    /// The predicate for packets that the last queue transmits instead, and a buffer for them.
     diversion: Option<(Selector, Vec<Packet>)>,
-    /// What every queue that transmits can do.
+    /// The offloads that all transmitting queues support.
     capabilities: Capabilities,
 }
 
 type Selector = fn(&Packet) -> bool;
 
 impl Bundle {
-    /// One port of these queues.
+    /// Bundles these queues.
     ///
     /// # Panics
-    ///
-    /// If there is none.
+    /// If `queues` is empty.
     pub fn new(queues: impl Into<Vec<Box<dyn Port>>>) -> Self {
         let queues = queues.into();
         assert!(!queues.is_empty(), "a bundle needs a queue to transmit by");
@@ -43,8 +42,8 @@ impl Bundle {
         }
     }
 
-    /// The same, with the last queue transmitting the packets that `selects` returns true for.
-    /// That is a UDP socket, which completes no offload.
+    /// Makes the last queue transmit the packets that `selects` matches. That queue is a UDP
+    /// socket, which supports no offloads.
     pub(super) fn diverting(self, selects: Selector) -> Self {
         let diversion = Some((selects, Vec::with_capacity(BATCH)));
         Self { diversion, capabilities: Capabilities::default(), ..self }
@@ -167,7 +166,7 @@ mod tests {
         assert_eq!(order, [0, 0, 1, 1, 2, 2, 0, 1, 2]);
         assert_eq!(bundle.transmit(&mut pool, &mut batch), Refused::default());
         assert_eq!(ends.iter().map(|end| end.rx.slots()).collect::<Vec<_>>(), [9, 0, 0]);
-        // After all were empty, the last active one is first.
+        // After all queues were empty, polling starts at the last active one.
         for _ in 0..2 {
             assert_eq!(bundle.next, 2);
             bundle.receive(&mut pool, &mut batch, 2, Nanos(0), &counters);

@@ -12,24 +12,24 @@ use crate::memory::{Packet, Pool};
 use crate::wire::gro::Run;
 use crate::wire::vnet::{HEADER_LEN, Header};
 
-/// Messages that a device is given at once.
+/// The maximum number of messages per call to the device.
 pub(super) const MESSAGES: usize = 32;
 
-/// Packets that one message carries as one super-packet.
+/// The maximum number of packets that are coalesced into one message.
 const RUN: usize = 48;
 
-/// Slices of all messages that a device is given at once.
+/// The maximum number of I/O slices per call.
 const SLICES: usize = MESSAGES + RUN;
 
 const _: () = assert!(SLICES >= RUN, "one message always fits");
 
-/// A longer packet begins no run: it is a super-packet already.
+/// A longer packet starts no run: it is already a GSO packet.
 const RUN_HEAD: usize = 16 << 10;
 
-/// Sends all of `packets`, in order, and gives their frames back.
+/// Sends all of `packets` in order, and frees their frames.
 ///
-/// `send` is given messages, each a frame behind its virtio-net header in one or more slices. It
-/// answers how many of them, from the first on, it has sent: one at least, or why not the first.
+/// `send` gets messages, each a virtio-net header and a frame in one or more slices. It returns the
+/// number of leading messages that it has sent, at least one, or the first message's error.
 pub(super) fn transmit(
     pool: &mut Pool,
     packets: &mut Vec<Packet>,
@@ -48,30 +48,30 @@ pub(super) fn transmit(
     refused
 }
 
-/// What a message carries, for when it is refused.
+/// The packet and byte counts of a message, for drop accounting.
 #[derive(Clone, Copy)]
 pub(super) struct Load {
     pub(super) packets: u64,
     pub(super) bytes: u64,
 }
 
-/// Messages on their way to the device.
+/// The messages of one call to the device.
 #[derive(Default)]
 struct Outbox<'a> {
-    /// Of all messages, one after the other.
+    /// The slices of all messages, concatenated.
     slices: ArrayVec<IoSlice<'a>, SLICES>,
-    /// Where the slices of each message end, and what it carries.
+    /// Each message's end index in `slices`, and its counts.
     messages: ArrayVec<(usize, Load), MESSAGES>,
 }
 
 impl<'a> Outbox<'a> {
-    /// Whether the longest message fits in.
+    /// Whether a message of the maximum length fits.
     fn has_room(&self) -> bool {
         !self.messages.is_full() && self.slices.remaining_capacity() >= RUN
     }
 
-    /// Takes the first packet, and with it in one super-packet those that follow it in its flow.
-    /// Answers the rest.
+    /// Adds the first packet, coalesced with the following packets of its flow. Returns the
+    /// remaining packets.
     #[inline]
     fn add(&mut self, packets: &'a mut [Packet], refused: &mut Refused) -> &'a mut [Packet] {
         let Some((head, mut rest)) = packets.split_first_mut() else { return &mut [] };
@@ -94,8 +94,8 @@ impl<'a> Outbox<'a> {
         rest
     }
 
-    /// Adds the payloads of the packets that continue a run, from where they are, and makes its
-    /// head that of the super-packet. Answers the rest.
+    /// Adds the payloads that continue a run, without copying, and rewrites the head's headers for
+    /// the GSO packet. Returns the remaining packets.
     #[inline]
     fn extend(
         &mut self,
@@ -142,7 +142,7 @@ impl<'a> Outbox<'a> {
     }
 }
 
-/// Notes a message that was refused with this error.
+/// Counts a message that failed with this error.
 pub(super) fn refuse(refused: &mut Refused, load: Load, error: Errno) {
     match error {
         Errno::AGAIN | Errno::NOBUFS => refused.full += load.packets,
@@ -151,7 +151,7 @@ pub(super) fn refuse(refused: &mut Refused, load: Load, error: Errno) {
     refused.bytes += load.bytes;
 }
 
-/// The run that a packet begins, if another packet follows that could be part of it.
+/// Starts a run with `head`, if a following packet could join it.
 fn first_of_run(head: &Packet, rest: &[Packet]) -> Option<Run> {
     if rest.is_empty() || head.len() > RUN_HEAD {
         return None;
@@ -159,7 +159,7 @@ fn first_of_run(head: &Packet, rest: &[Packet]) -> Option<Run> {
     Run::start(head.data(), head.offload).filter(|run| !(run.is_udp() && uso::is_missing()))
 }
 
-/// The packet behind its virtio-net header, which is written to its headroom.
+/// Writes the virtio-net header into the headroom, and returns it with the frame.
 fn with_header(packet: &mut Packet) -> Result<&[u8], Errno> {
     let header = Header::from_offload(packet.offload, packet.data());
     let bytes = packet.data_behind(HEADER_LEN).ok_or(Errno::INVAL)?;
@@ -175,8 +175,8 @@ mod tests {
 
     const PACKETS: u8 = 67;
 
-    /// Whatever the device takes at once and refuses, each packet is offered in order until it is
-    /// sent or refused, once, and every slot comes home.
+    /// For any pattern of partial sends and errors, packets keep their order and every frame is
+    /// freed.
     #[test]
     fn each_packet_is_sent_or_refused_once() {
         let geometry = Geometry { owners: 1, small: 67, runs: 1 };

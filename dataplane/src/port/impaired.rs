@@ -9,41 +9,41 @@ use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 
-/// How bad the port is.
+/// The faults to inject.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Impairment {
-    /// The same seed does the same to the same frames.
+    /// The random seed. The same seed and frames give the same faults.
     pub seed: u64,
     /// Frames lost, per million.
     pub loss_ppm: u32,
     /// Frames held back until the next one has passed, per million.
     pub reorder_ppm: u32,
-    /// How long each frame is held.
+    /// The delay of each frame.
     pub delay: Nanos,
 }
 
-/// A port whose received frames suffer an [`Impairment`]. What it transmits passes untouched.
+/// A port whose received frames get an [`Impairment`]. Transmission is unaffected.
 #[derive(Debug)]
 pub struct Impaired<P> {
     port: P,
     impairment: Impairment,
     random: u64,
-    /// Frames on their way, with the time at which they arrive.
+    /// Delayed frames, with their delivery times.
     held: VecDeque<(Nanos, Packet)>,
     /// The frame that the next one overtakes.
     overtaken: Option<Packet>,
 }
 
 impl<P> Impaired<P> {
-    /// `port`, made worse.
+    /// Wraps `port`.
     pub fn new(port: P, impairment: Impairment) -> Self {
         let random = impairment.seed;
         Self { port, impairment, random, held: VecDeque::new(), overtaken: None }
     }
 
-    /// Whether an event of this likelihood happens now.
+    /// Returns true with a probability of `ppm` per million.
     fn happens(&mut self, ppm: u32) -> bool {
-        // SplitMix64 (Steele, Lea, Flood 2014): any seed will do, zero too.
+        // SplitMix64 (Steele, Lea, Flood 2014), which accepts any seed, including zero.
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -51,7 +51,7 @@ impl<P> Impaired<P> {
         (z ^ (z >> 31)) % 1_000_000 < u64::from(ppm)
     }
 
-    /// Loses, holds back or lets through one frame.
+    /// Drops, reorders or delays one frame.
     fn pass(&mut self, pool: &mut Pool, packet: Packet, arrival: Nanos) {
         if self.happens(self.impairment.loss_ppm) {
             pool.give(packet.into_frame());
@@ -81,7 +81,7 @@ impl<P: Port> Port for Impaired<P> {
         let quiet = arrived.is_empty();
         arrived.into_iter().for_each(|packet| self.pass(pool, packet, arrival));
         if quiet && self.held.is_empty() {
-            // Nothing follows that could overtake it.
+            // No later frame is queued that could overtake it.
             self.held.extend(self.overtaken.take().map(|packet| (now, packet)));
         }
         while self.held.front().is_some_and(|(at, _)| *at <= now) && batch.len() - before < budget {

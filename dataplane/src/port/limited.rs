@@ -28,17 +28,17 @@ use crate::wire::gso::Segmentation;
 
 pub use meter::{Meter, Rate, Rates};
 
-/// Packets that wait in one direction on one worker, at most; the rest waits in the device.
+/// The maximum number of delayed packets per direction and worker. Further ones wait in the device.
 const MAX_QUEUED: usize = 512;
-/// The minimum time between two checks for due packets: those due meanwhile go together.
+/// The minimum timer interval. Packets that become due within it are sent together.
 const MIN_TIMER_INTERVAL: Nanos = Nanos(100_000);
 
-/// What may pass by a port. Shared by its queues, and changed while they are in use.
+/// A port's rate limits. Its queues share them, and they can change while in use.
 #[derive(Debug, Default)]
 pub struct Limits {
-    /// What its device gives.
+    /// The meter for received packets.
     pub received: Meter,
-    /// What its device gets.
+    /// The meter for transmitted packets.
     pub transmitted: Meter,
 }
 
@@ -46,35 +46,34 @@ pub struct Limits {
 pub struct Limited {
     port: Box<dyn Port>,
     limits: Arc<Limits>,
-    /// The zero of the worker's time.
+    /// The origin of the worker's clock.
     origin: Instant,
-    /// Whether the port is asked only when something is readable, else in every turn.
+    /// Whether the worker polls the port only on readiness, rather than in every iteration.
     is_watched: bool,
     timer: Timer,
-    /// When the timer goes off, or went off without the port having been asked since.
+    /// The timer's deadline. It stays set after expiry until the port is polled.
     wakes: Option<Nanos>,
     received: DelayQueue,
     transmitted: DelayQueue,
-    /// What the device has just given; empty between calls.
+    /// Scratch space for a batch; empty between calls.
     fresh: Vec<Packet>,
 }
 
-/// What makes a port readable when something is due.
+/// A timerfd that makes a port readable when a packet is due.
 #[derive(Debug)]
 pub struct Timer(OwnedFd);
 
 impl Timer {
-    /// A timer that does not go off yet.
+    /// Creates a disarmed timer.
     ///
     /// # Errors
-    ///
-    /// If the system has none left.
+    /// If the process is out of file descriptors.
     pub fn new() -> io::Result<Self> {
         let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
         Ok(Self(timerfd_create(TimerfdClockId::Monotonic, flags)?))
     }
 
-    /// Has it go off after a while. The kernel has no reason to refuse that.
+    /// Arms the timer. This cannot fail with valid arguments.
     fn set(&self, after: Duration) {
         let tv_sec = i64::try_from(after.as_secs()).unwrap_or(i64::MAX);
         let it_value = Timespec { tv_sec, tv_nsec: after.subsec_nanos().into() };
@@ -83,7 +82,8 @@ impl Timer {
     }
 }
 
-/// Packets that wait, in their order, each with the time at which it may go on, by the rates of this edition.
+/// Delayed packets in order, with their departure times, and the meter version that those are based
+/// on.
 struct DelayQueue(VecDeque<(Nanos, Packet)>, u64);
 
 impl DelayQueue {
@@ -91,7 +91,7 @@ impl DelayQueue {
         Self(VecDeque::with_capacity(MAX_QUEUED), 0)
     }
 
-    /// Has what waits by other rates than the meter's wait no longer.
+    /// Makes all queued packets due if the meter's rates have changed.
     fn follow(&mut self, meter: &Meter) {
         let edition = meter.edition();
         if self.1 != edition {
@@ -108,14 +108,14 @@ impl DelayQueue {
         self.0.front().map(|(at, _)| *at)
     }
 
-    /// The first one, if its time has come.
+    /// Pops the first packet, if it is due.
     fn take(&mut self, now: Nanos) -> Option<Packet> {
         self.0.pop_front_if(|(at, _)| *at <= now).map(|(_, packet)| packet)
     }
 }
 
 impl Limited {
-    /// `port` with these limits, on a worker whose time begins at `origin`.
+    /// Applies `limits` to `port`, on a worker whose clock starts at `origin`.
     pub fn new(port: Box<dyn Port>, limits: Arc<Limits>, timer: Timer, origin: Instant) -> Self {
         let is_watched = !port.readiness().is_empty();
         let (wakes, fresh) = (None, Vec::with_capacity(MAX_QUEUED));
@@ -123,7 +123,7 @@ impl Limited {
         Self { port, limits, origin, is_watched, timer, wakes, received, transmitted, fresh }
     }
 
-    /// Hands over what waited for its time, and counts it: before, it had not left.
+    /// Transmits the delayed packets that are due, and only now counts them.
     fn transmit_due(&mut self, pool: &mut Pool, now: Nanos, counters: &PortCounters) {
         let mut due = std::mem::take(&mut self.fresh);
         let mut bytes = 0;
@@ -138,13 +138,13 @@ impl Limited {
         self.fresh = due;
     }
 
-    /// When the first packet that waits may go on.
+    /// The earliest departure time of a delayed packet.
     fn next(&self) -> Option<Nanos> {
         [self.received.next(), self.transmitted.next()].into_iter().flatten().min()
     }
 
-    /// Has the timer go off when the next packet is due. One that has gone off is left alone: setting it takes back that
-    /// the port is readable, and a busy worker would never hear of it.
+    /// Arms the timer for the next due packet. An expired timer is not rearmed: that would clear
+    /// the port's readiness, and a busy worker would never see it.
     fn wake(&mut self, now: Nanos) {
         let Some(next) = self.next().map(|next| next.max(Nanos(now.0 + MIN_TIMER_INTERVAL.0)))
         else {
@@ -172,7 +172,7 @@ impl Port for Limited {
         self.transmit_due(pool, now, counters);
         let mut fresh = std::mem::take(&mut self.fresh);
         let mut intake = match budget.min(self.received.room()) {
-            // What waits here makes the port readable again.
+            // The timer makes the port readable when the queue has room again.
             0 => ReceiveStatus::Empty,
             room => self.port.receive(pool, &mut fresh, room, now, counters),
         };
@@ -200,7 +200,8 @@ impl Port for Limited {
         held.follow(meter);
         let mut due = std::mem::take(&mut self.fresh);
         drain_each(packets, |packet| {
-            // What has no room takes nothing of the rate, or a flood would leave none of it.
+            // A packet that does not fit the queue consumes no rate; otherwise a flood would use
+            // all of it.
             let at = (held.room() > 0).then(|| meter.reserve(size(&packet), now));
             match at.flatten() {
                 Some(at) if at <= now && held.0.is_empty() => due.push(packet),
@@ -241,7 +242,7 @@ impl Port for Limited {
         budget: usize,
         counters: &PortCounters,
     ) {
-        // Rather too early than not at all.
+        // At a hot restart, delayed packets are released early rather than lost.
         let now = Nanos(u64::MAX);
         self.transmit_due(pool, now, counters);
         batch.extend(std::iter::from_fn(|| self.received.take(now)).take(budget));
@@ -270,7 +271,7 @@ impl Port for Limited {
     }
 }
 
-/// Bytes and packets as they are on a wire: a super-packet counts as its segments.
+/// A packet's bytes and packets on the wire: a GSO packet counts as its segments.
 fn size(packet: &Packet) -> (u64, u64) {
     let cut =
         packet.offload.is_super().then(|| Segmentation::plan(packet.data(), packet.offload).ok());

@@ -23,18 +23,18 @@ pub struct Memory {
     tx: Producer<Packet>,
 }
 
-/// The far end: what it pushes, the switch receives.
+/// The other thread's end of an in-memory port.
 #[derive(Debug)]
 pub struct FarEnd {
-    /// Towards the switch.
+    /// Packets to the switch.
     pub tx: Producer<Packet>,
-    /// From the switch.
+    /// Packets from the switch.
     pub rx: Consumer<Packet>,
 }
 
 impl Memory {
-    /// An in-memory port and its far end, with rings of `depth` packets. What the far end can't
-    /// take as it is, by `capabilities`, is settled before it is sent.
+    /// An in-memory port and its far end, with rings of `depth` packets. Offloads that
+    /// `capabilities` lacks are done in software before transmission.
     pub fn pair(port: PortId, depth: usize, capabilities: Capabilities) -> (Self, FarEnd) {
         let (to_switch, rx) = RingBuffer::new(depth);
         let (tx, from_switch) = RingBuffer::new(depth);

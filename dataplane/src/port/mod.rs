@@ -17,7 +17,7 @@ pub mod tap;
 pub mod udp;
 pub mod uso;
 
-// The model checker has no kernel: of AF_XDP it checks the rings, on the heap.
+// Under loom, only the AF_XDP rings are compiled, on the heap.
 #[cfg(loom)]
 #[path = "af_xdp/ring.rs"]
 #[expect(dead_code, reason = "most of the rings' users are not there")]
@@ -35,10 +35,10 @@ use crate::time::Nanos;
 
 /// One worker's queue of one port.
 ///
-/// A port never waits: it takes what its device has and gives what its device takes.
+/// Receiving and transmitting never block.
 pub trait Port: Send {
-    /// Takes frames from the device and appends them to `batch`, at most `budget` of them. Frames
-    /// that the device had and the switch can't take are counted as drops there and then.
+    /// Appends up to `budget` received frames to `batch`. Frames that cannot be delivered are
+    /// counted as drops.
     fn receive(
         &mut self,
         pool: &mut Pool,
@@ -48,18 +48,19 @@ pub trait Port: Send {
         counters: &PortCounters,
     ) -> ReceiveStatus;
 
-    /// Hands all of `packets` to the device, in order, and returns to the pool the frames that it
-    /// is done with. Afterwards `packets` is empty; what the device did not take is the answer.
+    /// Passes all of `packets` to the device in order, and frees completed frames. Afterwards
+    /// `packets` is empty. Returns the counts of packets that were not transmitted.
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused;
 
-    /// What the device settles by itself.
+    /// The offloads that the device supports.
     fn capabilities(&self) -> Capabilities;
 
-    /// What becomes readable when frames arrive; nothing if only the doorbell tells.
+    /// The descriptors that become readable when frames arrive; empty if the sender rings the
+    /// doorbell instead.
     fn readiness(&self) -> Vec<BorrowedFd<'_>>;
 
-    /// Appends up to `budget` of the frames that it has taken from the device and not answered yet, and takes
-    /// no more from that: for the last look before another process goes on with the device. Most have none.
+    /// Appends up to `budget` frames that the port has buffered, without reading more from the
+    /// device. Called before a hot restart; most ports buffer none.
     fn leftover(
         &mut self,
         _pool: &mut Pool,
@@ -69,81 +70,81 @@ pub trait Port: Send {
     ) {
     }
 
-    /// All that another process needs to go on with this queue, in the order in which the port's module
-    /// takes it; nothing if nobody can.
+    /// The descriptors that another process needs to take over this queue, in the order that the
+    /// port's module expects; empty if it cannot be handed off.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         Vec::new()
     }
 
-    /// What that process has to know beside them, likewise.
+    /// The numeric state that accompanies those descriptors.
     fn parameters(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Goes on with a device after another process has: what the kernel has of this memory is in `lent`. Most keep
-    /// nothing that would have changed.
+    /// Resumes after another process has used the device. `lent` counts the frames that the kernel
+    /// holds. Most ports have nothing to update.
     fn resume(&mut self, _pool: &mut Pool, _lent: &Lent) {}
 
     /// Closes the queue and appends the frames that it holds to `frames`.
     ///
-    /// Not for a worker: the kernel waits for a grace period with many a descriptor, 7 to 19 ms,
-    /// in which no other port would be served. The worker lets go of the port, and whoever gets it
-    /// closes it.
+    /// Do not call it on a worker: closing many kinds of descriptor waits 7 to 19 ms for an RCU
+    /// grace period, during which no other port would be served. The worker detaches the port, and
+    /// another thread closes it.
     fn close(self: Box<Self>, frames: &mut Vec<Frame>);
 }
 
-/// What is left after a [`Port::receive`].
+/// The state of a queue after [`Port::receive`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReceiveStatus {
-    /// There may be more: ask again.
+    /// More frames may be queued: poll again.
     More,
-    /// Nothing is left: wait until the device says that it is readable.
+    /// The queue is empty: wait for readiness.
     Empty,
-    /// The device is gone; nothing will ever come.
+    /// The device is permanently gone.
     Gone,
 }
 
-/// What a [`Port::transmit`] could not hand over.
+/// The packets that [`Port::transmit`] did not transmit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Refused {
-    /// Packets for which there was no room.
+    /// Packets dropped because the queue was full.
     pub full: u64,
     /// Packets that the device refused.
     pub failed: u64,
-    /// Packets beyond the port's limits.
+    /// Packets dropped by the rate limit.
     pub limited: u64,
-    /// Packets that wait for their time, and are counted when that has come.
+    /// Packets delayed by the rate limit, which are counted when they leave.
     pub held: u64,
-    /// The bytes of all of them.
+    /// The total length of these packets.
     pub bytes: u64,
 }
 
 impl Refused {
-    /// Notes a packet for which there was no room.
+    /// Counts a packet that was dropped because the queue was full.
     pub fn full(&mut self, packet: &Packet) {
         self.full += 1;
         self.bytes += packet.len() as u64;
     }
 
-    /// Notes a packet that the device refused.
+    /// Counts a packet that the device rejected.
     pub fn failed(&mut self, packet: &Packet) {
         self.failed += 1;
         self.bytes += packet.len() as u64;
     }
 
-    /// Notes a packet beyond the port's limits.
+    /// Counts a packet that the rate limit dropped.
     pub fn limited(&mut self, packet: &Packet) {
         self.limited += 1;
         self.bytes += packet.len() as u64;
     }
 
-    /// Notes a packet that waits for its time.
+    /// Counts a packet that the rate limit delayed.
     pub fn held(&mut self, packet: &Packet) {
         self.held += 1;
         self.bytes += packet.len() as u64;
     }
 
-    /// Notes what another transmission could not hand over.
+    /// Adds the counts of another transmission.
     pub fn add(&mut self, other: Self) {
         let Self { full, failed, limited, held, bytes } = other;
         self.full += full;
@@ -153,7 +154,7 @@ impl Refused {
         self.bytes += bytes;
     }
 
-    /// Counts a transmission of so many packets and bytes, of which this was not handed over.
+    /// Updates the port's counters for a transmission of `packets` and `bytes` with this result.
     pub(crate) fn count(self, (packets, bytes): (u64, u64), counters: &PortCounters) {
         let Self { full, failed, limited, held, .. } = self;
         let dropped = full + failed + limited;

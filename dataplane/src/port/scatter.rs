@@ -12,13 +12,12 @@ use crate::offload::Offload;
 use crate::wire::vnet::{HEADER_LEN, Header};
 use crate::wire::{big_tcp, partial};
 
-/// Bytes after which a batch is handed on: what was read is then still in the second-level cache
-/// when it is written.
-/// At 64 KiB the system calls cost more, and 1 MiB does not fit that cache.
+/// The byte limit of a batch, so that received data is still in the L2 cache when it is
+/// transmitted. At 64 KiB the system calls cost more, and 1 MiB does not fit that cache.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
-/// Two slots for one read: short frames land in the small one; a longer one fills that and goes
-/// on in the run, behind a gap as long as what the small slot holds of it.
+/// Two slots for one read. A short frame fits the small slot. A longer one continues in the run,
+/// after a gap into which the small slot's bytes are copied.
 #[derive(Debug)]
 pub(super) struct ScatterBuffer {
     small: Packet,
@@ -26,8 +25,8 @@ pub(super) struct ScatterBuffer {
 }
 
 impl ScatterBuffer {
-    /// A place for one frame of `port`, or `None` when the pool has none. An idle port holds no
-    /// slots, since there may be thousands: what is not used is [abandoned](Self::abandon).
+    /// Allocates buffers for one frame, or `None` if the pool is empty. Idle ports, of which there
+    /// may be thousands, hold no slots: unused buffers are [freed](Self::abandon).
     #[inline]
     pub(super) fn new(pool: &mut Pool, port: PortId) -> Option<Self> {
         let small = pool.take(Size::Small)?;
@@ -41,14 +40,14 @@ impl ScatterBuffer {
         Some(this)
     }
 
-    /// Gives the slots back.
+    /// Frees both slots.
     #[inline]
     pub(super) fn abandon(self, pool: &mut Pool) {
         pool.give(self.small.into_frame());
         pool.give(self.run.into_frame());
     }
 
-    /// Where the virtio-net header and the frame go.
+    /// The I/O vectors for the virtio-net header and the frame.
     #[inline]
     pub(super) fn vectors(&mut self) -> [IoSliceMut<'_>; 2] {
         let first = self.first();
@@ -56,12 +55,11 @@ impl ScatterBuffer {
         [IoSliceMut::new(head), IoSliceMut::new(&mut self.run.room()[first..])]
     }
 
-    /// The packet in the slot that holds it, after header and frame of `read` bytes together, or
-    /// longer than the vectors, were put there; the other slot goes home.
+    /// Makes a packet from a read that returned `read` bytes, which may exceed the vectors, and
+    /// frees the unused slot.
     ///
     /// # Errors
-    ///
-    /// Why the frame is lost; both slots are home.
+    /// The drop reason; both slots are freed.
     #[inline]
     pub(super) fn settle(mut self, read: usize, pool: &mut Pool) -> Result<Packet, Reason> {
         let packet = match self.describe(read) {
@@ -101,13 +99,13 @@ impl ScatterBuffer {
         Some((whole.get(..len)?, offload))
     }
 
-    /// Bytes of a frame that land in the small slot.
+    /// The number of frame bytes that fit the small slot.
     #[inline(always)]
     fn first(&self) -> usize {
         self.small.capacity() - TAILROOM
     }
 
-    /// Takes the offload state from the virtio-net header. Answers the frame's length.
+    /// Parses the virtio-net header into the offload state, and returns the frame's length.
     #[inline]
     fn describe(&mut self, read: usize) -> Result<usize, Reason> {
         let longest = self.run.capacity() - TAILROOM;

@@ -9,7 +9,7 @@ use crate::memory::{Frame, Lent, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 
-/// Two ports as one: both receive, the first sends.
+/// Two ports as one: both receive, and the first transmits.
 #[derive(Debug)]
 pub struct Shared<U, G> {
     unicast: U,
@@ -17,7 +17,7 @@ pub struct Shared<U, G> {
 }
 
 impl<U: Port, G: Port> Shared<U, G> {
-    /// One port of the two.
+    /// Combines the unicast and the multicast port.
     pub fn new(unicast: U, groups: G) -> Self {
         Self { unicast, groups }
     }
@@ -32,7 +32,7 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
         now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        // Half of the budget each at first, so that neither keeps the other waiting.
+        // Multicast gets at most half of the budget, so that neither port starves the other.
         let before = batch.len();
         let groups = self.groups.receive(pool, batch, budget / 2, now, counters);
         let rest = budget.saturating_sub(batch.len() - before);
@@ -67,7 +67,7 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
         self.unicast.leftover(pool, batch, budget.saturating_sub(batch.len()), counters);
     }
 
-    /// Those of what takes the groups come last. Nobody can go on with half of them.
+    /// The multicast port's descriptors come last. A handoff needs those of both ports.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         let (unicast, groups) = (self.unicast.descriptors(), self.groups.descriptors());
         if unicast.is_empty() || groups.is_empty() {

@@ -15,16 +15,16 @@ use crate::bpf::Object;
 
 static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/steering.o");
 
-/// What the program finds at the first byte of what it is shown.
+/// The header at which the program's packet data starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Layer {
-    /// The Ethernet header: a TAP's frames on their way out of the kernel.
+    /// The Ethernet header, for frames that the kernel transmits on a TAP.
     Ethernet,
-    /// What follows the Ethernet header: frames that a device has received.
+    /// The network header, for frames that a device has received.
     Network,
 }
 
-/// Loads the program for frames that are shown from `layer` on.
+/// Loads the program for packet data that starts at `layer`.
 pub(super) fn load(layer: Layer) -> Result<OwnedFd, Errno> {
     let name = if layer == Layer::Ethernet { "heddle_steer" } else { "heddle_fanout" };
     Object::open(OBJECT, None)?.load(name, &[]).map_err(|error| error.source)

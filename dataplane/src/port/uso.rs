@@ -1,7 +1,7 @@
-//! Whether the kernel takes UDP super-packets behind a virtio-net header (USO, Linux 6.2).
+//! Whether the kernel accepts UDP GSO packets with a virtio-net header (USO, Linux 6.2).
 //!
 //! Without it TAPs and packet sockets reject coalesced datagrams, and a packet socket loses every
-//! UDP super-packet that it should receive.
+//! UDP GSO packet that it should receive.
 
 use std::sync::{OnceLock, mpsc};
 use std::thread;
@@ -18,7 +18,8 @@ pub fn is_supported() -> bool {
     *SUPPORTED.get_or_init(|| probe().unwrap_or(false))
 }
 
-/// What a TAP or a packet socket takes on this kernel. Not for workers.
+/// The offloads of a TAP or a packet socket on this kernel. It may block, so workers must not call
+/// it.
 pub(super) fn capabilities() -> Capabilities {
     Capabilities { udp_gso: is_supported(), ..Capabilities::VNET }
 }
@@ -29,7 +30,7 @@ pub(super) fn is_missing() -> bool {
     SUPPORTED.get() == Some(&false)
 }
 
-/// Records what the kernel answered when a TAP was opened.
+/// Records the result of setting a TAP's offloads.
 pub(super) fn record(supported: bool) {
     let _ = SUPPORTED.set(supported);
 }

@@ -4,8 +4,8 @@ use loom::{cell::UnsafeCell, thread};
 
 use super::*;
 
-/// What only the old snapshot lets workers read, and what control writes once it may:
-/// loom refuses every read that is not over before the write.
+/// State that workers read only under the old snapshot, and that the control thread then
+/// overwrites. loom reports any read that races with the write.
 struct Reused(UnsafeCell<()>);
 
 impl Reused {
@@ -65,7 +65,7 @@ fn loom_a_worker_comes_back_to_the_new_snapshot() {
     });
 }
 
-/// Fails when freed on a thread that isn't control's.
+/// Panics if it is dropped on another thread than the control thread.
 struct Large(thread::ThreadId);
 
 impl Drop for Large {

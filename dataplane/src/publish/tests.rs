@@ -2,12 +2,12 @@
 
 use super::*;
 
-/// Counts itself out on the thread that drops it.
+/// Reports the thread that drops it.
 struct Snapshot(&'static str, std::sync::mpsc::Sender<(&'static str, std::thread::ThreadId)>);
 
 impl Drop for Snapshot {
     fn drop(&mut self) {
-        // Nobody listens any more at the end of a test.
+        // The receiver is gone at the end of a test.
         let _ = self.1.send((self.0, std::thread::current().id()));
     }
 }

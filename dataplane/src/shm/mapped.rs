@@ -17,7 +17,7 @@ use super::{Backing, Layout, Line, SharedLines};
 use crate::bpf;
 use crate::memory::HUGE_PAGE;
 
-/// Bytes of the header, a page; the lines begin behind it.
+/// The header's size: one page before the lines.
 const HEADER_BYTES: usize = 4096;
 /// The first word of every header.
 const MAGIC: u64 = u64::from_be_bytes(*b"hdlLINES");
@@ -31,7 +31,7 @@ const MADV_COLLAPSE: c_int = 25;
 const ARRAY: u32 = 2;
 const MMAPABLE: u32 = 1 << 10;
 
-/// A file's size can't change any more, and neither can that.
+/// The seals that fix a file's size, and the seals themselves.
 const SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::SEAL);
 
 /// Why shared memory could not be made or mapped.
@@ -44,10 +44,10 @@ pub enum SharedError {
         call: &'static str,
         /// The size of the whole file, header included.
         bytes: usize,
-        /// The kernel's answer.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// The size in bytes is beyond what an address space holds.
+    /// The size exceeds the address space.
     #[error("{0} lines of shared memory exceed the address space")]
     TooLarge(usize),
     /// The file's size could change under its mapping.
@@ -71,9 +71,9 @@ pub enum SharedError {
     /// The lines hold another table, or another version of it.
     #[error("shared memory holds {found:?}, expected {expected:?}")]
     Layout {
-        /// What the file says that it holds.
+        /// The layout in the file.
         found: Layout,
-        /// What the caller can read.
+        /// The layout that the caller expects.
         expected: Layout,
     },
     /// The number of lines in the header does not fit the file's size.
@@ -106,10 +106,9 @@ struct Header {
 const _: () = assert!(size_of::<Header>() <= HEADER_BYTES && size_of::<Line>() == 64);
 
 impl SharedLines {
-    /// `count` zeroed lines on a new memfd; `name` is for people, in `/proc/PID/maps`.
+    /// `count` zeroed lines on a new memfd; `name` appears in `/proc/PID/maps`.
     ///
     /// # Errors
-    ///
     /// [`SharedError::TooLarge`] if the size in bytes overflows, [`SharedError::System`] if the
     /// kernel refuses.
     pub fn create(name: &str, layout: Layout, count: usize) -> Result<Self, SharedError> {
@@ -136,16 +135,15 @@ impl SharedLines {
         Ok(Self::initialize(Mapping::new(array, bytes)?, layout, count))
     }
 
-    /// Whether they are in a BPF array.
+    /// Whether the lines are in a BPF array.
     pub fn is_array(&self) -> bool {
         self.fd().and_then(array_size).is_some()
     }
 
-    /// Pins their array on a BPF file system, and replaces what is at the path in one step.
+    /// Pins the array on a BPF file system, atomically replacing an existing pin.
     ///
     /// # Errors
-    ///
-    /// The kernel's, which refuses lines that are not in an array.
+    /// The kernel's error, for example if the lines are not in an array.
     pub fn pin(&self, path: &Path) -> io::Result<()> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push("-new");
@@ -166,12 +164,11 @@ impl SharedLines {
         )
     }
 
-    /// The lines that another process, or this one, created with the same layout.
+    /// Maps lines that were created with the same layout, by this or another process.
     ///
     /// # Errors
-    ///
-    /// The variant of [`SharedError`] for whatever in the file is not as
-    /// [`SharedLines::create`] left it.
+    /// The variant of [`SharedError`] for the first mismatch with what [`SharedLines::create`]
+    /// writes.
     pub fn map(file: OwnedFd, layout: Layout) -> Result<Self, SharedError> {
         let size = array_size(file.as_fd()).map_or_else(|| sealed_size(&file), Ok)?;
         let bytes = usize::try_from(size).ok().filter(|&bytes| bytes >= HEADER_BYTES);
@@ -181,7 +178,7 @@ impl SharedLines {
         Ok(Self::over(mapping, count.ok_or(SharedError::Geometry { lines, bytes: size })?))
     }
 
-    /// The file that a successor maps; `None` for lines on the heap.
+    /// The file that a new process maps; `None` for lines on the heap.
     pub fn fd(&self) -> Option<BorrowedFd<'_>> {
         match &self.backing {
             Backing::Heap { .. } => None,
@@ -189,8 +186,8 @@ impl SharedLines {
         }
     }
 
-    /// Moves up to so many more parts of 2 MiB into huge pages, whatever `shmem_enabled` says except `deny`.
-    /// Each part becomes resident, and a thread that uses it waits while it is copied.
+    /// Collapses up to `huge_pages` more 2 MiB ranges into huge pages, unless `shmem_enabled` is
+    /// `deny`. Each range becomes resident, and a thread that uses it waits while it is copied.
     pub fn collapse(&self, huge_pages: usize) {
         let Backing::Mapped(Mapping { base, bytes, collapsed, .. }) = &self.backing else { return };
         for _ in 0..huge_pages {
@@ -226,8 +223,8 @@ impl Mapping {
         // SAFETY: without `MAP_FIXED`, a new mapping overlaps nothing.
         let address = unsafe { mmap(aligned_hint(bytes), bytes, protection, flags, &file, 0) }
             .map_err(|source| system("mmap", bytes, source))?;
-        // SAFETY: the range was just mapped, and the advice changes no contents. A kernel
-        // without huge pages refuses it, which is as good.
+        // SAFETY: the range was just mapped, and the advice changes no contents. A kernel without
+        // huge pages refuses it, which is harmless.
         let _ = unsafe { madvise(address, bytes, Advice::LinuxHugepage) };
         let base = NonNull::new(address.cast())
             .ok_or_else(|| system("mmap", bytes, rustix::io::Errno::NOMEM))?;
@@ -278,8 +275,8 @@ fn aligned_hint(bytes: usize) -> *mut c_void {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: the range was mapped by `new`, and references into it borrow from the owner
-        // of this mapping. Failure would leave the range mapped, which harms nobody.
+        // SAFETY: the range was mapped by `new`, and references into it borrow from the owner of
+        // this mapping. Failure would leave the range mapped, which is harmless.
         let _ = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) };
     }
 }
@@ -295,7 +292,7 @@ impl Header {
         magic.store(MAGIC, Ordering::Release);
     }
 
-    /// The number of lines, if everything before it is as expected.
+    /// Validates the header, and returns the number of lines.
     fn check(&self, expected: Layout) -> Result<u64, SharedError> {
         let [magic, version, name, layout_version, count, ..] =
             self.identity.0.each_ref().map(|word| word.load(Ordering::Acquire));

@@ -9,9 +9,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::ethernet;
 use crate::ids::MacAddr;
 
-/// `ar$op`: who has this address?
+/// `ar$op` of a request.
 pub const REQUEST: u16 = 1;
-/// `ar$op`: I have it.
+/// `ar$op` of a reply.
 pub const REPLY: u16 = 2;
 
 /// `ar$hrd` of Ethernet.
@@ -33,7 +33,7 @@ pub struct Packet {
     pub protocol_length: u8,
     /// `ar$op`: [`REQUEST`] or [`REPLY`].
     pub operation: U16,
-    /// `ar$sha`.
+    /// `ar$sha`, the sender's MAC address.
     pub sender_hardware_address: MacAddr,
     /// `ar$spa`; see [`Packet::sender`].
     pub sender_protocol_address: [u8; 4],
@@ -44,7 +44,7 @@ pub struct Packet {
 }
 
 impl Packet {
-    /// Whether the address spaces are Ethernet and IPv4, so that the other fields mean something.
+    /// Whether the address spaces are Ethernet and IPv4, so that the other fields are valid.
     #[inline]
     pub fn is_ethernet_ipv4(&self) -> bool {
         self.hardware_type.get() == ETHERNET
@@ -64,7 +64,7 @@ impl Packet {
         self.target_protocol_address.into()
     }
 
-    /// The answer of the station at `mac`, which has the address that this request asks for.
+    /// The reply to this request from the owner of the target address, at `mac`.
     #[inline]
     pub fn reply(&self, mac: MacAddr) -> Self {
         Self {
@@ -77,7 +77,7 @@ impl Packet {
         }
     }
 
-    /// The question of `sender` at `mac`: who has `target`?
+    /// A request for `target` from `sender` at `mac`.
     #[inline]
     pub fn request(mac: MacAddr, sender: Ipv4Addr, target: Ipv4Addr) -> Self {
         Self {

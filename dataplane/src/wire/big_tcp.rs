@@ -7,10 +7,10 @@ use super::checksum::{pseudo_v4, pseudo_v6};
 use super::{ethernet, ipv4, ipv6, protocol, tcp};
 use crate::offload::{Checksum, Gso, Offload};
 
-/// The longest frame that workers take.
+/// The longest frame that workers accept.
 pub const MAX_LEN: usize = 3 << 16;
 
-/// The most parts of such a frame: a part has more than half of [`PART_PAYLOAD`].
+/// The maximum number of parts of such a frame: a part has more than half of `PART_PAYLOAD`.
 pub(crate) const MAX_PARTS: usize = MAX_LEN.div_ceil(PART_PAYLOAD / 2);
 
 /// The longest payload of a part. `packet.h` counts the parts with the same value.
@@ -32,7 +32,7 @@ pub(crate) struct BigPacket<'f> {
     offload: Offload,
 }
 
-/// Whether a frame of `len` bytes that starts with `head` is meant as one.
+/// Whether a frame of `len` bytes that starts with `head` claims to be a BIG TCP packet.
 #[inline]
 pub(crate) fn is_big(head: &[u8], len: usize, gso: Gso) -> bool {
     let has_no_length = |at| head.get(L3 + at..L3 + at + 2) == Some(&[0, 0]);
@@ -41,7 +41,7 @@ pub(crate) fn is_big(head: &[u8], len: usize, gso: Gso) -> bool {
 }
 
 impl<'f> BigPacket<'f> {
-    /// `None` unless the headers are what `offload` says.
+    /// `None` unless the headers match `offload`.
     pub(crate) fn parse(frame: &'f [u8], offload: Offload) -> Option<Self> {
         let (l2, ip) = ethernet::Header::ref_from_prefix(frame).ok()?;
         let (ip_len, skipped) = match (offload.gso, l2.ethertype.get()) {

@@ -23,7 +23,7 @@ const BLOCK: usize = 64;
 pub struct Sum(u64);
 
 impl Sum {
-    /// The sum of nothing.
+    /// The empty sum.
     pub const ZERO: Self = Self(0);
 
     /// The sum of `bytes`, of which the first is the high byte of a word; an odd last one is the
@@ -55,7 +55,7 @@ impl Sum {
         Self(value.to_be())
     }
 
-    /// The sum of what both sums are of. Each must start at an even offset from the other.
+    /// Adds two sums. Their data must start at even offsets from each other.
     #[inline(always)]
     #[must_use]
     pub const fn combine(self, other: Self) -> Self {
@@ -64,15 +64,15 @@ impl Sum {
         Self(sum + carry as u64)
     }
 
-    /// The sum without what `other` is of: adding the complement subtracts.
+    /// Subtracts `other`, by adding its complement.
     #[inline(always)]
     #[must_use]
     pub const fn without(self, other: Self) -> Self {
         self.combine(Self(!other.0))
     }
 
-    /// The same bytes' part in a sum that starts `offset` bytes before them: at an odd offset,
-    /// high and low bytes change places (RFC 1071, 2(B)).
+    /// Adjusts the sum for data at `offset`: at an odd offset, high and low bytes swap (RFC 1071,
+    /// 2(B)).
     #[inline(always)]
     #[must_use]
     pub const fn at(self, offset: usize) -> Self {
@@ -94,8 +94,7 @@ impl Sum {
         U16::new(!self.fold().get())
     }
 
-    /// The same for UDP, where zero would mean that there is none and its other form, all ones,
-    /// is sent (RFC 768).
+    /// The checksum for UDP, where zero means none and is sent as all ones (RFC 768).
     #[inline(always)]
     pub const fn udp_checksum(self) -> U16 {
         match self.checksum().get() {
@@ -104,7 +103,7 @@ impl Sum {
         }
     }
 
-    /// Whether these bytes, their checksum field among them, were left as their sender wrote them.
+    /// Whether data that includes its checksum field sums to a valid result.
     #[inline(always)]
     pub const fn is_right(self) -> bool {
         self.fold().get() == 0xffff
@@ -125,7 +124,8 @@ impl Sum {
 }
 
 /// The running sums of the 64-bit words of blocks, shaped for vector units, which have no carry:
-/// `total` wraps around, but with `high`, the sum of the upper halves, what was lost is known.
+/// `total` wraps around, but with `high`, the sum of the upper halves, the lost carries can be
+/// recovered.
 #[derive(Clone, Copy, Default)]
 struct Lanes {
     total: [u64; BLOCK / 8],
@@ -171,7 +171,7 @@ impl Lanes {
             low = low.wrapping_add(total.wrapping_sub(upper << 32));
             high = high.wrapping_add(upper);
         }
-        // A sum of upper halves is as good as one of lower halves: 2^32 is 1 modulo 2^16 - 1.
+        // Upper and lower halves have the same weight: 2^32 is 1 modulo 2^16 - 1.
         Sum(low).combine(Sum(high))
     }
 }
@@ -218,7 +218,7 @@ pub(super) fn pseudo(frame: &[u8], layers: &Layers, length: u16) -> Sum {
             pseudo_v6(&ip.source_address, &ip.destination_address, layers.protocol, length)
         }),
     };
-    // Layers lie within their frame.
+    // `layers` always lies within its frame.
     sum.unwrap_or_default()
 }
 
@@ -248,16 +248,16 @@ pub fn update_partial(sum: U16, old: Sum, new: Sum) -> U16 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("checksum at {start} + {offset} does not fit in a frame of {length} bytes")]
 pub struct OutOfFrame {
-    /// Where the sum was to start, in bytes from the frame's first.
+    /// The checksum's start, in bytes from the frame's start.
     pub start: u16,
-    /// Where the field was to be, in bytes from `start`.
+    /// The field's offset, in bytes from `start`.
     pub offset: u16,
-    /// The frame, in bytes.
+    /// The frame's length in bytes.
     pub length: usize,
 }
 
-/// Folds what is to be summed into a partial checksum, which is [`Checksum::Verified`] then; does
-/// nothing to another.
+/// Completes a partial checksum, and marks it [`Checksum::Verified`]. Other checksums are left
+/// unchanged.
 ///
 /// # Errors
 /// If the offsets point out of the frame, which is left as it was.
@@ -281,9 +281,9 @@ pub fn complete(frame: &mut [u8], offload: &mut Offload) -> Result<(), OutOfFram
     Ok(())
 }
 
-/// Whether the layer 4 checksum of an unfragmented packet is right: of TCP, UDP, ICMP or ICMPv6.
+/// Verifies the TCP, UDP, ICMP or ICMPv6 checksum of an unfragmented packet.
 ///
-/// A UDP datagram over IPv4 without a checksum is right. What has no checksum that we know is not.
+/// UDP over IPv4 without a checksum passes. Other protocols fail.
 #[inline]
 pub fn verify(frame: &[u8], layers: &Layers) -> bool {
     let Some(layer4) = frame.get(layers.l4..layers.end) else { return false };
@@ -373,7 +373,7 @@ mod tests {
         }
     }
 
-    /// A frame of another stack, with a right checksum of layer 4.
+    /// A frame built by etherparse, with a valid layer 4 checksum.
     fn frame(v6: bool, protocol: u8, payload: &[u8]) -> Vec<u8> {
         let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
         let ip =
@@ -457,7 +457,7 @@ mod tests {
         ) {
             let (old, before) = (u16::from_be_bytes([bytes[0], bytes[1]]), Sum::of(&bytes));
             bytes[..2].copy_from_slice(&word.to_be_bytes());
-            // All zeroes have two representations, which a real header never is.
+            // Zero has two one's-complement representations; a real header is never all zero.
             prop_assume!(bytes.iter().any(|byte| *byte != 0) && before.fold().get() != 0);
             let (old, new) = (Sum::word(old), Sum::word(word));
             prop_assert_eq!(update(before.checksum(), old, new), Sum::of(&bytes).checksum());

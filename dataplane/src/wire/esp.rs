@@ -18,30 +18,32 @@ pub const HEADER_LEN: usize = size_of::<Header>();
 pub const TRAILER_LEN: usize = size_of::<Trailer>();
 /// Length of the integrity check value, in bytes.
 pub const ICV_LEN: usize = 16;
-/// The trailer ends at a multiple of so many bytes (RFC 4303, 2.4).
+/// The trailer ends at a multiple of this many bytes (RFC 4303, 2.4).
 pub const ALIGNMENT: usize = 4;
 
 /// The UDP port for ESP in UDP (RFC 3948, 2.1).
 pub const UDP_PORT: u16 = 4500;
 
-/// SPIs below are reserved (RFC 4303, 2.1). In UDP, zero says that it is no ESP but IKE (RFC 3948, 2.2).
+/// The lowest unreserved SPI (RFC 4303, 2.1). In UDP, zero marks IKE instead of ESP (RFC 3948,
+/// 2.2).
 pub const FIRST_SPI: u32 = crate::ids::Spi::FIRST;
 
-/// What is in front of the encrypted part.
+/// The ESP header with the IV, before the encrypted part.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
 #[repr(C)]
 pub struct Header {
-    /// The security parameters index: which of the receiver's associations this belongs to.
+    /// The security parameters index, which identifies the receiver's SA.
     pub spi: U32,
-    /// The sequence number's lower half; of an extended one the other half is not sent.
+    /// The low 32 bits of the sequence number. The high bits of an extended one are not sent.
     pub sequence_number: U32,
-    /// With the key's salt the AEAD's nonce: never the same twice under one key (RFC 4106, 3.1).
+    /// With the key's salt, it forms the AEAD nonce, and must never repeat under one key (RFC 4106,
+    /// 3.1).
     pub initialization_vector: U64,
 }
 
-/// What is behind the payload and its padding, encrypted as they are.
+/// The encrypted trailer, after the payload and its padding.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -49,7 +51,7 @@ pub struct Header {
 pub struct Trailer {
     /// Bytes of padding, which are 1, 2, 3 and so on (RFC 4303, 2.4).
     pub pad_length: u8,
-    /// What the payload is: see [`protocol`](super::protocol).
+    /// The payload's protocol: see [`protocol`](super::protocol).
     pub next_header: u8,
 }
 

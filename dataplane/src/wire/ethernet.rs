@@ -29,11 +29,11 @@ pub const TAG_LEN: usize = size_of::<Tag>();
 )]
 #[repr(C)]
 pub struct Header {
-    /// Whom the frame is for.
+    /// The destination address.
     pub destination: MacAddr,
-    /// Who sent it.
+    /// The source address.
     pub source: MacAddr,
-    /// What follows; a value up to 1,500 is the length of an 802.3 frame instead.
+    /// The payload's type; a value up to 1,500 is the length of an 802.3 frame instead.
     pub ethertype: U16,
 }
 
@@ -45,7 +45,7 @@ pub struct Header {
 pub struct Tag {
     /// Priority (3 bits), drop eligible (1 bit), VLAN identifier (12 bits).
     pub control: U16,
-    /// What follows the tag.
+    /// The ethertype after the tag.
     pub ethertype: U16,
 }
 
@@ -69,7 +69,7 @@ impl Tag {
     }
 }
 
-/// Whether what follows this ethertype is a VLAN tag.
+/// Whether this ethertype is the TPID of a VLAN tag.
 #[inline(always)]
 pub const fn is_tag(ethertype: u16) -> bool {
     matches!(ethertype, VLAN | SERVICE_VLAN)

@@ -10,45 +10,45 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::ethernet;
 use crate::ids::MacAddr;
 
-/// The ethertype of greetings.
+/// The ethertype of convergence probes.
 pub const ETHERTYPE: u16 = 0x88b5;
 
 const HELLO: u8 = 1;
 const ANSWER: u8 = 2;
-/// In the place of an age.
+/// The encoding of an unknown age.
 const UNKNOWN: u64 = u64::MAX;
 
-/// A whole frame. What follows it is ignored.
+/// A probe frame. Trailing bytes are ignored.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Frame {
-    /// Its destination is the endpoint, also in an answer.
+    /// The destination is the endpoint's address, also in a reply.
     ethernet: ethernet::Header,
     kind: u8,
     reserved: u8,
-    /// In microseconds.
+    /// The endpoint's age in microseconds.
     age: U64,
 }
 
-/// What is said.
+/// A convergence probe or its reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Greeting {
-    /// Does this get through?
+    /// A request, which tests whether the endpoint is reachable.
     Hello {
-        /// To which endpoint.
+        /// The endpoint's MAC address.
         to: MacAddr,
     },
-    /// It did.
+    /// The reply from the endpoint's host.
     Answer {
-        /// To which endpoint.
+        /// The endpoint's MAC address.
         of: MacAddr,
-        /// How long after that was made, if its host knows.
+        /// The time since the endpoint was created, if its host knows it.
         age: Option<Duration>,
     },
 }
 
 impl Greeting {
-    /// What a frame says; `None` if it is no greeting.
+    /// Parses a frame; `None` if it is not a convergence probe.
     pub fn of(frame: &[u8]) -> Option<Self> {
         let (Frame { ethernet, kind, age, .. }, _) = Frame::read_from_prefix(frame).ok()?;
         let age = (age != UNKNOWN).then(|| Duration::from_micros(age.get()));
@@ -59,7 +59,7 @@ impl Greeting {
         }
     }
 
-    /// The frame by which a station says it.
+    /// Builds the frame, with this source address.
     pub fn frame(self, source: MacAddr) -> Vec<u8> {
         let (kind, destination, age) = match self {
             Self::Hello { to } => (HELLO, to, None),

@@ -1,13 +1,13 @@
 //! Generic receive offload (GRO): coalesces a run of segments into one GSO packet without copying.
 //! The first segment's headers are patched, and the other payloads follow it in one vectored write.
 //!
-//! The rules are those of Linux's receive offload, so that a forwarded flow is not changed: cutting
-//! the super-packet gives back the segments. Segments of a run have the same addresses, ports,
-//! acknowledgement, window, TCP options, ECN, DF, TTL and link header; they are in sequence and of
-//! one size; IPv4 identifications rise by one, or stay the same with DF, where they mean nothing
-//! (RFC 6864, 4.1). PSH, FIN and a shorter segment end a run; SYN, RST, URG, CWR, IPv4 options,
-//! IPv6 extension headers and fragments are never part of one. What has a wrong checksum goes
-//! alone, as it came.
+//! The rules are those of Linux's GRO, so that a forwarded flow is unchanged: segmenting the GSO
+//! packet restores the segments. Segments of a run have the same addresses, ports, acknowledgement,
+//! window, TCP options, ECN, DF, TTL and link header; they are in sequence and of one size; IPv4
+//! identifications increase by one, or stay the same with DF, where they are meaningless (RFC 6864,
+//! 4.1). PSH, FIN and a shorter segment end a run; SYN, RST, URG, CWR, IPv4 options, IPv6 extension
+//! headers and fragments are never part of one. A segment with a bad checksum is sent alone and
+//! unchanged.
 
 use std::ops::Range;
 
@@ -22,27 +22,28 @@ use crate::offload::{Checksum, Gso, Offload};
 /// The longest headers of a segment: Ethernet with two tags, IPv6, TCP with all options.
 const MAX_HEADERS: usize = 22 + 40 + 60;
 
-/// The longest super-packet, link header included, so that every offset and length has 16 bits.
+/// The longest GSO packet, link header included, so that every offset and length has 16 bits.
 const MAX_FRAME: usize = 65_535;
 
-/// Datagrams of one super-packet: the kernel coalesces no more (`UDP_GRO_CNT_MAX`), and refuses
-/// more than this (before 6.9) or 128 behind a virtio-net header (`UDP_MAX_SEGMENTS`).
+/// The maximum number of datagrams per GSO packet: the kernel coalesces no more
+/// (`UDP_GRO_CNT_MAX`), and with a virtio-net header it rejects more than this before 6.9, and 128
+/// since (`UDP_MAX_SEGMENTS`).
 const MAX_DATAGRAMS: usize = 64;
 
-/// A run of segments that will be one super-packet.
+/// A run of segments that will be one GSO packet.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// The head's headers, as they came.
+    /// The first segment's original headers.
     headers: [u8; MAX_HEADERS],
     head: Segment,
-    /// What the head owed when it came, if nothing is coalesced with it.
+    /// The first segment's offload state, which applies if nothing is coalesced with it.
     offload: Offload,
     /// Payload bytes of all segments.
     bytes: usize,
     identifications: Identifications,
     /// PSH and FIN of the last segment.
     closing: u8,
-    /// Whether nothing may follow.
+    /// Whether the run has ended.
     ended: bool,
 }
 
@@ -50,11 +51,11 @@ pub struct Run {
 #[derive(Clone, Copy, Debug)]
 struct Segment {
     layers: Layers,
-    /// Into what the run is to be cut.
+    /// The segmentation type of the run.
     gso: Gso,
     /// Where the payload starts; it ends with the IP packet.
     payload: usize,
-    /// Payload bytes of each segment in it, of which a super-packet has several.
+    /// The segment size. A GSO packet has several segments.
     unit: usize,
     /// The TCP sequence number of the first byte; zero for UDP.
     sequence_number: u32,
@@ -62,11 +63,11 @@ struct Segment {
     flags: u8,
 }
 
-/// How IPv4 identifications go on.
+/// The progression of a run's IPv4 identifications.
 #[derive(Clone, Copy, Debug)]
 struct Identifications {
     last: u16,
-    /// Whether they stay the same; not known before the second segment.
+    /// Whether they are constant; unknown before the second segment.
     fixed: Option<bool>,
 }
 
@@ -77,7 +78,7 @@ impl Run {
     #[inline]
     pub fn start(frame: &[u8], mut offload: Offload) -> Option<Self> {
         let head = Segment::of(frame, offload)?;
-        // A padded head would have its padding in the middle of the super-packet.
+        // A padded head would have its padding in the middle of the GSO packet.
         let whole = head.layers.end == frame.len();
         let open = head.flags & (tcp::PSH | tcp::FIN) == 0 && head.bytes() % head.unit == 0;
         if !whole || !open || !is_right(frame, &head.layers, offload) {
@@ -137,17 +138,17 @@ impl Run {
         !self.ended
     }
 
-    /// Length of the super-packet: the head and all payloads behind it, in bytes.
+    /// Length of the GSO packet: the head and all payloads behind it, in bytes.
     #[inline(always)]
     pub const fn frame_len(&self) -> usize {
         self.head.payload + self.bytes
     }
 
-    /// Makes the headers of `head`, the frame that started the run, those of the super-packet that
-    /// it is with all later payloads behind it, and returns the super-packet's state.
+    /// Rewrites the headers of `head`, the frame that started the run, for the whole GSO packet,
+    /// and returns that packet's offload state.
     ///
-    /// A run of one leaves the bytes alone; its state is the one it came with, but for a checksum
-    /// that was unverified: it is verified now.
+    /// A run of one segment keeps its bytes and its state, except that an unverified checksum is
+    /// now verified.
     #[inline]
     pub fn finish(self, head: &mut [u8]) -> Offload {
         if self.bytes == self.head.bytes() {
@@ -208,7 +209,7 @@ impl Run {
 }
 
 impl Segment {
-    /// The segment in `frame`; `None` if it must go alone, whatever comes before or after.
+    /// Parses a segment; `None` if the frame can never be coalesced.
     #[inline]
     fn of(frame: &[u8], offload: Offload) -> Option<Self> {
         let layers = Layers::of(frame)?;
@@ -243,7 +244,7 @@ impl Segment {
         })
     }
 
-    /// A datagram without a checksum goes alone, since a super-packet's pieces would have one.
+    /// A datagram without a checksum is not coalesced, since segmentation would add one.
     #[inline(always)]
     fn of_udp(frame: &[u8], layers: Layers) -> Option<Self> {
         let (header, _) = udp::Header::ref_from_prefix(frame.get(layers.l4..)?).ok()?;
@@ -259,7 +260,7 @@ impl Segment {
         })
     }
 
-    /// The segment with the size of its units, if what it owes is of the layer that is coalesced.
+    /// Takes the segment size from `offload`; `None` if a pending offload is for another layer.
     #[inline(always)]
     fn with_unit(mut self, offload: Offload) -> Option<Self> {
         let csum_offset = match self.gso {
@@ -273,7 +274,7 @@ impl Segment {
         }
         if offload.is_super() {
             self.unit = usize::from(offload.gso_size);
-            // An unverified super-packet has one checksum that means nothing for its pieces.
+            // The checksum of an unverified GSO packet says nothing about its segments.
             let sane = offload.gso == self.gso && (1..=self.bytes()).contains(&self.unit);
             return (sane && offload.checksum != Checksum::Unverified).then_some(self);
         }
@@ -294,7 +295,7 @@ impl Identifications {
         Self { last, fixed: (pieces > 1).then_some(false) }
     }
 
-    /// How they go on after `next`; `None` if it does not belong here.
+    /// The progression after `next`; `None` if its identification does not fit.
     #[inline(always)]
     fn followed_by(self, frame: &[u8], next: &Segment) -> Option<Self> {
         if next.layers.version == Version::V6 {
@@ -311,8 +312,8 @@ impl Identifications {
     }
 }
 
-/// Whether the checksums are right, or are trusted to be: that of the IPv4 header is looked at in
-/// any case, since the super-packet's would hide what was wrong.
+/// Whether the checksums are valid or trusted. The IPv4 header's is always verified, since the GSO
+/// packet's new one would hide an error.
 #[inline(always)]
 fn is_right(frame: &[u8], layers: &Layers, offload: Offload) -> bool {
     // Without options, so that the length is known and the sum unrolled.
@@ -322,7 +323,7 @@ fn is_right(frame: &[u8], layers: &Layers, offload: Offload) -> bool {
     network && (offload.checksum != Checksum::Unverified || checksum::verify(frame, layers))
 }
 
-/// Whether two headers are equal but for the fields that `blank` blanks, options included.
+/// Whether two headers, including options, are equal except for the fields that `blank` zeroes.
 #[inline(always)]
 fn same<H>(ours: &[u8], theirs: &[u8], blank: impl Fn(&H) -> H) -> bool
 where
@@ -393,7 +394,7 @@ fn set_length(frame: &mut [u8], layers: &Layers, layer4: u16) {
     }
 }
 
-/// Returns where the checksum field is, from the header's start.
+/// Returns the checksum field's offset in the header.
 #[inline(always)]
 fn finish_tcp(segment: &mut [u8], closing: u8, seed: U16) -> u16 {
     if let Ok((header, _)) = tcp::Header::mut_from_prefix(segment) {
@@ -403,7 +404,7 @@ fn finish_tcp(segment: &mut [u8], closing: u8, seed: U16) -> u16 {
     tcp::CHECKSUM_OFFSET
 }
 
-/// Returns where the checksum field is, from the header's start.
+/// Returns the checksum field's offset in the header.
 #[inline(always)]
 fn finish_udp(datagram: &mut [u8], length: u16, seed: U16) -> u16 {
     if let Ok((header, _)) = udp::Header::mut_from_prefix(datagram) {
@@ -413,14 +414,14 @@ fn finish_udp(datagram: &mut [u8], length: u16, seed: U16) -> u16 {
     udp::CHECKSUM_OFFSET
 }
 
-/// A length within a super-packet: at most [`MAX_FRAME`].
+/// A length within a GSO packet: at most [`MAX_FRAME`].
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME, see above")]
 const fn word(value: usize) -> u16 {
     value as u16
 }
 
-/// The same in 32 bits.
+/// Like [`word`], in 32 bits.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME, see above")]
 const fn long(value: usize) -> u32 {

@@ -17,7 +17,7 @@ use crate::offload::{Checksum, Gso, Offload};
 #[doc(hidden)]
 pub use crate::released::wire::gso::*;
 
-/// What a segment's layer 4 checksum is to be.
+/// How to write a segment's layer 4 checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Finish {
     /// Complete: summed while the payload is copied.
@@ -29,7 +29,7 @@ pub enum Finish {
 /// Why a frame cannot be segmented as its offload state asks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SegmentationError {
-    /// The frame is not a super-packet.
+    /// The frame is not a GSO packet.
     #[error("the packet is not a GSO packet")]
     NotSuper,
     /// The size of a segment's payload is zero.
@@ -41,10 +41,10 @@ pub enum SegmentationError {
     /// The IP packet is a fragment.
     #[error("a fragment cannot be segmented")]
     Fragment,
-    /// The packet is not of the version and protocol that are to be cut.
+    /// The packet's IP version or protocol does not match the GSO type.
     #[error("{gso:?} was asked for, but the packet is IP{version:?} with protocol {protocol}")]
     Mismatch {
-        /// Into what it was to be cut.
+        /// The GSO type.
         gso: Gso,
         /// The IP version of the packet.
         version: Version,
@@ -54,17 +54,17 @@ pub enum SegmentationError {
     /// The layer 4 header, or the length in it, does not fit the packet.
     #[error("the layer 4 header does not fit in {0} bytes")]
     BadHeader(usize),
-    /// There is nothing to cut.
+    /// The packet has no payload.
     #[error("the packet has no payload")]
     Empty,
-    /// The partial checksum is not the one of the layer that is cut.
+    /// The partial checksum belongs to another layer than the segmented one.
     #[error(
         "the checksum starts at {start} with its field at {offset}, the layer 4 header at {l4}"
     )]
     Checksum {
-        /// Where the sum was to start.
+        /// The checksum's start.
         start: u16,
-        /// Where the field was to be, from there.
+        /// The field's offset from that start.
         offset: u16,
         /// Where the layer 4 header starts.
         l4: usize,
@@ -77,9 +77,9 @@ pub enum WriteError {
     /// There is no such segment.
     #[error("segment {index} of {count}")]
     NoSegment {
-        /// Which was asked for.
+        /// The requested index.
         index: usize,
-        /// How many there are.
+        /// The number of segments.
         count: usize,
     },
     /// The slot is too small.
@@ -110,20 +110,20 @@ pub struct Segmentation {
     count: usize,
 }
 
-/// What changes in the IP header from segment to segment.
+/// The per-segment fields of the IP header.
 #[derive(Clone, Copy, Debug)]
 enum Network {
     V4 {
-        /// Of the first segment; the others follow by one.
+        /// The first segment's identification; it increases by one.
         identification: u16,
-        /// Of the header without total length, identification and checksum.
+        /// The sum of the header without total length, identification and checksum.
         rest: Sum,
     },
     V6,
 }
 
-/// What changes in the layer 4 header from segment to segment. The sum is that of pseudo-header
-/// and header without the fields that change, both lengths and the checksum.
+/// The per-segment fields of the layer 4 header. `rest` is the sum of the pseudo-header and the
+/// header without those fields, both lengths and the checksum.
 #[derive(Clone, Copy, Debug)]
 enum Transport {
     Tcp { sequence_number: u32, data_offset: u8, flags: u8, pseudo: Sum, rest: Sum },
@@ -131,11 +131,11 @@ enum Transport {
 }
 
 impl Segmentation {
-    /// Plans the cutting of `frame`, a super-packet from its Ethernet header on.
+    /// Plans the segmentation of `frame`, a GSO packet from its Ethernet header on.
     ///
     /// # Errors
-    /// If the frame is not what `offload` says, see [`SegmentationError`]. Whatever bytes it holds, a
-    /// planned frame can be cut.
+    /// [`SegmentationError`] if the frame does not match `offload`. Once planned, any frame can be
+    /// segmented.
     pub fn plan(frame: &[u8], offload: Offload) -> Result<Self, SegmentationError> {
         if !offload.is_super() {
             return Err(SegmentationError::NotSuper);
@@ -182,8 +182,8 @@ impl Segmentation {
         self.payload + self.gso_size.min(self.end - self.payload)
     }
 
-    /// Writes segment `index` of the planned `frame` to the start of `into`; returns its length
-    /// and what it still owes.
+    /// Writes segment `index` of the planned `frame` to the start of `into`; returns its length and
+    /// its offload state.
     ///
     /// # Errors
     /// If there is no such segment, it does not fit, or the frame is not the planned one; `into`
@@ -216,7 +216,7 @@ impl Segmentation {
         Ok((needed, self.offload(finish)))
     }
 
-    /// Where the payload of segment `index` lies in the super-packet.
+    /// Where the payload of segment `index` lies in the GSO packet.
     #[inline(always)]
     fn payload_of(&self, index: usize) -> Result<Range<usize>, WriteError> {
         if index >= self.count {
@@ -226,8 +226,8 @@ impl Segmentation {
         Ok(start..self.end.min(start + self.gso_size))
     }
 
-    /// Makes the super-packet's headers those of segment `index`, whose payload has `length`
-    /// bytes and this sum, if the checksum is to be complete.
+    /// Rewrites the headers for segment `index`, whose payload has `length` bytes. `payload` is its
+    /// sum if the checksum is to be complete.
     #[inline(always)]
     fn patch(&self, headers: &mut [u8], index: usize, length: usize, payload: Option<Sum>) {
         let layer4 = word(self.payload - self.l4 + length);
@@ -256,7 +256,7 @@ impl Segmentation {
     }
 }
 
-/// Which of the segments one is.
+/// A segment's position in its GSO packet.
 #[derive(Clone, Copy)]
 struct Position {
     index: usize,
@@ -386,8 +386,8 @@ impl Position {
         (self.index * self.gso_size) as u32
     }
 
-    /// The control bits that this segment keeps: that the window was reduced is said once, at
-    /// first (RFC 3168, 6.1.2); the end and the push come with the last byte.
+    /// The mask of TCP flags that this segment keeps: CWR only in the first (RFC 3168, 6.1.2), FIN
+    /// and PSH only in the last.
     #[inline(always)]
     const fn flags(self) -> u8 {
         let first = if self.index == 0 { 0xff } else { !tcp::CWR };

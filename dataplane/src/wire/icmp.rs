@@ -5,22 +5,22 @@ use std::fmt;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Type: the answer to [`ECHO`].
+/// Type: echo reply.
 pub const ECHO_REPLY: u8 = 0;
-/// Type: a packet could not be delivered; the code says why.
+/// Type: destination unreachable; the code gives the reason.
 pub const DESTINATION_UNREACHABLE: u8 = 3;
-/// Type: send it back.
+/// Type: echo request.
 pub const ECHO: u8 = 8;
-/// Type: a packet's time to live, or time to be reassembled, ran out.
+/// Type: the TTL or the reassembly time was exceeded.
 pub const TIME_EXCEEDED: u8 = 11;
-/// Type: a header is wrong.
+/// Type: parameter problem in a header.
 pub const PARAMETER_PROBLEM: u8 = 12;
 
-/// Code of [`DESTINATION_UNREACHABLE`]: no way to the network.
+/// Code of [`DESTINATION_UNREACHABLE`]: no route to the network.
 pub const NET_UNREACHABLE: u8 = 0;
-/// Code of [`DESTINATION_UNREACHABLE`]: the host does not answer.
+/// Code of [`DESTINATION_UNREACHABLE`]: the host is unreachable.
 pub const HOST_UNREACHABLE: u8 = 1;
-/// Code of [`DESTINATION_UNREACHABLE`]: nobody listens on the port.
+/// Code of [`DESTINATION_UNREACHABLE`]: no socket is bound to the port.
 pub const PORT_UNREACHABLE: u8 = 3;
 /// Code of [`DESTINATION_UNREACHABLE`]: too big, and DF is set.
 pub const FRAGMENTATION_NEEDED: u8 = 4;
@@ -36,28 +36,28 @@ pub const HEADER_LEN: usize = size_of::<Header>();
 )]
 #[repr(C)]
 pub struct Header {
-    /// What kind of message it is. The RFC's name is *type*.
+    /// The message type.
     pub kind: u8,
-    /// The kind's variant.
+    /// The code, whose meaning depends on the type.
     pub code: u8,
-    /// Over the whole message, without a pseudo-header.
+    /// The checksum of the whole message, without a pseudo-header.
     pub checksum: U16,
 }
 
-/// What follows the header of an echo and of its reply.
+/// The body of an echo request or reply, before its data.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
 #[repr(C)]
 pub struct Echo {
-    /// Which pinger.
+    /// Identifies the sender's ping session.
     pub identifier: U16,
-    /// Which ping.
+    /// The request's sequence number.
     pub sequence_number: U16,
 }
 
-/// What follows the header of destination unreachable; the packet in error follows it: its IP
-/// header and at least 8 bytes more.
+/// The body of destination unreachable. The quoted packet follows: its IP header and at least 8
+/// more bytes.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -65,7 +65,7 @@ pub struct Echo {
 pub struct Unreachable {
     /// Zero.
     pub unused: U16,
-    /// With [`FRAGMENTATION_NEEDED`], bytes that the next hop carries (RFC 1191, 4).
+    /// With [`FRAGMENTATION_NEEDED`], the next hop's MTU (RFC 1191, 4).
     pub next_hop_mtu: U16,
 }
 

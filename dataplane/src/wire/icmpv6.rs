@@ -9,53 +9,53 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::ids::MacAddr;
 
-/// Type: a packet could not be delivered; the code says why.
+/// Type: destination unreachable; the code gives the reason.
 pub const DESTINATION_UNREACHABLE: u8 = 1;
 /// Type: a packet exceeds the next link's MTU, which the body carries.
 pub const PACKET_TOO_BIG: u8 = 2;
-/// Type: a packet's hop limit, or time to be reassembled, ran out.
+/// Type: the hop limit or the reassembly time was exceeded.
 pub const TIME_EXCEEDED: u8 = 3;
-/// Type: send it back.
+/// Type: echo request.
 pub const ECHO_REQUEST: u8 = 128;
-/// Type: the answer to [`ECHO_REQUEST`].
+/// Type: echo reply.
 pub const ECHO_REPLY: u8 = 129;
-/// Type: is there a router? (RFC 4861, 4.1)
+/// Type: router solicitation (RFC 4861, 4.1).
 pub const ROUTER_SOLICITATION: u8 = 133;
-/// Type: I am a router (RFC 4861, 4.2).
+/// Type: router advertisement (RFC 4861, 4.2).
 pub const ROUTER_ADVERTISEMENT: u8 = 134;
-/// Type: who has this address? (RFC 4861, 4.3)
+/// Type: neighbour solicitation (RFC 4861, 4.3).
 pub const NEIGHBOR_SOLICITATION: u8 = 135;
-/// Type: I have it (RFC 4861, 4.4).
+/// Type: neighbour advertisement (RFC 4861, 4.4).
 pub const NEIGHBOR_ADVERTISEMENT: u8 = 136;
-/// Type: there is a better first hop (RFC 4861, 4.5).
+/// Type: redirect to a better first hop (RFC 4861, 4.5).
 pub const REDIRECT: u8 = 137;
 
 /// Code of [`DESTINATION_UNREACHABLE`]: no route.
 pub const NO_ROUTE: u8 = 0;
 /// Code of [`DESTINATION_UNREACHABLE`]: refused by policy.
 pub const ADMINISTRATIVELY_PROHIBITED: u8 = 1;
-/// Code of [`DESTINATION_UNREACHABLE`]: the host does not answer.
+/// Code of [`DESTINATION_UNREACHABLE`]: the host is unreachable.
 pub const ADDRESS_UNREACHABLE: u8 = 3;
-/// Code of [`DESTINATION_UNREACHABLE`]: nobody listens on the port.
+/// Code of [`DESTINATION_UNREACHABLE`]: no socket is bound to the port.
 pub const PORT_UNREACHABLE: u8 = 4;
 
 /// In [`Neighbor::flags`] of an advertisement: the sender is a router.
 pub const ROUTER: u32 = 1 << 31;
 /// In [`Neighbor::flags`] of an advertisement: it answers a solicitation.
 pub const SOLICITED: u32 = 1 << 30;
-/// In [`Neighbor::flags`] of an advertisement: it replaces what is cached.
+/// In [`Neighbor::flags`] of an advertisement: it overrides a cached entry.
 pub const OVERRIDE: u32 = 1 << 29;
 
-/// Option type: the link-layer address of who asks (RFC 4861, 4.6.1).
+/// Option type: the sender's link-layer address (RFC 4861, 4.6.1).
 pub const SOURCE_LINK_LAYER_ADDRESS: u8 = 1;
-/// Option type: the link-layer address of who is asked for (RFC 4861, 4.6.1).
+/// Option type: the target's link-layer address (RFC 4861, 4.6.1).
 pub const TARGET_LINK_LAYER_ADDRESS: u8 = 2;
 
 /// Length of the header, in bytes.
 pub const HEADER_LEN: usize = size_of::<Header>();
 /// Where the checksum is, in bytes from the header's start.
 pub const CHECKSUM_OFFSET: u16 = 2;
-/// The hop limit of every message of neighbour discovery: it has passed no router.
+/// The hop limit of neighbour discovery messages, which proves that no router forwarded them.
 pub const NEIGHBOR_HOP_LIMIT: u8 = 255;
 
 /// The first four bytes of every message.
@@ -64,27 +64,27 @@ pub const NEIGHBOR_HOP_LIMIT: u8 = 255;
 )]
 #[repr(C)]
 pub struct Header {
-    /// What kind of message it is. The RFC's name is *type*; those from 128 on are no errors.
+    /// The message type. Types from 128 on are informational.
     pub kind: u8,
-    /// The kind's variant.
+    /// The code, whose meaning depends on the type.
     pub code: u8,
-    /// Over pseudo-header and message.
+    /// The checksum of the pseudo-header and the message.
     pub checksum: U16,
 }
 
-/// What follows the header of an echo request and of its reply.
+/// The body of an echo request or reply, before its data.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
 #[repr(C)]
 pub struct Echo {
-    /// Which pinger.
+    /// Identifies the sender's ping session.
     pub identifier: U16,
-    /// Which ping.
+    /// The request's sequence number.
     pub sequence_number: U16,
 }
 
-/// What follows the header of an error; the packet in error follows it, as far as it fits.
+/// The body of an error message. As much of the quoted packet as fits follows.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -94,7 +94,7 @@ pub struct Error {
     pub mtu: U32,
 }
 
-/// What follows the header of a neighbour solicitation or advertisement; options follow it.
+/// The body of a neighbour solicitation or advertisement. Options follow.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -114,7 +114,7 @@ pub struct Neighbor {
 pub struct LinkLayerAddress {
     /// [`SOURCE_LINK_LAYER_ADDRESS`] or [`TARGET_LINK_LAYER_ADDRESS`]. The RFC's name is *type*.
     pub kind: u8,
-    /// In units of 8 bytes: 1.
+    /// The option's length in units of 8 bytes: 1.
     pub length: u8,
     /// The address.
     pub address: MacAddr,
@@ -129,7 +129,7 @@ impl Neighbor {
 }
 
 impl LinkLayerAddress {
-    /// The option of this type (see [`LinkLayerAddress::kind`]) for a station at `address`.
+    /// The option of this type (see [`LinkLayerAddress::kind`]) with a MAC address.
     #[inline]
     pub const fn new(kind: u8, address: MacAddr) -> Self {
         Self { kind, length: 1, address }
@@ -142,7 +142,7 @@ impl LinkLayerAddress {
 /// message is to be discarded (RFC 4861, 7.1).
 #[inline]
 pub fn link_layer_address(mut options: &[u8], kind: u8) -> Option<MacAddr> {
-    // Each round consumes at least 8 bytes, so the walk is bounded by the packet.
+    // Each iteration consumes at least 8 bytes, so the packet bounds the loop.
     while let [option, length @ 1..=u8::MAX, ..] = *options {
         let bytes = 8 * usize::from(length);
         let (body, rest) = options.split_at_checked(bytes)?;

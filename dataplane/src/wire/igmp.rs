@@ -13,50 +13,50 @@ use super::membership::{
 #[doc(hidden)]
 pub use crate::released::wire::igmp::*;
 
-/// Type: who listens?
+/// Type: membership query.
 pub const QUERY: u8 = 0x11;
-/// Type: I do (version 1).
+/// Type: version 1 report.
 pub const REPORT_V1: u8 = 0x12;
-/// Type: I do (version 2).
+/// Type: version 2 report.
 pub const REPORT_V2: u8 = 0x16;
-/// Type: I do no more (version 2).
+/// Type: version 2 leave.
 pub const LEAVE: u8 = 0x17;
-/// Type: I listen to these (version 3).
+/// Type: version 3 report.
 pub const REPORT_V3: u8 = 0x22;
 
-/// Messages pass no router.
+/// The TTL of IGMP messages, which are never routed.
 pub const TIME_TO_LIVE: u8 = 1;
-/// All hosts of the link (RFC 1112): whom general queries are for.
+/// The all-systems group, the destination of general queries (RFC 1112).
 pub const ALL_SYSTEMS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);
-/// All routers that speak version 3: whom its reports are for.
+/// The destination of version 3 reports.
 pub const V3_ROUTERS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 22);
 
-/// Records that fit into a packet of any Ethernet.
+/// The maximum number of records per report, so that it fits any Ethernet MTU.
 pub const MAX_RECORDS: usize = 140;
 
-/// What every message of versions 1 and 2 is, and every query begins with.
+/// A version 1 or 2 message, and the start of every query.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
 #[repr(C)]
 pub struct Header {
-    /// What kind of message it is. The RFC's name is *type*.
+    /// The message type.
     pub kind: u8,
-    /// Tenths of a second within which a query is to be answered; in version 3 a code for them.
+    /// The maximum response time in tenths of a second; in version 3, a code for it.
     pub max_resp: u8,
-    /// Over the whole message.
+    /// The checksum of the whole message.
     pub checksum: U16,
-    /// The group; in a general query none.
+    /// The group address; zero in a general query.
     pub group: [u8; 4],
 }
 
-/// Whether a message of this type says who listens, or asks: others speak of multicast otherwise.
+/// Whether this type is a query, report or leave, rather than another protocol's message.
 #[inline]
 pub const fn is_of_membership(kind: u8) -> bool {
     matches!(kind, QUERY | REPORT_V1 | REPORT_V2 | LEAVE | REPORT_V3)
 }
 
-/// Reads a message whose checksum is right; `None` if it is cut short, or contradicts itself.
+/// Parses a message whose checksum was verified; `None` if it is truncated or inconsistent.
 pub fn parse(message: &[u8]) -> Option<Message> {
     let (header, rest) = Header::ref_from_prefix(message).ok()?;
     let report = |wish| {
@@ -72,7 +72,7 @@ pub fn parse(message: &[u8]) -> Option<Message> {
     }
 }
 
-/// Versions are told apart by length (RFC 3376, 7.1).
+/// The length distinguishes the versions (RFC 3376, 7.1).
 fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
     let tenths = match (rest.len(), header.max_resp) {
         (0, 0) => 100,
@@ -87,8 +87,8 @@ fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
     Some(Query { group, patience: Duration::from_millis(u64::from(tenths) * 100) })
 }
 
-/// A query of version 3 for a group, or for all, that is to be answered within `patience`: at most
-/// 12.7 s. Queriers ask every `interval`, in seconds up to 127, twice to be heard.
+/// Builds a version 3 query for one group or all. `max_response` is capped at 12.7 s, and the query
+/// `interval` at 127 s. The robustness variable is 2.
 pub fn query(group: Option<Ipv4Addr>, patience: Duration, interval: u8) -> Vec<u8> {
     let tenths = u8::try_from(patience.as_millis() / 100).unwrap_or(127).min(127);
     let group = group.unwrap_or(Ipv4Addr::UNSPECIFIED).octets();
@@ -97,8 +97,8 @@ pub fn query(group: Option<Ipv4Addr>, patience: Duration, interval: u8) -> Vec<u
     sealed([header.as_bytes(), tail.as_bytes()].concat())
 }
 
-/// A report of version 3: of what changed, or of how things are. Groups of IPv6 are left out, and
-/// what is beyond [`MAX_RECORDS`].
+/// Builds a version 3 report, of state changes or of the current state. IPv6 groups and records
+/// beyond [`MAX_RECORDS`] are omitted.
 pub fn report(records: &[Record], changed: bool) -> Vec<u8> {
     let groups = records.iter().filter_map(|record| match record.group {
         IpAddr::V4(group) => Some((record.wish, group.octets())),
@@ -107,7 +107,6 @@ pub fn report(records: &[Record], changed: bool) -> Vec<u8> {
     sealed(write_report(REPORT_V3, groups.take(MAX_RECORDS), changed))
 }
 
-/// The message with its checksum, over all of it.
 fn sealed(mut message: Vec<u8>) -> Vec<u8> {
     let sum = Sum::of(&message).checksum();
     message[2..4].copy_from_slice(sum.as_bytes());
@@ -163,7 +162,7 @@ mod tests {
     #[test]
     fn sources_and_auxiliary_data_are_stepped_over() {
         let mut message = report(&records(1), false);
-        // A source and two words more; then another record.
+        // Adds one source and two words of auxiliary data, then another record.
         (message[9], message[11], message[7]) = (2, 1, 2);
         message.extend_from_slice(&[1; 12]);
         message.extend_from_slice(&[2, 0, 0, 0, 239, 0, 0, 9]);

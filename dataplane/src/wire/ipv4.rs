@@ -30,15 +30,15 @@ pub struct Header {
     pub type_of_service: u8,
     /// Bytes of header and data.
     pub total_length: U16,
-    /// Tells the fragments of one packet from those of others.
+    /// Identifies the fragments of one packet.
     pub identification: U16,
     /// Flags (3 bits) and fragment offset (13 bits).
     pub flags_fragment_offset: U16,
-    /// Hops left.
+    /// The remaining hop count.
     pub time_to_live: u8,
-    /// What follows: see [`protocol`](super::protocol).
+    /// The payload's protocol: see [`protocol`](super::protocol).
     pub protocol: u8,
-    /// Over the header only.
+    /// The checksum of the header only.
     pub header_checksum: U16,
     /// See [`Header::source`].
     pub source_address: [u8; 4],
@@ -47,13 +47,13 @@ pub struct Header {
 }
 
 impl Header {
-    /// Who sent the packet.
+    /// The source address.
     #[inline(always)]
     pub fn source(&self) -> Ipv4Addr {
         self.source_address.into()
     }
 
-    /// Whom it is for.
+    /// The destination address.
     #[inline(always)]
     pub fn destination(&self) -> Ipv4Addr {
         self.destination_address.into()
@@ -73,20 +73,20 @@ impl Header {
         self.flags_fragment_offset.get() & DONT_FRAGMENT != 0
     }
 
-    /// Whether this is a piece of a larger packet: the first one, too.
+    /// Whether this is a fragment, including the first.
     #[inline(always)]
     pub const fn is_fragment(&self) -> bool {
         self.flags_fragment_offset.get() & (MORE_FRAGMENTS | FRAGMENT_OFFSET) != 0
     }
 
-    /// Where this fragment's data belong, in bytes.
+    /// The fragment offset in bytes.
     #[inline(always)]
     pub const fn fragment_offset_bytes(&self) -> u16 {
         (self.flags_fragment_offset.get() & FRAGMENT_OFFSET) * 8
     }
 
-    /// Sets the total length and refreshes the header checksum (RFC 1624), which stays as right
-    /// or wrong as it was.
+    /// Sets the total length and refreshes the header checksum (RFC 1624), incrementally, so a bad
+    /// checksum stays bad.
     #[inline]
     pub fn set_total_length(&mut self, bytes: u16) {
         let (old, new) = (Sum::word(self.total_length.get()), Sum::word(bytes));

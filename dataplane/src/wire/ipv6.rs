@@ -12,7 +12,7 @@ use crate::ids::MacAddr;
 /// Length of the fixed header, in bytes.
 pub const HEADER_LEN: usize = size_of::<Header>();
 
-/// Extension headers that are walked before a packet is given up: no honest one has more.
+/// The maximum number of extension headers that are parsed; legitimate packets have fewer.
 const MAX_EXTENSIONS: usize = 8;
 
 /// The fixed header (RFC 8200, 3).
@@ -25,9 +25,9 @@ pub struct Header {
     pub version_class_flow: U32,
     /// Bytes after this header, extension headers included.
     pub payload_length: U16,
-    /// What follows: see [`protocol`].
+    /// The next header's type: see [`protocol`].
     pub next_header: u8,
-    /// Hops left.
+    /// The remaining hop count.
     pub hop_limit: u8,
     /// See [`Header::source`].
     pub source_address: [u8; 16],
@@ -41,36 +41,36 @@ pub struct Header {
 )]
 #[repr(C)]
 pub struct Fragment {
-    /// What follows, in the first fragment.
+    /// The next header's type, valid in the first fragment.
     pub next_header: u8,
     /// Zero.
     pub reserved: u8,
     /// Offset in units of 8 bytes (13 bits), reserved (2 bits), more fragments (1 bit).
     pub offset_flags: U16,
-    /// Tells the fragments of one packet from those of others.
+    /// Identifies the fragments of one packet.
     pub identification: U32,
 }
 
-/// Where the walk over a packet's extension headers ended.
+/// The upper-layer header after a packet's extension headers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UpperLayer {
-    /// What is at the offset: see [`protocol`].
+    /// The protocol at the offset: see [`protocol`].
     pub protocol: u8,
-    /// In bytes from the start of the IPv6 header.
+    /// The offset in bytes from the start of the IPv6 header.
     pub offset: usize,
-    /// Whether the packet is a piece of a larger one. Behind the fragment header of any but the
-    /// first piece nothing more is walked, and the offset is that of raw data.
+    /// Whether the packet is a fragment. In a non-first fragment, parsing stops after the fragment
+    /// header, and the offset is that of raw data.
     pub fragment: bool,
 }
 
 impl Header {
-    /// Who sent the packet.
+    /// The source address.
     #[inline(always)]
     pub fn source(&self) -> Ipv6Addr {
         self.source_address.into()
     }
 
-    /// Whom it is for.
+    /// The destination address.
     #[inline(always)]
     pub fn destination(&self) -> Ipv6Addr {
         self.destination_address.into()
@@ -98,7 +98,7 @@ impl Header {
 }
 
 impl Fragment {
-    /// Where this fragment's data belong, in bytes.
+    /// The fragment offset in bytes.
     #[inline(always)]
     pub const fn offset_bytes(&self) -> u16 {
         self.offset_flags.get() & 0xfff8
@@ -111,11 +111,10 @@ impl Fragment {
     }
 }
 
-/// Walks from the fixed header at the start of `packet` over its extension headers.
+/// Skips the extension headers of the IPv6 packet at the start of `packet`.
 ///
-/// `None` if a header is cut short, or if there are more than eight: the walk is bounded. A
-/// fragment header that neither has an offset nor is followed by more (RFC 6946) does not make
-/// a fragment.
+/// `None` if a header is truncated, or if there are more than eight. An atomic fragment (RFC 6946)
+/// does not count as a fragment.
 #[inline]
 pub fn upper_layer(packet: &[u8]) -> Option<UpperLayer> {
     let (header, _) = Header::ref_from_prefix(packet).ok()?;
@@ -133,8 +132,8 @@ pub fn upper_layer(packet: &[u8]) -> Option<UpperLayer> {
     None
 }
 
-/// The header that makes a packet a piece of a larger one, and where it is, in bytes from the start of the IPv6
-/// header. `None` of a whole packet, and where [`upper_layer`] has none.
+/// A fragment's fragment header, and its offset from the start of the IPv6 header. `None` for an
+/// unfragmented packet, and where [`upper_layer`] returns `None`.
 pub fn fragment(packet: &[u8]) -> Option<(Fragment, usize)> {
     let (header, _) = Header::ref_from_prefix(packet).ok()?;
     let mut upper =
@@ -152,7 +151,7 @@ pub fn fragment(packet: &[u8]) -> Option<(Fragment, usize)> {
     None
 }
 
-/// Steps over the extension header at `upper`; whether what follows is a later fragment's data.
+/// Skips the extension header at `upper`. Returns whether a non-first fragment's data follows.
 fn step(upper: &mut UpperLayer, packet: &[u8]) -> Option<bool> {
     let rest = packet.get(upper.offset..)?;
     if upper.protocol == protocol::FRAGMENT {
@@ -170,7 +169,7 @@ fn step(upper: &mut UpperLayer, packet: &[u8]) -> Option<bool> {
     (bytes <= rest.len()).then_some(false)
 }
 
-/// Whether a header of this type is one that the walk steps over.
+/// Whether this type is an extension header that [`upper_layer`] skips.
 #[inline(always)]
 pub const fn is_extension(protocol: u8) -> bool {
     matches!(
@@ -182,7 +181,7 @@ pub const fn is_extension(protocol: u8) -> bool {
     )
 }
 
-/// The multicast group that a station with this address listens to (RFC 4291, 2.7.1).
+/// The solicited-node multicast group of an address (RFC 4291, 2.7.1).
 #[inline]
 pub const fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = address.octets();
@@ -197,14 +196,14 @@ pub(crate) const fn mapped(address: IpAddr) -> [u8; 16] {
     }
 }
 
-/// The link-local address that a station makes of its MAC (RFC 4291, 2.5.6 and appendix A).
+/// The EUI-64 link-local address of a MAC address (RFC 4291, 2.5.6 and appendix A).
 #[inline]
 pub const fn link_local(mac: MacAddr) -> Ipv6Addr {
     let [a, b, c, d, e, f] = mac.0;
     Ipv6Addr::from_octets([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])
 }
 
-/// The Ethernet group to which this multicast group is sent (RFC 2464, 7).
+/// The MAC address of a multicast group (RFC 2464, 7).
 #[inline]
 pub const fn multicast_mac(group: Ipv6Addr) -> MacAddr {
     let [.., a, b, c, d] = group.octets();

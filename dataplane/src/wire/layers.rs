@@ -4,15 +4,15 @@ use zerocopy::FromBytes;
 
 use super::{ethernet, ipv4, ipv6};
 
-/// VLAN tags that are stepped over: a service and a customer tag.
+/// The maximum number of VLAN tags that are skipped: a service and a customer tag.
 const MAX_TAGS: usize = 2;
 
 /// The version of the internet protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Version {
-    /// RFC 791.
+    /// IPv4 (RFC 791).
     V4,
-    /// RFC 8200.
+    /// IPv6 (RFC 8200).
     V6,
 }
 
@@ -20,7 +20,7 @@ pub enum Version {
 /// byte, and all lie within the frame: `l3 < l4 <= end`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layers {
-    /// Which IP it is.
+    /// The IP version.
     pub version: Version,
     /// Where the IP header starts, behind up to two VLAN tags.
     pub l3: usize,
@@ -28,15 +28,14 @@ pub struct Layers {
     pub l4: usize,
     /// Where the IP packet ends, by its own length: what follows is Ethernet's padding.
     pub end: usize,
-    /// What is at `l4`: see [`protocol`](super::protocol).
+    /// The protocol at `l4`: see [`protocol`](super::protocol).
     pub protocol: u8,
-    /// Whether the packet is a piece of a larger one.
+    /// Whether the packet is a fragment.
     pub fragment: bool,
 }
 
 impl Layers {
-    /// The layers of `frame`; `None` if it is not IP, or not whole, or its headers don't fit in
-    /// each other.
+    /// Parses `frame`; `None` if it is not IP, is truncated, or has inconsistent lengths.
     #[inline]
     pub fn of(frame: &[u8]) -> Option<Self> {
         let (ethertype, l3) = behind_tags(frame)?;

@@ -15,44 +15,44 @@ use super::{ethernet, igmp, ipv4, ipv6, mld, protocol};
 #[doc(hidden)]
 pub use crate::released::wire::membership::*;
 
-/// What a message says.
+/// An IGMP or MLD message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// Asks who listens.
+    /// A membership query.
     Query(Query),
-    /// Says who does.
+    /// A membership report or leave.
     Report(Vec<Record>),
 }
 
-/// A question.
+/// A membership query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Query {
-    /// For this group; `None` for all.
+    /// The queried group; `None` in a general query.
     pub group: Option<IpAddr>,
-    /// Within which time it is to be answered.
+    /// The maximum response time.
     pub patience: Duration,
 }
 
-/// What a report says of one group.
+/// A report's record for one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record {
     /// The group.
     pub group: IpAddr,
-    /// Whether somebody listens.
+    /// Whether the sender joins or leaves.
     pub wish: Interest,
 }
 
 /// Whether a host listens to a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Interest {
-    /// Somebody does.
+    /// The host is a member.
     Wanted,
-    /// One listener does no more, or to fewer sources; others may go on.
+    /// The host has left the group, or some of its sources. Other members may remain.
     Left,
 }
 
-/// What follows the header of a query of IGMPv3 and MLDv2, without its sources (RFC 3376, 4.1; RFC 3810,
-/// 5.1).
+/// The fields after the header of an IGMPv3 or MLDv2 query, without its sources (RFC 3376, 4.1; RFC
+/// 3810, 5.1).
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -63,7 +63,7 @@ pub(super) struct Tail {
     pub(super) sources: U16,
 }
 
-/// What a report of them begins with (RFC 3376, 4.2; RFC 3810, 5.2).
+/// The header of an IGMPv3 or MLDv2 report (RFC 3376, 4.2; RFC 3810, 5.2).
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -76,14 +76,14 @@ struct Report {
     records: U16,
 }
 
-/// What a record of one begins with; sources, as long as the group, and auxiliary data follow it.
+/// The header of a group record. Source addresses and auxiliary data follow.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
 #[repr(C)]
 struct GroupRecord<const OCTETS: usize> {
     kind: u8,
-    /// In words of 4 bytes.
+    /// The length of the auxiliary data, in 4-byte words.
     auxiliary: u8,
     sources: U16,
     group: [u8; OCTETS],
@@ -94,12 +94,12 @@ struct GroupRecord<const OCTETS: usize> {
 pub struct ReceivedMessage {
     /// The sender's address.
     pub source: IpAddr,
-    /// What it says.
+    /// The message.
     pub message: Message,
 }
 
-/// Whether a group stays on its link, so that no listener needs to ask for it and everybody gets it:
-/// 224.0.0.0/24 (RFC 4541, 2.1.2), and the well-known groups of host and link (RFC 4291, 2.7.1).
+/// Whether a group is link-local, and so flooded without membership: 224.0.0.0/24 (RFC 4541,
+/// 2.1.2), and the well-known interface-local and link-local groups (RFC 4291, 2.7.1).
 #[inline]
 pub const fn is_link_scoped(group: IpAddr) -> bool {
     match group {
@@ -108,8 +108,8 @@ pub const fn is_link_scoped(group: IpAddr) -> bool {
     }
 }
 
-/// Reads the message in a frame without a tag; `None` if there is none, or it is damaged, or has
-/// come from elsewhere than this link. The router alert is not asked for (RFC 4541, 2.1.1).
+/// Parses the message in an untagged frame; `None` if there is none, or it is corrupt or not from
+/// this link. The router alert option is not required (RFC 4541, 2.1.1).
 pub fn parse(frame: &[u8]) -> Option<ReceivedMessage> {
     let layers = Layers::of(frame)?;
     if layers.l3 != ethernet::HEADER_LEN || layers.fragment {
@@ -150,8 +150,7 @@ fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessa
     local.then_some(ReceivedMessage { source: source.into(), message })
 }
 
-/// The value of an 8-bit code of the newer versions: from 128 on, a floating-point number (RFC 3376,
-/// 4.1.1).
+/// Decodes an 8-bit time code, which is floating-point from 128 on (RFC 3376, 4.1.1).
 pub(super) fn decode(code: u8) -> u32 {
     let (exponent, mantissa) = (code >> 4 & 7, code & 0xf);
     match code {
@@ -160,7 +159,7 @@ pub(super) fn decode(code: u8) -> u32 {
     }
 }
 
-/// Reads a report of the newer versions, whose groups are made of their octets by `group`.
+/// Parses an IGMPv3 or MLDv2 report. `group` converts the group addresses.
 pub(super) fn read_report<const OCTETS: usize>(
     message: &[u8],
     group: impl Fn([u8; OCTETS]) -> Option<IpAddr>,
@@ -177,8 +176,7 @@ pub(super) fn read_report<const OCTETS: usize>(
     Some(records)
 }
 
-/// A report of the newer versions, of this type: of what changed, or of how things are. Its checksum
-/// is still to be computed.
+/// Builds an IGMPv3 or MLDv2 report of state changes or of the current state, without its checksum.
 pub(super) fn write_report<const OCTETS: usize>(
     kind: u8,
     records: impl Iterator<Item = (Interest, [u8; OCTETS])>,
@@ -196,8 +194,8 @@ pub(super) fn write_report<const OCTETS: usize>(
     [report.as_bytes(), &body].concat()
 }
 
-/// Whether a record says that a group is wanted, by its type and the number of sources (RFC 3376,
-/// 4.2.12; RFC 3810, 5.2.12): `None` where it says nothing, or nothing known.
+/// Whether a record joins or leaves its group, from its type and source count (RFC 3376, 4.2.12;
+/// RFC 3810, 5.2.12); `None` if it does neither or its type is unknown.
 fn wish(kind: u8, sources: u16) -> Option<Interest> {
     match (kind, sources) {
         (IS_EXCLUDE | TO_EXCLUDE, _) => Some(Interest::Wanted),
@@ -207,7 +205,7 @@ fn wish(kind: u8, sources: u16) -> Option<Interest> {
     }
 }
 
-/// The type of a record that says a group is wanted (or is not, except from some sources).
+/// The record type for a join or a leave, as a state change or as the current state.
 const fn record_kind(wish: Interest, changed: bool) -> u8 {
     match (wish, changed) {
         (Interest::Wanted, false) => IS_EXCLUDE,
@@ -224,13 +222,13 @@ const TO_EXCLUDE: u8 = 4;
 const ALLOW_NEW: u8 = 5;
 const BLOCK_OLD: u8 = 6;
 
-/// The group of these octets as one that somebody may listen to.
+/// The address, if it is multicast.
 pub(super) fn group_v4(octets: [u8; 4]) -> Option<IpAddr> {
     let group = Ipv4Addr::from(octets);
     group.is_multicast().then_some(group.into())
 }
 
-/// The same in IPv6.
+/// The address, if it is multicast.
 pub(super) fn group_v6(octets: [u8; 16]) -> Option<IpAddr> {
     let group = Ipv6Addr::from(octets);
     group.is_multicast().then_some(group.into())
@@ -279,8 +277,7 @@ mod tests {
     }
 
     proptest! {
-        /// A bit that is other than it was sent is noticed by a checksum or a check, unless it is in
-        /// front of what they cover; nothing panics.
+        /// Any flipped bit after the MAC addresses is detected, and truncation never panics.
         #[test]
         fn whole_frames_are_read_or_refused(groups in 0u8..67, at in 0usize..4096, cut in 0usize..67) {
             let good = frame(groups);

@@ -12,52 +12,52 @@ use super::membership::{
 #[doc(hidden)]
 pub use crate::released::wire::mld::*;
 
-/// Type: who listens?
+/// Type: membership query.
 pub const QUERY: u8 = 130;
-/// Type: I do (version 1).
+/// Type: version 1 report.
 pub const REPORT_V1: u8 = 131;
-/// Type: I do no more (version 1).
+/// Type: version 1 done (leave).
 pub const DONE: u8 = 132;
-/// Type: I listen to these (version 2).
+/// Type: version 2 report.
 pub const REPORT_V2: u8 = 143;
 
-/// Messages pass no router.
+/// The hop limit of MLD messages, which are never routed.
 pub const HOP_LIMIT: u8 = 1;
-/// All nodes of the link: whom general queries are for.
+/// The all-nodes group, the destination of general queries.
 pub const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// All routers that speak version 2: whom its reports are for.
+/// The destination of version 2 reports.
 pub const V2_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
 
-/// Records that fit into a packet of any Ethernet.
+/// The maximum number of records per report, so that it fits any Ethernet MTU.
 pub const MAX_RECORDS: usize = 56;
 
-/// What every message of version 1 is, and every query begins with.
+/// A version 1 message, and the start of every query.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
 #[repr(C)]
 pub struct Header {
-    /// What kind of message it is. The RFC's name is *type*.
+    /// The message type.
     pub kind: u8,
     /// Zero.
     pub code: u8,
-    /// Over pseudo-header and message.
+    /// The checksum of the pseudo-header and the message.
     pub checksum: U16,
-    /// Milliseconds within which a query is to be answered; in version 2 a code for them.
+    /// The maximum response delay in milliseconds; in version 2, a code for it.
     pub max_resp: U16,
     /// Zero.
     pub reserved: U16,
-    /// The group; in a general query none.
+    /// The group address; zero in a general query.
     pub group: [u8; 16],
 }
 
-/// Whether an ICMPv6 message of this type says who listens, or asks.
+/// Whether this ICMPv6 type is an MLD message.
 #[inline]
 pub const fn is_of_membership(kind: u8) -> bool {
     matches!(kind, QUERY | REPORT_V1 | DONE | REPORT_V2)
 }
 
-/// Reads a message whose checksum is right; `None` if it is cut short, or contradicts itself.
+/// Parses a message whose checksum was verified; `None` if it is truncated or inconsistent.
 pub fn parse(message: &[u8]) -> Option<Message> {
     if *message.first()? == REPORT_V2 {
         return read_report(message, group_v6).map(Message::Report);
@@ -75,7 +75,7 @@ pub fn parse(message: &[u8]) -> Option<Message> {
     }
 }
 
-/// Versions are told apart by length (RFC 3810, 8.1).
+/// The length distinguishes the versions (RFC 3810, 8.1).
 fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
     let code = header.max_resp.get();
     let millis = match (rest.len(), code) {
@@ -91,9 +91,8 @@ fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
     Some(Query { group, patience: Duration::from_millis(millis) })
 }
 
-/// A query of version 2 for a group, or for all, that is to be answered within `patience`: at most
-/// 32.7 s. Queriers ask every `interval`, in seconds up to 127, twice to be heard. Its checksum is
-/// still to be computed.
+/// Builds a version 2 query for one group or all, without its checksum. `max_response` is capped at
+/// 32.7 s, and the query `interval` at 127 s. The robustness variable is 2.
 pub fn query(group: Option<Ipv6Addr>, patience: Duration, interval: u8) -> Vec<u8> {
     let millis = u16::try_from(patience.as_millis()).unwrap_or(u16::MAX).min(0x7fff);
     let header = Header {
@@ -108,8 +107,8 @@ pub fn query(group: Option<Ipv6Addr>, patience: Duration, interval: u8) -> Vec<u
     [header.as_bytes(), tail.as_bytes()].concat()
 }
 
-/// A report of version 2: of what changed, or of how things are. Groups of IPv4 are left out, and
-/// what is beyond [`MAX_RECORDS`]. Its checksum is still to be computed.
+/// Builds a version 2 report of state changes or of the current state, without its checksum. IPv4
+/// groups and records beyond [`MAX_RECORDS`] are omitted.
 pub fn report(records: &[Record], changed: bool) -> Vec<u8> {
     let groups = records.iter().filter_map(|record| match record.group {
         IpAddr::V6(group) => Some((record.wish, group.octets())),

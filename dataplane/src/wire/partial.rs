@@ -1,9 +1,10 @@
 //! Detects partial checksums that the device does not report, and validates those that it does.
 //!
-//! A kernel that sends into a veth leaves the layer 4 checksum to the device, and the veth leaves
-//! it undone: the field holds the sum of the pseudo-header only. A virtio-net header would say so;
-//! AF_XDP and UDP sockets say nothing. So the field is compared with that sum. Paravirtual devices
-//! (virtio-net, Xen's netfront) pass such packets between the guests of one hypervisor as well.
+//! A kernel that transmits on a veth leaves the layer 4 checksum to the device, and the veth never
+//! completes it: the field holds only the pseudo-header's sum. A virtio-net header would report
+//! that, but AF_XDP and UDP sockets do not, so the field is compared with that sum. Paravirtual
+//! devices (virtio-net, Xen's netfront) also pass such packets between the guests of one
+//! hypervisor.
 
 use zerocopy::FromBytes;
 
@@ -12,15 +13,14 @@ use super::layers::Layers;
 use super::{ethernet, protocol, tcp, udp, vxlan};
 use crate::offload::{Checksum, Offload};
 
-/// VLAN tags in front of a packet at most: a trunk's, a service tag and a customer tag.
+/// The maximum number of VLAN tags: a trunk's, a service tag and a customer tag.
 const MAX_TAGS: usize = 3;
 
-/// The state of a frame whose sender may have left the checksum of TCP or UDP to the device.
+/// Detects a partial TCP or UDP checksum, and returns the frame's offload state.
 ///
-/// A complete checksum equals the sum of the pseudo-header once in 65,536 packets; it is told
-/// apart by summing the packet up. Fragments are complete, since a kernel completes before it
-/// cuts. Partial checksums of SCTP are not recognised, and those inside VXLAN by
-/// [`recognise_in_tunnel`].
+/// A complete checksum equals the pseudo-header's sum once in 65,536 packets; verifying the packet
+/// distinguishes that case. Fragments are complete, since a kernel completes the checksum before it
+/// fragments. SCTP is not recognised, and [`recognise_in_tunnel`] handles VXLAN.
 #[inline]
 pub fn recognise(frame: &[u8]) -> Offload {
     match pseudo_header_only(frame, 0) {
@@ -89,10 +89,11 @@ fn pseudo_header_only(frame: &[u8], offset: usize) -> Option<(Layers, Offload)> 
     Some((layers, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN }))
 }
 
-/// Whether the checksum that a frame's sender has left open, if any, is where one belongs.
+/// Whether a partial checksum, if the frame has one, is at the protocol's checksum field.
 ///
-/// It is filled in after the frame was judged, by us or by a card, and its sender can have it come to any number: in another
-/// place it would change addresses, ports or flags. Tunnels leave those open that are inside of them.
+/// heddle or a NIC fills it in after filtering, and the sender can make it any value: elsewhere it
+/// could change addresses, ports or flags. In a tunnel, the partial checksum may be the inner
+/// packet's.
 #[inline]
 pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
     if offload.checksum != Checksum::Partial {
@@ -123,14 +124,14 @@ pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
     }
 }
 
-/// Where the checksum of layer 4 is in it, and the length that its pseudo-header has.
+/// The checksum field's offset in the layer 4 header, and the length for the pseudo-header.
 #[inline(always)]
 fn field(frame: &[u8], layers: &Layers) -> Option<(u16, u16)> {
     let layer4 = frame.get(layers.l4..layers.end)?;
     let length = u16::try_from(layer4.len()).ok()?;
     match layers.protocol {
         protocol::TCP if layer4.len() >= tcp::HEADER_LEN => Some((tcp::CHECKSUM_OFFSET, length)),
-        // UDP has a length of its own; a kernel that leaves the sum open has made both the same.
+        // UDP has its own length field, which equals this length in a kernel's packets.
         protocol::UDP if layer4.len() >= udp::HEADER_LEN => Some((udp::CHECKSUM_OFFSET, length)),
         _ => None,
     }
@@ -144,7 +145,7 @@ mod tests {
     use super::*;
     use crate::wire::checksum;
 
-    /// What other stacks send: a frame with a right checksum.
+    /// The description of a test frame, built by etherparse with a valid checksum.
     #[derive(Clone, Debug)]
     struct Shape {
         v6: bool,
@@ -172,7 +173,7 @@ mod tests {
             bytes
         }
 
-        /// The same frame as a kernel leaves it to a device.
+        /// The frame with a partial checksum, as a kernel passes it to a device.
         fn partial(&self) -> (Vec<u8>, Offload) {
             let mut frame = self.complete();
             let layers = Layers::of(&frame).unwrap();
@@ -255,7 +256,7 @@ mod tests {
             prop_assert_eq!(&frame, &expected);
             prop_assert_eq!(recognise_in_tunnel(&frame), None);
 
-            // The outer checksum covers the bytes as they are: they are some application's data.
+            // If the outer checksum is valid for the bytes as they are, they are application data.
             let mut data = tunnelled(&partial, Some(&partial), v6);
             prop_assert!(!complete_in_tunnel(&mut data));
             prop_assert_eq!(data, tunnelled(&partial, Some(&partial), v6));
@@ -265,7 +266,7 @@ mod tests {
         fn partial_ones_are_recognised_and_complete_to_what_they_were(shape in any_shape()) {
             let (mut frame, expected) = shape.partial();
             let mut found = recognise(&frame);
-            // Equal by chance, then it is both.
+            // Skips frames whose complete and partial checksums are equal by chance.
             prop_assume!(frame != shape.complete());
             prop_assert_eq!(found, expected);
             checksum::complete(&mut frame, &mut found).unwrap();
@@ -309,7 +310,7 @@ mod tests {
             assert!(left(&frame, l4 + 8, own) && !left(&frame, l4, own));
             assert!(!left(&frame[..frame.len() - 1], l4 + 8, own), "it is not whole");
         }
-        // MPLS is not looked into, ARP is.
+        // MPLS is not parsed, but ARP is.
         let other = |ethertype: [u8; 2]| [&[2; 12][..], &ethertype, &[0; 67]].concat();
         assert!(left(&other([0x88, 0x47]), 38, 16) && !left(&other([0x88, 0x47]), 6, 0));
         assert!(!left(&other([8, 6]), 28, 0));

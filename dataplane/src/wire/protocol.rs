@@ -7,13 +7,13 @@ pub const HOP_BY_HOP: u8 = 0;
 pub const ICMP: u8 = 1;
 /// IGMP (RFC 3376).
 pub const IGMP: u8 = 2;
-/// IPv4 as what a tunnel carries (RFC 2003, 3.1).
+/// IPv4 in a tunnel (RFC 2003, 3.1).
 pub const IPV4: u8 = 4;
 /// TCP (RFC 9293).
 pub const TCP: u8 = 6;
 /// UDP (RFC 768).
 pub const UDP: u8 = 17;
-/// IPv6 as what a tunnel carries (RFC 2473, 3).
+/// IPv6 in a tunnel (RFC 2473, 3).
 pub const IPV6: u8 = 41;
 /// IPv6 routing header (RFC 8200, 4.4).
 pub const ROUTING: u8 = 43;

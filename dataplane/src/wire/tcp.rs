@@ -11,11 +11,11 @@ pub const FIN: u8 = 0x01;
 pub const SYN: u8 = 0x02;
 /// Resets the connection.
 pub const RST: u8 = 0x04;
-/// Hand to the application at once.
+/// Push: deliver to the application at once.
 pub const PSH: u8 = 0x08;
-/// The acknowledgement number counts.
+/// The acknowledgement number is valid.
 pub const ACK: u8 = 0x10;
-/// The urgent pointer counts.
+/// The urgent pointer is valid.
 pub const URG: u8 = 0x20;
 /// Congestion was experienced (RFC 3168).
 pub const ECE: u8 = 0x40;
@@ -37,7 +37,7 @@ pub struct Header {
     pub source_port: U16,
     /// The receiver's port.
     pub destination_port: U16,
-    /// Of the first data byte, or of the SYN.
+    /// The sequence number of the first data byte, or of the SYN.
     pub sequence_number: U32,
     /// The next byte that the sender expects, if [`ACK`] is set.
     pub acknowledgment_number: U32,
@@ -45,11 +45,11 @@ pub struct Header {
     pub data_offset: u8,
     /// The control bits from [`CWR`] to [`FIN`].
     pub flags: u8,
-    /// Bytes that the sender accepts, unscaled.
+    /// The receive window, unscaled.
     pub window: U16,
-    /// Over pseudo-header, header and data.
+    /// The checksum of the pseudo-header, header and data.
     pub checksum: U16,
-    /// Counts if [`URG`] is set.
+    /// The urgent pointer, valid if [`URG`] is set.
     pub urgent_pointer: U16,
 }
 

@@ -22,7 +22,8 @@ pub struct Header {
     pub destination_port: U16,
     /// Bytes of header and data.
     pub length: U16,
-    /// Over pseudo-header, header and data; zero means none, over IPv4 only (RFC 8200, 8.1).
+    /// The checksum of the pseudo-header, header and data; zero means none, over IPv4 only (RFC
+    /// 8200, 8.1).
     pub checksum: U16,
 }
 

@@ -1,7 +1,7 @@
 //! The outermost VLAN tag of a frame (IEEE 802.1Q-2018, 9.5 and 9.6).
 //!
-//! Customer and service tags are both tags here. What is behind the outermost one is payload,
-//! further tags too.
+//! Both 802.1Q and 802.1ad tags are handled. Everything after the outermost tag, including further
+//! tags, is payload.
 
 use std::fmt;
 use std::num::NonZeroU16;
@@ -12,8 +12,8 @@ use super::ethernet;
 #[doc(hidden)]
 pub use crate::released::wire::vlan::*;
 
-/// A VLAN identifier that a VLAN can have, 1 to 4,094: 0 stands for no VLAN, and 4,095 is reserved
-/// and never on a wire (IEEE 802.1Q-2018, table 9-2).
+/// A valid VLAN ID, 1 to 4,094: 0 means no VLAN, and 4,095 is reserved (IEEE 802.1Q-2018, table
+/// 9-2).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(transparent)]
 pub struct Vid(NonZeroU16);
@@ -34,14 +34,14 @@ impl Vid {
     }
 }
 
-/// What a tag says beside the VLAN: its type, and how urgent the frame is. Without a tag: a customer
-/// tag of the lowest priority.
+/// A tag's fields other than the VLAN ID: TPID, priority and drop eligibility. The default is an
+/// 802.1Q tag with priority 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(transparent)]
 pub struct Marking(u16);
 
 impl Marking {
-    /// That of frames without a tag.
+    /// The marking of untagged frames.
     pub const NONE: Self = Self(0);
 
     /// Priority and drop eligible indicator, in the upper four bits as in [`Tag::control`].
@@ -60,7 +60,7 @@ pub struct Tag {
 }
 
 impl Tag {
-    /// The tag of a VLAN for a frame that is marked so.
+    /// The tag with this VLAN ID and marking.
     #[inline(always)]
     pub const fn new(vid: Vid, marking: Marking) -> Self {
         let service = marking.0 & Marking::SERVICE != 0;
@@ -68,7 +68,7 @@ impl Tag {
         Self { protocol, control: marking.0 & Marking::PRIORITY | vid.number() }
     }
 
-    /// The tag in front of everything else in `frame`; `None` if there is none, or not a whole one.
+    /// The outermost tag of `frame`; `None` if it has none or is truncated.
     #[inline(always)]
     pub fn outermost(frame: &[u8]) -> Option<Self> {
         let (header, rest) = ethernet::Header::ref_from_prefix(frame).ok()?;
@@ -80,13 +80,13 @@ impl Tag {
         Some(Self { protocol, control: tag.control.get() })
     }
 
-    /// The VLAN identifier as it came, 0 to 4,095.
+    /// The raw VLAN ID, 0 to 4,095.
     #[inline(always)]
     pub const fn vid(self) -> u16 {
         self.control & RESERVED
     }
 
-    /// All but the VLAN identifier.
+    /// The tag's fields other than the VLAN ID.
     #[inline(always)]
     pub const fn marking(self) -> Marking {
         let service = self.protocol == ethernet::SERVICE_VLAN;

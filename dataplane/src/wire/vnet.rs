@@ -13,10 +13,10 @@ pub const HEADER_LEN: usize = size_of::<Header>();
 
 /// In [`Header::flags`]: the checksum is partial.
 const NEEDS_CSUM: u8 = 1;
-/// In [`Header::flags`]: the checksum was found right.
+/// In [`Header::flags`]: the checksum was verified.
 const DATA_VALID: u8 = 2;
 
-/// In [`Header::gso_type`]: not a super-packet.
+/// In [`Header::gso_type`]: not a GSO packet.
 const GSO_NONE: u8 = 0;
 /// In [`Header::gso_type`]: TCP over IPv4.
 const GSO_TCPV4: u8 = 1;
@@ -44,11 +44,11 @@ const GSO_ECN: u8 = 0x80;
 )]
 #[repr(C)]
 pub struct Header {
-    /// Checksum state, in bits.
+    /// The checksum flags.
     pub flags: u8,
-    /// Into what the packet is to be cut.
+    /// The segmentation type.
     pub gso_type: u8,
-    /// Bytes of all headers of a super-packet: a hint.
+    /// Bytes of all headers of a GSO packet: a hint.
     pub hdr_len: U16<NativeEndian>,
     /// Payload bytes of each segment.
     pub gso_size: U16<NativeEndian>,
@@ -58,7 +58,7 @@ pub struct Header {
     pub csum_offset: U16<NativeEndian>,
 }
 
-/// What is wrong in a header that a device gave us.
+/// An invalid virtio-net header from a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum VnetError {
     /// The checksum would lie behind the packet's end.
@@ -68,22 +68,22 @@ pub enum VnetError {
         start: u16,
         /// Where the field is, from there.
         offset: u16,
-        /// The packet, in bytes.
+        /// The packet's length in bytes.
         length: usize,
     },
-    /// We did not ask the device for super-packets of this kind.
+    /// The GSO type was not negotiated with the device.
     #[error("unknown segmentation type {0:#04x}")]
     UnknownGso(u8),
-    /// A super-packet says nothing about the size of its segments.
+    /// A GSO packet has a segment size of zero.
     #[error("segmentation type {0:#04x} with a segment size of zero")]
     NoSize(u8),
 }
 
 impl Header {
-    /// The state of the packet of `frame_len` bytes behind this header.
+    /// Decodes the offload state of the following packet of `frame_len` bytes.
     ///
     /// # Errors
-    /// If a checksum lies outside the packet, or the packet is to be cut in a way we don't know.
+    /// If the checksum lies outside the packet, or the GSO type is unknown.
     #[inline]
     pub fn to_offload(&self, frame_len: usize) -> Result<Offload, VnetError> {
         let gso = self.gso()?;
@@ -100,10 +100,10 @@ impl Header {
         Ok(offload)
     }
 
-    /// The header for `frame`, of which at least all headers are given.
+    /// Encodes the header for `frame`, which must include at least all protocol headers.
     ///
-    /// The kernel takes a super-packet only with a partial checksum, which every super-packet has
-    /// that a kernel or [`gro`](super::gro) made.
+    /// The kernel accepts a GSO packet only with a partial checksum. Those from a kernel or from
+    /// [`gro`](super::gro) have one.
     #[inline]
     pub fn from_offload(offload: Offload, frame: &[u8]) -> Self {
         let mut header = Self::default();
@@ -157,7 +157,7 @@ impl Header {
     }
 }
 
-/// The TCP header's length in bytes; that of a plain one if there is none to look at.
+/// The TCP header's length in bytes, or the minimum if the header is missing.
 #[inline(always)]
 fn tcp_length(layer4: &[u8]) -> usize {
     tcp::Header::ref_from_prefix(layer4)

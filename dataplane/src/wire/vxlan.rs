@@ -15,7 +15,7 @@ pub const PORT: u16 = 4789;
 /// In [`Header::flags`]: there is a network identifier.
 pub const VNI_IS_VALID: u8 = 0x08;
 
-/// What is between the UDP header and the inner frame.
+/// The VXLAN header, between the UDP header and the inner frame.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -39,7 +39,7 @@ impl Header {
         Self { flags: VNI_IS_VALID, reserved: [0; 3], vni: [a, b, c], reserved2: 0 }
     }
 
-    /// The network that the inner frame belongs to; `None` when the flag says that there is none.
+    /// The VNI; `None` if its flag is not set.
     #[inline(always)]
     pub const fn vni(&self) -> Option<Vni> {
         let [a, b, c] = self.vni;
@@ -49,8 +49,8 @@ impl Header {
         Vni::new(u32::from_be_bytes([0, a, b, c]))
     }
 
-    /// The same, but `None` if a reserved bit is set. The kernel's VXLAN device drops such a packet, whose bits may
-    /// be those of an extension such as GBP or GPE.
+    /// Like [`Header::vni`], but `None` if a reserved bit is set. The kernel's VXLAN device drops
+    /// such a packet, whose bits may be those of an extension such as GBP or GPE.
     #[inline(always)]
     pub const fn plain_vni(&self) -> Option<Vni> {
         let ([a, b, c], [d, e, f]) = (self.reserved, self.vni);
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn the_figure_is_the_struct() {
-        // As a kernel's vxlan device with identifier 4097 sends it.
+        // A header from a kernel VXLAN device with VNI 4097.
         let bytes = [0x08, 0, 0, 0, 0x00, 0x10, 0x01, 0];
         let header = Header::ref_from_bytes(&bytes).unwrap();
         assert_eq!(header.vni(), Vni::new(4097));

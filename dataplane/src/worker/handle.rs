@@ -15,11 +15,10 @@ use crate::port::Port;
 use crate::sleep::Bell;
 
 impl<P: Pipeline + Send + 'static> Handle<P> {
-    /// Starts a worker without ports. `origin` is the zero of its time.
+    /// Starts a worker without ports. `origin` is the origin of its clock.
     ///
     /// # Errors
-    ///
-    /// [`WorkerError::Start`] when the system has no thread or descriptor left.
+    /// [`WorkerError::Start`] if the process is out of threads or file descriptors.
     pub fn start(
         seat: WorkerSlot,
         pipeline: P,
@@ -56,25 +55,24 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         Ok(Self { worker, bell, commands, counters, thread: Some(thread) })
     }
 
-    /// Which worker this is.
+    /// The worker's number.
     pub fn id(&self) -> WorkerId {
         self.worker
     }
 
-    /// Wakes it after something was put into one of its rings.
+    /// The doorbell to ring after pushing to one of the worker's rings.
     pub fn bell(&self) -> &Arc<Bell> {
         &self.bell
     }
 
-    /// How its time goes.
+    /// The worker's counters.
     pub fn counters(&self) -> &Arc<WorkerCounters> {
         &self.counters
     }
 
-    /// Has `command` done by the worker between two batches, and waits for its answer.
+    /// Runs `command` on the worker between two batches, and waits for its result.
     ///
     /// # Errors
-    ///
     /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn ask<R: Send + 'static>(
         &self,
@@ -90,12 +88,11 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         answered.recv().map_err(|_| ended())
     }
 
-    /// Puts a port in its place on this worker. A queue that it has there until now gives way between two batches, once
-    /// what has come by it is taken, and is closed.
+    /// Attaches a port to this worker. An existing queue of the port is drained, replaced between
+    /// two batches, and closed.
     ///
     /// # Errors
-    ///
-    /// [`WorkerError::Watch`] when its device has no readiness to give.
+    /// [`WorkerError::Watch`] if the device cannot be registered with epoll.
     pub fn attach(
         &self,
         port: PortId,
@@ -111,11 +108,10 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         attached
     }
 
-    /// Puts another queue in the place of a port's, made of that one: between two batches, so that nothing
-    /// that waits at it is lost. A worker that has no queue of the port is left alone.
+    /// Replaces a port's queue by `extend(queue)` between two batches, so that no queued frame is
+    /// lost. Does nothing if the worker has no queue of the port.
     ///
     /// # Errors
-    ///
     /// As [`attach`](Self::attach).
     pub fn extend(
         &self,
@@ -132,12 +128,11 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })?
     }
 
-    /// Has the worker take nothing more from its ports, and finish what it has begun and what others hand to it. Answers
-    /// whether there was anything since it was last asked: what it has handed to others may come back. It still does what
-    /// it is asked.
+    /// Pauses the worker: it stops receiving, but finishes buffered and handed-off packets, and
+    /// still runs commands. Returns whether it had work since the last call, in which case other
+    /// workers may hand packets back.
     ///
     /// # Errors
-    ///
     /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn rest(&self) -> Result<bool, WorkerError> {
         self.ask(|worker| {
@@ -148,10 +143,9 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })
     }
 
-    /// Has the worker, once all rest, leave its free packet memory to another process.
+    /// Releases the worker's free frames to another process. All workers must be paused.
     ///
     /// # Errors
-    ///
     /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn leave(&self, ledger: &Arc<Ledger>) -> Result<(), WorkerError> {
         let ledger = Arc::clone(ledger);
@@ -161,11 +155,10 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })
     }
 
-    /// Has the worker serve its ports, with the packet memory that another process has left to it, and with what of that
-    /// the kernel has.
+    /// Resumes the worker, with the frames that another process has released and those that the
+    /// kernel holds.
     ///
     /// # Errors
-    ///
     /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn resume(
         &self,
@@ -180,32 +173,31 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })
     }
 
-    /// Takes a port out, and closes this worker's queue of it. The worker goes on meanwhile; the
-    /// frames of the queue come home before it does what it is asked next.
+    /// Detaches a port, and closes this worker's queue of it without blocking the worker. The
+    /// queue's frames are freed before the worker's next command.
     ///
     /// # Errors
-    ///
     /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn detach(&self, port: PortId) -> Result<(), WorkerError> {
         let part = self.farewell();
         self.ask(move |worker| worker.detach(port).map(part)).map(drop)
     }
 
-    /// Closes a queue that has frames of this worker and was never attached. They come home as after
+    /// Closes a queue that holds this worker's frames but was never attached. They are freed as by
     /// [`detach`](Self::detach).
     pub fn close(&self, queue: Box<dyn Port>) {
         drop(self.farewell()(queue));
     }
 
-    /// What becomes of a queue that the worker lets go of.
+    /// Returns a function that wraps a detached queue for closing.
     fn farewell(&self) -> impl FnOnce(Box<dyn Port>) -> DetachedQueue<P> + Send + use<P> {
         let (home, bell) = (self.commands.clone(), Arc::clone(&self.bell));
         move |queue| DetachedQueue { queue: Some(queue), home, bell }
     }
 }
 
-/// A queue that its worker has let go of. It is closed where this is dropped, be it because
-/// control ended while it waited, and its frames go home as the worker's next command.
+/// A detached queue. Dropping it closes the queue, even if the control thread has exited meanwhile,
+/// and frees its frames through a command to the worker.
 struct DetachedQueue<P: Pipeline> {
     queue: Option<Box<dyn Port>>,
     home: Sender<Command<P>>,
@@ -224,7 +216,7 @@ impl<P: Pipeline> Drop for DetachedQueue<P> {
         let give = move |worker: &mut Worker<P>| {
             frames.into_iter().for_each(|frame| worker.engine.pool().give(frame));
         };
-        // A worker that has ended has no pool any more that could miss them.
+        // If the worker has exited, its pool is gone too.
         if self.home.send(Box::new(give)).is_ok() {
             let _ = self.bell.ring();
         }

@@ -33,7 +33,7 @@ use crate::sleep::{Bell, Doorbell};
 use crate::time::Nanos;
 use polling::Polling;
 
-/// How a worker is to run.
+/// A worker's scheduling settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
     /// The core to pin to; `None` leaves the choice to the scheduler.
@@ -50,21 +50,21 @@ impl Default for Policy {
     }
 }
 
-/// How the worker's time went.
+/// A worker's activity counters.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct WorkerCounters {
-    /// Batches taken through the pipeline.
+    /// Batches processed.
     pub batches: Counter,
-    /// Packets in them.
+    /// Packets processed.
     pub packets: Counter,
-    /// Times that it went to sleep.
+    /// The number of sleeps.
     pub sleeps: Counter,
     /// Nanoseconds asleep.
     pub asleep_ns: Counter,
 }
 
-/// What is done between two batches.
+/// A closure that the worker runs between two batches.
 type Command<P> = Box<dyn FnOnce(&mut Worker<P>) + Send>;
 
 /// A worker before it starts: its waker can already be handed to other threads.
@@ -75,11 +75,10 @@ pub struct WorkerSlot {
 }
 
 impl WorkerSlot {
-    /// A seat for one worker.
+    /// Creates the epoll instance and the doorbell of one worker.
     ///
     /// # Errors
-    ///
-    /// [`WorkerError::Start`] when the system has no descriptor left.
+    /// [`WorkerError::Start`] if the process is out of file descriptors.
     pub fn new(worker: WorkerId) -> Result<Self, WorkerError> {
         let failed = |error| WorkerError::Start(worker, error);
         let poll = Poll::new().map_err(failed)?;
@@ -87,13 +86,13 @@ impl WorkerSlot {
         Ok(Self { poll, bell: Arc::new(Doorbell::new(waker)) })
     }
 
-    /// Wakes the worker that will sit here.
+    /// The future worker's doorbell.
     pub fn bell(&self) -> &Arc<Bell> {
         &self.bell
     }
 }
 
-/// A running worker, as control sees it. Dropping it stops the worker and waits for its end.
+/// The control thread's handle to a running worker. Dropping it stops and joins the worker.
 pub struct Handle<P> {
     worker: WorkerId,
     bell: Arc<Bell>,
@@ -102,13 +101,13 @@ pub struct Handle<P> {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Why a worker can't do what it is asked.
+/// An error of a worker or of a command to it.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
-    /// The thread or its readiness could not be made.
+    /// The thread or its epoll instance could not be created.
     #[error("worker {0} can't start: {1}")]
     Start(WorkerId, io::Error),
-    /// The device can't be watched.
+    /// The device could not be registered with epoll.
     #[error("worker {0} can't watch port {1}: {2}")]
     Watch(WorkerId, PortId, io::Error),
     /// The worker's thread has ended.
@@ -116,7 +115,7 @@ pub enum WorkerError {
     Ended(WorkerId),
 }
 
-/// The worker itself; it lives on its thread.
+/// The state of a worker thread.
 pub struct Worker<P> {
     worker: WorkerId,
     engine: Engine<P>,
@@ -126,9 +125,10 @@ pub struct Worker<P> {
     bell: Arc<Bell>,
     commands: Receiver<Command<P>>,
     counters: Arc<WorkerCounters>,
-    /// Ports that had frames when they were last asked.
+    /// Ports that had frames at their last poll.
     hot: Vec<PortId>,
-    /// Ports without readiness, asked in every turn; what puts frames there rings the bell.
+    /// Ports without a readiness descriptor, polled in every iteration. Their senders ring the
+    /// doorbell.
     unwatched: Vec<PortId>,
     batch: Vec<Packet>,
     origin: Instant,
@@ -136,14 +136,14 @@ pub struct Worker<P> {
     rest: PauseState,
 }
 
-/// Whether a worker serves its ports.
+/// A worker's state during a hot restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PauseState {
-    /// It does.
     No,
-    /// It takes nothing from them, and finishes what others have for it. Whether there was anything since it was last asked.
+    /// It receives nothing, and finishes handed-off packets. The flag records work since the last
+    /// query.
     Finishing(bool),
-    /// Another process has them.
+    /// Another process has the ports.
     Whole,
 }
 
@@ -153,7 +153,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
 const MAX_BACKLOG: usize = 1 << 16;
 
 impl<P: Pipeline> Worker<P> {
-    /// The engine, for what is done between batches.
+    /// The engine, for commands.
     pub fn engine(&mut self) -> &mut Engine<P> {
         &mut self.engine
     }
@@ -186,7 +186,7 @@ impl<P: Pipeline> Worker<P> {
             if !was_busy {
                 self.yield_core();
             }
-            // In every turn, or the answers on other ports would wait for a busy one.
+            // Polls in every iteration; otherwise a busy port would delay responses on other ports.
             let looked = self.poll.poll(&mut events, Some(Duration::ZERO));
             self.warm(&events, looked.is_ok());
         }
@@ -201,7 +201,7 @@ impl<P: Pipeline> Worker<P> {
         }
     }
 
-    /// Asks every hot port, and does errands and commands. Answers whether there was any work.
+    /// Polls every hot port, and handles messages and commands. Returns whether there was any work.
     fn turn(&mut self, now: Nanos) -> bool {
         let mut busy = !self.hot.is_empty();
         let mut index = 0;
@@ -221,7 +221,7 @@ impl<P: Pipeline> Worker<P> {
         busy | self.run_commands()
     }
 
-    /// Takes one batch of a port through the pipeline. Answers whether there may be more.
+    /// Receives and processes one batch from a port. Returns whether more may be queued.
     fn serve(&mut self, port: PortId, budget: usize, now: Nanos) -> bool {
         let intake = self.engine.receive(port, &mut self.batch, budget, now);
         if !self.batch.is_empty() {
@@ -239,12 +239,12 @@ impl<P: Pipeline> Worker<P> {
         let started = self.now();
         let bell = Arc::clone(&self.bell);
         let asleep = bell.prepare();
-        // What came before the declaration is found here; what comes after it rings.
+        // Work from before `prepare` is found here; later work rings the doorbell.
         if !self.turn(started) {
             self.counters.sleeps.add(1);
             let Self { engine, poll, .. } = self;
             let timeout = engine.held_until().map(|due| due.since(started).into());
-            // An interrupted wait is an empty one; the loop comes back here.
+            // An interrupted wait counts as one without events.
             let woken = engine.pipeline().offline(|| poll.poll(events, timeout));
             self.warm(events, woken.is_ok());
             self.counters.asleep_ns.add(self.now().since(started).0);
@@ -252,22 +252,22 @@ impl<P: Pipeline> Worker<P> {
         drop(asleep);
     }
 
-    /// Takes what waits at a port that gets nothing more.
+    /// Drains a port that no longer receives new frames.
     fn empty(&mut self, port: PortId) {
         let now = self.now();
-        // It would never end if more came after all.
+        // Bounded, in case frames still arrive.
         let _ = (0..MAX_BACKLOG / BATCH).take_while(|_| self.serve(port, BATCH, now)).count();
     }
 
-    /// Finishes what was begun, here or elsewhere.
+    /// Finishes buffered and handed-off packets.
     fn finish(&mut self) {
         let now = self.now();
         let worked = self.engine.finish(&mut self.batch, now);
         self.rest = PauseState::Finishing(worked || self.rest == PauseState::Finishing(true));
     }
 
-    /// Waits for the next thing that control asks for, and looks after what others hand over as long as they may. Ports are
-    /// not waited for: frames that another process takes would wake whoever does.
+    /// While paused: waits for the next command, and polls for handed-off packets until the
+    /// handoff. Ports are not watched, since frames for the other process would wake this worker.
     fn wait_for_command(&mut self) {
         let Self { engine, commands, rest, .. } = self;
         let next = engine.pipeline().offline(|| match rest {
@@ -281,7 +281,7 @@ impl<P: Pipeline> Worker<P> {
         }
     }
 
-    /// Does what control asked for. Answers whether there was anything.
+    /// Runs the pending commands. Returns whether there were any.
     fn run_commands(&mut self) -> bool {
         let mut busy = false;
         while let Ok(command) = self.commands.try_recv() {
@@ -325,7 +325,7 @@ impl<P: Pipeline> Worker<P> {
     }
 
     fn detach(&mut self, port: PortId) -> Option<Box<dyn Port>> {
-        // What was handed over in its name must not meet a later owner of the number.
+        // Pending messages for this port must not reach a later port with the same number.
         let now = self.now();
         self.engine.run_errands(&mut self.batch, now);
         for device in self.engine.queue(port).map(Port::readiness).unwrap_or_default() {

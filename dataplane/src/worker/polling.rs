@@ -35,7 +35,7 @@ pub(super) struct Polling {
     /// The port and the time of the last batch.
     last_batch: (PortId, Nanos),
     idle_since: Option<Nanos>,
-    /// Since the last batch.
+    /// Whether the worker has slept since the last batch.
     has_slept: bool,
     /// The extensions to skip after one has expired. An expiry doubles it, and a success lowers it by a quarter.
     backoff: u32,

@@ -16,10 +16,10 @@ use rustix::io::Errno;
 
 use scene::{ALL, Namespace, PATIENCE, Scene, until, v4, v6};
 
-/// Bytes of one stream: many windows, and not a multiple of anything.
+/// The length of one stream: many windows, and an odd number of bytes.
 const STREAM: usize = (24 << 20) + 67;
 
-/// Sends `STREAM` known bytes from the first side to the second, and the sum of what came back.
+/// Sends `STREAM` known bytes from the first container to the second, and checks the echo.
 fn stream(scene: &Scene, to: IpAddr) {
     let [client, server] = &scene.sides[..] else { unreachable!("two sides") };
     let listener = server.container.run(|| TcpListener::bind((to, 0)).unwrap());
@@ -73,7 +73,7 @@ fn conserved(counters: [&PortCounters; 2]) {
     assert!(received > 0);
 }
 
-/// What the kernel counted makes sense, and all frames are home.
+/// Checks that the kernel reported no invalid descriptors, and that all frames are free.
 fn at_rest(scene: &Scene) {
     for side in &scene.sides {
         let kernel = side.meter.as_ref().unwrap().read();
@@ -82,12 +82,11 @@ fn at_rest(scene: &Scene) {
     assert_eq!(scene.free(), ALL);
 }
 
-/// All that the programs gave to the sockets has come in by the ports, or the kernel has counted
-/// its loss.
+/// Checks that every redirected frame was received by a port or counted as a kernel drop.
 fn nothing_lost_uncounted(scene: &Scene) {
     for side in &scene.sides {
         until(|| {
-            // The port counts them now and then.
+            // The port reads the kernel's drop counter only periodically.
             let counted = side.counters.drops.of(drops::QUEUE_FULL).read();
             let lost = side.meter.as_ref().unwrap().read().lost() - counted;
             (side.taken() == side.counters.rx_packets.read() + lost).then_some(())
@@ -117,7 +116,7 @@ fn tcp_crosses_in_jumbo_frames() {
     tcp_across(9000);
 }
 
-/// Memory that a device registers for itself, in aligned chunks and without metadata.
+/// A device's own UMEM registration has aligned chunks and no metadata.
 #[test]
 fn tcp_crosses_native_memory_in_copy_mode() {
     let mut scene = Scene::new(9000);
@@ -190,7 +189,7 @@ fn a_queue_has_one_socket() {
     at_rest(&scene);
 }
 
-/// Datagrams from a container to nobody in particular, until dropped.
+/// Sends broadcast datagrams from a container until dropped.
 struct Flood {
     stop: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -203,13 +202,13 @@ impl Flood {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            // Frames of one and of three pieces.
+            // Frames of one and of three buffers.
             let payload = [7; 8900];
             for length in [67, 8900].into_iter().cycle() {
                 if stopped.load(Ordering::Relaxed) {
                     break;
                 }
-                // A full queue is as good as a loss.
+                // A full socket buffer is harmless here.
                 let _ = socket.send_to(&payload[..length], ("10.67.0.255", 9));
             }
         });

@@ -22,7 +22,6 @@ use dataplane::time::Nanos;
 use dataplane::worker::{Handle, Policy, Worker, WorkerSlot};
 use rustix::io::Errno;
 
-/// How long anything may take.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Frames in the fill ring of each port.
@@ -33,7 +32,7 @@ const GEOMETRY: Geometry = Geometry { owners: 1, small: 4099, runs: 67 };
 /// All frames of the arena: small ones and runs.
 pub(crate) const ALL: (usize, usize) = (GEOMETRY.small, GEOMETRY.runs);
 
-/// Sends what comes in by one port out by the other.
+/// Cross-connects two ports.
 pub(crate) struct Across;
 
 impl Pipeline for Across {
@@ -68,7 +67,7 @@ impl Pipeline for Across {
     }
 }
 
-/// A namespace that goes with its value.
+/// A temporary namespace, removed on drop.
 pub(crate) struct Namespace(pub(crate) Netns);
 
 impl Namespace {
@@ -90,7 +89,7 @@ impl Drop for Namespace {
     }
 }
 
-/// One side of the switch.
+/// A container with its veth, XDP program and counters.
 pub(crate) struct Side {
     pub(crate) container: Namespace,
     /// The index of the veth's end in the switch's namespace.
@@ -102,7 +101,7 @@ pub(crate) struct Side {
 
 pub(crate) struct Scene {
     pub(crate) sides: Vec<Side>,
-    // After the programs, which are attached there; before the namespace that it is bound in.
+    // Dropped after the programs, and before the namespace in which the UMEM is bound.
     worker: Option<Handle<Across>>,
     pub(crate) umem: Umem,
     pub(crate) switch: Namespace,
@@ -110,7 +109,7 @@ pub(crate) struct Scene {
 }
 
 impl Scene {
-    /// Both veths, up, with this MTU, and programs on them, but no ports yet.
+    /// Creates both veths, up, with this MTU and XDP programs, but no ports yet.
     pub(crate) fn new(mtu: u32) -> Self {
         let switch = Namespace::new();
         let bpffs = std::env::temp_dir().join(switch.0.path().file_name().unwrap());
@@ -164,7 +163,7 @@ impl Scene {
         self.worker().attach(port, place, counters).unwrap();
     }
 
-    /// What a port answers when it is asked for frames; those are lost.
+    /// Polls a port once, discards its frames, and returns its status.
     pub(crate) fn ask(&self, number: usize) -> ReceiveStatus {
         let port = self.settings(number).port;
         let ask = move |worker: &mut Worker<Across>| {
@@ -205,7 +204,7 @@ impl Drop for Scene {
 }
 
 impl Side {
-    /// Frames that the program has given to sockets.
+    /// The number of frames that the program has redirected to sockets.
     pub(crate) fn taken(&self) -> u64 {
         self.program.as_ref().unwrap().counters().unwrap().taken
     }
@@ -257,7 +256,7 @@ pub(crate) fn v6(side: u8) -> IpAddr {
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0x67, 0, 0, 0, side.into()))
 }
 
-/// Waits until there is an answer.
+/// Polls until the closure returns a value.
 pub(crate) fn until<R>(mut ask: impl FnMut() -> Option<R>) -> R {
     let deadline = Instant::now() + PATIENCE;
     loop {

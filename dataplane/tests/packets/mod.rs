@@ -8,7 +8,7 @@ use proptest::prelude::*;
 /// The source address of every frame.
 pub(crate) const SOURCE: [u8; 6] = [0x02, 0x68, 0x65, 0x64, 0x64, 0x01];
 
-/// What a super-packet is like.
+/// The description of a GSO packet.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     pub(crate) v6: bool,
@@ -20,13 +20,13 @@ pub(crate) struct Shape {
     pub(crate) identification: u16,
     pub(crate) dont_fragment: bool,
     pub(crate) sequence_number: u32,
-    /// The payload: its length and what it is made of.
+    /// The payload's length, and the seed of its contents.
     pub(crate) payload: usize,
     pub(crate) seed: u64,
     pub(crate) gso_size: u16,
 }
 
-/// Any shape that has at most 300 segments, or 128 of UDP: the kernel takes no more.
+/// Any packet of at most 300 segments, or 128 for UDP, which is the kernel's limit.
 pub(crate) fn any_shape() -> impl Strategy<Value = Shape> {
     let layers = (any::<bool>(), any::<bool>(), prop::option::of(1u16..4095));
     let flags = prop::sample::subsequence(vec![tcp::PSH, tcp::FIN, tcp::CWR, tcp::ECE], 0..4);
@@ -57,7 +57,7 @@ fn at_least(payload: usize, segments: usize) -> u16 {
 }
 
 impl Shape {
-    /// The frame, its checksum partial, and its state.
+    /// Builds the frame with a partial checksum, and its offload state.
     pub(crate) fn build(&self) -> (Vec<u8>, Offload) {
         let mut frame = self.link();
         let (mut layer4, csum_offset) = self.transport();

@@ -26,7 +26,7 @@ pub(crate) fn packet_socket(device: &str) -> io::Result<OwnedFd> {
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: a new descriptor that nobody else knows.
+    // SAFETY: the descriptor is new, and has no other owner.
     let socket = unsafe { OwnedFd::from_raw_fd(fd) };
     let (on, length) = (1i32, libc::socklen_t::try_from(size_of::<i32>()).unwrap());
     let value = (&raw const on).cast();
@@ -42,7 +42,7 @@ pub(crate) fn packet_socket(device: &str) -> io::Result<OwnedFd> {
 
 /// Makes the interface the one that the socket sends into.
 fn bind(socket: &OwnedFd, index: u32) -> io::Result<()> {
-    // SAFETY: all zeroes is a value of this plain C struct.
+    // SAFETY: all zeroes are valid for this plain C struct.
     let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
     address.sll_family = libc::AF_PACKET.try_into().unwrap();
     address.sll_ifindex = index.try_into().unwrap();

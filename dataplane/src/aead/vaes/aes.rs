@@ -9,7 +9,7 @@ use zerocopy::{transmute, transmute_mut};
 use zeroize::Zeroize;
 
 pub(super) struct RoundKeys {
-    /// One more than there are rounds.
+    /// One key per round, and the initial key.
     pub(super) keys: [__m128i; 15],
     pub(super) rounds: usize,
 }
@@ -17,7 +17,8 @@ pub(super) struct RoundKeys {
 impl RoundKeys {
     pub(super) const NONE: Self = Self { keys: [super::ZERO; _], rounds: 0 };
 
-    /// FIPS 197, 5.2, with words as they lie in memory. In place, so that no copy remains.
+    /// Key expansion (FIPS 197, 5.2) on little-endian words. It works in place, so that no copy of
+    /// the key remains.
     #[target_feature(enable = "aes")]
     pub(super) fn expand(&mut self, key: &[u8]) {
         let words: &mut [u32; 60] = transmute_mut!(&mut self.keys);

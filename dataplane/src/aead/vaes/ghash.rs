@@ -1,7 +1,7 @@
 //! GHASH (NIST SP 800-38D, 6.4), several blocks to a reduction.
 //!
-//! Its bits are in reverse order, and carry-less products of such come out one bit too low. So the
-//! hash key is kept one bit higher, and products are reduced from below, 64 bits at a time (S.
+//! GHASH reverses the bit order, so carry-less products come out one bit too low. The hash key is
+//! therefore shifted up by one bit, and products are reduced from below, 64 bits at a time (S.
 //! Gueron, M. Kounavis: Intel carry-less multiplication instruction and its usage for computing the
 //! GCM mode).
 
@@ -17,20 +17,20 @@ use zeroize::Zeroize;
 /// Powers of the hash key, as many as a part has blocks, and one for each end. Enough powers for one
 /// reduction per packet would save 5 % of a long packet's time, but take 2.5 KiB more per key.
 pub(super) struct Powers {
-    /// The highest first.
+    /// In descending order.
     powers: [__m128i; Self::FIRST + 1],
-    /// The sum of the halves of each, in both halves.
+    /// For Karatsuba multiplication: the XOR of each power's halves, in both halves.
     sums: [__m128i; Self::FIRST + 1],
 }
 
 impl Powers {
-    /// Where the first power is; the second is in front of it.
+    /// The index of H^1; H^2 precedes it.
     pub(super) const FIRST: usize = 17;
 
     pub(super) const NONE: Self =
         Self { powers: [ZERO; Self::FIRST + 1], sums: [ZERO; Self::FIRST + 1] };
 
-    /// Those of a hash key, which has its bytes in reverse order.
+    /// Computes the powers of a byte-reversed hash key.
     #[target_feature(enable = "vaes,vpclmulqdq")]
     pub(super) fn fill(&mut self, hash_key: __m128i) {
         fill(&mut self.powers, hash_key);
@@ -52,10 +52,10 @@ impl Drop for Powers {
     }
 }
 
-/// Products of pairs of blocks, summed up and not reduced: by three multiplications each (A. Karatsuba).
+/// An unreduced sum of products of block pairs, with three multiplications each (Karatsuba).
 pub(super) struct Sum {
     low: __m256i,
-    /// With the two others in it.
+    /// Still includes `low` and `high`.
     middle: __m256i,
     high: __m256i,
 }
@@ -63,7 +63,7 @@ pub(super) struct Sum {
 impl Sum {
     pub(super) const ZERO: Self = Self { low: ZERO_PAIR, middle: ZERO_PAIR, high: ZERO_PAIR };
 
-    /// Adds the products of two blocks with the powers at `places`.
+    /// Adds the products of two blocks with the powers at `indices`.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     pub(super) fn add(&mut self, blocks: __m256i, of: &Powers, places: [usize; 2]) {
@@ -115,7 +115,7 @@ pub(super) fn multiply(a: __m128i, b: __m128i) -> __m128i {
     reduce(low, middle, high)
 }
 
-/// What remains of a product whose parts lie 64 bits above each other.
+/// Reduces a product whose three parts are 64 bits apart.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
 fn reduce(low: __m128i, middle: __m128i, high: __m128i) -> __m128i {
@@ -126,9 +126,9 @@ fn reduce(low: __m128i, middle: __m128i, high: __m128i) -> __m128i {
     up(up(low, middle), high)
 }
 
-/// x^63 + x^62 + x^57: the polynomial in reverse, without the ends.
+/// x^63 + x^62 + x^57: the reflected polynomial without its highest and lowest terms.
 pub(super) const POLYNOMIAL: __m128i = transmute!([0xc2_u64 << 56, 0]);
-/// For a shuffle that swaps halves.
+/// The shuffle that swaps 64-bit halves.
 pub(super) const SWAP: i32 = 0x4e;
 const ZERO: __m128i = transmute!([0_u64; 2]);
 const ZERO_PAIR: __m256i = transmute!([0_u64; 4]);

@@ -20,18 +20,18 @@ const _: () = assert!(MIN_SIZE as usize == ipv6::HEADER_LEN + size_of::<Header>(
 )]
 #[repr(C)]
 pub struct Header {
-    /// The type.
+    /// Type, code and checksum.
     pub icmp: icmp::Header,
-    /// Which probe.
+    /// Identifier and sequence number.
     pub echo: icmp::Echo,
 }
 
-/// What was received.
+/// A received ICMP message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Message {
-    /// A host answers a probe.
+    /// An echo reply to a probe.
     Reply {
-        /// The host.
+        /// The replying host.
         from: IpAddr,
         /// Bytes of the packet, its IP header included. Fragments count together.
         size: usize,
@@ -45,9 +45,9 @@ pub enum Message {
     /// A packet did not fit: *fragmentation needed and DF set* (RFC 1191, 4) or *packet too big*
     /// (RFC 4443, 3.2).
     TooBig {
-        /// What the next link carries, in bytes; zero if the router does not say.
+        /// The next hop's MTU in bytes; zero if the router does not report it.
         mtu: u32,
-        /// The packet.
+        /// The quoted packet.
         quote: Quote,
     },
     /// A packet was not delivered for another reason.
@@ -55,32 +55,32 @@ pub enum Message {
         /// The reason: the code of [`icmp::DESTINATION_UNREACHABLE`], or of
         /// [`icmpv6::DESTINATION_UNREACHABLE`].
         code: u8,
-        /// The packet.
+        /// The quoted packet.
         quote: Quote,
     },
 }
 
-/// A packet that an error is about.
+/// The packet that an ICMP error quotes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quote {
-    /// Who sent it.
+    /// The source address.
     pub source: IpAddr,
-    /// Whom it was for.
+    /// The destination address.
     pub destination: IpAddr,
-    /// Its bytes as it was sent, IP header included.
+    /// Its original length in bytes, including the IP header.
     pub length: usize,
-    /// What it was.
+    /// Its transport header.
     pub quoted: Quoted,
 }
 
-/// What a quoted packet carries.
+/// The transport header of a quoted packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Quoted {
     /// A UDP datagram.
     Datagram {
-        /// Where it came from.
+        /// The source port.
         source_port: u16,
-        /// Where it was to go.
+        /// The destination port.
         destination_port: u16,
     },
     /// An echo request.
@@ -92,26 +92,23 @@ pub enum Quoted {
     },
 }
 
-/// Why a packet was not looked at further.
+/// Why a received packet was ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ignored {
-    /// It is shorter than it says, or than its kind must be.
+    /// It is truncated.
     Short,
     /// Its checksum is wrong.
     Checksum,
-    /// It is of another kind.
+    /// Its ICMP type is not handled.
     Kind,
-    /// What it quotes is no packet of the kinds that are sent here.
+    /// The quoted packet is neither UDP nor an echo request.
     Quote,
-    /// There was no packet but an error of the socket, which is said once.
+    /// The socket returned a pending error instead of a packet.
     Socket,
 }
 
 impl Message {
-    /// Reads a packet as a raw IPv4 socket gives it: the header, with what belongs to it.
-    ///
-    /// # Errors
-    /// [`Ignored`].
+    /// Parses a packet from a raw IPv4 socket, which includes the IP header.
     pub fn of_v4(packet: &[u8]) -> Result<Self, Ignored> {
         let (ip, _) = ipv4::Header::ref_from_prefix(packet).map_err(|_| Ignored::Short)?;
         let body = packet.get(ip.length().ok_or(Ignored::Short)?..).ok_or(Ignored::Short)?;
@@ -130,11 +127,8 @@ impl Message {
         }
     }
 
-    /// Reads a message as a raw ICMPv6 socket gives it, which has checked it: without the headers
-    /// in front.
-    ///
-    /// # Errors
-    /// [`Ignored`].
+    /// Parses a message from a raw ICMPv6 socket. The kernel has verified the checksum and removed
+    /// the IP headers.
     pub fn of_v6(from: IpAddr, body: &[u8]) -> Result<Self, Ignored> {
         let (header, rest) = Header::read_from_prefix(body).map_err(|_| Ignored::Short)?;
         match header.icmp.kind {
@@ -164,13 +158,13 @@ fn error(too_big: bool, code: u8, mtu: u32, quote: Quote) -> Message {
 fn quote_v4(bytes: &[u8]) -> Option<Quote> {
     let (ip, _) = ipv4::Header::ref_from_prefix(bytes).ok()?;
     let body = bytes.get(ip.length()?..)?;
-    // Of ours, none is a fragment.
+    // heddle sends no fragments.
     let quoted = (!ip.is_fragment()).then(|| quoted(ip.protocol, body))??;
     let (source, destination) = (ip.source().into(), ip.destination().into());
     Some(Quote { source, destination, length: ip.total_length.get().into(), quoted })
 }
 
-/// A quoted IPv6 packet. Ours have no extension headers.
+/// A quoted IPv6 packet. heddle sends no extension headers.
 fn quote_v6(bytes: &[u8]) -> Option<Quote> {
     let (ip, body) = ipv6::Header::ref_from_prefix(bytes).ok()?;
     let quoted = ip.is_version_6().then(|| quoted(ip.next_header, body))??;

@@ -23,37 +23,37 @@ use crate::wire::{icmp, icmpv6, ipv4, ipv6};
 pub use crate::released::device::icmp::*;
 pub use message::{Header, Ignored, MIN_SIZE, Message, Quote, Quoted, TOKEN_LEN};
 
-/// Bytes of the longest packet that a socket gives.
+/// The longest packet that a socket returns, in bytes.
 pub const MAX_PACKET_LEN: usize = 65_535;
-/// Bytes that may wait in either direction, the kernel's overhead included: what 2,000 hosts that
-/// answer at once send.
+/// The size of each socket buffer, including the kernel's overhead: enough for simultaneous replies
+/// from 2,000 hosts.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// Why there is no socket.
+/// A socket could not be opened.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("ICMP socket on {address}: {step}: {source}")]
 pub struct OpenError {
-    /// The address that it was to have.
+    /// The local address.
     pub address: IpAddr,
-    /// What was tried.
+    /// The operation that failed.
     pub step: &'static str,
-    /// The kernel's answer.
+    /// The kernel's error.
     pub source: Errno,
 }
 
 /// Why an echo request was not sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum SendError {
-    /// It is longer than the MTU of the device that it would leave by.
+    /// It exceeds the egress device's MTU.
     #[error("a packet of {0} bytes exceeds the device's MTU")]
     TooLong(u16),
-    /// It is too short to be told from others.
+    /// It is too short for the header and the token.
     #[error("{0} bytes are too few for an echo request")]
     TooShort(u16),
-    /// The kernel has no room for it now.
+    /// The socket's send buffer is full.
     #[error("the socket's send buffer is full")]
     Full,
-    /// The kernel's answer, without a route above all.
+    /// Another kernel error, usually a missing route.
     #[error("echo request: {0}")]
     System(Errno),
 }
@@ -63,15 +63,15 @@ pub enum SendError {
 pub struct Probe {
     /// Bytes of the packet, its IP header included.
     pub size: u16,
-    /// Whose probes these are.
+    /// The echo identifier, which identifies the prober.
     pub identifier: u16,
-    /// Which of them.
+    /// The echo sequence number.
     pub sequence: u16,
-    /// What the reply brings back. Who has not seen the probe can't know it.
+    /// A random value that the reply echoes, so that off-path hosts cannot forge one.
     pub token: u64,
 }
 
-/// A raw socket for ICMP of one family, at one address.
+/// A raw ICMP or ICMPv6 socket, bound to one address.
 #[derive(Debug)]
 pub struct Socket {
     fd: OwnedFd,
@@ -79,8 +79,8 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Opens a socket in the namespace of the calling thread. Other messages than echo replies and
-    /// the errors that a router or host sends about a packet are left out by the kernel.
+    /// Opens a socket in the calling thread's namespace. The kernel filters out everything except
+    /// echo replies, destination unreachable and packet too big.
     ///
     /// # Errors
     /// [`OpenError`] names the step that the kernel refused: `bind` if the host has no such
@@ -104,16 +104,13 @@ impl Socket {
         Ok(Self { fd, address })
     }
 
-    /// The address that it has.
+    /// The local address.
     pub fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// Sends an echo request, with DF over IPv4 (RFC 8899, 3, item 1), whatever the kernel
-    /// believes of the path. It never waits.
-    ///
-    /// # Errors
-    /// [`SendError`].
+    /// Sends an echo request without blocking, with DF over IPv4 (RFC 8899, 3, item 1), ignoring
+    /// the kernel's cached path MTU.
     pub fn send(&self, to: IpAddr, probe: Probe) -> Result<(), SendError> {
         let bytes = echo(probe, to.is_ipv4()).ok_or(SendError::TooShort(probe.size))?;
         let to = SocketAddr::new(to, 0);
@@ -125,11 +122,11 @@ impl Socket {
         }
     }
 
-    /// The next message that waits; `None` if there is none. It never waits. `buffer` is for the
-    /// packet: what is longer is cut off, and so ignored.
+    /// Receives the next message without blocking; `None` if none is queued. A packet longer than
+    /// `buffer` is truncated, and so ignored.
     ///
     /// # Errors
-    /// [`Ignored`] says what was wrong with a packet: the next may be right.
+    /// [`Ignored`] applies to one packet; the caller can continue.
     pub fn receive(&self, buffer: &mut [u8]) -> Option<Result<Message, Ignored>> {
         let received = rustix::net::recvfrom(&self.fd, &mut *buffer, RecvFlags::TRUNC);
         let (length, from) = match received {
@@ -163,8 +160,8 @@ const PASSED_V4: [u8; 2] = [icmp::ECHO_REPLY, icmp::DESTINATION_UNREACHABLE];
 const PASSED_V6: [u8; 3] =
     [icmpv6::ECHO_REPLY, icmpv6::DESTINATION_UNREACHABLE, icmpv6::PACKET_TOO_BIG];
 
-/// The ICMP message of a probe; `None` if it has no room for header and token. The checksum of
-/// ICMPv6, which covers addresses, is the kernel's to write.
+/// Builds the ICMP message of a probe; `None` if it is too short for header and token. The kernel
+/// computes the ICMPv6 checksum, which covers the addresses.
 fn echo(probe: Probe, v4: bool) -> Option<Vec<u8>> {
     let (ip, kind) = match v4 {
         true => (ipv4::HEADER_LEN, icmp::ECHO),

@@ -13,7 +13,7 @@ const OURS: [u8; 4] = [192, 0, 2, 11];
 const PEER: [u8; 4] = [192, 0, 2, 12];
 const ROUTER: [u8; 4] = [192, 0, 2, 254];
 
-/// What comes within a few seconds.
+/// Waits up to 10 s for a message.
 fn wait(socket: &Socket) -> Result<Message, Ignored> {
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
     loop {
@@ -25,7 +25,7 @@ fn wait(socket: &Socket) -> Result<Message, Ignored> {
     }
 }
 
-/// Sockets at the loopback device of a namespace, whose MTU is 1,500.
+/// Sockets on a namespace's loopback device, with an MTU of 1,500.
 fn sockets(guard: &Guard) -> [Socket; 2] {
     let open = || {
         Netlink::open().unwrap().set_mtu(1, 1500).unwrap();
@@ -87,7 +87,7 @@ fn an_unreachable_port_is_told_with_the_datagram() {
     }
 }
 
-/// What a router says about a datagram of ours that was 1,500 bytes long.
+/// A router's *fragmentation needed* error for a 1,500-byte datagram.
 fn too_big_v4(mtu: u16) -> Vec<u8> {
     let quoted = PacketBuilder::ipv4(OURS, PEER, 60).udp(50_000, 4789);
     let mut datagram = Vec::new();
@@ -156,7 +156,7 @@ proptest! {
     fn no_bytes_are_too_wrong(bytes in prop::collection::vec(any::<u8>(), 0..257), at in 0..64usize) {
         let _ = Message::of_v4(&bytes);
         let _ = Message::of_v6([0xfc; 16].into(), &bytes);
-        // Nearly right ones go further.
+        // Mutations of valid packets reach deeper into the parser.
         for mut packet in [too_big_v4(1400), too_big_v6(1400)] {
             for (place, byte) in packet[at % 48..].iter_mut().zip(&bytes) {
                 *place ^= byte;

@@ -19,30 +19,20 @@ pub type Prefix = (IpAddr, u8);
 
 impl Netlink {
     /// The addresses of a device, with their prefix lengths.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, Error> {
         let all = self.all_addresses()?.into_iter();
         Ok(all.filter(|(own, _)| *own == index).map(|(_, address)| address).collect())
     }
 
-    /// Those of all devices, each with the device's index.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// The addresses of all devices, each with its device index.
     pub fn all_addresses(&mut self) -> Result<Vec<(u32, Prefix)>, Error> {
         let subject = Subject { operation: "list the addresses of", device: "all devices" };
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
         Ok(self.dump(subject, &request)?.into_iter().filter_map(parse).collect())
     }
 
-    /// Gives a device an address; if it has it already, nothing changes. An IPv6 address is
-    /// usable at once: no duplicate address detection (RFC 4862, 5.4), since heddle itself
-    /// knows who has which address.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Adds an address to a device, unless it has it. An IPv6 address is usable at once: duplicate
+    /// address detection (RFC 4862, 5.4) is off, since heddle allocates the addresses.
     pub fn add_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let request = RouteNetlinkMessage::NewAddress(message(index, address));
         let flags = NLM_F_CREATE | NLM_F_EXCL;
@@ -50,10 +40,7 @@ impl Netlink {
         unless(Errno::EXIST, added)
     }
 
-    /// The same without the route to its subnet.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Like [`Netlink::add_address`], without the prefix route.
     pub fn add_address_without_route(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let mut message = message(index, address);
         let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
@@ -63,18 +50,14 @@ impl Netlink {
         unless(Errno::EXIST, added)
     }
 
-    /// Takes an address from a device; if it has none such, nothing changes.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Removes an address from a device, if it has it.
     pub fn remove_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let request = RouteNetlinkMessage::DelAddress(message(index, address));
         let removed = self.change_at("remove an address from", index, request, 0);
         unless(Errno::ADDRNOTAVAIL, removed)
     }
 
-    /// Sends what has no better route to `gateway`, through the device. The same as
-    /// [`Netlink::add_route`] for the prefix of length zero.
+    /// Adds a default route via `gateway`: [`Netlink::add_route`] for the zero-length prefix.
     ///
     /// # Errors
     /// As [`Netlink::add_route`].
@@ -82,41 +65,38 @@ impl Netlink {
         self.add_route((EVERYTHING[usize::from(gateway.is_ipv6())], 0), Some(gateway), index)
     }
 
-    /// The same for a container that may have other devices: each has a route of its own, and the kernel goes by that of the
-    /// one that came first, unless somebody else has made one that he wants more.
+    /// Adds a default route for a container that may have several devices. The metric grows with
+    /// the device index, so the oldest device wins unless another route has a lower metric.
     ///
     /// # Errors
     /// As [`Netlink::add_route`].
     pub fn offer_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
         let mut route =
             route((EVERYTHING[usize::from(gateway.is_ipv6())], 0), Some(gateway), index);
-        // That of IPv6 routes of which nothing is said is 1,024 (`IP6_RT_PRIO_USER`, `include/net/ip6_fib.h`).
+        // IPv6 routes without a metric get 1,024 (`IP6_RT_PRIO_USER`, `include/net/ip6_fib.h`).
         route.attributes.push(RouteAttribute::Priority(OFFERED.saturating_add(index)));
         let request = RouteNetlinkMessage::NewRoute(route);
         self.change_at("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
-    /// Takes a family's default route through the device away that [`Netlink::add_default_route`] or
-    /// [`Netlink::offer_default_route`] made; if there is none, nothing changes.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Removes the device's default route that [`Netlink::add_default_route`] or
+    /// [`Netlink::offer_default_route`] added, if it exists.
     pub fn remove_default_route(&mut self, v6: bool, index: u32) -> Result<(), Error> {
         let mut route = route((EVERYTHING[usize::from(v6)], 0), None, index);
-        // Nowhere: of any scope.
+        // `NoWhere` matches any scope.
         (route.header.scope, route.header.kind) = (RouteScope::NoWhere, RouteType::Unspec);
         let request = RouteNetlinkMessage::DelRoute(route);
         let removed = self.change_at("remove the default route through", index, request, 0);
-        // A namespace without IPv6 has no routes of it.
+        // A namespace without IPv6 has no such route.
         unless(Errno::AFNOSUPPORT, unless(Errno::OPNOTSUPP, unless(Errno::SRCH, removed)))
     }
 
-    /// Routes a prefix through a device, to a next hop or to neighbours directly. A route to
-    /// the same prefix is replaced, so that it can be said twice.
+    /// Adds a route through a device, via a next hop or on-link. It replaces a route to the same
+    /// prefix, so the call is idempotent.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `ENETUNREACH` or `EHOSTUNREACH` if the next hop is not a
-    /// neighbour, `ENETDOWN` if the device is down.
+    /// `ENETUNREACH` or `EHOSTUNREACH` if the next hop is not a neighbour, `ENETDOWN` if the device
+    /// is down.
     pub fn add_route(
         &mut self,
         destination: Prefix,
@@ -152,7 +132,7 @@ pub(super) fn route(destination: Prefix, via: Option<IpAddr>, index: u32) -> Rou
     route
 }
 
-/// Takes one refusal as success: the kernel found that there was nothing to do.
+/// Treats one errno as success, where it means that there was nothing to do.
 pub(super) fn unless(errno: Errno, done: Result<(), Error>) -> Result<(), Error> {
     match done {
         Err(error) if error.is(errno) => Ok(()),

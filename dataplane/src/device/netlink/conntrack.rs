@@ -40,7 +40,7 @@ pub struct Entry {
     pub original: [SocketAddr; 2],
     /// Source and destination of replies, before NAT is undone.
     pub reply: [SocketAddr; 2],
-    /// Its [`status`](super::nftables::status) bits.
+    /// The entry's [`status`](super::nftables::status) bits.
     pub status: u32,
 }
 
@@ -76,7 +76,7 @@ impl Conntrack {
         let subject = Subject { operation: "add an entry to", device: "the conntrack table" };
         let mut attributes = vec![
             encode_tuple(ORIGINAL, protocol, original),
-            // The kernel applies the translation to it.
+            // The kernel applies the SNAT to the reply tuple.
             encode_tuple(REPLY, protocol, [destination, source]),
             source_nat(translated),
             number(STATUS, ESTABLISHED),
@@ -87,7 +87,8 @@ impl Conntrack {
         self.0.change(subject, message, NLM_F_CREATE | NLM_F_EXCL)
     }
 
-    /// Visits every entry, and deletes those for which `keep` returns false. Returns their number.
+    /// Visits every entry, and deletes those for which `keep` returns false. Returns the number
+    /// deleted.
     ///
     /// # Errors
     /// [`enum@Error`], for example if the kernel has no conntrack.
@@ -101,7 +102,7 @@ impl Conntrack {
             &mut |message| {
                 let attributes = Attributes(&message.attributes);
                 if entry(attributes).is_some_and(|entry| !keep(&entry)) {
-                    // With the ID, a newer connection with the same tuple stays.
+                    // The ID protects a newer connection with the same tuple.
                     let tuple = nested(ORIGINAL, &[attributes.nested(ORIGINAL).0.to_vec()]);
                     let copy = |kind| attributes.bytes(kind).map(|value| attribute(kind, value));
                     let key = [Some(tuple), copy(ID), copy(ZONE)].into_iter().flatten().flatten();

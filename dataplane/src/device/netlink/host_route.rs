@@ -16,7 +16,7 @@ use super::{Error, Netlink, paths};
 /// A unicast or local route of any table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostRoute {
-    /// Its destination.
+    /// The destination prefix.
     pub prefix: Prefix,
     /// The index of its device, if it has exactly one.
     pub device: Option<u32>,
@@ -28,9 +28,6 @@ pub struct HostRoute {
 
 impl Netlink {
     /// The unicast and local routes of all tables.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn host_routes(&mut self) -> Result<Vec<HostRoute>, Error> {
         Ok(self
             .dump_routes(AddressFamily::Unspec)?
@@ -39,9 +36,6 @@ impl Netlink {
     }
 
     /// The unicast routes of the main table, each with its next hop if it has exactly one.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn main_routes(&mut self) -> Result<Vec<(HostRoute, Option<IpAddr>)>, Error> {
         let routes = self.dump_routes(AddressFamily::Unspec)?;
         let main = routes.filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
@@ -85,10 +79,7 @@ impl Netlink {
         })
     }
 
-    /// Removes those routes, if they exist.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Removes the routes of [`Netlink::add_subnet_routes`], if they exist.
     pub fn remove_subnet_routes(&mut self, subnet: Prefix, index: u32) -> Result<(), Error> {
         subnet_routes(subnet, index).into_iter().try_for_each(|route| {
             let request = RouteNetlinkMessage::DelRoute(route);
@@ -97,9 +88,6 @@ impl Netlink {
     }
 
     /// Removes a route that [`Netlink::add_route_from`] added, if it exists.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn remove_route(&mut self, destination: Prefix, index: u32) -> Result<(), Error> {
         let mut route = route(destination, None, index);
         // Matches any scope.

@@ -16,32 +16,31 @@ use crate::ids::MacAddr;
 use crate::wire::big_tcp;
 use crate::wire::vlan::Vid;
 
-/// A network device, as it was when it was asked for.
+/// A snapshot of a network device's attributes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Link {
-    /// Its number, unique in its namespace.
+    /// The interface index, unique in its namespace.
     pub index: u32,
-    /// Its name, unique in its namespace, at most 15 bytes.
+    /// The name, unique in its namespace, at most 15 bytes.
     pub name: String,
-    /// Its Ethernet address; zero if it has none.
+    /// The MAC address; zero if it has none.
     pub mac: MacAddr,
     /// The largest layer 3 packet, in bytes.
     pub mtu: u32,
-    /// Whether it was set up (`IFF_UP`).
+    /// Whether it is administratively up (`IFF_UP`).
     pub up: bool,
     /// Whether it has carrier (`IFF_LOWER_UP`).
     pub carrier: bool,
-    /// Whether the kernel has acted on the carrier, and lets packets through (`IFF_RUNNING`,
-    /// RFC 2863's operational state). It comes some time after the carrier; until then all
-    /// packets are lost.
+    /// Whether it is operationally up (`IFF_RUNNING`, RFC 2863). This follows the carrier with a
+    /// delay, during which all packets are lost.
     pub running: bool,
-    /// A free text of up to 255 bytes that stays with the device wherever it is moved.
+    /// The alias: up to 255 bytes of text that survive a move to another namespace.
     pub alias: Option<String>,
-    /// What it is, in the kernel's words (`veth`, `bridge`, `tun`); none for hardware.
+    /// The link kind (`veth`, `bridge`, `tun`); `None` for hardware.
     pub kind: Option<String>,
-    /// What queues in front of it, in the kernel's words (`mq`, `noqueue`).
+    /// The root qdisc (`mq`, `noqueue`).
     pub discipline: Option<String>,
-    /// Its receive queues, those that are not in use included.
+    /// The number of allocated receive queues, including inactive ones.
     pub rx_queues: u32,
     /// The index of the bridge or bond that it is a port of.
     pub master: Option<u32>,
@@ -57,25 +56,16 @@ pub struct Link {
 
 impl Netlink {
     /// The device called `name`, or `None` if the namespace has none.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn link(&mut self, name: &str) -> Result<Option<Link>, Error> {
         Ok(missing_as_none(self.describe(0, Some(name)))?.map(parse))
     }
 
     /// The device with this index, or `None` if the namespace has none.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn link_at(&mut self, index: u32) -> Result<Option<Link>, Error> {
         Ok(missing_as_none(self.describe(index, None))?.map(parse))
     }
 
     /// The packets that a device has dropped instead of transmitting them.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn transmit_drops(&mut self, name: &str) -> Result<u64, Error> {
         let drops = |attribute| match attribute {
             LinkAttribute::Stats64(counters) => Some(counters.tx_dropped),
@@ -85,18 +75,11 @@ impl Netlink {
     }
 
     /// All devices of the namespace.
-    ///
-    /// # Errors
-    /// [`Error::NoAnswer`] or [`Error::Unreadable`]; this and all other operations also give
-    /// [`Error::Refused`] when the kernel says no.
     pub fn links(&mut self) -> Result<Vec<Link>, Error> {
         Ok(self.list("devices", vec![])?.map(parse).collect())
     }
 
     /// The namespace's macvlan devices in bridge mode.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn bridged_macvlans(&mut self) -> Result<Vec<Link>, Error> {
         // The kernel leaves out other kinds, unless the macvlan module is not loaded.
         let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::MacVlan)]);
@@ -107,34 +90,22 @@ impl Netlink {
             .collect())
     }
 
-    /// Sets a device up.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Brings a device up.
     pub fn set_up(&mut self, index: u32) -> Result<(), Error> {
         self.set_flag("set up", index, LinkFlags::Up, true)
     }
 
-    /// Sets a device down, which also drops its routes.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Brings a device down, which also deletes its routes.
     pub fn set_down(&mut self, index: u32) -> Result<(), Error> {
         self.set_flag("set down", index, LinkFlags::Up, false)
     }
 
     /// Sets or clears `IFF_PROMISC`. Packet sockets and bridges have their own count.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn set_promiscuous(&mut self, index: u32, is_on: bool) -> Result<(), Error> {
         self.set_flag("set the promiscuous mode of", index, LinkFlags::Promisc, is_on)
     }
 
-    /// Whether that flag is set.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Whether `IFF_PROMISC` is set.
     pub fn is_promiscuous(&mut self, index: u32) -> Result<bool, Error> {
         Ok(self.describe(index, None)?.header.flags.contains(LinkFlags::Promisc))
     }
@@ -142,7 +113,7 @@ impl Netlink {
     /// Lets TCP send GSO packets of up to [`big_tcp::MAX_LEN`] by a device.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EINVAL` before Linux 5.19. Before 6.3 it applies to IPv6 only.
+    /// `EINVAL` before Linux 5.19. Before 6.3 it applies to IPv6 only.
     pub fn enable_big_tcp(&mut self, index: u32) -> Result<(), Error> {
         let bytes = u32::try_from(big_tcp::MAX_LEN).unwrap_or(u32::MAX);
         let sizes = vec![LinkAttribute::GsoMaxSize(bytes), LinkAttribute::GsoIpv4MaxSize(bytes)];
@@ -150,26 +121,26 @@ impl Netlink {
         self.change_at("enable BIG TCP on", index, request, 0)
     }
 
-    /// Gives a device another name.
+    /// Renames a device.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EEXIST` if the name is taken.
+    /// `EEXIST` if the name is taken.
     pub fn rename(&mut self, index: u32, name: &str) -> Result<(), Error> {
         self.set("rename", index, LinkAttribute::IfName(name.to_owned()))
     }
 
-    /// Gives a device another Ethernet address.
+    /// Sets a device's MAC address.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EADDRNOTAVAIL` for a group address.
+    /// `EADDRNOTAVAIL` for a group address.
     pub fn set_mac(&mut self, index: u32, mac: MacAddr) -> Result<(), Error> {
         self.set("set the address of", index, LinkAttribute::Address(mac.0.to_vec()))
     }
 
-    /// Sets the largest layer 3 packet, in bytes.
+    /// Sets a device's MTU, in bytes.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EINVAL` if the device can't carry it.
+    /// `EINVAL` if the device does not support it.
     pub fn set_mtu(&mut self, index: u32, bytes: u32) -> Result<(), Error> {
         self.set("set the MTU of", index, LinkAttribute::Mtu(bytes))
     }
@@ -177,34 +148,26 @@ impl Netlink {
     /// Sets a device's alias.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EINVAL` above 255 bytes.
+    /// `EINVAL` above 255 bytes.
     pub fn set_alias(&mut self, index: u32, alias: &str) -> Result<(), Error> {
         self.set("set the alias of", index, LinkAttribute::IfAlias(alias.to_owned()))
     }
 
-    /// Sets how many packets wait in a device's transmit queue, `txqlen`. A TAP drops what is
-    /// beyond.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Sets a device's transmit queue length (`txqlen`). A TAP drops packets beyond it.
     pub fn set_queue_length(&mut self, index: u32, packets: u32) -> Result<(), Error> {
         self.set("set the queue length of", index, LinkAttribute::TxQueueLen(packets))
     }
 
-    /// Limits the super-packets that the kernel gives to a device: their bytes, and the
-    /// segments that each is to be cut into.
+    /// Limits the size and the segment count of the GSO packets that the kernel passes to a device.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EINVAL` beyond what the device takes.
+    /// `EINVAL` above the device's limits.
     pub fn set_gso_max(&mut self, index: u32, bytes: u32, segments: u32) -> Result<(), Error> {
         self.set("limit the GSO size of", index, LinkAttribute::GsoMaxSize(bytes))?;
         self.set("limit the GSO segments of", index, LinkAttribute::GsoMaxSegs(segments))
     }
 
-    /// Makes a device a port of a bridge, or of none.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Attaches a device to a bridge, or detaches it.
     pub fn set_master(&mut self, index: u32, bridge: Option<u32>) -> Result<(), Error> {
         self.set("set the bridge of", index, LinkAttribute::Controller(bridge.unwrap_or(0)))
     }
@@ -213,25 +176,25 @@ impl Netlink {
     /// get another index there.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EEXIST` if its name is taken there.
+    /// `EEXIST` if its name is taken there.
     pub fn move_to(&mut self, index: u32, netns: &Netns) -> Result<(), Error> {
         self.set("move", index, LinkAttribute::NetNsFd(netns.as_fd().as_raw_fd()))
     }
 
-    /// Deletes a device; of a veth, both ends.
+    /// Deletes a device. Deleting a veth deletes its peer.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EOPNOTSUPP` for hardware.
+    /// `EOPNOTSUPP` for hardware.
     pub fn delete(&mut self, index: u32) -> Result<(), Error> {
         let request = RouteNetlinkMessage::DelLink(message(index, vec![]));
         self.change_at("delete", index, request, 0)
     }
 
-    /// Makes a veth: `name` here, its other end `peer` here or in `peer_netns`, each with
-    /// `queues` receive and transmit queues.
+    /// Creates a veth pair: `name` here, and `peer` here or in `peer_netns`, each with `queues`
+    /// receive and transmit queues.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EEXIST` if a name is taken.
+    /// `EEXIST` if a name is taken.
     pub fn add_veth(
         &mut self,
         name: &str,
@@ -246,15 +209,15 @@ impl Netlink {
         self.create("add veth", name, InfoKind::Veth, Some(data), with_queues(queues))
     }
 
-    /// Makes a bridge without spanning tree.
+    /// Creates a bridge without STP.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EEXIST` if the name is taken.
+    /// `EEXIST` if the name is taken.
     pub fn add_bridge(&mut self, name: &str) -> Result<(), Error> {
         self.create("add bridge", name, InfoKind::Bridge, None, vec![])
     }
 
-    /// The kernel's description of the device with this name, or else with this index.
+    /// Queries the link message of the device with this name, or else with this index.
     pub(super) fn describe(
         &mut self,
         index: u32,

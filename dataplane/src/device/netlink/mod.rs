@@ -42,18 +42,17 @@ pub use link::Link;
 pub use monitor::{LinkEvents, Monitor};
 pub use qdisc::NO_QUEUE;
 
-/// How long the kernel may take for one answer. It answers within the system call; only the
-/// lock that all of rtnetlink shares can keep it waiting, for example behind a namespace that
-/// is being removed.
+/// The timeout for one response. The kernel responds within the system call, but may wait for the
+/// RTNL lock, for example while a namespace is being removed.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kernel sends at most 32 KiB per message of a dump (`netlink_dump`, `net/netlink`).
 const RECEIVE_BYTES: usize = 64 << 10;
 
-/// How often a dump is started anew when the kernel says that its objects changed meanwhile.
+/// How often a dump is tried while concurrent changes interrupt it.
 const DUMP_ATTEMPTS: u32 = 10;
 
-/// What went wrong in talking to rtnetlink.
+/// An error of a netlink request.
 #[derive(Debug, Error)]
 pub enum Error {
     /// The socket could not be made.
@@ -66,33 +65,33 @@ pub enum Error {
         operation: &'static str,
         /// The device's name, or `device` and its index if it has none.
         device: String,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// The socket failed, or the kernel did not answer within [`TIMEOUT`].
+    /// The socket failed, or there was no response within [`TIMEOUT`].
     #[error("no answer from rtnetlink to `{operation} {device}`: {source}")]
     NoAnswer {
         /// The operation, as a verb.
         operation: &'static str,
         /// The device's name, or `device` and its index if it has none.
         device: String,
-        /// What the socket said.
+        /// The socket's error.
         source: io::Error,
     },
-    /// The kernel's answer could not be read.
+    /// The kernel's response could not be decoded.
     #[error("unreadable answer from rtnetlink to `{operation} {device}`: {detail}")]
     Unreadable {
         /// The operation, as a verb.
         operation: &'static str,
         /// The device's name, or `device` and its index if it has none.
         device: String,
-        /// What was found.
+        /// The reason.
         detail: String,
     },
 }
 
 impl Error {
-    /// The error number with which the kernel refused, as in `errno.h`.
+    /// The errno of a refused request.
     pub fn errno(&self) -> Option<i32> {
         match self {
             Self::Refused { source, .. } => source.raw_os_error(),
@@ -105,7 +104,10 @@ impl Error {
     }
 }
 
-/// A connection to rtnetlink of the namespace in which it was opened, wherever it is used.
+/// An rtnetlink socket. It stays in the namespace in which it was opened.
+///
+/// Every request can fail with [`Error::NoAnswer`], [`Error::Unreadable`] or [`Error::Refused`].
+/// The methods list only the error numbers that are specific to them.
 #[derive(Debug)]
 pub struct Netlink {
     socket: OwnedFd,
@@ -113,12 +115,12 @@ pub struct Netlink {
     sequence: u32,
 }
 
-/// Objects of rtnetlink.
+/// A netlink payload that can be encoded and decoded.
 trait Message: NetlinkSerializable + NetlinkDeserializable {}
 
 impl<M: NetlinkSerializable + NetlinkDeserializable> Message for M {}
 
-/// What is asked, for error messages.
+/// The operation and the device of a request, for error messages.
 #[derive(Clone, Copy)]
 struct Subject<'a> {
     operation: &'static str,
@@ -134,7 +136,7 @@ impl Netlink {
         Self::connect(None)
     }
 
-    /// Connects to another protocol of netlink's than that of routes.
+    /// Opens a socket for a netlink protocol; `None` is rtnetlink.
     fn connect(protocol: Option<Protocol>) -> Result<Self, Error> {
         let open = || {
             let flags = SocketFlags::CLOEXEC;
@@ -157,7 +159,7 @@ impl Netlink {
         self.request(subject, message, NLM_F_ACK | flags, &mut drop).map(drop)
     }
 
-    /// The same for a device, whose name a refusal then has.
+    /// Like [`Netlink::change`], and names the device in the error.
     fn change_at<M: Message>(
         &mut self,
         operation: &'static str,
@@ -175,14 +177,14 @@ impl Netlink {
         result
     }
 
-    /// Sends a request for one object, and gives its answer.
+    /// Requests one object, and returns it.
     fn query<M: Message>(&mut self, subject: Subject<'_>, message: M) -> Result<Option<M>, Error> {
         let mut answer = None;
         self.request(subject, message, NLM_F_ACK, &mut |found| answer = Some(found))?;
         Ok(answer)
     }
 
-    /// Asks for all objects of a kind, and gives those of one moment.
+    /// Dumps all objects of a kind, and retries until the dump is consistent.
     fn dump<M: Message + Clone>(
         &mut self,
         subject: Subject<'_>,
@@ -209,7 +211,7 @@ impl Netlink {
         self.exchange(subject, &datagram, each)
     }
 
-    /// The datagram of the next request. Its messages, each with its flags, have one sequence number.
+    /// Encodes the next request's datagram. All its messages have the same sequence number.
     fn encode<M: Message>(&mut self, messages: impl IntoIterator<Item = (M, u16)>) -> Vec<u8> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut datagram = Vec::new();
@@ -226,8 +228,8 @@ impl Netlink {
         datagram
     }
 
-    /// Sends a request, and passes each object of the answer to `each`. Returns false if the objects
-    /// of a dump changed meanwhile.
+    /// Sends a request, and passes each object of the response to `each`. Returns false if a dump
+    /// was interrupted by changes.
     fn exchange<M: Message>(
         &mut self,
         subject: Subject<'_>,
@@ -244,7 +246,7 @@ impl Netlink {
             };
             for message in decode(answer) {
                 let message = message.map_err(|error| subject.unreadable(&error.to_string()))?;
-                // Another number is the late answer to a request that was given up.
+                // Other sequence numbers are late responses to requests that timed out.
                 if message.header.sequence_number == self.sequence {
                     is_consistent &= message.header.flags & NLM_F_DUMP_INTR == 0;
                     if subject.settle(message.payload, each)? {
@@ -257,7 +259,7 @@ impl Netlink {
 }
 
 impl Subject<'_> {
-    /// Takes one message of an answer; true if it is the last.
+    /// Handles one message of a response. Returns true for the last.
     fn settle<M: Message>(
         self,
         payload: NetlinkPayload<M>,

@@ -12,23 +12,23 @@ use super::{Error, Netlink, decode};
 #[doc(hidden)]
 pub use crate::released::device::netlink::monitor::*;
 
-/// The groups that hear of links and of their addresses (`RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and
+/// The multicast groups for link and address events (`RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and
 /// `RTMGRP_IPV6_IFADDR`, `linux/rtnetlink.h`).
 const LINKS: u32 = 1 | 0x10 | 0x100;
 
 /// Datagrams that one call reads at most, so that it returns when events outpace it.
 const MAX_DATAGRAMS: usize = 4096;
 
-/// Hears of the devices of the namespace in which it was opened, wherever it is used.
+/// A subscription to the link events of the namespace in which it was opened.
 #[derive(Debug)]
 pub struct Monitor(Netlink);
 
 /// The link events since the last read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkEvents {
-    /// These devices came, changed or went, or addresses of theirs did, by their indices; often none.
+    /// The indices of the devices that were added, changed or removed, or whose addresses changed.
     Of(BTreeSet<u32>),
-    /// There was more than could be kept: any device may have changed.
+    /// Events were lost: any device may have changed.
     OfAny,
 }
 
@@ -41,14 +41,14 @@ impl LinkEvents {
         }
     }
 
-    /// Whether nothing has happened.
+    /// Whether there were no events.
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Of(devices) if devices.is_empty())
     }
 }
 
 impl Monitor {
-    /// Listens in the calling thread's namespace from now on.
+    /// Subscribes in the calling thread's namespace.
     ///
     /// # Errors
     /// [`Error::Open`].
@@ -56,7 +56,7 @@ impl Monitor {
         Netlink::subscribe(LINKS).map(Self)
     }
 
-    /// What happened since the last call. It never waits.
+    /// Takes the events since the last call, without blocking.
     pub fn take(&mut self) -> LinkEvents {
         use RouteNetlinkMessage::{DelAddress, DelLink, NewAddress, NewLink};
         let mut devices = BTreeSet::new();
@@ -93,7 +93,7 @@ impl Netlink {
                 Ok((_, length)) if length <= self.buffer.len() => read(&self.buffer[..length]),
                 Err(Errno::AGAIN) => break,
                 Err(Errno::INTR) => {}
-                // Usually ENOBUFS. What is left is read at the next call.
+                // Usually ENOBUFS. The next call reads the remaining events.
                 _ => return false,
             }
         }
@@ -139,7 +139,7 @@ mod tests {
             let index = netlink.link("a0").unwrap().unwrap().index;
             netlink.set_up(index).unwrap();
             monitor.take();
-            // The kernel tells of IPv6 addresses some time later, when it has looked for duplicates.
+            // The kernel reports IPv6 addresses later, after duplicate address detection.
             let mut next = |what: &str| {
                 let deadline = Instant::now() + Duration::from_secs(10);
                 while !monitor.take().concern(index) {

@@ -17,49 +17,47 @@ use crate::ids::MacAddr;
 #[doc(hidden)]
 pub use crate::released::device::netlink::neighbor::*;
 
-/// By whom entries were made, as they say themselves (`NDA_PROTOCOL`): a number that nobody else
-/// uses (`rtnetlink.h`), so that what a heddle that was killed leaves behind is found.
+/// The `NDA_PROTOCOL` of heddle's entries, unassigned in `rtnetlink.h`. It identifies the entries
+/// that a killed process left behind.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
 
-/// How often an entry is looked at again that comes or goes between look and change.
+/// How often a change is tried when the entry appears or expires between the lookup and the change.
 const ATTEMPTS: u32 = 3;
 
-/// What the kernel knows of a neighbour.
+/// An entry of the neighbour table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Neighbor {
-    /// Where it is.
+    /// The state of address resolution.
     pub answer: Resolution,
-    /// Who sees to it that this stays true.
+    /// What keeps the entry up to date.
     pub keeper: Maintainer,
 }
 
 /// The result of resolving a neighbour.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resolution {
-    /// Nothing yet.
+    /// Resolution is in progress.
     Pending,
-    /// Nothing in all the time that it had.
+    /// Resolution has timed out.
     Silent,
-    /// With its MAC address, which may be under examination but counts still.
+    /// The MAC address, which may be stale or being probed but is still used.
     At(MacAddr),
 }
 
 /// What keeps an entry up to date.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Maintainer {
-    /// Nobody: the kernel forgets it when nothing of its own goes there.
+    /// Nothing: the entry expires when the kernel sends nothing to the neighbour.
     Nobody,
-    /// The kernel, since [`Netlink::keep_neighbor`] asked for it.
+    /// The kernel, at the request of [`Netlink::keep_neighbor`].
     Ours,
-    /// Somebody else: it is permanent, or learned by a routing daemon, or kept for another.
+    /// Another program: the entry is permanent, learned by a routing daemon, or managed for that
+    /// program.
     Other,
 }
 
 impl Netlink {
-    /// What is known of a neighbour behind a device, if anything is.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// The entry for a neighbour on a device, if there is one.
     pub fn neighbor(&mut self, index: u32, address: IpAddr) -> Result<Option<Neighbor>, Error> {
         let name = format!("{address} on device {index}");
         let subject = Subject { operation: "look up neighbour", device: &name };
@@ -71,12 +69,12 @@ impl Netlink {
         }
     }
 
-    /// Has the kernel ask for a neighbour and keep what it knows fresh, whether or not it sends
-    /// anything there itself (`NTF_EXT_MANAGED`, from Linux 5.16), and says what is known now.
-    /// An entry that somebody else keeps stays as it is.
+    /// Makes the kernel resolve a neighbour and refresh the entry even without traffic
+    /// (`NTF_EXT_MANAGED`, Linux 5.16), and returns the current entry. Another program's entry is
+    /// left unchanged.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `ENODEV` if there is no such device.
+    /// `ENODEV` if there is no such device.
     pub fn keep_neighbor(&mut self, index: u32, address: IpAddr) -> Result<Neighbor, Error> {
         let name = format!("{address} on device {index}");
         let subject = Subject { operation: "keep neighbour", device: &name };
@@ -88,7 +86,7 @@ impl Netlink {
             };
             let managed = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
             match self.change(subject, marked(index, address, PROTOCOL, Some(managed)), flags) {
-                // It came or went meanwhile.
+                // The entry appeared or expired since the lookup.
                 Err(error) if error.is(Errno::EXIST) || error.is(Errno::NOENT) => {}
                 done => done?,
             }
@@ -99,12 +97,8 @@ impl Netlink {
             .unwrap_or(Neighbor { answer: Resolution::Pending, keeper }))
     }
 
-    /// Gives a neighbour back that [`Netlink::keep_neighbor`] had kept: what is known is the
-    /// kernel's to use and to forget, and an entry without an answer goes at once. Anybody else's
-    /// stays as it is.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Undoes [`Netlink::keep_neighbor`]: a resolved entry becomes an ordinary one, and an
+    /// unresolved one is deleted. Another program's entry is left unchanged.
     pub fn release_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
         let name = format!("{address} on device {index}");
         let subject = Subject { operation: "release neighbour", device: &name };
@@ -121,31 +115,21 @@ impl Netlink {
         unless(Errno::NOENT, self.change(subject, request, 0))
     }
 
-    /// All neighbours behind a device that the kernel knows of.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// All neighbour entries of a device.
     pub fn known_neighbors(&mut self, index: u32) -> Result<Vec<(IpAddr, Neighbor)>, Error> {
         let found = self.neighbors(index)?;
         Ok(found.iter().filter_map(|each| Some((destination(each)?, parse(each)))).collect())
     }
 
-    /// Those of them that are kept for heddle, for this one or an earlier.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// The neighbours that are managed for this or an earlier heddle process.
     pub fn kept_neighbors(&mut self, index: u32) -> Result<Vec<IpAddr>, Error> {
         let found = self.known_neighbors(index)?.into_iter();
         let ours = found.filter(|(_, neighbor)| neighbor.keeper == Maintainer::Ours);
         Ok(ours.map(|(address, _)| address).collect())
     }
 
-    /// Forgets the neighbours behind a device that were asked for and have not answered, so that
-    /// the next packet asks at once: the kernel itself would wait for the rest of a second
-    /// (`retrans_time_ms`). Answers how many there were.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Deletes a device's unresolved entries, so that the next packet triggers a solicitation at
+    /// once instead of after `retrans_time_ms`, up to a second. Returns their number.
     pub fn forget_unresolved_neighbors(&mut self, index: u32) -> Result<usize, Error> {
         let found = self.neighbors(index)?;
         let unresolved: Vec<_> = found.into_iter().filter(is_unresolved).collect();
@@ -159,9 +143,6 @@ impl Netlink {
     }
 
     /// Adds a permanent entry, which the kernel keeps while the device has no carrier.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn set_neighbor(&mut self, index: u32, address: IpAddr, mac: MacAddr) -> Result<(), Error> {
         let name = format!("{address} on device {index}");
         let subject = Subject { operation: "set neighbour", device: &name };
@@ -172,9 +153,6 @@ impl Netlink {
     }
 
     /// Removes an entry, if there is one.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn remove_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
         let name = format!("{address} on device {index}");
         let subject = Subject { operation: "remove neighbour", device: &name };
@@ -208,7 +186,8 @@ fn message(index: u32, address: IpAddr) -> NeighbourMessage {
     message
 }
 
-/// A request that changes who keeps an entry and leaves its state to the kernel (`NTF_USE`).
+/// A request that changes an entry's protocol and flags, and leaves its state to the kernel
+/// (`NTF_USE`).
 fn marked(
     index: u32,
     address: IpAddr,
@@ -252,7 +231,7 @@ fn parse(message: &NeighbourMessage) -> Neighbor {
     Neighbor { answer, keeper }
 }
 
-/// Whom an entry is about.
+/// The IP address of an entry.
 pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
     message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some((*address).into()),
@@ -299,15 +278,16 @@ mod tests {
             }
             assert_eq!(nl.forget_unresolved_neighbors(index + 1).unwrap(), 0);
             assert_eq!(nl.forget_unresolved_neighbors(index).unwrap(), 2);
-            // To tell the sender, the kernel may ask for the sender's own address, if that is new.
+            // For the ICMP error to the sender, the kernel may resolve the sender's own address if
+            // that is new.
             let mut again = (0..3).map(|_| nl.forget_unresolved_neighbors(index).unwrap());
             assert!(again.any(|found| found == 0));
         };
         near.netns.run(work).unwrap();
     }
 
-    /// Two hosts on a wire, `192.0.2.1` with `a0` and `192.0.2.2` with the far end, of which the
-    /// first examines its neighbours several times a second.
+    /// Two hosts on a veth pair: `192.0.2.1` on `a0`, which probes its neighbours several times a
+    /// second, and `192.0.2.2`.
     fn wire() -> (Guard, Guard, u32) {
         let (near, index) = host();
         let far = Guard::new();
@@ -344,7 +324,7 @@ mod tests {
         }
     }
 
-    /// The state of `192.0.2.2` in the kernel's words.
+    /// The NUD state of `192.0.2.2`.
     fn state(nl: &mut Netlink, index: u32) -> NeighbourState {
         let found = nl.neighbors(index).unwrap();
         let about = found.iter().find(|each| destination(each) == Some(whom("192.0.2.2")));
@@ -382,7 +362,7 @@ mod tests {
         let (near, _far, index) = wire();
         let work = || {
             let mut nl = Netlink::open().unwrap();
-            // The kernel knows this one by itself.
+            // Traffic makes the kernel resolve this neighbour.
             UdpSocket::bind("192.0.2.1:0").unwrap().send_to(b"67", "192.0.2.2:9").unwrap();
             let to = whom("192.0.2.2");
             let known = |nl: &mut Netlink| nl.neighbor(index, to).unwrap().map(|n| n.answer);

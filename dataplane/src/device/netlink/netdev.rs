@@ -9,7 +9,7 @@ use rustix::net::netlink;
 use super::raw::{Attributes, Raw, attribute};
 use super::{Error, Netlink, Subject};
 
-/// The family that has the others' numbers (`GENL_ID_CTRL`).
+/// The generic netlink controller, which resolves family names (`GENL_ID_CTRL`).
 const CONTROLLER: u16 = 16;
 const CTRL_CMD_GETFAMILY: u8 = 3;
 const CTRL_ATTR_FAMILY_ID: u16 = 1;
@@ -19,14 +19,14 @@ const NETDEV: &CStr = c"netdev";
 const NETDEV_CMD_DEV_GET: u8 = 1;
 const NETDEV_A_DEV_IFINDEX: u16 = 1;
 const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
-/// A bit of the features.
+/// A flag in `NETDEV_A_DEV_XDP_FEATURES`.
 const NETDEV_XDP_ACT_XSK_ZEROCOPY: u64 = 8;
 
-/// Whether the driver of a device of the calling thread's namespace lets AF_XDP have its frames
-/// without a copy. Kernels before 6.3 do not tell, which is answered as no.
+/// Whether the driver of a device in the calling thread's namespace supports zero-copy AF_XDP.
+/// False on kernels before 6.3, which do not report it.
 ///
 /// # Errors
-/// [`enum@Error`]; the device is gone.
+/// [`enum@Error`], for example if the device is gone.
 pub fn has_zero_copy(index: u32) -> Result<bool, Error> {
     Ok(zero_copy(index)?.unwrap_or(false))
 }
@@ -34,7 +34,7 @@ pub fn has_zero_copy(index: u32) -> Result<bool, Error> {
 /// As [`has_zero_copy`], but `None` where the kernel does not report it.
 ///
 /// # Errors
-/// [`enum@Error`]; the device is gone.
+/// [`enum@Error`], for example if the device is gone.
 pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
     let mut netlink = Netlink::connect(Some(netlink::GENERIC))?;
     let name = index.to_string();
@@ -82,7 +82,7 @@ mod tests {
         assert!(missing.unwrap_err().errno().is_some());
     }
 
-    /// A veth's features are a number of 64 bits: which bits they are is what is looked at.
+    /// The XDP features are a 64-bit attribute.
     #[test]
     fn numbers_of_all_widths_are_read() {
         let attributes = [

@@ -18,8 +18,8 @@ pub(super) const INET: u8 = 1;
 pub(super) const IPV4: u8 = 2;
 pub(super) const IPV6: u8 = 10;
 
-/// Its type has the subsystem in the upper byte and the operation in the lower. Its header is
-/// `struct nfgenmsg`: family, version, resource.
+/// A netfilter message. Its type has the subsystem in the upper byte and the operation in the
+/// lower. Its header is `struct nfgenmsg`: family, version, resource.
 pub(super) type Message = Raw<4>;
 
 impl Message {

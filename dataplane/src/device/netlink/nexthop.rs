@@ -17,16 +17,16 @@ const NHA_OIF: u16 = 5;
 const NHA_GATEWAY: u16 = 6;
 const NHA_ENCAP_TYPE: u16 = 7;
 
-/// The bytes of a member of a group (`struct nexthop_grp`): number, weight without one, the weight's
-/// upper byte, two bytes of nothing.
+/// The size of a group member (`struct nexthop_grp`): ID, weight minus one, the weight's upper
+/// byte, and two reserved bytes.
 const MEMBER_BYTES: usize = 8;
 
-/// The flags of one that packets can't take (`RTNH_F_DEAD`, `RTNH_F_LINKDOWN`).
+/// The flags of an unusable next hop (`RTNH_F_DEAD`, `RTNH_F_LINKDOWN`).
 const DOWN: u32 = 1 | 16;
 
 impl Netlink {
-    /// The next hops behind a number that a route names: one, or those of a group. What is gone
-    /// meanwhile is left out.
+    /// Resolves a next-hop ID to one next hop or to the members of a group. Members that were
+    /// deleted meanwhile are omitted.
     pub(super) fn next_hops(&mut self, id: u32) -> Result<Vec<NextHop>, Error> {
         let Some(object) = self.next_hop(id)? else { return Ok(Vec::new()) };
         let mut hops = Vec::from_iter(hop(&object, 1));

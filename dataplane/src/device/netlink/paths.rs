@@ -14,49 +14,49 @@ use super::{Error, Netlink, decode, neighbor, route};
 #[doc(hidden)]
 pub use crate::released::device::netlink::paths::*;
 
-/// The groups that hear of it (`enum rtnetlink_groups`, `linux/rtnetlink.h`): links, neighbours;
-/// addresses, routes and rules, v4 and v6; next hop objects.
+/// The multicast groups (`enum rtnetlink_groups`, `linux/rtnetlink.h`): links, neighbours;
+/// addresses, routes and rules for IPv4 and IPv6; next-hop objects.
 const GROUPS: [u32; 9] = [1, 3, 5, 7, 8, 9, 11, 19, 32];
 
-/// What waits between two calls at most, as the kernel counts it: some thousand messages.
+/// The receive buffer's size, including the kernel's overhead: a few thousand messages.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// Hears of the ways out of the namespace in which it was opened, wherever it is used.
+/// A subscription to the routing events of the namespace in which it was opened.
 #[derive(Debug)]
 pub struct Monitor(Netlink);
 
 /// The routing events since the last read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RouteEvents {
-    /// These things; often nothing.
+    /// The changes, which may be empty.
     Of(Changes),
-    /// There was more than could be kept: anything may have changed.
+    /// Events were lost: anything may have changed.
     OfAny,
 }
 
-/// What is not as it was.
+/// The objects that have changed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Changes {
-    /// Devices that came, changed or went, by their indices.
+    /// The indices of devices that were added, changed or removed.
     pub links: BTreeSet<u32>,
-    /// Neighbours of which something else is known: the device's index, and the address.
+    /// Changed neighbour entries, by device index and address.
     pub neighbors: BTreeSet<(u32, IpAddr)>,
-    /// Prefixes to which there are other routes.
+    /// Prefixes whose routes have changed.
     pub routes: BTreeSet<Prefix>,
-    /// Something that may lead to other routes to anywhere: a rule, a next hop that many routes
-    /// share, or an address, without which its routes go unannounced.
+    /// Whether any route may have changed: after a change of a rule or a next-hop object, or the
+    /// removal of an address, which deletes its routes without events.
     pub any_route: bool,
 }
 
 impl RouteEvents {
-    /// Whether nothing has happened.
+    /// Whether there were no events.
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Of(changes) if *changes == Changes::default())
     }
 }
 
 impl Monitor {
-    /// Listens in the calling thread's namespace from now on.
+    /// Subscribes in the calling thread's namespace.
     ///
     /// # Errors
     /// [`Error::Open`].
@@ -67,8 +67,7 @@ impl Monitor {
         enlarged.map(|()| Self(netlink)).map_err(|error| Error::Open(error.into()))
     }
 
-    /// What happened since the last call. It never waits; if there is very much, the rest comes
-    /// with the next call.
+    /// Takes the events since the last call, without blocking. A large backlog takes several calls.
     pub fn take(&mut self) -> RouteEvents {
         let mut changes = Changes::default();
         let is_complete = self.0.read_events(|datagram| changes.read(datagram));
@@ -77,7 +76,7 @@ impl Monitor {
 }
 
 impl AsFd for Monitor {
-    /// What becomes readable when there are news.
+    /// Readable when there are events.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.socket.as_fd()
     }
@@ -119,7 +118,7 @@ impl Changes {
     }
 }
 
-/// Where a route leads, if it says so.
+/// A route's destination prefix, if it has one.
 pub(super) fn prefix(route: &RouteMessage) -> Option<Prefix> {
     let length = route.header.destination_prefix_length;
     let said = route.attributes.iter().find_map(|attribute| match attribute {
@@ -205,7 +204,7 @@ mod tests {
         guard.netns.run(work).unwrap();
     }
 
-    /// A message of a type about which news are, with whatever content.
+    /// A message of a subscribed type, with arbitrary content.
     fn message() -> impl Strategy<Value = Vec<u8>> {
         let kind = prop_oneof![0u16..120, 16..34u16, 103..107u16];
         let contents = prop_oneof![vec(any::<u8>(), 0..67), vec(0..9u8, 0..257)];

@@ -12,10 +12,10 @@ use rustix::io::Errno;
 use super::address::unless;
 use super::{Error, Netlink, Subject};
 
-/// The kernel's word for no queue at all.
+/// The name of the qdisc that does not queue.
 pub const NO_QUEUE: &str = "noqueue";
 
-/// The kernel's word for one queue, first in, first out, of the device's queue length.
+/// The name of the FIFO qdisc, whose limit is the device's queue length.
 pub const FIFO: &str = "pfifo";
 
 /// The priority of tc filters that run first.
@@ -60,25 +60,19 @@ fn clsact(index: u32) -> TcMessage {
 }
 
 impl Netlink {
-    /// Takes away what queues in front of a device: packets go to its driver at once.
+    /// Sets the root qdisc to `noqueue`, so that packets go straight to the driver.
     ///
-    /// By default a TAP of several queues has 256 queues in front of them, each with room for three
-    /// times the device's queue length: 24 MB of the kernel's memory at a length of 4,096, for
-    /// nothing, since a TAP's driver keeps packets or drops them and never refuses one.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// By default a multi-queue TAP has 256 qdiscs, each with room for three times the queue
+    /// length: 24 MB of kernel memory at a length of 4,096. They stay empty, since the TAP driver
+    /// queues or drops packets and never pushes back.
     pub fn remove_queue(&mut self, index: u32) -> Result<(), Error> {
         let request =
             RouteNetlinkMessage::NewQueueDiscipline(qdisc(index, TcHandle::ROOT, NO_QUEUE));
         self.change_at("remove the qdisc of", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
-    /// Has packets wait in a queue in front of a device whose driver refuses them while it is busy,
-    /// as hardware does. A veth, which by default has none, loses them otherwise.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Sets a FIFO root qdisc, which holds packets while the driver is busy, as on hardware. A veth
+    /// has none by default, and drops them.
     pub fn add_queue(&mut self, index: u32) -> Result<(), Error> {
         let request = RouteNetlinkMessage::NewQueueDiscipline(qdisc(index, TcHandle::ROOT, FIFO));
         self.change_at("set a FIFO qdisc on", index, request, NLM_F_CREATE | NLM_F_REPLACE)
@@ -88,7 +82,7 @@ impl Netlink {
     /// with this `handle`, which is not zero.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `ENOENT` if the kernel lacks `clsact` or `cls_bpf`.
+    /// `ENOENT` if the kernel lacks `clsact` or `cls_bpf`.
     pub fn set_last_classifier(
         &mut self,
         (index, is_ingress): (u32, bool),
@@ -100,7 +94,7 @@ impl Netlink {
         self.set_filter(Filters { index, hook, priority: LAST }, handle, program, name)
     }
 
-    /// The same before all other filters of the ingress.
+    /// Like [`Netlink::set_last_classifier`], ahead of all other ingress filters.
     ///
     /// # Errors
     /// As [`Netlink::set_last_classifier`]; `EINVAL` if another kind of filter has priority 1.
@@ -116,25 +110,16 @@ impl Netlink {
     }
 
     /// Removes the classifiers with this handle, and the `clsact` qdisc if it has no other filter.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub fn remove_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
         self.remove_filters(index, handle, &[FIRST, LAST])
     }
 
-    /// The same only for that of [`Netlink::set_first_classifier`].
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Removes only the classifier of [`Netlink::set_first_classifier`].
     pub fn remove_first_classifier(&mut self, index: u32, handle: u32) -> Result<(), Error> {
         self.remove_filters(index, handle, &[FIRST])
     }
 
-    /// The same only for those of [`Netlink::set_last_classifier`].
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Removes only the classifiers of [`Netlink::set_last_classifier`].
     pub fn remove_last_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
         self.remove_filters(index, handle, &[LAST])
     }
@@ -205,7 +190,7 @@ mod tests {
             netlink.remove_queue(index).unwrap();
             netlink.set_up(index).unwrap();
             assert_eq!(tap(&mut netlink).discipline.as_deref(), Some(NO_QUEUE));
-            // Neither comes back.
+            // The default qdisc does not return after a link flap or a new queue length.
             netlink.set_down(index).unwrap();
             netlink.set_queue_length(index, 67).unwrap();
             netlink.set_up(index).unwrap();

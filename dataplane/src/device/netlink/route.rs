@@ -18,40 +18,39 @@ use super::{Error, Netlink, Subject, paths};
 #[doc(hidden)]
 pub use crate::released::device::netlink::route::*;
 
-/// A way out of this host.
+/// A unicast route.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Route {
-    /// Those among which flows are spread, in the order of the kernel, which for IPv6 differs from
-    /// call to call.
+    /// The ECMP next hops, in the kernel's order, which for IPv6 varies between calls.
     pub hops: Vec<NextHop>,
     /// The source that the route prefers (`RTA_PREFSRC`).
     pub source: Option<IpAddr>,
-    /// The largest packet that the route's own metric permits, in bytes.
+    /// The route's MTU metric, in bytes.
     pub mtu: Option<u32>,
 }
 
 /// One of a route's next hops.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NextHop {
-    /// The index of the device that packets leave by.
+    /// The index of the egress device.
     pub device: u32,
-    /// Whose MAC address they get; nobody's but the destination's own if it is on the link. An
-    /// IPv4 route may lead by an IPv6 gateway (RFC 5549, 6).
+    /// The gateway, or `None` if the destination is on-link. An IPv4 route may have an IPv6 gateway
+    /// (RFC 5549, 6).
     pub gateway: Option<IpAddr>,
-    /// Its share of the flows, from 1.
+    /// The ECMP weight, at least 1.
     pub weight: u16,
-    /// Whether packets can take it.
+    /// Whether the next hop is usable.
     pub standing: NextHopState,
 }
 
-/// Whether packets can take a next hop.
+/// The state of a next hop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NextHopState {
-    /// They can.
+    /// It can carry packets.
     Usable,
     /// Its device is down or has no carrier.
     Down,
-    /// They would need headers in front (MPLS, segment routing, a tunnel without a device).
+    /// It needs lightweight-tunnel encapsulation, such as MPLS or segment routing.
     Encapsulated,
 }
 
@@ -71,44 +70,41 @@ pub enum NoRoute {
     /// No route matches.
     #[error("there is no route")]
     NoRoute,
-    /// A route that answers that the host can't be reached, or one whose next hops are all down.
+    /// An `unreachable` route, or one whose next hops are all down.
     #[error("its route is of type unreachable")]
     Unreachable,
-    /// A route that answers that it is not permitted.
+    /// A `prohibit` route.
     #[error("its route is of type prohibit")]
     Prohibited,
-    /// A route that drops everything.
+    /// A `blackhole` route.
     #[error("its route is a blackhole")]
     Blackhole,
-    /// This host itself.
+    /// A local address.
     #[error("it is an address of this host")]
     Local,
-    /// Everyone or a group.
+    /// A broadcast or multicast address.
     #[error("it is not a unicast address")]
     Group,
 }
 
-/// The kernel's own rules: the priority of each, and the table that it leads to (`fib_default_rules_init`,
-/// `net/ipv4/fib_rules.c`). The first table has this host's addresses, the second what people set.
+/// The priority and table of the default policy rules: local, main and default
+/// (`fib_default_rules_init`, `net/ipv4/fib_rules.c`).
 const RULES: [(u32, u32); 3] = [(0, 255), (32_766, 254), (32_767, 253)];
 
 /// An entry of the routing tables.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// Where it leads.
+    /// The destination prefix.
     pub prefix: Prefix,
-    /// Of two for one prefix, the one with the lower rank counts: by table, then by metric.
+    /// The table's position and the metric. For the same prefix, the lower rank wins.
     pub rank: (usize, u32),
-    /// By which way.
+    /// The route, or why it is unusable.
     pub route: Result<Route, NoRoute>,
 }
 
 impl Netlink {
-    /// All entries of the tables by which every packet goes; `None` if there are rules that tell packets apart by more
-    /// than where they go.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// All entries of the local, main and default tables; `None` if there are policy rules other
+    /// than the default ones.
     pub fn routes(&mut self) -> Result<Option<Vec<Entry>>, Error> {
         let subject = Subject { operation: "list the rules of", device: "this host" };
         let rules = self.dump(subject, &RouteNetlinkMessage::GetRule(RuleMessage::default()))?;
@@ -124,10 +120,8 @@ impl Netlink {
         Ok(Some(entries))
     }
 
-    /// Where routes lead, by whichever way and in whichever table but those of [`Netlink::set_source_routes`].
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// The destination prefixes of all routes, except in the tables of
+    /// [`Netlink::set_source_routes`].
     pub fn destinations(&mut self) -> Result<BTreeSet<Prefix>, Error> {
         let is_by_source = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLES);
         let routes = self.dump_routes(AddressFamily::Unspec)?;
@@ -135,12 +129,8 @@ impl Netlink {
         Ok(routes.filter_map(|route| paths::prefix(&route)).collect())
     }
 
-    /// The way that packets to `to` take, if they come from `from`: of a route with several next
-    /// hops, all of them (`RTM_F_FIB_MATCH`). What the kernel has learned by redirects and ICMP
-    /// errors is not in it.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Looks up the route to `to` from `from`, with all its next hops (`RTM_F_FIB_MATCH`).
+    /// Exceptions cached from redirects and ICMP errors are ignored.
     pub fn route(
         &mut self,
         to: IpAddr,
@@ -170,8 +160,8 @@ impl Netlink {
         }))
     }
 
-    /// Reads a route, and looks up next hops of which it says no more than their number: they are
-    /// objects, and `net.ipv4.nexthop_compat_mode` is off.
+    /// Parses a route, and resolves its next-hop object. With `net.ipv4.nexthop_compat_mode` off,
+    /// the route has only the object's ID.
     fn resolve(&mut self, found: RouteMessage) -> Result<Result<Route, NoRoute>, Error> {
         let named = found.attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::NhId(id) => Some(*id),
@@ -189,7 +179,7 @@ impl Netlink {
     }
 }
 
-/// Whether a rule is none of the kernel's own.
+/// Whether a policy rule is not one of the default rules.
 fn tells_apart(message: &RouteNetlinkMessage) -> bool {
     let RouteNetlinkMessage::NewRule(rule) = message else { return false };
     let (mut priority, mut table) = (0, u32::from(rule.header.table));
@@ -200,12 +190,12 @@ fn tells_apart(message: &RouteNetlinkMessage) -> bool {
             _ => {}
         }
     }
-    // There are rules about the routing of multicast as well.
+    // The dump also has multicast routing rules.
     let is_ours = matches!(rule.header.family, AddressFamily::Inet | AddressFamily::Inet6);
     is_ours && !RULES.contains(&(priority, table))
 }
 
-/// How much an entry counts; `None` for one that no packet meets.
+/// An entry's rank; `None` if no default rule uses its table.
 fn rank(route: &RouteMessage) -> Option<(usize, u32)> {
     let (mut table, mut metric) = (u32::from(route.header.table), 0);
     for attribute in &route.attributes {
@@ -233,8 +223,8 @@ fn question(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetRoute(message)
 }
 
-/// What a refusal says of the route: routes that lead nowhere answer with an error each
-/// (`fib_props`, `net/ipv4/fib_semantics.c`; `ip6_rt_init_dst`, `net/ipv6/route.c`).
+/// Maps the errno of a route lookup to the route's type (`fib_props`, `net/ipv4/fib_semantics.c`;
+/// `ip6_rt_init_dst`, `net/ipv6/route.c`).
 fn nowhere(error: &Error) -> Option<NoRoute> {
     let is = |errno| error.is(errno);
     if is(Errno::NETUNREACH) || is(Errno::AFNOSUPPORT) || is(Errno::OPNOTSUPP) {
@@ -260,7 +250,7 @@ fn parse(message: RouteMessage) -> Result<Route, NoRoute> {
         _ => return Err(NoRoute::Group),
     }
     let mut route = Route::default();
-    // Of a single next hop, the route's own flags speak; they are the same bits.
+    // A single next hop has its flags in the route's flags, in the same bits.
     let bits = u8::try_from(message.header.flags.bits() & 0xff).unwrap_or(0);
     let only = hop(None, 0, RouteNextHopFlags::from_bits_retain(bits), &message.attributes);
     route.hops.extend(only);
@@ -320,14 +310,14 @@ pub(super) mod tests {
     use super::*;
     use crate::device::netns::tests::Guard;
 
-    /// Has the `ip` tool do something in a namespace.
+    /// Runs `ip` in a namespace.
     pub(in super::super) fn ip(guard: &Guard, words: &str) {
         let name = guard.netns.path().file_name().unwrap();
         let done = Command::new("ip").arg("-n").arg(name).args(words.split(' ')).output().unwrap();
         assert!(done.status.success(), "ip {words}: {}", String::from_utf8_lossy(&done.stderr));
     }
 
-    /// A namespace with `a0`, which is on links `192.0.2.0/24` and `2001:db8::/64`, and its far end.
+    /// A namespace with a veth pair, whose end `a0` is on `192.0.2.0/24` and `2001:db8::/64`.
     pub(in super::super) fn host() -> (Guard, u32) {
         let guard = Guard::new();
         let index = guard.netns.run(|| {
@@ -354,7 +344,7 @@ pub(super) mod tests {
         text.parse().unwrap()
     }
 
-    /// Hops in order, as IPv6 has them in any.
+    /// The next hops, sorted because their order varies for IPv6.
     fn hops(route: Result<Route, NoRoute>) -> Vec<(Option<IpAddr>, u16, NextHopState)> {
         let mut hops: Vec<_> =
             route.unwrap().hops.iter().map(|hop| (hop.gateway, hop.weight, hop.standing)).collect();

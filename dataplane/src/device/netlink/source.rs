@@ -14,14 +14,15 @@ use rustix::io::Errno;
 use super::address::{EVERYTHING, family, route, unless};
 use super::{Error, Netlink, Subject};
 
-/// The routing table of a device is this and its index.
+/// A device's routing table ID is this base plus its index.
 pub(super) const TABLES: u32 = 0x6865_0000;
 /// Ahead of the kernel's own rule for the main table, 32766 (`fib_default_rules_init`, `net/ipv4/fib_rules.c`).
 const PRIORITY: u32 = 32_000;
 
 impl Netlink {
-    /// Sends what comes from an address to a gateway through a device, unless a route that is no default one leads there,
-    /// for each pair of `routes`. Addresses that had such a route and are not among them lose it.
+    /// For each `(source, gateway)`, routes packets from that source via the gateway, unless the
+    /// main table has a more specific route than its default. Removes the device's rules for other
+    /// sources.
     ///
     /// # Errors
     /// As [`Netlink::add_route`].
@@ -85,10 +86,8 @@ impl Netlink {
         Ok(copies)
     }
 
-    /// Removes the rules that [`Netlink::set_source_routes`] made for a device: they would stay without it.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Removes a device's rules from [`Netlink::set_source_routes`], which would outlive the
+    /// device.
     pub fn remove_source_routes(&mut self, index: u32) -> Result<(), Error> {
         // A kernel without rules has none to remove.
         unless(Errno::OPNOTSUPP, self.forget_sources(index, |_| true))
@@ -126,7 +125,7 @@ fn rules(source: IpAddr, table: u32) -> [RuleMessage; 2] {
     [first, rule(source, table, PRIORITY + 1)]
 }
 
-/// What comes from this address is looked up in this table.
+/// A rule that looks up packets from `source` in `table`.
 fn rule(source: IpAddr, table: u32, priority: u32) -> RuleMessage {
     let mut rule = RuleMessage::default();
     rule.header.family = family(source);
@@ -154,7 +153,7 @@ mod tests {
     fn answers_leave_by_the_device_that_was_asked() {
         let (guard, index) = host();
         let parse = |text: &str| -> IpAddr { text.parse().unwrap() };
-        // A default route that leads elsewhere, and a neighbour behind a route of its own.
+        // A default route through another device.
         ip(&guard, "link add c0 type veth peer name d0");
         ip(&guard, "link set c0 up");
         ip(&guard, "link set d0 up");

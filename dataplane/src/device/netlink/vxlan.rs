@@ -1,5 +1,5 @@
-//! Kernel VXLAN devices (`linux/if_link.h`, RFC 7348): that of flow offload, an overlay peer that
-//! does not run heddle, and the baseline of benchmarks.
+//! Kernel VXLAN devices (`linux/if_link.h`, RFC 7348): for flow offload, for overlay peers that do
+//! not run heddle, and as the baseline of benchmarks.
 
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
@@ -16,11 +16,11 @@ use crate::device::netns::Netns;
 use crate::ids::{MacAddr, Vni};
 
 impl Netlink {
-    /// Makes a VXLAN device for one network, which sends from `local` and receives at UDP port
-    /// `port`. It learns nothing: where stations are is said by [`Netlink::add_remote_station`].
+    /// Creates a VXLAN device for one VNI, with the source address `local` and the UDP port `port`.
+    /// Learning is off: [`Netlink::add_remote_station`] adds FDB entries.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EEXIST` if the name, or the network at this port, is taken.
+    /// `EEXIST` if the name, or the VNI on this port, is taken.
     pub fn add_vxlan(
         &mut self,
         name: &str,
@@ -47,12 +47,9 @@ impl Netlink {
         )
     }
 
-    /// Makes a VXLAN device in `netns` for all networks and peers, whose packets have a tunnel key.
-    /// Its socket is in this namespace, from when it is up. GRO leaves room for the outer headers
-    /// within an IP packet's length.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
+    /// Creates a collect-metadata VXLAN device in `netns`, for all VNIs and peers. Once it is up,
+    /// its socket is in this namespace. Its GRO limit leaves room for the outer headers within an
+    /// IP packet's length.
     pub fn add_external_vxlan(
         &mut self,
         name: &str,
@@ -74,11 +71,11 @@ impl Netlink {
         self.create("add VXLAN device", name, InfoKind::Vxlan, data, attributes)
     }
 
-    /// Has a VXLAN device send what is for `station` to `host`, beside the hosts that it was told
-    /// before; without a station, group frames and what is for stations that it does not know.
+    /// Appends `host` to the remotes of a VXLAN device's FDB entry for `mac`. Without `mac`, it is
+    /// the default entry, for broadcast, multicast and unknown unicast.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `EOPNOTSUPP` if it is no VXLAN device.
+    /// `EOPNOTSUPP` if it is no VXLAN device.
     pub fn add_remote_station(
         &mut self,
         index: u32,

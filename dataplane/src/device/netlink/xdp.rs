@@ -13,9 +13,9 @@ pub use crate::released::device::netlink::xdp::*;
 pub enum Mode {
     /// In the driver, before there is a socket buffer.
     Driver,
-    /// In the network stack (generic XDP), for drivers that can't.
+    /// In the network stack (generic XDP), for drivers without XDP support.
     Skb,
-    /// On the device itself.
+    /// Offloaded to the NIC.
     Hardware,
 }
 
@@ -29,12 +29,12 @@ impl fmt::Display for Mode {
     }
 }
 
-/// The program on a device; of several in different modes, one.
+/// A device's XDP program. If several are attached in different modes, one of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AttachedProgram {
-    /// The kernel's number of the program, never used again until the next boot.
+    /// The program ID, which is unique until the next boot.
     pub program: u32,
-    /// How it runs.
+    /// The attach mode.
     pub mode: Mode,
 }
 
@@ -42,7 +42,7 @@ impl Netlink {
     /// The XDP program on the device with this index, or `None` if it has none.
     ///
     /// # Errors
-    /// As [`Netlink::links`]; `ENODEV` if there is no such device.
+    /// `ENODEV` if there is no such device.
     pub fn xdp(&mut self, index: u32) -> Result<Option<AttachedProgram>, Error> {
         self.describe(index, None).map(attached)
     }

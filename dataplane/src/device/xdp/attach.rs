@@ -11,30 +11,30 @@ use super::pins::LINK;
 use super::{Cause, Error, Mode, Program};
 use crate::device::netlink::xdp::AttachedProgram;
 
-/// How a program came onto its device.
+/// The relation of an attached program to an earlier process's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Adoption {
-    /// There was none.
+    /// The device had no program.
     New,
-    /// An earlier heddle's goes on: it has the same instructions and maps.
+    /// The earlier program stays attached: it has the same instructions and maps.
     Kept,
-    /// An earlier heddle's was replaced; no frame met neither of them.
+    /// The earlier program was replaced atomically.
     Replaced,
 }
 
-/// What attaching came to.
+/// The result of attaching a program.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Attached {
-    /// Where the program runs.
+    /// The attach mode.
     pub mode: Mode,
-    /// Whether one was there before.
+    /// What happened to an earlier program.
     pub adoption: Adoption,
 }
 
 impl Program {
-    /// Attaches the program, or takes over what an earlier heddle attached. Without a `mode`,
-    /// an earlier one's mode is kept; of a new attachment, driver mode is tried first, then skb
-    /// mode. It is called in the device's namespace, once.
+    /// Attaches the program, or adopts an earlier process's attachment. Without `mode`, an existing
+    /// attachment keeps its mode, and a new one tries driver mode and then skb mode. Call it once,
+    /// in the device's namespace.
     ///
     /// # Errors
     /// [`Error::Occupied`] if the device has another program; [`Error::Attach`];
@@ -52,19 +52,19 @@ impl Program {
             }
             (Some(there), _) => return Err(self.device.occupied(there)),
             (None, _) => {
-                // A link that is pinned nevertheless has lost its device.
+                // A link that is still pinned has lost its device.
                 self.pins.unpin(LINK)?;
                 self.attach_anew(mode)?
             }
         };
-        // What is attached needs no descriptor of ours; what isn't a map of its goes.
+        // An attached program needs no descriptor. Pins of maps that it does not use are removed.
         self.loaded = None;
         self.pins.keep(&self.maps)?;
         Ok(attached)
     }
 
-    /// Takes the program off the device, and removes it with its maps and pins. It is called in
-    /// the device's namespace; a device that is gone is no error.
+    /// Detaches the program, and removes its maps and pins. Call it in the device's namespace. A
+    /// deleted device is not an error.
     ///
     /// # Errors
     /// [`Error::Pins`]; [`Error::StillAttached`]; [`Error::OtherNamespace`].
@@ -76,8 +76,8 @@ impl Program {
         self.pins.remove()
     }
 
-    /// Removes the pins of a device that can't be asked any more, because its namespace is gone.
-    /// What is left of it, wherever the kernel has put it, loses the program.
+    /// Removes the pins of a device whose namespace is gone. If the kernel has moved the device
+    /// elsewhere, that detaches the program.
     ///
     /// # Errors
     /// [`Error::Pins`].
@@ -90,7 +90,7 @@ impl Program {
         self.device.wait_until_without(program)
     }
 
-    /// The pinned link, with the number of the program that it holds.
+    /// The pinned link, with its program ID.
     fn pinned_link(&self) -> Result<Option<(u32, FdLink)>, Error> {
         let path = self.pins.file(LINK);
         if !path.exists() {
@@ -130,7 +130,7 @@ impl Program {
         }
         let (mode, outcome) = tried;
         let Err(cause) = outcome else { return Ok(Attached { mode, adoption: Adoption::New }) };
-        // Somebody may have been faster.
+        // Another process may have attached a program first.
         match self.device.occupant()? {
             Some(there) => Err(self.device.occupied(there)),
             None => Err(Error::Attach { device: self.device.name.clone(), mode, cause }),
@@ -146,7 +146,7 @@ impl Program {
         };
         let program = self.xdp()?;
         let id = program.attach_to_if_index(index, mode)?;
-        // Where the kernel has no links for devices this fails, and dropping it detaches.
+        // On kernels without XDP links this fails, and dropping the link detaches the program.
         FdLink::try_from(program.take_link(id)?)?.pin(path)?;
         Ok(())
     }

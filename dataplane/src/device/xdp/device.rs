@@ -11,9 +11,9 @@ use crate::device::netlink::Netlink;
 use crate::device::netlink::xdp::AttachedProgram;
 use crate::device::netns::Netns;
 
-/// How long the kernel may take to let go of a removed program.
+/// How long the kernel may take to release a detached program.
 const DETACH_DEADLINE: Duration = Duration::from_secs(10);
-/// How often to check whether it is gone. What it waits for needs the CPU as well.
+/// The interval between checks for that. Spinning would delay the kernel's work.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// A device, under the name that it had when it was looked up.
@@ -31,7 +31,7 @@ impl Device {
         Ok(Self { index, name: link.name, netns_inode: Netns::current()?.identity()?.inode })
     }
 
-    /// The program on the device now.
+    /// The currently attached program.
     pub(super) fn occupant(&self) -> Result<Option<AttachedProgram>, Error> {
         if Netns::current()?.identity()?.inode != self.netns_inode {
             return Err(Error::OtherNamespace { device: self.name.clone() });
@@ -44,8 +44,8 @@ impl Device {
         }
     }
 
-    /// Waits until a removed program is gone: the kernel lets go of it some time after its last
-    /// pin and descriptor.
+    /// Waits until a program is detached. The kernel releases it some time after its last pin and
+    /// descriptor.
     pub(super) fn wait_until_without(&self, program: u32) -> Result<(), Error> {
         let deadline = Instant::now() + DETACH_DEADLINE;
         loop {
@@ -76,7 +76,7 @@ impl Device {
     }
 }
 
-/// What the kernel knows about a program, if it still has it.
+/// The information about a program ID, if the program is still loaded.
 pub(super) fn program_info(number: u32) -> Option<ProgramInfo> {
     loaded_programs().flatten().find(|info| info.id() == number)
 }

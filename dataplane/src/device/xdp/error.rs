@@ -11,10 +11,10 @@ use thiserror::Error;
 use super::{BadRules, Mode};
 use crate::device::{netlink, netns};
 
-/// What went wrong with the program of a device.
+/// An error of a device's XDP program.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// A program that is not ours, or not of this heddle, is on the device.
+    /// The device has a foreign XDP program, or one of another heddle instance.
     #[error(
         "{device} has an XDP program already: number {program}, called `{name}`; \
          heddle can't share a device with another program (`bpftool net` shows it)"
@@ -22,9 +22,9 @@ pub enum Error {
     Occupied {
         /// The device's name.
         device: String,
-        /// The kernel's number of the program.
+        /// The program ID.
         program: u32,
-        /// The name that it was loaded with; empty if it is gone by now.
+        /// The program's name; empty if it has been unloaded since.
         name: String,
     },
     /// Another process holds the pins of the device.
@@ -35,14 +35,14 @@ pub enum Error {
         /// The directory of pins.
         path: PathBuf,
     },
-    /// The kernel takes the program in no mode.
+    /// The program could not be attached in any mode.
     #[error("cannot attach to {device} in {mode} mode: {cause}")]
     Attach {
         /// The device's name.
         device: String,
         /// The last mode that was tried.
         mode: Mode,
-        /// What the kernel said.
+        /// The kernel's error.
         cause: Cause,
     },
     /// A step with the program, its link or its maps was refused.
@@ -52,24 +52,24 @@ pub enum Error {
         operation: &'static str,
         /// The device's name.
         device: String,
-        /// What the kernel said.
+        /// The kernel's error.
         cause: Cause,
     },
-    /// The rules of a device can't be.
+    /// The device's rules are invalid.
     #[error("cannot set the XDP rules of {device}: {source}")]
     Rules {
         /// The device's name.
         device: String,
-        /// What is wrong with them.
+        /// The reason.
         source: BadRules,
     },
-    /// Rules for a program that has none.
+    /// Rules were set on the program that redirects all frames.
     #[error("the XDP program of {device} redirects all frames and does not support rules")]
     TakesEverything {
         /// The device's name.
         device: String,
     },
-    /// The program is still on the device some time after it was removed.
+    /// The program is still attached after the detach timeout.
     #[error("the XDP program of {device} was removed, but is still attached")]
     StillAttached {
         /// The device's name.
@@ -81,7 +81,7 @@ pub enum Error {
         /// The device's name.
         device: String,
     },
-    /// There is no such device here.
+    /// The namespace has no device with this index.
     #[error("there is no device with index {0} in this network namespace")]
     NoDevice(u32),
     /// The directory of pins can't be used.
@@ -91,13 +91,13 @@ pub enum Error {
         operation: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// rtnetlink could not answer.
+    /// A netlink request failed.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
-    /// The calling thread's namespace could not be told.
+    /// The calling thread's namespace could not be identified.
     #[error(transparent)]
     Namespace(#[from] netns::Error),
 }
@@ -109,12 +109,12 @@ impl Error {
     }
 }
 
-/// An error with all that caused it, in one line.
+/// An error with its chain of sources, displayed on one line.
 #[derive(Debug)]
 pub struct Cause(Box<dyn StdError + Send + Sync>);
 
 impl Cause {
-    /// The number in `errno.h` with which a system call failed, if that is at the bottom of it.
+    /// The errno in the chain, if a system call failed.
     pub fn errno(&self) -> Option<i32> {
         self.chain().find_map(|error| match error.downcast_ref::<Errno>() {
             Some(errno) => Some(errno.raw_os_error()),
@@ -139,7 +139,7 @@ impl fmt::Display for Cause {
         let mut before = String::new();
         for (depth, error) in self.chain().enumerate() {
             let text = error.to_string();
-            // Some wrappers say what they wrap, and some only are it.
+            // Some wrappers already include their source's message.
             if before.ends_with(&text) {
                 continue;
             }

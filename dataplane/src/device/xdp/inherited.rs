@@ -4,15 +4,15 @@ use super::device::Device;
 use super::pins::{LINK, LockedDir};
 use super::{Error, Pins};
 
-/// The pins of a device with the program on it, while no [`Program`](super::Program) can go on with
-/// them. What is heddle's is dropped meanwhile, and no sweep ends that. Dropping it leaves
-/// everything where it is.
+/// A lock on the pins of a device whose program no [`Program`](super::Program) can adopt yet.
+/// Meanwhile heddle's frames are dropped, and [`Pins::sweep`] skips the pins. Dropping the lock
+/// leaves the program attached.
 #[derive(Debug)]
 pub struct InheritedPins(LockedDir);
 
 impl InheritedPins {
-    /// Holds what is left on the device with this index in the calling thread's namespace; `None`
-    /// if there is nothing. While it is held, no program can be loaded for the device.
+    /// Locks the pins of a device in the calling thread's namespace; `None` if it has none. While
+    /// they are locked, no program can be loaded for the device.
     ///
     /// # Errors
     /// [`Error::NoDevice`]; [`Error::InUse`]; [`Error::Pins`].
@@ -22,7 +22,7 @@ impl InheritedPins {
         Ok(held.file(LINK).exists().then_some(Self(held)))
     }
 
-    /// Removes the program with its maps and pins. The kernel lets go of it some time later.
+    /// Removes the program with its maps and pins. The kernel releases it some time later.
     ///
     /// # Errors
     /// [`Error::Pins`].

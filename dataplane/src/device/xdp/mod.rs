@@ -52,31 +52,31 @@ type Source = (&'static [u8], &'static str);
 static EVERYTHING: Source = (include_bytes_aligned!("../../../xdp/everything.o"), "heddle_all");
 static RULES: Source = (include_bytes_aligned!("../../../xdp/rules.o"), "heddle_rules");
 
-/// What a program did with frames since it was first attached.
+/// A program's frame counters since it was first attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
-    /// Given to a socket. What a socket had no room for is in that socket's statistics.
+    /// Redirected to a socket. The socket's statistics count its own overflows.
     pub taken: u64,
-    /// Left to the kernel.
+    /// Passed to the kernel.
     pub passed: u64,
-    /// heddle's, but dropped: their queue has no socket.
+    /// Matched, but dropped because their queue has no socket.
     pub unserved: u64,
-    /// Left to the kernel because a header is cut short or contradicts itself; part of `passed`.
+    /// Passed because a header is truncated or inconsistent; included in `passed`.
     pub malformed: u64,
-    /// Packets of tunnels of heddle's that came in fragments: their first ones, left to the kernel
-    /// as the others are; part of `passed`.
+    /// First fragments of heddle's tunnel packets, which are passed like the later fragments;
+    /// included in `passed`.
     pub fragments: u64,
     /// VXLAN packets for heddle's port with another VNI, which may be the kernel's; part of `passed`.
     pub unknown_vni: u64,
 }
 
-/// heddle's program for one device. Dropping it leaves an attached one where it is.
+/// heddle's XDP program for one device. Dropping it does not detach it.
 pub struct Program {
     device: Device,
     /// The names of its maps.
     maps: Vec<String>,
     pins: pins::LockedDir,
-    /// What is loaded, until it is attached.
+    /// The loaded program, until it is attached.
     loaded: Option<Xdp>,
     sockets: XskMap<MapData>,
     counters: PerCpuArray<MapData, [u64; 6]>,
@@ -85,19 +85,19 @@ pub struct Program {
 }
 
 impl Program {
-    /// Loads the program that takes everything, for the device with this index in the calling
-    /// thread's namespace. It does nothing to frames until it is attached.
+    /// Loads the program that redirects all frames, for a device in the calling thread's namespace.
+    /// It has no effect until it is attached.
     ///
     /// # Errors
-    /// [`Error::NoDevice`]; [`Error::InUse`]; [`Error::Refused`] if the kernel doesn't take the
-    /// program; [`Error::Pins`].
+    /// [`Error::NoDevice`]; [`Error::InUse`]; [`Error::Refused`] if the kernel rejects the program;
+    /// [`Error::Pins`].
     pub fn load(pins: &Pins, index: u32) -> Result<Self, Error> {
         Self::load_object(EVERYTHING, pins, index)
     }
 
-    /// Loads the program that takes what rules say; there are none at first, and they can be
-    /// set before it is attached. Where an earlier heddle's is attached, its rules hold until
-    /// they are changed.
+    /// Loads the program that redirects the frames that match its rules. There are none at first;
+    /// they can be set before it is attached. An earlier process's rules apply until the first
+    /// change.
     ///
     /// # Errors
     /// As [`Program::load`].
@@ -139,13 +139,13 @@ impl Program {
         load().map_err(refused)
     }
 
-    /// Whether an earlier heddle has left a program on the device, which drops what is heddle's.
+    /// Whether an earlier process's program is attached, which drops heddle's frames.
     pub fn has_earlier(&self) -> bool {
         self.pins.file(pins::LINK).exists()
     }
 
-    /// Replaces all rules, while frames come: what is in the old and in the new is taken all the
-    /// time.
+    /// Replaces all rules. Frames that match both the old and the new rules are redirected
+    /// throughout.
     ///
     /// # Errors
     /// [`Error::Rules`], and nothing is changed; [`Error::TakesEverything`]; [`Error::Refused`],
@@ -161,7 +161,7 @@ impl Program {
         Ok(())
     }
 
-    /// Finds out whether there is room for rules, without setting them.
+    /// Checks that rules are valid and fit the maps, without setting them.
     ///
     /// # Errors
     /// [`Error::Rules`].
@@ -174,7 +174,7 @@ impl Program {
             .map_err(|source| Error::Rules { device: self.device.name.clone(), source })
     }
 
-    /// Adds a rule. What an earlier heddle left goes with the first change.
+    /// Adds a rule. The first change removes an earlier process's rules.
     ///
     /// # Errors
     /// As [`Program::set_rules`].
@@ -183,7 +183,7 @@ impl Program {
         self.set_rules(rules)
     }
 
-    /// Removes a rule, if it is there. What an earlier heddle left goes with the first change.
+    /// Removes a rule, if present. The first change removes an earlier process's rules.
     ///
     /// # Errors
     /// As [`Program::set_rules`].
@@ -197,8 +197,8 @@ impl Program {
         &self.rules
     }
 
-    /// Gives what is taken from a receive queue to an AF_XDP socket that is bound to it. The
-    /// kernel takes a socket away when it is closed.
+    /// Redirects a receive queue's frames to an AF_XDP socket that is bound to it. The kernel
+    /// removes a socket from the map when it is closed.
     ///
     /// # Errors
     /// [`Error::Refused`] if it is another kind of socket, or the queue's number is above 255.
@@ -207,7 +207,7 @@ impl Program {
         inserted.map_err(self.device.refused("insert a socket into the XDP program"))
     }
 
-    /// Takes the socket of a queue away, if it has one; what is heddle's is dropped from then on.
+    /// Removes a queue's socket, if it has one. Matching frames are then dropped.
     ///
     /// # Errors
     /// [`Error::Refused`].
@@ -218,7 +218,7 @@ impl Program {
         }
     }
 
-    /// What happened to frames so far, summed over CPUs.
+    /// The counters, summed over CPUs.
     ///
     /// # Errors
     /// [`Error::Refused`].

@@ -16,13 +16,13 @@ use rustix::mount::{MountFlags, mount};
 use super::Error;
 use super::device::Device;
 
-/// Where the BPF file system is by custom.
+/// The conventional mount point of the BPF file system.
 pub const MOUNT_POINT: &str = "/sys/fs/bpf";
 
-/// The directory of all heddles below the mount point.
+/// The subdirectory of the mount point for all heddle instances.
 pub const OURS: &str = "heddle";
 
-/// The file of a device's link, beside those of its maps.
+/// The file name of a device's pinned link.
 pub(super) const LINK: &str = "link";
 
 /// The file system type of a BPF file system (`linux/magic.h`, `BPF_FS_MAGIC`).
@@ -35,9 +35,8 @@ pub struct Pins {
 }
 
 impl Pins {
-    /// Opens the directory of one heddle, called by its `owner`, on the BPF file system at
-    /// `mount_point`, usually [`MOUNT_POINT`], and makes what is missing: if none is mounted
-    /// there, one is.
+    /// Opens or creates the directory of the instance `owner` under `mount_point`, usually
+    /// [`MOUNT_POINT`]. Mounts a BPF file system there if there is none.
     ///
     /// # Errors
     /// [`Error::Pins`] without `CAP_SYS_ADMIN`, or if the mount point isn't a directory.
@@ -58,9 +57,6 @@ impl Pins {
 
     /// Creates a directory for pins that belong to no device. [`Pins::sweep`] leaves it while the
     /// result is open. Both processes of a hot restart can hold it.
-    ///
-    /// # Errors
-    /// The kernel's.
     pub fn share(&self, name: &str) -> io::Result<fs::File> {
         fs::create_dir_all(self.root.join(name))?;
         let directory = fs::File::open(self.root.join(name))?;
@@ -68,9 +64,8 @@ impl Pins {
         Ok(directory)
     }
 
-    /// Removes what nobody holds: the pins of devices that are gone, and, once a starting heddle
-    /// has adopted what it wants, of devices that it doesn't want any more. Their programs end.
-    /// Answers the names of the directories.
+    /// Removes all unlocked directories, which detaches their programs: those of deleted devices
+    /// and, after adoption at start, of devices that are no longer configured. Returns their names.
     ///
     /// # Errors
     /// [`Error::Pins`].
@@ -80,7 +75,7 @@ impl Pins {
             let entry = entry.map_err(refused("list", &self.root))?;
             match LockedDir::try_lock(entry.path()) {
                 Ok(None) => {}
-                // Somebody else was faster.
+                // Another process has removed it.
                 Err(error) if error.is_not_found() => {}
                 held => {
                     held?.map(|mut held| held.remove()).transpose()?;
@@ -102,7 +97,7 @@ impl Pins {
         }
     }
 
-    /// Takes the directory of a device, which is made if it isn't there.
+    /// Creates and locks a device's directory.
     pub(super) fn hold(&self, device: &Device) -> Result<LockedDir, Error> {
         let path = self.root.join(format!("{}@{}", device.index, device.netns_inode));
         let in_use = || Error::InUse { device: device.name.clone(), path: path.clone() };
@@ -123,7 +118,7 @@ impl LockedDir {
         loop {
             create_directory(&path).map_err(refused("create", &path))?;
             match Self::try_lock(path.clone()) {
-                // Somebody's sweep came between the two steps.
+                // A concurrent sweep removed the directory.
                 Err(error) if error.is_not_found() => {}
                 held => return held,
             }
@@ -136,7 +131,7 @@ impl LockedDir {
             Err(Errno::WOULDBLOCK) => return Ok(None),
             locked => locked.map_err(|e| refused("lock", &path)(e.into()))?,
         }
-        // What was locked may have been removed meanwhile.
+        // The directory may have been removed before the lock was taken.
         let inode = fstat(&lock).map_err(|e| refused("inspect", &path)(e.into()))?.st_ino;
         let found = fs::metadata(&path).map_err(refused("inspect", &path))?;
         if found.ino() != inode {
@@ -170,7 +165,7 @@ impl LockedDir {
         Ok(())
     }
 
-    /// Removes all pins and the directory: what nobody else holds ends.
+    /// Removes the directory and its pins. Objects without other references are destroyed.
     pub(super) fn remove(&mut self) -> Result<(), Error> {
         fs::remove_dir_all(&self.path).map_err(refused("remove", &self.path))?;
         self.removed = true;
@@ -178,11 +173,11 @@ impl LockedDir {
     }
 }
 
-/// Without a link the rest is of no use to the next start.
+/// Maps without a link are useless to the next start.
 impl Drop for LockedDir {
     fn drop(&mut self) {
         if !self.removed && !self.file(LINK).exists() {
-            // What can't be removed now is swept later.
+            // After a failure, a later sweep removes it.
             let _ = self.remove();
         }
     }

@@ -23,41 +23,41 @@ pub const MAX_TUNNELS: usize = 4096;
 /// The maximum number of blocks of 2,048 ports in use, each for one address and protocol.
 pub const MAX_BLOCKS: usize = 1024;
 
-/// Frames that are heddle's. A frame is taken if any rule says so.
+/// Selects frames for heddle. A frame is redirected if any rule matches.
 ///
-/// Rules with an address are about packets of unicast frames without a VLAN: in a VLAN, the
-/// address is another's. IPv4-mapped IPv6 addresses are IPv4 addresses.
+/// Rules with an IP address match only untagged unicast frames: in a VLAN, the address belongs to
+/// another host. IPv4-mapped IPv6 addresses count as IPv4 addresses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Rule {
-    /// What is sent to a station of heddle's, in whatever VLAN.
+    /// A destination MAC address, in any VLAN.
     Station(MacAddr),
-    /// A range of ports of an address of ours.
+    /// A port range on a local address.
     Ports {
-        /// The destination.
+        /// The destination address.
         address: IpAddr,
-        /// Whose ports.
+        /// The transport protocol.
         transport: Transport,
         /// The destination ports.
         ports: PortRange,
     },
     /// VXLAN packets (RFC 7348) of one of our networks.
     Vxlan {
-        /// The destination.
+        /// The destination address.
         address: IpAddr,
         /// The destination port.
         port: u16,
-        /// The network.
+        /// The VNI.
         vni: Vni,
     },
     /// ESP (RFC 4303), on IP or in UDP to port 4500 (RFC 3948). An address has one such rule.
     Esp {
-        /// The destination.
+        /// The destination address.
         address: IpAddr,
-        /// Our security parameter indices.
+        /// The local SPIs.
         spis: SpiPrefix,
     },
     /// Restricts all other rules to frames with this IEEE 802.1Q tag, which is removed from the
-    /// frames that are taken. For the lower device of a VLAN device; a program has one such rule.
+    /// redirected frames. For the lower device of a VLAN device; a program has one such rule.
     Vlan(Vid),
 }
 
@@ -70,7 +70,7 @@ pub enum Transport {
     Udp,
 }
 
-/// Ports from the first to the last, neither of which is zero.
+/// A non-empty range of non-zero ports.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PortRange {
     first: u16,
@@ -78,18 +78,18 @@ pub struct PortRange {
 }
 
 impl PortRange {
-    /// The ports from `first` to `last`, both included; `None` if there are none, or zero is one.
+    /// The range `first..=last`; `None` if it is empty or includes zero.
     pub const fn new(first: u16, last: u16) -> Option<Self> {
         if first == 0 || first > last { None } else { Some(Self { first, last }) }
     }
 
-    /// All of them.
+    /// The ports as a range.
     pub const fn ports(self) -> RangeInclusive<u16> {
         self.first..=self.last
     }
 }
 
-/// Security parameter indices with the same upper bits.
+/// A range of SPIs with a common prefix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SpiPrefix {
     value: u32,
@@ -107,12 +107,12 @@ impl SpiPrefix {
         if value & !prefix.mask() == 0 { Some(prefix) } else { None }
     }
 
-    /// The upper bits, in their place.
+    /// The prefix, in the upper bits.
     pub const fn value(self) -> u32 {
         self.value
     }
 
-    /// How many they are, from 1 to 32.
+    /// The prefix length, from 1 to 32.
     pub const fn length(self) -> u8 {
         self.length
     }
@@ -122,23 +122,23 @@ impl SpiPrefix {
     }
 }
 
-/// Rules that can't be together, or are too many.
+/// Why a set of rules is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum BadRules {
-    /// Group frames are for the host, too.
+    /// Multicast frames must also reach the host.
     #[error("{0} is a multicast address, not a unicast MAC address")]
     GroupStation(MacAddr),
-    /// Two ranges of indices for one address.
+    /// One address has two SPI prefixes.
     #[error("{0} has two ESP SPI prefixes; only one is allowed")]
     TwoPrefixes(IpAddr),
-    /// More than the program has room for.
+    /// The rules exceed a map's capacity.
     #[error("the XDP rules need {count} {what}; the maximum is {most}")]
     TooMany {
-        /// Of what there are too many.
+        /// The kind of entry.
         what: &'static str,
-        /// How many there are.
+        /// The number needed.
         count: usize,
-        /// How many there may be.
+        /// The maximum.
         most: usize,
     },
 }
@@ -157,10 +157,10 @@ const KIND_STATIONS: u32 = 1;
 const KIND_ADDRESSES: u32 = 2;
 const VLAN_SHIFT: u32 = 16;
 
-/// The value of maps of which only the keys say something.
+/// The value in maps that are used as sets.
 const PRESENT: [u8; 4] = [1, 0, 0, 0];
 
-/// The VNI of an entry that only says that the port is heddle's.
+/// The VNI of the entry that only marks a UDP port as heddle's.
 const ANY_VNI: u32 = u32::MAX;
 
 const SERVICE_TUNNELS: u32 = 1;

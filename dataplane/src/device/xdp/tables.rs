@@ -8,7 +8,7 @@ use super::Cause;
 use super::rule::Compiled;
 use crate::bpf::Object;
 
-/// The maps that say what is heddle's.
+/// The maps that hold the rules.
 pub(super) struct Tables {
     kinds: Array<MapData, u32>,
     stations: Table<8, 4>,
@@ -18,7 +18,7 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    /// Takes the maps of a loaded program, with what an earlier heddle left in them.
+    /// Takes the maps of a loaded object, including an earlier process's entries.
     pub(super) fn take(object: &mut Object) -> Result<Self, Cause> {
         Ok(Self {
             kinds: take_map(object, "kinds")?,
@@ -29,10 +29,9 @@ impl Tables {
         })
     }
 
-    /// Makes the maps equal to `wanted`. What is in the old rules and in the new is taken all
-    /// the time: first comes what is new, then goes what is old. For that the maps have room
-    /// for twice as much as there may be. An address is the last to come and the first to go,
-    /// since without it nothing else is looked at.
+    /// Makes the maps equal to `wanted`. New entries are added before old ones are removed, so
+    /// frames that match both rule sets are always redirected; the maps have twice the capacity for
+    /// that. Addresses are added last and removed first, since the other lookups depend on them.
     pub(super) fn set(&mut self, wanted: &Compiled) -> Result<(), Cause> {
         self.stations.add(&wanted.stations)?;
         self.tunnels.add(&wanted.tunnels)?;
@@ -46,7 +45,7 @@ impl Tables {
     }
 }
 
-/// A hash in the kernel and what is known to be in it.
+/// A BPF hash map and a copy of its entries.
 struct Table<const K: usize, const V: usize> {
     map: HashMap<MapData, [u8; K], [u8; V]>,
     entries: BTreeMap<[u8; K], [u8; V]>,

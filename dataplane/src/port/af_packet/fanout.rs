@@ -12,7 +12,8 @@ use super::socket::Socket;
 use super::system::{packet_option, set_packet_option};
 use crate::port::steering::{self, Layer};
 
-/// The group's program decides; the id is 16 bits, the kind another 16 (`linux/if_packet.h`).
+/// The fanout type: an eBPF program selects the socket. The option has a 16-bit ID and a 16-bit
+/// type (`linux/if_packet.h`).
 const KIND: u32 = libc::PACKET_FANOUT_EBPF | libc::PACKET_FANOUT_FLAG_IGNORE_OUTGOING;
 
 /// The kernel chooses an id that no group of the namespace has.
@@ -24,8 +25,7 @@ const ID_MASK: u32 = 0xffff;
 /// Makes a group of sockets that are bound to the same device, in their order.
 ///
 /// # Errors
-///
-/// The kernel's; before Linux 6.13 also when the device is down.
+/// The kernel's error; before Linux 6.13 also when the device is down.
 pub(super) fn join(sockets: &[Socket]) -> Result<(), Errno> {
     let [first, others @ ..] = sockets else { return Ok(()) };
     set(first, libc::PACKET_FANOUT, (KIND | NEW) << KIND_SHIFT)?;

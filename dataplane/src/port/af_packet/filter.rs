@@ -4,10 +4,10 @@ use libc::sock_filter;
 
 use super::socket::Frames;
 
-/// Takes what `frames` says, and never what this host sends by the device. Sockets are told so
-/// themselves; a fanout group of an older kernel does not listen.
+/// A filter that accepts `frames`, and never outgoing ones. Sockets also set
+/// `PACKET_IGNORE_OUTGOING`, but fanout groups on older kernels ignore that.
 pub(super) const fn of(frames: Frames) -> [sock_filter; 7] {
-    // Whether a frame without the group bit is passed over.
+    // Whether unicast frames are rejected.
     let skip = matches!(frames, Frames::Groups) as u8;
     let host = match frames {
         Frames::ForOthers => libc::PACKET_HOST,
@@ -25,7 +25,7 @@ pub(super) const fn of(frames: Frames) -> [sock_filter; 7] {
     ]
 }
 
-/// In the first octet of the destination (IEEE 802-2014, 8.2.2).
+/// The I/G bit in the destination's first octet (IEEE 802-2014, 8.2.2).
 const GROUP_BIT: u32 = 1;
 
 const LOAD_WORD: u16 = 0x20;
@@ -34,10 +34,10 @@ const JUMP_IF_EQUAL: u16 = 0x15;
 const JUMP_IF_SET: u16 = 0x45;
 const RETURN: u16 = 0x06;
 
-/// Where a load finds `skb->pkt_type` (`SKF_AD_OFF + SKF_AD_PKTTYPE`).
+/// The load offset of `skb->pkt_type` (`SKF_AD_OFF + SKF_AD_PKTTYPE`).
 const PACKET_TYPE: u32 = (-0x1000i32 + 4).cast_unsigned();
 
-/// Bytes that a frame is cut to.
+/// Snap lengths, which reject or accept a frame.
 const NOTHING: u32 = 0;
 const EVERYTHING: u32 = u32::MAX;
 

@@ -1,9 +1,9 @@
 //! Packet sockets: the port of a veth or another device that must stay as it is
 //! (`AF_PACKET`, packet(7)).
 //!
-//! Every frame carries a virtio-net header, so super-packets cross whole and checksums stay
-//! partial, as with a [TAP](super::tap). A tag that the kernel took out of a frame is put back, so
-//! that frames are what they were on the wire.
+//! Every frame has a virtio-net header, so GSO packets stay unsegmented and checksums partial, as
+//! on a [TAP](super::tap). A VLAN tag that the kernel stripped is reinserted, so frames equal those
+//! on the wire.
 
 mod fanout;
 mod filter;
@@ -33,38 +33,38 @@ use socket::{Frames, Socket};
 /// later.
 const DROP_POLL_FRAMES: usize = 64;
 
-/// One worker's socket on a device.
-/// RPS and GRO are left off on the veths. Both lowered TCP throughput, RPS most: it adds an inter-
-/// processor interrupt per batch, and retransmissions did not occur without it.
+/// One worker's socket on a device. RPS and GRO are left off on the veths. Both lowered TCP
+/// throughput, RPS most: it adds an inter-processor interrupt per batch, and retransmissions did
+/// not occur without it.
 #[derive(Debug)]
 pub struct Queue {
     port: PortId,
     socket: Socket,
     landings: ReceiveBuffers,
-    /// Frames received since the kernel was last asked how many it had no room for.
+    /// Frames received since the kernel's drop counter was last read.
     unaudited: usize,
     link: Link,
     capabilities: Capabilities,
 }
 
-/// What is known of the device.
+/// The device's state, as socket errors report it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Link {
     Up,
-    /// It went down or is gone; frames from before may still wait.
+    /// The device went down or was deleted; earlier frames may still be queued.
     Falling,
-    /// None wait any more: the next frame says that it is up again.
+    /// The queue is drained; the next frame shows that the device is up again.
     Down,
 }
 
 impl Queue {
-    /// The port on one socket that [`socket::open`] has answered.
+    /// A port on one socket from [`socket::open`].
     pub fn new(port: PortId, socket: Socket) -> Self {
         let (landings, capabilities) = (ReceiveBuffers::new(), uso::capabilities());
         Self { port, socket, landings, unaudited: 0, link: Link::Up, capabilities }
     }
 
-    /// Takes some frames, and counts those that are lost.
+    /// Receives up to `limit` frames, and counts those that are dropped.
     fn take(
         &mut self,
         pool: &mut Pool,
@@ -82,29 +82,29 @@ impl Queue {
         Ok(taken)
     }
 
-    /// Counts the frames that the kernel had no room for since it was last asked.
+    /// Counts the frames that the kernel has dropped since the last call.
     fn audit(&mut self, counters: &PortCounters) {
         let lost = system::take_drops(self.socket.as_fd()).unwrap_or(0);
         counters.count_lost(drops::QUEUE_FULL, u64::from(lost));
         self.unaudited = 0;
     }
 
-    /// What an error of a read means: nothing there, or the device is gone.
+    /// Interprets a read error.
     fn intake_after(&mut self, error: Errno, counters: &PortCounters) -> ReceiveStatus {
         match error {
             Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,
-            // A frame is gone from the socket that is to be cut in a way that no header tells.
+            // The kernel dropped a frame whose GSO type a virtio-net header cannot describe.
             Errno::INVAL => {
                 counters.count_lost(drops::BAD_OFFLOAD, 1);
                 ReceiveStatus::More
             }
-            // Said once, in front of the frames that still wait.
+            // Reported once, ahead of the frames that are still queued.
             Errno::NETDOWN => {
                 self.link = Link::Falling;
                 ReceiveStatus::More
             }
             _ if self.link == Link::Up => ReceiveStatus::Empty,
-            // A device that goes is down first, and of its end the socket says nothing.
+            // A deleted device goes down first, and the socket does not report the deletion.
             _ => {
                 self.link = Link::Down;
                 if self.socket.is_there() { ReceiveStatus::Empty } else { ReceiveStatus::Gone }
@@ -178,7 +178,7 @@ impl Port for Queue {
     }
 }
 
-/// Sends nothing: frames of a socket that only listens leave by the device's other port.
+/// Drops all packets: a receive-only socket does not transmit.
 fn refuse_all(pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
     let mut refused = Refused::default();
     for packet in packets.drain(..) {

@@ -31,18 +31,18 @@ thread_local! {
 pub(super) struct ReceiveBuffers {
     /// Empty between calls.
     waiting: Vec<ScatterBuffer>,
-    /// How many frames to ask for.
+    /// The number of frames to request next.
     depth: usize,
     /// The packets beyond a budget, which splitting BIG TCP packets can cause.
     surplus: VecDeque<Packet>,
 }
 
-/// What a call gave.
+/// The result of one receive call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Taken {
-    /// Frames that the socket had, or the packets made of them if those are more.
+    /// The number of frames read, or of packets made from them if that is larger.
     pub(super) frames: usize,
-    /// Bytes of those that are packets now.
+    /// The total length of the packets.
     pub(super) bytes: usize,
 }
 
@@ -52,19 +52,18 @@ impl ReceiveBuffers {
         Self { waiting: Vec::with_capacity(MESSAGES), depth: 1, surplus }
     }
 
-    /// Appends at most `most` packets that an earlier call had no budget for, and says how many.
+    /// Appends up to `limit` packets that exceeded an earlier call's budget, and returns their
+    /// number.
     pub(super) fn take_surplus(&mut self, most: usize, batch: &mut Vec<Packet>) -> usize {
         let count = self.surplus.len().min(most);
         batch.extend(self.surplus.drain(..count));
         count
     }
 
-    /// Takes at most `most` frames, appends them to `batch`, and tells `lost` of those that can't
-    /// be packets.
+    /// Receives up to `limit` frames into `batch`, and calls `lost` for each that is dropped.
     ///
     /// # Errors
-    ///
-    /// `ENOBUFS` when the pool has no slots; else the socket's: it has given nothing.
+    /// `ENOBUFS` if the pool is empty, or the socket's error. Nothing was received then.
     pub(super) fn take(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -131,7 +130,7 @@ impl ReceiveBuffers {
     }
 }
 
-/// Gives `add` the parts of a BIG TCP packet.
+/// Splits a BIG TCP packet, and passes the parts to `add`.
 #[cold]
 fn split(
     (frame, offload): (&[u8], Offload),
@@ -153,7 +152,7 @@ fn split(
     whole.parts().map(copy).for_each(&mut add);
 }
 
-/// Puts back the tag that the kernel has taken out.
+/// Reinserts the VLAN tag that the kernel stripped.
 fn tag(mut packet: Packet, received: &Received, pool: &mut Pool) -> Result<Packet, Reason> {
     match received.tag.map_or(Some(()), |tag| vlan::push(&mut packet, tag)) {
         Some(()) => Ok(packet),
@@ -164,7 +163,7 @@ fn tag(mut packet: Packet, received: &Received, pool: &mut Pool) -> Result<Packe
     }
 }
 
-/// How many frames to ask for next: twice as many while all that were asked for come, else fewer.
+/// The next request size: doubled after a full read, otherwise reduced.
 fn depth_after(wanted: usize, Taken { frames, bytes }: Taken) -> usize {
     let next = if frames == wanted { 2 * frames } else { frames.max(wanted / 2) };
     let mean = bytes / frames.max(1);

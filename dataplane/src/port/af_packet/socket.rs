@@ -12,46 +12,47 @@ use super::{fanout, filter, system};
 use crate::sockopt;
 use crate::wire::vnet::HEADER_LEN;
 
-/// Which frames of a device a port takes.
+/// The frames that a port receives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Frames {
-    /// All, and it sends.
+    /// All frames.
     #[default]
     All,
-    /// All but those for the device's own address, which are the host's, and it sends.
+    /// All frames except those for the device's own MAC address, which belong to the host.
     ForOthers,
-    /// Those for a group address, and it does not send: the rest of a shared NIC's frames comes
-    /// and goes by another port.
+    /// Only multicast and broadcast. The port does not transmit: another port carries a shared
+    /// NIC's other traffic.
     Groups,
-    /// None, and it sends: AF_XDP receives on the lower devices of a bond, a bridge or a VLAN.
+    /// No frames; the port only transmits. AF_XDP receives on the lower devices of a bond, a bridge
+    /// or a VLAN.
     Nothing,
 }
 
-/// What the device is asked to let in that is not for its own address.
+/// The receive mode that the sockets request from the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Membership {
-    /// Nothing: a veth lets everything in by itself.
+    /// No request: a veth does not filter by address.
     #[default]
     None,
-    /// Everything, for as long as the sockets are open.
+    /// Promiscuous mode, while the sockets are open.
     Promiscuous,
-    /// All group addresses, for as long as the sockets are open.
+    /// All-multicast mode, while the sockets are open.
     AllMulticast,
 }
 
-/// How sockets are to be opened.
+/// The options for opening a device's sockets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// How many: one for each worker, up to 256.
+    /// The number of sockets: one per worker, up to 256.
     pub sockets: usize,
-    /// Which frames they take.
+    /// The frames that they receive.
     pub frames: Frames,
-    /// What the device is asked for.
+    /// The device's receive mode.
     pub membership: Membership,
-    /// Bytes of frames that may wait in each socket to be received, the kernel's overhead
-    /// included: about 800 bytes for a small frame.
+    /// Each socket's receive buffer in bytes, including the kernel's overhead: about 800 bytes for
+    /// a small frame.
     pub receive_bytes: u32,
-    /// Bytes of frames that each socket may have under way to their receivers, counted the same.
+    /// Each socket's send buffer in bytes, including that overhead.
     pub send_bytes: u32,
 }
 
@@ -73,9 +74,9 @@ impl Default for Options {
 pub struct SocketError {
     /// The device's index.
     pub index: u32,
-    /// What was tried.
+    /// The operation that failed.
     pub step: &'static str,
-    /// The kernel's answer.
+    /// The kernel's error.
     pub source: Errno,
 }
 
@@ -86,20 +87,18 @@ pub struct Socket {
     frames: Frames,
 }
 
-/// Opens sockets on the device with this index in the namespace of the calling thread. None of
-/// them takes a frame before all can, and none ever takes another device's.
+/// Opens sockets on a device in the calling thread's namespace. None receives a frame before all
+/// are ready, or a frame of another device.
 ///
 /// # Errors
-///
 /// [`SocketError`] names the step that the kernel refused.
 pub fn open(index: u32, options: &Options) -> Result<Vec<Socket>, SocketError> {
     open_filtered(index, options, None)
 }
 
-/// The same with a BPF socket filter, which then selects the frames.
+/// Like [`open`], with an eBPF socket filter that selects the frames.
 ///
 /// # Errors
-///
 /// As [`open`].
 pub fn open_filtered(
     index: u32,
@@ -123,18 +122,17 @@ pub fn open_filtered(
 }
 
 impl Socket {
-    /// One that another process has [opened](open) for these frames.
+    /// Adopts a socket that another process has [opened](open) for these frames.
     pub fn taken_over(fd: OwnedFd, frames: Frames) -> Self {
         Self { fd: Arc::new(fd), frames }
     }
 
-    /// Which frames it takes.
+    /// The frames that it receives.
     pub fn frames(&self) -> Frames {
         self.frames
     }
 
-    /// Whether the device is still there, up or down: it may be deleted, or moved into another
-    /// namespace.
+    /// Whether the device still exists in this namespace, up or down.
     pub fn is_there(&self) -> bool {
         system::device_of(self).is_ok_and(|index| index > 0)
     }
@@ -146,18 +144,18 @@ impl AsFd for Socket {
     }
 }
 
-/// A socket that is bound, and takes nothing yet.
+/// A bound socket that drops everything for now.
 fn bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     let failed = |step| move |source| SocketError { index, step, source };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    // Without a protocol it hears nothing before it is bound.
+    // Without a protocol, it receives nothing until it is bound.
     let fd = rustix::net::socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)
         .map_err(failed("socket"))?;
     let socket = Socket { fd: Arc::new(fd), frames: options.frames };
     describe_frames(&socket).map_err(failed("PACKET_VNET_HDR"))?;
     system::set_packet_option(&socket, libc::PACKET_IGNORE_OUTGOING, 1)
         .map_err(failed("PACKET_IGNORE_OUTGOING"))?;
-    // The kernel doubles what it is given, and counts its overhead.
+    // The kernel doubles the requested size, for its overhead.
     let [receive, send] = [options.receive_bytes, options.send_bytes].map(|all| all as usize / 2);
     set_socket_recv_buffer_size_force(&socket, receive).map_err(failed("SO_RCVBUFFORCE"))?;
     set_socket_send_buffer_size_force(&socket, send).map_err(failed("SO_SNDBUFFORCE"))?;
@@ -167,7 +165,7 @@ fn bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     Ok(socket)
 }
 
-/// Has frames come with their offload state and their tag, and leave with the first.
+/// Enables virtio-net headers in both directions, and VLAN tags in control messages.
 fn describe_frames(socket: &Socket) -> Result<(), Errno> {
     const _: () = assert!(HEADER_LEN == 10, "what PACKET_VNET_HDR stands for");
     system::set_packet_option(socket, libc::PACKET_VNET_HDR, 1)?;

@@ -13,24 +13,24 @@ use crate::sockopt::{NO_MESSAGE, get, last_error, length_of, outcome, set};
 use crate::wire::ethernet;
 use crate::wire::vlan::Tag;
 
-/// Frames that one call moves.
+/// The maximum number of frames per system call.
 pub(super) const MESSAGES: usize = coalesce::MESSAGES;
 
-/// What a receive gave.
+/// The metadata of a received frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Received {
-    /// Bytes of the virtio-net header and the frame, also of what the vectors did not hold.
+    /// The length of the virtio-net header and the frame, before truncation.
     pub(super) len: usize,
-    /// The tag that was taken out of the frame.
+    /// The VLAN tag that the kernel stripped.
     pub(super) tag: Option<Tag>,
 }
 
-/// Receives frames without waiting, one into each set of vectors, and says how many. After fewer
-/// than there are vectors none may be left, or an error comes with the next call.
+/// Receives one frame into each set of vectors without blocking, and returns their number. A short
+/// count means that the socket is empty, or that the next call returns an error.
 ///
 /// # Errors
-///
-/// The kernel's; `EINVAL` if the virtio-net header can't describe a frame, which is lost then.
+/// The kernel's error; `EINVAL` if the virtio-net header can't describe a frame, which is lost
+/// then.
 #[inline]
 pub(super) fn receive(
     socket: BorrowedFd<'_>,
@@ -51,7 +51,7 @@ pub(super) fn receive(
     #[expect(clippy::cast_possible_truncation, reason = "at most `MESSAGES`")]
     let wanted = wanted as u32;
     // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are ours to write; each control buffer is
-    // as long as is said; all outlive the call.
+    // as long as its stated length; all outlive the call.
     let count = unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), wanted, flags, timeout) };
     let count = usize::try_from(count).map_err(|_| last_error())?;
     for ((received, message), control) in
@@ -62,17 +62,16 @@ pub(super) fn receive(
     Ok(count)
 }
 
-/// Sends messages without waiting, and says how many: those before the first that is refused.
+/// Sends messages without blocking, and returns the number sent before the first failure.
 ///
 /// # Errors
-///
-/// Why the first was refused.
+/// The kernel's error, if the first message fails.
 #[inline]
 pub(super) fn send(socket: BorrowedFd<'_>, slices: &[&[IoSlice<'_>]]) -> Result<usize, Errno> {
     let mut messages = [const { NO_MESSAGE }; MESSAGES];
     let wanted = slices.len().min(MESSAGES);
     for (message, slices) in messages.iter_mut().zip(slices) {
-        // The kernel only reads what a message that is sent points to.
+        // The kernel only reads these buffers.
         message.msg_hdr.msg_iov = slices.as_ptr().cast_mut().cast();
         message.msg_hdr.msg_iovlen = slices.len();
     }
@@ -110,8 +109,7 @@ impl Control {
         },
     };
 
-    /// The tag, if the kernel took one out; of an older kernel that does not say which kind, a
-    /// customer's.
+    /// The stripped VLAN tag, if any. Older kernels do not report the TPID; 802.1Q is assumed then.
     #[inline(always)]
     fn tag(&self) -> Option<Tag> {
         let libc::tpacket_auxdata { tp_status, tp_vlan_tci, tp_vlan_tpid, .. } = self.data;
@@ -125,11 +123,7 @@ impl Control {
     }
 }
 
-/// Takes the count of frames that found no room in the socket since the last call.
-///
-/// # Errors
-///
-/// The kernel's.
+/// Reads and resets the socket's drop counter.
 pub(super) fn take_drops(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
     let mut statistics = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
     // SAFETY: the struct is plain integers.
@@ -138,10 +132,6 @@ pub(super) fn take_drops(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
 }
 
 /// Sets an option of `SOL_PACKET` whose value is an int.
-///
-/// # Errors
-///
-/// The kernel's.
 pub(super) fn set_packet_option(
     socket: impl AsFd,
     option: c_int,
@@ -152,22 +142,14 @@ pub(super) fn set_packet_option(
 }
 
 /// Reads an option of `SOL_PACKET` whose value is an int.
-///
-/// # Errors
-///
-/// The kernel's.
 pub(super) fn packet_option(socket: impl AsFd, option: c_int) -> Result<c_int, Errno> {
     let mut value = 0;
-    // SAFETY: an int has no bytes that could be wrong.
+    // SAFETY: any bytes are a valid int.
     unsafe { get(socket, libc::SOL_PACKET, option, &mut value) }?;
     Ok(value)
 }
 
-/// Asks the device for frames that are not for its own address, until the socket goes.
-///
-/// # Errors
-///
-/// The kernel's.
+/// Requests promiscuous or all-multicast mode until the socket is closed.
 pub(super) fn add_membership(socket: impl AsFd, index: u32, kind: c_int) -> Result<(), Errno> {
     let request = libc::packet_mreq {
         mr_ifindex: index.cast_signed(),
@@ -175,15 +157,14 @@ pub(super) fn add_membership(socket: impl AsFd, index: u32, kind: c_int) -> Resu
         mr_alen: 0,
         mr_address: [0; 8],
     };
-    // SAFETY: the request holds no address of memory.
+    // SAFETY: the request holds no pointer.
     unsafe { set(socket, libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP, &request) }
 }
 
 /// Binds to the device with this index, for frames of all protocols.
 ///
 /// # Errors
-///
-/// The kernel's; `ENODEV` if there is no such device.
+/// The kernel's error; `ENODEV` if there is no such device.
 pub(super) fn bind(socket: impl AsFd, index: u32) -> Result<(), Errno> {
     let mut address = no_address();
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(|_| Errno::INVAL)?;
@@ -195,10 +176,6 @@ pub(super) fn bind(socket: impl AsFd, index: u32) -> Result<(), Errno> {
 }
 
 /// The index of the device that the socket is bound to; -1 once that is gone.
-///
-/// # Errors
-///
-/// The kernel's.
 pub(super) fn device_of(socket: impl AsFd) -> Result<i32, Errno> {
     let mut address = no_address();
     let (fd, mut len) = (socket.as_fd().as_raw_fd(), length_of(&address));
@@ -208,6 +185,6 @@ pub(super) fn device_of(socket: impl AsFd) -> Result<i32, Errno> {
 }
 
 fn no_address() -> sockaddr_ll {
-    // SAFETY: all zeroes is a value of this plain C struct.
+    // SAFETY: all zeroes are valid for this plain C struct.
     unsafe { std::mem::zeroed() }
 }

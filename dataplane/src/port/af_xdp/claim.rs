@@ -9,28 +9,28 @@ use crate::device::netlink::{self, Netlink};
 use crate::device::xdp::{self, Pins, Program};
 use crate::ids::PortId;
 
-/// Why a device can't be had.
+/// Why a device could not be claimed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
-    /// No device is called like this.
+    /// No device has this name.
     #[error("no device `{0}`")]
     NoDevice(String),
-    /// The kernel does not say which devices there are.
+    /// The device lookup failed.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
-    /// Nor how many queues this one has.
+    /// The device's queue count could not be read.
     #[error(transparent)]
     Queues(#[from] ethtool::Error),
-    /// No XDP program.
+    /// The XDP program could not be loaded, attached or detached.
     #[error(transparent)]
     Program(#[from] xdp::Error),
-    /// No AF_XDP socket.
+    /// An AF_XDP socket could not be opened.
     #[error(transparent)]
     Socket(#[from] Error),
 }
 
-/// An XDP program that gives all frames of a device to AF_XDP ports, one for each queue by which it
-/// receives. It stays attached until [`Claim::release`].
+/// An XDP program that redirects all frames of a device to AF_XDP ports, one per receive queue. It
+/// stays attached until [`Claim::release`].
 #[derive(Debug)]
 pub struct Claim {
     program: Program,
@@ -38,21 +38,20 @@ pub struct Claim {
     meters: Vec<Arc<Meter>>,
 }
 
-/// How a device is driven: where its program runs, and who moves the bytes.
+/// A device's XDP attach mode and AF_XDP copy mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Driven {
-    /// In the driver or in the kernel's stack.
+    /// The XDP attach mode.
     pub program: xdp::Mode,
-    /// The kernel or the device.
+    /// Copy or zero-copy.
     pub bytes: Mode,
 }
 
 impl Claim {
-    /// Takes the device `name` of the calling thread's namespace, as port `port`, with so many `frames`
-    /// that wait for arrivals at each queue. The ports are in the order of the queues.
+    /// Claims the device `name` in the calling thread's namespace as `port`, with `frames` in each
+    /// fill ring. Returns the ports in queue order.
     ///
     /// # Errors
-    ///
     /// [`ClaimError`]; nothing stays attached then.
     pub fn take(
         umem: &Umem,
@@ -78,21 +77,20 @@ impl Claim {
         Ok((Self { program, driven, meters }, ports))
     }
 
-    /// How the device is driven.
+    /// The device's attach mode and copy mode.
     pub fn driven(&self) -> Driven {
         self.driven
     }
 
-    /// Frames that arrived and that the kernel has lost, since nobody took them in time.
+    /// Received frames that the kernel dropped because the socket was not read in time.
     pub fn lost(&self) -> u64 {
         self.meters.iter().map(|meter| meter.read().lost()).sum()
     }
 
-    /// Gives the device back. To be called in its namespace.
+    /// Detaches the program. Call it in the device's namespace.
     ///
     /// # Errors
-    ///
-    /// [`ClaimError::Program`] if the program can't be taken off.
+    /// [`ClaimError::Program`] if the program cannot be detached.
     pub fn release(self) -> Result<(), ClaimError> {
         Ok(self.program.detach()?)
     }

@@ -4,15 +4,15 @@
 use crate::memory::Packet;
 use crate::offload::Checksum;
 
-/// Bytes of the metadata.
+/// The size of the metadata in bytes.
 pub(super) const METADATA: usize = 24;
 
-/// Completes the checksum (`XDP_TXMD_FLAGS_CHECKSUM`).
+/// Requests checksum offload (`XDP_TXMD_FLAGS_CHECKSUM`).
 const CHECKSUM: u64 = 1 << 1;
 
-/// Writes the request to complete the packet's partial checksum into its headroom. Answers false,
-/// and has written nothing, when the packet owes no checksum or the request can't be made: the
-/// field must lie in the `first` bytes of the frame, or the kernel would try again for ever.
+/// Writes a checksum offload request into the packet's headroom. Returns false and writes nothing
+/// if the checksum is not partial or the request is impossible: the field must be in the frame's
+/// `first` bytes, or the kernel retries for ever.
 #[inline]
 pub(super) fn request(packet: &mut Packet, first: usize) -> bool {
     let offload = packet.offload;

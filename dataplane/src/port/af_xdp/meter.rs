@@ -8,21 +8,20 @@ use rustix::net::sockopt;
 use super::socket::Ends;
 use crate::counters::Counter;
 
-/// Frames and events that the port's other counters don't have.
+/// An AF_XDP socket's statistics, beyond the port's counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Statistics {
-    /// Frames lost because no frame was in the fill ring, or a piece of one could not be had.
+    /// Frames dropped because the fill ring had too few buffers.
     pub rx_dropped: u64,
     /// Frames lost because the receive ring was full.
     pub rx_ring_full: u64,
     /// Times that the kernel found the fill ring empty.
     pub fill_ring_empty: u64,
-    /// Sent frames that the kernel found invalid: none, unless heddle is wrong.
+    /// Transmit descriptors that the kernel rejected. Nonzero indicates a bug in heddle.
     pub tx_invalid: u64,
-    /// Addresses that the kernel returned and that were not lent to this socket: none.
+    /// Addresses that the kernel returned but that were not lent to this socket. Normally zero.
     pub foreign: u64,
-    /// Frames that could not be had back when the port was closed, since the device may still
-    /// use them.
+    /// Frames that were not reclaimed when the port closed, since the device may still use them.
     pub quarantined: u64,
 }
 
@@ -33,7 +32,7 @@ impl Statistics {
     }
 }
 
-/// The statistics of one socket. They stay as they were when it is closed.
+/// A handle to one socket's statistics, which keeps the last values after the socket is closed.
 #[derive(Debug)]
 pub struct Meter {
     source: Mutex<Source>,
@@ -43,7 +42,7 @@ pub struct Meter {
 
 #[derive(Debug)]
 enum Source {
-    /// The lock is held while the socket is asked, so that a reader can't keep it from closing.
+    /// The lock is held during a query, so that a reader cannot keep the socket open.
     Open(Arc<Ends>),
     Closed(Statistics),
 }
@@ -54,7 +53,7 @@ impl Meter {
         Self { source, foreign: Counter::default(), quarantined: Counter::default() }
     }
 
-    /// The statistics as they are now; one system call while the port is open.
+    /// The current statistics. While the port is open, this queries the kernel.
     pub fn read(&self) -> Statistics {
         let kernel = match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {
             Source::Open(ends) => ask(ends),
@@ -69,7 +68,7 @@ impl Meter {
         matches!(*self.source.lock().unwrap_or_else(PoisonError::into_inner), Source::Open(_))
     }
 
-    /// A copy of the socket that receives, while the port is open.
+    /// A duplicate of the receive socket, while the port is open.
     pub fn socket(&self) -> Option<OwnedFd> {
         match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {
             Source::Open(ends) => ends.receive.try_clone().ok(),
@@ -77,7 +76,7 @@ impl Meter {
         }
     }
 
-    /// Lets go of the socket.
+    /// Saves the final statistics, and releases the sockets.
     pub(super) fn close(&self) {
         let mut source = self.source.lock().unwrap_or_else(PoisonError::into_inner);
         if let Source::Open(ends) = &*source {
@@ -86,16 +85,16 @@ impl Meter {
     }
 }
 
-/// What the kernel says of both sockets.
+/// The kernel's statistics of both sockets.
 fn ask(ends: &Ends) -> Statistics {
     let sent = sockopt::xdp_statistics(&ends.send);
     let tx_invalid = sent.map_or(0, |sent| sent.tx_invalid_descs);
     Statistics { tx_invalid, ..ask_receiver(ends) }
 }
 
-/// What it says of arrivals.
+/// The kernel's statistics of the receive socket.
 pub(super) fn ask_receiver(ends: &Ends) -> Statistics {
-    // A bound socket is never refused; if it were, zeroes would be as good as nothing.
+    // This cannot fail on a bound socket.
     let Ok(kernel) = sockopt::xdp_statistics(&ends.receive) else { return Statistics::default() };
     Statistics {
         rx_dropped: kernel.rx_dropped,

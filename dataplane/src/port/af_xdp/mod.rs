@@ -3,10 +3,10 @@
 //! The arena is registered with the kernel, so frames are received into its slots and sent from
 //! them. Most devices copy between their own buffers and ours; a few drivers (zero-copy) do not.
 //!
-//! A queue has two sockets, of which one receives and the other sends, and four rings. Free frames
-//! go to the kernel by the *fill* ring and come back with a frame in them by the *receive* ring;
-//! frames to be sent go by the *transmit* ring and come back by the *completion* ring. What the
-//! kernel has is on a [ledger](Ledger)'s account of this queue.
+//! A queue has a receive socket, a transmit socket and four rings. Free frames go to the kernel on
+//! the *fill* ring and return on the *receive* ring; outgoing frames go on the *transmit* ring and
+//! return on the *completion* ring. The [ledger](Ledger) records which frames the kernel holds for
+//! this queue.
 //!
 //! Veths and paravirtual devices deliver [partial](crate::wire::partial) checksums, and AF_XDP does
 //! not report that. Queues in copy mode look for them; zero-copy drivers deliver none.
@@ -51,10 +51,10 @@ const TRANSMIT: u32 = 1024;
 /// sockets.
 const DROP_POLL_FRAMES: usize = 64;
 
-/// The largest fill ring that makes sense, in slots.
+/// The maximum size of a fill ring, in slots.
 const MAX_FILL_FRAMES: u32 = 1 << 15;
 
-/// How long a closing port waits for the device to finish what it sends.
+/// How long a closing port waits for pending transmissions.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// One queue of a device.
@@ -66,15 +66,15 @@ pub struct Queue {
     pub number: u32,
 }
 
-/// Why there is no socket.
+/// An AF_XDP socket could not be opened.
 #[derive(Debug, Error)]
 #[error("AF_XDP on queue {} of device {}: {step}: {source}", queue.number, queue.device)]
 pub struct Error {
     /// The queue.
     pub queue: Queue,
-    /// What was tried.
+    /// The operation that failed.
     pub step: &'static str,
-    /// The kernel's answer: `EBUSY` when another socket has the queue.
+    /// The kernel's error: `EBUSY` if another socket has the queue.
     pub source: Errno,
 }
 
@@ -85,35 +85,35 @@ impl Error {
     }
 }
 
-/// Who sends at the other end.
+/// The kind of link behind the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Peer {
-    /// A kernel at the other end of a veth, which copies what it is sent at once.
+    /// A veth, which copies transmitted frames at once.
     Veth,
-    /// A wire: the device may read a frame after it was sent.
+    /// A NIC, which may read a frame after the send call has returned.
     Wire,
 }
 
-/// How a port is to be opened.
+/// The settings for opening a port.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     /// The port's number.
     pub port: PortId,
     /// The queue.
     pub queue: Queue,
-    /// Frames that wait for arrivals, at most 32,768: what the port holds while it is idle, and
-    /// the longest burst that it survives while its worker looks elsewhere.
+    /// Frames in the fill ring, at most 32,768. An idle port holds this many, and absorbs a burst
+    /// of this size while its worker is busy.
     pub frames: u32,
-    /// Who sends.
+    /// The kind of link.
     pub peer: Peer,
 }
 
-/// Who moves the bytes.
+/// The copy mode of an AF_XDP socket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
-    /// The kernel copies between the device's memory and ours.
+    /// The kernel copies between the device's buffers and the UMEM.
     Copy,
-    /// The device uses our memory.
+    /// The device reads and writes the UMEM directly.
     ZeroCopy,
 }
 
@@ -126,10 +126,10 @@ impl fmt::Display for Mode {
     }
 }
 
-/// How the sockets of a device that registers the packet memory for itself are bound.
+/// The bind options for a device with its own UMEM registration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Binding {
-    /// Who moves the bytes. Zero-copy needs the XDP program in driver mode.
+    /// The copy mode. Zero-copy needs the XDP program in driver mode.
     pub mode: Mode,
     /// Whether a frame may span several buffers (`XDP_USE_SG`, Linux 6.6). Few drivers support that
     /// in zero-copy mode.
@@ -137,7 +137,7 @@ pub struct Binding {
 }
 
 impl Binding {
-    /// All of them, the best first. The kernel rejects those that it or the driver lacks.
+    /// All bindings, in order of preference. The kernel rejects those that it or the driver lacks.
     pub const ALL: [Self; 4] = [
         Self { mode: Mode::ZeroCopy, multi_buffer: true },
         Self { mode: Mode::ZeroCopy, multi_buffer: false },
@@ -163,7 +163,7 @@ impl Binding {
     }
 }
 
-/// One queue of a device, by AF_XDP.
+/// The AF_XDP port on one queue of a device.
 ///
 /// It receives once its socket is in the map of the device's XDP program, and a worker has supplied the
 /// kernel with frames, by [`AfXdp::fill`] or the first [`Port::receive`].
@@ -176,20 +176,20 @@ pub struct AfXdp {
     borrower: Borrower,
     peer: Peer,
     sizes: Sizes,
-    /// Frames that the kernel is to have for arrivals.
+    /// The target number of frames on the fill ring.
     depth: u32,
-    /// Those that it has.
+    /// The number of frames that are lent for receiving.
     filled: u32,
-    /// Packets that were handed over and have not come back.
+    /// Transmitted packets that have not completed.
     unfinished: u32,
-    /// A frame of which more is to come.
+    /// A multi-buffer frame that is being reassembled.
     chain: Option<Chain>,
-    /// Frames received since the kernel was last asked how many it has lost.
+    /// Frames received since the kernel's drop counter was last read.
     unaudited: usize,
-    /// Those that are counted.
+    /// The value of that counter at the last read.
     lost: u64,
     meter: Arc<Meter>,
-    /// Whether another process has the rings, and the frames in them.
+    /// Whether another process has the rings and their frames.
     is_lent: bool,
 }
 
@@ -199,11 +199,10 @@ impl AfXdp {
     /// How many [parameters](Port::parameters) a queue has.
     pub const PARAMETERS: usize = 5;
 
-    /// A port in copy mode, which every device can do, over memory that all such ports share. To
-    /// be called in the device's namespace, with the device's XDP program attached.
+    /// Opens a port in copy mode, which every device supports, on the shared UMEM. Call it in the
+    /// device's namespace, with the XDP program attached.
     ///
     /// # Errors
-    ///
     /// [`struct@Error`] of the step that the kernel refuses.
     pub fn open(umem: &Umem, settings: Settings) -> Result<Self, Error> {
         let memory = Memory::Shared(umem.anchor());
@@ -211,11 +210,10 @@ impl AfXdp {
         Ok(Self::over(socket, umem.layout(), Arc::clone(umem.ledger()), settings))
     }
 
-    /// Ports on queues of a device that may do without copies, which registers the memory for
-    /// itself: zero-copy where its driver can, else copy mode. To be called as [`AfXdp::open`].
+    /// Opens ports on a device's queues with their own UMEM registration: in zero-copy mode if the
+    /// driver supports it, otherwise in copy mode. Call it like [`AfXdp::open`].
     ///
     /// # Errors
-    ///
     /// [`struct@Error`] of the step that the kernel refuses; nothing stays open.
     pub fn open_native(ledger: &Arc<Ledger>, queues: &[Settings]) -> Result<Vec<Self>, Error> {
         let Some((&first, others)) = queues.split_first() else { return Ok(Vec::new()) };
@@ -228,11 +226,10 @@ impl AfXdp {
         Ok([first].into_iter().chain(others).collect())
     }
 
-    /// The first port of a device that registers the memory for itself. To be called as
+    /// Opens the first port of a device with its own UMEM registration. Call it like
     /// [`AfXdp::open`].
     ///
     /// # Errors
-    ///
     /// [`struct@Error`] of the step that the kernel refuses: `bind`, if it or the driver lacks
     /// this binding.
     pub fn open_bound(
@@ -246,11 +243,10 @@ impl AfXdp {
         Ok(Self::over(socket, layout, Arc::clone(ledger), settings))
     }
 
-    /// A port on another queue of the same device, with this one's registration and binding. To be
-    /// called as [`AfXdp::open`].
+    /// A port on another queue of the same device, with this one's registration and binding. Call
+    /// it like [`AfXdp::open`].
     ///
     /// # Errors
-    ///
     /// [`struct@Error`] of the step that the kernel refuses.
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
         let memory = Memory::Shared(self.socket());
@@ -259,17 +255,16 @@ impl AfXdp {
     }
 
     /// Whether the driver accepts a zero-copy socket on a queue: for kernels before 6.3, which do
-    /// not report it. A driver that does restarts the queue. To be called in the device's namespace.
+    /// not report it. A driver that does restarts the queue. Call it in the device's namespace.
     pub fn probe_zero_copy(ledger: &Ledger, queue: Queue) -> bool {
         let binding = Binding { mode: Mode::ZeroCopy, multi_buffer: false };
         socket::anchor(queue, Layout::NATIVE.registration(ledger), binding.flags()).is_ok()
     }
 
-    /// The queue that another process has opened on this memory, by its [descriptors](Port::descriptors) and
-    /// [parameters](Port::parameters). It is to be used after [`Port::resume`].
+    /// Adopts another process's queue on this memory, from its [descriptors](Port::descriptors) and
+    /// [parameters](Port::parameters). Call [`Port::resume`] before using it.
     ///
     /// # Errors
-    ///
     /// [`struct@Error`] if something is missing, or the kernel refuses to map the rings.
     pub fn take_over(
         ledger: &Arc<Ledger>,
@@ -291,9 +286,9 @@ impl AfXdp {
         Ok(Self { borrower, sizes, lost, is_lent: true, ..this })
     }
 
-    /// Takes home the frames of queues that another process has had, by their
-    /// [parameters](Port::parameters), when nobody has their sockets any more. What a device may use
-    /// by itself stays lent: see [`Port::close`].
+    /// Reclaims the frames of another process's queues, given their [parameters](Port::parameters),
+    /// after their sockets are closed. Frames that a device may still access stay lent: see
+    /// [`Port::close`].
     pub fn forsake(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
         for queue in parameters.as_chunks::<{ Self::PARAMETERS }>().0 {
             let [.., layout] = *queue;
@@ -304,9 +299,9 @@ impl AfXdp {
         }
     }
 
-    /// Takes home all frames that a closed queue with these [parameters](Port::parameters) still
-    /// has on loan. The kernel must have released its sockets, which is certain once another socket
-    /// has been bound to the same queue of the device.
+    /// Reclaims all frames that a closed queue with these [parameters](Port::parameters) still has
+    /// on loan. The kernel must have released its sockets, which is certain once another socket has
+    /// been bound to the same queue of the device.
     pub fn reclaim(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
         let Some(&borrower) = parameters.first() else { return };
         let mut borrower = ledger.borrower_again(borrower);
@@ -335,7 +330,7 @@ impl AfXdp {
         }
     }
 
-    /// Supplies the kernel with frames for arrivals: what comes from then on waits for its worker, of whose pool they are.
+    /// Populates the fill ring from the worker's pool, so that arriving frames are queued for it.
     pub fn fill(&mut self, pool: &mut Pool) {
         self.refill(pool);
     }
@@ -345,27 +340,27 @@ impl AfXdp {
         self.socket.ends.receive.as_fd()
     }
 
-    /// Who moves the bytes.
+    /// The copy mode.
     pub fn mode(&self) -> Mode {
         if self.socket.zero_copy { Mode::ZeroCopy } else { Mode::Copy }
     }
 
-    /// How it is bound.
+    /// The bind options.
     pub fn binding(&self) -> Binding {
         Binding { mode: self.mode(), multi_buffer: self.layout.pieces }
     }
 
-    /// Frames that it holds for arrivals.
+    /// The target number of frames on the fill ring.
     pub fn depth(&self) -> u32 {
         self.depth
     }
 
-    /// What the kernel counts, for control.
+    /// The handle to the kernel's statistics.
     pub fn meter(&self) -> &Arc<Meter> {
         &self.meter
     }
 
-    /// Counts the frames that the kernel has lost since it was last asked.
+    /// Counts the frames that the kernel has dropped since the last call.
     fn audit(&mut self, counters: &PortCounters) {
         let lost = meter::ask_receiver(&self.socket.ends).lost();
         let new = lost.saturating_sub(self.lost);
@@ -373,7 +368,7 @@ impl AfXdp {
         (self.lost, self.unaudited) = (self.lost.max(lost), 0);
     }
 
-    /// Has the kernel send what it still can, and takes back what it is done with.
+    /// Transmits pending descriptors and reclaims completions, for at most [`CLOSE_TIMEOUT`].
     fn drain(&mut self, frames: &mut Vec<Frame>) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         let mut give = |frame| frames.push(frame);
@@ -424,8 +419,8 @@ impl Port for AfXdp {
         vec![self.socket()]
     }
 
-    /// The rest of a frame of which a part has come: the kernel has written all of it at once. Whole frames are still in
-    /// the ring, and stay there.
+    /// Receives the rest of a partly received multi-buffer frame, which the kernel has written at
+    /// once. Whole frames stay in the ring.
     fn leftover(
         &mut self,
         pool: &mut Pool,
@@ -436,13 +431,12 @@ impl Port for AfXdp {
         while self.chain.is_some() && self.take(pool, batch, 1, counters) {}
     }
 
-    /// The two sockets: what receives comes first.
+    /// The receive socket, then the transmit socket.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         vec![self.socket(), self.socket.ends.send.as_fd()]
     }
 
-    /// The account on the ledger, the frames for arrivals, the slots of both pairs of rings, and how the memory is
-    /// registered.
+    /// The borrower ID, the fill depth, the receive and transmit ring sizes, and the UMEM layout.
     fn parameters(&self) -> Vec<u64> {
         let Sizes { receive, transmit } = self.sizes;
         let [depth, receive, transmit] = [self.depth, receive, transmit].map(u64::from);
@@ -453,20 +447,20 @@ impl Port for AfXdp {
         self.is_lent = false;
         self.socket.catch_up();
         [self.filled, self.unfinished] = lent.of(&self.borrower);
-        // What was written for the kernel, and not taken by it yet.
+        // Transmits descriptors that the previous process left in the ring.
         self.kick(&mut { KICKS }, &mut |frame| pool.give(frame));
     }
 
-    /// Closes the sockets and takes back what is safe to have.
+    /// Closes the sockets, and reclaims the frames that the kernel no longer uses.
     ///
-    /// In copy mode nothing touches the memory once they are closed: arrivals are copied while one
-    /// is bound, and its close waits until the last one is over (`xsk_unbind_dev`). What is sent is copied when the kernel takes the descriptor, but for a few devices whose packets
-    /// refer to our pages until they have left (`IFF_TX_SKB_NO_LINEAR`); a veth is none of them.
-    /// A zero-copy driver uses our memory until the kernel has got round to telling it. So behind
-    /// a [`Peer::Veth`] all frames come home; of other ports in copy mode, all but those that the
-    /// device has begun to send and not finished; of zero-copy ports, those that have come back by
-    /// themselves. The rest stays lent and is counted, until [`AfXdp::reclaim`]. Of a queue that another process still has,
-    /// nothing is touched.
+    /// In copy mode, closing waits for the last receive copy (`xsk_unbind_dev`). Transmitted frames
+    /// are copied when the kernel takes the descriptor, except on a few devices that refer to the
+    /// UMEM's pages until completion (`IFF_TX_SKB_NO_LINEAR`); a veth is not one of them. A
+    /// zero-copy driver uses the UMEM until the kernel asynchronously releases the socket.
+    ///
+    /// So a [`Peer::Veth`] port reclaims all frames, another copy-mode port all but those in
+    /// transmission, and a zero-copy port only completed ones. The rest stays lent and is counted,
+    /// until [`AfXdp::reclaim`]. A queue that another process still has is left untouched.
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
         if self.is_lent {
             self.meter.close();
@@ -500,7 +494,7 @@ impl Sizes {
     }
 }
 
-/// Whether an error means that the device is gone: its sockets are unbound then, for good.
+/// Whether an error means that the device is gone, which unbinds its sockets permanently.
 fn is_gone(error: Errno) -> bool {
     matches!(error, Errno::NXIO | Errno::NODEV | Errno::BADF)
 }

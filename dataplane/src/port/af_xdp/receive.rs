@@ -13,23 +13,23 @@ use crate::port::ReceiveStatus;
 use crate::sync::Ordering;
 use crate::wire::partial;
 
-/// Says that the frame goes on in the next descriptor (`XDP_PKT_CONTD`).
+/// The frame continues in the next descriptor (`XDP_PKT_CONTD`).
 pub(super) const CONTINUES: u32 = 1;
 
-/// In an address, where the bytes to be added to it begin (`XSK_UNALIGNED_BUF_OFFSET_SHIFT`).
+/// The position of the offset within an unaligned address (`XSK_UNALIGNED_BUF_OFFSET_SHIFT`).
 const OFFSET_SHIFT: u32 = 48;
 
-/// A frame of several pieces, of which some have come.
+/// The reassembly state of a multi-buffer frame.
 #[derive(Debug)]
 pub(super) enum Chain {
-    /// They were copied here.
+    /// The buffers received so far, copied into one packet.
     Landed(Packet),
-    /// The frame is lost, for this reason; the rest of it is still to come.
+    /// The frame is dropped for this reason; its remaining buffers are discarded.
     Lost(Reason),
 }
 
 impl AfXdp {
-    /// Takes up to `budget` descriptors. Answers whether there were any.
+    /// Receives up to `budget` descriptors. Returns whether there were any.
     pub(super) fn take(
         &mut self,
         pool: &mut Pool,
@@ -43,7 +43,7 @@ impl AfXdp {
             let piece = self.socket.rx.pop(Descriptor::load);
             let Some(packet) = self.land(piece, pool) else { continue };
             let continues = piece.options & CONTINUES != 0;
-            // The kernel fills chunks to their end; what lacks the tailroom moves, too.
+            // The kernel fills chunks to their end, so a frame without tailroom is copied too.
             if continues || self.chain.is_some() || packet.capacity() < packet.len() + TAILROOM {
                 self.chain(packet, continues, pool, batch, counters);
             } else {
@@ -54,7 +54,7 @@ impl AfXdp {
         ready > 0
     }
 
-    /// Puts frames into the fill ring until as many as were asked for are in the kernel's hands.
+    /// Tops up the fill ring to its target depth.
     pub(super) fn refill(&mut self, pool: &mut Pool) {
         let wanted = self.depth.saturating_sub(self.filled);
         let wanted = wanted.min(self.socket.fill.free(wanted));
@@ -63,7 +63,7 @@ impl AfXdp {
             let Some(frame) = pool.take(Size::Small) else { break };
             match self.ledger.lend(frame, &mut self.borrower, Purpose::Fill, 1) {
                 Ok(at) => self.socket.fill.push(|slot| slot.store(at as u64, Ordering::Relaxed)),
-                // Never: worker and ledger have the same arena.
+                // Unreachable: the worker and the ledger have the same arena.
                 Err(frame) => {
                     pool.give(frame);
                     break;
@@ -77,19 +77,19 @@ impl AfXdp {
         }
     }
 
-    /// Looks after an empty ring: the call makes a zero-copy driver look at the fill ring again,
-    /// and tells whether the device is still there, which nothing else does.
+    /// Polls the socket when the ring is empty. This makes a zero-copy driver check the fill ring,
+    /// and is the only way to detect that the device is gone.
     pub(super) fn look(&mut self) -> ReceiveStatus {
         let mut nothing = [0; 0];
         match rustix::net::recv(self.socket(), &mut nothing, RecvFlags::DONTWAIT) {
             Err(error) if is_gone(error) => ReceiveStatus::Gone,
             Err(Errno::INTR) => ReceiveStatus::More,
-            // Also when the device is down: it may come up again.
+            // This includes a device that is down, which may come up again.
             _ => ReceiveStatus::Empty,
         }
     }
 
-    /// The packet in one descriptor, in the frame that was lent for it.
+    /// Reclaims a descriptor's frame, and makes it a packet.
     #[inline(always)]
     fn land(&mut self, piece: Piece, pool: &mut Pool) -> Option<Packet> {
         let at = (piece.address & ((1 << OFFSET_SHIFT) - 1)) + (piece.address >> OFFSET_SHIFT);
@@ -108,7 +108,8 @@ impl AfXdp {
         None
     }
 
-    /// Adds a piece to the frame that it is part of, and finishes that with its last one.
+    /// Appends a buffer to the frame under reassembly, and delivers the frame after its last
+    /// buffer.
     #[cold]
     #[inline(never)]
     fn chain(
@@ -132,7 +133,7 @@ impl AfXdp {
         }
     }
 
-    /// A whole frame, with what is known of its checksum.
+    /// Detects a partial checksum, and sets the packet's offload state.
     #[inline(always)]
     fn known(&self, mut packet: Packet) -> Packet {
         if self.socket.zero_copy {
@@ -158,7 +159,7 @@ impl Chain {
         Self::Lost(drops::OVERSIZED)
     }
 
-    /// Ends it; the answer is what it has.
+    /// Ends the reassembly, and returns its frame.
     pub(super) fn abandon(self) -> Option<Frame> {
         match self {
             Self::Landed(packet) => Some(packet.into_frame()),

@@ -1,22 +1,21 @@
 //! The four rings of an AF_XDP socket: a power of two of slots, one producer, one consumer, one of
 //! them the kernel (`linux/if_xdp.h`, `net/xdp/xsk_queue.h`).
 //!
-//! Indices count without end and wrap at 32 bits; the slot is the index modulo the size. Each side
-//! keeps its own index and looks at the other's only when what it knew is used up. The lines that
-//! must not swap:
+//! Indices increase and wrap at 32 bits; the slot is the index modulo the size. Each side caches
+//! the other's index, and reloads it only when the cached range is used up. The lines that must not
+//! swap:
 //!
 //! - a producer writes slots *before* it stores its index (release), a consumer loads that index
 //!   (acquire) *before* it reads them;
 //! - a consumer reads slots *before* it stores its index (release), a producer loads that index
 //!   (acquire) *before* it writes them again.
 //!
-//! Everything here is atomics behind shared references, over whatever memory a [`Backing`] has:
-//! the kernel's pages, or the heap in tests. What the other side stores is not trusted: an index
-//! that is too far ahead counts as a full ring.
+//! All accesses are atomic, on the memory of a [`Backing`]: the kernel's pages, or the heap in
+//! tests. The other side is not trusted: an index that is too far ahead counts as a full ring.
 
 use crate::sync::{AtomicU32, AtomicU64, Ordering};
 
-/// Says that the kernel does not look by itself (`XDP_RING_NEED_WAKEUP`).
+/// The kernel needs a system call to process the ring (`XDP_RING_NEED_WAKEUP`).
 const NEED_WAKEUP: u32 = 1;
 
 /// A frame in the receive or transmit ring (`struct xdp_desc`), in host order.
@@ -31,9 +30,9 @@ pub(super) struct Descriptor {
 /// The contents of a [`Descriptor`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Piece {
-    /// Bytes from the start of the packet memory; in the upper 16 bits, bytes to be added to it.
+    /// The byte offset in the UMEM; the upper 16 bits hold a further offset.
     pub(super) address: u64,
-    /// Bytes.
+    /// The length in bytes.
     pub(super) length: u32,
     /// `XDP_PKT_CONTD`, `XDP_TX_METADATA`.
     pub(super) options: u32,
@@ -57,7 +56,7 @@ impl Descriptor {
     }
 }
 
-/// What a ring consists of; the number of slots is a power of two.
+/// A view of a ring. The number of slots is a power of two.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ring<'a, T> {
     pub(super) producer: &'a AtomicU32,
@@ -69,7 +68,7 @@ pub(super) struct Ring<'a, T> {
 impl<'a, T> Ring<'a, T> {
     #[inline(always)]
     fn slot(&self, index: u32) -> &'a T {
-        // Widening; the mask of a power of two keeps it inside.
+        // The size is a power of two, so the mask keeps the index in bounds.
         &self.slots[index as usize & (self.slots.len() - 1)]
     }
 
@@ -81,39 +80,38 @@ impl<'a, T> Ring<'a, T> {
     }
 }
 
-/// Memory with a ring in it, that of one side.
+/// The memory that holds a ring.
 pub(super) trait Backing {
-    /// What a slot is.
     type Slot;
 
-    /// The ring.
     fn ring(&self) -> Ring<'_, Self::Slot>;
 }
 
-/// The side that fills a ring: ours of the fill and the transmit ring.
+/// The producer side of a ring. heddle produces on the fill and transmit rings.
 #[derive(Debug)]
 pub(super) struct Producer<B> {
     backing: B,
     /// The next index to write, not yet published.
     next: u32,
-    /// As far as may be written: the consumer's index, when we last looked, plus the size.
+    /// The end of the writable range: the consumer's cached index plus the size.
     limit: u32,
 }
 
 impl<B: Backing> Producer<B> {
-    /// Over a ring that nobody has used.
+    /// A producer for an unused ring.
     pub(super) fn new(backing: B) -> Self {
         let limit = backing.ring().size();
         Self { backing, next: 0, limit }
     }
 
-    /// Goes on where another process that had this side has come to.
+    /// Reloads this side's index after another process has used the ring.
     pub(super) fn catch_up(&mut self) {
         self.next = self.backing.ring().producer.load(Ordering::Acquire);
         self.limit = self.next;
     }
 
-    /// How many slots are free; looks at the consumer only if fewer than `wanted` are known of.
+    /// The number of free slots. Reloads the consumer's index only if fewer than `wanted` are
+    /// known.
     #[inline(always)]
     pub(super) fn free(&mut self, wanted: u32) -> u32 {
         let known = self.limit.wrapping_sub(self.next);
@@ -129,7 +127,7 @@ impl<B: Backing> Producer<B> {
         free
     }
 
-    /// Writes the next slot, of which [`Producer::free`] has said that it is free.
+    /// Writes the next slot, which [`Producer::free`] must have reported as free.
     #[inline(always)]
     pub(super) fn push(&mut self, write: impl FnOnce(&B::Slot)) {
         debug_assert!(self.limit != self.next, "no slot is free");
@@ -151,44 +149,45 @@ impl<B: Backing> Producer<B> {
         used.min(ring.size())
     }
 
-    /// What is in the published slots that the consumer has not taken: of use only while nothing
-    /// makes it take them.
+    /// Reads the published slots that the consumer has not taken. Valid only while the consumer is
+    /// stopped.
     pub(super) fn unconsumed<R>(&self, read: impl Fn(&B::Slot) -> R) -> Vec<R> {
         let ring = self.backing.ring();
         let waiting = self.waiting();
         (1..=waiting).rev().map(|back| read(ring.slot(self.next.wrapping_sub(back)))).collect()
     }
 
-    /// Whether the kernel wants to be told of what was published.
+    /// Whether the kernel needs a system call to see published slots.
     #[inline(always)]
     pub(super) fn needs_wakeup(&self) -> bool {
         self.backing.ring().flags.load(Ordering::Relaxed) & NEED_WAKEUP != 0
     }
 }
 
-/// The side that empties a ring: ours of the receive and the completion ring.
+/// The consumer side of a ring. heddle consumes the receive and completion rings.
 #[derive(Debug)]
 pub(super) struct Consumer<B> {
     backing: B,
     /// The next index to read, not yet released.
     next: u32,
-    /// As far as may be read: the producer's index when we last looked.
+    /// The end of the readable range: the producer's cached index.
     limit: u32,
 }
 
 impl<B: Backing> Consumer<B> {
-    /// Over a ring that nobody has used.
+    /// A consumer for an unused ring.
     pub(super) fn new(backing: B) -> Self {
         Self { backing, next: 0, limit: 0 }
     }
 
-    /// Goes on where another process that had this side has come to.
+    /// Reloads this side's index after another process has used the ring.
     pub(super) fn catch_up(&mut self) {
         self.next = self.backing.ring().consumer.load(Ordering::Acquire);
         self.limit = self.next;
     }
 
-    /// How many slots can be read; looks at the producer only if fewer than `wanted` are known of.
+    /// The number of readable slots. Reloads the producer's index only if fewer than `wanted` are
+    /// known.
     #[inline(always)]
     pub(super) fn ready(&mut self, wanted: u32) -> u32 {
         let known = self.limit.wrapping_sub(self.next);
@@ -203,7 +202,7 @@ impl<B: Backing> Consumer<B> {
         ready
     }
 
-    /// Reads the next slot, of which [`Consumer::ready`] has said that it can be read.
+    /// Reads the next slot, which [`Consumer::ready`] must have reported as readable.
     #[inline(always)]
     pub(super) fn pop<R>(&mut self, read: impl FnOnce(&B::Slot) -> R) -> R {
         debug_assert!(self.limit != self.next, "no slot is ready");
@@ -265,8 +264,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// In bursts of any size, also across the wrap of the index: what goes in comes out, in
-        /// order, once, and the ring never holds more than its size.
+        /// For bursts of any size and across the index wrap, each value is consumed once and in
+        /// order, and the ring never exceeds its size.
         #[test]
         fn what_is_produced_is_consumed_in_order(
             bursts in prop::collection::vec((0u32..67, 0u32..67), 1..257),
@@ -292,7 +291,6 @@ mod tests {
             }
         }
 
-        /// Whoever takes a side over sees what is there, in order, and no more.
         #[test]
         fn a_side_goes_on_where_another_has_come_to(
             (written, read, more) in (0u64..=64, 0u64..=64, 0u64..=64), start in any::<u32>(),
@@ -324,7 +322,6 @@ mod tests {
             }
         }
 
-        /// Whatever the other side stores, no more than the ring is believed.
         #[test]
         fn indices_that_make_no_sense_are_bounded(theirs in any::<u32>()) {
             let heap = Heap::new(64);

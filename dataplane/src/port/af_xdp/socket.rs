@@ -20,49 +20,48 @@ use super::{Error, Queue};
 use crate::sockopt::set;
 use crate::sync::{AtomicU32, AtomicU64};
 
-/// Descriptors that one call sends, where the kernel lets us choose (6.17 and later): a batch.
+/// Descriptors per send call, one batch, on kernels that make it configurable (6.17 and later).
 const TX_BUDGET: u32 = 256;
 const XDP_MAX_TX_SKB_BUDGET: libc::c_int = 9;
 
-/// Bytes that may wait in sent packets that the device still has. The kernel's default holds
-/// fewer than a batch of full frames.
+/// The send buffer's size in bytes. The kernel's default holds less than a batch of full frames.
 const SEND_BUFFER: usize = 4 << 20;
 
 /// Sizes of a socket's rings, in slots: powers of two.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sizes {
-    /// Of the receive and the fill ring.
+    /// The size of the receive and fill rings.
     pub(super) receive: u32,
-    /// Of the transmit and the completion ring.
+    /// The size of the transmit and completion rings.
     pub(super) transmit: u32,
 }
 
-/// Where a socket's packet memory is registered.
+/// The UMEM registration that a socket uses.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Memory<'a> {
-    /// By this socket itself, with these flags of the bind.
+    /// Its own, with these bind flags.
     Own(XdpUmemReg, SocketAddrXdpFlags),
-    /// By another socket, which is bound and lends its flags.
+    /// That of another bound socket, whose flags it inherits.
     Shared(BorrowedFd<'a>),
 }
 
 /// The descriptors of a queue's two sockets.
 ///
-/// Each time that a sent packet has left, the kernel tells those who watch the socket that it came
-/// from. A worker watches for arrivals, and so would pay for that with every packet; nobody
-/// watches what only sends.
+/// Each transmit completion wakes the pollers of the sending socket. A worker polls for received
+/// frames and would pay for that on every packet, so a separate socket, which is not polled,
+/// transmits.
 #[derive(Debug)]
 pub(super) struct Ends {
-    /// What receives, has the memory's rings, and is watched.
+    /// The receive socket, which has the fill and completion rings and is polled.
     pub(super) receive: OwnedFd,
-    /// What sends.
+    /// The transmit socket.
     pub(super) send: OwnedFd,
 }
 
 /// Two sockets bound to the same queue, with their rings.
 ///
-/// The rings are declared first: a mapping holds the socket, and with it the queue, so all have to
-/// go before the descriptor does.
+/// The rings are declared first: a mapping keeps the socket, and so the queue, in use, and must be
+/// dropped before the descriptor.
 #[derive(Debug)]
 pub(super) struct Socket {
     pub(super) rx: Consumer<Mapping<Descriptor>>,
@@ -94,13 +93,13 @@ impl Socket {
         socket.tuned().map_err(failed("XDP_OPTIONS"))
     }
 
-    /// Sockets that another process has bound, with rings of these sizes. To be used after
-    /// [`Socket::catch_up`].
+    /// Adopts another process's sockets with these ring sizes. Call [`Socket::catch_up`] before
+    /// using them.
     pub(super) fn take_over(ends: Ends, sizes: Sizes) -> Result<Self, Errno> {
         Self::map(ends, sizes)?.known()
     }
 
-    /// Goes on where another process that had the rings has come to.
+    /// Reloads the ring indices after another process has used the rings.
     pub(super) fn catch_up(&mut self) {
         self.rx.catch_up();
         self.tx.catch_up();
@@ -123,17 +122,17 @@ impl Socket {
         })
     }
 
-    /// Sets what may be set, and reads back what the device does.
+    /// Sets the optional socket options, and reads the copy mode.
     fn tuned(self) -> Result<Self, Errno> {
-        // Older kernels have no such option, and 32 as the only value.
+        // Older kernels lack the option, and use 32.
+        //
         // SAFETY: the value holds no address.
         let _ = unsafe { set(&self.ends.send, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
-        // Without the right to it the default stays, and longer batches take more calls.
+        // Without the privilege the default stays, and long batches take more calls.
         let _ = sockopt::set_socket_send_buffer_size_force(&self.ends.send, SEND_BUFFER);
         self.known()
     }
 
-    /// Reads back what the device does.
     fn known(mut self) -> Result<Self, Errno> {
         let options = sockopt::xdp_options(&self.ends.receive)?;
         self.zero_copy = options.contains(XdpOptionsFlags::XDP_OPTIONS_ZEROCOPY);
@@ -173,7 +172,7 @@ fn bind(fd: BorrowedFd<'_>, queue: Queue, memory: Memory<'_>) -> Result<(), Errn
     match memory {
         Memory::Own(_, flags) => rustix::net::bind(fd, &address(flags)),
         Memory::Shared(shared_umem_fd) => {
-            // The flags are those of the other socket, and may not be given again.
+            // The flags are inherited from the other socket, and must not be repeated.
             let addr = address(SocketAddrXdpFlags::XDP_SHARED_UMEM);
             rustix::net::bind(fd, &SocketAddrXdpWithSharedUmem { addr, shared_umem_fd })
         }
@@ -190,7 +189,7 @@ pub(super) struct Mapping<T> {
     slot: PhantomData<T>,
 }
 
-/// Where the parts of a ring lie in its mapping, in bytes.
+/// The byte offsets of a ring's parts in its mapping.
 #[derive(Clone, Copy, Debug)]
 struct Offsets {
     producer: usize,
@@ -204,8 +203,8 @@ struct Offsets {
 unsafe impl<T: Sync> Send for Mapping<T> {}
 
 impl Offsets {
-    /// `None` if the kernel's numbers are not addresses of atomics inside `bytes`; the slots have
-    /// `slots` bytes.
+    /// `None` if the kernel's offsets are misaligned or exceed `bytes`. `slots` is the slot array's
+    /// size in bytes.
     fn new(of: XdpRingOffset, bytes: usize, slots: usize) -> Option<Self> {
         let within = |offset: u64, align: usize, length: usize| {
             let at = usize::try_from(offset).ok()?;
@@ -216,14 +215,14 @@ impl Offsets {
         Some(Self {
             producer: index(of.producer)?,
             consumer: index(of.consumer)?,
-            // Kernels that know no flags (before 5.4) know no need for a wake-up either.
+            // Kernels before 5.4 have no flags, and no `need_wakeup` either.
             flags: index(of.flags?)?,
             slots: within(of.desc, align_of::<AtomicU64>(), slots)?,
         })
     }
 }
 
-/// Maps a ring of `slots` slots, of which one is a `T`.
+/// Maps a ring of `slots` elements of type `T`.
 fn map<T>(fd: &OwnedFd, page: u64, of: XdpRingOffset, slots: u32) -> Result<Mapping<T>, Errno> {
     let slots = usize::try_from(slots).map_err(|_| Errno::INVAL)?;
     let array = slots.checked_mul(size_of::<T>()).ok_or(Errno::INVAL)?;
@@ -232,7 +231,7 @@ fn map<T>(fd: &OwnedFd, page: u64, of: XdpRingOffset, slots: u32) -> Result<Mapp
     let offsets = Offsets::new(of, bytes, array).ok_or(Errno::INVAL)?;
     let (protection, flags) =
         (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::POPULATE);
-    // SAFETY: a new mapping at an address of the kernel's choice touches no memory of ours.
+    // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing.
     let base =
         unsafe { rustix::mm::mmap(std::ptr::null_mut(), bytes, protection, flags, fd, page) }?;
     let base = NonNull::new(base.cast()).ok_or(Errno::INVAL)?;
@@ -246,8 +245,8 @@ impl<T> Backing for Mapping<T> {
     fn ring(&self) -> Ring<'_, T> {
         let Offsets { producer, consumer, flags, slots } = self.offsets;
         // SAFETY: the offsets were checked to be aligned and inside the mapping, which lives as
-        // long as `self`; the slots are atomics, for which all bytes are values, and so is all
-        // that the kernel does with them.
+        // long as `self`; the slots are atomics, for which any bytes are valid, and the kernel
+        // accesses them atomically.
         unsafe {
             Ring {
                 producer: self.base.add(producer).cast::<AtomicU32>().as_ref(),
@@ -261,8 +260,8 @@ impl<T> Backing for Mapping<T> {
 
 impl<T> Drop for Mapping<T> {
     fn drop(&mut self) {
-        // SAFETY: mapped by `map`, and no reference outlives `self`. An error would leave the
-        // range mapped, which harms nothing but the queue.
+        // SAFETY: mapped by `map`, and no reference outlives `self`. An error would leave the range
+        // mapped, which only keeps the queue busy.
         let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.bytes) };
     }
 }

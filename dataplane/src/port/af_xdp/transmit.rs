@@ -15,10 +15,10 @@ use crate::port::Refused;
 use crate::sync::Ordering;
 use crate::wire::{checksum, ethernet};
 
-/// Says that there is metadata in front of the frame (`XDP_TX_METADATA`).
+/// Metadata precedes the frame (`XDP_TX_METADATA`).
 const HAS_METADATA: u32 = 1 << 1;
 
-/// Calls that one flush may make: enough for a batch at 32 descriptors per call.
+/// The maximum number of send calls per flush: enough for a batch at 32 descriptors per call.
 pub(super) const KICKS: u32 = 16;
 
 /// Why a packet can't be sent.
@@ -70,12 +70,12 @@ impl AfXdp {
                 self.describe(slot, pieces, count, metadata);
                 Ok(())
             }
-            // Never: worker and ledger have the same arena.
+            // Unreachable: the worker and the ledger have the same arena.
             Err(frame) => Err((Packet::new(frame, port), TransmitError::Failed)),
         }
     }
 
-    /// Whether so many descriptors can be written, if need be after the kernel has taken some.
+    /// Whether `count` descriptors fit the ring, after waking the kernel if necessary.
     #[inline(always)]
     fn has_room(&mut self, count: u32, pool: &mut Pool, kicks: &mut u32) -> bool {
         self.socket.tx.free(count) >= count || {
@@ -100,8 +100,8 @@ impl AfXdp {
         }
     }
 
-    /// Makes a packet what the kernel takes: with room for metadata in front, and with its
-    /// checksum asked for there, or completed. Answers whether metadata is there.
+    /// Ensures headroom for metadata, and requests checksum offload there or completes the checksum
+    /// in software. Returns whether metadata was written.
     #[inline(always)]
     fn prepare(
         &self,
@@ -112,7 +112,7 @@ impl AfXdp {
             return Err((packet, TransmitError::Failed));
         }
         if self.layout.metadata && packet.headroom() < METADATA {
-            // Only after more headers than any encapsulation of ours has.
+            // This needs more pushed headers than any of heddle's encapsulations has.
             let Ok(copy) = pool.duplicate(&packet) else {
                 return Err((packet, TransmitError::Full));
             };
@@ -134,8 +134,8 @@ impl AfXdp {
         }
     }
 
-    /// Hands over what was written, and has the kernel send while it makes progress and `kicks`
-    /// are left. What it does not take now stays in the ring for the next time.
+    /// Publishes the written descriptors, and wakes the kernel while it makes progress and `kicks`
+    /// remain. Descriptors that it does not take stay in the ring.
     pub(super) fn kick(&mut self, kicks: &mut u32, give: &mut impl FnMut(Frame)) {
         self.socket.tx.publish();
         while *kicks > 0 && self.socket.tx.needs_wakeup() {
@@ -144,9 +144,8 @@ impl AfXdp {
                 break;
             }
             *kicks -= 1;
-            // What it answers matters little: EAGAIN after as many as one call sends, or when too
-            // many are with the device; EBUSY when the device dropped one; ENETDOWN while it is
-            // down. Whether the ring moved is what counts.
+            // Only the ring's progress matters, not the result: EAGAIN at the budget or with a full
+            // send buffer, EBUSY if the device dropped a frame, ENETDOWN while it is down.
             let _ = rustix::net::send(self.socket.ends.send.as_fd(), &[], SendFlags::DONTWAIT);
             if self.reap(give) == 0 && self.socket.tx.waiting() == waiting {
                 break;
@@ -154,7 +153,7 @@ impl AfXdp {
         }
     }
 
-    /// Takes home what the kernel is done with. Answers how many pieces that were.
+    /// Reclaims completed descriptors, and returns their number.
     #[inline]
     pub(super) fn reap(&mut self, give: &mut impl FnMut(Frame)) -> u32 {
         if self.unfinished == 0 {
@@ -171,7 +170,7 @@ impl AfXdp {
         done
     }
 
-    /// Takes home what the kernel has not begun to send. Nothing else may make it begin.
+    /// Reclaims the descriptors that the kernel has not taken. It must not be woken afterwards.
     pub(super) fn withdraw(&mut self, frames: &mut Vec<Frame>) {
         for piece in self.socket.tx.unconsumed(Descriptor::load) {
             self.finish(piece.address, &mut |frame| frames.push(frame));

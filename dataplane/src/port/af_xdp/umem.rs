@@ -13,34 +13,34 @@ use crate::memory::{Ledger, SMALL_BYTES};
 /// The device of the anchor: `lo`, which has index 1 in every namespace.
 const LOOPBACK: Queue = Queue { device: 1, number: 0 };
 
-/// Says that [`XdpUmemReg::tx_metadata_len`] is given (`XDP_UMEM_TX_METADATA_LEN`).
+/// [`XdpUmemReg::tx_metadata_len`] is valid (`XDP_UMEM_TX_METADATA_LEN`).
 const TX_METADATA_LEN: XdpUmemRegFlags = XdpUmemRegFlags::from_bits_retain(1 << 2);
 
-/// How a registration cuts the arena, and what the kernel takes with it.
+/// The chunk layout and the features of a UMEM registration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
-    /// Bytes of a chunk: of one piece of a received frame with the kernel's headroom, and, less
-    /// the metadata, of one piece of a sent one.
+    /// The chunk size in bytes. It bounds a receive buffer with the kernel's headroom, and a
+    /// transmit buffer with its metadata.
     pub(super) chunk: usize,
-    /// Whether pieces may lie across the borders of chunks.
+    /// Whether buffers may cross chunk boundaries.
     pub(super) unaligned: bool,
-    /// Whether there are bytes of metadata in front of each sent piece.
+    /// Whether transmit metadata precedes each buffer.
     pub(super) metadata: bool,
-    /// Whether a frame may have several pieces.
+    /// Whether a frame may span several buffers.
     pub(super) pieces: bool,
 }
 
-/// The arena, registered once for all ports whose kernel side copies.
+/// The arena, registered once for all copy-mode ports.
 ///
-/// A socket on `lo` holds the registration; the ports' sockets share it. They also inherit from it
-/// that they copy: zero-copy and copying sockets can't share one registration, so a device that
-/// might do without copies registers the same memory [on its own](super::AfXdp::open_native).
+/// An anchor socket on `lo` holds the registration, and the ports' sockets share it. They inherit
+/// its copy mode, so a device that may support zero-copy registers the same memory
+/// [separately](super::AfXdp::open_native).
 ///
-/// Chunks may lie anywhere (`XDP_UMEM_UNALIGNED_CHUNK_FLAG`). With aligned ones a super-slot could
-/// not be sent from where it is: no piece may cross a border then, and with metadata none may
-/// begin in the 24 bytes behind one either.
+/// Chunks are unaligned (`XDP_UMEM_UNALIGNED_CHUNK_FLAG`), so that a run can be sent in place. With
+/// aligned chunks no buffer may cross a boundary, or, with metadata, begin in the 24 bytes after
+/// one.
 ///
-/// Registering pins all pages of the arena. The kernel keeps some 128 bytes per chunk for each
+/// Registration pins all pages of the arena. The kernel keeps about 128 bytes per chunk for each
 /// socket: 3 % of the arena.
 #[derive(Debug)]
 pub struct Umem {
@@ -60,8 +60,8 @@ impl Umem {
         let flags = SocketAddrXdpFlags::XDP_COPY | SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
         let several = flags | SocketAddrXdpFlags::XDP_USE_SG;
         let full = Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, pieces: true };
-        // Older kernels know no metadata (before 6.8), and no frames of several pieces (before
-        // 6.6), and say EINVAL to both.
+        // Kernels before 6.8 lack metadata, and those before 6.6 multi-buffer frames. Both give
+        // EINVAL.
         let plain = Layout { metadata: false, ..full };
         let single = Layout { pieces: false, ..plain };
         let mut refused = None;
@@ -75,18 +75,18 @@ impl Umem {
         Err(refused.unwrap_or(Error { queue: LOOPBACK, step: "bind", source: Errno::INVAL }))
     }
 
-    /// The same memory as another process has registered it, of which these are the
-    /// [`anchor`](Self::anchor) and the [`layout`](Self::layout).
+    /// Adopts another process's registration of the same memory, from its [`anchor`](Self::anchor)
+    /// and [`layout`](Self::layout).
     pub fn take_over(anchor: OwnedFd, ledger: Arc<Ledger>, layout: Layout) -> Self {
         Self { anchor, ledger, layout }
     }
 
-    /// Who has borrowed what.
+    /// The ledger of lent frames.
     pub fn ledger(&self) -> &Arc<Ledger> {
         &self.ledger
     }
 
-    /// How it is registered.
+    /// The registration's layout.
     pub fn layout(&self) -> Layout {
         self.layout
     }
@@ -103,7 +103,7 @@ impl Umem {
 }
 
 impl From<Layout> for u64 {
-    /// For another process: the chunk's bytes, and below them a bit for each of the rest.
+    /// Encodes the layout for a hot restart: the chunk size above three flag bits.
     fn from(Layout { chunk, unaligned, metadata, pieces }: Layout) -> Self {
         let bits = [unaligned, metadata, pieces].map(Self::from);
         (chunk as Self) << 3 | bits[0] << 2 | bits[1] << 1 | bits[2]
@@ -120,8 +120,8 @@ impl From<u64> for Layout {
 }
 
 impl Layout {
-    /// Of a device that may read and write the memory itself: it wants chunks on their borders,
-    /// and what it makes of metadata can't be asked.
+    /// The layout for a zero-copy driver: it needs aligned chunks, and its metadata support cannot
+    /// be queried.
     pub(super) const NATIVE: Self =
         Self { chunk: SMALL_BYTES, unaligned: false, metadata: false, pieces: true };
 
@@ -141,15 +141,15 @@ impl Layout {
         if self.metadata { METADATA } else { 0 }
     }
 
-    /// The pieces of a frame of `length` bytes, `start` bytes into its slot: where each begins in
-    /// the slot, and its bytes.
+    /// Splits a frame of `length` bytes at offset `start` of its slot into buffers, each as
+    /// `(offset, length)`.
     #[inline(always)]
     pub(super) fn pieces(self, start: usize, length: usize) -> Pieces {
         Pieces { layout: self, at: start, left: length }
     }
 }
 
-/// What [`Layout::pieces`] answers.
+/// The iterator of [`Layout::pieces`].
 #[derive(Clone, Debug)]
 pub(super) struct Pieces {
     layout: Layout,
@@ -183,7 +183,7 @@ mod tests {
         Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, pieces: true };
 
     proptest! {
-        /// Pieces follow each other, cover the frame, and are what the kernel takes
+        /// The buffers are contiguous, cover the frame, and pass the kernel's checks
         /// (`xp_aligned_validate_desc`, `xp_unaligned_validate_desc`).
         #[test]
         fn pieces_cover_the_frame(
@@ -200,7 +200,7 @@ mod tests {
                 prop_assert!(bytes > 0 && inside + metadata + bytes <= layout.chunk);
             }
             prop_assert_eq!(next, start + length);
-            // As many as an skb takes: its head and 17 fragments.
+            // The limit of an skb: its head and 17 fragments.
             prop_assert!(layout.pieces(start, length).count() <= 18);
         }
     }

@@ -9,35 +9,36 @@ use crate::time::Nanos;
 pub struct Rate {
     /// Bytes or packets a second.
     pub per_second: u64,
-    /// Bytes or packets that may go at once after a pause.
+    /// The bytes or packets that may pass at once after an idle period.
     pub burst: u64,
 }
 
-/// How much may pass in one direction.
+/// The rate limits for one direction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rates {
-    /// In bytes.
+    /// The byte rate.
     pub bytes: Rate,
-    /// In packets.
+    /// The packet rate.
     pub packets: Rate,
 }
 
-/// What may still pass in one direction, shared by the workers.
+/// The rate state of one direction, shared by the workers.
 #[derive(Debug, Default)]
 pub struct Meter {
     bytes: Bucket,
     packets: Bucket,
-    /// How often there were other rates.
+    /// The number of rate changes.
     changes: AtomicU64,
 }
 
-/// How long a packet may have to wait, at least; longer where two super-packets take longer.
+/// The minimum limit on a packet's delay, in nanoseconds. The limit is higher at rates where a few
+/// GSO packets take longer.
 const MIN_DELAY_LIMIT: u64 = 50_000_000;
-/// Bytes of two super-packets.
+/// Bytes of two GSO packets.
 const TWO_SUPER_PACKETS: u64 = 2 << 16;
 
 impl Meter {
-    /// Has other rates count from now on. What has passed by the old ones is forgotten.
+    /// Sets the rates. A change resets the meter's state.
     pub fn set(&self, rates: Rates) {
         let changed =
             [self.bytes.set(rates.bytes, TWO_SUPER_PACKETS), self.packets.set(rates.packets, 2)];
@@ -46,23 +47,23 @@ impl Meter {
         }
     }
 
-    /// A number that changes with the rates.
+    /// A version number that changes with the rates.
     pub fn edition(&self) -> u64 {
         self.changes.load(Ordering::Acquire)
     }
 
-    /// When what has this many bytes and packets may pass: now, or after a while; `None` if that is too long. What may
-    /// pass is counted.
+    /// Charges these bytes and packets, and returns their departure time; `None` if the delay would
+    /// exceed the limit.
     pub fn reserve(&self, (bytes, packets): (u64, u64), now: Nanos) -> Option<Nanos> {
         let bytes = self.bytes.reserve(bytes, now)?;
-        // What this one refuses the other has counted: whoever sends too many packets has fewer bytes left.
+        // The bytes stay charged even if the packet rate rejects the packet.
         Some(self.packets.reserve(packets, now)?.max(bytes))
     }
 }
 
-/// One rate, by the virtual scheduling form of the generic cell rate algorithm (ITU-T I.371): each packet moves a
-/// clock on by the time that it takes. The clock may be behind the real one by the burst; as far as it is ahead, packets
-/// wait.
+/// One rate, as the virtual scheduling form of GCRA (ITU-T I.371): each packet advances a virtual
+/// clock by its transmission time. That clock may lag real time by the burst; when it is ahead,
+/// packets wait.
 #[derive(Debug, Default)]
 struct Bucket {
     per_second: AtomicU64,
@@ -72,7 +73,7 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Answers whether it is another rate.
+    /// Returns whether the rate has changed.
     fn set(&self, rate: Rate, largest: u64) -> bool {
         let patience = time(2 * largest, rate.per_second).max(MIN_DELAY_LIMIT);
         let burst = time(rate.burst, rate.per_second);
@@ -81,7 +82,7 @@ impl Bucket {
         let before = self.per_second.swap(rate.per_second, Ordering::Relaxed);
         let is_other = other_burst || before != rate.per_second;
         if is_other {
-            // By a slow rate it may be many seconds ahead.
+            // After a slow rate, the clock may be many seconds ahead.
             self.clock_ns.store(0, Ordering::Relaxed);
         }
         is_other
@@ -105,7 +106,7 @@ impl Bucket {
     }
 }
 
-/// Nanoseconds that an amount takes, rounded up, so that a rate is never exceeded.
+/// The nanoseconds that an amount takes, rounded up so that the rate is never exceeded.
 fn time(amount: u64, per_second: u64) -> u64 {
     match per_second {
         0 => 0,
@@ -167,7 +168,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes when, no stretch of time has more than the rate, a burst and one packet.
+        /// For any arrival pattern, no interval carries more than the rate plus a burst and one
+        /// packet.
         #[test]
         fn the_rate_is_never_exceeded(
             packets in prop::collection::vec((60u64..65_000, 0u64..3_000_000), 1..257),
@@ -186,7 +188,7 @@ mod tests {
             for from in 0..sent.len() {
                 let mut total = 0;
                 for (at, bytes) in &sent[from..] {
-                    // The last one of a stretch may have only begun.
+                    // The interval's last packet may have only started.
                     let allowed = burst + at.since(sent[from].0).0 * per_second / 1_000_000_000;
                     prop_assert!(total <= allowed + 1, "{total} of {allowed}");
                     total += bytes;

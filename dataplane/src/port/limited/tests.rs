@@ -7,7 +7,7 @@ use crate::memory::{Arena, Geometry};
 use crate::offload::{Checksum, Gso, Offload};
 use crate::port::memory::{FarEnd, Memory};
 
-/// A kilobyte a millisecond, and two at once.
+/// 1 kB per millisecond, with a burst of 2 kB.
 const RATES: Rates = Rates {
     bytes: Rate { per_second: 1_000_000, burst: 2_000 },
     packets: Rate { per_second: 0, burst: 0 },
@@ -26,7 +26,7 @@ impl Bench {
         let (port, far) = Memory::pair(PortId(3), 2048, Capabilities::default());
         let limits = Arc::new(Limits::default());
         set(&limits);
-        // Long enough ago for a burst.
+        // An origin in the past, so that a full burst is available.
         let origin = Instant::now().checked_sub(Duration::from_secs(1)).unwrap();
         let port = Limited::new(Box::new(port), limits, Timer::new().unwrap(), origin);
         Self { pool, port, far, counters: PortCounters::default() }
@@ -60,7 +60,7 @@ fn what_comes_too_fast_waits_in_its_order() {
     }
     let start = 5_000_000_000;
     let mut received = Vec::new();
-    // 257 µs at a time.
+    // Steps of 257 µs.
     for step in 0..389 {
         received.extend(bench.receive(Nanos(start + step * 257_000)));
     }
@@ -130,7 +130,7 @@ fn a_super_packet_counts_as_its_segments() {
     bench.pool.give(packet.into_frame());
 }
 
-/// A busy worker has more for the port before it has heard of the timer, time and again.
+/// A busy worker may keep transmitting on the port before it sees the timer's readiness.
 #[test]
 fn more_to_send_does_not_put_off_what_is_due() {
     let mut bench = Bench::new(|limits| limits.transmitted.set(RATES));
@@ -147,7 +147,7 @@ fn more_to_send_does_not_put_off_what_is_due() {
 
 #[test]
 fn what_has_no_room_to_wait_takes_nothing_of_the_rate() {
-    // All of them would take 19 ms, those that have room 5.12.
+    // All packets would take 19 ms; those that fit the queue take 5.12 ms.
     let bytes = Rate { per_second: 100_000_000, burst: 0 };
     let mut bench = Bench::new(|limits| limits.transmitted.set(Rates { bytes, ..RATES }));
     let mut packets: Vec<_> = (0..1_900).map(|number| bench.packet(number)).collect();

@@ -17,8 +17,8 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// From a pcap header's field. If bit 26 is set, the top four count the 16-bit words of an FCS
-    /// (draft-ietf-opsawg-pcap, 4).
+    /// Decodes a pcap header's link type field. If bit 26 is set, the top four bits count the
+    /// 16-bit words of an FCS (draft-ietf-opsawg-pcap, 4).
     pub(super) fn of_pcap(field: DataLink) -> Self {
         let field = u32::from(field);
         let fcs = if field & 1 << 26 == 0 { 0 } else { 2 * (field >> 28) as usize };

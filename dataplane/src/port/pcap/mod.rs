@@ -35,12 +35,12 @@ pub struct ReplayClock {
 }
 
 impl ReplayClock {
-    /// Sets the time that what is written from now on gets.
+    /// Sets the time stamp for subsequent records.
     pub fn set(&self, now: Nanos) {
         self.now.store(now.0, Ordering::Relaxed);
     }
 
-    /// The first failure since this was last asked, and the port whose capture it concerns.
+    /// Takes the first write error since the last call, with its port.
     pub fn failure(&self) -> Option<(PortId, io::Error)> {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -50,22 +50,21 @@ impl ReplayClock {
     }
 }
 
-/// A port that writes a capture, with the tape's time in nanoseconds.
+/// A port that writes a capture, with nanosecond time stamps from the replay clock.
 pub struct Capture<W: Write> {
     port: PortId,
     writer: PcapWriter<W>,
     tape: Arc<ReplayClock>,
 }
 
-/// The longest record, which is more than a slot of packet memory holds; what tcpdump writes too.
+/// The snap length, which is tcpdump's default and exceeds any slot.
 const SNAPLEN: u32 = 256 << 10;
 
 impl<W: Write> Capture<W> {
     /// A port that writes to `writer`, which is flushed when the port is closed.
     ///
     /// # Errors
-    ///
-    /// That of the writer.
+    /// The writer's error.
     pub fn new(port: PortId, writer: W, tape: Arc<ReplayClock>) -> io::Result<Self> {
         let header = PcapHeader {
             ts_resolution: TsResolution::NanoSecond,
@@ -108,7 +107,7 @@ impl<W: Write + Send> Port for Capture<W> {
         refused
     }
 
-    /// None: a capture shows frames as they would be on a wire.
+    /// No offloads: a capture shows frames as they would be on a wire.
     fn capabilities(&self) -> Capabilities {
         Capabilities::default()
     }
@@ -136,7 +135,7 @@ mod tests {
     use super::*;
     use crate::memory::{Arena, Geometry};
 
-    /// Takes `left` bytes, then refuses.
+    /// A writer that fails after `left` bytes.
     struct Full {
         left: usize,
     }

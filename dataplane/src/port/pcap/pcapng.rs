@@ -27,7 +27,7 @@ const MAX_INTERFACES: usize = 1 << 17;
 pub(super) struct Reader<R> {
     source: R,
     is_big_endian: bool,
-    /// Those of the current section.
+    /// The interfaces of the current section.
     interfaces: Vec<Interface>,
 }
 
@@ -42,7 +42,7 @@ impl<R: BufRead> Reader<R> {
         Self { source, is_big_endian: false, interfaces: Vec::new() }
     }
 
-    /// The next frame and its time, past all other blocks.
+    /// The next frame and its time stamp, skipping other blocks.
     pub(super) fn frame(&mut self) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
         while let Some((kind, body)) = self.block()? {
             match kind {
@@ -138,7 +138,7 @@ impl<R: BufRead> Reader<R> {
         u32::try_from(self.number(bytes.get(at..at + 4)?)).ok()
     }
 
-    /// In the section's byte order.
+    /// Decodes an integer in the section's byte order.
     fn number(&self, bytes: &[u8]) -> u64 {
         let push = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
         if self.is_big_endian { bytes.iter().fold(0, push) } else { bytes.iter().rfold(0, push) }

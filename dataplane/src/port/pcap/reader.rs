@@ -21,13 +21,13 @@ pub struct Record {
     pub bytes: Vec<u8>,
 }
 
-/// Why a capture can't be used, and from which record on.
+/// An error in a capture, with its record number.
 #[derive(Debug, Error)]
 #[error("record {record}: {fault}")]
 pub struct CaptureError {
     /// The number of the record, counted from 1 as protocol analysers do; 0 is the file's header.
     pub record: u64,
-    /// What is wrong with it.
+    /// The reason.
     #[source]
     pub fault: Fault,
 }
@@ -35,7 +35,7 @@ pub struct CaptureError {
 /// What is wrong with a record, or with the file's header.
 #[derive(Debug, Error)]
 pub enum Fault {
-    /// Neither format, cut short, or a field that contradicts another.
+    /// The file is neither pcap nor pcapng, is truncated, or has inconsistent fields.
     #[error("not a readable capture: {}", in_full(.0))]
     Format(#[from] PcapError),
     /// A file without any content.
@@ -49,13 +49,13 @@ pub enum Fault {
     /// A link type that is not supported.
     #[error("its link type is {0:?}, not Ethernet, raw IP or Linux cooked")]
     LinkType(DataLink),
-    /// The record is of an interface that was not described.
+    /// The record refers to an interface without a description block.
     #[error("its interface {0} was not described")]
     Interface(u32),
-    /// A block of a kind that says no time.
+    /// A packet block without a time stamp.
     #[error("it is a block without a time stamp")]
     Timeless,
-    /// A time later than captures can hold: the year 2106.
+    /// A time stamp after 2106, which pcap cannot represent.
     #[error("its time stamp, {0:?} after 1970, is out of range")]
     Time(Duration),
     /// The frame is too long to be padded.
@@ -75,7 +75,7 @@ pub struct Reader<R: Read> {
     records: u64,
 }
 
-/// The first bytes, which were read to tell formats apart, and the rest.
+/// A source with the bytes that were read for format detection put back in front.
 type Whole<R> = Chain<Cursor<Vec<u8>>, R>;
 
 enum Source<R> {
@@ -89,10 +89,9 @@ enum Format<R: Read> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Begins to read a capture.
+    /// Opens a capture.
     ///
     /// # Errors
-    ///
     /// [`CaptureError`] of record 0 when it is not a capture, or not of a supported link type.
     pub fn new(source: R) -> Result<Self, CaptureError> {
         let failed = |fault| CaptureError { record: 0, fault };
@@ -148,7 +147,7 @@ impl<R: Read> Read for Source<R> {
     }
 }
 
-/// Up to four bytes, and the source with them.
+/// Reads up to four bytes, and returns them with a source that still includes them.
 fn peek<R: Read>(mut source: R) -> Result<(Vec<u8>, Whole<R>), Fault> {
     let mut start = Vec::new();
     source.by_ref().take(4).read_to_end(&mut start).map_err(PcapError::IoError)?;
@@ -157,7 +156,7 @@ fn peek<R: Read>(mut source: R) -> Result<(Vec<u8>, Whole<R>), Fault> {
 
 fn next_of_pcap<R: Read>(reader: &mut PcapReader<R>) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
     let header = reader.header();
-    // Raw, since a checked one must not be longer on the wire than the capture's limit.
+    // Reads the raw record, since the library rejects an original length above the snap length.
     let Some(raw) = reader.next_raw_packet().transpose()? else { return Ok(None) };
     let RawPcapPacket { ts_sec, ts_frac, orig_len, data, .. } = raw;
     let unit = if header.ts_resolution == TsResolution::MicroSecond { 1_000 } else { 1 };
@@ -165,13 +164,13 @@ fn next_of_pcap<R: Read>(reader: &mut PcapReader<R>) -> Result<Option<(Duration,
     Ok(Some((time, Link::of_pcap(header.datalink).frame(&data, orig_len)?)))
 }
 
-/// A record whose time fits into any capture, so that it can be written again.
+/// Rejects a time stamp that could not be written to a pcap file again.
 fn in_range((time, bytes): (Duration, Vec<u8>)) -> Result<Record, Fault> {
     let fits = u32::try_from(time.as_secs()).is_ok();
     fits.then(|| Record { time: Nanos::from(time), bytes }).ok_or(Fault::Time(time))
 }
 
-/// The library's message leaves out what the system said.
+/// The library's message omits the I/O error.
 fn in_full(error: &PcapError) -> String {
     match error {
         PcapError::IoError(error) => error.to_string(),
@@ -316,7 +315,7 @@ mod tests {
     fn a_file_cut_anywhere_gives_an_error_or_an_end() {
         let whole = pcap(PcapHeader::default(), &[(Duration::from_secs(1), 67, 67)]);
         for length in 0..whole.len() {
-            // After the file's header there is no record yet, and that is an end.
+            // A file that ends after its header is a valid empty capture.
             assert_eq!(first(&whole[..length]).is_ok(), length == 24, "of {length} bytes");
         }
         let whole = pcapng(vec![], 1);

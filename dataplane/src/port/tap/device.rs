@@ -24,18 +24,18 @@ use crate::wire::vnet::HEADER_LEN;
 pub struct TapError {
     /// The device's name.
     pub device: String,
-    /// What was tried.
+    /// The operation that failed.
     pub step: &'static str,
-    /// The kernel's answer.
+    /// The kernel's error.
     pub source: Errno,
 }
 
-/// Opens `queues` queues of the device `name` in the namespace of the calling thread, and makes
-/// the device if it is not there. It has every offload that the kernel knows, our own steering, and no carrier yet. A
-/// new one goes with its queues unless it is [made persistent](set_persistent).
+/// Opens `queues` queues of the TAP `name` in the calling thread's namespace, and creates the
+/// device if necessary. It gets all supported offloads and heddle's flow steering, and has no
+/// carrier yet. A new device is deleted with its queues unless it is [made
+/// persistent](set_persistent).
 ///
 /// # Errors
-///
 /// [`TapError`] names the step that the kernel refused.
 pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let failed = |step| move |source| TapError { device: name.to_owned(), step, source };
@@ -49,11 +49,10 @@ pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     Ok(queues)
 }
 
-/// The same, but the kernel spreads packets by its own flow hash. That suits a device that is only
-/// read.
+/// Like [`open`], but the kernel spreads packets by its own flow hash. That suits a device that is
+/// only read.
 ///
 /// # Errors
-///
 /// As [`open`].
 pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let failed = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
@@ -62,18 +61,17 @@ pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapErro
     Ok(queues)
 }
 
-/// Tells the device that all its queues are served, or no longer: its carrier.
+/// Sets the device's carrier, which shows whether all its queues are served.
 ///
 /// # Errors
-///
-/// The kernel's, when the device is gone.
+/// The kernel's error, when the device is gone.
 pub fn set_carrier(queue: BorrowedFd<'_>, up: bool) -> Result<(), Errno> {
     set_by_pointer(queue, libc::TUNSETCARRIER, c_int::from(up))
 }
 
-/// What the device behind a queue is called by now; `None` if it is gone: its namespace may be, or somebody has deleted it.
+/// The current name of a queue's device; `None` if the device or its namespace was deleted.
 pub fn name(queue: BorrowedFd<'_>) -> Option<String> {
-    // SAFETY: `ifreq` is plain old data, for which zeroes are a value.
+    // SAFETY: all zeroes are a valid `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     // SAFETY: TUNGETIFF writes one `ifreq`, which outlives the call.
     let answer = unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNGETIFF, &raw mut request) };
@@ -87,11 +85,10 @@ pub fn is_there(queue: BorrowedFd<'_>) -> bool {
     name(queue).is_some()
 }
 
-/// Lets the device stay without queues, for a successor.
+/// Makes the device persist without open queues, for the next process.
 ///
 /// # Errors
-///
-/// The kernel's, when the device is gone.
+/// The kernel's error, when the device is gone.
 pub fn set_persistent(queue: BorrowedFd<'_>) -> Result<(), Errno> {
     set(queue, libc::TUNSETPERSIST, 1)
 }
@@ -110,7 +107,7 @@ pub(in crate::port) fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
 
 /// Makes an open `/dev/net/tun` a queue of the device `name`.
 fn attach(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
-    // SAFETY: `ifreq` is plain old data, for which zeroes are a value.
+    // SAFETY: all zeroes are a valid `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     let space = request.ifr_name.len();
     if name.is_empty() || name.len() >= space {

@@ -1,9 +1,9 @@
-//! TAP queues: the port of a container. The device lives in the container's network namespace,
+//! TAP queues: the port of a container. The device is in the container's network namespace, and
 //! heddle holds its queues.
 //!
-//! Every frame carries a virtio-net header, so super-packets of up to 64 KiB cross whole and
-//! checksums stay partial for as long as nobody needs them. One system call moves one frame; the
-//! header lies in the packet's headroom, so a frame is written from where it is.
+//! Every frame has a virtio-net header, so GSO packets of up to 64 KiB stay unsegmented and
+//! checksums partial. One system call moves one frame. The header is in the packet's headroom, so a
+//! frame is written in place.
 
 pub mod device;
 
@@ -28,7 +28,7 @@ pub struct Tap {
 }
 
 impl Tap {
-    /// The port on one queue that [`device::open`] has answered.
+    /// A port on one queue from [`device::open`].
     pub fn new(port: PortId, queue: OwnedFd) -> Self {
         Self { port, queue, capabilities: uso::capabilities() }
     }
@@ -100,19 +100,19 @@ pub(super) fn receive(
     ReceiveStatus::More
 }
 
-/// Writes the first of some messages: a TAP takes one with each call.
+/// Writes the first message: a TAP takes one per call.
 fn write(queue: BorrowedFd<'_>, messages: &[&[IoSlice<'_>]]) -> Result<usize, Errno> {
     let first = messages.first().copied().unwrap_or_default();
     rustix::io::writev(queue, first).map(|_| 1)
 }
 
-/// What an error of a read means: nothing there, or the device is gone.
+/// Interprets a read error.
 fn status_after(error: Errno) -> ReceiveStatus {
     match error {
         Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,
-        // The namespace and the device with it are deleted, or the queue was detached.
+        // The device was deleted with its namespace, or the queue was detached.
         Errno::BADFD | Errno::BADF | Errno::NODEV => ReceiveStatus::Gone,
-        // Nothing to read; also a device that is down.
+        // The queue is empty, or the device is down.
         _ => ReceiveStatus::Empty,
     }
 }

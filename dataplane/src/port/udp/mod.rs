@@ -49,21 +49,22 @@ const DROP_POLL_MESSAGES: usize = 64;
 /// One worker's queues on two UDP ports: that of VXLAN, and that of ESP in UDP (RFC 3948).
 pub type Both = super::bundle::Bundle;
 
-/// Joins those queues. ESP from port 4500 leaves by the second.
+/// Bundles the VXLAN and the ESP queue. Packets from port 4500 are sent on the second.
 pub fn both(queues: [Box<dyn Port>; 2]) -> Both {
     Both::new(queues).diverting(|packet| {
         Address::of(packet.data()).is_some_and(|address| address.source_port == esp::UDP_PORT)
     })
 }
 
-/// Joins a port that sends whole frames with one for clear VXLAN. All UDP but ESP leaves by the second.
+/// Bundles a port that sends whole frames with one for unencrypted VXLAN. All UDP except ESP is
+/// sent on the second.
 pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
     Box::new(Both::new([raw, clear]).diverting(|packet| {
         Address::of(packet.data()).is_some_and(|address| address.source_port != esp::UDP_PORT)
     }))
 }
 
-/// One worker's sockets.
+/// The underlay port on one worker's UDP sockets.
 #[derive(Debug)]
 pub struct Queue {
     receiving: OwnedFd,
@@ -72,9 +73,9 @@ pub struct Queue {
     landings: ReceiveBuffers,
     here: SocketAddr,
     sender: Sender,
-    /// Messages received since the kernel was last asked how many it had lost.
+    /// Messages received since the kernel's drop counter was last read.
     unaudited: usize,
-    /// How many it had lost then.
+    /// The value of that counter at the last read.
     lost: u32,
 }
 
@@ -84,7 +85,7 @@ pub fn port(id: PortId, sockets: Sockets) -> Box<dyn Port> {
 }
 
 impl Queue {
-    /// The port on the sockets of one worker that [`socket::open`] has answered.
+    /// A port on one worker's sockets from [`socket::open`].
     pub fn new(port: PortId, sockets: Sockets) -> Self {
         let Sockets { here, receiving, sending } = sockets;
         let mut sender = Sender::new(sending);
@@ -106,15 +107,15 @@ impl Queue {
         }
     }
 
-    /// The same on sockets that another process has had.
+    /// A port on sockets that are inherited from another process.
     pub fn taken_over(port: PortId, sockets: Sockets) -> Self {
         let queue = Self::new(port, sockets);
-        // What was lost before was counted there.
+        // That process has counted the earlier drops.
         let lost = system::drops(queue.receiving.as_fd()).unwrap_or(0);
         Self { lost, ..queue }
     }
 
-    /// The next datagram of those that have arrived.
+    /// The next buffered datagram, with its outer headers.
     #[inline]
     fn next(&mut self, pool: &mut Pool) -> Option<Result<Packet, Reason>> {
         let (mut packet, message) = match self.landings.next(pool)? {
@@ -131,7 +132,7 @@ impl Queue {
         Some(Err(drops::OVERSIZED))
     }
 
-    /// Receives more, and counts now and then what the kernel has lost.
+    /// Reads more messages, and periodically counts the kernel's drops.
     fn fill(&mut self, most: usize, pool: &mut Pool, counters: &PortCounters) -> Result<(), Errno> {
         self.unaudited += self.landings.fill(self.receiving.as_fd(), most, pool)?;
         if self.unaudited >= DROP_POLL_MESSAGES {
@@ -168,7 +169,7 @@ impl Port for Queue {
                 None => match self.fill(left, pool, counters) {
                     Ok(()) => {}
                     Err(Errno::AGAIN) => return ReceiveStatus::Empty,
-                    // No slots, or an error of the past that is told once.
+                    // The pool is empty, or the socket reported a pending error.
                     Err(_) => return ReceiveStatus::More,
                 },
             }
@@ -204,7 +205,7 @@ impl Port for Queue {
         }
     }
 
-    /// That by which it receives, then those by which it sends.
+    /// The receive socket, then the transmit sockets.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         [self.receiving.as_fd()].into_iter().chain(self.sender.sockets()).collect()
     }

@@ -16,24 +16,24 @@ pub(super) const V4_LEN: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN + udp::
 /// Bytes of the outer headers over IPv6.
 pub(super) const V6_LEN: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + udp::HEADER_LEN;
 
-/// Hops left that a received packet claims, since the socket does not tell.
+/// The TTL of synthesised headers, since the socket does not report it.
 const HOPS: u8 = 64;
 
-/// Of IPv4: version 4, and a header of five words.
+/// IPv4's first byte: version 4, and a header of five words.
 const VERSION_IHL: u8 = 0x45;
 
-/// Of IPv6: the version, and where the traffic class begins above the flow label.
+/// IPv6's version field, and the position of the traffic class above the flow label.
 const VERSION_6: u32 = 6 << 28;
 const CLASS_SHIFT: u32 = 20;
 
-/// Where a packet is to go, by its outer headers.
+/// The fields of a packet's outer headers that a socket needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Address {
-    /// Whom it is for.
+    /// The destination address and port.
     pub(super) to: Name,
     /// Type of service or traffic class.
     pub(super) traffic_class: u8,
-    /// The hash of its flow.
+    /// The source port, which is a hash of the inner flow.
     pub(super) source_port: u16,
     /// Bytes of the outer headers.
     pub(super) len: usize,
@@ -78,11 +78,11 @@ impl Address {
     }
 }
 
-/// Puts the headers in front of a payload that was sent to `here`. `None` if it lacks the headroom or is longer than
-/// any datagram.
+/// Prepends the outer headers to a payload that was received at `local`. `None` if the headroom is
+/// too small or the payload too long.
 ///
-/// MAC addresses and the UDP checksum are zero: the kernel has verified what was there. A zero
-/// says so to whoever verifies checksums, over IPv6 too.
+/// The MAC addresses are zero. So is the UDP checksum, for IPv6 too, which shows that the kernel
+/// has verified it.
 #[inline]
 pub(super) fn prepend(here: SocketAddr, packet: &mut Packet, of: &Received) -> Option<()> {
     let length = udp::HEADER_LEN + packet.len();
@@ -113,7 +113,7 @@ const V4_LEN_U16: u16 = V4_LEN as u16;
 #[expect(clippy::cast_possible_truncation, reason = "42 and 62")]
 const V6_LEN_U16: u16 = V6_LEN as u16;
 
-/// Without its checksum.
+/// The IPv4 header, without its checksum.
 #[inline(always)]
 fn ipv4_header(of: &Received, here: [u8; 4], total: u16) -> ipv4::Header {
     ipv4::Header {
@@ -143,7 +143,7 @@ fn ipv6_header(of: &Received, here: [u8; 16], length: U16) -> ipv6::Header {
     }
 }
 
-/// Writes three headers, one after the other, to the start of a packet.
+/// Writes the Ethernet, IP and UDP headers at the start of a packet.
 #[inline(always)]
 fn lay(
     packet: &mut Packet,
@@ -161,7 +161,7 @@ fn lay(
     write(rest, udp).map(|_| ())
 }
 
-/// Writes a header to the start of `bytes`; answers the rest.
+/// Writes a header to the start of `bytes`; returns the rest.
 #[inline(always)]
 fn write<'a>(bytes: &'a mut [u8], header: &(impl IntoBytes + Immutable)) -> Option<&'a mut [u8]> {
     let (place, rest) = bytes.split_at_mut_checked(size_of_val(header))?;

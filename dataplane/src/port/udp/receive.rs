@@ -1,9 +1,9 @@
-//! UDP receive path, with GRO. A *train* is a batch of equal-sized datagrams of one flow.
+//! UDP receive path, with GRO.
 //!
-//! The kernel delivers a train (`UDP_GRO`) as one message of up to 64 KiB. It is scattered over
-//! slots sized like the datagrams of recent trains: while that guess holds, each datagram lands in
-//! its own slot and is never copied. Bytes beyond these slots go into a run and are copied from
-//! there, as are trains of another size, once.
+//! The kernel delivers a batch of equal-sized datagrams of one flow (`UDP_GRO`) as one message of
+//! up to 64 KiB. It is scattered over slots sized like the datagrams of recent batches: while that
+//! prediction holds, each datagram is received into its own slot and never copied. Bytes beyond
+//! these slots go into a run and are copied from there. Batches of another size are copied once.
 
 use std::io::IoSliceMut;
 use std::mem;
@@ -19,46 +19,45 @@ use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool, Size};
 use crate::port::scatter::BATCH_BYTES;
 
-/// Vectors of all messages of one call.
+/// The maximum number of I/O vectors per call.
 const VECTORS: usize = 256;
 
-/// Bytes of the longest message.
 const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 
-/// What a small slot holds, whichever it is.
+/// The length that every small slot can hold, whatever its cache colour.
 const SHORT: usize = 2752;
 
-/// Shorter datagrams in trains are not worth slots cut for them: copying is cheap.
+/// Shorter datagrams are not scattered into their own slots: copying them is cheap.
 const MIN_SCATTER_LEN: usize = 512;
 
 /// The buffers for the next messages, and the messages that have not been split yet.
 ///
-/// A worker has one of these, and it keeps its slots: 256 KiB for what is expected and a run for
-/// each message, of which only what was ever written takes memory.
+/// Each worker has one, and it keeps its slots: 256 KiB for the predicted datagrams and a run per
+/// message, whose untouched pages take no memory.
 #[derive(Debug)]
 pub(super) struct ReceiveBuffers {
     port: PortId,
     shape: Shape,
-    /// Messages to ask for: more while all that were asked for come.
+    /// The number of messages to request; it grows while reads are full.
     depth: usize,
-    /// For each message as many as the shape says, each as long as the shape says.
+    /// For each message, the predicted number of slots of the predicted size.
     slots: Vec<Packet>,
-    /// For each message one that takes the rest.
+    /// For each message, a run for the bytes beyond the prediction.
     runs: Vec<Packet>,
     arrived: [Received; MESSAGES],
-    /// Messages that have arrived, and how many of them are cut.
+    /// The numbers of messages received, and already split.
     count: usize,
     cut: usize,
-    /// Bytes of the first that is not cut that are.
+    /// The byte offset in the first message that is not completely split.
     at: usize,
 }
 
-/// What is expected of a message.
+/// The predicted layout of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Shape {
-    /// Bytes of each datagram.
+    /// The datagram size in bytes.
     size: usize,
-    /// Datagrams.
+    /// The number of datagrams.
     count: usize,
 }
 
@@ -77,8 +76,7 @@ impl ReceiveBuffers {
         }
     }
 
-    /// The next datagram of those that have arrived, without its outer headers, and the message
-    /// that it is part of; or why it is lost.
+    /// The next buffered datagram, without outer headers, and its message; or the drop reason.
     #[inline]
     pub(super) fn next(&mut self, pool: &mut Pool) -> Option<Result<(Packet, &Received), Reason>> {
         let number = self.cut;
@@ -100,11 +98,10 @@ impl ReceiveBuffers {
         Some(packet.map(|packet| (packet, &self.arrived[number])))
     }
 
-    /// Receives at most `most` messages, once all that had arrived are cut.
+    /// Receives up to `limit` messages. All earlier ones must have been split.
     ///
     /// # Errors
-    ///
-    /// `ENOBUFS` when the pool has no slots; else the socket's: it has given nothing.
+    /// `ENOBUFS` if the pool is empty, or the socket's error. Nothing was received then.
     pub(super) fn fill(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -127,25 +124,25 @@ impl ReceiveBuffers {
         Ok(self.count)
     }
 
-    /// Where the datagrams of the next messages land.
+    /// The addresses of the slots for the next datagrams.
     #[cfg(test)]
     pub(super) fn addresses(&self) -> Vec<*const u8> {
         self.slots.iter().map(|slot| slot.frame().bytes().as_ptr()).collect()
     }
 
-    /// Bytes of each datagram of the last train.
+    /// The predicted datagram size.
     #[cfg(test)]
     pub(super) fn expected_size(&self) -> usize {
         self.shape.size
     }
 
-    /// Gives all slots back.
+    /// Releases all slots.
     pub(super) fn close(&mut self, frames: &mut Vec<Frame>) {
         (self.count, self.cut) = (0, 0);
         frames.extend(self.slots.drain(..).chain(self.runs.drain(..)).map(Packet::into_frame));
     }
 
-    /// Expects what the last messages were.
+    /// Updates the prediction from the last messages.
     fn reshape(&mut self, pool: &mut Pool) {
         let shape = self.shape.after(&self.arrived[..self.count]);
         if shape.class() != self.shape.class() {
@@ -158,8 +155,9 @@ impl ReceiveBuffers {
         self.shape = shape;
     }
 
-    /// Has slots for this many messages, or for as many as the pool has to spare: as many stay there,
-    /// since each that becomes a packet is replaced. One message gets fewer than expected, then.
+    /// Allocates slots for up to `messages` messages. It leaves as many free in the pool, since
+    /// each slot that becomes a packet is replaced. With too little memory, a message gets fewer
+    /// slots than predicted.
     fn reserve(&mut self, messages: usize, pool: &mut Pool) -> Result<usize, Errno> {
         while self.runs.len() < messages && pool.free().1 > self.runs.len() {
             let Some(run) = landing(pool, self.port, Size::Run, MAX_MESSAGE_LEN) else { break };
@@ -176,18 +174,19 @@ impl ReceiveBuffers {
         if messages == 0 { Err(Errno::NOBUFS) } else { Ok(messages) }
     }
 
-    /// The slot in which a part of a message has landed, at its start and with nothing missing.
+    /// The slot that holds exactly this byte range of a message, if there is one.
     #[inline(always)]
     fn slot_of(&self, message: usize, part: &Range<usize>) -> Option<usize> {
         let Shape { size, count } = self.shape;
         let number = part.start / size;
         let inside = number < count && part.start == number * size && part.len() <= size;
-        // A run for what a small slot holds would be a waste.
+        // A datagram that fits a small slot must not occupy a run.
         let fits = self.shape.class() == Size::Small || part.len() > SHORT;
         (inside && fits).then_some(message * count + number)
     }
 
-    /// The packet in a slot, which is replaced by another. It stays when there is none.
+    /// Takes the packet out of a slot, and replaces the slot. Without a free slot, the packet is
+    /// dropped.
     #[inline(always)]
     fn take(&mut self, slot: usize, len: usize, pool: &mut Pool) -> Result<Packet, Reason> {
         let next = self.shape.slot(pool, self.port).ok_or(drops::NO_MEMORY)?;
@@ -197,7 +196,7 @@ impl ReceiveBuffers {
         Ok(packet)
     }
 
-    /// A packet with a copy of a part of a message.
+    /// Copies a byte range of a message into a new packet.
     fn copy(&self, message: usize, part: Range<usize>, pool: &mut Pool) -> Result<Packet, Reason> {
         let mut packet = Packet::with_room(pool, self.port, part.len())?;
         let fits = packet.set_len(part.len());
@@ -213,8 +212,8 @@ impl ReceiveBuffers {
         Ok(packet)
     }
 
-    /// The bytes of a message from here to the end of the slot in which they have landed: one at
-    /// least, if the message has any here.
+    /// A message's bytes from offset `at` to the end of their slot; not empty if `at` is inside the
+    /// message.
     fn bytes(&self, message: usize, at: usize) -> &[u8] {
         let Shape { size, count } = self.shape;
         let (number, from) = (at / size, at % size);
@@ -227,14 +226,14 @@ impl ReceiveBuffers {
 }
 
 impl Shape {
-    /// Messages that one call may ask for.
+    /// The maximum number of messages per call.
     fn depth(self) -> usize {
         let by_vectors = VECTORS / (self.count + 1);
         by_vectors.min(BATCH_BYTES / (self.count * self.size)).clamp(1, MESSAGES)
     }
 
-    /// What to expect after these messages: the size of those that did not fit one slot, and their
-    /// length. That goes down one by one, since long messages come between short ones.
+    /// The next prediction: the datagram size and count of the messages that did not fit one slot.
+    /// The count decays by one, since long messages alternate with short ones.
     fn after(self, messages: &[Received]) -> Self {
         let mut next = self;
         let mut count = 1;
@@ -250,7 +249,7 @@ impl Shape {
         next
     }
 
-    /// What holds a datagram.
+    /// The size class that holds one datagram.
     #[inline(always)]
     fn class(self) -> Size {
         if self.size <= SHORT { Size::Small } else { Size::Run }
@@ -269,7 +268,7 @@ impl Shape {
     }
 }
 
-/// A slot with so many bytes to land in.
+/// Allocates a receive buffer of `len` bytes.
 #[inline(always)]
 fn landing(pool: &mut Pool, port: PortId, size: Size, len: usize) -> Option<Packet> {
     let mut packet = Packet::new(pool.take(size)?, port);
@@ -283,7 +282,7 @@ mod tests {
     use super::*;
     use crate::memory::{Arena, Geometry};
 
-    /// Messages of so many bytes in datagrams of that size.
+    /// Messages from `(length, segment size)` pairs.
     fn messages(of: &[(usize, usize)]) -> Vec<Received> {
         of.iter().map(|&(len, segment)| Received { len, segment, ..Received::default() }).collect()
     }

@@ -10,20 +10,20 @@ use thiserror::Error;
 use super::system;
 use crate::sockopt::{CLOSED, attach_filter, never_fragment};
 
-/// How sockets are to be opened.
+/// The options for opening the sockets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Our own address, from which and to which datagrams go.
+    /// The local address.
     pub address: IpAddr,
     /// The UDP port that peers send to.
     pub port: u16,
-    /// How many workers there are.
+    /// The number of workers.
     pub workers: usize,
-    /// By how many sockets, and so source ports, each of them sends.
+    /// The number of transmit sockets, and so of source ports, per worker.
     pub sending: usize,
-    /// Bytes of datagrams that may wait for each worker, the kernel's overhead included.
+    /// Each worker's receive buffer in bytes, including the kernel's overhead.
     pub receive_bytes: usize,
-    /// Bytes of datagrams that each sending socket may have under way, counted the same.
+    /// Each transmit socket's send buffer in bytes, including that overhead.
     pub send_bytes: usize,
 }
 
@@ -38,7 +38,7 @@ impl Options {
 /// Why the sockets can't be opened.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum Error {
-    /// Somebody else receives there.
+    /// Another socket is bound to the address and port.
     #[error(
         "UDP port {} of {} is taken: by a VXLAN device of the kernel or of Docker, another heddle, \
          or another program", .0.port(), .0.ip()
@@ -48,22 +48,22 @@ pub enum Error {
     /// tentative.
     #[error("{0} is not an address of this host")]
     NoAddress(IpAddr),
-    /// No worker, or no socket to send by.
+    /// The number of workers or of transmit sockets is zero.
     #[error("{workers} workers with {sending} sockets each: both must be at least 1")]
     None {
-        /// The workers asked for.
+        /// The number of workers.
         workers: usize,
-        /// The sockets for each.
+        /// The number of transmit sockets per worker.
         sending: usize,
     },
     /// The kernel refused a step.
     #[error("UDP socket on {address}: {step}: {source}")]
     System {
-        /// Where it was to be bound.
+        /// The local address and port.
         address: SocketAddr,
-        /// What was tried.
+        /// The operation that failed.
         step: &'static str,
-        /// The kernel's answer.
+        /// The kernel's error.
         source: Errno,
     },
 }
@@ -71,15 +71,15 @@ pub enum Error {
 /// One worker's sockets.
 #[derive(Debug)]
 pub struct Sockets {
-    /// Where datagrams arrive.
+    /// The local address and port.
     pub(super) here: SocketAddr,
     pub(super) receiving: OwnedFd,
     pub(super) sending: Vec<OwnedFd>,
 }
 
 impl Sockets {
-    /// Those that another process has [opened](open) at this address for a worker, in the order of
-    /// [`Port::descriptors`](crate::port::Port::descriptors); `None` if too few are left of them.
+    /// Adopts a worker's sockets that another process has [opened](open), in the order of
+    /// [`Port::descriptors`](crate::port::Port::descriptors); `None` if there are too few.
     pub fn taken_over(here: SocketAddr, sockets: Vec<OwnedFd>) -> Option<Self> {
         let mut sockets = sockets.into_iter();
         let (receiving, sending) = (sockets.next()?, Vec::from_iter(sockets));
@@ -89,20 +89,18 @@ impl Sockets {
 
 /// Opens the sockets of all workers in the namespace of the calling thread.
 ///
-/// Each flow comes to one of the workers, by the kernel's hash over both addresses and ports
-/// (`SO_REUSEPORT`). All are opened at once and closed together, since flows move when there are
-/// more or fewer.
+/// The kernel assigns each flow to a worker by a hash of its addresses and ports (`SO_REUSEPORT`).
+/// All sockets are opened and closed together, since flows move when their number changes.
 ///
 /// # Errors
-///
-/// [`Error::Taken`], also if those who have the port would share it; [`Error::NoAddress`];
+/// [`Error::Taken`], even if the other socket has `SO_REUSEPORT`; [`Error::NoAddress`];
 /// [`Error::None`]; [`Error::System`] names the step that the kernel refused.
 pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
     let Options { workers, sending, .. } = *options;
     if workers == 0 || sending == 0 {
         return Err(Error::None { workers, sending });
     }
-    // The first asks for the port for itself alone, and only then lets the others join.
+    // The first socket binds exclusively, to detect conflicts, and only then lets the others join.
     let first = receiving(options, false)?;
     let share = sockopt::set_socket_reuseport(&first, true);
     share.map_err(refused(options, "SO_REUSEPORT"))?;
@@ -121,7 +119,7 @@ pub fn with_senders(options: &Options, receiving: OwnedFd) -> Result<Sockets, Er
     Ok(Sockets { here: SocketAddr::new(options.address, options.port), receiving, sending })
 }
 
-/// A socket that datagrams of peers come to.
+/// Opens a receive socket.
 fn receiving(options: &Options, shared: bool) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
     let failed = |step| refused(options, step);
@@ -138,7 +136,7 @@ fn receiving(options: &Options, shared: bool) -> Result<OwnedFd, Error> {
     Ok(socket)
 }
 
-/// A socket that sends from a port of its own, and takes nothing.
+/// Opens a transmit socket with its own source port, which drops everything that it receives.
 fn sender(options: &Options) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
     let failed = |step| refused(options, step);

@@ -14,11 +14,11 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::sockopt::{NO_MESSAGE, get, last_error, set};
 
-/// Messages that one call moves.
+/// The maximum number of messages per system call.
 pub(super) const MESSAGES: usize = 32;
 
-/// Where a message comes from or goes to: `struct sockaddr_in` or `struct sockaddr_in6`
-/// (`linux/in.h`, `linux/in6.h`), of which the former ends within the latter.
+/// A socket address: `struct sockaddr_in6`, or the shorter `struct sockaddr_in` (`linux/in.h`,
+/// `linux/in6.h`).
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, KnownLayout, Immutable,
 )]
@@ -28,9 +28,9 @@ pub(super) struct Name {
     family: u16,
     /// The UDP port.
     pub(super) port: U16,
-    /// The address of IPv4; flow information of IPv6.
+    /// The IPv4 address, or IPv6's flow information.
     pub(super) v4: [u8; 4],
-    /// The address of IPv6.
+    /// The IPv6 address.
     pub(super) v6: [u8; 16],
     scope: u32,
 }
@@ -39,13 +39,11 @@ pub(super) struct Name {
 const FAMILIES: [u16; 2] = [libc::AF_INET as u16, libc::AF_INET6 as u16];
 
 impl Name {
-    /// A port of an IPv4 address.
     #[inline(always)]
     pub(super) const fn v4(address: [u8; 4], port: U16) -> Self {
         Self { family: FAMILIES[0], port, v4: address, v6: [0; 16], scope: 0 }
     }
 
-    /// A port of an IPv6 address.
     #[inline(always)]
     pub(super) const fn v6(address: [u8; 16], port: U16) -> Self {
         Self { family: FAMILIES[1], port, v4: [0; 4], v6: address, scope: 0 }
@@ -67,40 +65,36 @@ impl From<SocketAddr> for Name {
     }
 }
 
-/// A message that was received: one datagram, or a train of datagrams of one flow.
+/// The metadata of a received message: one datagram, or a GRO batch of one flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Received {
-    /// Bytes of the payloads together.
+    /// The total payload length.
     pub(super) len: usize,
     /// Payload bytes of each datagram but the last; zero when there is only one.
     pub(super) segment: usize,
-    /// Whether the vectors did not hold all of it.
+    /// Whether the message was truncated.
     pub(super) truncated: bool,
     /// Type of service or traffic class, ECN included.
     pub(super) traffic_class: u8,
-    /// Who sent it.
+    /// The source address.
     pub(super) source: Name,
 }
 
-/// A message to be sent: one datagram, or a train of datagrams.
+/// An outgoing message: one datagram, or a GSO batch.
 #[derive(Clone, Copy)]
 pub(super) struct Message<'a> {
-    /// Whom it is for.
+    /// The destination address.
     pub(super) to: &'a Name,
     /// Type of service or traffic class, ECN included.
     pub(super) traffic_class: u8,
-    /// Bytes that each packet has in front of its payload.
+    /// The length of each packet's outer headers, for drop accounting.
     pub(super) headers: usize,
-    /// The payloads, one after the other, all as long as the first but for the last.
+    /// The payloads. All except the last have the same length.
     pub(super) payloads: &'a [IoSlice<'a>],
 }
 
-/// Receives messages without waiting, one into each `count` vectors, and says how many. After
-/// fewer than there are vectors for none may be left, or an error comes with the next call.
-///
-/// # Errors
-///
-/// The kernel's.
+/// Receives one message into every `count` vectors without blocking, and returns their number. A
+/// short count means that the socket is empty, or that the next call returns an error.
 #[inline]
 pub(super) fn receive(
     socket: BorrowedFd<'_>,
@@ -124,7 +118,7 @@ pub(super) fn receive(
     }
     let (fd, timeout) = (socket.as_raw_fd(), std::ptr::null_mut());
     // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are ours to write; names and control
-    // buffers are as long as is said; `wanted` messages are filled in; all outlive the call.
+    // buffers have their stated lengths; `wanted` messages are filled in; all outlive the call.
     let count =
         unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), wanted, libc::MSG_DONTWAIT, timeout) };
     let count = usize::try_from(count).map_err(|_| last_error())?;
@@ -135,7 +129,7 @@ pub(super) fn receive(
     Ok(count)
 }
 
-/// What the kernel has said of a message.
+/// Extracts a message's metadata from its header and control messages.
 #[inline(always)]
 fn describe(message: &libc::mmsghdr, control: &Control, name: &Name) -> Received {
     let mut received = Received {
@@ -159,11 +153,10 @@ fn describe(message: &libc::mmsghdr, control: &Control, name: &Name) -> Received
     received
 }
 
-/// Sends messages without waiting, and says how many: those before the first that is refused.
+/// Sends messages without blocking, and returns the number sent before the first failure.
 ///
 /// # Errors
-///
-/// Why the first was refused.
+/// The kernel's error, if the first message fails.
 #[inline]
 pub(super) fn send(socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> Result<usize, Errno> {
     let mut controls = ArrayVec::<_, MESSAGES>::new();
@@ -174,7 +167,7 @@ pub(super) fn send(socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> Result<u
     for ((header, control), message) in headers.iter_mut().zip(&mut controls).zip(messages) {
         let used = control.ask_for(message);
         let header = &mut header.msg_hdr;
-        // The kernel only reads what a message that is sent points to.
+        // The kernel only reads these buffers.
         header.msg_name = (&raw const *message.to).cast_mut().cast();
         header.msg_namelen = message.to.len();
         header.msg_iov = message.payloads.as_ptr().cast_mut().cast();
@@ -184,28 +177,26 @@ pub(super) fn send(socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> Result<u
         wanted += 1;
     }
     let fd = socket.as_raw_fd();
-    // SAFETY: an `IoSlice` is an `iovec` whose bytes may be read; names are as long as is said and
-    // control messages fill what is said; `wanted` messages are filled in; all outlive the call.
+    // SAFETY: an `IoSlice` is an `iovec` whose bytes may be read; names and control messages have
+    // their stated lengths; `wanted` messages are filled in; all outlive the call.
     let count = unsafe { libc::sendmmsg(fd, headers.as_mut_ptr(), wanted, libc::MSG_DONTWAIT) };
     usize::try_from(count).map_err(|_| last_error())
 }
 
-/// Has trains of datagrams come as one message (`UDP_GRO`).
+/// Enables `UDP_GRO`.
 ///
 /// # Errors
-///
-/// The kernel's, before Linux 5.0.
+/// The kernel's error, before Linux 5.0.
 pub(super) fn take_trains(socket: impl AsFd) -> Result<(), Errno> {
     // SAFETY: an int holds no address.
     unsafe { set(socket, libc::SOL_UDP, libc::UDP_GRO, &c_int::from(true)) }
 }
 
-/// How many messages the socket has lost since it was opened, for want of room or for a wrong
-/// checksum (`SO_MEMINFO`). A train counts as one.
+/// The socket's total number of drops, for a full buffer or a bad checksum (`SO_MEMINFO`). A GRO
+/// batch counts as one.
 ///
 /// # Errors
-///
-/// The kernel's, before Linux 4.12.
+/// The kernel's error, before Linux 4.12.
 pub(super) fn drops(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
     let mut figures = [0u32; FIGURES];
     // SAFETY: the figures are plain integers.
@@ -213,7 +204,8 @@ pub(super) fn drops(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
     Ok(figures[FIGURES - 1])
 }
 
-/// What `SO_MEMINFO` gives, the drops last (`linux/sock_diag.h`, `SK_MEMINFO_DROPS`).
+/// The number of `SO_MEMINFO` values, of which the drops are the last (`linux/sock_diag.h`,
+/// `SK_MEMINFO_DROPS`).
 const FIGURES: usize = 9;
 
 const NAME_LEN: socklen_t = 28;
@@ -253,7 +245,7 @@ impl Control {
         }
     }
 
-    /// Asks for what a message needs besides its bytes. Answers how many bytes that takes.
+    /// Writes the control messages for segment size and traffic class, and returns their length.
     #[inline(always)]
     fn ask_for(&mut self, message: &Message<'_>) -> usize {
         let mut used = 0;
@@ -301,7 +293,7 @@ mod tests {
         let mut places = [[0; 4]; 5 * 3];
         let mut vectors: Vec<_> = places.iter_mut().map(|p| IoSliceMut::new(&mut p[..])).collect();
         let mut received = [Received::default(); MESSAGES];
-        // Three places are for each message, of 12 bytes together.
+        // Each message has three vectors, 12 bytes in total.
         assert_eq!(receive(socket.as_fd(), &mut vectors, 3, &mut received), Ok(4));
         for (received, size) in received.iter().zip(sizes) {
             assert_eq!((received.truncated, received.len), (size > 12, size.min(12)));

@@ -1,8 +1,8 @@
-//! UDP transmit path, with GSO: sends datagrams in place, those of one flow and size as one
-//! message, a *train*, that the kernel or the device segments (`UDP_SEGMENT`).
+//! UDP transmit path, with GSO: datagrams of one flow and size are sent in place as one message, a
+//! *batch*, which the kernel or the device segments (`UDP_SEGMENT`).
 //!
-//! Flows arrive interleaved. A packet joins the last train of its flow if it fits, or else starts
-//! one. Trains are sent in the order in which they started, so a flow keeps its order.
+//! Flows arrive interleaved. A packet joins the last batch of its flow if it fits, and otherwise
+//! starts one. Batches are sent in the order in which they started, so a flow keeps its order.
 
 use std::io::IoSlice;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -17,34 +17,32 @@ use crate::memory::{Packet, Pool};
 use crate::port::Refused;
 use crate::port::coalesce::{Load, refuse};
 
-/// Packets that are sorted at once.
+/// The maximum number of packets that are grouped at once.
 const WINDOW: usize = 256;
 
-/// Datagrams of one message. Later kernels take twice as many, but for those to be less than
-/// [`TRAIN_BYTES`] they are small.
+/// The maximum number of datagrams per message. Later kernels allow twice as many, but only small
+/// datagrams would then fit [`MAX_BATCH_BYTES`].
 const TRAIN: usize = 64;
 
-/// Bytes of one message: what an IP packet holds, less its headers.
+/// The maximum payload of one message: an IP packet's limit, less its headers.
 const TRAIN_BYTES: usize = 65_000;
 
-/// The sockets that a worker sends by. Each has a source port of its own, by which the paths of a
-/// network and the queues of a receiver are chosen.
+/// A worker's transmit sockets. Each has its own source port, which gives entropy for ECMP and RSS.
 /// It does not use `MSG_ZEROCOPY`. Between veths that is 5 to 10 % slower, because the receiving
 /// side copies instead (`skb_orphan_frags_rx`). On a NIC it would save a copy, but slots would have
 /// to stay allocated until the kernel reports completion.
 #[derive(Debug)]
 pub(super) struct Sender {
     sockets: Vec<OwnedFd>,
-    /// How many of them flows are spread over.
+    /// The number of sockets that flows are spread over.
     spread: usize,
     /// The port of the socket after those, which sends only packets with this source port.
     fixed: Option<u16>,
-    /// Whether the kernel cuts trains.
+    /// Whether the kernel supports UDP GSO on this route.
     cuts: bool,
 }
 
 impl Sender {
-    /// Sends by these sockets.
     pub(super) fn new(sockets: Vec<OwnedFd>) -> Self {
         Self { spread: sockets.len(), sockets, fixed: None, cuts: true }
     }
@@ -55,12 +53,12 @@ impl Sender {
         self.fixed = Some(port);
     }
 
-    /// Those of [`Sender::new`], in their order.
+    /// The sockets given to [`Sender::new`], in order.
     pub(super) fn sockets(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.sockets[..self.spread].iter().map(AsFd::as_fd)
     }
 
-    /// Sends all of `packets`, in order within each flow, and gives their frames back.
+    /// Sends all of `packets`, in order within each flow, and frees their frames.
     pub(super) fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let mut refused = Refused::default();
         let mut waiting = packets.as_slice();
@@ -100,9 +98,8 @@ impl Sender {
         }
     }
 
-    /// After a message was refused: sends its datagrams one by one where that may be better. Routes
-    /// and devices that can't cut say `EINVAL` or `EIO`; and where the datagrams are too long, the
-    /// last may be short enough.
+    /// Retries a failed message as single datagrams where that may help. Routes and devices without
+    /// GSO return `EINVAL` or `EIO`; after `EMSGSIZE`, the shorter last datagram may still fit.
     #[cold]
     fn send_apart(
         &mut self,
@@ -134,43 +131,43 @@ impl Sender {
     }
 }
 
-/// What is lost with a message.
+/// The packet and byte counts of a message.
 fn load(message: &Message<'_>) -> Load {
     let bytes = message.payloads.iter().map(|payload| payload.len() + message.headers);
     Load { packets: message.payloads.len() as u64, bytes: bytes.sum::<usize>() as u64 }
 }
 
-/// Which packets leave together.
+/// The assignment of packets to GSO batches.
 #[derive(Default)]
 struct Plan {
-    /// In the order in which they began.
+    /// The batches, in the order in which they started.
     trains: ArrayVec<Train, MESSAGES>,
-    /// Of each packet; [`NONE`] of one that can't be sent.
+    /// Each packet's batch index; [`NONE`] for one that cannot be sent.
     train_of: ArrayVec<u8, WINDOW>,
 }
 
-/// No train: more than there can be.
+/// An invalid batch index.
 const NONE: u8 = u8::MAX;
 const _: () = assert!(MESSAGES < NONE as usize);
 
-/// Packets of one flow, as far as a socket knows flows.
+/// Packets for one socket and destination that are sent as one message.
 #[derive(Clone, Copy)]
 struct Train {
     socket: usize,
     address: Address,
     /// Bytes of each payload but the last.
     size: usize,
-    /// Bytes of all.
+    /// The total payload length.
     bytes: usize,
     packets: usize,
-    /// Where its payloads are among those of all trains.
+    /// The index of its first payload among those of all batches.
     first: usize,
-    /// Whether no other may follow: the last was shorter.
+    /// Whether a shorter payload has ended the batch.
     complete: bool,
 }
 
 impl Plan {
-    /// Sorts packets, from the first on, until there are as many or as many trains as it can hold.
+    /// Assigns leading packets to batches, until the plan is full.
     fn sort(&mut self, packets: &[Packet], sender: &Sender, refused: &mut Refused) {
         for packet in packets.iter().take(WINDOW) {
             let Some(address) = Address::of(packet.data()) else {
@@ -185,7 +182,7 @@ impl Plan {
         self.number_payloads();
     }
 
-    /// The train that a payload joins or begins, or `None` when no other can begin.
+    /// The batch that a payload joins or starts; `None` if the plan is full.
     #[inline(always)]
     fn train_for(
         &mut self,
@@ -195,7 +192,8 @@ impl Plan {
         cuts: bool,
     ) -> Option<u8> {
         let trains = &mut self.trains;
-        // One of another traffic class ends its flow's train, lest packets overtake each other.
+        // Only the flow's last batch is considered, so that a change of traffic class cannot
+        // reorder packets.
         let last = trains.iter().rposition(|train| train.leads(socket, address));
         if let Some(number) = last.filter(|_| cuts)
             && trains[number].accept(address.traffic_class, size)
@@ -214,7 +212,7 @@ impl Plan {
         }
     }
 
-    /// Puts the payloads of each train together.
+    /// Arranges the payloads contiguously by batch.
     fn gather<'a>(&self, packets: &'a [Packet], payloads: &mut ArrayVec<IoSlice<'a>, WINDOW>) {
         payloads.extend(packets.iter().map(|_| IoSlice::new(&[])));
         let mut next: ArrayVec<_, MESSAGES> = self.trains.iter().map(|train| train.first).collect();
@@ -234,13 +232,13 @@ impl Train {
         Self { socket, address, size, bytes: size, packets: 1, first: 0, complete: size == 0 }
     }
 
-    /// Whether packets with these headers leave by the same socket for the same place.
+    /// Whether packets with these headers have the batch's socket and destination.
     #[inline(always)]
     fn leads(&self, socket: usize, address: &Address) -> bool {
         self.socket == socket && self.address.to == address.to
     }
 
-    /// Takes in a payload of this size, or answers false.
+    /// Adds a payload of this size, or returns false.
     #[inline(always)]
     fn accept(&mut self, traffic_class: u8, size: usize) -> bool {
         let fits = size > 0 && size <= self.size && self.bytes + size <= TRAIN_BYTES;
@@ -272,13 +270,13 @@ mod tests {
     use super::super::system::Name;
     use super::*;
 
-    /// A kernel that does not cut trains is sent single datagrams from then on.
+    /// After the first failure, the sender uses single datagrams.
     #[test]
     fn what_can_t_be_cut_leaves_apart() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let here = socket.local_addr().unwrap();
         let mut sender = Sender::new(vec![socket.try_clone().unwrap().into()]);
-        // More than any kernel cuts at once: it says EINVAL.
+        // More segments than any kernel accepts, which gives EINVAL.
         let payloads = [IoSlice::new(&[7; 10]); 167];
         let to = Name::from(here);
         let message = Message { to: &to, payloads: &payloads, headers: 42, traffic_class: 0 };

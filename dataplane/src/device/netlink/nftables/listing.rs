@@ -23,9 +23,9 @@ pub struct ChainId {
 /// A chain of the ruleset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedChain {
-    /// Which it is.
+    /// The chain's family, table and name.
     pub id: ChainId,
-    /// Of a base chain: the number of its [`Hook`](super::Hook), and its priority.
+    /// For a base chain: the number of its [`Hook`](super::Hook), and its priority.
     pub hook: Option<(u32, i32)>,
     /// Whether it is a base chain with the policy `drop`.
     pub drops: bool,

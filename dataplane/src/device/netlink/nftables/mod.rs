@@ -23,7 +23,7 @@ const BATCH_END: u16 = 17;
 const NFTABLES: u16 = 10;
 const NEW_TABLE: u16 = NFTABLES << 8;
 const DELETE_TABLE: u16 = NFTABLES << 8 | 2;
-/// `NLM_F_APPEND`, of a rule.
+/// `NLM_F_APPEND`, for rules.
 const APPEND: u16 = 0x800;
 
 /// A connection to nftables of the namespace in which it was opened. Keep it open between changes:
@@ -48,7 +48,7 @@ impl Nftables {
         self.replace_with(table, &[])
     }
 
-    /// The same for a table that also has these named sets.
+    /// Like [`Nftables::replace`], with additional named sets.
     ///
     /// # Errors
     /// As [`Nftables::replace`].
@@ -67,7 +67,7 @@ impl Nftables {
         self.commit(Subject { operation: "remove nftables table", device: table }, removal(table))
     }
 
-    /// Sends the messages as one transaction, and waits until it is in force.
+    /// Sends the messages as one transaction, and waits for its commit.
     fn commit(&mut self, subject: Subject<'_>, messages: Vec<Message>) -> Result<(), Error> {
         let [high, low] = NFTABLES.to_be_bytes();
         let edge =
@@ -77,7 +77,8 @@ impl Nftables {
             let create = if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | APPEND };
             (message, create | if number == count { NLM_F_ACK } else { 0 })
         });
-        // All have one sequence number, so an error about any of them answers the batch.
+        // All messages share one sequence number, so an error for any of them is the batch's
+        // response.
         let batch =
             self.0.encode([edge(BATCH_BEGIN)].into_iter().chain(changes).chain([edge(BATCH_END)]));
         // A transaction is one datagram. If this fails, the send reports a batch that is too long.

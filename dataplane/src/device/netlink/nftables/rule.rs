@@ -10,7 +10,7 @@ use super::set::lookup;
 
 /// The bits of [`Match::State`].
 pub mod state {
-    /// The packet fits no connection, and starts none.
+    /// The packet belongs to no connection, and starts none.
     pub const INVALID: u32 = 1;
     /// Its connection has seen both directions.
     pub const ESTABLISHED: u32 = 2;
@@ -43,13 +43,13 @@ pub enum Match {
     Protocol(u8),
     /// The source address. Packets of the other IP version never match, even if this is negated.
     Source(Prefix),
-    /// The destination address, likewise.
+    /// The destination address. Packets of the other IP version never match.
     Destination(Prefix),
     /// The source port. It needs a [`Match::Protocol`] before it.
     SourcePorts(RangeInclusive<u16>),
-    /// The destination port, likewise.
+    /// The destination port. It needs a [`Match::Protocol`] before it.
     DestinationPorts(RangeInclusive<u16>),
-    /// The destination port is in a set of the table, likewise.
+    /// The destination port is in a named set. It needs a [`Match::Protocol`] before it.
     DestinationPortIn(String),
     /// The conntrack state is one of these [`state`] bits.
     State(u32),
@@ -61,7 +61,7 @@ pub enum Match {
     FromLocal,
     /// The destination address is one of this host's.
     ToLocal,
-    /// The destination is one other host.
+    /// The destination is a unicast address of another host.
     ToUnicast,
 }
 
@@ -92,11 +92,11 @@ pub enum Key {
     Input,
     /// The name of the output device.
     Output,
-    /// Both of these.
+    /// The names of the input and the output device.
     InputAndOutput,
     /// The source address, of IPv4 if true. Packets of the other IP version never match.
     Source(bool),
-    /// The destination address, likewise.
+    /// The destination address, of IPv4 if true.
     Destination(bool),
     /// The destination port before DNAT. It needs a [`Match::Protocol`].
     OriginalPort,
@@ -145,13 +145,13 @@ impl Rule {
         Self { action, ..Self::new(conditions, Action::Accept) }
     }
 
-    /// The same, only for packets whose `key` is in a set of the table.
+    /// Restricts the rule to packets whose `key` is in a named set.
     #[must_use]
     pub fn if_in(self, key: Key, set: &str) -> Self {
         self.with_lookup(key, set, true)
     }
 
-    /// The same, except for those.
+    /// Restricts the rule to packets whose `key` is not in a named set.
     #[must_use]
     pub fn unless_in(self, key: Key, set: &str) -> Self {
         self.with_lookup(key, set, false)
@@ -180,7 +180,7 @@ impl Rule {
         self
     }
 
-    /// The same, except for packets that meet `condition`.
+    /// Restricts the rule to packets that do not meet `condition`.
     #[must_use]
     pub fn unless(mut self, condition: Match) -> Self {
         self.conditions.extend(condition.encode(false));

@@ -32,7 +32,7 @@ const PORT_TYPE: u32 = 13;
 const DEVICE_TYPE: u32 = 41;
 
 impl Set {
-    /// The attributes that describe it.
+    /// The set's flags, key type and data type, as attributes.
     pub(super) fn header(&self) -> Vec<u8> {
         let key =
             |flags, kind, length| [number(3, flags), number(4, kind), number(5, length)].concat();
@@ -95,8 +95,8 @@ fn bounds(&(address, length): &Prefix) -> (u128, u128) {
     (bits & !host, bits | host)
 }
 
-/// Each start, and the key after each end, in `length` bytes. The kernel rejects overlapping intervals, so they are
-/// merged.
+/// Encodes intervals as elements of `length` bytes: each start, and the key after each end. The
+/// kernel rejects overlapping intervals, so they are merged.
 fn intervals(ranges: impl Iterator<Item = (u128, u128)>, length: usize) -> Vec<Vec<u8>> {
     let mut sorted: Vec<_> = ranges.collect();
     sorted.sort_unstable();

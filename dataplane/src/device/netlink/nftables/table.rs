@@ -28,9 +28,9 @@ pub struct Table {
 pub struct Chain {
     /// Its name.
     pub name: &'static str,
-    /// Which packets it sees, and what it may do.
+    /// The chain type: filter or NAT.
     pub kind: ChainKind,
-    /// Where it sees them.
+    /// The netfilter hook.
     pub hook: Hook,
     /// Chains of one hook run in ascending order.
     pub priority: i32,

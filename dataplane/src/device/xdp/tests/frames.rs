@@ -9,22 +9,22 @@ use proptest::sample::{Index, select};
 use crate::ids::MacAddr;
 use crate::wire::{ethernet, protocol};
 
-/// A station of heddle's in some rules.
+/// A MAC address that some rules match.
 pub(super) const STATION: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
-/// The device's own address.
+/// The device's own MAC address.
 pub(super) const HOST: MacAddr = MacAddr([2, 0, 0, 0, 0, 2]);
-/// Addresses in some rules.
+/// Local addresses that some rules match.
 pub(super) const HERE: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
-/// Who sends.
+/// The senders' addresses.
 const PEERS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 9)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 9)),
 ];
 
-/// A frame whose bytes can be damaged.
+/// The description of a test frame, with optional truncation and bit flips.
 #[derive(Clone, Debug)]
 pub(super) struct Shape {
     pub(super) destination: MacAddr,
@@ -63,7 +63,7 @@ pub(super) enum Transport {
     Esp {
         spi: u32,
     },
-    /// An error about what a port of `source` has sent.
+    /// An ICMP error that quotes a packet from a port of `source`.
     Error {
         is_v4: bool,
         kind: u8,
@@ -83,12 +83,12 @@ pub(super) enum Payload {
 }
 
 impl Shape {
-    /// A datagram as it should be.
+    /// A valid UDP datagram.
     pub(super) fn udp(family: usize, port: u16, payload: Payload) -> Self {
         Self::of(family, Transport::Udp { port, wrong_length: None, payload })
     }
 
-    /// A packet as it should be, of IPv4 (0) or IPv6 (1).
+    /// A valid packet, of IPv4 (0) or IPv6 (1).
     pub(super) fn of(family: usize, transport: Transport) -> Self {
         let network = match family {
             0 => Network::Ipv4 { destination: 1, option_words: 0, fragment: 0, id: 0, transport },
@@ -110,7 +110,7 @@ impl Shape {
             frame[at] ^= bits;
         }
         let length = self.cut.map_or(frame.len(), |cut| cut.index(frame.len()));
-        // The kernel runs programs on no less.
+        // BPF_PROG_TEST_RUN needs at least an Ethernet header.
         frame.truncate(length.max(ethernet::HEADER_LEN));
         frame
     }
@@ -230,7 +230,7 @@ fn address(of: IpAddr, last: u8) -> Vec<u8> {
     octets
 }
 
-/// Any frame: mostly what a rule may be about, some of it damaged, and some noise.
+/// Mostly frames that a rule can match, some of them corrupted, and some random bytes.
 pub(super) fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         15 => any_shape().prop_map(|shape| shape.bytes()),
@@ -257,7 +257,7 @@ fn any_shape() -> impl Strategy<Value = Shape> {
 }
 
 fn any_network() -> impl Strategy<Value = Network> {
-    // Whole, first, middle, last.
+    // Unfragmented packets, and first, middle and last fragments.
     let fragment = select(vec![0, 0, 0, 0x4000, 0x2000, 0x2000, 0x2001, 0x0001, 0x00ff]);
     let ipv4 = (1..3_u8, 0..11_u8, fragment, 0..3_u16, any_transport()).prop_map(
         |(destination, option_words, fragment, id, transport)| Network::Ipv4 {

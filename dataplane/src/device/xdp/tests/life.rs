@@ -22,7 +22,7 @@ fn attached(pins: &Pins, index: u32) -> (Program, Attached) {
     (program, attached)
 }
 
-/// Makes the peer say something: a device that comes up asks for its neighbours.
+/// Flaps the peer's link, so that it sends IPv6 neighbour discovery.
 fn provoke() {
     let mut netlink = Netlink::open().unwrap();
     let peer = netlink.link("b0").unwrap().unwrap().index;
@@ -65,7 +65,7 @@ fn an_abandoned_program_leaves_nothing_either() {
         let (program, _) = attached(&pins, scene.index);
         (pins, program)
     });
-    // Outside of the device's namespace, where detaching can't tell whether it is done.
+    // Outside the device's namespace, where `detach` could not check its result.
     program.abandon().unwrap();
     assert!(scene.pinned().is_empty());
     let deadline = Instant::now() + DEADLINE;
@@ -92,7 +92,7 @@ fn frames_go_to_sockets_or_nowhere() {
         provoke();
         wait_for(&program, |counters| counters.unserved > 0);
         let first = socket(AddressFamily::XDP, SocketType::RAW, None).unwrap();
-        // Linux 7 takes none that has no room for frames.
+        // Linux 7 rejects a socket without an RX ring.
         set_xdp_rx_ring_size(&first, 64).unwrap();
         program.insert_socket(0, &first).unwrap();
         provoke();
@@ -124,7 +124,7 @@ fn a_dead_heddle_is_silent_and_its_successor_goes_on() {
         wait_for(&first, |counters| counters.unserved > 0);
         let before = first.counters().unwrap();
         let there = scene.occupant().unwrap();
-        // What the kernel does with the descriptors of a process that ends.
+        // Closes the descriptors, as a process exit does.
         drop(first);
         provoke();
         assert_eq!(scene.occupant(), Some(there));
@@ -155,7 +155,7 @@ fn another_version_replaces_the_program_and_keeps_the_maps() {
         assert!(second.counters().unwrap().unserved >= counted, "the same counters");
         assert_eq!(scene.pinned().len(), 9);
         drop(second);
-        // And back: maps of the other program go.
+        // Replacing it again unpins the maps of the rule program.
         let (third, attached) = attached(&pins, scene.index);
         assert_eq!(attached.adoption, Adoption::Replaced);
         assert_eq!(scene.pinned(), ["counters", "link", "sockets"]);
@@ -177,7 +177,7 @@ fn maps_of_another_shape_are_made_anew() {
         HashMap::<MapData, u32, u32>::create(3, 0).unwrap().pin(&file).unwrap();
         let mut second = Program::load_with_rules(&pins, scene.index).unwrap();
         second.set_rules([STATION]).unwrap();
-        // Its instructions are the same, but not its maps.
+        // The instructions are the same, but the maps differ.
         assert_eq!(second.attach(None).unwrap().adoption, Adoption::Replaced);
         assert_eq!(MapInfo::from_pin(&file).unwrap().max_entries(), 8192);
         second.detach().unwrap();
@@ -241,7 +241,7 @@ fn two_heddles_and_other_programs_are_named() {
         let second = Program::load(&pins, scene.index).unwrap_err();
         assert!(second.to_string().starts_with("another heddle runs on a0"), "{second}");
         assert!(first.counters().is_ok() && scene.occupant().is_some());
-        // One with its pins elsewhere sees a program that is not its own.
+        // An instance with another pin directory sees a foreign program.
         let elsewhere = Scene::new();
         let mut stranger = Program::load(&elsewhere.pins(), scene.index).unwrap();
         let there = scene.occupant().unwrap().program;

@@ -27,7 +27,7 @@ const SEGMENTS: usize = 31;
 /// Ethernet, IPv4, TCP.
 const HEADERS: usize = 14 + 20 + 20;
 
-/// Super-packets would be too long for AF_XDP. In skb mode the device still says that it merges
+/// GSO packets would be too long for AF_XDP. In skb mode the device still says that it merges
 /// segments (`rx-gro`), but the kernel does not.
 #[test]
 fn segments_are_not_merged_in_front_of_a_program_in_skb_mode() {
@@ -51,7 +51,7 @@ fn segments_are_not_merged_in_front_of_a_program_in_skb_mode() {
     });
 }
 
-/// Sends a super-packet; answers in how many frames it comes.
+/// Sends a GSO packet; returns in how many frames it comes.
 fn arrivals(near: &Socket, far: &Socket) -> usize {
     let (frame, offload) = super_packet();
     let bytes = [Header::from_offload(offload, &frame).as_bytes(), &frame].concat();

@@ -1,4 +1,4 @@
-//! Devices in namespaces of their own, with a BPF file system of their own.
+//! The fixture: a veth in a temporary namespace, and a private BPF file system.
 
 mod frames;
 mod life;
@@ -38,7 +38,7 @@ impl Scene {
         Pins::open(&self.bpffs, "67").unwrap()
     }
 
-    /// What is pinned: directories of devices and the files in them.
+    /// The sorted names of the pins of all devices.
     fn pinned(&self) -> Vec<String> {
         let names = |path: PathBuf| -> Vec<PathBuf> {
             fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()).collect()

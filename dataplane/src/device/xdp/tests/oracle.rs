@@ -18,20 +18,20 @@ pub(super) enum Whose {
 
 use Whose::{Fragmented, Malformed, Others, Ours};
 
-/// A header is missing.
+/// The frame is truncated.
 struct CutShort;
 
 /// A packet's addresses, identification and (in IPv4) protocol.
 type Packet = (IpAddr, IpAddr, u32, u8);
 
-/// Rules, and the packets whose first fragment was ours under whatever rules there were then.
+/// The rules, and the packets whose first fragment matched the rules of that time.
 #[derive(Default)]
 pub(super) struct Oracle {
     pub(super) rules: Vec<Rule>,
     firsts: HashSet<Packet>,
 }
 
-/// What is known of a packet before its transport header.
+/// The result of parsing the IP headers.
 struct Found {
     packet: Packet,
     protocol: u8,
@@ -108,7 +108,7 @@ impl Oracle {
         let mut found =
             Found { packet: (source, destination, 0, 0), protocol: next, first: true, more: false };
         rest = &rest[..length.min(rest.len())];
-        // How long the rest would be if the frame had all of it.
+        // The remaining length according to the IP header.
         let mut claimed = length;
         if !extensions(&mut found, &mut rest, &mut claimed)? {
             return Ok(Others);
@@ -127,7 +127,7 @@ impl Oracle {
         self.packet(&found, rest, claimed)
     }
 
-    /// `claimed` is what the packet's own length says that `rest` should be.
+    /// `claimed` is the length of `rest` according to the IP header.
     fn packet(&mut self, found: &Found, rest: &[u8], claimed: usize) -> Result<Whose, CutShort> {
         let destination = found.packet.1;
         if !self.is_local(destination) {
@@ -240,7 +240,7 @@ impl Oracle {
     }
 }
 
-/// Goes over at most four extension headers; false if the packet is only on its way through.
+/// Skips up to four extension headers. Returns false if a routing header has segments left.
 fn extensions(found: &mut Found, rest: &mut &[u8], claimed: &mut usize) -> Result<bool, CutShort> {
     for _ in 0..4 {
         let kind = found.protocol;
@@ -271,7 +271,7 @@ fn transport(protocol: u8) -> Option<Transport> {
     }
 }
 
-/// Who has sent what an ICMP error quotes, by which protocol and port.
+/// The source address, protocol and source port of the packet that an ICMP error quotes.
 fn quoted_source(message: &[u8], is_v4: bool) -> Option<(IpAddr, u8, u16)> {
     let (kind, quoted) = (message[..].first()?, message.get(8..)?);
     let port = |at: usize| Some(u16::from_be_bytes(*quoted.get(at..at + 4)?.first_chunk()?));

@@ -21,11 +21,11 @@ use crate::ids::{MacAddr, Vni};
 use crate::wire::vlan::Vid;
 use crate::wire::{ethernet, protocol};
 
-/// What `enum xdp_action` calls the answers of the programs (`linux/bpf.h`).
+/// Values of `enum xdp_action` (`linux/bpf.h`).
 const DROP: u32 = 1;
 const PASS: u32 = 2;
 
-/// The program that follows rules, loaded for a device that it is never attached to.
+/// The rule program, loaded but never attached.
 struct Bench {
     program: Program,
     _scene: Scene,
@@ -45,7 +45,7 @@ impl Bench {
         bench
     }
 
-    /// Runs the program, whose counters must say the same as its answer.
+    /// Runs the program, and checks that its counters agree with its action.
     fn judge(&mut self, frame: &[u8]) -> Whose {
         let before = self.program.counters().unwrap();
         let options = TestRunOptions { data_in: Some(frame), ..TestRunOptions::default() };
@@ -67,7 +67,7 @@ impl Bench {
         }
     }
 
-    /// Makes the first fragments that came look as old as that.
+    /// Backdates the recorded first fragments.
     fn age_fragments(&mut self, seconds: i64) {
         let map = MapData::from_pin(self.program.pins.file("fragments")).unwrap();
         let mut map = HashMap::<_, [u8; 40], u64>::try_from(Map::LruHashMap(map)).unwrap();
@@ -159,7 +159,7 @@ fn program_and_oracle_agree_on_any_frame_under_any_rules() {
     });
     outcome.unwrap();
     let seen = seen.into_inner();
-    // Tunnels in fragments are rare among them, and have a test of their own.
+    // Fragmented tunnel packets are rare here, and have their own test.
     assert!(seen[..3].iter().all(|count| *count > 500), "others, ours and malformed: {seen:?}");
 }
 
@@ -260,7 +260,7 @@ fn fragments_follow_their_first() {
     let to_port = |family, port| Shape::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
     for family in [0, 1] {
         let [ours, theirs] = [67, 68].map(|port| fragment(to_port(family, port), true));
-        // What a later fragment has where a header would be says nothing.
+        // A later fragment's payload must not be read as a header.
         let later = [67, 68].map(|port| fragment(to_port(family, port), false));
         assert!(!later.iter().any(|later| bench.takes(later)), "nobody knows its first");
         assert!(bench.takes(&ours));

@@ -14,7 +14,7 @@ use crate::wire::vlan::Tag;
 const UNICAST: MacAddr = MacAddr([0x02, 0x42, 0x0a, 0, 9, 0x41]);
 const SOURCE: [u8; 6] = [0x02, 0x42, 0x0a, 0, 9, 0x42];
 
-/// Segments and their payload bytes in a super-packet of these tests, the last one odd.
+/// The segment count and size of the test's GSO packet, whose last segment is shorter.
 const SEGMENTS: usize = 30;
 const SEGMENT: u16 = 1448;
 
@@ -31,7 +31,7 @@ fn frame(destination: MacAddr, tags: &[(u16, u16)], mark: u8) -> Vec<u8> {
     frame
 }
 
-/// A TCP super-packet with a partial checksum, behind these tags.
+/// A TCP GSO packet with a partial checksum, behind these tags.
 fn super_packet(tags: &[(u16, u16)]) -> (Vec<u8>, Offload) {
     let mut header = TcpHeader::new(4711, 80, 1, 1024);
     (header.ack, header.acknowledgment_number) = (true, 7);
@@ -57,7 +57,7 @@ fn super_packet(tags: &[(u16, u16)]) -> (Vec<u8>, Offload) {
     (frame, offload)
 }
 
-/// The tags of a frame: none, each kind, priority only, and a customer's in a service's.
+/// Tag stacks: none, 802.1Q, 802.1ad, priority only, and QinQ.
 const TAGS: [&[(u16, u16)]; 5] = [
     &[],
     &[(0x8100, 0xa02a)],

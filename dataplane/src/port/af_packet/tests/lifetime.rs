@@ -4,7 +4,7 @@ use super::super::Link;
 use super::*;
 use crate::drops;
 
-/// More small frames than 128 KiB hold.
+/// More small frames than fit a 128 KiB buffer.
 const FLOOD: u64 = 257;
 
 /// A frame of the ethertype for local experiments.
@@ -14,7 +14,7 @@ const FRAME: [u8; 60] = {
     frame
 };
 
-/// Calls the port until it has nothing more; the worker does the same when it is told to.
+/// Polls the queue until its status is not `More`, as a worker does.
 fn last_answer(receiver: &mut Receiver, queue: &mut Queue) -> ReceiveStatus {
     loop {
         let intake = receiver.turn(queue);
@@ -46,7 +46,7 @@ fn a_deleted_device_is_gone_and_one_that_is_down_is_not() {
     let heard: usize = queues.iter_mut().map(|queue| receiver.drain(queue).len()).sum();
     assert_eq!(heard, 1, "after it came back");
 
-    // What arrived before the end is not lost to it.
+    // A frame that arrived before the deletion is still delivered.
     send(&far, &FRAME, Offload::PLAIN);
     change(|netlink, index| netlink.delete(index).unwrap());
     let heard: usize = queues.iter_mut().map(|queue| receiver.drain(queue).len()).sum();
@@ -124,7 +124,7 @@ fn what_the_kernel_had_no_room_for_is_counted() {
         let lost = receiver.counters.drops.of(drops::QUEUE_FULL).read();
         assert!(received > 0 && received < FLOOD);
         assert_eq!(lost, (FLOOD - received) * round);
-        // What was received is counted by the engine.
+        // The engine counts delivered frames; the port counts only drops.
         assert_eq!(receiver.counters.rx_packets.read(), lost);
     }
 }

@@ -22,10 +22,9 @@ use crate::port::{Port, ReceiveStatus};
 use crate::time::Nanos;
 use crate::wire::vnet::Header;
 
-/// How long anything may take.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A veth pair: `near` is ours, in a namespace without a host, `far` is a container's.
+/// A veth pair: `near` is in the switch's namespace, and `far` in a container's.
 struct Veth {
     switch: Guard,
     container: Guard,
@@ -34,7 +33,7 @@ struct Veth {
 }
 
 impl Veth {
-    /// A pair that is up, in which nobody speaks by himself.
+    /// A pair that is up, with IPv6 disabled so that the kernels send nothing.
     fn silent() -> Self {
         let (switch, container) = (Guard::new(), Guard::new());
         let near = switch.netns.run(|| add_veth("near", "far", &container.netns)).unwrap();
@@ -62,7 +61,7 @@ impl Veth {
         }
     }
 
-    /// Our queues on the near end.
+    /// Opens queues on the switch's end.
     fn near(&self, options: Options) -> Vec<Queue> {
         queues(&self.switch.netns, self.near, options)
     }
@@ -72,14 +71,14 @@ impl Veth {
         queues(&self.container.netns, self.far, Options::default()).remove(0)
     }
 
-    /// A socket on the far end, to send into the pair by hand.
+    /// A raw socket on the container's end, for injecting frames.
     fn sender(&self) -> Socket {
         let open = || socket::open(self.far, &Options::default()).unwrap().remove(0);
         self.container.netns.run(open).unwrap()
     }
 }
 
-/// Receives by hand, as a worker would.
+/// Polls queues as a worker would.
 struct Receiver {
     pool: Pool,
     counters: PortCounters,
@@ -93,12 +92,11 @@ impl Receiver {
         Self { pool, counters: PortCounters::default(), batch: Vec::new() }
     }
 
-    /// One call of the port's.
     fn turn(&mut self, queue: &mut Queue) -> ReceiveStatus {
         queue.receive(&mut self.pool, &mut self.batch, 67, Nanos(0), &self.counters)
     }
 
-    /// Everything that waits in the socket.
+    /// Receives all queued frames.
     fn drain(&mut self, queue: &mut Queue) -> Vec<(Vec<u8>, Offload)> {
         while self.turn(queue) == ReceiveStatus::More {}
         let Self { pool, batch, .. } = self;
@@ -130,7 +128,7 @@ fn queues(netns: &Netns, index: u32, options: Options) -> Vec<Queue> {
     sockets.into_iter().map(|socket| Queue::new(PortId(3), socket)).collect()
 }
 
-/// Makes a veth with one end here; answers its index.
+/// Creates a veth pair, and returns the index of its local end.
 fn add_veth(near: &str, far: &str, container: &Netns) -> u32 {
     Netlink::open().unwrap().add_veth(near, far, 1, Some(container)).unwrap();
     index_of(near)

@@ -63,7 +63,7 @@ impl Group {
         Self { queues, sender, receiver: Receiver::new(), _veth: veth }
     }
 
-    /// The socket that alone gets a frame.
+    /// Sends a frame, and returns the index of the only socket that receives it.
     fn place_of(&mut self, frame: &[u8]) -> usize {
         send(&self.sender, frame, Offload::PLAIN);
         let heard: Vec<usize> =

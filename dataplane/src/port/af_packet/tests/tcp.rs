@@ -19,10 +19,10 @@ use crate::memory::{Arena, Geometry, Packet};
 use crate::pipeline::{Egress, List, Pipeline, Step, Trace, Verdict};
 use crate::worker::{Handle, Policy, WorkerSlot};
 
-/// Bytes in each direction: some hundred super-packets.
+/// Bytes in each direction: a few hundred GSO packets.
 const BYTES: usize = 8 << 20;
 
-/// What comes in by one port leaves by the other.
+/// Cross-connects two ports.
 struct Patch;
 
 impl Pipeline for Patch {
@@ -55,11 +55,11 @@ impl Pipeline for Patch {
     }
 }
 
-/// Two containers on veths, whose near ends a worker serves.
+/// Two containers on veths, connected by a worker.
 struct Bench {
     containers: [Guard; 2],
     counters: [Arc<PortCounters>; 2],
-    /// Before the namespace of its devices.
+    /// Dropped before the namespace of its devices.
     _worker: Handle<Patch>,
     _switch: Guard,
 }
@@ -97,7 +97,7 @@ impl Bench {
         Self { containers, counters, _worker: worker, _switch: switch }
     }
 
-    /// A connection on which both ends send and check.
+    /// Opens a connection, and transfers checked data in both directions.
     fn talk(&self, addresses: [IpAddr; 2]) {
         let [client, server] = &self.containers;
         let bind = || TcpListener::bind((addresses[1], 0)).unwrap();
@@ -120,7 +120,7 @@ impl Bench {
         self.counters.iter().map(|counters| counters.rx_packets.read()).sum()
     }
 
-    /// Frames that we have lost. The kernel may have lost some more to a busy machine.
+    /// Frames that heddle dropped. On a busy machine the kernel may drop more.
     fn lost(&self) -> u64 {
         let of = |counters: &Arc<PortCounters>| {
             counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read()
@@ -156,7 +156,7 @@ fn limit(stream: &TcpStream) {
     stream.set_write_timeout(Some(PATIENCE)).unwrap();
 }
 
-/// What is said: never the same at two places that a lost or doubled segment could confuse.
+/// Pseudo-random data, so that a lost or duplicated segment is detected.
 fn text(salt: u8) -> Vec<u8> {
     let word = |n: usize| (n as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
     let bytes = (0..BYTES / 8).flat_map(|n| word(n).to_ne_bytes());
@@ -174,7 +174,7 @@ fn check(stream: &mut TcpStream, salt: u8) {
     assert_eq!(differ, None, "the first byte that is wrong");
 }
 
-/// Segments that a kernel refused, for their checksum or otherwise (`/proc/net/snmp`).
+/// TCP segments that the kernel rejected, for example for their checksum (`/proc/net/snmp`).
 fn bad_segments() -> u64 {
     let table = fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
     let mut rows = table.lines().filter(|row| row.starts_with("Tcp:"));
@@ -184,10 +184,10 @@ fn bad_segments() -> u64 {
     bad.map(|(_, value)| value.parse::<u64>().unwrap()).sum()
 }
 
-/// Everything for one MTU, and containers whose kernels leave work to us or don't.
+/// Runs IPv4 and IPv6 transfers at one MTU, with or without the containers' offloads.
 fn speaks(mtu: u32, offloads: bool) {
     let bench = Bench::new(mtu, offloads);
-    // What containers said before the other's port was there.
+    // Frames that a container sent before the other port was attached.
     let lost = bench.lost();
     for addresses in [V4, V6] {
         let before = bench.frames();

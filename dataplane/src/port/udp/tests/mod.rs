@@ -25,13 +25,12 @@ const PORT: u16 = 4789;
 const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 2048, runs: 400 };
 
-/// Frames that one call of the port's may give.
+/// The budget of one receive call.
 const BUDGET: usize = 67;
 
-/// How long anything may take.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A worker by hand: one queue and what it needs.
+/// One queue with its pool and counters, driven by the test instead of a worker.
 struct Host {
     queue: Option<Box<Queue>>,
     here: SocketAddr,
@@ -48,7 +47,7 @@ impl Host {
         Self { queue, here, pool, counters: PortCounters::default(), geometry }
     }
 
-    /// In a namespace, at an address of its loopback device.
+    /// A host on an address of a namespace's loopback device.
     fn alone(guard: &Guard, address: IpAddr) -> Self {
         Self::with(guard, &Options::on(address, PORT))
     }
@@ -61,7 +60,7 @@ impl Host {
         self.queue.as_mut().unwrap()
     }
 
-    /// Sends frames, as one array.
+    /// Transmits frames as one batch.
     fn transmit(&mut self, frames: &[Vec<u8>]) -> Refused {
         let hold = |frame: &Vec<u8>| Packet::holding(&mut self.pool, PortId(3), frame).unwrap();
         let mut packets: Vec<Packet> = frames.iter().map(hold).collect();
@@ -70,7 +69,7 @@ impl Host {
         refused
     }
 
-    /// Everything that waits in the socket.
+    /// Receives all queued frames.
     fn drain(&mut self) -> Vec<Vec<u8>> {
         let (mut batch, mut frames) = (Vec::new(), Vec::new());
         loop {
@@ -89,7 +88,7 @@ impl Host {
         }
     }
 
-    /// The payloads of everything that waits in the socket.
+    /// Receives all queued frames, and returns their payloads.
     fn payloads(&mut self) -> Vec<Vec<u8>> {
         let frames = self.drain();
         let headers = if self.here.is_ipv4() { 42 } else { 62 };
@@ -113,12 +112,12 @@ fn open(guard: &Guard, options: &Options) -> Result<Vec<Sockets>, socket::Error>
     guard.netns.run(|| socket::open(options)).unwrap()
 }
 
-/// A frame as the walk makes it, whose flow is this source port.
+/// A frame as the pipeline emits it; the source port identifies its flow.
 fn frame(to: SocketAddr, source_port: u16, traffic_class: u8, payload: &[u8]) -> Vec<u8> {
     framed(to, to, source_port, traffic_class, payload)
 }
 
-/// The same from another address, with the UDP checksum left out.
+/// A frame with a given source address, and without a UDP checksum.
 fn framed(from: SocketAddr, to: SocketAddr, flow: u16, class: u8, payload: &[u8]) -> Vec<u8> {
     let ethernet = PacketBuilder::ethernet2([0; 6], [0; 6]);
     let ip = match (from.ip(), to.ip()) {
@@ -147,7 +146,7 @@ fn framed(from: SocketAddr, to: SocketAddr, flow: u16, class: u8, payload: &[u8]
     frame
 }
 
-/// A payload that is like no other: of this flow, the so-manieth, so long.
+/// A distinctive payload for a flow and a sequence number.
 fn payload(flow: u8, number: usize, len: usize) -> Vec<u8> {
     let bytes = (0..len).map(|at| u8::try_from((at * 7 + number * 31) % 251).unwrap());
     let mut payload: Vec<u8> = bytes.collect();

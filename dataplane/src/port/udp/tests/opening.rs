@@ -17,8 +17,8 @@ fn run(guard: &Guard, command: &str) {
     assert!(status.success(), "{command}");
 }
 
-/// Opens a port that was given up: a child process of another test may have its socket until it
-/// has become another program.
+/// Opens a port that was just closed. A forked child of another test may hold the socket until it
+/// calls exec.
 fn open_again(guard: &Guard, options: &Options) -> Vec<Sockets> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -56,7 +56,7 @@ fn a_port_of_another_program_is_taken_even_if_that_would_share() {
     let sockets = open_again(&guard, &options);
     assert_eq!((sockets.len(), sockets[0].sending.len()), (3, 8));
     assert_eq!(open(&guard, &options).unwrap_err(), taken);
-    // Of another address, and of the other family.
+    // The same port is free on another address, and in the other family.
     open(&guard, &Options::on("127.0.0.2".parse().unwrap(), PORT)).unwrap();
     open(&guard, &Options::on(LOOPBACK[1], PORT)).unwrap();
     drop(sockets);

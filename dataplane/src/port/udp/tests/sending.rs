@@ -11,7 +11,7 @@ fn by_flow(payloads: Vec<Vec<u8>>) -> HashMap<Option<u8>, Vec<Vec<u8>>> {
     flows
 }
 
-/// The source ports that a host hears.
+/// The source ports of all queued datagrams.
 fn source_ports(host: &mut Host) -> HashSet<u16> {
     let port = |frame: &Vec<u8>| match SlicedPacket::from_ethernet(frame).unwrap().transport {
         Some(etherparse::TransportSlice::Udp(udp)) => udp.source_port(),
@@ -22,7 +22,8 @@ fn source_ports(host: &mut Host) -> HashSet<u16> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
-    /// However flows, sizes and traffic classes are mixed, all arrives, each flow in its order.
+    /// For any mix of flows, sizes and traffic classes, every packet arrives, in order within its
+    /// flow.
     #[test]
     fn flows_keep_their_order(
         packets in prop::collection::vec((0u8..5, 0usize..4, 0u8..2), 1..600), v6 in any::<bool>()
@@ -38,7 +39,7 @@ proptest! {
             .map(|(p, &(flow, _, class))| frame(to, 50_000 + u16::from(flow), class, p))
             .collect();
         prop_assert_eq!(host.transmit(&frames), Refused::default());
-        // Each with its traffic class behind it.
+        // Appends each packet's traffic class to its payload.
         let received: Vec<_> = host.drain().into_iter().map(|frame| {
             let class = if v6 { frame[14] << 4 | frame[15] >> 4 } else { frame[15] };
             [&frame[if v6 { 62 } else { 42 }..], &[class]].concat()
@@ -92,7 +93,8 @@ fn what_is_too_long_for_the_device_fails_and_the_rest_goes_on() {
         let to = host.here;
         let headers = if address.is_ipv4() { 42 } else { 62 };
         let longest = 1500 - headers + 14;
-        // A train of which only the last fits, one that fits, and a single one that does not.
+        // A GSO batch of which only the last datagram fits, one that fits, and a single datagram
+        // that does not.
         let sizes = [longest + 1, longest + 1, longest, longest - 1, longest - 1, longest + 67];
         let sent: Vec<_> = (0..).zip(sizes).map(|(n, size)| payload(1, n, size)).collect();
         let frames: Vec<_> = sent.iter().map(|p| frame(to, 50_000, 0, p)).collect();
@@ -116,7 +118,7 @@ fn what_has_no_way_or_no_headers_fails_and_the_rest_goes_on() {
         frame[at] = value;
         frame
     };
-    // Another ethertype, IPv4 with options, another protocol, and cut short at every header.
+    // Another ethertype, IPv4 with options, another protocol, and truncation in every header.
     let mut bad =
         vec![unreachable, other_family, changed(13, 6), changed(14, 0x46), changed(23, 6)];
     bad.extend([41, 33, 13, 1, 0].map(|len| good[..len].to_vec()));
@@ -141,7 +143,7 @@ fn a_full_socket_takes_no_more_and_says_so() {
     guard.netns.run(set_up).unwrap();
     let options = Options { send_bytes: 64 << 10, ..Options::on(here.ip(), PORT) };
     let mut host = Host::with(&guard, &options);
-    // Datagrams wait in the kernel for the MAC address of a neighbour who does not answer.
+    // The datagrams stay in the kernel, waiting for ARP resolution of an absent neighbour.
     let to = SocketAddr::from(([10, 0, 9, 2], PORT));
     let frames: Vec<_> = (0..257).map(|n| frame(to, 50_000, 0, &payload(1, n, 1400))).collect();
     let refused = host.transmit(&frames);

@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use super::*;
 use crate::drops;
 
-/// Sizes of datagrams: those of small and of large networks, and around what slots hold.
+/// Datagram sizes: typical ones for small and large MTUs, and those around the slot limits.
 const SIZES: [usize; 12] = [1, 67, 257, 511, 512, 1400, 1472, 2751, 2752, 2753, 8972, 20_000];
 
 #[test]
@@ -22,7 +22,7 @@ fn a_datagram_has_the_shape_of_the_wire() {
             let Some(etherparse::TransportSlice::Udp(udp)) = sliced.transport else { panic!() };
             let from = SocketAddr::new(address, 0);
             let expected = framed(from, to, udp.source_port(), class, &sent);
-            // The header checksum of IPv4 is among what is equal.
+            // The comparison includes the IPv4 header checksum.
             assert_eq!(received, expected, "{address}");
             assert_ne!(udp.source_port(), PORT);
         }
@@ -35,7 +35,7 @@ fn trains_of_any_size_arrive_whatever_came_before() {
         let guard = Guard::new();
         let mut host = Host::alone(&guard, address);
         let to = host.here;
-        // Every size after every other one, too.
+        // Each round uses another order of the sizes.
         for (round, count) in [1, 2, 67, 257, 3].into_iter().enumerate() {
             let sizes = SIZES.iter().cycle().skip(round * 5).step_by(round * 2 + 1);
             for &size in sizes.take(SIZES.len()).filter(|&size| size * count < 3 << 20) {
@@ -96,7 +96,7 @@ fn without_memory_datagrams_are_dropped_and_counted() {
     let mut sender = Host::alone(&guard, "127.0.0.2".parse().unwrap());
     let mut host = Host::new(sockets, Geometry { owners: 1, small: 8, runs: 2 });
     let (mut batch, mut lost) = (Vec::new(), 0);
-    // Trains, of which not one has all the slots that it is worth, and single datagrams.
+    // GRO batches that each need more slots than the pool has, and single datagrams.
     for count in [44, 1, 67, 44, 2, 257, 1, 1] {
         let frames: Vec<_> =
             (0..count).map(|n| frame(here, 50_000, 0, &payload(1, n, 1400))).collect();

@@ -29,7 +29,7 @@ fn is_running(device: &str) -> bool {
     Netlink::open().unwrap().link(device).unwrap().unwrap().running
 }
 
-/// What is cut on its way and put together at its end arrives as it was, in order.
+/// Datagrams that are segmented (GSO) and coalesced (GRO) on the way arrive intact and in order.
 #[test]
 fn trains_cross_a_wire() {
     let ends = [Guard::new(), Guard::new()];
@@ -47,7 +47,7 @@ fn trains_cross_a_wire() {
     for addresses in ADDRESSES {
         let host = |number: usize| Host::alone(&ends[number], addresses[number]);
         let (mut near, mut far) = (host(0), host(1));
-        // Until the kernel has put some together, which it does when it is behind.
+        // Repeats until GRO has coalesced some, which happens when the receiver is behind.
         for round in 0.. {
             let sent: Vec<_> = (0..67).map(|n| payload(1, n + round, 1400)).collect();
             let frames: Vec<_> = sent.iter().map(|p| frame(far.here, 50_000, 3, p)).collect();
