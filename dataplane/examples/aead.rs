@@ -14,7 +14,7 @@ use core_affinity::CoreId;
 use dataplane::aead::{AuthError, Backend, Cipher, Key};
 use dataplane::cpu::tsc;
 
-const TURNS: usize = 4001;
+const ROUNDS: usize = 4001;
 /// Packets per round: as many long ones as fit the L1 cache.
 const PACKETS: usize = 16;
 /// Packet lengths: frames of 64 and 1,434 bytes in VXLAN.
@@ -47,9 +47,9 @@ fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
         }
     }
     let mut packets = vec![vec![0; length]; PACKETS];
-    for _ in 0..TURNS {
+    for _ in 0..ROUNDS {
         for (key, seal, open) in &mut measured {
-            let [sealing, opening] = turn(key, &mut packets)?;
+            let [sealing, opening] = round(key, &mut packets)?;
             seal.push(sealing);
             open.push(opening);
         }
@@ -62,7 +62,7 @@ fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
 }
 
 /// TSC cycles per packet to encrypt all packets, and to decrypt them.
-fn turn(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthError> {
+fn round(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthError> {
     let mut icvs = [[0; 16]; PACKETS];
     let begin = tsc();
     for (packet, icv) in packets.iter_mut().zip(&mut icvs) {
@@ -73,10 +73,10 @@ fn turn(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthError> {
         key.open([3; 8], &AAD, packet, icv)?;
     }
     let end = tsc();
-    Ok([between - begin, end - between].map(|clocks| clocks / PACKETS as u64))
+    Ok([between - begin, end - between].map(|cycles| cycles / PACKETS as u64))
 }
 
-fn median(mut clocks: Vec<u64>) -> u64 {
-    clocks.sort_unstable();
-    clocks[clocks.len() / 2]
+fn median(mut cycles: Vec<u64>) -> u64 {
+    cycles.sort_unstable();
+    cycles[cycles.len() / 2]
 }

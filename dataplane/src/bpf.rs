@@ -60,11 +60,11 @@ impl Object {
     {
         Self::with_maps(bytes, |name, [kind, .., flags]| {
             let sizes = [size_of::<K>(), size_of::<V>(), entries.len().max(1)];
-            let [key, value, room] = sizes.map(|size| u32::try_from(size).unwrap_or(u32::MAX));
-            let map = create_map(name, [kind, key, value, room, flags])?;
+            let [key, value, capacity] = sizes.map(|size| u32::try_from(size).unwrap_or(u32::MAX));
+            let map = create_map(name, [kind, key, value, capacity, flags])?;
             for (key, value) in entries {
                 let mut attributes = NO_ATTRIBUTES;
-                attributes.__bindgen_anon_2.map_fd = number(map.as_fd());
+                attributes.__bindgen_anon_2.map_fd = raw_fd(map.as_fd());
                 attributes.__bindgen_anon_2.key = address(key);
                 attributes.__bindgen_anon_2.__bindgen_anon_1.value = address(value);
                 // SAFETY: the key and the value have the map's sizes and outlive the call.
@@ -115,9 +115,11 @@ impl Object {
         let unknown = || LoadError { source: Errno::NOEXEC, log: String::new() };
         let program = self.parsed.programs.get(name).ok_or_else(unknown)?;
         let mut code = self.parsed.functions[&program.function_key()].instructions.clone();
-        for one in code.iter_mut().filter(|one| one.code == MOVE_CONSTANT) {
-            one.imm =
-                replacements.iter().find(|(old, _)| *old == one.imm).map_or(one.imm, |to| to.1);
+        for instruction in code.iter_mut().filter(|instruction| instruction.code == MOVE_CONSTANT) {
+            instruction.imm = replacements
+                .iter()
+                .find(|(old, _)| *old == instruction.imm)
+                .map_or(instruction.imm, |to| to.1);
         }
         let (kind, attach_type, flags) = match program.section {
             ProgramSection::SocketFilter => (bpf_prog_type::BPF_PROG_TYPE_SOCKET_FILTER, 0, 0),
@@ -168,7 +170,7 @@ pub(crate) fn create_map(name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
 pub(crate) fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
     // The start of `struct bpf_map_info`.
     let (mut attributes, mut info) = (NO_ATTRIBUTES, [0_u32; 6]);
-    attributes.info.bpf_fd = number(map);
+    attributes.info.bpf_fd = raw_fd(map);
     (attributes.info.info, attributes.info.info_len) = (address(info.as_mut_ptr()), 24);
     // SAFETY: the kernel writes at most that many bytes of `info`.
     unsafe { call(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, &mut attributes) }?;
@@ -180,7 +182,7 @@ pub(crate) fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
 pub(crate) fn pin(object: BorrowedFd<'_>, path: &Path) -> Result<(), Errno> {
     let (mut attributes, path) = (NO_ATTRIBUTES, path.into_c_str()?);
     attributes.__bindgen_anon_4.pathname = address(path.as_ptr());
-    attributes.__bindgen_anon_4.bpf_fd = number(object);
+    attributes.__bindgen_anon_4.bpf_fd = raw_fd(object);
     // SAFETY: the path outlives the call.
     unsafe { call(bpf_cmd::BPF_OBJ_PIN, &mut attributes) }.map(drop)
 }
@@ -199,8 +201,8 @@ pub(crate) fn link_sk_lookup(
     netns: BorrowedFd<'_>,
 ) -> Result<OwnedFd, Errno> {
     let mut attributes = NO_ATTRIBUTES;
-    attributes.link_create.__bindgen_anon_1.prog_fd = number(program);
-    attributes.link_create.__bindgen_anon_2.target_fd = number(netns);
+    attributes.link_create.__bindgen_anon_1.prog_fd = raw_fd(program);
+    attributes.link_create.__bindgen_anon_2.target_fd = raw_fd(netns);
     attributes.link_create.attach_type = BPF_SK_LOOKUP as u32;
     // SAFETY: the attributes hold no address, and the call returns a new descriptor.
     unsafe { create(bpf_cmd::BPF_LINK_CREATE, &mut attributes) }
@@ -210,7 +212,7 @@ pub(crate) fn link_sk_lookup(
 pub(crate) fn test_run(program: BorrowedFd<'_>, frame: &[u8]) -> Result<(u32, Vec<u8>), Errno> {
     let (mut attributes, mut output) = (NO_ATTRIBUTES, vec![0; frame.len()]);
     let length = u32::try_from(frame.len()).map_err(|_| Errno::INVAL)?;
-    attributes.test.prog_fd = number(program);
+    attributes.test.prog_fd = raw_fd(program);
     (attributes.test.data_in, attributes.test.data_size_in) = (address(frame.as_ptr()), length);
     (attributes.test.data_out, attributes.test.data_size_out) =
         (address(output.as_mut_ptr()), length);
@@ -247,7 +249,7 @@ fn short_name(name: &str) -> [c_char; 16] {
     std::array::from_fn(|_| c_char::from_ne_bytes([bytes.next().unwrap_or(0)]))
 }
 
-fn number(descriptor: BorrowedFd<'_>) -> u32 {
+fn raw_fd(descriptor: BorrowedFd<'_>) -> u32 {
     descriptor.as_raw_fd().cast_unsigned()
 }
 

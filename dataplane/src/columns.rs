@@ -80,9 +80,9 @@ pub fn write_compact<const N: usize>(
 mod tests {
     use super::*;
 
-    struct Fruit;
+    struct Sample;
 
-    impl fmt::Display for Fruit {
+    impl fmt::Display for Sample {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             let row = |cells: [&str; 3]| cells.map(str::to_owned);
             write_compact(
@@ -95,11 +95,11 @@ mod tests {
 
     #[test]
     fn columns_are_aligned_and_empty_ones_omitted() {
-        assert_eq!(Fruit.to_string(), "name    µs\na       67\nlonger  5\n");
+        assert_eq!(Sample.to_string(), "name    µs\na       67\nlonger  5\n");
     }
 
     #[test]
-    fn text_does_not_control_the_terminal() {
+    fn control_characters_are_escaped() {
         assert_eq!(
             escape_controls("a\n\x1b[2J\u{9b}\u{202e}é", LAYOUT),
             "a\n\\u001b[2J\\u009b\\u202eé"

@@ -56,7 +56,7 @@ pub struct PortCounters {
 impl PortCounters {
     /// Adds another set of counters to these. Only the single writer may call this.
     pub fn absorb(&self, others: &Self) {
-        self.all().zip(others.all()).for_each(|(own, other)| own.add(other.read()));
+        self.all().zip(others.all()).for_each(|(counter, other)| counter.add(other.read()));
     }
 
     /// Counts frames that were received but dropped before the pipeline.

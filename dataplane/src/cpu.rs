@@ -68,9 +68,9 @@ pub fn tsc() -> u64 {
         // read from moving in either direction (Intel SDM, volume 2B, RDTSC).
         unsafe {
             _mm_lfence();
-            let clocks = _rdtsc();
+            let ticks = _rdtsc();
             _mm_lfence();
-            clocks
+            ticks
         }
     }
     #[cfg(not(target_arch = "x86_64"))]
@@ -81,13 +81,13 @@ pub fn tsc() -> u64 {
 /// monotonic clock, which takes 10 ms.
 pub fn tsc_frequency() -> u64 {
     static FREQUENCY: OnceLock<u64> = OnceLock::new();
-    *FREQUENCY.get_or_init(|| stated_frequency().unwrap_or_else(measured_frequency))
+    *FREQUENCY.get_or_init(|| reported_frequency().unwrap_or_else(measured_frequency))
 }
 
 /// CPUID leaf 0x15: the core crystal's frequency and its ratio to the counter's (Intel SDM,
 /// volume 2A, CPUID). Hypervisors and AMD leave it zero.
 #[cfg(target_arch = "x86_64")]
-fn stated_frequency() -> Option<u64> {
+fn reported_frequency() -> Option<u64> {
     use core::arch::x86_64::{__cpuid, __get_cpuid_max};
     const RATIO_AND_CRYSTAL: u32 = 0x15;
     if __get_cpuid_max(0).0 < RATIO_AND_CRYSTAL {
@@ -99,7 +99,7 @@ fn stated_frequency() -> Option<u64> {
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-fn stated_frequency() -> Option<u64> {
+fn reported_frequency() -> Option<u64> {
     Some(1_000_000_000)
 }
 
@@ -125,14 +125,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_counter_advances_at_its_frequency() {
+    fn tsc_advances_at_its_reported_frequency() {
         let (begin, first) = (Instant::now(), tsc());
         while begin.elapsed() < Duration::from_millis(20) {
             prefetch(&raw const first);
         }
-        let (elapsed, clocks) = (begin.elapsed().as_secs_f64(), tsc() - first);
+        let (elapsed, ticks) = (begin.elapsed().as_secs_f64(), tsc() - first);
         #[expect(clippy::cast_precision_loss, reason = "a ratio to within some percent")]
-        let ratio = clocks as f64 / (tsc_frequency() as f64 * elapsed);
-        assert!((0.8..1.25).contains(&ratio), "counted {ratio} of what the frequency promises");
+        let ratio = ticks as f64 / (tsc_frequency() as f64 * elapsed);
+        assert!((0.8..1.25).contains(&ratio), "counted {ratio} times the expected ticks");
     }
 }

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_follow_the_table() {
+    fn reason_numbers_match_their_table_positions() {
         for (number, explanation) in OF_THE_LOOP.iter().enumerate() {
             assert_eq!(explanation.reason.index(), number);
             assert!(explanation.sentence.ends_with('.'));

@@ -73,8 +73,8 @@ impl Forwarder {
     /// Forwards one batch from each queue of each device to the other device.
     pub fn turn(&mut self) {
         let Self { left, right, pool, batch } = self;
-        carry(left, right, pool, batch);
-        carry(right, left, pool, batch);
+        forward(left, right, pool, batch);
+        forward(right, left, pool, batch);
     }
 
     /// The XDP and copy mode of each device.
@@ -105,7 +105,7 @@ impl Forwarder {
 }
 
 /// Forwards one batch from each queue of `from` to the first queue of `to`.
-fn carry(from: &mut Side, to: &mut Side, pool: &mut Pool, batch: &mut Vec<Packet>) {
+fn forward(from: &mut Side, to: &mut Side, pool: &mut Pool, batch: &mut Vec<Packet>) {
     let Some(out) = to.ports.first_mut() else { return };
     for port in &mut from.ports {
         port.receive(pool, batch, BATCH, Nanos::default(), &from.counters);

@@ -292,13 +292,13 @@ mod tests {
     }
 
     #[test]
-    fn an_spi_is_not_reserved() {
+    fn spi_below_256_is_rejected() {
         assert_eq!(Spi::new(255), None);
         assert_eq!(Spi::new(256).map(|spi| spi.to_string()).as_deref(), Some("0x00000100"));
     }
 
     #[test]
-    fn an_mtu_has_a_floor() {
+    fn mtu_below_68_is_rejected() {
         assert_eq!(Mtu::new(67), None);
         assert_eq!(Mtu::new(68).map(Mtu::bytes), Some(68));
     }

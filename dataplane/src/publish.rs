@@ -122,7 +122,7 @@ impl<T> Publication<T> {
         let mut snapshots = self.shared.lock();
         let previous = std::mem::replace(&mut snapshots.current, next);
         snapshots.retired.push(previous);
-        let generation = self.shared.step(&mut snapshots);
+        let generation = self.shared.next_generation(&mut snapshots);
         drop(snapshots);
         self.collect();
         generation
@@ -131,7 +131,7 @@ impl<T> Publication<T> {
     /// Starts a new generation with the same snapshot. This begins a grace period for state outside
     /// the snapshot, such as slots of a shared table.
     pub fn advance(&self) -> Generation {
-        self.shared.step(&mut self.shared.lock())
+        self.shared.next_generation(&mut self.shared.lock())
     }
 
     /// The newest generation.
@@ -196,7 +196,7 @@ impl<T> Shared<T> {
     }
 
     /// Increments and publishes the generation.
-    fn step(&self, snapshots: &mut Snapshots<T>) -> Generation {
+    fn next_generation(&self, snapshots: &mut Snapshots<T>) -> Generation {
         snapshots.generation += 1;
         self.generation.store(snapshots.generation, Ordering::Release);
         Generation(snapshots.generation)

@@ -111,30 +111,30 @@ mod tests {
     }
 
     #[test]
-    fn huge_pages_keep_the_words_and_stay_shared() {
+    fn collapsing_into_huge_pages_keeps_contents_and_sharing() {
         let lines = SharedLines::create("test", LAYOUT, 100_000).unwrap();
-        let theirs = SharedLines::map(duplicate(&lines), LAYOUT).unwrap();
+        let second = SharedLines::map(duplicate(&lines), LAYOUT).unwrap();
         assert_eq!(lines.as_ptr().addr() % crate::memory::HUGE_PAGE, 4096);
         lines.iter().zip(0..).for_each(|(line, word)| line.0[3].store(word, Ordering::Relaxed));
         lines.collapse(usize::MAX);
         assert!(
-            theirs.iter().zip(0..).all(|(line, word)| line.0[3].load(Ordering::Relaxed) == word)
+            second.iter().zip(0..).all(|(line, word)| line.0[3].load(Ordering::Relaxed) == word)
         );
         lines[67].0[0].store(257, Ordering::Relaxed);
-        assert_eq!(theirs[67].0[0].load(Ordering::Relaxed), 257);
+        assert_eq!(second[67].0[0].load(Ordering::Relaxed), 257);
     }
 
     #[test]
-    fn a_successor_maps_the_same_words() {
-        let ours = SharedLines::create("heddle-test", LAYOUT, 257).unwrap();
-        ours[256].0[7].store(67, Ordering::Relaxed);
-        ours.notes().0[0].store(5, Ordering::Relaxed);
-        let theirs = SharedLines::map(duplicate(&ours), LAYOUT).unwrap();
-        assert_eq!(theirs.len(), 257);
-        assert_eq!(theirs[256].0[7].load(Ordering::Relaxed), 67);
-        assert_eq!(theirs.notes().0[0].load(Ordering::Relaxed), 5);
-        theirs[0].0[0].store(1, Ordering::Relaxed);
-        assert_eq!(ours[0].0[0].load(Ordering::Relaxed), 1);
+    fn second_mapping_shares_lines_and_header_words() {
+        let first = SharedLines::create("heddle-test", LAYOUT, 257).unwrap();
+        first[256].0[7].store(67, Ordering::Relaxed);
+        first.notes().0[0].store(5, Ordering::Relaxed);
+        let second = SharedLines::map(duplicate(&first), LAYOUT).unwrap();
+        assert_eq!(second.len(), 257);
+        assert_eq!(second[256].0[7].load(Ordering::Relaxed), 67);
+        assert_eq!(second.notes().0[0].load(Ordering::Relaxed), 5);
+        second[0].0[0].store(1, Ordering::Relaxed);
+        assert_eq!(first[0].0[0].load(Ordering::Relaxed), 1);
     }
 
     #[test]
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn another_table_is_refused() {
+    fn layout_mismatch_is_rejected() {
         let lines = SharedLines::create("heddle-test", LAYOUT, 1).unwrap();
         for expected in [Layout { version: 4, ..LAYOUT }, Layout { name: *b"another!", ..LAYOUT }] {
             let error = SharedLines::map(duplicate(&lines), expected).unwrap_err();
@@ -175,19 +175,19 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_create_did_not_make_is_refused() {
+    fn unsealed_short_and_corrupt_files_are_rejected() {
         let magic = u64::from_be_bytes(*b"hdlLINES");
         let name = u64::from_be_bytes(LAYOUT.name);
-        let refusal = |file| SharedLines::map(file, LAYOUT).unwrap_err();
+        let map_error = |file| SharedLines::map(file, LAYOUT).unwrap_err();
 
         let open = memfd_create("heddle-test", MemfdFlags::ALLOW_SEALING).unwrap();
-        assert!(matches!(refusal(open), SharedError::Unsealed { found: 0 }));
-        assert!(matches!(refusal(sealed(4095, &[])), SharedError::Short(4095)));
-        assert!(matches!(refusal(sealed(4096, &[7])), SharedError::Magic(7)));
-        let old = refusal(sealed(4096, &[magic, 0]));
+        assert!(matches!(map_error(open), SharedError::Unsealed { found: 0 }));
+        assert!(matches!(map_error(sealed(4095, &[])), SharedError::Short(4095)));
+        assert!(matches!(map_error(sealed(4096, &[7])), SharedError::Magic(7)));
+        let old = map_error(sealed(4096, &[magic, 0]));
         assert!(matches!(old, SharedError::HeaderVersion { found: 0 }));
         for lines in [0, 2, u64::MAX, u64::MAX / 64] {
-            let error = refusal(sealed(4096 + 64, &[magic, 1, name, 3, lines]));
+            let error = map_error(sealed(4096 + 64, &[magic, 1, name, 3, lines]));
             assert!(matches!(error, SharedError::Geometry { lines: l, bytes: 4160 } if l == lines));
         }
         assert!(SharedLines::map(sealed(4096 + 64, &[magic, 1, name, 3, 1]), LAYOUT).is_ok());

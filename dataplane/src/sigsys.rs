@@ -16,7 +16,7 @@ struct SigsysInfo {
     code: c_int,
     address: *mut c_void,
     call: c_int,
-    machine: c_uint,
+    arch: c_uint,
 }
 
 /// Installs the handler, which prints a line on standard error and exits with status 1.
@@ -29,7 +29,7 @@ pub fn install_handler() -> io::Result<()> {
     ONCE.call_once(|| {
         // SAFETY: all zeroes are a valid action, without flags or mask.
         let mut action: libc::sigaction = unsafe { mem::zeroed() };
-        action.sa_sigaction = end as extern "C" fn(_, _, _) as usize;
+        action.sa_sigaction = on_sigsys as extern "C" fn(_, _, _) as usize;
         action.sa_flags = libc::SA_SIGINFO;
         // SAFETY: the action outlives the call, and its handler is async-signal-safe.
         if unsafe { libc::sigaction(libc::SIGSYS, &action, ptr::null_mut()) } != 0 {
@@ -40,10 +40,10 @@ pub fn install_handler() -> io::Result<()> {
 }
 
 /// Neither allocates nor locks, since the signal may have interrupted either.
-extern "C" fn end(_signal: c_int, about: *const siginfo_t, _context: *const c_void) {
+extern "C" fn on_sigsys(_signal: c_int, info: *const siginfo_t, _context: *const c_void) {
     // SAFETY: with SA_SIGINFO, `info` points to a `siginfo_t`, which is larger than the part that
     // is read.
-    let call = unsafe { (*about.cast::<SigsysInfo>()).call };
+    let call = unsafe { (*info.cast::<SigsysInfo>()).call };
     let mut name = [0_u8; 16];
     // SAFETY: the kernel writes 16 bytes at most.
     unsafe { libc::prctl(libc::PR_GET_NAME, name.as_mut_ptr()) };

@@ -8,7 +8,7 @@
 //!
 //! | state | writer | reader |
 //! |---|---|---|
-//! | `asleep` | the worker sets it; the worker or the first ringer clears it | ringers |
+//! | `asleep` | the worker sets it; the worker or the first producer clears it | producers |
 
 use std::io;
 
@@ -98,9 +98,9 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct Rings(std::sync::atomic::AtomicU32);
+    struct WakeCount(std::sync::atomic::AtomicU32);
 
-    impl Wake for &Rings {
+    impl Wake for &WakeCount {
         fn wake(&self) -> io::Result<()> {
             self.0.fetch_add(1, Ordering::Relaxed);
             Ok(())
@@ -108,12 +108,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_sleeper_is_woken_and_only_once() {
-        let rings = Rings::default();
-        let doorbell = Doorbell::new(&rings);
+    fn doorbell_wakes_only_a_sleeping_worker_and_only_once() {
+        let wakes = WakeCount::default();
+        let doorbell = Doorbell::new(&wakes);
         let ring = || {
             doorbell.ring().unwrap();
-            rings.0.load(Ordering::Relaxed)
+            wakes.0.load(Ordering::Relaxed)
         };
         assert_eq!(ring(), 0, "awake");
         let asleep = doorbell.prepare();
@@ -125,16 +125,16 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_before_the_sleep_ends_it() {
+    fn wake_up_before_the_sleep_is_not_lost() {
         let mut poll = mio::Poll::new().unwrap();
         let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();
         let doorbell = Doorbell::new(waker);
         let asleep = doorbell.prepare();
         doorbell.ring().unwrap();
-        let (begin, patience) = (Instant::now(), Duration::from_secs(10));
-        poll.poll(&mut mio::Events::with_capacity(1), Some(patience)).unwrap();
+        let (begin, timeout) = (Instant::now(), Duration::from_secs(10));
+        poll.poll(&mut mio::Events::with_capacity(1), Some(timeout)).unwrap();
         drop(asleep);
-        assert!(begin.elapsed() < patience);
+        assert!(begin.elapsed() < timeout);
     }
 }
 
@@ -182,14 +182,14 @@ mod loom_tests {
         }
     }
 
-    fn ringers_against_sleeper(ringers: u32) {
+    fn check_wake_ups(producers: u32) {
         let mut model = loom::model::Builder::new();
-        // With two ringers, all interleavings would take hours.
+        // With two producers, all interleavings would take hours.
         model.preemption_bound = Some(3);
         model.check(move || {
             let doorbell = Arc::new(Doorbell::new(Event::default()));
             let work = Arc::new(AtomicU32::new(0));
-            let threads: Vec<_> = (0..ringers)
+            let threads: Vec<_> = (0..producers)
                 .map(|_| {
                     let (doorbell, work) = (doorbell.clone(), work.clone());
                     thread::spawn(move || {
@@ -198,7 +198,7 @@ mod loom_tests {
                     })
                 })
                 .collect();
-            work_until(ringers, &doorbell, &work);
+            work_until(producers, &doorbell, &work);
             for thread in threads {
                 thread.join().unwrap();
             }
@@ -207,11 +207,11 @@ mod loom_tests {
 
     #[test]
     fn loom_no_wake_up_is_lost() {
-        ringers_against_sleeper(1);
+        check_wake_ups(1);
     }
 
     #[test]
-    fn loom_no_wake_up_is_lost_between_two_ringers() {
-        ringers_against_sleeper(2);
+    fn loom_no_wake_up_is_lost_with_two_producers() {
+        check_wake_ups(2);
     }
 }

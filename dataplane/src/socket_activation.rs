@@ -21,10 +21,10 @@ pub fn listener(path: &Path) -> Option<OwnedFd> {
     let count = RawFd::try_from(number("LISTEN_FDS")?).ok()?;
     (START..START.checked_add(count)?).find_map(|number| {
         // SAFETY: systemd passed it open, and this process closes only descriptors that it opened.
-        let given = unsafe { BorrowedFd::borrow_raw(number) };
-        fcntl_setfd(given, FdFlags::CLOEXEC).ok()?;
-        let listener = UnixListener::from(given.try_clone_to_owned().ok()?);
-        let is_there = listener.local_addr().ok()?.as_pathname() == Some(path);
-        is_there.then(|| listener.into())
+        let inherited = unsafe { BorrowedFd::borrow_raw(number) };
+        fcntl_setfd(inherited, FdFlags::CLOEXEC).ok()?;
+        let listener = UnixListener::from(inherited.try_clone_to_owned().ok()?);
+        let has_path = listener.local_addr().ok()?.as_pathname() == Some(path);
+        has_path.then(|| listener.into())
     })
 }

@@ -9,10 +9,10 @@ use rustix::io::Errno;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 
 // SAFETY: all zeroes are valid for this plain C struct.
-pub(crate) const NO_MESSAGE: libc::mmsghdr = unsafe { std::mem::zeroed() };
+pub(crate) const EMPTY_MMSGHDR: libc::mmsghdr = unsafe { std::mem::zeroed() };
 
 /// A filter that drops every packet.
-pub(crate) const CLOSED: [sock_filter; 1] =
+pub(crate) const DROP_ALL: [sock_filter; 1] =
     // BPF_RET | BPF_K (`linux/bpf_common.h`) with a snap length of zero.
     [sock_filter { code: 0x06, jt: 0, jf: 0, k: 0 }];
 
@@ -35,7 +35,7 @@ pub fn attach_program(socket: impl AsFd, program: impl AsFd) -> Result<(), Errno
 
 /// Makes a socket drop all packets until [`hear`] is called. TCP clients retransmit their SYN.
 pub fn deafen(socket: impl AsFd) -> Result<(), Errno> {
-    attach_filter(socket, &CLOSED)
+    attach_filter(socket, &DROP_ALL)
 }
 
 /// Removes a socket's filter.
@@ -58,10 +58,10 @@ pub(crate) fn never_fragment(socket: impl AsFd, v4: bool) -> Result<(), Errno> {
 
 /// Restricts a raw ICMP or ICMPv6 socket to these message types (`linux/icmp.h`, `linux/icmpv6.h`).
 /// ICMP types from 32 on cannot be filtered.
-pub(crate) fn filter_icmp(socket: impl AsFd, v4: bool, passed: &[u8]) -> Result<(), Errno> {
+pub(crate) fn filter_icmp(socket: impl AsFd, v4: bool, allowed_types: &[u8]) -> Result<(), Errno> {
     // One bit per blocked type.
     let mut blocked = [u32::MAX; 8];
-    for &kind in passed {
+    for &kind in allowed_types {
         blocked[usize::from(kind / 32)] &= !(1 << (kind % 32));
     }
     if v4 {
@@ -91,7 +91,7 @@ pub(crate) unsafe fn set<T>(
 ) -> Result<(), Errno> {
     let (fd, pointer) = (socket.as_fd().as_raw_fd(), (&raw const *value).cast());
     // SAFETY: the kernel reads at most the length that it is given, which is that of `value`.
-    outcome(unsafe { libc::setsockopt(fd, level, option, pointer, length_of(value)) })
+    check_result(unsafe { libc::setsockopt(fd, level, option, pointer, length_of(value)) })
 }
 
 /// Reads an option into the bytes of `value`.
@@ -107,7 +107,7 @@ pub(crate) unsafe fn get<T>(
     let (fd, mut len) = (socket.as_fd().as_raw_fd(), length_of(value));
     let pointer = (&raw mut *value).cast();
     // SAFETY: the kernel writes at most `len` bytes, which are `value`'s.
-    outcome(unsafe { libc::getsockopt(fd, level, option, pointer, &raw mut len) })
+    check_result(unsafe { libc::getsockopt(fd, level, option, pointer, &raw mut len) })
 }
 
 /// The size of a small value as a `socklen_t`.
@@ -116,8 +116,8 @@ pub(crate) fn length_of<T>(value: &T) -> socklen_t {
 }
 
 /// Converts a system call's return value: a negative one means `errno`.
-pub(crate) fn outcome(answer: c_int) -> Result<(), Errno> {
-    if answer >= 0 { Ok(()) } else { Err(last_error()) }
+pub(crate) fn check_result(result: c_int) -> Result<(), Errno> {
+    if result >= 0 { Ok(()) } else { Err(last_error()) }
 }
 
 /// The calling thread's `errno`.

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nanoseconds_fall_into_ticks() {
+    fn nanoseconds_convert_to_one_second_ticks() {
         assert_eq!(Nanos(999_999_999).tick(), Tick(0));
         assert_eq!(Nanos(67_000_000_000).tick(), Tick(67));
         assert_eq!(Nanos::from(Duration::from_millis(257)), Nanos(257_000_000));
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn an_age_holds_across_the_wrap_and_is_never_negative() {
+    fn tick_age_survives_wraparound_and_is_never_negative() {
         assert_eq!(Tick(u32::MAX).age(Tick(66)), 67);
         assert_eq!(Tick(10).age(Tick(9)), 0);
         assert_eq!(Tick(u32::MAX).after(1), Tick(0));

@@ -36,26 +36,19 @@ fn every_back_end_is_usable() {
     assert!(BACKENDS.contains(&Backend::AwsLc));
     #[cfg(target_arch = "x86_64")]
     assert_eq!(BACKENDS.contains(&Backend::Vaes), has_vaes());
-    #[cfg(target_arch = "x86_64")]
-    assert_eq!(
-        BACKENDS.contains(&Backend::Vaes512),
-        has_vaes() && is_x86_feature_detected!("avx512bw")
-    );
-    #[cfg(feature = "ipsec-mb")]
-    assert_eq!(BACKENDS.contains(&Backend::IpsecMb), has_vaes());
 }
 
 #[test]
-fn wycheproof_agrees() {
-    for (name, least) in [(TestName::AesGcm, 100), (TestName::ChaCha20Poly1305, 200)] {
+fn wycheproof_vectors_pass() {
+    for (name, min_count) in [(TestName::AesGcm, 100), (TestName::ChaCha20Poly1305, 200)] {
         let mut tried = 0;
         for group in TestSet::load(name).unwrap().test_groups {
             let usual = group.nonce_size == 96 && group.tag_size == 128;
             let Some(cipher) = cipher_of(name, group.key_size).filter(|_| usual) else { continue };
-            group.tests.iter().for_each(|test| agrees(cipher, test));
+            group.tests.iter().for_each(|test| check_vector(cipher, test));
             tried += group.tests.len();
         }
-        assert!(tried >= least, "{name:?}: {tried}");
+        assert!(tried >= min_count, "{name:?}: {tried}");
     }
 }
 
@@ -66,7 +59,7 @@ fn cipher_of(name: TestName, key_bits: usize) -> Option<Cipher> {
     })
 }
 
-fn agrees(cipher: Cipher, test: &Test) {
+fn check_vector(cipher: Cipher, test: &Test) {
     let (salt, iv) = test.nonce.split_first_chunk().unwrap();
     let (iv, icv) = (iv.try_into().unwrap(), test.tag[..].try_into().unwrap());
     for &backend in &*BACKENDS {
@@ -84,13 +77,13 @@ fn agrees(cipher: Cipher, test: &Test) {
 
 proptest! {
     #[test]
-    fn what_is_sealed_opens(
-        which in select(all()),
+    fn encrypted_text_decrypts_to_the_original(
+        case in select(all()),
         iv: [u8; 8],
         aad in vec(any::<u8>(), 0..20),
         text in vec(any::<u8>(), 0..2000),
     ) {
-        let key = key(which);
+        let key = key(case);
         let mut sealed = text.clone();
         let icv = key.seal(iv, &aad, &mut sealed);
         prop_assert_eq!(key.open(iv, &aad, &mut sealed, &icv), Ok(()));
@@ -98,7 +91,7 @@ proptest! {
     }
 
     #[test]
-    fn back_ends_open_what_others_seal(
+    fn back_ends_decrypt_each_others_ciphertext(
         cipher in select(Cipher::ALL.to_vec()),
         secret: [u8; 32],
         salt: [u8; 4],
@@ -120,26 +113,26 @@ proptest! {
 /// Covers every length up to 3,100 bytes and around the carry out of the counter's lowest byte, in
 /// the middle of a larger buffer.
 #[test]
-fn every_length_is_sealed_as_by_aws_lc_and_nothing_around_it_changes() {
+fn ciphertext_matches_aws_lc_at_every_length_without_overrun() {
     let buffer: Vec<u8> = (0..=250).cycle().take(4300).collect();
-    for which in all() {
-        let keys = [key(which), key((Backend::AwsLc, which.1))];
+    for case in all() {
+        let keys = [key(case), key((Backend::AwsLc, case.1))];
         for length in (0..3100).chain(4050..4130) {
             let [sealed, expected] = keys.each_ref().map(|key| {
                 let mut buffer = buffer.clone();
                 (key.seal([5; 8], &[6; 12], &mut buffer[67..][..length]), buffer)
             });
-            assert!(sealed == expected, "{which:?}, {length} bytes");
+            assert!(sealed == expected, "{case:?}, {length} bytes");
         }
     }
 }
 
 /// Flips every bit of the AAD, IV, ciphertext and ICV.
 #[test]
-fn no_flipped_bit_opens() {
+fn any_flipped_bit_fails_authentication() {
     const TEXT: usize = 67;
-    for which in all() {
-        let key = key(which);
+    for case in all() {
+        let key = key(case);
         let mut packet = [9; 8 + 8 + TEXT + ICV_LENGTH];
         let (aad, iv, text, icv) = parts(&mut packet);
         *icv = key.seal(*iv, aad, text);
@@ -148,7 +141,7 @@ fn no_flipped_bit_opens() {
             packet[bit / 8] ^= 1 << (bit % 8);
             let (aad, iv, text, icv) = parts(&mut packet);
             assert_eq!(key.open(*iv, aad, text, icv), Err(AuthError), "{key:?}, bit {bit}");
-            assert_eq!(text, [0; TEXT], "nothing of it is left");
+            assert_eq!(text, [0; TEXT], "the text is wiped");
         }
         let (aad, iv, text, icv) = parts(&mut packet);
         assert_eq!(key.open(*iv, aad, text, icv), Ok(()));
@@ -165,7 +158,7 @@ fn parts(packet: &mut [u8]) -> (&[u8], &[u8; 8], &mut [u8], &mut [u8; ICV_LENGTH
 }
 
 #[test]
-fn a_key_has_the_length_of_its_cipher() {
+fn wrong_key_lengths_are_rejected() {
     for (backend, cipher) in all() {
         for found in (0..64).filter(|&length| length != cipher.key_length()) {
             let refused = Key::by(backend, cipher, &vec![0; found], [0; 4]).unwrap_err();
@@ -177,7 +170,7 @@ fn a_key_has_the_length_of_its_cipher() {
 }
 
 #[test]
-fn ciphers_are_called_by_their_names() {
+fn cipher_names_round_trip() {
     for cipher in Cipher::ALL {
         assert_eq!(cipher.to_string().parse(), Ok(cipher));
     }
@@ -185,27 +178,34 @@ fn ciphers_are_called_by_their_names() {
 }
 
 #[test]
-fn a_key_shows_nothing_and_is_shared() {
+fn key_is_send_and_sync_and_debug_hides_it() {
     fn is_shared<T: Send + Sync>(_: &T) {}
     let key = Key::by(Backend::AwsLc, Cipher::Aes128Gcm, &[0xab; 16], [0xcd; 4]).unwrap();
     is_shared(&key);
     assert_eq!(format!("{key:?}"), "Key { cipher: Aes128Gcm, backend: AwsLc, .. }");
 }
 
+#[cfg(target_arch = "x86_64")]
 #[test]
-fn new_keys_are_of_the_chosen_back_end() {
+#[expect(deprecated, reason = "released callers may still name it")]
+fn retired_back_end_falls_back_to_aws_lc() {
+    assert_eq!(key((Backend::Vaes512, Cipher::Aes128Gcm)).backend(), Backend::AwsLc);
+}
+
+#[test]
+fn vaes_is_chosen_where_supported_and_used_for_new_keys() {
     let chosen = Backend::chosen();
-    assert!(BACKENDS.contains(&chosen));
+    assert_eq!(chosen == Backend::AwsLc, BACKENDS.len() == 1);
     assert_eq!(Key::new(Cipher::Aes256Gcm, &[0; 32], [0; 4]).unwrap().backend(), chosen);
 }
 
 /// Including packets that fail authentication.
 #[test]
-fn sealing_and_opening_allocate_nothing() {
+fn encryption_and_decryption_do_not_allocate() {
     assert!(is_counting());
     let mut text = [7; 1420];
-    for which in all() {
-        let key = key(which);
+    for case in all() {
+        let key = key(case);
         let before = allocations();
         let sealed = key.seal([0; 8], &[1; 8], &mut text);
         let opened = key.open([0; 8], &[1; 8], &mut text, &sealed);

@@ -18,35 +18,35 @@ use rtrb::RingBuffer;
 const IN: PortId = PortId(0);
 const OUT: PortId = PortId(1);
 const ROUNDS: u8 = 67;
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Forwards everything to `OUT`, after a handoff to the worker `decider`.
-struct Onwards {
-    home: WorkerId,
-    here: WorkerId,
+struct Forward {
+    decider: WorkerId,
+    worker: WorkerId,
     /// If tracing is on, the number of traced packets at egress.
-    watched: Option<Arc<AtomicUsize>>,
+    traced: Option<Arc<AtomicUsize>>,
 }
 
-impl Pipeline for Onwards {
+impl Pipeline for Forward {
     fn begin(&mut self, _now: Nanos) {}
 
     fn tracing(&self) -> bool {
-        self.watched.is_some()
+        self.traced.is_some()
     }
 
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
-        let verdict = if self.home == self.here {
+        let verdict = if self.decider == self.worker {
             Verdict::Forward(Egress { port: OUT, segment: SegmentId(1) })
         } else {
-            Verdict::Handoff(self.home)
+            Verdict::Handoff(self.decider)
         };
         verdicts.extend(part.iter().map(|_| verdict));
     }
 
     fn emit<T: Trace>(&mut self, _egress: Egress, _packet: &mut Packet) -> Step {
         if T::ON
-            && let Some(seen) = &self.watched
+            && let Some(seen) = &self.traced
         {
             seen.fetch_add(1, Ordering::Relaxed);
         }
@@ -68,7 +68,7 @@ impl Pipeline for Onwards {
 
 /// Two workers: the first has `IN`, the second `OUT`. Input packets come from a third pool.
 struct Bench {
-    workers: Vec<Handle<Onwards>>,
+    workers: Vec<Handle<Forward>>,
     pool: Pool,
     input: FarEnd,
     output: FarEnd,
@@ -76,22 +76,22 @@ struct Bench {
 
 impl Bench {
     /// The worker `decider` runs the pipeline.
-    fn new(home: WorkerId) -> Self {
+    fn new(decider: WorkerId) -> Self {
         let mut pools = Arena::create(Geometry { owners: 3, small: 257, runs: 1 }).unwrap();
         let pool = pools.pop().unwrap();
-        let seats = [0, 1].map(|n| WorkerSlot::new(WorkerId(n)).unwrap());
-        let (ring, errands) = RingBuffer::<WorkerMessage>::new(64);
-        let way = RingSender::new(ring, Some(Arc::clone(seats[1].bell())));
-        let first = Rings { to: vec![None, Some(way)], ..Rings::default() };
-        let second = Rings { from: vec![errands], ..Rings::default() };
-        let workers: Vec<_> = seats
+        let worker_slots = [0, 1].map(|n| WorkerSlot::new(WorkerId(n)).unwrap());
+        let (ring, messages) = RingBuffer::<WorkerMessage>::new(64);
+        let sender = RingSender::new(ring, Some(Arc::clone(worker_slots[1].bell())));
+        let first = Rings { to: vec![None, Some(sender)], ..Rings::default() };
+        let second = Rings { from: vec![messages], ..Rings::default() };
+        let workers: Vec<_> = worker_slots
             .into_iter()
             .zip(pools)
             .zip([first, second])
-            .map(|((seat, pool), neighbours)| {
-                let pipeline = Onwards { home, here: pool.owner(), watched: None };
+            .map(|((worker_slot, pool), rings)| {
+                let pipeline = Forward { decider, worker: pool.owner(), traced: None };
                 let (policy, now) = (Policy::default(), Instant::now());
-                Handle::start(seat, pipeline, pool, neighbours, policy, now).unwrap()
+                Handle::start(worker_slot, pipeline, pool, rings, policy, now).unwrap()
             })
             .collect();
         let (into, input) = Memory::pair(IN, 64, Capabilities::VNET);
@@ -103,7 +103,7 @@ impl Bench {
     }
 
     /// Sends one packet while both workers sleep, and waits for it.
-    fn pass(&mut self, number: u8) -> u8 {
+    fn send_one(&mut self, number: u8) -> u8 {
         for worker in &self.workers {
             let sleeps = worker.counters().sleeps.read();
             worker.ask(|_| ()).unwrap();
@@ -123,39 +123,38 @@ impl Bench {
 }
 
 fn until(mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "nothing happened for {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "nothing happened for {TIMEOUT:?}");
         std::thread::yield_now();
     }
 }
 
 #[test]
-fn a_port_of_the_other_worker_is_reached_though_it_sleeps() {
+fn transmit_handoff_wakes_the_sleeping_worker() {
     let mut bench = Bench::new(WorkerId(0));
     for number in 0..ROUNDS {
-        assert_eq!(bench.pass(number), number);
+        assert_eq!(bench.send_one(number), number);
     }
 }
 
 #[test]
-fn a_packet_for_the_other_worker_is_walked_though_it_sleeps() {
+fn pipeline_handoff_wakes_the_sleeping_worker() {
     let mut bench = Bench::new(WorkerId(1));
     for number in 0..ROUNDS {
-        assert_eq!(bench.pass(number), number);
+        assert_eq!(bench.send_one(number), number);
     }
 }
 
 #[test]
-fn what_another_worker_has_walked_is_seen_when_it_leaves() {
+fn handed_off_packets_are_traced_at_egress() {
     let mut bench = Bench::new(WorkerId(0));
     let seen = Arc::new(AtomicUsize::new(0));
     let watch = Arc::clone(&seen);
-    let watch =
-        move |worker: &mut Worker<Onwards>| worker.engine().pipeline().watched = Some(watch);
+    let watch = move |worker: &mut Worker<Forward>| worker.engine().pipeline().traced = Some(watch);
     bench.workers[1].ask(watch).unwrap();
     for number in 0..ROUNDS {
-        assert_eq!(bench.pass(number), number);
+        assert_eq!(bench.send_one(number), number);
     }
     assert_eq!(seen.load(Ordering::Relaxed), usize::from(ROUNDS));
 }

@@ -39,7 +39,7 @@ struct Wire {
 }
 
 #[test]
-fn segments_are_those_of_the_kernel() {
+fn software_gso_matches_the_kernel() {
     in_a_namespace(|| {
         let mut wire = Wire::new().unwrap();
         let mut runner = TestRunner::deterministic();
@@ -48,7 +48,7 @@ fn segments_are_those_of_the_kernel() {
             let (frame, offload) = shape.build();
             let header = vnet::Header::from_offload(offload, &frame);
             wire.send(&header, &frame).unwrap();
-            for (index, ours) in cut(&frame, offload).iter().enumerate() {
+            for (index, ours) in segment_all(&frame, offload).iter().enumerate() {
                 let theirs = wire.receive().unwrap();
                 assert_eq!(&theirs, ours, "segment {index} of case {case}, {shape:?}");
             }
@@ -58,7 +58,7 @@ fn segments_are_those_of_the_kernel() {
 }
 
 #[test]
-fn the_kernel_cuts_what_was_coalesced_into_what_it_was() {
+fn kernel_segments_a_coalesced_packet_into_the_originals() {
     in_a_namespace(|| {
         let mut wire = Wire::new().unwrap();
         let mut runner = TestRunner::deterministic();
@@ -66,7 +66,7 @@ fn the_kernel_cuts_what_was_coalesced_into_what_it_was() {
         for case in 0..CASES {
             let shape = shape(&mut runner);
             let (frame, offload) = shape.build();
-            let segments = cut(&frame, offload);
+            let segments = segment_all(&frame, offload);
             let Some((packet, offload, count)) = coalesce(&segments) else { continue };
             coalesced += 1;
             wire.send(&vnet::Header::from_offload(offload, &packet), &packet).unwrap();
@@ -92,7 +92,7 @@ fn shape(runner: &mut TestRunner) -> Shape {
 }
 
 /// All segments of a GSO packet, with complete checksums.
-fn cut(frame: &[u8], offload: Offload) -> Vec<Vec<u8>> {
+fn segment_all(frame: &[u8], offload: Offload) -> Vec<Vec<u8>> {
     let plan = Segmentation::plan(frame, offload).unwrap();
     let segment = |index| {
         let mut slot = vec![0; plan.segment_len()];

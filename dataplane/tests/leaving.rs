@@ -18,7 +18,7 @@ use dataplane::worker::{Handle, Policy, WorkerSlot};
 
 const PORT: PortId = PortId(67);
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 257, runs: 5 };
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Never has a packet to decide about.
 struct Nothing;
@@ -50,13 +50,13 @@ impl Pipeline for Nothing {
 }
 
 /// A port that holds frames, and whose `close` blocks until it is signalled.
-struct Slow {
+struct SlowClosingPort {
     frames: Vec<Frame>,
     closing: Sender<()>,
     may_close: Receiver<()>,
 }
 
-impl Port for Slow {
+impl Port for SlowClosingPort {
     fn receive(
         &mut self,
         pool: &mut Pool,
@@ -87,26 +87,27 @@ impl Port for Slow {
     fn close(self: Box<Self>, frames: &mut Vec<Frame>) {
         let Self { frames: held, closing, may_close } = *self;
         closing.send(()).unwrap();
-        may_close.recv_timeout(PATIENCE).unwrap();
+        may_close.recv_timeout(TIMEOUT).unwrap();
         frames.extend(held);
     }
 }
 
 /// A worker with one such port, and the channels that observe and release its `close`.
-struct Bench {
+struct ClosingBench {
     worker: Handle<Nothing>,
     closing: Receiver<()>,
     close: Sender<()>,
 }
 
-impl Bench {
+impl ClosingBench {
     fn new() -> Self {
         let pool = Arena::create(GEOMETRY).unwrap().remove(0);
-        let seat = WorkerSlot::new(pool.owner()).unwrap();
+        let worker_slot = WorkerSlot::new(pool.owner()).unwrap();
         let (policy, now) = (Policy::default(), Instant::now());
-        let worker = Handle::start(seat, Nothing, pool, Rings::default(), policy, now).unwrap();
+        let worker =
+            Handle::start(worker_slot, Nothing, pool, Rings::default(), policy, now).unwrap();
         let ((closes, closing), (close, may_close)) = (channel(), channel());
-        let port = Slow { frames: Vec::new(), closing: closes, may_close };
+        let port = SlowClosingPort { frames: Vec::new(), closing: closes, may_close };
         worker.attach(PORT, Placement::Here(Box::new(port)), Default::default()).unwrap();
         let bench = Self { worker, closing, close };
         bench.until_free(GEOMETRY.small - 67, GEOMETRY.runs - 1);
@@ -116,7 +117,7 @@ impl Bench {
     fn until_free(&self, small: usize, runs: usize) {
         let started = Instant::now();
         while self.free() != (small, runs) {
-            assert!(started.elapsed() < PATIENCE, "{:?} are free", self.free());
+            assert!(started.elapsed() < TIMEOUT, "{:?} are free", self.free());
         }
     }
 
@@ -126,15 +127,15 @@ impl Bench {
 }
 
 #[test]
-fn a_worker_goes_on_while_a_queue_is_closed() {
-    let bench = Bench::new();
+fn worker_keeps_running_while_a_queue_closes() {
+    let bench = ClosingBench::new();
     thread::scope(|scope| {
-        let leaving = scope.spawn(|| bench.worker.detach(PORT));
-        bench.closing.recv_timeout(PATIENCE).unwrap();
+        let detaching = scope.spawn(|| bench.worker.detach(PORT));
+        bench.closing.recv_timeout(TIMEOUT).unwrap();
         // The worker still runs commands, and the frames are not freed yet.
         assert_eq!(bench.free(), (GEOMETRY.small - 67, GEOMETRY.runs - 1));
         bench.close.send(()).unwrap();
-        leaving.join().unwrap().unwrap();
+        detaching.join().unwrap().unwrap();
     });
     assert_eq!(bench.free(), (GEOMETRY.small, GEOMETRY.runs));
 }

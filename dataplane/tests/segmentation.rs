@@ -17,7 +17,7 @@ use packets::{Shape, any_shape, naive_sum};
 const UDP_SEGMENTS: usize = 64;
 
 /// All segments of a GSO packet, with their offload states.
-fn cut(frame: &[u8], offload: Offload, finish: Finish) -> Vec<(Vec<u8>, Offload)> {
+fn segment_all(frame: &[u8], offload: Offload, finish: Finish) -> Vec<(Vec<u8>, Offload)> {
     let plan = Segmentation::plan(frame, offload).unwrap();
     let mut slot = vec![0xee; plan.segment_len()];
     (0..plan.count())
@@ -107,14 +107,14 @@ fn bulk(udp: bool, v6: bool, segments: usize) -> Shape {
 
 fn bulk_segments(udp: bool, v6: bool) -> Vec<(Vec<u8>, Offload)> {
     let (frame, offload) = bulk(udp, v6, 3).build();
-    cut(&frame, offload, Finish::Complete)
+    segment_all(&frame, offload, Finish::Complete)
 }
 
 proptest! {
     #[test]
-    fn segments_are_what_another_stack_reads(shape in any_shape()) {
+    fn segments_are_valid_according_to_etherparse(shape in any_shape()) {
         let (frame, offload) = shape.build();
-        let segments = cut(&frame, offload, Finish::Complete);
+        let segments = segment_all(&frame, offload, Finish::Complete);
         let count = shape.payload.div_ceil(usize::from(shape.gso_size));
         prop_assert_eq!(segments.len(), count);
         let mut payload = Vec::new();
@@ -138,28 +138,28 @@ proptest! {
     #[test]
     fn partial_segments_complete_to_the_same_bytes(shape in any_shape()) {
         let (frame, offload) = shape.build();
-        let complete = cut(&frame, offload, Finish::Complete);
-        let partial = cut(&frame, offload, Finish::Partial);
-        for ((complete, state), (mut partial, mut owed)) in complete.into_iter().zip(partial) {
-            prop_assert_eq!(owed.checksum, Checksum::Partial);
-            checksum::complete(&mut partial, &mut owed).unwrap();
+        let complete = segment_all(&frame, offload, Finish::Complete);
+        let partial = segment_all(&frame, offload, Finish::Partial);
+        for ((complete, state), (mut partial, mut pending)) in complete.into_iter().zip(partial) {
+            prop_assert_eq!(pending.checksum, Checksum::Partial);
+            checksum::complete(&mut partial, &mut pending).unwrap();
             prop_assert_eq!(partial, complete);
-            prop_assert_eq!(owed, state);
+            prop_assert_eq!(pending, state);
         }
     }
 
     #[test]
-    fn coalescing_gives_back_what_was_cut(shape in any_shape(), trusted in 0u8..3) {
+    fn gro_restores_the_segmented_packet(shape in any_shape(), trusted in 0u8..3) {
         let shape = Shape { flags: shape.flags & !tcp::CWR, ..shape };
         let (frame, offload) = shape.build();
         let finish = if trusted == 0 { Finish::Partial } else { Finish::Complete };
-        let mut segments = cut(&frame, offload, finish);
+        let mut segments = segment_all(&frame, offload, finish);
         if trusted == 2 {
             segments.iter_mut().for_each(|(_, offload)| *offload = Offload::PLAIN);
         }
         let packets = coalesce(&segments);
         let again = packets.iter().flat_map(|(packet, offload)| match offload.is_super() {
-            true => cut(packet, *offload, finish),
+            true => segment_all(packet, *offload, finish),
             false => vec![(packet.clone(), *offload)],
         });
         prop_assert!(again.map(|(frame, _)| frame).eq(segments.iter().map(|(frame, _)| frame.clone())));
@@ -171,14 +171,14 @@ proptest! {
     }
 
     #[test]
-    fn super_packets_coalesce_too(shape in any_shape(), pieces in 1usize..20) {
+    fn gso_packets_are_coalesced_too(shape in any_shape(), pieces in 1usize..20) {
         let size = usize::from(shape.gso_size) * pieces;
         prop_assume!(size < 60_000 && shape.payload <= UDP_SEGMENTS * usize::from(shape.gso_size));
         let shape = Shape { flags: shape.flags & !tcp::CWR, ..shape };
         let (frame, offload) = shape.build();
         // Splits it into smaller GSO packets of `pieces` segments each.
         let large = Offload { gso_size: u16::try_from(size).unwrap(), ..offload };
-        let mut parts = cut(&frame, large, Finish::Partial);
+        let mut parts = segment_all(&frame, large, Finish::Partial);
         let headers = frame.len() - shape.payload;
         let l3 = usize::from(offload.csum_start) - 20;
         for (nth, (part, state)) in parts.iter_mut().enumerate() {
@@ -202,7 +202,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_no_super_packet_is_refused() {
+fn inconsistent_gso_state_is_rejected() {
     let (frame, offload) = bulk(false, false, 3).build();
     let plan = |offload| Segmentation::plan(&frame, offload).map(|_| ()).unwrap_err();
     assert_eq!(plan(Offload { gso: Gso::None, ..offload }), SegmentationError::NotSuper);
@@ -235,7 +235,7 @@ fn bad_headers_are_refused() {
 }
 
 #[test]
-fn a_segment_that_cant_be_written_leaves_the_slot_alone() {
+fn failed_segment_write_leaves_the_buffer_unchanged() {
     let (frame, offload) = bulk(false, true, 3).build();
     let plan = Segmentation::plan(&frame, offload).unwrap();
     let needed = 14 + 40 + 32 + 1448;
@@ -296,7 +296,7 @@ fn still_starts(udp: bool, change: impl FnOnce(&mut Vec<u8>, &mut Offload)) -> b
 }
 
 #[test]
-fn some_segments_always_go_alone() {
+fn control_flags_fragments_and_foreign_offloads_start_no_run() {
     assert!(still_starts(false, |_, _| ()) && still_starts(true, |_, _| ()));
     for flag in [tcp::SYN, tcp::RST, tcp::URG, tcp::CWR, tcp::PSH, tcp::FIN, tcp::ACK] {
         assert!(!still_starts(false, |frame, _| frame[34 + 13] ^= flag), "flag {flag:#04x}");
@@ -314,11 +314,11 @@ fn some_segments_always_go_alone() {
         }
     };
     assert!(still_starts(false, unverified(Checksum::Verified)));
-    assert!(!still_starts(false, unverified(Checksum::Unverified)), "an unverified super-packet");
+    assert!(!still_starts(false, unverified(Checksum::Unverified)), "an unverified GSO packet");
 }
 
 #[test]
-fn only_super_packets_of_the_same_size_follow() {
+fn gso_packet_joins_a_run_only_with_the_same_segment_size() {
     let follows = |gso_size, rising: bool| {
         let mut segments = bulk_segments(false, false);
         let (mut next, mut state) = segments.swap_remove(1);
@@ -335,7 +335,7 @@ fn only_super_packets_of_the_same_size_follow() {
 }
 
 #[test]
-fn identifications_of_a_super_packet_rise() {
+fn gso_packet_needs_an_increasing_ip_id_to_join() {
     let (head, state) = Shape { payload: 67, flags: tcp::ACK, ..bulk(false, false, 0) }.build();
     let state = Offload { gso: Gso::None, gso_size: 0, ..state };
     let sequence_number = bulk(false, false, 0).sequence_number.wrapping_add(67);
@@ -354,7 +354,7 @@ fn identifications_of_a_super_packet_rise() {
 }
 
 #[test]
-fn a_wrong_checksum_goes_alone() {
+fn segment_with_a_bad_checksum_is_not_coalesced() {
     for (udp, v6) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut segments = bulk_segments(udp, v6);
         segments.iter_mut().for_each(|(_, offload)| *offload = Offload::PLAIN);
@@ -369,14 +369,14 @@ fn a_wrong_checksum_goes_alone() {
 }
 
 #[test]
-fn a_wrong_ip_header_goes_alone_even_if_layer_4_is_right() {
+fn segment_with_a_bad_ip_checksum_is_not_coalesced() {
     let mut segments = bulk_segments(false, false);
     segments[1].0[14 + 10] ^= 1;
     assert_eq!(coalesce(&segments).len(), 3);
 }
 
 #[test]
-fn identifications_rise_or_stay_with_dont_fragment() {
+fn ip_ids_must_increase_or_be_constant_with_df() {
     let with = |ids: [u16; 4], dont_fragment| {
         let mut segments = bulk_segments(false, false);
         for ((frame, _), id) in segments.iter_mut().zip(ids) {
@@ -414,9 +414,9 @@ fn push_and_short_segments_end_a_run() {
 }
 
 #[test]
-fn a_run_never_outgrows_sixteen_bits() {
+fn coalesced_packet_never_exceeds_65535_bytes() {
     let (frame, offload) = Shape { payload: 60_000, ..bulk(false, false, 0) }.build();
-    let segments = cut(&frame, offload, Finish::Complete);
+    let segments = segment_all(&frame, offload, Finish::Complete);
     let mut run = Run::start(&segments[0].0, segments[0].1).unwrap();
     let mut sequence = u32::from_be_bytes(segments[0].0[38..42].try_into().unwrap());
     let mut identification = 0xfffe_u16;
@@ -438,7 +438,7 @@ fn a_run_never_outgrows_sixteen_bits() {
 }
 
 #[test]
-fn nothing_follows_a_super_packet_with_a_short_tail() {
+fn gso_packet_with_a_short_last_segment_starts_no_run() {
     let (frame, offload) = bulk(true, true, 2).build();
     assert!(Run::start(&frame, offload).is_none());
     let (frame, offload) = Shape { payload: 1448 * 2, ..bulk(true, true, 0) }.build();
@@ -449,7 +449,7 @@ fn nothing_follows_a_super_packet_with_a_short_tail() {
 fn padding_of_a_short_segment_is_left_out() {
     let shape = Shape { payload: 48, gso_size: 40, vlan: None, options: 0, ..bulk(true, false, 0) };
     let (frame, offload) = shape.build();
-    let mut segments = cut(&frame, offload, Finish::Complete);
+    let mut segments = segment_all(&frame, offload, Finish::Complete);
     segments[1].0.resize(60, 0xaa);
     assert_eq!(coalesce(&segments), [(frame, offload)]);
     let (padded, state) = (segments[1].0.clone(), segments[1].1);

@@ -23,7 +23,7 @@ const HOST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const PEER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 
 /// The port of the host's own service, and of one that heddle publishes.
-const OWN: u16 = 7000;
+const HOST_PORT: u16 = 7000;
 const PUBLISHED: u16 = 7001;
 
 /// The timeout for a frame to cross the veth.
@@ -37,50 +37,50 @@ struct Host {
     index: u32,
     mac: MacAddr,
     wire: OwnedFd,
-    own: UdpSocket,
+    host_socket: UdpSocket,
     published: UdpSocket,
     bpffs: PathBuf,
 }
 
 #[test]
-fn a_host_keeps_what_is_its_own_through_heddles_life() {
+fn host_traffic_passes_across_rule_changes_restart_and_detach() {
     for mode in [Mode::Driver, Mode::Skb] {
         in_a_namespace(move || {
             let host = Host::new();
-            host.expect_at_own(COUNT);
+            host.expect_at_host_port(COUNT);
             host.expect_at_published(COUNT);
             let pins = Pins::open(&host.bpffs, "67").unwrap();
 
             let mut first = Program::load_with_rules(&pins, host.index).unwrap();
             first.set_rules([published(), vxlan(7)]).unwrap();
             assert_eq!(first.attach(Some(mode)).unwrap().adoption, Adoption::New);
-            host.expect_split();
+            host.expect_only_host_traffic();
             assert!(first.counters().unwrap().unserved >= COUNT, "heddle's, without a socket");
 
             // A reload changes the VNI, which does not affect the host.
             first.set_rules([published(), vxlan(8)]).unwrap();
-            host.expect_split();
+            host.expect_only_host_traffic();
             drop(first);
-            host.expect_split();
+            host.expect_only_host_traffic();
             let mut second = Program::load_with_rules(&pins, host.index).unwrap();
             assert_eq!(second.attach(None).unwrap().adoption, Adoption::Kept);
             second.set_rules([published()]).unwrap();
-            host.expect_split();
+            host.expect_only_host_traffic();
 
             // Unpublishes the port, and publishes it again.
             second.remove_rule(&published()).unwrap();
             host.expect_at_published(COUNT);
             second.add_rule(published()).unwrap();
-            host.expect_split();
+            host.expect_only_host_traffic();
             second.detach().unwrap();
-            host.expect_at_own(COUNT);
+            host.expect_at_host_port(COUNT);
             host.expect_at_published(COUNT);
         });
     }
 }
 
 #[test]
-fn a_station_of_heddles_is_unseen_by_the_host() {
+fn frames_for_a_redirected_mac_do_not_reach_the_host() {
     in_a_namespace(|| {
         let host = Host::new();
         let pins = Pins::open(&host.bpffs, "67").unwrap();
@@ -89,9 +89,9 @@ fn a_station_of_heddles_is_unseen_by_the_host() {
         program.set_rules([Rule::Station(host.mac)]).unwrap();
         program.attach(None).unwrap();
         let passed = program.counters().unwrap().passed;
-        (0..COUNT).for_each(|_| host.send(host.mac, OWN));
-        host.send(MacAddr::BROADCAST, OWN);
-        assert_eq!(host.arrived_at_own(1), 1, "the group frame, which was sent last");
+        (0..COUNT).for_each(|_| host.send(host.mac, HOST_PORT));
+        host.send(MacAddr::BROADCAST, HOST_PORT);
+        assert_eq!(host.arrived_at_host_port(1), 1, "the group frame, which was sent last");
         let counters = program.counters().unwrap();
         assert!(counters.unserved >= COUNT && counters.passed > passed, "{counters:?}");
         program.detach().unwrap();
@@ -131,22 +131,22 @@ impl Host {
             index: near.index,
             mac: near.mac,
             wire: packet_socket("b0").unwrap(),
-            own: socket(OWN),
+            host_socket: socket(HOST_PORT),
             published: socket(PUBLISHED),
             bpffs: std::env::temp_dir().join(format!("hdltest-xdp-{}-{}", process::id(), near.mac)),
         }
     }
 
     /// Sends heddle's datagrams first, so that none is in flight once the host's have arrived.
-    fn expect_split(&self) {
+    fn expect_only_host_traffic(&self) {
         (0..COUNT).for_each(|_| self.send(self.mac, PUBLISHED));
-        self.expect_at_own(COUNT);
+        self.expect_at_host_port(COUNT);
         assert_eq!(arrived(&self.published, 0), 0, "heddle's, at the host");
     }
 
-    fn expect_at_own(&self, count: u64) {
-        (0..count).for_each(|_| self.send(self.mac, OWN));
-        assert_eq!(self.arrived_at_own(count), count);
+    fn expect_at_host_port(&self, count: u64) {
+        (0..count).for_each(|_| self.send(self.mac, HOST_PORT));
+        assert_eq!(self.arrived_at_host_port(count), count);
     }
 
     fn expect_at_published(&self, count: u64) {
@@ -154,8 +154,8 @@ impl Host {
         assert_eq!(arrived(&self.published, count), count);
     }
 
-    fn arrived_at_own(&self, expected: u64) -> u64 {
-        arrived(&self.own, expected)
+    fn arrived_at_host_port(&self, expected: u64) -> u64 {
+        arrived(&self.host_socket, expected)
     }
 
     fn send(&self, to: MacAddr, port: u16) {

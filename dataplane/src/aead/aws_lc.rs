@@ -8,7 +8,7 @@ use super::backend::Sealer;
 use super::{Cipher, ICV_LENGTH};
 
 /// Encryption cannot fail: the lowest length limit is GCM's 64 GiB.
-const SHORT_ENOUGH: &str = "a packet is shorter than what one nonce may seal";
+const WITHIN_LIMIT: &str = "a packet is below the cipher's length limit";
 
 /// An expanded key, which AWS-LC wipes when it is freed.
 pub(super) struct Expanded(LessSafeKey);
@@ -27,7 +27,7 @@ impl Sealer for Expanded {
         let nonce = Nonce::assume_unique_for_key(nonce);
         self.0
             .seal_in_place_scatter(nonce, Aad::from(aad), text, &[], &mut icv)
-            .expect(SHORT_ENOUGH);
+            .expect(WITHIN_LIMIT);
         icv
     }
 

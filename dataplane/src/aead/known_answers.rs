@@ -10,7 +10,7 @@ pub(super) struct KnownAnswer {
     iv: [u8; 8],
     aad: &'static [u8],
     text: &'static [u8],
-    sealed: &'static [u8],
+    ciphertext: &'static [u8],
     icv: [u8; ICV_LENGTH],
 }
 
@@ -21,7 +21,7 @@ macro_rules! hex {
     };
 }
 
-pub(super) const PACKETS: [KnownAnswer; 3] = [
+pub(super) const VECTORS: [KnownAnswer; 3] = [
     // draft-mcgrew-gcm-test-01 section 4: an extended sequence number.
     KnownAnswer {
         cipher: Cipher::Aes128Gcm,
@@ -34,7 +34,7 @@ pub(super) const PACKETS: [KnownAnswer; 3] = [
              00000000045f736970045f756470037369700963796265726369747902646b00\
              0021000101020201"
         ),
-        sealed: hex!(
+        ciphertext: hex!(
             "fecf537e729d5b07dc30df528dd22b768d1b98736696a6fd348509fa13ceac34\
              cfa2436f14a3f3cf65925bf1f4a13c5d15b21e1884f5ff6247aeabb786b93bce\
              61bc17d768fd9732"
@@ -52,7 +52,7 @@ pub(super) const PACKETS: [KnownAnswer; 3] = [
             "4500003069a6400080062690c0a801029389155e0a9e008b2dc57ee000000000\
              7002400020bf0000020405b40101040201020201"
         ),
-        sealed: hex!(
+        ciphertext: hex!(
             "ff425c9b724599df7a3bcd510194e00d6a78107f1b0b1cbf06efae9d65a5d763\
              748a637985771d347f0545659f14e99def842d8e"
         ),
@@ -70,7 +70,7 @@ pub(super) const PACKETS: [KnownAnswer; 3] = [
              0007362708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f20212223\
              2425262728292a2b2c2d2e2f303132333435363701020204"
         ),
-        sealed: hex!(
+        ciphertext: hex!(
             "24039428b97f417e3c13753a4f05087b67c352e6a7fab1b982d466ef407ae5c6\
              14ee8099d52844eb61aa95dfab4c02f72aa71e7c4c4f64c9befe2facc638e8f3\
              cbec163fac469b502773f6fb94e664da9165b82829f641e0"
@@ -81,13 +81,13 @@ pub(super) const PACKETS: [KnownAnswer; 3] = [
 
 impl KnownAnswer {
     /// Whether a back-end encrypts and decrypts the packet as published.
-    pub(super) fn holds(&self, backend: Backend) -> bool {
+    pub(super) fn passes(&self, backend: Backend) -> bool {
         let Ok(key) = Key::by(backend, self.cipher, self.key, self.salt) else { return false };
         let mut text = self.text.to_vec();
         let icv = key.seal(self.iv, self.aad, &mut text);
-        let sealed = (&text[..], icv) == (self.sealed, self.icv);
+        let is_encrypted = (&text[..], icv) == (self.ciphertext, self.icv);
         let opened = key.open(self.iv, self.aad, &mut text, &self.icv);
-        sealed && opened.is_ok() && text == self.text
+        is_encrypted && opened.is_ok() && text == self.text
     }
 }
 
@@ -113,11 +113,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_answer_is_noticed() {
-        for packet in PACKETS {
+    fn wrong_icv_or_ciphertext_fails_the_self_test() {
+        for packet in VECTORS {
             let wrong_icv = KnownAnswer { icv: [0; ICV_LENGTH], ..packet };
-            let wrong_text = KnownAnswer { sealed: packet.text, ..packet };
-            assert!(!wrong_icv.holds(Backend::AwsLc) && !wrong_text.holds(Backend::AwsLc));
+            let wrong_text = KnownAnswer { ciphertext: packet.text, ..packet };
+            assert!(!wrong_icv.passes(Backend::AwsLc) && !wrong_text.passes(Backend::AwsLc));
         }
     }
 }

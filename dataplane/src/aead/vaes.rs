@@ -115,10 +115,10 @@ impl Schedule {
             prefetch_lines::<4>(parts.as_ptr().wrapping_add(index + 1).cast());
             // Otherwise the compiler copies the round keys and powers to the stack for each packet.
             let this = black_box(self);
-            let sealed = if SEAL { index.checked_sub(1) } else { Some(index) };
-            let stream = match sealed {
-                Some(sealed) => {
-                    let (mut sum, part) = (Sum::ZERO, &parts[sealed]);
+            let hashed_part = if SEAL { index.checked_sub(1) } else { Some(index) };
+            let stream = match hashed_part {
+                Some(hashed) => {
+                    let (mut sum, part) = (Sum::ZERO, &parts[hashed]);
                     let hash_pair = |step| this.hash_pair(&mut sum, hash, part, step);
                     let stream = this.encrypt_pairs::<PAIRS>(&mut counter, hash_pair);
                     hash = sum.reduce();
@@ -146,13 +146,13 @@ impl Schedule {
         let ends = _mm256_set_m128i(lengths, hash);
         sum.add(ends, &self.powers, [hash_at, Powers::FIRST]);
         for (pair, key) in pairs.iter_mut().zip(&stream) {
-            let sealed = apply::<SEAL>(pair, *key);
-            sum.add(_mm256_shuffle_epi8(sealed, REVERSE_PAIR), &self.powers, [at, at + 1]);
+            let ciphertext = apply::<SEAL>(pair, *key);
+            sum.add(_mm256_shuffle_epi8(ciphertext, REVERSE_PAIR), &self.powers, [at, at + 1]);
             at += 2;
         }
         if !tail.is_empty() {
-            let sealed = apply_to_tail::<SEAL>(tail, end, stream[count - 1]);
-            sum.add(_mm256_shuffle_epi8(sealed, REVERSE_PAIR), &self.powers, [at, at + 1]);
+            let ciphertext = apply_to_tail::<SEAL>(tail, end, stream[count - 1]);
+            sum.add(_mm256_shuffle_epi8(ciphertext, REVERSE_PAIR), &self.powers, [at, at + 1]);
         }
         transmute!(_mm_xor_si128(_mm_shuffle_epi8(sum.reduce(), REVERSE), mask))
     }
@@ -160,9 +160,9 @@ impl Schedule {
     /// One step of a part's hash. The first pair comes last, because it depends on the previous part's `hash`.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
-    fn hash_pair(&self, sum: &mut Sum, hash: __m128i, sealed: &Part, step: usize) {
+    fn hash_pair(&self, sum: &mut Sum, hash: __m128i, ciphertext: &Part, step: usize) {
         let index = (step + 1) % PAIRS;
-        let mut blocks = _mm256_shuffle_epi8(transmute!(sealed[index]), REVERSE_PAIR);
+        let mut blocks = _mm256_shuffle_epi8(transmute!(ciphertext[index]), REVERSE_PAIR);
         if index == 0 {
             blocks = _mm256_xor_si256(blocks, _mm256_set_m128i(ZERO, hash));
         }
@@ -178,14 +178,14 @@ impl Schedule {
         &self,
         counter: &mut __m256i,
         count: usize,
-        meanwhile: impl FnMut(usize),
+        interleaved: impl FnMut(usize),
     ) -> [__m256i; PAIRS] {
         let mut stream = [ZERO_PAIR; PAIRS];
         match count {
-            0..=2 => stream[..2].copy_from_slice(&self.encrypt_pairs::<2>(counter, meanwhile)),
-            3..=4 => stream[..4].copy_from_slice(&self.encrypt_pairs::<4>(counter, meanwhile)),
-            5..=6 => stream[..6].copy_from_slice(&self.encrypt_pairs::<6>(counter, meanwhile)),
-            _ => stream = self.encrypt_pairs(counter, meanwhile),
+            0..=2 => stream[..2].copy_from_slice(&self.encrypt_pairs::<2>(counter, interleaved)),
+            3..=4 => stream[..4].copy_from_slice(&self.encrypt_pairs::<4>(counter, interleaved)),
+            5..=6 => stream[..6].copy_from_slice(&self.encrypt_pairs::<6>(counter, interleaved)),
+            _ => stream = self.encrypt_pairs(counter, interleaved),
         }
         stream
     }
@@ -197,16 +197,16 @@ impl Schedule {
     fn encrypt_pairs<const N: usize>(
         &self,
         counter: &mut __m256i,
-        mut meanwhile: impl FnMut(usize),
+        mut interleaved: impl FnMut(usize),
     ) -> [__m256i; N] {
         let key = |round: usize| _mm256_broadcastsi128_si256(self.aes.keys[round]);
         let mut pairs = [ZERO_PAIR; N];
         let base = |counter| _mm256_xor_si256(_mm256_shuffle_epi8(counter, COUNTER_PAIR), key(0));
-        let own = base(*counter);
+        let current = base(*counter);
         *counter = _mm256_add_epi32(*counter, PART_BLOCKS);
         for (index, pair) in pairs.iter_mut().enumerate() {
             *pair = if index + 1 < PAIRS {
-                _mm256_xor_si256(own, OFFSETS[index])
+                _mm256_xor_si256(current, OFFSETS[index])
             } else {
                 base(*counter)
             };
@@ -215,9 +215,9 @@ impl Schedule {
             ($($index:literal)*) => {$(
                 for pair in &mut pairs {
                     *pair = _mm256_aesenc_epi128(*pair, key($index + 1));
-                    stay(pair);
+                    barrier(pair);
                 }
-                meanwhile($index);
+                interleaved($index);
             )*};
         }
         rounds!(0 1 2 3 4 5 6 7);
@@ -270,7 +270,7 @@ fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
 /// instruction waits for the previous one.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
-fn stay(pair: &mut __m256i) {
+fn barrier(pair: &mut __m256i) {
     // SAFETY: the assembly contains no instruction.
     unsafe { asm!("/* {} */", inout(ymm_reg) * pair, options(nomem, nostack, preserves_flags)) };
 }
@@ -332,12 +332,12 @@ fn window(blocks: &[[u8; BLOCK]; 2], length: usize) -> __m128i {
 
 /// Writes less than a block, with fixed-size stores.
 #[inline(always)]
-fn write(mut place: &mut [u8], mut bytes: u128) {
+fn write(mut target: &mut [u8], mut bytes: u128) {
     for length in [8, 4, 2, 1] {
-        if place.len() & length != 0 {
-            let (piece, rest) = place.split_at_mut(length);
+        if target.len() & length != 0 {
+            let (piece, rest) = target.split_at_mut(length);
             piece.copy_from_slice(&bytes.to_le_bytes()[..length]);
-            (place, bytes) = (rest, bytes >> (8 * length));
+            (target, bytes) = (rest, bytes >> (8 * length));
         }
     }
 }

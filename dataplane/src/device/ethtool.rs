@@ -121,7 +121,7 @@ pub fn features(device: &str) -> Result<Vec<Feature>, Error> {
     let mut words = vec![0; HEAD_WORDS + blocks * GET_WORDS];
     words[0] = ETHTOOL_GFEATURES;
     words[1] = u32::try_from(blocks).unwrap_or(0);
-    request.exchange("read the features of", &mut words)?;
+    request.ioctl_command("read the features of", &mut words)?;
     let bit = |feature: usize, word: usize| {
         words[HEAD_WORDS + feature / 32 * GET_WORDS + word] >> (feature % 32) & 1 == 1
     };
@@ -150,7 +150,7 @@ pub fn set_features(device: &str, wanted: &[(&str, bool)]) -> Result<(), Error> 
         words[block] |= 1 << (feature % 32);
         words[block + 1] |= u32::from(on) << (feature % 32);
     }
-    request.exchange("set the features of", &mut words)
+    request.ioctl_command("set the features of", &mut words)
 }
 
 /// Enables or disables those [`OFFLOADS`] that are changeable.
@@ -189,9 +189,9 @@ pub fn active<'n>(device: &str, names: &[&'n str]) -> Result<Vec<&'n str>, Error
 /// As [`features`].
 pub fn queues(device: &str) -> Result<Option<Queues>, Error> {
     match channels(&Request::new(device)?) {
-        Ok([.., receive, send, _, both]) => Ok(Some(Queues {
-            receive: receive.saturating_add(both),
-            send: send.saturating_add(both),
+        Ok([.., receive, send, _, combined]) => Ok(Some(Queues {
+            receive: receive.saturating_add(combined),
+            send: send.saturating_add(combined),
         })),
         Err(error) if error.is_unsupported() => Ok(None),
         Err(error) => Err(error),
@@ -207,13 +207,13 @@ pub fn set_queues(device: &str, queues: Queues) -> Result<(), Error> {
     let request = Request::new(device)?;
     let mut words = channels(&request)?;
     (words[0], words[5], words[6]) = (ETHTOOL_SCHANNELS, queues.receive, queues.send);
-    request.exchange("set the queues of", &mut words)
+    request.ioctl_command("set the queues of", &mut words)
 }
 
 fn channels(request: &Request<'_>) -> Result<[u32; CHANNELS_WORDS], Error> {
     let mut words = [0; CHANNELS_WORDS];
     words[0] = ETHTOOL_GCHANNELS;
-    request.exchange("count the queues of", &mut words)?;
+    request.ioctl_command("count the queues of", &mut words)?;
     Ok(words)
 }
 
@@ -256,7 +256,7 @@ impl<'a> Request<'a> {
         // Command, string set, number of strings, strings.
         let mut words = vec![0; 3 + blocks * (STRING_BYTES / 4)];
         words[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count]);
-        self.exchange("read the feature names of", &mut words)?;
+        self.ioctl_command("read the feature names of", &mut words)?;
         let bytes: Vec<u8> = words[3..].iter().flat_map(|word| word.to_ne_bytes()).collect();
         Ok(bytes.chunks_exact(STRING_BYTES).map(text).collect())
     }
@@ -267,12 +267,12 @@ impl<'a> Request<'a> {
         let [a, b, c, d, e, f, g, h] = mask;
         let (first, second) = (u32::from_ne_bytes([a, b, c, d]), u32::from_ne_bytes([e, f, g, h]));
         let mut words = [ETHTOOL_GSSET_INFO, 0, first, second, 0];
-        self.exchange("count the features of", &mut words)?;
+        self.ioctl_command("count the features of", &mut words)?;
         Ok(words[4].min(MAX_FEATURES))
     }
 
     /// Runs a command. The kernel writes its result into `words`.
-    fn exchange(&self, operation: &'static str, words: &mut [u32]) -> Result<(), Error> {
+    fn ioctl_command(&self, operation: &'static str, words: &mut [u32]) -> Result<(), Error> {
         let request = InterfaceRequest { name: self.name, data: words.as_mut_ptr(), rest: [0; 2] };
         // SAFETY: the request has the layout of `struct ifreq`, and its pointer stays valid for
         // the call. What the kernel writes behind it is bounded by the number of blocks in the
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn offloads_go_off_and_on_again() {
+    fn offloads_can_be_disabled_and_enabled() {
         let guard = Guard::new();
         let work = || {
             Netlink::open().unwrap().add_veth("a0", "b0", 1, None).unwrap();
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_stay_in_frames() {
+    fn vlan_offloads_can_be_disabled_on_one_veth_end() {
         let guard = Guard::new();
         let work = || {
             Netlink::open().unwrap().add_veth("a0", "b0", 1, None).unwrap();
@@ -333,13 +333,13 @@ mod tests {
                 switch("a0", &names, false).unwrap();
                 assert!(!names.iter().any(|name| active("a0", name)));
             }
-            assert!(active("b0", TAG_INSERTION[0]), "that is the other end's business");
+            assert!(active("b0", TAG_INSERTION[0]), "the peer is unchanged");
         };
         guard.netns.run(work).unwrap();
     }
 
     #[test]
-    fn queues_in_use_are_not_all_that_there_are() {
+    fn active_queues_can_be_fewer_than_allocated_ones() {
         let guard = Guard::new();
         let work = || {
             let mut netlink = Netlink::open().unwrap();
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_exist_is_named() {
+    fn errors_name_the_missing_device_or_feature() {
         let missing = features("nosuch0").unwrap_err();
         assert!(missing.to_string().contains("nosuch0: No such device"), "{missing}");
         assert!(matches!(features("sixteen-bytes-no"), Err(Error::BadName(_))));

@@ -41,7 +41,7 @@ pub fn attach(
     handle: u32,
     stations: &[Station],
 ) -> Result<(), Error> {
-    let entries: Vec<_> = stations.iter().flat_map(|own| own.entries(parent.mac)).collect();
+    let entries: Vec<_> = stations.iter().flat_map(|station| station.entries(parent.mac)).collect();
     let object = Object::with_entries(OBJECT, &entries)?;
     super::tc::attach(netlink, parent.index, handle, &object, ["heddle_to_lan", "heddle_from_lan"])
 }

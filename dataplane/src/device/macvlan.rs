@@ -15,7 +15,7 @@ pub const MAX_DEVICES: u16 = 64;
 static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/macvlan.o");
 
 /// The map value for a MAC address of heddle's, instead of a device index.
-const STATION: u32 = 0;
+const HEDDLE_MAC: u32 = 0;
 
 #[derive(IntoBytes, Immutable)]
 #[repr(C)]
@@ -30,10 +30,10 @@ pub fn attach(
     netlink: &mut Netlink,
     parent: u32,
     handle: u32,
-    stations: &[MacAddr],
+    macs: &[MacAddr],
     devices: &[(u32, MacAddr)],
 ) -> Result<(), Error> {
-    let owners = stations.iter().map(|mac| (STATION, *mac)).chain(devices.iter().copied());
+    let owners = macs.iter().map(|mac| (HEDDLE_MAC, *mac)).chain(devices.iter().copied());
     let owners = owners.map(|(owner, mac)| (Key { mac: mac.0, position: 0 }, owner));
     let list = (1..=MAX_DEVICES).zip(devices);
     let list = list.map(|(position, (index, _))| (Key { mac: [0; 6], position }, *index));

@@ -22,7 +22,7 @@ use super::netlink::{self, Netlink};
 pub const RUN_DIR: &str = "/run/netns";
 
 /// The namespace of the calling thread.
-const OWN: &str = "/proc/thread-self/ns/net";
+const THREAD_NETNS: &str = "/proc/thread-self/ns/net";
 
 /// The file system type of namespace files (`linux/magic.h`, `NSFS_MAGIC`).
 const NSFS_MAGIC: u64 = 0x6e73_6673;
@@ -111,7 +111,7 @@ impl Netns {
     /// # Errors
     /// As [`Netns::open`].
     pub fn current() -> Result<Self, Error> {
-        Self::open(OWN)
+        Self::open(THREAD_NETNS)
     }
 
     /// Creates a named namespace, as `ip netns add` does, and brings up its `lo`.
@@ -126,13 +126,13 @@ impl Netns {
         let path = Path::new(RUN_DIR).join(name);
         share_run_dir().map_err(refused("prepare the directory of", &path))?;
         create_file(&path).map_err(refused("create", &path))?;
-        let made = bind_new_namespace(&path).and_then(|()| Self::open(&path));
-        let made = made.and_then(|namespace| namespace.set_loopback_up().map(|()| namespace));
-        if made.is_err() {
+        let created = bind_new_namespace(&path).and_then(|()| Self::open(&path));
+        let created = created.and_then(|namespace| namespace.set_loopback_up().map(|()| namespace));
+        if created.is_err() {
             // The clean-up is best effort; the first error is reported.
             let _ = Self::remove(name);
         }
-        made
+        created
     }
 
     /// Removes a namespace's name, as `ip netns delete` does. The namespace is destroyed when no
@@ -240,7 +240,7 @@ fn create_file(path: &Path) -> io::Result<()> {
 }
 
 fn bind_new_namespace(path: &Path) -> Result<(), Error> {
-    isolated(|| mount_bind(OWN, path))?.map_err(|e| refused("create", path)(e.into()))
+    isolated(|| mount_bind(THREAD_NETNS, path))?.map_err(|e| refused("create", path)(e.into()))
 }
 
 /// Runs `work` on a thread in a new network namespace, which ends when nothing refers to it.
@@ -248,11 +248,11 @@ fn bind_new_namespace(path: &Path) -> Result<(), Error> {
 /// # Errors
 /// [`Error::Refused`] without `CAP_SYS_ADMIN`, or if the thread can't be started.
 pub fn isolated<R: Send>(work: impl FnOnce() -> R + Send) -> Result<R, Error> {
-    on_a_thread(Path::new(OWN), || {
+    on_a_thread(Path::new(THREAD_NETNS), || {
         // SAFETY: the file table stays shared, only the network namespace of this thread
         // changes, and the thread ends with this closure.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }
-            .map_err(|e| refused("create", Path::new(OWN))(e.into()))?;
+            .map_err(|e| refused("create", Path::new(THREAD_NETNS))(e.into()))?;
         Ok(work())
     })
 }
@@ -299,7 +299,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_namespace_is_made_entered_and_removed() {
+    fn namespace_is_created_entered_and_removed() {
         let guard = Guard::new();
         let inside = guard.netns.run(|| Netns::current().unwrap().identity().unwrap()).unwrap();
         assert_eq!(inside, guard.netns.identity().unwrap());
@@ -315,7 +315,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_namespace_made_anew_under_its_name_is_another() {
+    fn recreated_namespace_has_a_new_identity() {
         let first = Guard::new();
         let name = first.netns.path().file_name().unwrap().to_str().unwrap().to_owned();
         Netns::remove(&name).unwrap();
@@ -334,7 +334,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn names_and_files_that_are_no_namespaces_are_refused() {
+    fn invalid_names_and_non_namespace_files_are_rejected() {
         for name in ["", ".", "..", "a/b", "nul\0"] {
             assert!(matches!(Netns::create(name), Err(Error::BadName(_))), "{name:?}");
         }
@@ -348,7 +348,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_panic_inside_reaches_the_caller() {
+    fn panic_in_a_namespace_propagates_to_the_caller() {
         let guard = Guard::new();
         let caught = panic::catch_unwind(panic::AssertUnwindSafe(|| {
             let _ = guard.netns.run(|| panic!("inside"));

@@ -41,7 +41,12 @@ pub(super) struct QueueMirror {
 
 impl QueueMirror {
     /// Copies the packets that the filter selects.
-    pub(super) fn reflect(&mut self, packets: &[Packet], pool: &mut Pool, counters: &PortCounters) {
+    pub(super) fn copy_matching(
+        &mut self,
+        packets: &[Packet],
+        pool: &mut Pool,
+        counters: &PortCounters,
+    ) {
         for packet in packets {
             let Some(layers) = (self.mirror.pick)(packet) else { continue };
             counters.copies.add(1);
@@ -53,11 +58,11 @@ impl QueueMirror {
 
     fn copy(&mut self, packet: &Packet, layers: Layers, pool: &mut Pool) -> Result<(), Reason> {
         let data = packet.data();
-        let shown = data.len().min(self.mirror.snaplen);
+        let length = data.len().min(self.mirror.snaplen);
         // The copy has the destination as its ingress port, like a reply, so that port's ACLs do
         // not apply.
-        let mut copy = Packet::holding(pool, self.mirror.to.port, &data[..shown])?;
-        if shown == data.len() {
+        let mut copy = Packet::holding(pool, self.mirror.to.port, &data[..length])?;
+        if length == data.len() {
             (copy.offload, copy.layers) = (packet.offload, layers);
         } else {
             // The offloads of a truncated copy cannot be completed.
@@ -78,13 +83,13 @@ impl<P: Pipeline> Engine<P> {
     pub fn mirror(&mut self, port: PortId, mirror: Option<Mirror>) {
         let is_in_use =
             |ring: &mut Consumer<WorkerMessage>| !(ring.is_abandoned() && ring.is_empty());
-        self.neighbours.from.retain_mut(is_in_use);
+        self.rings.from.retain_mut(is_in_use);
         let Some(queue) = self.own_queue(port) else { return };
-        queue.reflector = None;
+        queue.mirror = None;
         if let Some(mirror) = mirror {
             let (ring, copies) = RingBuffer::new(2 * BATCH);
-            queue.reflector = Some(Box::new(QueueMirror { mirror, ring }));
-            self.neighbours.from.push(copies);
+            queue.mirror = Some(Box::new(QueueMirror { mirror, ring }));
+            self.rings.from.push(copies);
         }
     }
 }

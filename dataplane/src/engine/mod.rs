@@ -29,8 +29,9 @@ use crate::time::Nanos;
 #[doc(hidden)]
 pub use crate::released::engine::*;
 pub use mirror::{Mirror, MirrorFilter};
-use queue::{Queue, Sender, Slot};
+use queue::{Queue, Slot, Target};
 pub use restart::QueueHandoff;
+use rings::MAX_HELD;
 pub use rings::{Punted, RingSender, Rings, WorkerMessage};
 
 /// The maximum number of packets in a batch, and in a transmit array before it is flushed.
@@ -58,7 +59,7 @@ pub struct Engine<P> {
     slots: Vec<Option<Slot>>,
     /// Ports whose transmit array is not empty.
     dirty: Vec<PortId>,
-    neighbours: Rings,
+    rings: Rings,
     /// The underlay port, if there are tunnels.
     underlay: Option<PortId>,
     /// The verdicts of the current batch, in order; empty between batches.
@@ -69,14 +70,14 @@ pub struct Engine<P> {
 
 impl<P: Pipeline> Engine<P> {
     /// An engine without ports.
-    pub fn new(pipeline: P, pool: Pool, mut neighbours: Rings) -> Self {
-        neighbours.held.reserve(rings::HELD);
+    pub fn new(pipeline: P, pool: Pool, mut rings: Rings) -> Self {
+        rings.held.reserve(MAX_HELD);
         Self {
             pipeline,
             pool,
             slots: Vec::new(),
             dirty: Vec::with_capacity(BATCH),
-            neighbours,
+            rings,
             underlay: None,
             verdicts: Vec::with_capacity(BATCH),
             segments: Vec::with_capacity(transmit::SEGMENT_GROUP),
@@ -84,14 +85,14 @@ impl<P: Pipeline> Engine<P> {
     }
 
     /// Attaches a port. An earlier port with the same number must have been detached.
-    pub fn attach(&mut self, port: PortId, place: Placement, counters: Arc<PortCounters>) {
+    pub fn attach(&mut self, port: PortId, placement: Placement, counters: Arc<PortCounters>) {
         if self.slots.len() <= port.index() {
             self.slots.resize_with(port.index() + 1, || None);
         }
-        if let Placement::Through(underlay) = place {
+        if let Placement::Through(underlay) = placement {
             self.underlay = Some(underlay);
         }
-        self.slots[port.index()] = Some(Slot { counters, place: place.into() });
+        self.slots[port.index()] = Some(Slot { counters, placement: placement.into() });
     }
 
     /// Flushes and detaches a port, and returns this worker's queue of it. A thread that may block
@@ -99,11 +100,11 @@ impl<P: Pipeline> Engine<P> {
     #[must_use]
     pub fn detach(&mut self, port: PortId) -> Option<Box<dyn Port>> {
         self.flush();
-        let held = self.neighbours.held.extract_if(.., |packet| packet.in_port == port);
+        let held = self.rings.held.extract_if(.., |packet| packet.in_port == port);
         held.for_each(|packet| self.pool.give(packet.into_frame()));
-        match self.slots.get_mut(port.index()).and_then(Option::take)?.place {
-            Sender::Queue(queue) => Some(queue.port),
-            Sender::At(_) | Sender::Host | Sender::Through(_) => None,
+        match self.slots.get_mut(port.index()).and_then(Option::take)?.placement {
+            Target::Queue(queue) => Some(queue.port),
+            Target::At(_) | Target::Host | Target::Through(_) => None,
         }
     }
 
@@ -119,14 +120,14 @@ impl<P: Pipeline> Engine<P> {
     /// This worker's queue of a port.
     pub fn queue(&self, port: PortId) -> Option<&dyn Port> {
         match self.slots.get(port.index())? {
-            Some(Slot { place: Sender::Queue(queue), .. }) => Some(&*queue.port),
+            Some(Slot { placement: Target::Queue(queue), .. }) => Some(&*queue.port),
             _ => None,
         }
     }
 
     fn own_queue(&mut self, port: PortId) -> Option<&mut Queue> {
         match self.slots.get_mut(port.index())? {
-            Some(Slot { place: Sender::Queue(queue), .. }) => Some(queue),
+            Some(Slot { placement: Target::Queue(queue), .. }) => Some(queue),
             _ => None,
         }
     }
@@ -150,12 +151,12 @@ impl<P: Pipeline> Engine<P> {
         now: Nanos,
     ) -> ReceiveStatus {
         match self.slots.get_mut(port.index()) {
-            Some(Some(Slot { counters, place: Sender::Queue(queue) })) => {
-                let intake = queue.port.receive(&mut self.pool, batch, budget, now, counters);
-                if let Some(reflector) = &mut queue.reflector {
-                    reflector.reflect(batch, &mut self.pool, counters);
+            Some(Some(Slot { counters, placement: Target::Queue(queue) })) => {
+                let status = queue.port.receive(&mut self.pool, batch, budget, now, counters);
+                if let Some(mirror) = &mut queue.mirror {
+                    mirror.copy_matching(batch, &mut self.pool, counters);
                 }
-                intake
+                status
             }
             _ => ReceiveStatus::Gone,
         }
@@ -175,14 +176,14 @@ impl<P: Pipeline> Engine<P> {
 
     /// Processes held packets and messages from other workers. Returns whether there were any.
     pub fn run_errands(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
-        let mut busy = self.walk_held(batch, now);
-        for index in 0..self.neighbours.from.len() {
+        let mut busy = self.process_held(batch, now);
+        for index in 0..self.rings.from.len() {
             self.pipeline.begin(now);
             let traced = self.pipeline.tracing();
             for _ in 0..BATCH {
-                let Ok(errand) = self.neighbours.from[index].pop() else { break };
+                let Ok(message) = self.rings.from[index].pop() else { break };
                 busy = true;
-                match errand {
+                match message {
                     WorkerMessage::Walk(packet) => batch.push(packet),
                     WorkerMessage::Transmit(egress, packet) if traced => {
                         self.send::<Traced>(egress, packet);
@@ -199,21 +200,22 @@ impl<P: Pipeline> Engine<P> {
 
     /// When [`Engine::run_errands`] will process the held packets, if there are any.
     pub fn held_until(&self) -> Option<Nanos> {
-        (!self.neighbours.held.is_empty()).then(|| self.pipeline.held_until())
+        (!self.rings.held.is_empty()).then(|| self.pipeline.held_until())
     }
 
     /// Processes the held packets again if they are due, and returns whether it did.
-    fn walk_held(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
+    fn process_held(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         if self.held_until().is_none_or(|due| now < due) {
             return false;
         }
         self.pipeline.begin(now);
         self.pipeline.release_held();
         // A batch comes from one port. Packets that are held again go to the end.
-        let mut left = self.neighbours.held.len();
+        let mut left = self.rings.held.len();
         while left > 0 {
-            let held = &mut self.neighbours.held;
-            let run = held[..left].iter().take_while(|one| one.in_port == held[0].in_port).count();
+            let held = &mut self.rings.held;
+            let run =
+                held[..left].iter().take_while(|item| item.in_port == held[0].in_port).count();
             batch.extend(held.drain(..run));
             left -= run;
             self.run(batch);
@@ -226,14 +228,14 @@ impl<P: Pipeline> Engine<P> {
     pub fn flush(&mut self) {
         self.complete();
         while let Some(port) = self.dirty.pop() {
-            if let Some(Some(Slot { counters, place: Sender::Queue(queue) })) =
+            if let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
                 self.slots.get_mut(port.index())
             {
                 queue.dirty = false;
                 queue.flush(&mut self.pool, counters);
             }
         }
-        self.neighbours.ring();
+        self.rings.ring();
         self.pipeline.flushed();
     }
 
@@ -250,7 +252,7 @@ impl<P: Pipeline> Engine<P> {
     #[inline(always)]
     fn complete(&mut self) {
         if let Some(underlay) = self.underlay
-            && let Some(Some(Slot { place: Sender::Queue(queue), .. })) =
+            && let Some(Some(Slot { placement: Target::Queue(queue), .. })) =
                 self.slots.get_mut(underlay.index())
         {
             queue.complete(&mut self.pipeline);
@@ -261,7 +263,7 @@ impl<P: Pipeline> Engine<P> {
     #[inline(never)]
     fn run_untraced(&mut self, batch: &mut Vec<Packet>) {
         self.decide::<Untraced>(batch);
-        self.dispose(batch);
+        self.dispatch_batch(batch);
     }
 
     /// One packet at a time, so that the traces of packets do not interleave.
@@ -284,14 +286,14 @@ impl<P: Pipeline> Engine<P> {
             self.pipeline.decide::<T>(part, &mut self.verdicts);
         }
         if entry.is_some() && entry == self.underlay {
-            self.note_arrivals(batch);
+            self.count_tunnel_rx(batch);
         }
     }
 
     /// Counts decapsulated packets on their tunnel port, in addition to the underlay port. After
     /// the decision, `in_port` is the tunnel.
     #[inline(never)]
-    fn note_arrivals(&self, batch: &[Packet]) {
+    fn count_tunnel_rx(&self, batch: &[Packet]) {
         for run in batch.chunk_by(|packet, next| packet.in_port == next.in_port) {
             let port = run[0].in_port;
             if let Some(counters) = self.counters(port).filter(|_| Some(port) != self.underlay) {
@@ -303,7 +305,7 @@ impl<P: Pipeline> Engine<P> {
 
     /// Executes the verdicts. Consecutive packets with the same egress are sent together.
     #[inline(always)]
-    fn dispose(&mut self, batch: &mut Vec<Packet>) {
+    fn dispatch_batch(&mut self, batch: &mut Vec<Packet>) {
         let mut verdicts = std::mem::take(&mut self.verdicts);
         let mut packets = Drain::new(batch);
         let mut rest = verdicts.as_slice();
@@ -331,11 +333,12 @@ impl<P: Pipeline> Engine<P> {
     #[inline(never)]
     fn send_run(&mut self, egress: Egress, packets: &mut Drain<'_>, count: usize) -> usize {
         let tunnel = match self.slots.get(egress.port.index()) {
-            Some(Some(Slot { place: Sender::Through(underlay), .. })) => Some(*underlay),
+            Some(Some(Slot { placement: Target::Through(underlay), .. })) => Some(*underlay),
             _ => None,
         };
         let port = tunnel.unwrap_or(egress.port);
-        let Some(Some(Slot { place: Sender::Queue(queue), .. })) = self.slots.get_mut(port.index())
+        let Some(Some(Slot { placement: Target::Queue(queue), .. })) =
+            self.slots.get_mut(port.index())
         else {
             return 0;
         };
@@ -349,7 +352,7 @@ impl<P: Pipeline> Engine<P> {
         }
         packets.move_to(emitted.packets, &mut queue.transmit);
         if tunnel.is_some() {
-            self.sent(egress.port, (emitted.packets as u64, emitted.bytes));
+            self.count_tunnel_tx(egress.port, emitted.packets as u64, emitted.bytes);
         }
         let Some(verdict) = emitted.refused else { return emitted.packets };
         packets.each(1, |packet| self.discard(reason_of(verdict), packet));
@@ -379,7 +382,7 @@ impl<P: Pipeline> Engine<P> {
     /// Sends a packet on one port, with software offloads where the port needs them.
     #[inline(always)]
     fn send<T: Trace>(&mut self, egress: Egress, packet: Packet) {
-        if let Some(Some(Slot { counters, place: Sender::Queue(queue) })) =
+        if let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
             self.slots.get_mut(egress.port.index())
             && queue.accepted.contains(packet.offload)
         {
@@ -401,7 +404,7 @@ impl<P: Pipeline> Engine<P> {
     #[cold]
     #[inline(never)]
     fn retract(&mut self, port: PortId, verdict: Verdict) {
-        if let Some(Some(Slot { place: Sender::Queue(queue), .. })) =
+        if let Some(Some(Slot { placement: Target::Queue(queue), .. })) =
             self.slots.get_mut(port.index())
             && let Some(packet) = queue.transmit.pop()
         {
@@ -414,50 +417,50 @@ impl<P: Pipeline> Engine<P> {
     #[inline(never)]
     fn send_elsewhere<T: Trace>(&mut self, egress: Egress, packet: Packet) {
         let Some(Some(slot)) = self.slots.get(egress.port.index()) else {
-            return self.lose::<T>(drops::NO_QUEUE, packet);
+            return self.drop_and_report::<T>(drops::NO_QUEUE, packet);
         };
-        match slot.place {
-            Sender::Queue(_) => self.settle::<T>(egress, packet),
-            Sender::At(worker) => {
+        match slot.placement {
+            Target::Queue(_) => self.offload_in_software::<T>(egress, packet),
+            Target::At(worker) => {
                 self.hand_off::<T>(worker, WorkerMessage::Transmit(egress, packet))
             }
-            Sender::Host => self.punt::<T>(egress.port, packet),
-            Sender::Through(port) => self.tunnel::<T>(port, egress, packet),
+            Target::Host => self.punt::<T>(egress.port, packet),
+            Target::Through(port) => self.tunnel::<T>(port, egress, packet),
         }
     }
 
     /// Sends a tunnel's packet on the underlay port.
-    fn tunnel<T: Trace>(&mut self, through: PortId, egress: Egress, packet: Packet) {
-        let Some(Some(slot)) = self.slots.get_mut(through.index()) else {
-            return self.lose::<T>(drops::NO_QUEUE, packet);
+    fn tunnel<T: Trace>(&mut self, underlay: PortId, egress: Egress, packet: Packet) {
+        let Some(Some(slot)) = self.slots.get_mut(underlay.index()) else {
+            return self.drop_and_report::<T>(drops::NO_QUEUE, packet);
         };
-        match &mut slot.place {
+        match &mut slot.placement {
             // The device's offloads do not reach the inner packet.
-            Sender::Queue(queue) if Accepted::NO_OFFLOADS.contains(packet.offload) => {
+            Target::Queue(queue) if Accepted::NO_OFFLOADS.contains(packet.offload) => {
                 if queue.transmit.len() == BATCH {
                     queue.complete(&mut self.pipeline);
                     queue.flush(&mut self.pool, &slot.counters);
                 }
                 let inner = packet.len() as u64;
-                let packet = queue.push(packet, through, &mut self.dirty);
+                let packet = queue.push(packet, underlay, &mut self.dirty);
                 let step = self.pipeline.emit::<T>(egress, packet);
                 queue.bytes += packet.len() as u64;
                 match step {
-                    ControlFlow::Break(verdict) => self.retract(through, verdict),
-                    ControlFlow::Continue(()) => self.sent(egress.port, (1, inner)),
+                    ControlFlow::Break(verdict) => self.retract(underlay, verdict),
+                    ControlFlow::Continue(()) => self.count_tunnel_tx(egress.port, 1, inner),
                 }
             }
-            Sender::Queue(_) => self.settle::<T>(egress, packet),
-            Sender::At(worker) => {
+            Target::Queue(_) => self.offload_in_software::<T>(egress, packet),
+            Target::At(worker) => {
                 let worker = *worker;
                 self.hand_off::<T>(worker, WorkerMessage::Transmit(egress, packet));
             }
-            Sender::Host | Sender::Through(_) => self.lose::<T>(drops::NO_QUEUE, packet),
+            Target::Host | Target::Through(_) => self.drop_and_report::<T>(drops::NO_QUEUE, packet),
         }
     }
 
     /// Counts transmitted packets on their tunnel port, in addition to the underlay port.
-    fn sent(&self, tunnel: PortId, (packets, bytes): (u64, u64)) {
+    fn count_tunnel_tx(&self, tunnel: PortId, packets: u64, bytes: u64) {
         if let Some(counters) = self.counters(tunnel) {
             counters.tx_packets.add(packets);
             counters.tx_bytes.add(bytes);
@@ -467,30 +470,30 @@ impl<P: Pipeline> Engine<P> {
     /// Passes a packet to the host stack. `to`, the stack's port in the network, replaces `in_port`
     /// to identify the network; the ingress port is passed separately.
     fn punt<T: Trace>(&mut self, to: PortId, mut packet: Packet) {
-        let Some(host) = &mut self.neighbours.host else {
-            return self.lose::<T>(drops::NO_HOST_STACK, packet);
+        let Some(host) = &mut self.rings.host else {
+            return self.drop_and_report::<T>(drops::NO_HOST_STACK, packet);
         };
         let from = std::mem::replace(&mut packet.in_port, to);
         if let Err(Punted { mut packet, .. }) = host.push(Punted { from, packet }) {
             packet.in_port = from;
-            return self.lose::<T>(drops::NO_HOST_STACK, packet);
+            return self.drop_and_report::<T>(drops::NO_HOST_STACK, packet);
         }
         if let Some(counters) = self.counters(from) {
             counters.punted.add(1);
         }
     }
 
-    fn hand_off<T: Trace>(&mut self, worker: WorkerId, errand: WorkerMessage) {
-        let refused = self.neighbours.hand_off(worker, errand);
+    fn hand_off<T: Trace>(&mut self, worker: WorkerId, message: WorkerMessage) {
+        let refused = self.rings.hand_off(worker, message);
         if let Err(WorkerMessage::Walk(packet) | WorkerMessage::Transmit(_, packet)) = refused {
-            self.lose::<T>(drops::HANDOFF_FULL, packet);
+            self.drop_and_report::<T>(drops::HANDOFF_FULL, packet);
         }
     }
 
     /// Drops a packet, and reports the reason to the pipeline.
     #[cold]
     #[inline(never)]
-    fn lose<T: Trace>(&mut self, reason: Reason, packet: Packet) {
+    fn drop_and_report<T: Trace>(&mut self, reason: Reason, packet: Packet) {
         self.pipeline.lost::<T>(reason, &packet);
         self.discard(reason, packet);
     }
@@ -498,11 +501,11 @@ impl<P: Pipeline> Engine<P> {
     #[cold]
     #[inline(never)]
     fn discard(&mut self, reason: Reason, packet: Packet) {
-        self.miss(reason, packet.in_port);
+        self.count_drop(reason, packet.in_port);
         self.pool.give(packet.into_frame());
     }
 
-    fn miss(&mut self, reason: Reason, in_port: PortId) {
+    fn count_drop(&mut self, reason: Reason, in_port: PortId) {
         if let Some(counters) = self.counters(in_port) {
             counters.drops.of(reason).add(1);
         }

@@ -14,20 +14,20 @@ use crate::port::Port;
 /// A port's placement and counters.
 pub(super) struct Slot {
     pub(super) counters: Arc<PortCounters>,
-    pub(super) place: Sender,
+    pub(super) placement: Target,
 }
 
 /// The engine's form of a [`Placement`].
-pub(super) enum Sender {
+pub(super) enum Target {
     Queue(Box<Queue>),
     At(WorkerId),
     Host,
     Through(PortId),
 }
 
-impl From<Placement> for Sender {
-    fn from(place: Placement) -> Self {
-        match place {
+impl From<Placement> for Target {
+    fn from(placement: Placement) -> Self {
+        match placement {
             Placement::Here(port) => Self::Queue(Box::new(Queue::new(port))),
             Placement::At(worker) => Self::At(worker),
             Placement::Host => Self::Host,
@@ -39,7 +39,7 @@ impl From<Placement> for Sender {
 /// This worker's queue of a port, with its transmit array.
 pub(super) struct Queue {
     pub(super) port: Box<dyn Port>,
-    pub(super) takes: Capabilities,
+    pub(super) capabilities: Capabilities,
     /// The capabilities as a bit table, for the per-packet test.
     pub(super) accepted: Accepted,
     pub(super) transmit: Vec<Packet>,
@@ -50,21 +50,21 @@ pub(super) struct Queue {
     /// Whether the port is listed as dirty.
     pub(super) dirty: bool,
     /// The port's mirror, if any.
-    pub(super) reflector: Option<Box<QueueMirror>>,
+    pub(super) mirror: Option<Box<QueueMirror>>,
 }
 
 impl Queue {
     fn new(port: Box<dyn Port>) -> Self {
-        let takes = port.capabilities();
+        let capabilities = port.capabilities();
         Self {
             port,
-            takes,
-            accepted: Accepted::new(takes),
+            capabilities,
+            accepted: Accepted::new(capabilities),
             transmit: Vec::with_capacity(BATCH),
             complete: 0,
             bytes: 0,
             dirty: false,
-            reflector: None,
+            mirror: None,
         }
     }
 
@@ -99,11 +99,11 @@ impl Queue {
 
     pub(super) fn flush(&mut self, pool: &mut Pool, counters: &PortCounters) {
         debug_assert!(self.transmit.iter().all(|packet| !packet.layers.unsealed));
-        if let Some(reflector) = &mut self.reflector {
-            reflector.reflect(&self.transmit, pool, counters);
+        if let Some(mirror) = &mut self.mirror {
+            mirror.copy_matching(&self.transmit, pool, counters);
         }
-        let sent = (self.transmit.len() as u64, std::mem::take(&mut self.bytes));
-        self.port.transmit(pool, &mut self.transmit).count(sent, counters);
+        let (packets, bytes) = (self.transmit.len() as u64, std::mem::take(&mut self.bytes));
+        self.port.transmit(pool, &mut self.transmit).count(packets, bytes, counters);
         self.complete = 0;
     }
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use super::queue::{Sender, Slot};
+use super::queue::{Slot, Target};
 use super::{BATCH, Engine};
 use crate::drops;
 use crate::ids::PortId;
@@ -37,7 +37,7 @@ impl<P: Pipeline> Engine<P> {
         }
         busy |= self.run_errands(batch, now);
         self.flush();
-        while let Some(packet) = self.neighbours.held.pop() {
+        while let Some(packet) = self.rings.held.pop() {
             self.discard(drops::NO_QUEUE, packet);
         }
         busy
@@ -51,19 +51,19 @@ impl<P: Pipeline> Engine<P> {
     pub fn bequests(&self) -> io::Result<Vec<QueueHandoff>> {
         let ports = (0..=u16::MAX).map(PortId);
         let queues =
-            ports.zip(&self.slots).filter_map(|(port, slot)| match &slot.as_ref()?.place {
-                Sender::Queue(queue) => Some((port, &queue.port)),
+            ports.zip(&self.slots).filter_map(|(port, slot)| match &slot.as_ref()?.placement {
+                Target::Queue(queue) => Some((port, &queue.port)),
                 _ => None,
             });
-        let bequests = queues.map(|(port, queue)| {
-            let copies = queue.descriptors().into_iter().map(|one| one.try_clone_to_owned());
+        let handoffs = queues.map(|(port, queue)| {
+            let copies = queue.descriptors().into_iter().map(|item| item.try_clone_to_owned());
             let (files, parameters) = (copies.collect::<io::Result<_>>()?, queue.parameters());
             Ok(QueueHandoff { port, files, parameters })
         });
-        let can_be_had = |bequest: &io::Result<QueueHandoff>| {
-            bequest.as_ref().map_or(true, |bequest| !bequest.files.is_empty())
+        let is_transferable = |handoff: &io::Result<QueueHandoff>| {
+            handoff.as_ref().map_or(true, |handoff| !handoff.files.is_empty())
         };
-        bequests.filter(can_be_had).collect()
+        handoffs.filter(is_transferable).collect()
     }
 
     /// Duplicates the descriptors of this worker's queue of a port.
@@ -71,25 +71,25 @@ impl<P: Pipeline> Engine<P> {
     /// # Errors
     /// If the process is out of file descriptors.
     pub fn descriptors(&self, port: PortId) -> io::Result<Vec<OwnedFd>> {
-        let Some(Some(Slot { place: Sender::Queue(queue), .. })) = self.slots.get(port.index())
+        let Some(Some(Slot { placement: Target::Queue(queue), .. })) = self.slots.get(port.index())
         else {
             return Ok(Vec::new());
         };
-        queue.port.descriptors().iter().map(|one| one.try_clone_to_owned()).collect()
+        queue.port.descriptors().iter().map(|item| item.try_clone_to_owned()).collect()
     }
 
     /// Resumes with the queues and packet memory after another process has used them.
     pub fn resume(&mut self, ledger: &Ledger, lent: &Lent, left: Reclaim) {
         self.pool.take_over(ledger, left);
         for slot in self.slots.iter_mut().flatten() {
-            if let Sender::Queue(queue) = &mut slot.place {
+            if let Target::Queue(queue) = &mut slot.placement {
                 queue.port.resume(&mut self.pool, lent);
             }
         }
     }
 
     fn take_leftover(&mut self, port: PortId, batch: &mut Vec<Packet>) -> bool {
-        if let Some(Some(Slot { counters, place: Sender::Queue(queue) })) =
+        if let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
             self.slots.get_mut(port.index())
         {
             queue.port.leftover(&mut self.pool, batch, BATCH, counters);

@@ -84,27 +84,27 @@ pub struct Rings {
 
 /// The maximum numbers of held packets, in total and per port. A datagram has up to 45 fragments of
 /// 1,500 bytes.
-pub(super) const HELD: usize = 128;
-const HELD_PER_PORT: usize = 64;
+pub(super) const MAX_HELD: usize = 128;
+const MAX_HELD_PER_PORT: usize = 64;
 
 impl Rings {
     /// Sends a message to a worker, or returns it if there is no room.
     pub(super) fn hand_off(
         &mut self,
         worker: WorkerId,
-        errand: WorkerMessage,
+        message: WorkerMessage,
     ) -> Result<(), WorkerMessage> {
         let has_room = |held: &[Packet], port| {
-            held.len() < HELD
-                && held.iter().filter(|one| one.in_port == port).count() < HELD_PER_PORT
+            held.len() < MAX_HELD
+                && held.iter().filter(|item| item.in_port == port).count() < MAX_HELD_PER_PORT
         };
-        match (self.to.get_mut(worker.index()), errand) {
-            (Some(Some(way)), errand) => way.push(errand),
+        match (self.to.get_mut(worker.index()), message) {
+            (Some(Some(ring)), message) => ring.push(message),
             (Some(None), WorkerMessage::Walk(packet)) if has_room(&self.held, packet.in_port) => {
                 self.held.push(packet);
                 Ok(())
             }
-            (_, errand) => Err(errand),
+            (_, message) => Err(message),
         }
     }
 

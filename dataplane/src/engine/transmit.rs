@@ -1,7 +1,7 @@
 //! The slow transmit paths: software GSO, checksum completion, and flood replication.
 
 use super::Engine;
-use super::queue::{Sender, Slot};
+use super::queue::{Slot, Target};
 use crate::drops::{self, Reason};
 use crate::ids::{PortId, SegmentId};
 use crate::memory::{Drain, Packet, Pool};
@@ -19,13 +19,13 @@ pub(super) const SEGMENT_GROUP: usize = 8;
 
 impl<P: Pipeline> Engine<P> {
     /// Does the offload that the port lacks: segments a GSO packet, or completes a checksum.
-    pub(super) fn settle<T: Trace>(&mut self, egress: Egress, mut packet: Packet) {
+    pub(super) fn offload_in_software<T: Trace>(&mut self, egress: Egress, mut packet: Packet) {
         if packet.offload.is_super() {
-            return self.cut::<T>(egress, packet);
+            return self.segment::<T>(egress, packet);
         }
         let mut offload = packet.offload;
         if checksum::complete(packet.data_mut(), &mut offload).is_err() {
-            return self.lose::<T>(drops::BAD_OFFLOAD, packet);
+            return self.drop_and_report::<T>(drops::BAD_OFFLOAD, packet);
         }
         // The checksum is now complete and the port accepts the packet, so this does not recurse.
         packet.offload = offload;
@@ -34,13 +34,14 @@ impl<P: Pipeline> Engine<P> {
     }
 
     /// Segments a GSO packet, and sends the segments in order.
-    fn cut<T: Trace>(&mut self, egress: Egress, packet: Packet) {
-        let cut = match Segmentation::plan(packet.data(), packet.offload) {
-            Ok(cut) if cut.count() <= MAX_SEGMENTS => cut,
-            _ => return self.lose::<T>(drops::BAD_OFFLOAD, packet),
+    fn segment<T: Trace>(&mut self, egress: Egress, packet: Packet) {
+        let plan = match Segmentation::plan(packet.data(), packet.offload) {
+            Ok(plan) if plan.count() <= MAX_SEGMENTS => plan,
+            _ => return self.drop_and_report::<T>(drops::BAD_OFFLOAD, packet),
         };
-        let finish = if self.completes(egress.port) { Finish::Partial } else { Finish::Complete };
-        let count = cut.count();
+        let finish =
+            if self.offloads_checksums(egress.port) { Finish::Partial } else { Finish::Complete };
+        let count = plan.count();
         if let Some(counters) = self.counters(packet.in_port) {
             counters.segments.add(count.saturating_sub(1) as u64);
         }
@@ -50,23 +51,23 @@ impl<P: Pipeline> Engine<P> {
             if group.len() == SEGMENT_GROUP || small.min(runs) == 0 {
                 self.send_all::<T>(egress, &mut group);
             }
-            let (in_port, len) = (packet.in_port, cut.segment_len());
-            let room = self.with_memory(|pool| Packet::with_room(pool, in_port, len));
-            let mut segment = match room {
+            let (in_port, len) = (packet.in_port, plan.segment_len());
+            let allocated = self.with_memory(|pool| Packet::with_room(pool, in_port, len));
+            let mut segment = match allocated {
                 Ok(segment) => segment,
                 Err(reason) => {
                     self.pipeline.lost::<T>(reason, &packet);
-                    self.miss(reason, packet.in_port);
+                    self.count_drop(reason, packet.in_port);
                     continue;
                 }
             };
             segment.layers = packet.layers;
-            match cut.write(index, packet.data(), segment.room(), finish) {
+            match plan.write(index, packet.data(), segment.room(), finish) {
                 Ok((len, offload)) if segment.set_len(len) => {
                     segment.offload = offload;
                     group.push(segment);
                 }
-                _ => self.lose::<T>(drops::BAD_OFFLOAD, segment),
+                _ => self.drop_and_report::<T>(drops::BAD_OFFLOAD, segment),
             }
         }
         self.send_all::<T>(egress, &mut group);
@@ -99,7 +100,7 @@ impl<P: Pipeline> Engine<P> {
         }
         match last {
             Some(egress) => self.send::<T>(egress, packet),
-            None => self.lose::<T>(drops::NO_RECEIVER, packet),
+            None => self.drop_and_report::<T>(drops::NO_RECEIVER, packet),
         }
     }
 
@@ -108,7 +109,7 @@ impl<P: Pipeline> Engine<P> {
             Ok(copy) => self.send::<T>(egress, copy),
             Err(reason) => {
                 self.pipeline.lost::<T>(reason, packet);
-                self.miss(reason, packet.in_port);
+                self.count_drop(reason, packet.in_port);
             }
         }
     }
@@ -125,10 +126,10 @@ impl<P: Pipeline> Engine<P> {
         })
     }
 
-    fn completes(&self, port: PortId) -> bool {
+    fn offloads_checksums(&self, port: PortId) -> bool {
         matches!(
             self.slots.get(port.index()),
-            Some(Some(Slot { place: Sender::Queue(queue), .. })) if queue.takes.checksum
+            Some(Some(Slot { placement: Target::Queue(queue), .. })) if queue.capabilities.checksum
         )
     }
 }

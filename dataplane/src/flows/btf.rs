@@ -46,7 +46,9 @@ impl<'b> Btf<'b> {
 
     /// The offset in bits of a structure's member, which may be in an anonymous structure or union.
     pub(super) fn bit_offset(&self, structure: &str, member: &str) -> Option<u32> {
-        let is_wanted = |own: &&Type<'_>| own.kind == STRUCT && self.is_named(own.name, structure);
+        let is_wanted = |candidate: &&Type<'_>| {
+            candidate.kind == STRUCT && self.is_named(candidate.name, structure)
+        };
         self.search(self.types.iter().find(is_wanted)?, member)
     }
 

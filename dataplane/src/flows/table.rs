@@ -176,14 +176,18 @@ impl Table {
             .transit
             .iter()
             .zip(ends)
-            .for_each(|(own, end)| own.store(end.into(), Release));
+            .for_each(|(field, end)| field.store(end.into(), Release));
     }
 
     /// Sets the local tunnel endpoint, and the index of the TAP that receives tunnel misses.
     pub fn set_underlay(&self, local: SocketAddr, tap: u32) {
         let [high, low]: [u64; 2] = zerocopy::transmute!(mapped(local.ip()));
         let words = [high, low, tap.into()];
-        self.shared().underlay.iter().zip(words).for_each(|(own, word)| own.store(word, Release));
+        self.shared()
+            .underlay
+            .iter()
+            .zip(words)
+            .for_each(|(field, word)| field.store(word, Release));
         self.shared().port.store(local.port().to_be().into(), Release);
     }
 
@@ -210,12 +214,12 @@ impl Table {
 
     /// The live flow that has exactly these fields.
     pub fn get(&self, fields: &Fields) -> Option<Entry<'_>> {
-        self.search(fields, self.own_hash(fields))
+        self.search(fields, self.bucket_hash(fields))
     }
 
     /// Adds a flow with these [flags](Notes::flags), unless its bucket is full.
     pub fn insert(&self, decision: &Decision, admission: Admission, flags: u64) -> bool {
-        let hash = self.own_hash(&decision.matched);
+        let hash = self.bucket_hash(&decision.matched);
         let Shared { tags, slots, .. } = self.shared();
         let claim = |index: &usize| {
             tags[*index].load(Relaxed) == FREE
@@ -271,7 +275,7 @@ impl Table {
         }
     }
 
-    fn own_hash(&self, fields: &Fields) -> u64 {
+    fn bucket_hash(&self, fields: &Fields) -> u64 {
         let FlowHash { pair, exact, .. } = self.hash(fields);
         if fields.port_word() == 0 { pair } else { exact }
     }

@@ -86,7 +86,7 @@ pub struct Arena {
     geometry: Geometry,
     memfd: OwnedFd,
     /// The number of free slots in pools that have been dropped.
-    home: AtomicUsize,
+    retired: AtomicUsize,
 }
 
 // SAFETY: the base pointer is only used to create frames and to unmap.
@@ -108,8 +108,8 @@ impl Arena {
             return Err(ArenaError::Empty(geometry));
         }
         let arena = Arc::new(Self::map(geometry)?);
-        let frames = (0..geometry.owners).map(|owner| arena.cut(owner)).collect();
-        Ok(Pool::family(&arena, frames))
+        let frames = (0..geometry.owners).map(|owner| arena.create_frames(owner)).collect();
+        Ok(Pool::for_all_owners(&arena, frames))
     }
 
     /// Maps another process's arena of the same geometry. The pools are empty until they [take
@@ -128,7 +128,7 @@ impl Arena {
         let mapped = usize::try_from(bytes).ok().filter(|&mapped| mapped >= wanted);
         let mapped = mapped.ok_or(ArenaError::Short { bytes, wanted })?;
         let arena = Arc::new(Self::map_file(geometry, mapped, memfd)?);
-        Ok(Pool::family(&arena, (0..geometry.owners).map(|_| Default::default()).collect()))
+        Ok(Pool::for_all_owners(&arena, (0..geometry.owners).map(|_| Default::default()).collect()))
     }
 
     /// The numbers of owners and slots.
@@ -217,8 +217,8 @@ impl Arena {
     }
 
     /// Counts the free slots of a pool that is being dropped.
-    pub(super) fn retire(&self, slots: usize) {
-        self.home.fetch_add(slots, Ordering::AcqRel);
+    pub(super) fn count_retired(&self, slots: usize) {
+        self.retired.fetch_add(slots, Ordering::AcqRel);
     }
 
     fn map(geometry: Geometry) -> Result<Self, ArenaError> {
@@ -248,11 +248,11 @@ impl Arena {
         // does nothing, and nothing depends on it.
         let _ = unsafe { rustix::mm::madvise(base, bytes, Advice::LinuxHugepage) };
         let base = NonNull::new(base.cast()).ok_or(ArenaError::Empty(geometry))?;
-        Ok(Self { base, mapped: bytes, geometry, memfd, home: AtomicUsize::new(0) })
+        Ok(Self { base, mapped: bytes, geometry, memfd, retired: AtomicUsize::new(0) })
     }
 
     /// Creates the only token of each slot of `owner`: small slots and runs.
-    fn cut(&self, owner: u16) -> (Vec<Frame>, Vec<Frame>) {
+    fn create_frames(&self, owner: u16) -> (Vec<Frame>, Vec<Frame>) {
         let Geometry { owners, small, runs } = self.geometry;
         #[expect(clippy::cast_possible_truncation, reason = "owners were checked against 256")]
         let (owner, home) = (usize::from(owner), WorkerId(owner as u8));
@@ -274,7 +274,7 @@ impl Arena {
 impl Drop for Arena {
     fn drop(&mut self) {
         let Geometry { owners, small, runs } = self.geometry;
-        if *self.home.get_mut() == usize::from(owners) * (small + runs) {
+        if *self.retired.get_mut() == usize::from(owners) * (small + runs) {
             // SAFETY: every frame was free in a dropped pool, so no token for the range exists. An
             // error would only leave the range mapped.
             let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped) };

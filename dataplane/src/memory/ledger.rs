@@ -83,16 +83,16 @@ pub struct Ledger {
     /// The first header word holds the last allocated ID.
     lines: SharedLines,
     /// The entry value for a slot whose token is in this process.
-    home: u64,
+    held: u64,
 }
 
-const ENTRIES: usize = 8;
+const ENTRIES_PER_LINE: usize = 8;
 
 impl Ledger {
     /// An empty ledger in private memory.
     pub fn new(arena: Arc<Arena>) -> Self {
-        let lines = SharedLines::heap(arena.slots().div_ceil(ENTRIES));
-        Self { arena, lines, home: 0 }
+        let lines = SharedLines::heap(arena.slots().div_ceil(ENTRIES_PER_LINE));
+        Self { arena, lines, held: 0 }
     }
 
     /// An empty ledger in shared memory, which another process can take over.
@@ -101,9 +101,9 @@ impl Ledger {
     /// [`SharedError`] when the kernel refuses the memory.
     #[cfg(not(loom))]
     pub fn create(arena: Arc<Arena>) -> Result<Self, SharedError> {
-        let lines = arena.slots().div_ceil(ENTRIES);
+        let lines = arena.slots().div_ceil(ENTRIES_PER_LINE);
         let lines = SharedLines::create("heddle-packet-ledger", LEDGER, lines)?;
-        Ok(Self { arena, lines, home: 0 })
+        Ok(Self { arena, lines, held: 0 })
     }
 
     /// The ledger of an arena that was [taken over](Arena::take_over) with it.
@@ -112,8 +112,8 @@ impl Ledger {
     /// [`SharedError`] if the file is not a ledger.
     #[cfg(not(loom))]
     pub fn take_over(arena: Arc<Arena>, file: OwnedFd) -> Result<Self, SharedError> {
-        let mut this = Self { arena, lines: SharedLines::map(file, LEDGER)?, home: 0 };
-        this.home = this.next_number() << NUMBER_SHIFT;
+        let mut this = Self { arena, lines: SharedLines::map(file, LEDGER)?, held: 0 };
+        this.held = this.next_id() << ID_SHIFT;
         Ok(this)
     }
 
@@ -130,7 +130,7 @@ impl Ledger {
 
     /// A new borrower. IDs have 40 bits and are never reused.
     pub fn borrower(&self) -> Borrower {
-        Borrower(self.next_number())
+        Borrower(self.next_id())
     }
 
     /// Recreates a borrower of another process from its [number](Borrower::number). That process
@@ -141,7 +141,7 @@ impl Ledger {
 
     /// Allocates an ID. Borrowers and processes share the ID space, and only the first process has
     /// zero.
-    fn next_number(&self) -> u64 {
+    fn next_id(&self) -> u64 {
         self.lines.notes().0[0].fetch_add(1, Ordering::Relaxed) + 1
     }
 
@@ -161,7 +161,7 @@ impl Ledger {
         let Some(start) = self.arena.offset_of(&frame) else { return Err(frame) };
         let Some(entry) = self.entry(start) else { return Err(frame) };
         let parts = u64::from(parts.max(1)) << PARTS_SHIFT;
-        let value = to.owns(purpose) | parts | u64::from(frame.tag());
+        let value = to.owner_bits(purpose) | parts | u64::from(frame.tag());
         entry.store(value, Ordering::Relaxed);
         Ok(start)
     }
@@ -171,14 +171,14 @@ impl Ledger {
     pub fn reclaim(&self, from: &mut Borrower, purpose: Purpose, address: usize) -> Return {
         let Some(entry) = self.entry(address) else { return Return::Foreign };
         let value = entry.load(Ordering::Relaxed);
-        if value & OWNER_MASK != from.owns(purpose) {
+        if value & OWNER_MASK != from.owner_bits(purpose) {
             return Return::Foreign;
         }
         if value & PARTS_MASK > 1 << PARTS_SHIFT {
             entry.store(value - (1 << PARTS_SHIFT), Ordering::Relaxed);
             return Return::Part;
         }
-        entry.store(self.home, Ordering::Relaxed);
+        entry.store(self.held, Ordering::Relaxed);
         Return::Frame(self.token(address, value))
     }
 
@@ -187,8 +187,8 @@ impl Ledger {
     pub fn reclaim_all(&self, from: &mut Borrower, purpose: Purpose, mut give: impl FnMut(Frame)) {
         for (slot, entry) in self.entries().enumerate() {
             let value = entry.load(Ordering::Relaxed);
-            if value & OWNER_MASK == from.owns(purpose) {
-                entry.store(self.home, Ordering::Relaxed);
+            if value & OWNER_MASK == from.owner_bits(purpose) {
+                entry.store(self.held, Ordering::Relaxed);
                 give(self.token(self.arena.start_of(slot), value));
             }
         }
@@ -203,16 +203,16 @@ impl Ledger {
 
     /// Takes over an owner's slots from another process, each only once. While that process runs,
     /// only [`Reclaim::Free`] is safe: it may write to the other slots.
-    pub fn take(&self, owner: WorkerId, left: Reclaim, mut give: impl FnMut(Frame)) {
+    pub fn take(&self, owner: WorkerId, reclaim: Reclaim, mut give: impl FnMut(Frame)) {
         for slot in self.arena.slots_of(owner).into_iter().flatten() {
             let Some(entry) = self.at(slot) else { return };
             let value = entry.load(Ordering::Relaxed);
-            let is_left = match left {
+            let is_reclaimable = match reclaim {
                 Reclaim::Free => value == FREE,
-                Reclaim::All => value & PARTS_MASK == 0 && value != self.home,
+                Reclaim::All => value & PARTS_MASK == 0 && value != self.held,
             };
-            if is_left {
-                entry.store(self.home, Ordering::Relaxed);
+            if is_reclaimable {
+                entry.store(self.held, Ordering::Relaxed);
                 // SAFETY: if this process had a token for the slot, the entry would be `held` or
                 // lent. From now on it is `held`.
                 give(unsafe { self.arena.frame_of(slot, owner) });
@@ -225,7 +225,7 @@ impl Ledger {
         let mut lent = Lent::default();
         for value in self.entries().map(|entry| entry.load(Ordering::Relaxed)) {
             if value & PARTS_MASK != 0 {
-                let purposes = lent.0.entry(value >> NUMBER_SHIFT).or_default();
+                let purposes = lent.0.entry(value >> ID_SHIFT).or_default();
                 purposes[usize::from(value & TRANSMIT != 0)] += 1;
             }
         }
@@ -234,9 +234,10 @@ impl Ledger {
 
     /// How many frames `from` has for this purpose.
     pub fn lent(&self, from: &Borrower, purpose: Purpose) -> usize {
-        let theirs =
-            |entry: &&AtomicU64| entry.load(Ordering::Relaxed) & OWNER_MASK == from.owns(purpose);
-        self.entries().filter(theirs).count()
+        let is_lent = |entry: &&AtomicU64| {
+            entry.load(Ordering::Relaxed) & OWNER_MASK == from.owner_bits(purpose)
+        };
+        self.entries().filter(is_lent).count()
     }
 
     #[inline(always)]
@@ -246,7 +247,7 @@ impl Ledger {
 
     #[inline(always)]
     fn at(&self, slot: usize) -> Option<&AtomicU64> {
-        Some(&self.lines.get(slot / ENTRIES)?.0[slot % ENTRIES])
+        Some(&self.lines.get(slot / ENTRIES_PER_LINE)?.0[slot % ENTRIES_PER_LINE])
     }
 
     /// The entries in slot order.
@@ -280,12 +281,12 @@ impl Borrower {
 
     /// The borrower and purpose bits of an entry.
     #[inline(always)]
-    const fn owns(&self, purpose: Purpose) -> u64 {
+    const fn owner_bits(&self, purpose: Purpose) -> u64 {
         let purpose = match purpose {
             Purpose::Fill => 0,
             Purpose::Transmit => TRANSMIT,
         };
-        self.0 << NUMBER_SHIFT | purpose
+        self.0 << ID_SHIFT | purpose
     }
 }
 
@@ -298,8 +299,8 @@ const TRANSMIT: u64 = 1 << 9;
 const FREE: u64 = 1 << 10;
 const PARTS_SHIFT: u32 = 16;
 const PARTS_MASK: u64 = 0xff << PARTS_SHIFT;
-const NUMBER_SHIFT: u32 = 24;
-const OWNER_MASK: u64 = u64::MAX << NUMBER_SHIFT | TRANSMIT;
+const ID_SHIFT: u32 = 24;
+const OWNER_MASK: u64 = u64::MAX << ID_SHIFT | TRANSMIT;
 
 #[cfg(all(test, not(loom)))]
 mod tests {
@@ -317,13 +318,13 @@ mod tests {
         (pools, ledger)
     }
 
-    fn home(pools: &mut [Pool]) -> usize {
+    fn free_slots(pools: &mut [Pool]) -> usize {
         pools.iter_mut().for_each(Pool::collect);
         pools.iter().map(|pool| pool.free().0 + pool.free().1).sum()
     }
 
     #[test]
-    fn a_lent_frame_comes_back_as_it_was_and_only_once() {
+    fn lent_frame_is_reclaimed_unchanged_and_only_once() {
         let (mut pools, ledger) = ledger();
         let mut socket = ledger.borrower();
         for size in [Size::Small, Size::Run] {
@@ -340,11 +341,11 @@ mod tests {
             assert!(matches!(again, Return::Foreign));
             pools[0].give(frame);
         }
-        assert_eq!(home(&mut pools), SLOTS);
+        assert_eq!(free_slots(&mut pools), SLOTS);
     }
 
     #[test]
-    fn an_address_of_another_borrower_or_purpose_is_worth_nothing() {
+    fn address_of_another_borrower_or_ring_yields_no_frame() {
         let (mut pools, ledger) = ledger();
         let (mut one, mut other) = (ledger.borrower(), ledger.borrower());
         let frame = pools[1].take(Size::Small).unwrap();
@@ -358,11 +359,11 @@ mod tests {
         ledger.reclaim_all(&mut other, Purpose::Fill, |frame| panic!("{frame:?}"));
         assert_eq!(ledger.lent(&one, Purpose::Fill), 1);
         ledger.reclaim_all(&mut one, Purpose::Fill, |frame| pools[1].give(frame));
-        assert_eq!(home(&mut pools), SLOTS);
+        assert_eq!(free_slots(&mut pools), SLOTS);
     }
 
     #[test]
-    fn a_run_is_back_when_all_its_parts_are() {
+    fn multi_buffer_frame_is_reclaimed_with_its_last_descriptor() {
         let (mut pools, ledger) = ledger();
         let mut socket = ledger.borrower();
         let frame = pools[0].take(Size::Run).unwrap();
@@ -374,7 +375,7 @@ mod tests {
         let last = ledger.reclaim(&mut socket, Purpose::Transmit, at + 4396);
         let Return::Frame(frame) = last else { panic!("{last:?}") };
         pools[0].give(frame);
-        assert_eq!(home(&mut pools), SLOTS);
+        assert_eq!(free_slots(&mut pools), SLOTS);
     }
 
     #[test]
@@ -389,7 +390,7 @@ mod tests {
 
     /// Simulates two processes with two mappings of the same files.
     #[test]
-    fn another_process_goes_on_with_all_of_it() {
+    fn new_process_takes_over_free_lent_and_held_frames() {
         let mut before = Arena::create(GEOMETRY).unwrap();
         let ledger = Ledger::create(Arc::clone(before[0].arena())).unwrap();
         let mut socket = ledger.borrower();
@@ -409,12 +410,12 @@ mod tests {
         let next = Arc::clone(pools[0].arena());
         let next = Ledger::take_over(next, copy(ledger.file().unwrap())).unwrap();
         pools.iter_mut().for_each(|pool| pool.take_over(&next, Reclaim::Free));
-        assert_eq!(home(&mut pools), 0, "nothing is free yet");
+        assert_eq!(free_slots(&mut pools), 0, "nothing is free yet");
         before.iter_mut().for_each(|pool| pool.leave(&ledger));
-        assert_eq!(home(&mut before), 0);
+        assert_eq!(free_slots(&mut before), 0);
         for _ in 0..2 {
             pools.iter_mut().for_each(|pool| pool.take_over(&next, Reclaim::Free));
-            assert_eq!(home(&mut pools), SLOTS - 3, "but what is lent or in use");
+            assert_eq!(free_slots(&mut pools), SLOTS - 3, "all except lent and held frames");
         }
 
         let mut socket = next.borrower_again(socket.number());
@@ -426,7 +427,7 @@ mod tests {
         // The first process exits.
         let _ = in_use;
         pools.iter_mut().for_each(|pool| pool.take_over(&next, Reclaim::All));
-        assert_eq!(home(&mut pools), SLOTS - 1);
+        assert_eq!(free_slots(&mut pools), SLOTS - 1);
         let run = std::iter::from_fn(|| pools[1].take(Size::Run)).any(|run| run.bytes()[0] == 67);
         assert!(run, "the same memory");
     }
@@ -434,17 +435,17 @@ mod tests {
     proptest! {
         /// For any sequence of loans, returns and forged addresses, no slot is lost or duplicated.
         #[test]
-        fn the_sum_of_slots_is_constant(
+        fn no_slot_is_lost_or_duplicated_by_lending(
             steps in prop::collection::vec(
                 (0usize..3, 0usize..2, any::<bool>(), any::<bool>(), 0..GEOMETRY.bytes()), 1..257)
         ) {
             let (mut pools, ledger) = ledger();
             let mut sockets = [ledger.borrower(), ledger.borrower()];
             let mut lent = 0;
-            for (owner, socket, run, back, address) in steps {
+            for (owner, socket, run, reclaims, address) in steps {
                 let purpose = if run { Purpose::Transmit } else { Purpose::Fill };
                 let socket = &mut sockets[socket];
-                if back {
+                if reclaims {
                     if let Return::Frame(frame) = ledger.reclaim(socket, purpose, address) {
                         lent -= 1;
                         pools[owner].give(frame);
@@ -456,13 +457,13 @@ mod tests {
                     ledger.lend(frame, socket, purpose, 1).unwrap();
                 }
             }
-            prop_assert_eq!(home(&mut pools) + lent, SLOTS);
+            prop_assert_eq!(free_slots(&mut pools) + lent, SLOTS);
             for socket in &mut sockets {
                 for purpose in [Purpose::Fill, Purpose::Transmit] {
                     ledger.reclaim_all(socket, purpose, |frame| pools[0].give(frame));
                 }
             }
-            prop_assert_eq!(home(&mut pools), SLOTS);
+            prop_assert_eq!(free_slots(&mut pools), SLOTS);
         }
     }
 }

@@ -135,7 +135,7 @@ impl Packet {
         let mut packet = Self::with_room(pool, in_port, bytes.len())?;
         packet.room()[..bytes.len()].copy_from_slice(bytes);
         let fits = packet.set_len(bytes.len());
-        debug_assert!(fits, "room was asked for");
+        debug_assert!(fits, "the slot was chosen for this length");
         Ok(packet)
     }
 
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_has_its_own_bytes() {
+    fn duplicate_is_independent_of_the_original() {
         let (mut pool, mut packet) = packet();
         assert!(packet.set_len(5));
         packet.data_mut().copy_from_slice(b"hello");

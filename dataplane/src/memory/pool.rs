@@ -21,14 +21,17 @@ pub struct Pool {
     small: Vec<Frame>,
     runs: Vec<Frame>,
     /// Return rings to the other owners, by worker number; this owner's entry is `None`.
-    abroad: Vec<Option<Producer<Frame>>>,
-    homecoming: Vec<Consumer<Frame>>,
+    to_owners: Vec<Option<Producer<Frame>>>,
+    returned: Vec<Consumer<Frame>>,
     arena: Arc<Arena>,
 }
 
 impl Pool {
     /// One pool per owner over their frames (small ones, runs), connected by return rings.
-    pub(super) fn family(arena: &Arc<Arena>, frames: Vec<(Vec<Frame>, Vec<Frame>)>) -> Vec<Self> {
+    pub(super) fn for_all_owners(
+        arena: &Arc<Arena>,
+        frames: Vec<(Vec<Frame>, Vec<Frame>)>,
+    ) -> Vec<Self> {
         let owners = frames.len();
         let mut pools: Vec<Self> = (0u8..)
             .zip(frames)
@@ -36,8 +39,8 @@ impl Pool {
                 owner: WorkerId(owner),
                 small,
                 runs,
-                abroad: (0..owners).map(|_| None).collect(),
-                homecoming: Vec::new(),
+                to_owners: (0..owners).map(|_| None).collect(),
+                returned: Vec::new(),
                 arena: Arc::clone(arena),
             })
             .collect();
@@ -45,8 +48,8 @@ impl Pool {
         for home in 0..owners {
             for other in (0..owners).filter(|&other| other != home) {
                 let (producer, consumer) = RingBuffer::new(slots);
-                pools[other].abroad[home] = Some(producer);
-                pools[home].homecoming.push(consumer);
+                pools[other].to_owners[home] = Some(producer);
+                pools[home].returned.push(consumer);
             }
         }
         pools
@@ -76,8 +79,8 @@ impl Pool {
     pub fn give(&mut self, frame: Frame) {
         let home = frame.home();
         if home == self.owner {
-            self.keep(frame);
-        } else if let Some(Some(ring)) = self.abroad.get_mut(home.index()) {
+            self.push_free(frame);
+        } else if let Some(Some(ring)) = self.to_owners.get_mut(home.index()) {
             // The ring cannot be full: it has room for all of its owner's frames. A failure would
             // leak the slot, which the tests' accounting detects.
             let _ = ring.push(frame);
@@ -88,14 +91,14 @@ impl Pool {
     /// worker loop.
     #[inline]
     pub fn collect(&mut self) {
-        for index in 0..self.homecoming.len() {
-            let ready = self.homecoming[index].slots();
+        for index in 0..self.returned.len() {
+            let ready = self.returned[index].slots();
             if ready == 0 {
                 continue;
             }
-            if let Ok(chunk) = self.homecoming[index].read_chunk(ready) {
+            if let Ok(chunk) = self.returned[index].read_chunk(ready) {
                 let (small, runs) = (&mut self.small, &mut self.runs);
-                chunk.into_iter().for_each(|frame| keep(small, runs, frame));
+                chunk.into_iter().for_each(|frame| push_free(small, runs, frame));
             }
         }
     }
@@ -109,7 +112,7 @@ impl Pool {
     /// Takes over this owner's frames from another process.
     pub fn take_over(&mut self, ledger: &Ledger, left: Reclaim) {
         let (small, runs) = (&mut self.small, &mut self.runs);
-        ledger.take(self.owner, left, |frame| keep(small, runs, frame));
+        ledger.take(self.owner, left, |frame| push_free(small, runs, frame));
     }
 
     /// A copy of `packet` in a frame of the smallest class that holds it, or the reason why there
@@ -130,13 +133,13 @@ impl Pool {
     }
 
     #[inline(always)]
-    fn keep(&mut self, frame: Frame) {
-        keep(&mut self.small, &mut self.runs, frame);
+    fn push_free(&mut self, frame: Frame) {
+        push_free(&mut self.small, &mut self.runs, frame);
     }
 }
 
 #[inline(always)]
-fn keep(small: &mut Vec<Frame>, runs: &mut Vec<Frame>, frame: Frame) {
+fn push_free(small: &mut Vec<Frame>, runs: &mut Vec<Frame>, frame: Frame) {
     match frame.size() {
         Size::Small => small.push(frame),
         Size::Run => runs.push(frame),
@@ -146,7 +149,7 @@ fn keep(small: &mut Vec<Frame>, runs: &mut Vec<Frame>, frame: Frame) {
 impl Drop for Pool {
     fn drop(&mut self) {
         self.collect();
-        self.arena.retire(self.small.len() + self.runs.len());
+        self.arena.count_retired(self.small.len() + self.runs.len());
     }
 }
 
@@ -160,7 +163,7 @@ mod tests {
     const GEOMETRY: Geometry = Geometry { owners: 3, small: 67, runs: 5 };
 
     #[test]
-    fn slots_are_apart_and_writable() {
+    fn slots_are_disjoint_and_writable() {
         let mut pools = Arena::create(GEOMETRY).unwrap();
         let mut frames = Vec::new();
         for pool in &mut pools {
@@ -182,7 +185,7 @@ mod tests {
     proptest! {
         /// For any sequence of allocations and frees by any owners, no slot is lost or duplicated.
         #[test]
-        fn the_sum_of_slots_is_constant(
+        fn no_slot_is_lost_or_duplicated_across_pools(
             steps in prop::collection::vec((0usize..3, any::<bool>(), any::<bool>()), 1..257)
         ) {
             let mut pools = Arena::create(GEOMETRY).unwrap();

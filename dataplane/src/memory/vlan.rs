@@ -16,10 +16,10 @@ pub fn push(packet: &mut Packet, tag: Tag) -> Option<()> {
     if packet.len() < ethernet::HEADER_LEN {
         return None;
     }
-    let offload = moved(packet.offload, |start| start.checked_add(TAG))?;
+    let offload = adjust_checksum(packet.offload, |start| start.checked_add(TAG))?;
     packet.push_front(TAG)?;
     packet.offload = offload;
-    packet.layers = farther(packet.layers);
+    packet.layers = after_push(packet.layers);
     let frame = packet.data_mut();
     frame.copy_within(TAG_LEN..TAG_LEN + ADDRESSES, 0);
     frame[ADDRESSES..][..2].copy_from_slice(&tag.protocol.to_be_bytes());
@@ -34,17 +34,17 @@ pub fn push(packet: &mut Packet, tag: Tag) -> Option<()> {
 pub fn pull(packet: &mut Packet) -> Option<Tag> {
     let tag = Tag::outermost(packet.data())?;
     let behind = |start: u16| usize::from(start) >= ethernet::HEADER_LEN + TAG_LEN;
-    let offload = moved(packet.offload, |start| behind(start).then(|| start - TAG))?;
+    let offload = adjust_checksum(packet.offload, |start| behind(start).then(|| start - TAG))?;
     packet.data_mut().copy_within(..ADDRESSES, TAG_LEN);
     packet.pull_front(TAG)?;
     packet.offload = offload;
-    packet.layers = nearer(packet.layers);
+    packet.layers = after_pull(packet.layers);
     Some(tag)
 }
 
 /// Adjusts the start of a partial checksum; `None` if it is out of range.
 #[inline(always)]
-fn moved(offload: Offload, to: impl FnOnce(u16) -> Option<u16>) -> Option<Offload> {
+fn adjust_checksum(offload: Offload, to: impl FnOnce(u16) -> Option<u16>) -> Option<Offload> {
     match offload.checksum {
         Checksum::Partial => Some(Offload { csum_start: to(offload.csum_start)?, ..offload }),
         Checksum::Unverified | Checksum::Verified => Some(offload),
@@ -53,7 +53,7 @@ fn moved(offload: Offload, to: impl FnOnce(u16) -> Option<u16>) -> Option<Offloa
 
 /// The layers after a tag was inserted. The layer 3 offset is too small to overflow.
 #[inline(always)]
-fn farther(layers: Layers) -> Layers {
+fn after_push(layers: Layers) -> Layers {
     let l3 = if layers.l3 == 0 { 0 } else { layers.l3.saturating_add(TAG_U8) };
     match layers.l4 {
         0 => Layers { l3, ..layers },
@@ -66,7 +66,7 @@ fn farther(layers: Layers) -> Layers {
 
 /// The layers after a tag was removed; zero offsets stay zero.
 #[inline(always)]
-fn nearer(layers: Layers) -> Layers {
+fn after_pull(layers: Layers) -> Layers {
     let (l3, l4) = (layers.l3.saturating_sub(TAG_U8), layers.l4.saturating_sub(TAG_U8));
     Layers { l3, l4, ..layers }
 }
@@ -91,7 +91,7 @@ mod tests {
     use crate::offload::Gso;
 
     /// Runs `test` on a packet with these bytes.
-    fn with<R>(frame: &[u8], test: impl FnOnce(&mut Packet) -> R) -> R {
+    fn with_packet<R>(frame: &[u8], test: impl FnOnce(&mut Packet) -> R) -> R {
         let geometry = Geometry { owners: 1, small: 1, runs: 1 };
         let mut pool = Arena::create(geometry).unwrap().remove(0);
         let mut packet = Packet::holding(&mut pool, PortId(3), frame).unwrap();
@@ -112,9 +112,9 @@ mod tests {
     }
 
     #[test]
-    fn others_read_the_tag_that_was_put_on() {
+    fn pushed_tag_is_parsed_by_etherparse() {
         for (protocol, control) in [(0x8100, 0xa02a), (0x88a8, 0x7fff), (0x8100, 0)] {
-            with(&udp(), |packet| {
+            with_packet(&udp(), |packet| {
                 push(packet, Tag { protocol, control }).unwrap();
                 let sliced = SlicedPacket::from_ethernet(packet.data()).unwrap();
                 assert_eq!(sliced.ether_payload().unwrap().payload, &udp()[14..]);
@@ -130,13 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn what_cant_be_done_changes_nothing() {
+    fn failed_push_or_pull_leaves_the_packet_unchanged() {
         let tag = Tag { protocol: 0x8100, control: 67 };
         let mut tagged = udp();
         tagged.splice(12..12, [0x81, 0, 0, 67]);
         let cut = tagged[..17].to_vec();
         let fails = |frame: &[u8], offload, change: fn(&mut Packet, Tag) -> bool| {
-            with(frame, |packet| {
+            with_packet(frame, |packet| {
                 packet.offload = offload;
                 assert!(!change(packet, tag), "{frame:02x?} with {offload:?}");
                 assert_eq!((packet.data(), packet.offload), (frame, offload));
@@ -153,15 +153,15 @@ mod tests {
         ] {
             fails(&frame, offload, |packet, _| pull(packet).is_some());
         }
-        with(&tagged, |packet| {
+        with_packet(&tagged, |packet| {
             packet.offload = partial(18);
             assert_eq!((pull(packet), packet.offload.csum_start), (Some(tag), 14));
         });
     }
 
     #[test]
-    fn tags_go_on_while_there_is_headroom() {
-        with(&udp(), |packet| {
+    fn tags_are_pushed_until_headroom_runs_out() {
+        with_packet(&udp(), |packet| {
             let mut count = 0;
             while push(packet, Tag { protocol: 0x88a8, control: count }).is_some() {
                 count += 1;
@@ -201,20 +201,20 @@ mod tests {
     proptest! {
         /// Bytes, layers and offload state are all restored.
         #[test]
-        fn push_then_pull_gives_back_the_packet(
+        fn push_then_pull_restores_the_packet(
             frame in prop::collection::vec(any::<u8>(), 14..2_000),
             (offload, layers) in (offload(), layers()),
             service: bool,
             control: u16,
         ) {
             let tag = Tag { protocol: if service { 0x88a8 } else { 0x8100 }, control };
-            with(&frame, |packet| {
+            with_packet(&frame, |packet| {
                 (packet.offload, packet.layers) = (offload, layers);
                 push(packet, tag).unwrap();
                 prop_assert_eq!(packet.len(), frame.len() + 4);
                 prop_assert_eq!(packet.layers.l3, layers.l3 + 4);
-                let moved = u16::from(offload.checksum == Checksum::Partial) * 4;
-                prop_assert_eq!(packet.offload.csum_start, offload.csum_start + moved);
+                let shift = u16::from(offload.checksum == Checksum::Partial) * 4;
+                prop_assert_eq!(packet.offload.csum_start, offload.csum_start + shift);
                 prop_assert_eq!(Tag::outermost(packet.data()), Some(tag));
                 prop_assert_eq!(pull(packet), Some(tag));
                 prop_assert_eq!(packet.data(), &frame[..]);
@@ -225,9 +225,9 @@ mod tests {
     }
 
     #[test]
-    fn a_transport_header_beyond_its_offsets_range_counts_as_not_found() {
+    fn overflowing_transport_offset_is_cleared() {
         for (l4, expected) in [(251, (255, 17)), (252, (0, 0)), (255, (0, 0)), (0, (0, 0))] {
-            with(&udp(), |packet| {
+            with_packet(&udp(), |packet| {
                 let protocol = if l4 == 0 { 0 } else { 17 };
                 packet.layers = Layers { l3: 14, l4, protocol, ..Layers::default() };
                 push(packet, Tag { protocol: 0x8100, control: 67 }).unwrap();

@@ -61,7 +61,7 @@ impl Port for Bundle {
     ) -> ReceiveStatus {
         let (before, first, count) = (batch.len(), self.next, self.queues.len());
         self.next = (first + 1) % count;
-        let mut intake = ReceiveStatus::Gone;
+        let mut status = ReceiveStatus::Gone;
         for index in (first..count).chain(0..first) {
             let left = budget.saturating_sub(batch.len() - before);
             if left == 0 {
@@ -69,22 +69,22 @@ impl Port for Bundle {
                 return ReceiveStatus::More;
             }
             let received = batch.len();
-            let status = self.queues[index].receive(pool, batch, left, now, counters);
+            let queue_status = self.queues[index].receive(pool, batch, left, now, counters);
             if batch.len() > received {
                 self.last_active = index;
             }
-            match status {
-                ReceiveStatus::More => intake = ReceiveStatus::More,
-                ReceiveStatus::Empty if intake == ReceiveStatus::Gone => {
-                    intake = ReceiveStatus::Empty
+            match queue_status {
+                ReceiveStatus::More => status = ReceiveStatus::More,
+                ReceiveStatus::Empty if status == ReceiveStatus::Gone => {
+                    status = ReceiveStatus::Empty
                 }
                 ReceiveStatus::Empty | ReceiveStatus::Gone => {}
             }
         }
-        if intake == ReceiveStatus::Empty {
+        if status == ReceiveStatus::Empty {
             self.next = self.last_active;
         }
-        intake
+        status
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -148,7 +148,7 @@ mod tests {
     use crate::port::memory::Memory;
 
     #[test]
-    fn queues_take_turns_within_the_budget_and_the_first_transmits() {
+    fn queues_are_polled_round_robin_and_the_first_transmits() {
         let mut pool = Arena::create(Geometry { owners: 1, small: 67, runs: 1 }).unwrap().remove(0);
         let pairs = (0..3).map(|_| Memory::pair(PortId(0), 16, Capabilities::default()));
         let (queues, mut ends): (Vec<Box<dyn Port>>, Vec<_>) =

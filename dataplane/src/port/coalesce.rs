@@ -16,15 +16,15 @@ use crate::wire::vnet::{HEADER_LEN, Header};
 pub(super) const MESSAGES: usize = 32;
 
 /// The maximum number of packets that are coalesced into one message.
-const RUN: usize = 48;
+const MAX_RUN: usize = 48;
 
 /// The maximum number of I/O slices per call.
-const SLICES: usize = MESSAGES + RUN;
+const SLICES: usize = MESSAGES + MAX_RUN;
 
-const _: () = assert!(SLICES >= RUN, "one message always fits");
+const _: () = assert!(SLICES >= MAX_RUN, "one message always fits");
 
 /// A longer packet starts no run: it is already a GSO packet.
-const RUN_HEAD: usize = 16 << 10;
+const MAX_HEAD_LEN: usize = 16 << 10;
 
 /// Sends all of `packets` in order, and frees their frames.
 ///
@@ -36,13 +36,13 @@ pub(super) fn transmit(
     mut send: impl FnMut(&[&[IoSlice<'_>]]) -> Result<usize, Errno>,
 ) -> Refused {
     let mut refused = Refused::default();
-    let mut waiting = packets.as_mut_slice();
-    while !waiting.is_empty() {
-        let mut outbox = Outbox::default();
-        while !waiting.is_empty() && outbox.has_room() {
-            waiting = outbox.add(waiting, &mut refused);
+    let mut remaining = packets.as_mut_slice();
+    while !remaining.is_empty() {
+        let mut batch = SendBatch::default();
+        while !remaining.is_empty() && batch.has_room() {
+            remaining = batch.add(remaining, &mut refused);
         }
-        outbox.deliver(&mut refused, &mut send);
+        batch.deliver(&mut refused, &mut send);
     }
     packets.drain(..).for_each(|packet| pool.give(packet.into_frame()));
     refused
@@ -50,24 +50,24 @@ pub(super) fn transmit(
 
 /// The packet and byte counts of a message, for drop accounting.
 #[derive(Clone, Copy)]
-pub(super) struct Load {
+pub(super) struct Counts {
     pub(super) packets: u64,
     pub(super) bytes: u64,
 }
 
 /// The messages of one call to the device.
 #[derive(Default)]
-struct Outbox<'a> {
+struct SendBatch<'a> {
     /// The slices of all messages, concatenated.
     slices: ArrayVec<IoSlice<'a>, SLICES>,
     /// Each message's end index in `slices`, and its counts.
-    messages: ArrayVec<(usize, Load), MESSAGES>,
+    messages: ArrayVec<(usize, Counts), MESSAGES>,
 }
 
-impl<'a> Outbox<'a> {
+impl<'a> SendBatch<'a> {
     /// Whether a message of the maximum length fits.
     fn has_room(&self) -> bool {
-        !self.messages.is_full() && self.slices.remaining_capacity() >= RUN
+        !self.messages.is_full() && self.slices.remaining_capacity() >= MAX_RUN
     }
 
     /// Adds the first packet, coalesced with the following packets of its flow. Returns the
@@ -75,20 +75,20 @@ impl<'a> Outbox<'a> {
     #[inline]
     fn add(&mut self, packets: &'a mut [Packet], refused: &mut Refused) -> &'a mut [Packet] {
         let Some((head, mut rest)) = packets.split_first_mut() else { return &mut [] };
-        let mut load = Load { packets: 1, bytes: head.len() as u64 };
+        let mut counts = Counts { packets: 1, bytes: head.len() as u64 };
         let first = self.slices.len();
         self.slices.push(IoSlice::new(&[]));
         if let Some(run) = first_of_run(head, rest) {
-            rest = self.extend(run, head, rest, &mut load);
+            rest = self.extend(run, head, rest, &mut counts);
         }
         match with_header(head) {
             Ok(bytes) => {
                 self.slices[first] = IoSlice::new(bytes);
-                self.messages.push((self.slices.len(), load));
+                self.messages.push((self.slices.len(), counts));
             }
             Err(error) => {
                 self.slices.truncate(first);
-                refuse(refused, load, error);
+                count_failure(refused, counts, error);
             }
         }
         rest
@@ -102,15 +102,16 @@ impl<'a> Outbox<'a> {
         mut run: Run,
         head: &mut Packet,
         mut packets: &'a mut [Packet],
-        load: &mut Load,
+        counts: &mut Counts,
     ) -> &'a mut [Packet] {
-        for _ in 1..RUN {
+        for _ in 1..MAX_RUN {
             let Some(next) = packets.first() else { break };
             let Some(payload) = run.accept(next.data(), next.offload) else { break };
             let Some((next, rest)) = std::mem::take(&mut packets).split_first_mut() else { break };
             let next: &'a Packet = next;
             self.slices.push(IoSlice::new(next.data().get(payload).unwrap_or_default()));
-            *load = Load { packets: load.packets + 1, bytes: load.bytes + next.len() as u64 };
+            *counts =
+                Counts { packets: counts.packets + 1, bytes: counts.bytes + next.len() as u64 };
             packets = rest;
         }
         head.offload = run.finish(head.data_mut());
@@ -134,7 +135,7 @@ impl<'a> Outbox<'a> {
                 Ok(count) => sent += count.max(1),
                 Err(Errno::INTR) => {}
                 Err(error) => {
-                    refuse(refused, self.messages[sent].1, error);
+                    count_failure(refused, self.messages[sent].1, error);
                     sent += 1;
                 }
             }
@@ -143,17 +144,17 @@ impl<'a> Outbox<'a> {
 }
 
 /// Counts a message that failed with this error.
-pub(super) fn refuse(refused: &mut Refused, load: Load, error: Errno) {
+pub(super) fn count_failure(refused: &mut Refused, counts: Counts, error: Errno) {
     match error {
-        Errno::AGAIN | Errno::NOBUFS => refused.full += load.packets,
-        _ => refused.failed += load.packets,
+        Errno::AGAIN | Errno::NOBUFS => refused.full += counts.packets,
+        _ => refused.failed += counts.packets,
     }
-    refused.bytes += load.bytes;
+    refused.bytes += counts.bytes;
 }
 
 /// Starts a run with `head`, if a following packet could join it.
 fn first_of_run(head: &Packet, rest: &[Packet]) -> Option<Run> {
-    if rest.is_empty() || head.len() > RUN_HEAD {
+    if rest.is_empty() || head.len() > MAX_HEAD_LEN {
         return None;
     }
     Run::start(head.data(), head.offload).filter(|run| !(run.is_udp() && uso::is_missing()))
@@ -178,7 +179,7 @@ mod tests {
     /// For any pattern of partial sends and errors, packets keep their order and every frame is
     /// freed.
     #[test]
-    fn each_packet_is_sent_or_refused_once() {
+    fn each_packet_is_sent_or_counted_as_dropped_once() {
         let geometry = Geometry { owners: 1, small: 67, runs: 1 };
         let mut pool = Arena::create(geometry).unwrap().remove(0);
         let packet = |mark| Packet::holding(&mut pool, PortId(3), &[mark; 60]).unwrap();

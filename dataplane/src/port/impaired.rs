@@ -75,7 +75,7 @@ impl<P: Port> Port for Impaired<P> {
         counters: &PortCounters,
     ) -> ReceiveStatus {
         let before = batch.len();
-        let intake = self.port.receive(pool, batch, budget, now, counters);
+        let status = self.port.receive(pool, batch, budget, now, counters);
         let arrival = Nanos(now.0.saturating_add(self.impairment.delay.0));
         let arrived: Vec<Packet> = batch.drain(before..).collect();
         let quiet = arrived.is_empty();
@@ -87,7 +87,7 @@ impl<P: Port> Port for Impaired<P> {
         while self.held.front().is_some_and(|(at, _)| *at <= now) && batch.len() - before < budget {
             batch.extend(self.held.pop_front().map(|(_, packet)| packet));
         }
-        if self.held.is_empty() { intake } else { ReceiveStatus::More }
+        if self.held.is_empty() { status } else { ReceiveStatus::More }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {

@@ -52,11 +52,11 @@ pub struct Limited {
     is_watched: bool,
     timer: Timer,
     /// The timer's deadline. It stays set after expiry until the port is polled.
-    wakes: Option<Nanos>,
+    deadline: Option<Nanos>,
     received: DelayQueue,
     transmitted: DelayQueue,
     /// Scratch space for a batch; empty between calls.
-    fresh: Vec<Packet>,
+    scratch: Vec<Packet>,
 }
 
 /// A timerfd that makes a port readable when a packet is due.
@@ -92,10 +92,10 @@ impl DelayQueue {
     }
 
     /// Makes all queued packets due if the meter's rates have changed.
-    fn follow(&mut self, meter: &Meter) {
-        let edition = meter.edition();
-        if self.1 != edition {
-            self.1 = edition;
+    fn apply_rate_change(&mut self, meter: &Meter) {
+        let version = meter.edition();
+        if self.1 != version {
+            self.1 = version;
             self.0.iter_mut().for_each(|(at, _)| *at = Nanos(0));
         }
     }
@@ -118,14 +118,14 @@ impl Limited {
     /// Applies `limits` to `port`, on a worker whose clock starts at `origin`.
     pub fn new(port: Box<dyn Port>, limits: Arc<Limits>, timer: Timer, origin: Instant) -> Self {
         let is_watched = !port.readiness().is_empty();
-        let (wakes, fresh) = (None, Vec::with_capacity(MAX_QUEUED));
+        let (deadline, scratch) = (None, Vec::with_capacity(MAX_QUEUED));
         let (received, transmitted) = (DelayQueue::new(), DelayQueue::new());
-        Self { port, limits, origin, is_watched, timer, wakes, received, transmitted, fresh }
+        Self { port, limits, origin, is_watched, timer, deadline, received, transmitted, scratch }
     }
 
     /// Transmits the delayed packets that are due, and only now counts them.
     fn transmit_due(&mut self, pool: &mut Pool, now: Nanos, counters: &PortCounters) {
-        let mut due = std::mem::take(&mut self.fresh);
+        let mut due = std::mem::take(&mut self.scratch);
         let mut bytes = 0;
         while let Some(packet) = self.transmitted.take(now) {
             bytes += packet.len() as u64;
@@ -133,9 +133,9 @@ impl Limited {
         }
         if !due.is_empty() {
             let packets = due.len() as u64;
-            self.port.transmit(pool, &mut due).count((packets, bytes), counters);
+            self.port.transmit(pool, &mut due).count(packets, bytes, counters);
         }
-        self.fresh = due;
+        self.scratch = due;
     }
 
     /// The earliest departure time of a delayed packet.
@@ -145,13 +145,13 @@ impl Limited {
 
     /// Arms the timer for the next due packet. An expired timer is not rearmed: that would clear
     /// the port's readiness, and a busy worker would never see it.
-    fn wake(&mut self, now: Nanos) {
+    fn arm_timer(&mut self, now: Nanos) {
         let Some(next) = self.next().map(|next| next.max(Nanos(now.0 + MIN_TIMER_INTERVAL.0)))
         else {
             return;
         };
-        if self.wakes.is_none_or(|wakes| next < wakes) {
-            self.wakes = Some(next);
+        if self.deadline.is_none_or(|deadline| next < deadline) {
+            self.deadline = Some(next);
             self.timer.set(next.since(now).into());
         }
     }
@@ -166,39 +166,39 @@ impl Port for Limited {
         now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        self.wakes.take_if(|wakes| *wakes <= now);
-        self.received.follow(&self.limits.received);
-        self.transmitted.follow(&self.limits.transmitted);
+        self.deadline.take_if(|deadline| *deadline <= now);
+        self.received.apply_rate_change(&self.limits.received);
+        self.transmitted.apply_rate_change(&self.limits.transmitted);
         self.transmit_due(pool, now, counters);
-        let mut fresh = std::mem::take(&mut self.fresh);
-        let mut intake = match budget.min(self.received.room()) {
+        let mut scratch = std::mem::take(&mut self.scratch);
+        let mut status = match budget.min(self.received.room()) {
             // The timer makes the port readable when the queue has room again.
             0 => ReceiveStatus::Empty,
-            room => self.port.receive(pool, &mut fresh, room, now, counters),
+            room => self.port.receive(pool, &mut scratch, room, now, counters),
         };
         let (meter, held) = (&self.limits.received, &mut self.received.0);
-        drain_each(&mut fresh, |packet| match meter.reserve(size(&packet), now) {
+        drain_each(&mut scratch, |packet| match meter.reserve(size(&packet), now) {
             Some(at) => held.push_back((at, packet)),
             None => {
                 counters.drops.of(drops::OVER_LIMIT).add(1);
                 pool.give(packet.into_frame());
             }
         });
-        self.fresh = fresh;
+        self.scratch = scratch;
         batch.extend(std::iter::from_fn(|| self.received.take(now)).take(budget));
-        self.wake(now);
-        if intake == ReceiveStatus::Empty && !self.is_watched && self.next().is_some() {
-            intake = ReceiveStatus::More;
+        self.arm_timer(now);
+        if status == ReceiveStatus::Empty && !self.is_watched && self.next().is_some() {
+            status = ReceiveStatus::More;
         }
-        intake
+        status
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let now = Nanos::from(self.origin.elapsed());
         let mut refused = Refused::default();
         let (meter, held) = (&self.limits.transmitted, &mut self.transmitted);
-        held.follow(meter);
-        let mut due = std::mem::take(&mut self.fresh);
+        held.apply_rate_change(meter);
+        let mut due = std::mem::take(&mut self.scratch);
         drain_each(packets, |packet| {
             // A packet that does not fit the queue consumes no rate; otherwise a flood would use
             // all of it.
@@ -218,8 +218,8 @@ impl Port for Limited {
         if !due.is_empty() {
             refused.add(self.port.transmit(pool, &mut due));
         }
-        self.fresh = due;
-        self.wake(now);
+        self.scratch = due;
+        self.arm_timer(now);
         refused
     }
 
@@ -273,10 +273,10 @@ impl Port for Limited {
 
 /// A packet's bytes and packets on the wire: a GSO packet counts as its segments.
 fn size(packet: &Packet) -> (u64, u64) {
-    let cut =
+    let plan =
         packet.offload.is_super().then(|| Segmentation::plan(packet.data(), packet.offload).ok());
-    match cut.flatten() {
-        Some(cut) => (cut.total_len() as u64, cut.count() as u64),
+    match plan.flatten() {
+        Some(plan) => (plan.total_len() as u64, plan.count() as u64),
         None => (packet.len() as u64, 1),
     }
 }

@@ -35,14 +35,14 @@ impl ScatterBuffer {
             return None;
         };
         let mut this = Self { small: Packet::new(small, port), run: Packet::new(run, port) };
-        let fits = this.small.set_len(this.first());
+        let fits = this.small.set_len(this.small_len());
         debug_assert!(fits, "less than the capacity");
         Some(this)
     }
 
     /// Frees both slots.
     #[inline]
-    pub(super) fn abandon(self, pool: &mut Pool) {
+    pub(super) fn free(self, pool: &mut Pool) {
         pool.give(self.small.into_frame());
         pool.give(self.run.into_frame());
     }
@@ -50,9 +50,9 @@ impl ScatterBuffer {
     /// The I/O vectors for the virtio-net header and the frame.
     #[inline]
     pub(super) fn vectors(&mut self) -> [IoSliceMut<'_>; 2] {
-        let first = self.first();
+        let small_len = self.small_len();
         let head = self.small.data_behind(HEADER_LEN).unwrap_or_default();
-        [IoSliceMut::new(head), IoSliceMut::new(&mut self.run.room()[first..])]
+        [IoSliceMut::new(head), IoSliceMut::new(&mut self.run.room()[small_len..])]
     }
 
     /// Makes a packet from a read that returned `read` bytes, which may exceed the vectors, and
@@ -61,11 +61,11 @@ impl ScatterBuffer {
     /// # Errors
     /// The drop reason; both slots are freed.
     #[inline]
-    pub(super) fn settle(mut self, read: usize, pool: &mut Pool) -> Result<Packet, Reason> {
-        let packet = match self.describe(read) {
-            Ok(len) => self.choose(len, pool),
+    pub(super) fn into_packet(mut self, read: usize, pool: &mut Pool) -> Result<Packet, Reason> {
+        let packet = match self.parse_header(read) {
+            Ok(len) => self.select_slot(len, pool),
             Err(reason) => {
-                self.abandon(pool);
+                self.free(pool);
                 return Err(reason);
             }
         };
@@ -93,21 +93,21 @@ impl ScatterBuffer {
         let (header, head) = Header::read_from_prefix(self.small.data_behind(HEADER_LEN)?).ok()?;
         let offload = header.to_offload(len).ok()?;
         big_tcp::is_big(head, len, offload.gso).then_some(())?;
-        let (first, run) = (head.len(), self.run.room());
-        whole[..first].copy_from_slice(head);
-        whole[first..run.len()].copy_from_slice(&run[first..]);
+        let (small_len, run) = (head.len(), self.run.room());
+        whole[..small_len].copy_from_slice(head);
+        whole[small_len..run.len()].copy_from_slice(&run[small_len..]);
         Some((whole.get(..len)?, offload))
     }
 
     /// The number of frame bytes that fit the small slot.
     #[inline(always)]
-    fn first(&self) -> usize {
+    fn small_len(&self) -> usize {
         self.small.capacity() - TAILROOM
     }
 
     /// Parses the virtio-net header into the offload state, and returns the frame's length.
     #[inline]
-    fn describe(&mut self, read: usize) -> Result<usize, Reason> {
+    fn parse_header(&mut self, read: usize) -> Result<usize, Reason> {
         let longest = self.run.capacity() - TAILROOM;
         let len = read.checked_sub(HEADER_LEN).filter(|&len| len <= longest);
         let len = len.ok_or(drops::OVERSIZED)?;
@@ -119,16 +119,16 @@ impl ScatterBuffer {
     }
 
     #[inline]
-    fn choose(self, len: usize, pool: &mut Pool) -> Packet {
-        let first = self.first();
+    fn select_slot(self, len: usize, pool: &mut Pool) -> Packet {
+        let small_len = self.small_len();
         let Self { mut small, mut run } = self;
-        if len <= first {
+        if len <= small_len {
             let fits = small.set_len(len);
             debug_assert!(fits, "shorter than before");
             pool.give(run.into_frame());
             return small;
         }
-        run.room()[..first].copy_from_slice(small.data());
+        run.room()[..small_len].copy_from_slice(small.data());
         let fits = run.set_len(len);
         debug_assert!(fits, "checked against the longest");
         run.offload = small.offload;

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_takes_the_program() {
+    fn steering_programs_pass_the_verifier() {
         load(Layer::Ethernet).unwrap();
         load(Layer::Network).unwrap();
     }

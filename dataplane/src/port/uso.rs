@@ -36,14 +36,14 @@ pub(super) fn record(supported: bool) {
 }
 
 fn probe() -> Option<bool> {
-    let (answer, answered) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     // Closing the TAP takes some 20 ms, which the caller does not wait for.
     let probe = move || {
         netns::isolated(move || {
             let queue = tap::device::open_queue("probe").ok()?;
-            answer.send(tap::device::set_offloads(&queue).ok()?).ok()
+            sender.send(tap::device::set_offloads(&queue).ok()?).ok()
         })
     };
     thread::Builder::new().name("probe".to_owned()).spawn(probe).ok()?;
-    answered.recv().ok()
+    receiver.recv().ok()
 }

@@ -32,16 +32,16 @@ fn withdraw_and_reuse(publication: &Publication<bool>, reused: &Reused) {
 }
 
 #[test]
-fn loom_nothing_is_used_after_its_grace_period() {
+fn loom_retired_state_is_not_read_after_the_grace_period() {
     loom::model(|| {
         let publication = Publication::new(Arc::new(true), 1);
         let reused = Arc::new(Reused(UnsafeCell::new(())));
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();
-        let theirs = reused.clone();
+        let shared = reused.clone();
         let thread = thread::spawn(move || {
-            use_by_snapshot(&worker, &theirs);
+            use_by_snapshot(&worker, &shared);
             worker.refresh();
-            use_by_snapshot(&worker, &theirs);
+            use_by_snapshot(&worker, &shared);
         });
         withdraw_and_reuse(&publication, &reused);
         thread.join().unwrap();
@@ -49,16 +49,16 @@ fn loom_nothing_is_used_after_its_grace_period() {
 }
 
 #[test]
-fn loom_a_worker_comes_back_to_the_new_snapshot() {
+fn loom_offline_worker_rejoins_with_the_new_snapshot() {
     loom::model(|| {
         let publication = Publication::new(Arc::new(true), 1);
         let reused = Arc::new(Reused(UnsafeCell::new(())));
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();
-        let theirs = reused.clone();
+        let shared = reused.clone();
         let thread = thread::spawn(move || {
-            use_by_snapshot(&worker, &theirs);
+            use_by_snapshot(&worker, &shared);
             worker.offline(thread::yield_now);
-            use_by_snapshot(&worker, &theirs);
+            use_by_snapshot(&worker, &shared);
         });
         withdraw_and_reuse(&publication, &reused);
         thread.join().unwrap();
@@ -91,7 +91,7 @@ fn loom_no_worker_frees_a_snapshot() {
 }
 
 #[test]
-fn loom_a_report_fits_its_snapshot() {
+fn loom_reported_generation_matches_the_snapshot() {
     loom::model(|| {
         let publication = Publication::new(Arc::new(1), 1);
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();

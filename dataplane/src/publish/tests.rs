@@ -13,7 +13,7 @@ impl Drop for Snapshot {
 }
 
 #[test]
-fn a_worker_takes_a_snapshot_once() {
+fn refresh_adopts_a_new_snapshot_once() {
     let publication = Publication::new(Arc::new(1), 1);
     let mut worker = publication.subscribe(WorkerId(0)).unwrap();
     assert!(!worker.refresh());
@@ -38,7 +38,7 @@ fn a_generation_quiesces_when_the_last_worker_reports_it() {
 }
 
 #[test]
-fn nobody_waits_for_a_worker_that_is_offline_or_gone() {
+fn grace_period_skips_offline_and_dropped_workers() {
     let publication = Publication::new(Arc::new(1), 2);
     let mut sleeper = publication.subscribe(WorkerId(0)).unwrap();
     let gone = publication.subscribe(WorkerId(1)).unwrap();
@@ -51,7 +51,7 @@ fn nobody_waits_for_a_worker_that_is_offline_or_gone() {
 }
 
 #[test]
-fn control_frees_what_a_worker_used_last() {
+fn control_thread_frees_retired_snapshots() {
     let (drops, dropped) = std::sync::mpsc::channel();
     let publication = Publication::new(Arc::new(Snapshot("old", drops.clone())), 1);
     let mut worker = publication.subscribe(WorkerId(0)).unwrap();
@@ -64,7 +64,7 @@ fn control_frees_what_a_worker_used_last() {
 }
 
 #[test]
-fn a_report_has_one_writer() {
+fn duplicate_and_unknown_subscribers_are_rejected() {
     let publication = Publication::new(Arc::new(()), 1);
     let worker = publication.subscribe(WorkerId(0)).unwrap();
     let refused = |id| publication.subscribe(WorkerId(id)).err();

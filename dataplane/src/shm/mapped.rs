@@ -175,7 +175,7 @@ impl SharedLines {
         let mapping = Mapping::new(file, bytes.ok_or(SharedError::Short(size))?)?;
         let lines = mapping.header().check(layout)?;
         let count = usize::try_from(lines).ok().filter(|&n| file_bytes(n) == Some(mapping.bytes));
-        Ok(Self::over(mapping, count.ok_or(SharedError::Geometry { lines, bytes: size })?))
+        Ok(Self::from_mapping(mapping, count.ok_or(SharedError::Geometry { lines, bytes: size })?))
     }
 
     /// The file that a new process maps; `None` for lines on the heap.
@@ -204,10 +204,10 @@ impl SharedLines {
 
     fn initialize(mapping: Mapping, layout: Layout, count: usize) -> Self {
         mapping.header().write(layout, count as u64);
-        Self::over(mapping, count)
+        Self::from_mapping(mapping, count)
     }
 
-    fn over(mapping: Mapping, count: usize) -> Self {
+    fn from_mapping(mapping: Mapping, count: usize) -> Self {
         // SAFETY: every mapping has at least `HEADER_BYTES`, checked before it is made.
         let lines = unsafe { mapping.base.add(HEADER_BYTES) }.cast();
         Self { lines, count, backing: Backing::Mapped(mapping) }

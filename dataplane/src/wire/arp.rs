@@ -108,15 +108,15 @@ impl fmt::Display for Packet {
 mod tests {
     use super::*;
 
-    const ASKER: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
+    const REQUESTER: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
     const OWNER: MacAddr = MacAddr([2, 0, 0, 0, 0, 2]);
 
     #[test]
-    fn a_request_is_what_another_stack_reads() {
-        let packet = Packet::request(ASKER, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
+    fn request_is_parsed_by_etherparse() {
+        let packet = Packet::request(REQUESTER, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
         let slice = etherparse::ArpPacketSlice::from_slice(packet.as_bytes()).unwrap();
         assert_eq!(slice.operation(), etherparse::ArpOperation::REQUEST);
-        assert_eq!(slice.sender_hw_addr(), ASKER.0);
+        assert_eq!(slice.sender_hw_addr(), REQUESTER.0);
         assert_eq!(slice.sender_protocol_addr(), [10, 0, 9, 65]);
         assert_eq!(slice.target_protocol_addr(), [10, 0, 9, 1]);
         assert!(packet.is_ethernet_ipv4());
@@ -124,16 +124,16 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_turns_the_question_around() {
-        let request = Packet::request(ASKER, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
+    fn reply_swaps_sender_and_target() {
+        let request = Packet::request(REQUESTER, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
         let reply = request.reply(OWNER);
         assert_eq!(reply.to_string(), "10.0.9.1 is at 02:00:00:00:00:02");
-        assert_eq!((reply.target(), reply.target_hardware_address), (request.sender(), ASKER));
+        assert_eq!((reply.target(), reply.target_hardware_address), (request.sender(), REQUESTER));
     }
 
     #[test]
-    fn other_address_spaces_are_told_apart() {
-        let mut packet = Packet::request(ASKER, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
+    fn non_ipv4_arp_is_recognised() {
+        let mut packet = Packet::request(REQUESTER, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
         packet.protocol_length = 16;
         assert!(!packet.is_ethernet_ipv4());
     }

@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_rfc_1071() {
+    fn sum_matches_the_example_of_rfc_1071() {
         let sum = Sum::of(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]);
         assert_eq!((sum.fold().get(), sum.checksum().get()), (0xddf2, !0xddf2));
     }
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_never_sends_zero() {
+    fn zero_udp_checksum_is_sent_as_all_ones() {
         let sum = Sum::word(0xffff);
         assert_eq!((sum.checksum().get(), sum.udp_checksum().get()), (0, 0xffff));
         assert_eq!(Sum::word(1).udp_checksum().get(), 0xfffe);
@@ -434,7 +434,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sums_equal_the_naive_one(bytes in prop::collection::vec(any::<u8>(), 0..600), start in 0usize..9) {
+        fn sum_matches_the_reference_implementation(bytes in prop::collection::vec(any::<u8>(), 0..600), start in 0usize..9) {
             let bytes = &bytes[start.min(bytes.len())..];
             prop_assert_eq!(Sum::of(bytes).fold().get(), naive(bytes));
             let mut copy = vec![0; bytes.len()];
@@ -443,7 +443,7 @@ mod tests {
         }
 
         #[test]
-        fn parts_combine_at_any_offset(
+        fn partial_sums_combine_at_any_offset(
             bytes in prop::collection::vec(any::<u8>(), 1..300), at in any::<prop::sample::Index>(),
         ) {
             let (left, right) = bytes.split_at(at.index(bytes.len()));
@@ -452,7 +452,7 @@ mod tests {
         }
 
         #[test]
-        fn an_update_equals_a_new_sum(
+        fn incremental_update_equals_recomputation(
             mut bytes in prop::collection::vec(any::<u8>(), 2..100), word in any::<u16>(),
         ) {
             let (old, before) = (u16::from_be_bytes([bytes[0], bytes[1]]), Sum::of(&bytes));
@@ -465,7 +465,7 @@ mod tests {
         }
 
         #[test]
-        fn other_stacks_frames_verify_until_a_bit_flips(
+        fn valid_frames_verify_and_bit_flips_are_detected(
             mut frame in any_frame(), at in any::<prop::sample::Index>(), bit in 0u32..8,
         ) {
             let layers = Layers::of(&frame).unwrap();
@@ -478,7 +478,7 @@ mod tests {
         }
 
         #[test]
-        fn completion_equals_other_stacks(frame in any_frame()) {
+        fn completed_checksum_matches_etherparse(frame in any_frame()) {
             let layers = Layers::of(&frame).unwrap();
             let (csum_offset, seed) = match layers.protocol {
                 protocol::TCP => (16, true),

@@ -97,7 +97,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_figure_is_the_struct() {
+    fn header_layout_matches_the_specification() {
         let (header, rest) = Header::ref_from_prefix(&TAGGED).unwrap();
         assert_eq!(header.to_string(), "02:42:0a:00:09:41 > ff:ff:ff:ff:ff:ff, ethertype 0x8100");
         assert!(header.destination.is_group() && is_tag(header.ethertype.get()));

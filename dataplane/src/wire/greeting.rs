@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_and_nothing_else() {
+    fn probe_round_trips_and_other_frames_are_rejected() {
         let (mac, source) = (MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 2]));
         let answers = [None, Some(Duration::from_micros(0x1234))]
             .map(|age| Greeting::Answer { of: mac, age });

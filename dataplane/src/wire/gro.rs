@@ -42,7 +42,7 @@ pub struct Run {
     bytes: usize,
     identifications: Identifications,
     /// PSH and FIN of the last segment.
-    closing: u8,
+    final_flags: u8,
     /// Whether the run has ended.
     ended: bool,
 }
@@ -56,7 +56,7 @@ struct Segment {
     /// Where the payload starts; it ends with the IP packet.
     payload: usize,
     /// The segment size. A GSO packet has several segments.
-    unit: usize,
+    segment_size: usize,
     /// The TCP sequence number of the first byte; zero for UDP.
     sequence_number: u32,
     /// The TCP control bits; zero for UDP.
@@ -80,7 +80,7 @@ impl Run {
         let head = Segment::of(frame, offload)?;
         // A padded head would have its padding in the middle of the GSO packet.
         let whole = head.layers.end == frame.len();
-        let open = head.flags & (tcp::PSH | tcp::FIN) == 0 && head.bytes() % head.unit == 0;
+        let open = head.flags & (tcp::PSH | tcp::FIN) == 0 && head.bytes() % head.segment_size == 0;
         if !whole || !open || !is_right(frame, &head.layers, offload) {
             return None;
         }
@@ -95,7 +95,7 @@ impl Run {
             offload,
             bytes: head.bytes(),
             identifications: Identifications::first(frame, &head),
-            closing: 0,
+            final_flags: 0,
             ended: false,
         })
     }
@@ -113,7 +113,7 @@ impl Run {
             && next.payload == self.head.payload
             && self.follows(&next)
             && self.head.payload + bytes <= MAX_FRAME
-            && (next.gso != Gso::Udp || bytes <= self.head.unit * MAX_DATAGRAMS)
+            && (next.gso != Gso::Udp || bytes <= self.head.segment_size * MAX_DATAGRAMS)
             && self.same_flow(frame);
         let identifications = self.identifications.followed_by(frame, &next)?;
         if !fits || !is_right(frame, &next.layers, offload) {
@@ -121,8 +121,8 @@ impl Run {
         }
         self.identifications = identifications;
         self.bytes = bytes;
-        self.closing = next.flags & (tcp::PSH | tcp::FIN);
-        self.ended = self.closing != 0 || next.bytes() % self.head.unit != 0;
+        self.final_flags = next.flags & (tcp::PSH | tcp::FIN);
+        self.ended = self.final_flags != 0 || next.bytes() % self.head.segment_size != 0;
         Some(next.payload..next.layers.end)
     }
 
@@ -154,7 +154,7 @@ impl Run {
         if self.bytes == self.head.bytes() {
             return self.offload;
         }
-        let Segment { layers, gso, payload, unit, .. } = self.head;
+        let Segment { layers, gso, payload, segment_size, .. } = self.head;
         let layer4 = word(payload - layers.l4 + self.bytes);
         let seed = checksum::pseudo(head, &layers, layer4).fold();
         set_length(head, &layers, layer4);
@@ -162,12 +162,12 @@ impl Run {
         let csum_offset = if gso == Gso::Udp {
             finish_udp(transport, layer4, seed)
         } else {
-            finish_tcp(transport, self.closing, seed)
+            finish_tcp(transport, self.final_flags, seed)
         };
         Offload {
             checksum: Checksum::Partial,
             gso,
-            gso_size: word(unit),
+            gso_size: word(segment_size),
             csum_start: word(layers.l4),
             csum_offset,
         }
@@ -177,34 +177,35 @@ impl Run {
     /// the same if its ethertype is, which is part of the flow.
     #[inline(always)]
     fn follows(&self, next: &Segment) -> bool {
-        let is_super = next.bytes() > next.unit;
+        let is_super = next.bytes() > next.segment_size;
         let expected = match self.head.gso {
             Gso::Udp => 0,
             _ => self.head.sequence_number.wrapping_add(long(self.bytes)),
         };
         next.gso == self.head.gso
             && next.sequence_number == expected
-            && (next.unit == self.head.unit || (next.unit < self.head.unit && !is_super))
+            && (next.segment_size == self.head.segment_size
+                || (next.segment_size < self.head.segment_size && !is_super))
     }
 
     /// Whether all header fields that the segments of a run share are equal.
     #[inline(always)]
     fn same_flow(&self, frame: &[u8]) -> bool {
         let Layers { version, l3, l4, .. } = self.head.layers;
-        let (Some(ours), Some(theirs)) =
+        let (Some(ours), Some(other)) =
             (self.headers.get(..self.head.payload), frame.get(..self.head.payload))
         else {
             return false;
         };
         let same_network = match version {
-            Version::V4 => same(&ours[l3..l4], &theirs[l3..l4], blank_ipv4),
-            Version::V6 => same(&ours[l3..l4], &theirs[l3..l4], blank_ipv6),
+            Version::V4 => same(&ours[l3..l4], &other[l3..l4], blank_ipv4),
+            Version::V6 => same(&ours[l3..l4], &other[l3..l4], blank_ipv6),
         };
         let same_transport = match self.head.gso {
-            Gso::Udp => same(&ours[l4..], &theirs[l4..], blank_udp),
-            _ => same(&ours[l4..], &theirs[l4..], blank_tcp),
+            Gso::Udp => same(&ours[l4..], &other[l4..], blank_udp),
+            _ => same(&ours[l4..], &other[l4..], blank_tcp),
         };
-        ours[..l3] == theirs[..l3] && same_network && same_transport
+        ours[..l3] == other[..l3] && same_network && same_transport
     }
 }
 
@@ -226,7 +227,7 @@ impl Segment {
             (protocol::UDP, _) => Self::of_udp(frame, layers)?,
             _ => return None,
         };
-        segment.with_unit(offload)
+        segment.with_segment_size(offload)
     }
 
     #[inline(always)]
@@ -238,7 +239,7 @@ impl Segment {
             layers,
             gso,
             payload,
-            unit: layers.end - payload,
+            segment_size: layers.end - payload,
             sequence_number: header.sequence_number.get(),
             flags: header.flags,
         })
@@ -254,7 +255,7 @@ impl Segment {
             layers,
             gso: Gso::Udp,
             payload,
-            unit: layers.end - payload,
+            segment_size: layers.end - payload,
             sequence_number: 0,
             flags: 0,
         })
@@ -262,21 +263,22 @@ impl Segment {
 
     /// Takes the segment size from `offload`; `None` if a pending offload is for another layer.
     #[inline(always)]
-    fn with_unit(mut self, offload: Offload) -> Option<Self> {
+    fn with_segment_size(mut self, offload: Offload) -> Option<Self> {
         let csum_offset = match self.gso {
             Gso::Udp => udp::CHECKSUM_OFFSET,
             _ => tcp::CHECKSUM_OFFSET,
         };
-        let ours =
+        let is_this_layer =
             usize::from(offload.csum_start) == self.layers.l4 && offload.csum_offset == csum_offset;
-        if offload.checksum == Checksum::Partial && !ours {
+        if offload.checksum == Checksum::Partial && !is_this_layer {
             return None;
         }
         if offload.is_super() {
-            self.unit = usize::from(offload.gso_size);
+            self.segment_size = usize::from(offload.gso_size);
             // The checksum of an unverified GSO packet says nothing about its segments.
-            let sane = offload.gso == self.gso && (1..=self.bytes()).contains(&self.unit);
-            return (sane && offload.checksum != Checksum::Unverified).then_some(self);
+            let is_valid =
+                offload.gso == self.gso && (1..=self.bytes()).contains(&self.segment_size);
+            return (is_valid && offload.checksum != Checksum::Unverified).then_some(self);
         }
         Some(self)
     }
@@ -290,9 +292,9 @@ impl Segment {
 
 impl Identifications {
     fn first(frame: &[u8], head: &Segment) -> Self {
-        let pieces = head.bytes().div_ceil(head.unit);
-        let last = identification(frame, &head.layers).wrapping_add(word(pieces - 1));
-        Self { last, fixed: (pieces > 1).then_some(false) }
+        let segments = head.bytes().div_ceil(head.segment_size);
+        let last = identification(frame, &head.layers).wrapping_add(word(segments - 1));
+        Self { last, fixed: (segments > 1).then_some(false) }
     }
 
     /// The progression after `next`; `None` if its identification does not fit.
@@ -301,13 +303,13 @@ impl Identifications {
         if next.layers.version == Version::V6 {
             return Some(self);
         }
-        let pieces = next.bytes().div_ceil(next.unit);
+        let segments = next.bytes().div_ceil(next.segment_size);
         let first = identification(frame, &next.layers);
-        let last = first.wrapping_add(word(pieces - 1));
+        let last = first.wrapping_add(word(segments - 1));
         if self.fixed != Some(true) && first == self.last.wrapping_add(1) {
             return Some(Self { last, fixed: Some(false) });
         }
-        let may_stay = self.fixed != Some(false) && pieces == 1 && dont_fragment(frame, next);
+        let may_stay = self.fixed != Some(false) && segments == 1 && dont_fragment(frame, next);
         (may_stay && first == self.last).then_some(Self { last, fixed: Some(true) })
     }
 }
@@ -325,13 +327,13 @@ fn is_right(frame: &[u8], layers: &Layers, offload: Offload) -> bool {
 
 /// Whether two headers, including options, are equal except for the fields that `blank` zeroes.
 #[inline(always)]
-fn same<H>(ours: &[u8], theirs: &[u8], blank: impl Fn(&H) -> H) -> bool
+fn same<H>(ours: &[u8], other: &[u8], blank: impl Fn(&H) -> H) -> bool
 where
     H: FromBytes + zerocopy::KnownLayout + zerocopy::Immutable + zerocopy::Unaligned + PartialEq,
 {
-    match (H::ref_from_prefix(ours), H::ref_from_prefix(theirs)) {
-        (Ok((ours, our_options)), Ok((theirs, their_options))) => {
-            blank(ours) == blank(theirs) && our_options == their_options
+    match (H::ref_from_prefix(ours), H::ref_from_prefix(other)) {
+        (Ok((ours, our_options)), Ok((other, other_options))) => {
+            blank(ours) == blank(other) && our_options == other_options
         }
         _ => false,
     }
@@ -396,9 +398,9 @@ fn set_length(frame: &mut [u8], layers: &Layers, layer4: u16) {
 
 /// Returns the checksum field's offset in the header.
 #[inline(always)]
-fn finish_tcp(segment: &mut [u8], closing: u8, seed: U16) -> u16 {
+fn finish_tcp(segment: &mut [u8], final_flags: u8, seed: U16) -> u16 {
     if let Ok((header, _)) = tcp::Header::mut_from_prefix(segment) {
-        header.flags |= closing;
+        header.flags |= final_flags;
         header.checksum = seed;
     }
     tcp::CHECKSUM_OFFSET

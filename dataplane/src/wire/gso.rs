@@ -238,8 +238,8 @@ impl Segmentation {
             return;
         };
         self.network.patch(network, index, layer4);
-        let place = Position { index, last: index + 1 == self.count, gso_size: self.gso_size };
-        self.transport.patch(transport, place, layer4, payload);
+        let position = Position { index, last: index + 1 == self.count, gso_size: self.gso_size };
+        self.transport.patch(transport, position, layer4, payload);
     }
 
     #[inline(always)]
@@ -344,12 +344,12 @@ impl Transport {
 
     /// Patches the layer 4 header of a segment of `length` bytes, header included.
     #[inline(always)]
-    fn patch(&self, header: &mut [u8], place: Position, length: u16, payload: Option<Sum>) {
+    fn patch(&self, header: &mut [u8], position: Position, length: u16, payload: Option<Sum>) {
         match *self {
             Self::Tcp { sequence_number, data_offset, flags, pseudo, rest } => {
                 let Ok((header, _)) = tcp::Header::mut_from_prefix(header) else { return };
-                let sequence = sequence_number.wrapping_add(place.sequence_offset());
-                let flags = flags & place.flags();
+                let sequence = sequence_number.wrapping_add(position.sequence_offset());
+                let flags = flags & position.flags();
                 header.sequence_number = U32::new(sequence);
                 header.flags = flags;
                 header.checksum = match payload {
@@ -422,8 +422,8 @@ fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), SegmentationError> {
 fn check_checksum(offload: Offload, layers: &Layers) -> Result<(), SegmentationError> {
     let Offload { checksum, gso, csum_start: start, csum_offset: offset, .. } = offload;
     let expected = if gso == Gso::Udp { udp::CHECKSUM_OFFSET } else { tcp::CHECKSUM_OFFSET };
-    let ours = usize::from(start) == layers.l4 && offset == expected;
-    if checksum == Checksum::Partial && !ours {
+    let is_this_layer = usize::from(start) == layers.l4 && offset == expected;
+    if checksum == Checksum::Partial && !is_this_layer {
         return Err(SegmentationError::Checksum { start, offset, l4: layers.l4 });
     }
     Ok(())

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_echo_is_what_another_stack_writes() {
+    fn echo_header_matches_etherparse() {
         let kind = Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 7, seq: 257 });
         let bytes = Icmpv4Header::with_checksum(kind, b"odd").to_bytes();
         let (header, rest) = Header::ref_from_prefix(&bytes).unwrap();

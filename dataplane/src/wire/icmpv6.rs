@@ -176,7 +176,7 @@ mod tests {
     const MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 9]);
 
     #[test]
-    fn options_are_walked() {
+    fn link_layer_option_is_found_after_other_options() {
         let source = LinkLayerAddress::new(SOURCE_LINK_LAYER_ADDRESS, MAC);
         let mut options = vec![14, 2];
         options.extend_from_slice(&[7; 14]);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_options_end_the_walk() {
+    fn malformed_options_stop_parsing() {
         let good = LinkLayerAddress::new(TARGET_LINK_LAYER_ADDRESS, MAC);
         let behind = |bad: &[u8]| [bad, good.as_bytes()].concat();
         for options in [behind(&[14, 0]), behind(&[14, 9]), good.as_bytes()[..7].to_vec()] {
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_figures_are_the_structs() {
+    fn header_layouts_match_the_specification() {
         let mut bytes = vec![NEIGHBOR_ADVERTISEMENT, 0, 0xbe, 0xef, 0x60, 0, 0, 0];
         bytes.extend_from_slice(&[0xfd; 16]);
         let (header, rest) = Header::ref_from_prefix(&bytes).unwrap();

@@ -59,9 +59,9 @@ pub const fn is_of_membership(kind: u8) -> bool {
 /// Parses a message whose checksum was verified; `None` if it is truncated or inconsistent.
 pub fn parse(message: &[u8]) -> Option<Message> {
     let (header, rest) = Header::ref_from_prefix(message).ok()?;
-    let report = |wish| {
+    let report = |interest| {
         let group = group_v4(header.group)?;
-        Some(Message::Report(vec![Record { group, wish }]))
+        Some(Message::Report(vec![Record { group, wish: interest }]))
     };
     match header.kind {
         QUERY => parse_query(header, rest).map(Message::Query),
@@ -89,12 +89,12 @@ fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
 
 /// Builds a version 3 query for one group or all. `max_response` is capped at 12.7 s, and the query
 /// `interval` at 127 s. The robustness variable is 2.
-pub fn query(group: Option<Ipv4Addr>, patience: Duration, interval: u8) -> Vec<u8> {
-    let tenths = u8::try_from(patience.as_millis() / 100).unwrap_or(127).min(127);
+pub fn query(group: Option<Ipv4Addr>, max_response: Duration, interval: u8) -> Vec<u8> {
+    let tenths = u8::try_from(max_response.as_millis() / 100).unwrap_or(127).min(127);
     let group = group.unwrap_or(Ipv4Addr::UNSPECIFIED).octets();
     let header = Header { kind: QUERY, max_resp: tenths, checksum: U16::ZERO, group };
     let tail = Tail { flags: 2, interval: interval.min(127), sources: U16::ZERO };
-    sealed([header.as_bytes(), tail.as_bytes()].concat())
+    with_checksum([header.as_bytes(), tail.as_bytes()].concat())
 }
 
 /// Builds a version 3 report, of state changes or of the current state. IPv6 groups and records
@@ -104,10 +104,10 @@ pub fn report(records: &[Record], changed: bool) -> Vec<u8> {
         IpAddr::V4(group) => Some((record.wish, group.octets())),
         IpAddr::V6(_) => None,
     });
-    sealed(write_report(REPORT_V3, groups.take(MAX_RECORDS), changed))
+    with_checksum(write_report(REPORT_V3, groups.take(MAX_RECORDS), changed))
 }
 
-fn sealed(mut message: Vec<u8>) -> Vec<u8> {
+fn with_checksum(mut message: Vec<u8>) -> Vec<u8> {
     let sum = Sum::of(&message).checksum();
     message[2..4].copy_from_slice(sum.as_bytes());
     message
@@ -122,18 +122,19 @@ mod tests {
     const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 
     fn records(count: u8) -> Vec<Record> {
-        let wish = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
-        let record = |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: wish(n) };
+        let interest = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
+        let record = |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: interest(n) };
         (0..count).map(record).collect()
     }
 
     #[test]
-    fn older_messages_are_told_apart() {
+    fn older_protocol_versions_are_parsed() {
         let message = |kind, max_resp| {
             let group = GROUP.octets();
             Header { kind, max_resp, checksum: U16::ZERO, group }.as_bytes().to_vec()
         };
-        let report = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
+        let report =
+            |interest| Some(Message::Report(vec![Record { group: GROUP.into(), wish: interest }]));
         assert_eq!(parse(&message(REPORT_V1, 0)), report(Interest::Wanted));
         assert_eq!(parse(&message(REPORT_V2, 0)), report(Interest::Wanted));
         assert_eq!(parse(&message(LEAVE, 0)), report(Interest::Left));
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn queries_and_reports_round_trip() {
         let query = query(Some(GROUP), Duration::from_secs(1), 125);
         assert!(Sum::of(&query).is_right());
         let read = Query { group: Some(GROUP.into()), patience: Duration::from_secs(1) };
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_and_auxiliary_data_are_stepped_over() {
+    fn sources_and_auxiliary_data_are_skipped() {
         let mut message = report(&records(1), false);
         // Adds one source and two words of auxiliary data, then another record.
         (message[9], message[11], message[7]) = (2, 1, 2);
@@ -175,7 +176,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_panics(message in prop::collection::vec(any::<u8>(), 0..257)) {
+        fn arbitrary_bytes_never_panic_the_parser(message in prop::collection::vec(any::<u8>(), 0..257)) {
             let records = match parse(&message) {
                 Some(Message::Report(records)) => records.len(),
                 _ => 0,
@@ -184,7 +185,7 @@ mod tests {
         }
 
         #[test]
-        fn a_report_that_is_cut_short_is_none(count in 1u8..67, cut in 1usize..8) {
+        fn truncated_report_is_rejected(count in 1u8..67, cut in 1usize..8) {
             let report = report(&records(count), true);
             prop_assert_eq!(parse(&report[..report.len() - cut]), None);
         }

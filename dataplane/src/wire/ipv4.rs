@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_figure_is_the_struct() {
+    fn header_layout_matches_the_specification() {
         let bytes = bytes();
         let header = Header::ref_from_bytes(&bytes).unwrap();
         let text = "IPv4 10.0.9.1 > 10.0.9.65, protocol 6, length 1500, ttl 64";
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_length_keeps_the_checksum_right() {
+    fn setting_the_length_updates_the_checksum() {
         for length in [20, 21, 67, 257, 1499, 1500, 40_000, 65_535] {
             let mut bytes = bytes();
             let header = Header::mut_from_bytes(&mut bytes).unwrap();
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_are_told_apart() {
+    fn first_and_later_fragments_are_recognised() {
         let mut bytes = bytes();
         let header = Header::mut_from_bytes(&mut bytes).unwrap();
         header.flags_fragment_offset = U16::new(MORE_FRAGMENTS);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_version_or_length_has_no_header() {
+    fn wrong_version_or_short_ihl_is_rejected() {
         let mut bytes = bytes();
         for (version_ihl, length) in [(0x44, None), (0x65, None), (0x4f, Some(60))] {
             bytes[0] = version_ihl;

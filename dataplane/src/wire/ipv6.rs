@@ -124,8 +124,8 @@ pub fn upper_layer(packet: &[u8]) -> Option<UpperLayer> {
         return Some(upper);
     }
     for _ in 0..MAX_EXTENSIONS {
-        let piece = step(&mut upper, packet)?;
-        if piece || !is_extension(upper.protocol) {
+        let is_later_fragment = skip_extension(&mut upper, packet)?;
+        if is_later_fragment || !is_extension(upper.protocol) {
             return Some(upper);
         }
     }
@@ -143,7 +143,7 @@ pub fn fragment(packet: &[u8]) -> Option<(Fragment, usize)> {
         if !is_extension(upper.protocol) {
             return None;
         }
-        step(&mut upper, packet)?;
+        skip_extension(&mut upper, packet)?;
         if upper.fragment {
             return Some((Fragment::read_from_prefix(packet.get(at..)?).ok()?.0, at));
         }
@@ -152,7 +152,7 @@ pub fn fragment(packet: &[u8]) -> Option<(Fragment, usize)> {
 }
 
 /// Skips the extension header at `upper`. Returns whether a non-first fragment's data follows.
-fn step(upper: &mut UpperLayer, packet: &[u8]) -> Option<bool> {
+fn skip_extension(upper: &mut UpperLayer, packet: &[u8]) -> Option<bool> {
     let rest = packet.get(upper.offset..)?;
     if upper.protocol == protocol::FRAGMENT {
         let (fragment, _) = Fragment::ref_from_prefix(rest).ok()?;
@@ -248,7 +248,7 @@ mod tests {
     const ATOMIC: (u8, &[u8]) = (protocol::FRAGMENT, &[0, 0, 0, 0, 0, 0, 9]);
 
     #[test]
-    fn the_walk_finds_the_upper_layer() {
+    fn upper_layer_is_found_after_extension_headers() {
         let found = |protocol, offset, fragment| Some(UpperLayer { protocol, offset, fragment });
         let tcp = |chain: &[(u8, &[u8])]| upper_layer(&packet(chain, protocol::TCP));
         assert_eq!(tcp(&[]), found(protocol::TCP, 40, false));
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_that_is_too_long_or_cut_short_has_none() {
+    fn overlong_or_truncated_extension_chain_is_rejected() {
         assert!(upper_layer(&packet(&[OPTIONS; MAX_EXTENSIONS], protocol::UDP)).is_some());
         assert_eq!(upper_layer(&packet(&[OPTIONS; MAX_EXTENSIONS + 1], protocol::UDP)), None);
         let whole = packet(&[OPTIONS, LONG], protocol::UDP);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_follow_from_macs() {
+    fn link_local_and_solicited_node_addresses_derive_from_the_mac() {
         let mac = MacAddr([0x02, 0x42, 0x0a, 0x00, 0x09, 0x41]);
         let address = link_local(mac);
         assert_eq!(address, "fe80::42:aff:fe00:941".parse::<Ipv6Addr>().unwrap());
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn the_figure_is_the_struct() {
+    fn header_layout_matches_the_specification() {
         let other = etherparse::Ipv6Header {
             payload_length: 257,
             next_header: etherparse::IpNumber::UDP,

@@ -102,7 +102,7 @@ mod tests {
     use crate::wire::protocol;
 
     #[test]
-    fn tags_are_stepped_over() {
+    fn up_to_two_vlan_tags_are_skipped() {
         let mut plain = Vec::new();
         let udp = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv6([1; 16], [2; 16], 9).udp(1, 2);
         udp.write(&mut plain, b"odd").unwrap();
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_that_of_the_packet_and_not_of_the_padding() {
+    fn packet_end_excludes_ethernet_padding() {
         let mut frame = Vec::new();
         let tcp = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4([1; 4], [2; 4], 9).tcp(1, 2, 3, 4);
         tcp.write(&mut frame, &[]).unwrap();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_cut_short_has_no_layers() {
+    fn truncated_frame_is_rejected() {
         for v6 in [false, true] {
             let mut frame = Vec::new();
             let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6])

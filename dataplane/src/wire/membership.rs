@@ -125,11 +125,11 @@ pub fn parse(frame: &[u8]) -> Option<ReceivedMessage> {
 fn parse_v4(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessage> {
     let (ip, _) = ipv4::Header::ref_from_prefix(packet).ok()?;
     let header = packet.get(..ip.length()?)?;
-    let right = protocol == protocol::IGMP
+    let is_valid = protocol == protocol::IGMP
         && ip.time_to_live == igmp::TIME_TO_LIVE
         && Sum::of(header).is_right()
         && Sum::of(payload).is_right();
-    let message = right.then(|| igmp::parse(payload))??;
+    let message = is_valid.then(|| igmp::parse(payload))??;
     Some(ReceivedMessage { source: ip.source().into(), message })
 }
 
@@ -140,10 +140,10 @@ fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessa
     let length = u32::try_from(payload.len()).ok()?;
     let (source, destination) = (&ip.source_address, &ip.destination_address);
     let pseudo = pseudo_v6(source, destination, protocol::ICMPV6, length);
-    let right = protocol == protocol::ICMPV6
+    let is_valid = protocol == protocol::ICMPV6
         && ip.hop_limit == mld::HOP_LIMIT
         && pseudo.combine(Sum::of(payload)).is_right();
-    let message = right.then(|| mld::parse(payload))??;
+    let message = is_valid.then(|| mld::parse(payload))??;
     let source = ip.source();
     let reports = matches!(message, Message::Report(_));
     let local = source.is_unicast_link_local() || source.is_unspecified() && reports;
@@ -167,11 +167,13 @@ pub(super) fn read_report<const OCTETS: usize>(
     let (report, mut rest) = Report::ref_from_prefix(message).ok()?;
     let mut records = Vec::new();
     for _ in 0..report.records.get() {
-        let (record, behind) = GroupRecord::ref_from_prefix(rest).ok()?;
+        let (record, after) = GroupRecord::ref_from_prefix(rest).ok()?;
         let sources = record.sources.get();
-        rest = behind.get(OCTETS * usize::from(sources) + 4 * usize::from(record.auxiliary)..)?;
+        rest = after.get(OCTETS * usize::from(sources) + 4 * usize::from(record.auxiliary)..)?;
         let group = group(record.group)?;
-        records.extend(wish(record.kind, sources).map(|wish| Record { group, wish }));
+        records.extend(
+            interest_of(record.kind, sources).map(|interest| Record { group, wish: interest }),
+        );
     }
     Some(records)
 }
@@ -183,8 +185,8 @@ pub(super) fn write_report<const OCTETS: usize>(
     changed: bool,
 ) -> Vec<u8> {
     let (mut body, mut count) = (Vec::new(), 0);
-    for (wish, group) in records {
-        let (kind, sources) = (record_kind(wish, changed), U16::ZERO);
+    for (interest, group) in records {
+        let (kind, sources) = (record_kind(interest, changed), U16::ZERO);
         let record = GroupRecord { kind, auxiliary: 0, sources, group };
         body.extend_from_slice(record.as_bytes());
         count += 1;
@@ -196,7 +198,7 @@ pub(super) fn write_report<const OCTETS: usize>(
 
 /// Whether a record joins or leaves its group, from its type and source count (RFC 3376, 4.2.12;
 /// RFC 3810, 5.2.12); `None` if it does neither or its type is unknown.
-fn wish(kind: u8, sources: u16) -> Option<Interest> {
+fn interest_of(kind: u8, sources: u16) -> Option<Interest> {
     match (kind, sources) {
         (IS_EXCLUDE | TO_EXCLUDE, _) => Some(Interest::Wanted),
         (IS_INCLUDE | TO_INCLUDE | ALLOW_NEW, 1..) => Some(Interest::Wanted),
@@ -206,8 +208,8 @@ fn wish(kind: u8, sources: u16) -> Option<Interest> {
 }
 
 /// The record type for a join or a leave, as a state change or as the current state.
-const fn record_kind(wish: Interest, changed: bool) -> u8 {
-    match (wish, changed) {
+const fn record_kind(interest: Interest, changed: bool) -> u8 {
+    match (interest, changed) {
         (Interest::Wanted, false) => IS_EXCLUDE,
         (Interest::Wanted, true) => TO_EXCLUDE,
         (Interest::Left, false) => IS_INCLUDE,
@@ -241,14 +243,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_that_want_nothing_are_no_wishes() {
-        assert_eq!([wish(1, 0), wish(5, 0), wish(6, 0), wish(9, 1)], [None; 4]);
-        assert_eq!([wish(1, 1), wish(3, 1), wish(5, 1), wish(2, 0)], [Some(Interest::Wanted); 4]);
-        assert_eq!([wish(3, 0), wish(6, 1)], [Some(Interest::Left); 2]);
+    fn record_types_map_to_join_leave_or_nothing() {
+        assert_eq!(
+            [interest_of(1, 0), interest_of(5, 0), interest_of(6, 0), interest_of(9, 1)],
+            [None; 4]
+        );
+        assert_eq!(
+            [interest_of(1, 1), interest_of(3, 1), interest_of(5, 1), interest_of(2, 0)],
+            [Some(Interest::Wanted); 4]
+        );
+        assert_eq!([interest_of(3, 0), interest_of(6, 1)], [Some(Interest::Left); 2]);
     }
 
     #[test]
-    fn codes_are_floating_point_numbers() {
+    fn time_codes_from_128_are_floating_point() {
         assert_eq!([decode(100), decode(0x80), decode(0xff)], [100, 128, 31_744]);
     }
 
@@ -279,11 +287,11 @@ mod tests {
     proptest! {
         /// Any flipped bit after the MAC addresses is detected, and truncation never panics.
         #[test]
-        fn whole_frames_are_read_or_refused(groups in 0u8..67, at in 0usize..4096, cut in 0usize..67) {
+        fn valid_frames_parse_and_bit_flips_are_rejected(groups in 0u8..67, at in 0usize..4096, cut in 0usize..67) {
             let good = frame(groups);
-            let heard = parse(&good).expect("it is right");
-            prop_assert_eq!(heard.source, IpAddr::from([10, 0, 9, 67]));
-            let Message::Report(records) = heard.message else { panic!("it is a report") };
+            let received = parse(&good).expect("the frame is valid");
+            prop_assert_eq!(received.source, IpAddr::from([10, 0, 9, 67]));
+            let Message::Report(records) = received.message else { panic!("it is a report") };
             prop_assert_eq!(records.len(), usize::from(groups));
             let mut bad = good.clone();
             let bit = at % (8 * (good.len() - 12)) + 8 * 12;
@@ -294,7 +302,7 @@ mod tests {
         }
 
         #[test]
-        fn nothing_panics(frame in prop::collection::vec(any::<u8>(), 0..257)) {
+        fn arbitrary_bytes_never_panic_the_parser(frame in prop::collection::vec(any::<u8>(), 0..257)) {
             let _ = parse(&frame);
         }
     }

@@ -63,9 +63,9 @@ pub fn parse(message: &[u8]) -> Option<Message> {
         return read_report(message, group_v6).map(Message::Report);
     }
     let (header, rest) = Header::ref_from_prefix(message).ok()?;
-    let report = |wish| {
+    let report = |interest| {
         let group = group_v6(header.group)?;
-        Some(Message::Report(vec![Record { group, wish }]))
+        Some(Message::Report(vec![Record { group, wish: interest }]))
     };
     match header.kind {
         QUERY => parse_query(header, rest).map(Message::Query),
@@ -93,8 +93,8 @@ fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
 
 /// Builds a version 2 query for one group or all, without its checksum. `max_response` is capped at
 /// 32.7 s, and the query `interval` at 127 s. The robustness variable is 2.
-pub fn query(group: Option<Ipv6Addr>, patience: Duration, interval: u8) -> Vec<u8> {
-    let millis = u16::try_from(patience.as_millis()).unwrap_or(u16::MAX).min(0x7fff);
+pub fn query(group: Option<Ipv6Addr>, max_response: Duration, interval: u8) -> Vec<u8> {
+    let millis = u16::try_from(max_response.as_millis()).unwrap_or(u16::MAX).min(0x7fff);
     let header = Header {
         kind: QUERY,
         code: 0,
@@ -126,20 +126,21 @@ mod tests {
     const GROUP: Ipv6Addr = Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, 0x67);
 
     fn records(count: u16) -> Vec<Record> {
-        let wish = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
+        let interest = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
         let group = |n| Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, n).into();
-        (0..count).map(|n| Record { group: group(n), wish: wish(n) }).collect()
+        (0..count).map(|n| Record { group: group(n), wish: interest(n) }).collect()
     }
 
     #[test]
-    fn older_messages_are_told_apart() {
+    fn older_protocol_versions_are_parsed() {
         let message = |kind, millis: u16| {
             let (checksum, reserved) = (U16::ZERO, U16::ZERO);
             let (group, max_resp) = (GROUP.octets(), millis.into());
             let header = Header { kind, code: 0, checksum, max_resp, reserved, group };
             header.as_bytes().to_vec()
         };
-        let report = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
+        let report =
+            |interest| Some(Message::Report(vec![Record { group: GROUP.into(), wish: interest }]));
         assert_eq!(parse(&message(REPORT_V1, 0)), report(Interest::Wanted));
         assert_eq!(parse(&message(DONE, 0)), report(Interest::Left));
         let patience = Duration::from_millis(1000);
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn queries_and_reports_round_trip() {
         let query = query(None, Duration::from_secs(10), 125);
         let read = Query { group: None, patience: Duration::from_secs(10) };
         assert_eq!(parse(&query), Some(Message::Query(read)));
@@ -160,7 +161,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_panics(message in prop::collection::vec(any::<u8>(), 0..257), kind in 130u8..145) {
+        fn arbitrary_bytes_never_panic_the_parser(message in prop::collection::vec(any::<u8>(), 0..257), kind in 130u8..145) {
             let message = [&[kind], &message[..]].concat();
             let records = match parse(&message) {
                 Some(Message::Report(records)) => records.len(),
@@ -170,7 +171,7 @@ mod tests {
         }
 
         #[test]
-        fn a_report_that_is_cut_short_is_none(count in 1u16..33, cut in 1usize..20) {
+        fn truncated_report_is_rejected(count in 1u16..33, cut in 1usize..20) {
             let report = report(&records(count), true);
             prop_assert_eq!(parse(&report[..report.len() - cut]), None);
         }

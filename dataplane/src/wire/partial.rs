@@ -101,7 +101,7 @@ pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
     }
     let ethertype = |skipped: usize| {
         let (header, _) = ethernet::Header::ref_from_prefix(frame.get(skipped..)?).ok()?;
-        Some((skipped, header.ethertype.get())).filter(|(_, own)| !ethernet::is_tag(*own))
+        Some((skipped, header.ethertype.get())).filter(|(_, kind)| !ethernet::is_tag(*kind))
     };
     let mut behind_tags = (0..=MAX_TAGS).filter_map(|tags| ethertype(tags * ethernet::TAG_LEN));
     let Some((skipped, ethertype)) = behind_tags.next() else { return false };
@@ -113,13 +113,13 @@ pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
     let Some(start) = usize::from(offload.csum_start).checked_sub(skipped + l4) else {
         return false;
     };
-    let place = (start, offload.csum_offset);
+    let position = (start, offload.csum_offset);
     match protocol {
-        protocol::TCP => place == (0, tcp::CHECKSUM_OFFSET),
-        protocol::UDP => place == (0, udp::CHECKSUM_OFFSET) || start >= udp::HEADER_LEN,
+        protocol::TCP => position == (0, tcp::CHECKSUM_OFFSET),
+        protocol::UDP => position == (0, udp::CHECKSUM_OFFSET) || start >= udp::HEADER_LEN,
         // RFC 9260, 3.1.
-        protocol::SCTP => place == (0, 8),
-        protocol::ICMP | protocol::ICMPV6 | protocol::IGMP => place == (0, 2),
+        protocol::SCTP => position == (0, 8),
+        protocol::ICMP | protocol::ICMPV6 | protocol::IGMP => position == (0, 2),
         _ => true,
     }
 }
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_complete_checksum_that_looks_partial_is_told_apart() {
+    fn complete_checksum_equal_to_the_pseudo_header_sum_is_verified() {
         for (v6, tcp) in [(false, true), (true, true), (false, false), (true, false)] {
             let frame = coincidence(&Shape { v6, tcp, tagged: false, payload: Vec::new() });
             let verified = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_checksum_to_complete_is_left_alone() {
+    fn fragments_zero_checksums_and_truncated_frames_are_not_partial() {
         let udp = Shape { v6: false, tcp: false, tagged: false, payload: vec![7; 67] };
         let (frame, _) = udp.partial();
         let mut fragment = frame.clone();
@@ -243,7 +243,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn partial_ones_inside_vxlan_are_completed(
+        fn partial_checksums_inside_vxlan_are_completed(
             shape in any_shape(), v6 in any::<bool>(), has_checksum in any::<bool>(),
         ) {
             let (whole, (partial, offload)) = (shape.complete(), shape.partial());
@@ -263,7 +263,7 @@ mod tests {
         }
 
         #[test]
-        fn partial_ones_are_recognised_and_complete_to_what_they_were(shape in any_shape()) {
+        fn partial_checksums_are_detected_and_complete_correctly(shape in any_shape()) {
             let (mut frame, expected) = shape.partial();
             let mut found = recognise(&frame);
             // Skips frames whose complete and partial checksums are equal by chance.
@@ -274,12 +274,12 @@ mod tests {
         }
 
         #[test]
-        fn complete_ones_are_not_partial(shape in any_shape()) {
+        fn complete_checksums_are_not_reported_as_partial(shape in any_shape()) {
             prop_assert_ne!(recognise(&shape.complete()).checksum, Checksum::Partial);
         }
 
         #[test]
-        fn nothing_makes_it_point_out_of_the_frame(
+        fn detected_checksum_offset_is_always_inside_the_frame(
             mut frame in prop::collection::vec(any::<u8>(), 0..200), v6 in any::<bool>(),
         ) {
             if frame.len() > 24 {
@@ -293,26 +293,26 @@ mod tests {
     }
 
     #[test]
-    fn no_checksum_is_left_open_in_what_is_judged() {
-        let left = |frame: &[u8], start: usize, csum_offset| {
+    fn partial_checksum_is_accepted_only_at_the_checksum_field() {
+        let accepts = |frame: &[u8], start: usize, csum_offset| {
             let (checksum, csum_start) = (Checksum::Partial, u16::try_from(start).unwrap());
             is_in_place(frame, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN })
         };
         for bits in 0..8 {
             let [v6, tcp, tagged] = [1, 2, 4].map(|bit| bits & bit != 0);
             let mut frame = Shape { v6, tcp, tagged, payload: vec![7; 67] }.complete();
-            let (l4, own) = (Layers::of(&frame).unwrap().l4, if tcp { 16 } else { 6 });
+            let (l4, expected) = (Layers::of(&frame).unwrap().l4, if tcp { 16 } else { 6 });
             let places = (0..l4 + 8).flat_map(|start| (0..20).map(move |offset| (start, offset)));
-            let taken = places.filter(|&(start, offset)| left(&frame, start, offset));
-            assert_eq!(taken.collect::<Vec<_>>(), [(l4, own)]);
-            assert_eq!(left(&frame, l4 + 50, 16), !tcp, "inside of a tunnel");
+            let taken = places.filter(|&(start, offset)| accepts(&frame, start, offset));
+            assert_eq!(taken.collect::<Vec<_>>(), [(l4, expected)]);
+            assert_eq!(accepts(&frame, l4 + 50, 16), !tcp, "inside of a tunnel");
             frame.splice(12..12, [0x88, 0xa8, 0, 7, 0x81, 0, 0, 9]);
-            assert!(left(&frame, l4 + 8, own) && !left(&frame, l4, own));
-            assert!(!left(&frame[..frame.len() - 1], l4 + 8, own), "it is not whole");
+            assert!(accepts(&frame, l4 + 8, expected) && !accepts(&frame, l4, expected));
+            assert!(!accepts(&frame[..frame.len() - 1], l4 + 8, expected), "it is not whole");
         }
         // MPLS is not parsed, but ARP is.
         let other = |ethertype: [u8; 2]| [&[2; 12][..], &ethertype, &[0; 67]].concat();
-        assert!(left(&other([0x88, 0x47]), 38, 16) && !left(&other([0x88, 0x47]), 6, 0));
-        assert!(!left(&other([8, 6]), 28, 0));
+        assert!(accepts(&other([0x88, 0x47]), 38, 16) && !accepts(&other([0x88, 0x47]), 6, 0));
+        assert!(!accepts(&other([8, 6]), 28, 0));
     }
 }

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_figure_is_the_struct() {
+    fn header_layout_matches_the_specification() {
         let mut other = etherparse::TcpHeader::new(49_152, 80, 0x0102_0304, 512);
         (other.syn, other.ack, other.cwr, other.acknowledgment_number) = (true, true, true, 99);
         other.checksum = 0xbeef;

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_figure_is_the_struct() {
+    fn header_layout_matches_the_specification() {
         let bytes = etherparse::UdpHeader {
             source_port: 4097,
             destination_port: 53,

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identifier_has_twelve_bits_of_which_two_values_are_none() {
+    fn vlan_id_excludes_0_and_4095() {
         assert_eq!([0, 4095, 4096, u16::MAX].map(Vid::new), [None; 4]);
         assert_eq!(
             [1, 4094].map(|number| Vid::new(number).map(Vid::number)),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marking_is_all_of_a_tag_but_its_vlan() {
+    fn marking_keeps_tpid_and_priority() {
         let vid = Vid::new(257).unwrap();
         for (protocol, control) in [(0x8100, 0xe101), (0x88a8, 0x1101), (0x8100, 0x0101)] {
             let tag = Tag { protocol, control };

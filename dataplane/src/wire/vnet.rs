@@ -92,7 +92,7 @@ impl Header {
             offload.gso_size = self.gso_size.get();
         }
         if self.flags & NEEDS_CSUM != 0 {
-            (offload.csum_start, offload.csum_offset) = self.checksum_place(frame_len)?;
+            (offload.csum_start, offload.csum_offset) = self.checksum_offsets(frame_len)?;
             offload.checksum = Checksum::Partial;
         } else if self.flags & DATA_VALID != 0 {
             offload.checksum = Checksum::Verified;
@@ -117,13 +117,13 @@ impl Header {
             }
         }
         if offload.is_super() {
-            header.describe_super(offload, frame);
+            header.describe_gso(offload, frame);
         }
         header
     }
 
     #[inline]
-    fn describe_super(&mut self, offload: Offload, frame: &[u8]) {
+    fn describe_gso(&mut self, offload: Offload, frame: &[u8]) {
         let start = usize::from(offload.csum_start);
         let layer4 = frame.get(start..).unwrap_or_default();
         let transport = match offload.gso {
@@ -148,7 +148,7 @@ impl Header {
     }
 
     #[inline(always)]
-    fn checksum_place(&self, length: usize) -> Result<(u16, u16), VnetError> {
+    fn checksum_offsets(&self, length: usize) -> Result<(u16, u16), VnetError> {
         let (start, offset) = (self.csum_start.get(), self.csum_offset.get());
         if usize::from(start) + usize::from(offset) + 2 > length {
             return Err(VnetError::ChecksumOutside { start, offset, length });
@@ -204,7 +204,7 @@ mod tests {
     };
 
     #[test]
-    fn the_layout_is_the_kernels() {
+    fn header_layout_matches_the_kernel() {
         let frame = [0x80; 100];
         let written = Header::from_offload(SUPER, &frame);
         let mut expected = vec![1, 0x81];
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn states_round_trip() {
+    fn offload_states_round_trip() {
         let plain = |checksum| Offload { checksum, ..Offload::PLAIN };
         let udp = Offload { gso: Gso::Udp, csum_offset: 6, ..SUPER };
         let tcp6 = Offload { gso: Gso::Tcp6, ..SUPER };
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_super_packet_without_its_headers_is_still_described() {
+    fn gso_header_is_encoded_even_for_a_truncated_frame() {
         let written = Header::from_offload(SUPER, &[]);
         assert_eq!((written.gso_type, written.hdr_len.get()), (GSO_TCPV4, 54));
         let far = Offload { csum_start: u16::MAX, ..SUPER };
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_super_packets_are_refused() {
+    fn unknown_gso_types_and_zero_sizes_are_rejected() {
         for kind in [2, 3, 6, 0x20, 0x40, 0x80, 0x83, 0x85, 0xff] {
             let refused = Err(VnetError::UnknownGso(kind));
             assert_eq!(header(1, kind, 1448, 34, 16).to_offload(100), refused);

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_figure_is_the_struct() {
+    fn header_layout_matches_the_specification() {
         // A header from a kernel VXLAN device with VNI 4097.
         let bytes = [0x08, 0, 0, 0, 0x00, 0x10, 0x01, 0];
         let header = Header::ref_from_bytes(&bytes).unwrap();
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_bits_are_ignored_and_the_flag_is_not() {
+    fn vni_needs_the_flag_and_ignores_reserved_bits() {
         let header = Header::ref_from_bytes(&[0xff, 1, 2, 3, 0x01, 0, 0, 0xff]).unwrap();
         assert_eq!(header.vni(), Vni::new(65_536));
         let header = Header::ref_from_bytes(&[0xf7, 0, 0, 0, 0, 0x10, 0x01, 0]).unwrap();

@@ -20,21 +20,21 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     /// # Errors
     /// [`WorkerError::Start`] if the process is out of threads or file descriptors.
     pub fn start(
-        seat: WorkerSlot,
+        worker_slot: WorkerSlot,
         pipeline: P,
         pool: Pool,
-        neighbours: Rings,
+        rings: Rings,
         policy: Policy,
         origin: Instant,
     ) -> Result<Self, WorkerError> {
         let worker = pool.owner();
         let failed = |error| WorkerError::Start(worker, error);
-        let WorkerSlot { poll, bell } = seat;
+        let WorkerSlot { poll, bell } = worker_slot;
         let counters = Arc::new(WorkerCounters::default());
         let (commands, receiver) = channel();
         let this = Worker {
             worker,
-            engine: Engine::new(pipeline, pool, neighbours),
+            engine: Engine::new(pipeline, pool, rings),
             policy,
             polling: super::Polling::new(policy.linger),
             poll,
@@ -46,7 +46,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             batch: Vec::with_capacity(BATCH),
             origin,
             running: true,
-            rest: PauseState::No,
+            pause: PauseState::Running,
         };
         let thread = std::thread::Builder::new()
             .name(format!("worker-{worker}"))
@@ -79,13 +79,13 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         command: impl FnOnce(&mut Worker<P>) -> R + Send + 'static,
     ) -> Result<R, WorkerError> {
         let ended = || WorkerError::Ended(self.worker);
-        let (answer, answered) = channel();
+        let (reply, result) = channel();
         let command: Command<P> = Box::new(move |worker| {
-            let _ = answer.send(command(worker));
+            let _ = reply.send(command(worker));
         });
         self.commands.send(command).map_err(|_| ended())?;
         self.bell.ring().map_err(|_| ended())?;
-        answered.recv().map_err(|_| ended())
+        result.recv().map_err(|_| ended())
     }
 
     /// Attaches a port to this worker. An existing queue of the port is drained, replaced between
@@ -96,14 +96,14 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     pub fn attach(
         &self,
         port: PortId,
-        place: Placement,
+        placement: Placement,
         counters: Arc<PortCounters>,
     ) -> Result<(), WorkerError> {
-        let part = self.farewell();
+        let close = self.closer();
         let (attached, _before) = self.ask(move |worker| {
-            worker.empty(port);
-            let before = worker.detach(port).map(part);
-            (worker.attach(port, place, counters), before)
+            worker.drain_port(port);
+            let before = worker.detach(port).map(close);
+            (worker.attach(port, placement, counters), before)
         })?;
         attached
     }
@@ -136,9 +136,9 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn rest(&self) -> Result<bool, WorkerError> {
         self.ask(|worker| {
-            let before = worker.rest;
+            let before = worker.pause;
             worker.finish();
-            let now = std::mem::replace(&mut worker.rest, PauseState::Finishing(false));
+            let now = std::mem::replace(&mut worker.pause, PauseState::Finishing(false));
             [before, now].contains(&PauseState::Finishing(true))
         })
     }
@@ -150,7 +150,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     pub fn leave(&self, ledger: &Arc<Ledger>) -> Result<(), WorkerError> {
         let ledger = Arc::clone(ledger);
         self.ask(move |worker| {
-            worker.rest = PauseState::Whole;
+            worker.pause = PauseState::HandedOff;
             worker.engine.pool().leave(&ledger);
         })
     }
@@ -169,7 +169,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         let (ledger, lent) = (Arc::clone(ledger), Arc::clone(lent));
         self.ask(move |worker| {
             worker.engine.resume(&ledger, &lent, left);
-            worker.rest = PauseState::No;
+            worker.pause = PauseState::Running;
         })
     }
 
@@ -179,20 +179,20 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     /// # Errors
     /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn detach(&self, port: PortId) -> Result<(), WorkerError> {
-        let part = self.farewell();
-        self.ask(move |worker| worker.detach(port).map(part)).map(drop)
+        let close = self.closer();
+        self.ask(move |worker| worker.detach(port).map(close)).map(drop)
     }
 
     /// Closes a queue that holds this worker's frames but was never attached. They are freed as by
     /// [`detach`](Self::detach).
     pub fn close(&self, queue: Box<dyn Port>) {
-        drop(self.farewell()(queue));
+        drop(self.closer()(queue));
     }
 
     /// Returns a function that wraps a detached queue for closing.
-    fn farewell(&self) -> impl FnOnce(Box<dyn Port>) -> DetachedQueue<P> + Send + use<P> {
-        let (home, bell) = (self.commands.clone(), Arc::clone(&self.bell));
-        move |queue| DetachedQueue { queue: Some(queue), home, bell }
+    fn closer(&self) -> impl FnOnce(Box<dyn Port>) -> DetachedQueue<P> + Send + use<P> {
+        let (commands, bell) = (self.commands.clone(), Arc::clone(&self.bell));
+        move |queue| DetachedQueue { queue: Some(queue), commands, bell }
     }
 }
 
@@ -200,7 +200,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
 /// and frees its frames through a command to the worker.
 struct DetachedQueue<P: Pipeline> {
     queue: Option<Box<dyn Port>>,
-    home: Sender<Command<P>>,
+    commands: Sender<Command<P>>,
     bell: Arc<Bell>,
 }
 
@@ -217,7 +217,7 @@ impl<P: Pipeline> Drop for DetachedQueue<P> {
             frames.into_iter().for_each(|frame| worker.engine.pool().give(frame));
         };
         // If the worker has exited, its pool is gone too.
-        if self.home.send(Box::new(give)).is_ok() {
+        if self.commands.send(Box::new(give)).is_ok() {
             let _ = self.bell.ring();
         }
     }

@@ -133,18 +133,18 @@ pub struct Worker<P> {
     batch: Vec<Packet>,
     origin: Instant,
     running: bool,
-    rest: PauseState,
+    pause: PauseState,
 }
 
 /// A worker's state during a hot restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PauseState {
-    No,
+    Running,
     /// It receives nothing, and finishes handed-off packets. The flag records work since the last
     /// query.
     Finishing(bool),
     /// Another process has the ports.
-    Whole,
+    HandedOff,
 }
 
 /// How often a finishing worker polls for more packets.
@@ -165,7 +165,7 @@ impl<P: Pipeline> Worker<P> {
         let mut events = Events::with_capacity(BATCH);
         let mut was_drained = false;
         while self.running {
-            if self.rest != PauseState::No {
+            if self.pause != PauseState::Running {
                 self.wait_for_command();
                 continue;
             }
@@ -175,9 +175,9 @@ impl<P: Pipeline> Worker<P> {
                 && let [port] = self.hot[..]
             {
                 // Forward the response before the reads that only find the queues empty.
-                self.serve(port, 1, now);
+                self.poll_port(port, 1, now);
             }
-            let was_busy = self.turn(now);
+            let was_busy = self.iterate(now);
             was_drained = self.hot.is_empty();
             if self.polling.should_sleep(was_busy, now) {
                 self.sleep(&mut events);
@@ -187,8 +187,8 @@ impl<P: Pipeline> Worker<P> {
                 self.yield_core();
             }
             // Polls in every iteration; otherwise a busy port would delay responses on other ports.
-            let looked = self.poll.poll(&mut events, Some(Duration::ZERO));
-            self.warm(&events, looked.is_ok());
+            let polled = self.poll.poll(&mut events, Some(Duration::ZERO));
+            self.mark_hot(&events, polled.is_ok());
         }
     }
 
@@ -202,18 +202,18 @@ impl<P: Pipeline> Worker<P> {
     }
 
     /// Polls every hot port, and handles messages and commands. Returns whether there was any work.
-    fn turn(&mut self, now: Nanos) -> bool {
+    fn iterate(&mut self, now: Nanos) -> bool {
         let mut busy = !self.hot.is_empty();
         let mut index = 0;
         while let Some(&port) = self.hot.get(index) {
-            if self.serve(port, BATCH, now) {
+            if self.poll_port(port, BATCH, now) {
                 index += 1;
             } else {
                 self.hot.swap_remove(index);
             }
         }
         for index in 0..self.unwatched.len() {
-            busy |= self.serve(self.unwatched[index], BATCH, now);
+            busy |= self.poll_port(self.unwatched[index], BATCH, now);
         }
         busy |= self.engine.run_errands(&mut self.batch, now);
         self.engine.flush();
@@ -222,8 +222,8 @@ impl<P: Pipeline> Worker<P> {
     }
 
     /// Receives and processes one batch from a port. Returns whether more may be queued.
-    fn serve(&mut self, port: PortId, budget: usize, now: Nanos) -> bool {
-        let intake = self.engine.receive(port, &mut self.batch, budget, now);
+    fn poll_port(&mut self, port: PortId, budget: usize, now: Nanos) -> bool {
+        let status = self.engine.receive(port, &mut self.batch, budget, now);
         if !self.batch.is_empty() {
             self.polling.received(port, now);
             self.counters.batches.add(1);
@@ -231,7 +231,7 @@ impl<P: Pipeline> Worker<P> {
             self.engine.process(port, &mut self.batch, now);
             self.engine.flush();
         }
-        intake == ReceiveStatus::More
+        status == ReceiveStatus::More
     }
 
     /// Sleeps until a port is readable or the bell rings, unless there is work after all.
@@ -240,37 +240,37 @@ impl<P: Pipeline> Worker<P> {
         let bell = Arc::clone(&self.bell);
         let asleep = bell.prepare();
         // Work from before `prepare` is found here; later work rings the doorbell.
-        if !self.turn(started) {
+        if !self.iterate(started) {
             self.counters.sleeps.add(1);
             let Self { engine, poll, .. } = self;
             let timeout = engine.held_until().map(|due| due.since(started).into());
             // An interrupted wait counts as one without events.
             let woken = engine.pipeline().offline(|| poll.poll(events, timeout));
-            self.warm(events, woken.is_ok());
+            self.mark_hot(events, woken.is_ok());
             self.counters.asleep_ns.add(self.now().since(started).0);
         }
         drop(asleep);
     }
 
     /// Drains a port that no longer receives new frames.
-    fn empty(&mut self, port: PortId) {
+    fn drain_port(&mut self, port: PortId) {
         let now = self.now();
         // Bounded, in case frames still arrive.
-        let _ = (0..MAX_BACKLOG / BATCH).take_while(|_| self.serve(port, BATCH, now)).count();
+        let _ = (0..MAX_BACKLOG / BATCH).take_while(|_| self.poll_port(port, BATCH, now)).count();
     }
 
     /// Finishes buffered and handed-off packets.
     fn finish(&mut self) {
         let now = self.now();
         let worked = self.engine.finish(&mut self.batch, now);
-        self.rest = PauseState::Finishing(worked || self.rest == PauseState::Finishing(true));
+        self.pause = PauseState::Finishing(worked || self.pause == PauseState::Finishing(true));
     }
 
     /// While paused: waits for the next command, and polls for handed-off packets until the
     /// handoff. Ports are not watched, since frames for the other process would wake this worker.
     fn wait_for_command(&mut self) {
-        let Self { engine, commands, rest, .. } = self;
-        let next = engine.pipeline().offline(|| match rest {
+        let Self { engine, commands, pause, .. } = self;
+        let next = engine.pipeline().offline(|| match pause {
             PauseState::Finishing(_) => commands.recv_timeout(DRAIN_POLL_INTERVAL),
             _ => commands.recv().map_err(|_| RecvTimeoutError::Disconnected),
         });
@@ -292,10 +292,10 @@ impl<P: Pipeline> Worker<P> {
     }
 
     /// Puts ports that have become readable on the hot list.
-    fn warm(&mut self, events: &Events, valid: bool) {
+    fn mark_hot(&mut self, events: &Events, valid: bool) {
         for event in events.iter().filter(|_| valid) {
             if let Ok(port) = u16::try_from(event.token().0) {
-                warm(&mut self.hot, PortId(port));
+                mark_hot(&mut self.hot, PortId(port));
             }
         }
     }
@@ -303,12 +303,12 @@ impl<P: Pipeline> Worker<P> {
     fn attach(
         &mut self,
         port: PortId,
-        place: Placement,
+        placement: Placement,
         counters: Arc<PortCounters>,
     ) -> Result<(), WorkerError> {
-        let mine = matches!(place, Placement::Here(_));
-        self.engine.attach(port, place, counters);
-        if !mine {
+        let is_local = matches!(placement, Placement::Here(_));
+        self.engine.attach(port, placement, counters);
+        if !is_local {
             return Ok(());
         }
         let devices = self.engine.queue(port).map(Port::readiness).unwrap_or_default();
@@ -319,7 +319,7 @@ impl<P: Pipeline> Worker<P> {
         if devices.is_empty() {
             self.unwatched.push(port);
         } else {
-            warm(&mut self.hot, port);
+            mark_hot(&mut self.hot, port);
         }
         Ok(())
     }
@@ -347,7 +347,7 @@ fn watch(poll: &Poll, device: BorrowedFd<'_>, port: PortId) -> io::Result<()> {
     poll.registry().register(&mut SourceFd(&device.as_raw_fd()), token, Interest::READABLE)
 }
 
-fn warm(hot: &mut Vec<PortId>, port: PortId) {
+fn mark_hot(hot: &mut Vec<PortId>, port: PortId) {
     if !hot.contains(&port) {
         hot.push(port);
     }

@@ -1,6 +1,6 @@
 //! Kernel traffic across two AF_XDP ports on veths. Needs root; runs in temporary namespaces.
 
-mod scene;
+mod fixture;
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -14,14 +14,14 @@ use dataplane::port::ReceiveStatus;
 use dataplane::port::af_xdp::{AfXdp, Queue, Settings};
 use rustix::io::Errno;
 
-use scene::{ALL, Namespace, PATIENCE, Scene, until, v4, v6};
+use fixture::{ALL_FRAMES, Namespace, TIMEOUT, Fixture, until, v4, v6};
 
 /// The length of one stream: many windows, and an odd number of bytes.
 const STREAM: usize = (24 << 20) + 67;
 
 /// Sends `STREAM` known bytes from the first container to the second, and checks the echo.
-fn stream(scene: &Scene, to: IpAddr) {
-    let [client, server] = &scene.sides[..] else { unreachable!("two sides") };
+fn stream(fixture: &Fixture, to: IpAddr) {
+    let [client, server] = &fixture.sides[..] else { unreachable!("two sides") };
     let listener = server.container.run(|| TcpListener::bind((to, 0)).unwrap());
     let address = listener.local_addr().unwrap();
     std::thread::scope(|threads| {
@@ -35,16 +35,16 @@ fn stream(scene: &Scene, to: IpAddr) {
 }
 
 fn connect(address: SocketAddr) -> TcpStream {
-    let stream = TcpStream::connect_timeout(&address, PATIENCE).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    stream.set_write_timeout(Some(PATIENCE)).unwrap();
+    let stream = TcpStream::connect_timeout(&address, TIMEOUT).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(TIMEOUT)).unwrap();
     stream
 }
 
 fn echo_back(listener: &TcpListener) {
     let (mut stream, _) = listener.accept().unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    stream.set_write_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(TIMEOUT)).unwrap();
     let mut buffer = vec![0; 1 << 16];
     loop {
         match stream.read(&mut buffer).unwrap() {
@@ -65,7 +65,7 @@ fn expected() -> Vec<u8> {
 }
 
 /// Frames in = frames out + counted drops, at the worker's side of the ports.
-fn conserved(counters: [&PortCounters; 2]) {
+fn assert_frames_conserved(counters: [&PortCounters; 2]) {
     let received: u64 = counters.iter().map(|c| c.rx_packets.read()).sum();
     let sent: u64 = counters.iter().map(|c| c.tx_packets.read()).sum();
     let dropped: u64 = counters.iter().map(|c| c.drops.total()).sum();
@@ -74,17 +74,17 @@ fn conserved(counters: [&PortCounters; 2]) {
 }
 
 /// Checks that the kernel reported no invalid descriptors, and that all frames are free.
-fn at_rest(scene: &Scene) {
-    for side in &scene.sides {
+fn assert_all_frames_free(fixture: &Fixture) {
+    for side in &fixture.sides {
         let kernel = side.meter.as_ref().unwrap().read();
         assert_eq!((kernel.tx_invalid, kernel.foreign, kernel.quarantined), (0, 0, 0));
     }
-    assert_eq!(scene.free(), ALL);
+    assert_eq!(fixture.free(), ALL_FRAMES);
 }
 
 /// Checks that every redirected frame was received by a port or counted as a kernel drop.
-fn nothing_lost_uncounted(scene: &Scene) {
-    for side in &scene.sides {
+fn assert_drops_counted(fixture: &Fixture) {
+    for side in &fixture.sides {
         until(|| {
             // The port reads the kernel's drop counter only periodically.
             let counted = side.counters.drops.of(drops::QUEUE_FULL).read();
@@ -94,99 +94,99 @@ fn nothing_lost_uncounted(scene: &Scene) {
     }
 }
 
-fn tcp_across(mtu: u32) {
-    let mut scene = Scene::new(mtu);
-    scene.open();
+fn check_tcp(mtu: u32) {
+    let mut fixture = Fixture::new(mtu);
+    fixture.open();
     for to in [v4(2), v6(2)] {
-        stream(&scene, to);
+        stream(&fixture, to);
     }
-    nothing_lost_uncounted(&scene);
-    scene.close();
-    conserved([&scene.sides[0].counters, &scene.sides[1].counters]);
-    at_rest(&scene);
+    assert_drops_counted(&fixture);
+    fixture.close();
+    assert_frames_conserved([&fixture.sides[0].counters, &fixture.sides[1].counters]);
+    assert_all_frames_free(&fixture);
 }
 
 #[test]
-fn tcp_crosses_at_mtu_1500() {
-    tcp_across(1500);
+fn tcp_is_forwarded_at_mtu_1500() {
+    check_tcp(1500);
 }
 
 #[test]
-fn tcp_crosses_in_jumbo_frames() {
-    tcp_across(9000);
+fn tcp_is_forwarded_in_jumbo_frames() {
+    check_tcp(9000);
 }
 
 /// A device's own UMEM registration has aligned chunks and no metadata.
 #[test]
-fn tcp_crosses_native_memory_in_copy_mode() {
-    let mut scene = Scene::new(9000);
-    scene.open_with(|_, ledger, settings| {
+fn tcp_is_forwarded_with_a_per_device_umem_in_copy_mode() {
+    let mut fixture = Fixture::new(9000);
+    fixture.open_with(|_, ledger, settings| {
         AfXdp::open_native(ledger, &[settings]).map(|mut ports| ports.remove(0))
     });
     for to in [v4(2), v6(2)] {
-        stream(&scene, to);
+        stream(&fixture, to);
     }
-    scene.close();
-    conserved([&scene.sides[0].counters, &scene.sides[1].counters]);
-    at_rest(&scene);
+    fixture.close();
+    assert_frames_conserved([&fixture.sides[0].counters, &fixture.sides[1].counters]);
+    assert_all_frames_free(&fixture);
 }
 
 #[test]
-fn ports_that_are_closed_and_opened_under_traffic_lose_no_frame_of_memory() {
-    let mut scene = Scene::new(9000);
-    let flood = Flood::start(&scene.sides[0].container);
+fn reopening_ports_under_traffic_leaks_no_frames() {
+    let mut fixture = Fixture::new(9000);
+    let flood = Flood::start(&fixture.sides[0].container);
     for _ in 0..7 {
-        scene.open();
-        let before = scene.sides[1].counters.tx_packets.read();
-        until(|| (scene.sides[1].counters.tx_packets.read() > before + 257).then_some(()));
-        scene.close();
-        at_rest(&scene);
+        fixture.open();
+        let before = fixture.sides[1].counters.tx_packets.read();
+        until(|| (fixture.sides[1].counters.tx_packets.read() > before + 257).then_some(()));
+        fixture.close();
+        assert_all_frames_free(&fixture);
     }
     drop(flood);
-    conserved([&scene.sides[0].counters, &scene.sides[1].counters]);
+    assert_frames_conserved([&fixture.sides[0].counters, &fixture.sides[1].counters]);
 }
 
 #[test]
-fn a_device_that_is_down_is_not_gone() {
-    let mut scene = Scene::new(1500);
-    scene.open();
-    let device = scene.sides[0].device;
-    scene.switch.run(|| Netlink::open().unwrap().set_down(device).unwrap());
-    assert_eq!(scene.ask(0), ReceiveStatus::Empty);
-    scene.switch.run(|| Netlink::open().unwrap().set_up(device).unwrap());
-    stream(&scene, v4(2));
-    scene.close();
-    at_rest(&scene);
+fn port_recovers_after_its_device_was_down() {
+    let mut fixture = Fixture::new(1500);
+    fixture.open();
+    let device = fixture.sides[0].device;
+    fixture.switch.run(|| Netlink::open().unwrap().set_down(device).unwrap());
+    assert_eq!(fixture.poll(0), ReceiveStatus::Empty);
+    fixture.switch.run(|| Netlink::open().unwrap().set_up(device).unwrap());
+    stream(&fixture, v4(2));
+    fixture.close();
+    assert_all_frames_free(&fixture);
 }
 
 #[test]
-fn a_device_that_is_deleted_is_gone_and_its_frames_come_home() {
-    let mut scene = Scene::new(1500);
-    scene.open();
-    stream(&scene, v6(2));
-    let device = scene.sides[0].device;
-    scene.switch.run(|| Netlink::open().unwrap().delete(device).unwrap());
-    until(|| (scene.ask(0) == ReceiveStatus::Gone).then_some(()));
-    scene.close();
-    at_rest(&scene);
+fn deleted_device_is_reported_gone_and_its_frames_are_reclaimed() {
+    let mut fixture = Fixture::new(1500);
+    fixture.open();
+    stream(&fixture, v6(2));
+    let device = fixture.sides[0].device;
+    fixture.switch.run(|| Netlink::open().unwrap().delete(device).unwrap());
+    until(|| (fixture.poll(0) == ReceiveStatus::Gone).then_some(()));
+    fixture.close();
+    assert_all_frames_free(&fixture);
 }
 
 #[test]
-fn a_queue_has_one_socket() {
-    let mut scene = Scene::new(1500);
-    scene.open();
-    let (umem, settings) = (&scene.umem, scene.settings(0));
-    let second = scene.switch.run(|| AfXdp::open(umem, settings)).unwrap_err();
+fn binding_a_busy_or_missing_queue_fails() {
+    let mut fixture = Fixture::new(1500);
+    fixture.open();
+    let (umem, settings) = (&fixture.umem, fixture.settings(0));
+    let second = fixture.switch.run(|| AfXdp::open(umem, settings)).unwrap_err();
     assert_eq!((second.source, second.step), (Errno::BUSY, "bind"));
     let other = Queue { number: 4711, ..settings.queue };
     let settings = Settings { queue: other, ..settings };
-    let none = scene.switch.run(|| AfXdp::open(umem, settings)).unwrap_err();
+    let none = fixture.switch.run(|| AfXdp::open(umem, settings)).unwrap_err();
     assert_eq!(
         none.to_string(),
         format!("AF_XDP on queue 4711 of device {}: bind: {}", other.device, none.source)
     );
-    scene.close();
-    at_rest(&scene);
+    fixture.close();
+    assert_all_frames_free(&fixture);
 }
 
 /// Sends broadcast datagrams from a container until dropped.

@@ -22,7 +22,7 @@ use dataplane::time::Nanos;
 use dataplane::worker::{Handle, Policy, Worker, WorkerSlot};
 use rustix::io::Errno;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Frames in the fill ring of each port.
 pub(crate) const FRAMES: u32 = 257;
@@ -30,12 +30,12 @@ pub(crate) const FRAMES: u32 = 257;
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 4099, runs: 67 };
 
 /// All frames of the arena: small ones and runs.
-pub(crate) const ALL: (usize, usize) = (GEOMETRY.small, GEOMETRY.runs);
+pub(crate) const ALL_FRAMES: (usize, usize) = (GEOMETRY.small, GEOMETRY.runs);
 
 /// Cross-connects two ports.
-pub(crate) struct Across;
+pub(crate) struct CrossConnect;
 
-impl Pipeline for Across {
+impl Pipeline for CrossConnect {
     fn begin(&mut self, _now: Nanos) {}
 
     fn tracing(&self) -> bool {
@@ -43,11 +43,11 @@ impl Pipeline for Across {
     }
 
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
-        let across = |packet: &mut Packet| {
+        let forward = |packet: &mut Packet| {
             let port = PortId(1 - packet.in_port.0);
             Verdict::Forward(Egress { port, segment: SegmentId(1) })
         };
-        verdicts.extend(part.iter_mut().map(across));
+        verdicts.extend(part.iter_mut().map(forward));
     }
 
     fn emit<T: Trace>(&mut self, _egress: Egress, _packet: &mut Packet) -> Step {
@@ -99,16 +99,16 @@ pub(crate) struct Side {
     program: Option<Program>,
 }
 
-pub(crate) struct Scene {
+pub(crate) struct Fixture {
     pub(crate) sides: Vec<Side>,
     // Dropped after the programs, and before the namespace in which the UMEM is bound.
-    worker: Option<Handle<Across>>,
+    worker: Option<Handle<CrossConnect>>,
     pub(crate) umem: Umem,
     pub(crate) switch: Namespace,
     bpffs: PathBuf,
 }
 
-impl Scene {
+impl Fixture {
     /// Creates both veths, up, with this MTU and XDP programs, but no ports yet.
     pub(crate) fn new(mtu: u32) -> Self {
         let switch = Namespace::new();
@@ -121,7 +121,7 @@ impl Scene {
         Self { sides, worker: Some(start(pool)), umem, switch, bpffs }
     }
 
-    pub(crate) fn worker(&self) -> &Handle<Across> {
+    pub(crate) fn worker(&self) -> &Handle<CrossConnect> {
         self.worker.as_ref().unwrap()
     }
 
@@ -144,7 +144,7 @@ impl Scene {
                 opened => Some(opened.unwrap()),
             });
             assert_eq!(queue.mode(), Mode::Copy);
-            self.place(number, queue);
+            self.attach(number, queue);
         }
     }
 
@@ -154,24 +154,24 @@ impl Scene {
         Settings { port, queue, frames: FRAMES, peer: Peer::Veth }
     }
 
-    fn place(&mut self, number: usize, queue: AfXdp) {
+    fn attach(&mut self, number: usize, queue: AfXdp) {
         let port = self.settings(number).port;
         let side = &mut self.sides[number];
         side.meter = Some(Arc::clone(queue.meter()));
         side.program.as_mut().unwrap().insert_socket(0, queue.socket()).unwrap();
-        let (place, counters) = (Placement::Here(Box::new(queue)), Arc::clone(&side.counters));
-        self.worker().attach(port, place, counters).unwrap();
+        let (placement, counters) = (Placement::Here(Box::new(queue)), Arc::clone(&side.counters));
+        self.worker().attach(port, placement, counters).unwrap();
     }
 
     /// Polls a port once, discards its frames, and returns its status.
-    pub(crate) fn ask(&self, number: usize) -> ReceiveStatus {
+    pub(crate) fn poll(&self, number: usize) -> ReceiveStatus {
         let port = self.settings(number).port;
-        let ask = move |worker: &mut Worker<Across>| {
+        let ask = move |worker: &mut Worker<CrossConnect>| {
             let mut batch = Vec::new();
-            let intake = worker.engine().receive(port, &mut batch, 256, Nanos::default());
+            let status = worker.engine().receive(port, &mut batch, 256, Nanos::default());
             let frames = batch.into_iter().map(Packet::into_frame);
             frames.for_each(|frame| worker.engine().pool().give(frame));
-            intake
+            status
         };
         self.worker().ask(ask).unwrap()
     }
@@ -188,7 +188,7 @@ impl Scene {
     }
 }
 
-impl Drop for Scene {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.worker = None;
         for side in &mut self.sides {
@@ -242,10 +242,10 @@ impl Side {
     }
 }
 
-fn start(pool: Pool) -> Handle<Across> {
-    let seat = WorkerSlot::new(WorkerId(0)).unwrap();
-    let (neighbours, policy) = (Rings::default(), Policy::default());
-    Handle::start(seat, Across, pool, neighbours, policy, Instant::now()).unwrap()
+fn start(pool: Pool) -> Handle<CrossConnect> {
+    let worker_slot = WorkerSlot::new(WorkerId(0)).unwrap();
+    let (rings, policy) = (Rings::default(), Policy::default());
+    Handle::start(worker_slot, CrossConnect, pool, rings, policy, Instant::now()).unwrap()
 }
 
 pub(crate) fn v4(side: u8) -> IpAddr {
@@ -257,13 +257,13 @@ pub(crate) fn v6(side: u8) -> IpAddr {
 }
 
 /// Polls until the closure returns a value.
-pub(crate) fn until<R>(mut ask: impl FnMut() -> Option<R>) -> R {
-    let deadline = Instant::now() + PATIENCE;
+pub(crate) fn until<R>(mut condition: impl FnMut() -> Option<R>) -> R {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(answer) = ask() {
-            return answer;
+        if let Some(value) = condition() {
+            return value;
         }
-        assert!(Instant::now() < deadline, "nothing happened for {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "nothing happened for {TIMEOUT:?}");
         std::thread::yield_now();
     }
 }

@@ -66,8 +66,8 @@ impl Sum {
     /// Adds the products of two blocks with the powers at `indices`.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
-    pub(super) fn add(&mut self, blocks: __m256i, of: &Powers, places: [usize; 2]) {
-        let pair = |of: &[__m128i]| _mm256_set_m128i(of[places[1]], of[places[0]]);
+    pub(super) fn add(&mut self, blocks: __m256i, of: &Powers, indices: [usize; 2]) {
+        let pair = |of: &[__m128i]| _mm256_set_m128i(of[indices[1]], of[indices[0]]);
         let (powers, sums) = (pair(&of.powers), pair(&of.sums));
         let halves = _mm256_xor_si256(blocks, _mm256_shuffle_epi32::<SWAP>(blocks));
         let low = _mm256_clmulepi64_epi128::<0x00>(blocks, powers);
@@ -78,7 +78,7 @@ impl Sum {
         self.high = _mm256_xor_si256(self.high, high);
         // Otherwise the compiler defers the additions and spills the products.
         for sum in [&mut self.low, &mut self.middle, &mut self.high] {
-            super::stay(sum);
+            super::barrier(sum);
         }
     }
 

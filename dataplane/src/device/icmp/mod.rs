@@ -88,13 +88,13 @@ impl Socket {
     pub fn open(address: IpAddr) -> Result<Self, OpenError> {
         let failed = |step| move |source| OpenError { address, step, source };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let (family, protocol, passed): (_, _, &[u8]) = match address {
-            IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP, &PASSED_V4),
-            IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6, &PASSED_V6),
+        let (family, protocol, allowed_types): (_, _, &[u8]) = match address {
+            IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP, &ALLOWED_TYPES_V4),
+            IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6, &ALLOWED_TYPES_V6),
         };
         let fd = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))
             .map_err(failed("socket"))?;
-        filter_icmp(&fd, address.is_ipv4(), passed).map_err(failed("ICMP_FILTER"))?;
+        filter_icmp(&fd, address.is_ipv4(), allowed_types).map_err(failed("ICMP_FILTER"))?;
         never_fragment(&fd, address.is_ipv4()).map_err(failed("IP_MTU_DISCOVER"))?;
         sockopt::set_socket_recv_buffer_size_force(&fd, BUFFER_BYTES / 2)
             .map_err(failed("SO_RCVBUFFORCE"))?;
@@ -156,8 +156,8 @@ impl AsRawFd for Socket {
     }
 }
 
-const PASSED_V4: [u8; 2] = [icmp::ECHO_REPLY, icmp::DESTINATION_UNREACHABLE];
-const PASSED_V6: [u8; 3] =
+const ALLOWED_TYPES_V4: [u8; 2] = [icmp::ECHO_REPLY, icmp::DESTINATION_UNREACHABLE];
+const ALLOWED_TYPES_V6: [u8; 3] =
     [icmpv6::ECHO_REPLY, icmpv6::DESTINATION_UNREACHABLE, icmpv6::PACKET_TOO_BIG];
 
 /// Builds the ICMP message of a probe; `None` if it is too short for header and token. The kernel

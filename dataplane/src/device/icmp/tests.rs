@@ -7,9 +7,9 @@ use super::*;
 use crate::device::netlink::Netlink;
 use crate::device::netns::tests::Guard;
 
-const HERE: [IpAddr; 2] =
+const LOOPBACK: [IpAddr; 2] =
     [IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)];
-const OURS: [u8; 4] = [192, 0, 2, 11];
+const LOCAL: [u8; 4] = [192, 0, 2, 11];
 const PEER: [u8; 4] = [192, 0, 2, 12];
 const ROUTER: [u8; 4] = [192, 0, 2, 254];
 
@@ -19,7 +19,7 @@ fn wait(socket: &Socket) -> Result<Message, Ignored> {
     loop {
         match socket.receive(&mut [0; 2048]) {
             Some(message) => return message,
-            None => assert!(std::time::Instant::now() < deadline, "nothing came"),
+            None => assert!(std::time::Instant::now() < deadline, "no ICMP message arrived"),
         }
         std::thread::yield_now();
     }
@@ -29,13 +29,13 @@ fn wait(socket: &Socket) -> Result<Message, Ignored> {
 fn sockets(guard: &Guard) -> [Socket; 2] {
     let open = || {
         Netlink::open().unwrap().set_mtu(1, 1500).unwrap();
-        HERE.map(|address| Socket::open(address).unwrap())
+        LOOPBACK.map(|address| Socket::open(address).unwrap())
     };
     guard.netns.run(open).unwrap()
 }
 
 #[test]
-fn probes_of_every_size_that_the_device_takes_come_back() {
+fn probes_up_to_the_mtu_get_replies() {
     let guard = Guard::new();
     for socket in sockets(&guard) {
         let to = socket.address();
@@ -51,18 +51,18 @@ fn probes_of_every_size_that_the_device_takes_come_back() {
 }
 
 #[test]
-fn what_the_device_does_not_take_is_refused_at_once() {
+fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
     let guard = Guard::new();
     for socket in sockets(&guard) {
         let probe = |size| Probe { size, identifier: 7, sequence: 1, token: 2 };
         let send = |size| socket.send(socket.address(), probe(size));
         assert_eq!(send(1501), Err(SendError::TooLong(1501)));
         assert_eq!(send(65_535), Err(SendError::TooLong(65_535)));
-        let least = if socket.address().is_ipv4() { 36 } else { 56 };
-        for size in [0, 19, 20, least - 1] {
+        let min_size = if socket.address().is_ipv4() { 36 } else { 56 };
+        for size in [0, 19, 20, min_size - 1] {
             assert_eq!(send(size), Err(SendError::TooShort(size)));
         }
-        assert_eq!(send(least), Ok(()));
+        assert_eq!(send(min_size), Ok(()));
     }
     let elsewhere = "192.0.2.1".parse().unwrap();
     let error = guard.netns.run(|| Socket::open(elsewhere)).unwrap().unwrap_err();
@@ -70,26 +70,26 @@ fn what_the_device_does_not_take_is_refused_at_once() {
 }
 
 #[test]
-fn an_unreachable_port_is_told_with_the_datagram() {
+fn port_unreachable_quotes_the_datagram() {
     let guard = Guard::new();
     for socket in sockets(&guard) {
-        let here = socket.address();
+        let local = socket.address();
         let send = || {
-            let sender = std::net::UdpSocket::bind((here, 0)).unwrap();
-            sender.send_to(&[0; 67], (here, 4789)).unwrap();
+            let sender = std::net::UdpSocket::bind((local, 0)).unwrap();
+            sender.send_to(&[0; 67], (local, 4789)).unwrap();
             sender.local_addr().unwrap().port()
         };
         let source_port = guard.netns.run(send).unwrap();
         let quoted = Quoted::Datagram { source_port, destination_port: 4789 };
-        let (code, ip) = if here.is_ipv4() { (icmp::PORT_UNREACHABLE, 20) } else { (4, 40) };
-        let quote = Quote { source: here, destination: here, length: ip + 8 + 67, quoted };
+        let (code, ip) = if local.is_ipv4() { (icmp::PORT_UNREACHABLE, 20) } else { (4, 40) };
+        let quote = Quote { source: local, destination: local, length: ip + 8 + 67, quoted };
         assert_eq!(wait(&socket), Ok(Message::Unreachable { code, quote }));
     }
 }
 
 /// A router's *fragmentation needed* error for a 1,500-byte datagram.
 fn too_big_v4(mtu: u16) -> Vec<u8> {
-    let quoted = PacketBuilder::ipv4(OURS, PEER, 60).udp(50_000, 4789);
+    let quoted = PacketBuilder::ipv4(LOCAL, PEER, 60).udp(50_000, 4789);
     let mut datagram = Vec::new();
     quoted.write(&mut datagram, &[0; 1472]).unwrap();
     let kind =
@@ -97,7 +97,10 @@ fn too_big_v4(mtu: u16) -> Vec<u8> {
             next_hop_mtu: mtu,
         });
     let mut packet = Vec::new();
-    PacketBuilder::ipv4(ROUTER, OURS, 64).icmpv4(kind).write(&mut packet, &datagram[..28]).unwrap();
+    PacketBuilder::ipv4(ROUTER, LOCAL, 64)
+        .icmpv4(kind)
+        .write(&mut packet, &datagram[..28])
+        .unwrap();
     packet
 }
 
@@ -114,9 +117,9 @@ fn too_big_v6(mtu: u32) -> Vec<u8> {
 }
 
 #[test]
-fn an_error_is_read_with_the_packet_that_it_is_about() {
+fn packet_too_big_is_parsed_with_its_quoted_packet() {
     let quoted = Quoted::Datagram { source_port: 50_000, destination_port: 4789 };
-    let quote = Quote { source: OURS.into(), destination: PEER.into(), length: 1500, quoted };
+    let quote = Quote { source: LOCAL.into(), destination: PEER.into(), length: 1500, quoted };
     assert_eq!(Message::of_v4(&too_big_v4(1400)), Ok(Message::TooBig { mtu: 1400, quote }));
     let quote = Quote { source: [0xfd; 16].into(), destination: [0xfe; 16].into(), ..quote };
     let from = IpAddr::from([0xfc; 16]);
@@ -127,7 +130,7 @@ fn an_error_is_read_with_the_packet_that_it_is_about() {
 }
 
 #[test]
-fn what_is_cut_short_damaged_or_about_something_else_is_ignored() {
+fn truncated_corrupt_and_unrelated_errors_are_ignored() {
     let whole = too_big_v4(1400);
     for length in 0..whole.len() {
         assert!(Message::of_v4(&whole[..length]).is_err(), "{length} bytes");
@@ -153,7 +156,7 @@ fn what_is_cut_short_damaged_or_about_something_else_is_ignored() {
 
 proptest! {
     #[test]
-    fn no_bytes_are_too_wrong(bytes in prop::collection::vec(any::<u8>(), 0..257), at in 0..64usize) {
+    fn arbitrary_bytes_never_panic_the_parser(bytes in prop::collection::vec(any::<u8>(), 0..257), at in 0..64usize) {
         let _ = Message::of_v4(&bytes);
         let _ = Message::of_v6([0xfc; 16].into(), &bytes);
         // Mutations of valid packets reach deeper into the parser.

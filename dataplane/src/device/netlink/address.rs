@@ -12,7 +12,7 @@ use netlink_packet_route::route::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
-use super::{Error, Netlink, Subject};
+use super::{Context, Error, Netlink};
 
 /// An address with the length of its prefix in bits, as in `10.0.9.65/24`.
 pub type Prefix = (IpAddr, u8);
@@ -21,14 +21,14 @@ impl Netlink {
     /// The addresses of a device, with their prefix lengths.
     pub fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, Error> {
         let all = self.all_addresses()?.into_iter();
-        Ok(all.filter(|(own, _)| *own == index).map(|(_, address)| address).collect())
+        Ok(all.filter(|(device, _)| *device == index).map(|(_, address)| address).collect())
     }
 
     /// The addresses of all devices, each with its device index.
     pub fn all_addresses(&mut self) -> Result<Vec<(u32, Prefix)>, Error> {
-        let subject = Subject { operation: "list the addresses of", device: "all devices" };
+        let context = Context { operation: "list the addresses of", device: "all devices" };
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        Ok(self.dump(subject, &request)?.into_iter().filter_map(parse).collect())
+        Ok(self.dump(context, &request)?.into_iter().filter_map(parse).collect())
     }
 
     /// Adds an address to a device, unless it has it. An IPv6 address is usable at once: duplicate
@@ -36,8 +36,8 @@ impl Netlink {
     pub fn add_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let request = RouteNetlinkMessage::NewAddress(message(index, address));
         let flags = NLM_F_CREATE | NLM_F_EXCL;
-        let added = self.change_at("add an address to", index, request, flags);
-        unless(Errno::EXIST, added)
+        let added = self.change_device("add an address to", index, request, flags);
+        ignore_errno(Errno::EXIST, added)
     }
 
     /// Like [`Netlink::add_address`], without the prefix route.
@@ -46,15 +46,16 @@ impl Netlink {
         let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
         message.attributes.push(AddressAttribute::Flags(flags));
         let request = RouteNetlinkMessage::NewAddress(message);
-        let added = self.change_at("add an address to", index, request, NLM_F_CREATE | NLM_F_EXCL);
-        unless(Errno::EXIST, added)
+        let added =
+            self.change_device("add an address to", index, request, NLM_F_CREATE | NLM_F_EXCL);
+        ignore_errno(Errno::EXIST, added)
     }
 
     /// Removes an address from a device, if it has it.
     pub fn remove_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let request = RouteNetlinkMessage::DelAddress(message(index, address));
-        let removed = self.change_at("remove an address from", index, request, 0);
-        unless(Errno::ADDRNOTAVAIL, removed)
+        let removed = self.change_device("remove an address from", index, request, 0);
+        ignore_errno(Errno::ADDRNOTAVAIL, removed)
     }
 
     /// Adds a default route via `gateway`: [`Netlink::add_route`] for the zero-length prefix.
@@ -62,7 +63,7 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::add_route`].
     pub fn add_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
-        self.add_route((EVERYTHING[usize::from(gateway.is_ipv6())], 0), Some(gateway), index)
+        self.add_route((UNSPECIFIED[usize::from(gateway.is_ipv6())], 0), Some(gateway), index)
     }
 
     /// Adds a default route for a container that may have several devices. The metric grows with
@@ -72,23 +73,26 @@ impl Netlink {
     /// As [`Netlink::add_route`].
     pub fn offer_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
         let mut route =
-            route((EVERYTHING[usize::from(gateway.is_ipv6())], 0), Some(gateway), index);
+            route((UNSPECIFIED[usize::from(gateway.is_ipv6())], 0), Some(gateway), index);
         // IPv6 routes without a metric get 1,024 (`IP6_RT_PRIO_USER`, `include/net/ip6_fib.h`).
-        route.attributes.push(RouteAttribute::Priority(OFFERED.saturating_add(index)));
+        route.attributes.push(RouteAttribute::Priority(BASE_METRIC.saturating_add(index)));
         let request = RouteNetlinkMessage::NewRoute(route);
-        self.change_at("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+        self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Removes the device's default route that [`Netlink::add_default_route`] or
     /// [`Netlink::offer_default_route`] added, if it exists.
     pub fn remove_default_route(&mut self, v6: bool, index: u32) -> Result<(), Error> {
-        let mut route = route((EVERYTHING[usize::from(v6)], 0), None, index);
+        let mut route = route((UNSPECIFIED[usize::from(v6)], 0), None, index);
         // `NoWhere` matches any scope.
         (route.header.scope, route.header.kind) = (RouteScope::NoWhere, RouteType::Unspec);
         let request = RouteNetlinkMessage::DelRoute(route);
-        let removed = self.change_at("remove the default route through", index, request, 0);
+        let removed = self.change_device("remove the default route through", index, request, 0);
         // A namespace without IPv6 has no such route.
-        unless(Errno::AFNOSUPPORT, unless(Errno::OPNOTSUPP, unless(Errno::SRCH, removed)))
+        ignore_errno(
+            Errno::AFNOSUPPORT,
+            ignore_errno(Errno::OPNOTSUPP, ignore_errno(Errno::SRCH, removed)),
+        )
     }
 
     /// Adds a route through a device, via a next hop or on-link. It replaces a route to the same
@@ -104,15 +108,15 @@ impl Netlink {
         index: u32,
     ) -> Result<(), Error> {
         let request = RouteNetlinkMessage::NewRoute(route(destination, via, index));
-        self.change_at("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+        self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 }
 
 /// The metric of the first offered default route.
-const OFFERED: u32 = 1024;
+const BASE_METRIC: u32 = 1024;
 
 /// The prefix of length zero, v4 and v6.
-pub(super) const EVERYTHING: [IpAddr; 2] =
+pub(super) const UNSPECIFIED: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
 
 pub(super) fn route(destination: Prefix, via: Option<IpAddr>, index: u32) -> RouteMessage {
@@ -133,7 +137,7 @@ pub(super) fn route(destination: Prefix, via: Option<IpAddr>, index: u32) -> Rou
 }
 
 /// Treats one errno as success, where it means that there was nothing to do.
-pub(super) fn unless(errno: Errno, done: Result<(), Error>) -> Result<(), Error> {
+pub(super) fn ignore_errno(errno: Errno, done: Result<(), Error>) -> Result<(), Error> {
     match done {
         Err(error) if error.is(errno) => Ok(()),
         other => other,
@@ -162,13 +166,13 @@ fn parse(message: RouteNetlinkMessage) -> Option<(u32, Prefix)> {
         AddressAttribute::Local(address) => Some(*address),
         _ => None,
     });
-    let only = || {
+    let fallback = || {
         message.attributes.iter().find_map(|attribute| match attribute {
             AddressAttribute::Address(address) => Some(*address),
             _ => None,
         })
     };
-    Some((message.header.index, (local.or_else(only)?, message.header.prefix_len)))
+    Some((message.header.index, (local.or_else(fallback)?, message.header.prefix_len)))
 }
 
 #[cfg(test)]
@@ -178,7 +182,7 @@ mod tests {
     use std::net::UdpSocket;
 
     #[test]
-    fn addresses_are_usable_at_once_and_said_twice_without_harm() {
+    fn addresses_are_usable_at_once_and_changes_are_idempotent() {
         let (near, far) = (Guard::new(), Guard::new());
         let four: IpAddr = "192.0.2.7".parse().unwrap();
         let six: IpAddr = "2001:db8::7".parse().unwrap();
@@ -193,8 +197,8 @@ mod tests {
                 assert!(nl.addresses(index).unwrap().contains(&prefix));
                 UdpSocket::bind((prefix.0, 0)).unwrap();
             }
-            let everything = nl.addresses(index).unwrap();
-            assert_eq!(everything.iter().filter(|(a, _)| *a == four || *a == six).count(), 2);
+            let addresses = nl.addresses(index).unwrap();
+            assert_eq!(addresses.iter().filter(|(a, _)| *a == four || *a == six).count(), 2);
             nl.remove_address(index, (four, 24)).unwrap();
             nl.remove_address(index, (four, 24)).unwrap();
             assert!(UdpSocket::bind((four, 0)).is_err());
@@ -203,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_lead_out_and_are_replaced() {
+    fn default_route_gives_reachability_and_can_be_replaced() {
         let guard = Guard::new();
         let work = || {
             let mut nl = Netlink::open().unwrap();
@@ -212,23 +216,23 @@ mod tests {
             let peer = nl.link("a1").unwrap().unwrap().index;
             nl.set_up(index).unwrap();
             nl.set_up(peer).unwrap();
-            for (own, gateway, far) in [
+            for (local, gateway, far) in [
                 ("192.0.2.7", "192.0.2.1", "198.51.100.1"),
                 ("2001:db8::7", "2001:db8::1", "2001:db8:1::1"),
             ] {
-                let [own, gateway, far]: [IpAddr; 3] =
-                    [own, gateway, far].map(|a| a.parse().unwrap());
-                let length = if own.is_ipv4() { 24 } else { 64 };
-                nl.add_address(index, (own, length)).unwrap();
-                let reaches = || UdpSocket::bind((own, 0)).unwrap().connect((far, 9)).is_ok();
+                let [local, gateway, far]: [IpAddr; 3] =
+                    [local, gateway, far].map(|a| a.parse().unwrap());
+                let length = if local.is_ipv4() { 24 } else { 64 };
+                nl.add_address(index, (local, length)).unwrap();
+                let reaches = || UdpSocket::bind((local, 0)).unwrap().connect((far, 9)).is_ok();
                 assert!(!reaches());
                 nl.add_default_route(gateway, index).unwrap();
                 nl.add_default_route(gateway, index).unwrap();
                 assert!(reaches());
                 let host = if far.is_ipv4() { 32 } else { 128 };
                 nl.add_route((far, host), None, index).unwrap();
-                let stranger = nl.add_default_route("203.0.113.1".parse().unwrap(), index);
-                assert!(stranger.unwrap_err().to_string().contains("route through a0"));
+                let off_link = nl.add_default_route("203.0.113.1".parse().unwrap(), index);
+                assert!(off_link.unwrap_err().to_string().contains("route through a0"));
             }
         };
         guard.netns.run(work).unwrap();

@@ -6,9 +6,9 @@ use std::time::Duration;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL};
 use rustix::io::Errno;
 
-use super::address::unless;
+use super::address::ignore_errno;
 use super::netfilter::{ANY_FAMILY, Attributes, IPV4, IPV6, Message, attribute, nested, number};
-use super::{Error, Netlink, Subject};
+use super::{Context, Error, Netlink};
 use crate::wire::protocol::TCP;
 
 /// `NFNL_SUBSYS_CTNETLINK` in the upper byte.
@@ -55,9 +55,9 @@ impl Conntrack {
 
     /// The connection whose replies have this source and destination, if there is one.
     pub fn find_by_reply(&mut self, protocol: u8, reply: [SocketAddr; 2]) -> Option<Entry> {
-        let subject = Subject { operation: "search", device: "the conntrack table" };
+        let context = Context { operation: "search", device: "the conntrack table" };
         let (family, tuple) = (family(reply[0]), encode_tuple(REPLY, protocol, reply));
-        let found = self.0.query(subject, Message::new(GET, family, tuple)).ok()??;
+        let found = self.0.query(context, Message::new(GET, family, tuple)).ok()??;
         entry(Attributes(&found.attributes))
     }
 
@@ -73,7 +73,7 @@ impl Conntrack {
         translated: SocketAddr,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let subject = Subject { operation: "add an entry to", device: "the conntrack table" };
+        let context = Context { operation: "add an entry to", device: "the conntrack table" };
         let mut attributes = vec![
             encode_tuple(ORIGINAL, protocol, original),
             // The kernel applies the SNAT to the reply tuple.
@@ -84,7 +84,7 @@ impl Conntrack {
         ];
         attributes.extend((protocol == TCP).then(established_tcp));
         let message = Message::new(NEW, family(source), attributes.concat());
-        self.0.change(subject, message, NLM_F_CREATE | NLM_F_EXCL)
+        self.0.change(context, message, NLM_F_CREATE | NLM_F_EXCL)
     }
 
     /// Visits every entry, and deletes those for which `keep` returns false. Returns the number
@@ -93,10 +93,10 @@ impl Conntrack {
     /// # Errors
     /// [`enum@Error`], for example if the kernel has no conntrack.
     pub fn retain(&mut self, mut keep: impl FnMut(&Entry) -> bool) -> Result<usize, Error> {
-        let subject = Subject { operation: "update", device: "the conntrack table" };
+        let context = Context { operation: "update", device: "the conntrack table" };
         let mut deletions = Vec::new();
         self.0.request(
-            subject,
+            context,
             Message::new(GET, ANY_FAMILY, vec![]),
             NLM_F_DUMP,
             &mut |message| {
@@ -112,7 +112,7 @@ impl Conntrack {
         )?;
         let count = deletions.len();
         for deletion in deletions {
-            unless(Errno::NOENT, self.0.query(subject, deletion).map(drop))?;
+            ignore_errno(Errno::NOENT, self.0.query(context, deletion).map(drop))?;
         }
         Ok(count)
     }

@@ -9,7 +9,7 @@ use netlink_packet_route::route::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
-use super::address::{Prefix, route, unless};
+use super::address::{Prefix, ignore_errno, route};
 use super::route::address;
 use super::{Error, Netlink, paths};
 
@@ -55,7 +55,7 @@ impl Netlink {
         let mut route = route(destination, Some(via), index);
         route.attributes.push(RouteAttribute::PrefSource(source.into()));
         let request = RouteNetlinkMessage::NewRoute(route);
-        self.change_at("add a route through", index, request, NLM_F_CREATE | NLM_F_EXCL)
+        self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_EXCL)
     }
 
     /// Routes an IPv4 subnet to a device's link, with global scope in the main table. The kernel resolves the next hops
@@ -72,9 +72,9 @@ impl Netlink {
         subnet_routes(subnet, index).into_iter().try_for_each(|mut route| {
             route.attributes.push(RouteAttribute::PrefSource(source.into()));
             let request = RouteNetlinkMessage::NewRoute(route);
-            unless(
+            ignore_errno(
                 Errno::EXIST,
-                self.change_at("add a route through", index, request, NLM_F_CREATE),
+                self.change_device("add a route through", index, request, NLM_F_CREATE),
             )
         })
     }
@@ -83,7 +83,10 @@ impl Netlink {
     pub fn remove_subnet_routes(&mut self, subnet: Prefix, index: u32) -> Result<(), Error> {
         subnet_routes(subnet, index).into_iter().try_for_each(|route| {
             let request = RouteNetlinkMessage::DelRoute(route);
-            unless(Errno::SRCH, self.change_at("remove a route through", index, request, 0))
+            ignore_errno(
+                Errno::SRCH,
+                self.change_device("remove a route through", index, request, 0),
+            )
         })
     }
 
@@ -93,7 +96,7 @@ impl Netlink {
         // Matches any scope.
         route.header.scope = RouteScope::NoWhere;
         let request = RouteNetlinkMessage::DelRoute(route);
-        unless(Errno::SRCH, self.change_at("remove a route through", index, request, 0))
+        ignore_errno(Errno::SRCH, self.change_device("remove a route through", index, request, 0))
     }
 }
 
@@ -113,7 +116,9 @@ fn summary(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => summary.device = Some(*index),
-            RouteAttribute::Gateway(own) => (summary.has_gateway, next_hop) = (true, address(own)),
+            RouteAttribute::Gateway(gateway) => {
+                (summary.has_gateway, next_hop) = (true, address(gateway))
+            }
             _ => {}
         }
     }

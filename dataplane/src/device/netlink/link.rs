@@ -10,7 +10,7 @@ use netlink_packet_route::link::{
 };
 use rustix::io::Errno;
 
-use super::{Error, Netlink, Subject};
+use super::{Context, Error, Netlink};
 use crate::device::netns::Netns;
 use crate::ids::MacAddr;
 use crate::wire::big_tcp;
@@ -118,7 +118,7 @@ impl Netlink {
         let bytes = u32::try_from(big_tcp::MAX_LEN).unwrap_or(u32::MAX);
         let sizes = vec![LinkAttribute::GsoMaxSize(bytes), LinkAttribute::GsoIpv4MaxSize(bytes)];
         let request = RouteNetlinkMessage::SetLink(message(index, sizes));
-        self.change_at("enable BIG TCP on", index, request, 0)
+        self.change_device("enable BIG TCP on", index, request, 0)
     }
 
     /// Renames a device.
@@ -187,7 +187,7 @@ impl Netlink {
     /// `EOPNOTSUPP` for hardware.
     pub fn delete(&mut self, index: u32) -> Result<(), Error> {
         let request = RouteNetlinkMessage::DelLink(message(index, vec![]));
-        self.change_at("delete", index, request, 0)
+        self.change_device("delete", index, request, 0)
     }
 
     /// Creates a veth pair: `name` here, and `peer` here or in `peer_netns`, each with `queues`
@@ -224,13 +224,13 @@ impl Netlink {
         name: Option<&str>,
     ) -> Result<LinkMessage, Error> {
         let device = name.map_or_else(|| format!("device {index}"), str::to_owned);
-        let subject = Subject { operation: "look up", device: &device };
+        let context = Context { operation: "look up", device: &device };
         let name = name.map(|name| LinkAttribute::IfName(name.to_owned()));
         match self
-            .query(subject, RouteNetlinkMessage::GetLink(message(index, Vec::from_iter(name))))?
+            .query(context, RouteNetlinkMessage::GetLink(message(index, Vec::from_iter(name))))?
         {
             Some(RouteNetlinkMessage::NewLink(link)) => Ok(link),
-            _ => Err(subject.unreadable("the reply contains no device")),
+            _ => Err(context.unreadable("the reply contains no device")),
         }
     }
 
@@ -240,7 +240,7 @@ impl Netlink {
         filter: Vec<LinkAttribute>,
     ) -> Result<impl Iterator<Item = LinkMessage> + use<>, Error> {
         let request = RouteNetlinkMessage::GetLink(message(0, filter));
-        let found = self.dump(Subject { operation: "list", device }, &request)?;
+        let found = self.dump(Context { operation: "list", device }, &request)?;
         Ok(found.into_iter().filter_map(|message| match message {
             RouteNetlinkMessage::NewLink(link) => Some(link),
             _ => None,
@@ -259,7 +259,7 @@ impl Netlink {
         attributes
             .extend([LinkAttribute::IfName(device.to_owned()), LinkAttribute::LinkInfo(info)]);
         let request = RouteNetlinkMessage::NewLink(message(0, attributes));
-        self.change(Subject { operation, device }, request, NLM_F_CREATE | NLM_F_EXCL)
+        self.change(Context { operation, device }, request, NLM_F_CREATE | NLM_F_EXCL)
     }
 
     fn set(
@@ -269,7 +269,7 @@ impl Netlink {
         attribute: LinkAttribute,
     ) -> Result<(), Error> {
         let request = RouteNetlinkMessage::SetLink(message(index, vec![attribute]));
-        self.change_at(operation, index, request, 0)
+        self.change_device(operation, index, request, 0)
     }
 
     fn set_flag(
@@ -282,7 +282,7 @@ impl Netlink {
         let mut request = message(index, vec![]);
         request.header.change_mask = flag;
         request.header.flags.set(flag, is_on);
-        self.change_at(operation, index, RouteNetlinkMessage::SetLink(request), 0)
+        self.change_device(operation, index, RouteNetlinkMessage::SetLink(request), 0)
     }
 }
 
@@ -382,8 +382,8 @@ mod tests {
             nl.add_veth("a0", "b0", 3, Some(&far.netns)).unwrap();
             let link = nl.link("a0").unwrap().unwrap();
             nl.set_up(link.index).unwrap();
-            let lone = nl.link("a0").unwrap().unwrap();
-            assert!(lone.up && !lone.carrier && !lone.running);
+            let without_peer = nl.link("a0").unwrap().unwrap();
+            assert!(without_peer.up && !without_peer.carrier && !without_peer.running);
             link.index
         });
         inside(&far, |nl| {
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_moves_and_keeps_its_alias() {
+    fn alias_survives_a_move_to_another_namespace() {
         let (from, to) = (Guard::new(), Guard::new());
         inside(&from, |nl| {
             nl.add_veth("a0", "a1", 1, None).unwrap();
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_name_operation_and_device() {
+    fn errors_name_the_operation_and_the_device() {
         let guard = Guard::new();
         inside(&guard, |nl| {
             nl.add_bridge("br0").unwrap();

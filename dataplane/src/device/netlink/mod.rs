@@ -122,7 +122,7 @@ impl<M: NetlinkSerializable + NetlinkDeserializable> Message for M {}
 
 /// The operation and the device of a request, for error messages.
 #[derive(Clone, Copy)]
-struct Subject<'a> {
+struct Context<'a> {
     operation: &'static str,
     device: &'a str,
 }
@@ -152,23 +152,23 @@ impl Netlink {
     /// Sends a request that changes something, and waits for its acknowledgement.
     fn change<M: Message>(
         &mut self,
-        subject: Subject<'_>,
+        context: Context<'_>,
         message: M,
         flags: u16,
     ) -> Result<(), Error> {
-        self.request(subject, message, NLM_F_ACK | flags, &mut drop).map(drop)
+        self.request(context, message, NLM_F_ACK | flags, &mut drop).map(drop)
     }
 
     /// Like [`Netlink::change`], and names the device in the error.
-    fn change_at<M: Message>(
+    fn change_device<M: Message>(
         &mut self,
         operation: &'static str,
         index: u32,
         message: M,
         flags: u16,
     ) -> Result<(), Error> {
-        let subject = Subject { operation, device: &format!("device {index}") };
-        let mut result = self.change(subject, message, flags);
+        let context = Context { operation, device: &format!("device {index}") };
+        let mut result = self.change(context, message, flags);
         if let Err(Error::Refused { device, .. }) = &mut result
             && let Ok(Some(link)) = self.link_at(index)
         {
@@ -178,37 +178,39 @@ impl Netlink {
     }
 
     /// Requests one object, and returns it.
-    fn query<M: Message>(&mut self, subject: Subject<'_>, message: M) -> Result<Option<M>, Error> {
-        let mut answer = None;
-        self.request(subject, message, NLM_F_ACK, &mut |found| answer = Some(found))?;
-        Ok(answer)
+    fn query<M: Message>(&mut self, context: Context<'_>, message: M) -> Result<Option<M>, Error> {
+        let mut response = None;
+        self.request(context, message, NLM_F_ACK, &mut |found| response = Some(found))?;
+        Ok(response)
     }
 
     /// Dumps all objects of a kind, and retries until the dump is consistent.
     fn dump<M: Message + Clone>(
         &mut self,
-        subject: Subject<'_>,
+        context: Context<'_>,
         message: &M,
     ) -> Result<Vec<M>, Error> {
         for _ in 0..DUMP_ATTEMPTS {
             let mut found = Vec::new();
-            if self.request(subject, message.clone(), NLM_F_DUMP, &mut |one| found.push(one))? {
+            if self
+                .request(context, message.clone(), NLM_F_DUMP, &mut |object| found.push(object))?
+            {
                 return Ok(found);
             }
         }
-        Err(subject.unreadable("the dump was repeatedly interrupted by changes"))
+        Err(context.unreadable("the dump was repeatedly interrupted by changes"))
     }
 
     /// [`Netlink::exchange`] for one message.
     fn request<M: Message>(
         &mut self,
-        subject: Subject<'_>,
+        context: Context<'_>,
         message: M,
         flags: u16,
         each: &mut dyn FnMut(M),
     ) -> Result<bool, Error> {
         let datagram = self.encode([(message, flags)]);
-        self.exchange(subject, &datagram, each)
+        self.exchange(context, &datagram, each)
     }
 
     /// Encodes the next request's datagram. All its messages have the same sequence number.
@@ -232,24 +234,24 @@ impl Netlink {
     /// was interrupted by changes.
     fn exchange<M: Message>(
         &mut self,
-        subject: Subject<'_>,
+        context: Context<'_>,
         datagram: &[u8],
         each: &mut dyn FnMut(M),
     ) -> Result<bool, Error> {
-        let no_answer = |errno| subject.no_answer(errno);
+        let no_answer = |errno| context.no_answer(errno);
         rustix::net::send(&self.socket, datagram, SendFlags::empty()).map_err(no_answer)?;
         let mut is_consistent = true;
         loop {
             let received = rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC);
-            let Some(answer) = self.buffer.get(..received.map_err(no_answer)?.1) else {
-                return Err(subject.unreadable("the message exceeds the receive buffer"));
+            let Some(response) = self.buffer.get(..received.map_err(no_answer)?.1) else {
+                return Err(context.unreadable("the message exceeds the receive buffer"));
             };
-            for message in decode(answer) {
-                let message = message.map_err(|error| subject.unreadable(&error.to_string()))?;
+            for message in decode(response) {
+                let message = message.map_err(|error| context.unreadable(&error.to_string()))?;
                 // Other sequence numbers are late responses to requests that timed out.
                 if message.header.sequence_number == self.sequence {
                     is_consistent &= message.header.flags & NLM_F_DUMP_INTR == 0;
-                    if subject.settle(message.payload, each)? {
+                    if context.handle(message.payload, each)? {
                         return Ok(is_consistent);
                     }
                 }
@@ -258,9 +260,9 @@ impl Netlink {
     }
 }
 
-impl Subject<'_> {
+impl Context<'_> {
     /// Handles one message of a response. Returns true for the last.
-    fn settle<M: Message>(
+    fn handle<M: Message>(
         self,
         payload: NetlinkPayload<M>,
         each: &mut dyn FnMut(M),
@@ -270,8 +272,8 @@ impl Subject<'_> {
                 each(found);
                 Ok(false)
             }
-            NetlinkPayload::Error(answer) if answer.code.is_some() => {
-                Err(self.refused(answer.to_io()))
+            NetlinkPayload::Error(response) if response.code.is_some() => {
+                Err(self.refused(response.to_io()))
             }
             NetlinkPayload::Done(done) if done.code != 0 => {
                 Err(self.refused(io::Error::from_raw_os_error(done.code.saturating_abs())))

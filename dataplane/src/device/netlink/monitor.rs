@@ -14,7 +14,7 @@ pub use crate::released::device::netlink::monitor::*;
 
 /// The multicast groups for link and address events (`RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and
 /// `RTMGRP_IPV6_IFADDR`, `linux/rtnetlink.h`).
-const LINKS: u32 = 1 | 0x10 | 0x100;
+const LINK_GROUPS: u32 = 1 | 0x10 | 0x100;
 
 /// Datagrams that one call reads at most, so that it returns when events outpace it.
 const MAX_DATAGRAMS: usize = 4096;
@@ -53,7 +53,7 @@ impl Monitor {
     /// # Errors
     /// [`Error::Open`].
     pub fn open() -> Result<Self, Error> {
-        Netlink::subscribe(LINKS).map(Self)
+        Netlink::subscribe(LINK_GROUPS).map(Self)
     }
 
     /// Takes the events since the last call, without blocking.
@@ -66,8 +66,8 @@ impl Monitor {
                     NetlinkPayload::InnerMessage(NewLink(link) | DelLink(link)) => {
                         Some(link.header.index)
                     }
-                    NetlinkPayload::InnerMessage(NewAddress(one) | DelAddress(one)) => {
-                        Some(one.header.index)
+                    NetlinkPayload::InnerMessage(NewAddress(address) | DelAddress(address)) => {
+                        Some(address.header.index)
                     }
                     _ => None,
                 },
@@ -109,7 +109,7 @@ mod tests {
     use crate::device::netns::tests::Guard;
 
     #[test]
-    fn what_comes_changes_and_goes_is_heard_of() {
+    fn added_changed_and_deleted_links_are_reported() {
         let guard = Guard::new();
         let work = || {
             let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
@@ -121,8 +121,8 @@ mod tests {
             assert_eq!(monitor.take(), LinkEvents::Of([near.index, far.index].into()));
             netlink.set_mtu(near.index, 9000).unwrap();
             netlink.rename(near.index, "b0").unwrap();
-            let news = monitor.take();
-            assert!(news.concern(near.index) && !news.concern(far.index));
+            let events = monitor.take();
+            assert!(events.concern(near.index) && !events.concern(far.index));
             netlink.delete(far.index).unwrap();
             assert_eq!(monitor.take(), LinkEvents::Of([near.index, far.index].into()));
             assert!(monitor.take().is_empty());
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_come_and_go_are_heard_of() {
+    fn added_and_removed_addresses_are_reported() {
         let guard = Guard::new();
         let work = || {
             let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
@@ -143,22 +143,22 @@ mod tests {
             let mut next = |what: &str| {
                 let deadline = Instant::now() + Duration::from_secs(10);
                 while !monitor.take().concern(index) {
-                    assert!(Instant::now() < deadline, "nothing was heard of {what}");
+                    assert!(Instant::now() < deadline, "no event for {what}");
                     std::thread::yield_now();
                 }
             };
             for address in ["192.0.2.67".parse().unwrap(), "2001:db8::67".parse().unwrap()] {
                 netlink.add_address(index, (address, 24)).unwrap();
-                next(&format!("{address}, which came"));
+                next(&format!("adding {address}"));
                 netlink.remove_address(index, (address, 24)).unwrap();
-                next(&format!("{address}, which went"));
+                next(&format!("removing {address}"));
             }
         };
         guard.netns.run(work).unwrap();
     }
 
     #[test]
-    fn more_news_than_can_be_kept_are_about_any_device() {
+    fn event_overflow_reports_any_device_as_changed() {
         let guard = Guard::new();
         let work = || {
             let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());

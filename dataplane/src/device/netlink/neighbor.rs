@@ -11,8 +11,8 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::route::RouteProtocol;
 use rustix::io::Errno;
 
-use super::address::{family, unless};
-use super::{Error, Netlink, Subject};
+use super::address::{family, ignore_errno};
+use super::{Context, Error, Netlink};
 use crate::ids::MacAddr;
 #[doc(hidden)]
 pub use crate::released::device::netlink::neighbor::*;
@@ -60,9 +60,9 @@ impl Netlink {
     /// The entry for a neighbour on a device, if there is one.
     pub fn neighbor(&mut self, index: u32, address: IpAddr) -> Result<Option<Neighbor>, Error> {
         let name = format!("{address} on device {index}");
-        let subject = Subject { operation: "look up neighbour", device: &name };
-        let question = RouteNetlinkMessage::GetNeighbour(message(index, address));
-        match self.query(subject, question) {
+        let context = Context { operation: "look up neighbour", device: &name };
+        let request = RouteNetlinkMessage::GetNeighbour(message(index, address));
+        match self.query(context, request) {
             Ok(Some(RouteNetlinkMessage::NewNeighbour(found))) => Ok(Some(parse(&found))),
             Err(error) if error.is(Errno::NOENT) => Ok(None),
             other => other.map(|_| None),
@@ -77,7 +77,7 @@ impl Netlink {
     /// `ENODEV` if there is no such device.
     pub fn keep_neighbor(&mut self, index: u32, address: IpAddr) -> Result<Neighbor, Error> {
         let name = format!("{address} on device {index}");
-        let subject = Subject { operation: "keep neighbour", device: &name };
+        let context = Context { operation: "keep neighbour", device: &name };
         for _ in 0..ATTEMPTS {
             let flags = match self.neighbor(index, address)? {
                 Some(Neighbor { keeper: Maintainer::Nobody, .. }) => 0,
@@ -85,7 +85,8 @@ impl Netlink {
                 None => NLM_F_CREATE | NLM_F_EXCL,
             };
             let managed = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
-            match self.change(subject, marked(index, address, PROTOCOL, Some(managed)), flags) {
+            match self.change(context, use_request(index, address, PROTOCOL, Some(managed)), flags)
+            {
                 // The entry appeared or expired since the lookup.
                 Err(error) if error.is(Errno::EXIST) || error.is(Errno::NOENT) => {}
                 done => done?,
@@ -101,10 +102,10 @@ impl Netlink {
     /// unresolved one is deleted. Another program's entry is left unchanged.
     pub fn release_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
         let name = format!("{address} on device {index}");
-        let subject = Subject { operation: "release neighbour", device: &name };
+        let context = Context { operation: "release neighbour", device: &name };
         let request = match self.neighbor(index, address)? {
             Some(Neighbor { keeper: Maintainer::Ours, answer: Resolution::At(_) }) => {
-                marked(index, address, RouteProtocol::Kernel, None)
+                use_request(index, address, RouteProtocol::Kernel, None)
             }
             Some(Neighbor { keeper: Maintainer::Ours, .. }) => {
                 RouteNetlinkMessage::DelNeighbour(message(index, address))
@@ -112,13 +113,13 @@ impl Netlink {
             _ => return Ok(()),
         };
         // It may have expired meanwhile.
-        unless(Errno::NOENT, self.change(subject, request, 0))
+        ignore_errno(Errno::NOENT, self.change(context, request, 0))
     }
 
     /// All neighbour entries of a device.
     pub fn known_neighbors(&mut self, index: u32) -> Result<Vec<(IpAddr, Neighbor)>, Error> {
         let found = self.neighbors(index)?;
-        Ok(found.iter().filter_map(|each| Some((destination(each)?, parse(each)))).collect())
+        Ok(found.iter().filter_map(|entry| Some((destination(entry)?, parse(entry)))).collect())
     }
 
     /// The neighbours that are managed for this or an earlier heddle process.
@@ -137,7 +138,10 @@ impl Netlink {
         for neighbor in unresolved {
             let request = RouteNetlinkMessage::DelNeighbour(neighbor);
             // It may have expired meanwhile.
-            unless(Errno::NOENT, self.change_at("delete a neighbour of", index, request, 0))?;
+            ignore_errno(
+                Errno::NOENT,
+                self.change_device("delete a neighbour of", index, request, 0),
+            )?;
         }
         Ok(count)
     }
@@ -145,31 +149,31 @@ impl Netlink {
     /// Adds a permanent entry, which the kernel keeps while the device has no carrier.
     pub fn set_neighbor(&mut self, index: u32, address: IpAddr, mac: MacAddr) -> Result<(), Error> {
         let name = format!("{address} on device {index}");
-        let subject = Subject { operation: "set neighbour", device: &name };
+        let context = Context { operation: "set neighbour", device: &name };
         let mut entry = message(index, address);
         entry.header.state = NeighbourState::Permanent;
         entry.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
-        self.change(subject, RouteNetlinkMessage::NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
+        self.change(context, RouteNetlinkMessage::NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Removes an entry, if there is one.
     pub fn remove_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
         let name = format!("{address} on device {index}");
-        let subject = Subject { operation: "remove neighbour", device: &name };
+        let context = Context { operation: "remove neighbour", device: &name };
         let request = RouteNetlinkMessage::DelNeighbour(message(index, address));
-        unless(Errno::NOENT, self.change(subject, request, 0))
+        ignore_errno(Errno::NOENT, self.change(context, request, 0))
     }
 
     fn neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {
         let device = format!("device {index}");
-        let subject = Subject { operation: "list the neighbours of", device: &device };
+        let context = Context { operation: "list the neighbours of", device: &device };
         let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-        let found = self.dump(subject, &request)?.into_iter();
-        Ok(found.filter_map(|message| behind(index, message)).collect())
+        let found = self.dump(context, &request)?.into_iter();
+        Ok(found.filter_map(|message| on_device(index, message)).collect())
     }
 }
 
-fn behind(index: u32, message: RouteNetlinkMessage) -> Option<NeighbourMessage> {
+fn on_device(index: u32, message: RouteNetlinkMessage) -> Option<NeighbourMessage> {
     let RouteNetlinkMessage::NewNeighbour(neighbor) = message else { return None };
     (neighbor.header.ifindex == index).then_some(neighbor)
 }
@@ -188,7 +192,7 @@ fn message(index: u32, address: IpAddr) -> NeighbourMessage {
 
 /// A request that changes an entry's protocol and flags, and leaves its state to the kernel
 /// (`NTF_USE`).
-fn marked(
+fn use_request(
     index: u32,
     address: IpAddr,
     protocol: RouteProtocol,
@@ -253,7 +257,7 @@ mod tests {
     use crate::device::netns::tests::Guard;
 
     #[test]
-    fn only_neighbours_that_do_not_answer_are_forgotten() {
+    fn only_unresolved_neighbours_are_flushed() {
         let (near, far) = (Guard::new(), Guard::new());
         let addresses = |host: u8| -> [IpAddr; 2] {
             [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|a| a.parse().unwrap())
@@ -288,7 +292,7 @@ mod tests {
 
     /// Two hosts on a veth pair: `192.0.2.1` on `a0`, which probes its neighbours several times a
     /// second, and `192.0.2.2`.
-    fn wire() -> (Guard, Guard, u32) {
+    fn linked_hosts() -> (Guard, Guard, u32) {
         let (near, index) = host();
         let far = Guard::new();
         let far_name = far.netns.path().file_name().unwrap().to_str().unwrap();
@@ -296,7 +300,7 @@ mod tests {
         ip(&far, "address add 192.0.2.2/24 dev b0");
         ip(&far, "link set b0 address 02:00:00:00:00:02");
         ip(&far, "link set b0 up");
-        let hurry = || {
+        let shorten_timers = || {
             for (timer, value) in [
                 ("base_reachable_time_ms", "200"),
                 ("interval_probe_time_ms", "100"),
@@ -306,19 +310,19 @@ mod tests {
                 fs::write(format!("/proc/sys/net/ipv4/neigh/a0/{timer}"), value).unwrap();
             }
         };
-        near.netns.run(hurry).unwrap();
+        near.netns.run(shorten_timers).unwrap();
         (near, far, index)
     }
 
     const FAR: Resolution = Resolution::At(MacAddr([2, 0, 0, 0, 0, 2]));
 
-    fn whom(text: &str) -> IpAddr {
+    fn parse_ip(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 
-    fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
+    fn wait(what: &str, mut condition: impl FnMut() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(10);
-        while !is_so() {
+        while !condition() {
             assert!(Instant::now() < deadline, "{what}");
             thread::sleep(Duration::from_millis(5));
         }
@@ -327,23 +331,25 @@ mod tests {
     /// The NUD state of `192.0.2.2`.
     fn state(nl: &mut Netlink, index: u32) -> NeighbourState {
         let found = nl.neighbors(index).unwrap();
-        let about = found.iter().find(|each| destination(each) == Some(whom("192.0.2.2")));
-        about.unwrap().header.state
+        let entry = found.iter().find(|entry| destination(entry) == Some(parse_ip("192.0.2.2")));
+        entry.unwrap().header.state
     }
 
     #[test]
-    fn a_kept_neighbour_is_examined_again_and_again_without_traffic() {
-        let (near, _far, index) = wire();
+    fn managed_neighbour_is_probed_periodically_without_traffic() {
+        let (near, _far, index) = linked_hosts();
         let work = || {
             let mut nl = Netlink::open().unwrap();
-            let to = whom("192.0.2.2");
+            let to = parse_ip("192.0.2.2");
             assert_eq!(nl.neighbor(index, to).unwrap(), None);
             let kept = nl.keep_neighbor(index, to).unwrap();
             assert_eq!(kept.keeper, Maintainer::Ours);
             assert_eq!(nl.kept_neighbors(index).unwrap(), [to]);
             for _ in 0..3 {
-                wait("it is found", || state(&mut nl, index) == NeighbourState::Reachable);
-                wait("that grows old", || state(&mut nl, index) != NeighbourState::Reachable);
+                wait("the neighbour becomes reachable", || {
+                    state(&mut nl, index) == NeighbourState::Reachable
+                });
+                wait("reachability expires", || state(&mut nl, index) != NeighbourState::Reachable);
                 assert_eq!(nl.keep_neighbor(index, to).unwrap().answer, FAR);
             }
             nl.release_neighbor(index, to).unwrap();
@@ -351,30 +357,32 @@ mod tests {
             let keeper = Maintainer::Nobody;
             let left = nl.neighbor(index, to).unwrap();
             assert_eq!(left, Some(Neighbor { answer: FAR, keeper }));
-            wait("nobody asks", || state(&mut nl, index) == NeighbourState::Stale);
+            wait("the released entry becomes stale", || {
+                state(&mut nl, index) == NeighbourState::Stale
+            });
             assert!(nl.kept_neighbors(index).unwrap().is_empty());
         };
         near.netns.run(work).unwrap();
     }
 
     #[test]
-    fn what_was_known_is_kept_and_what_never_answers_goes() {
-        let (near, _far, index) = wire();
+    fn managing_keeps_a_resolved_entry_and_release_deletes_a_failed_one() {
+        let (near, _far, index) = linked_hosts();
         let work = || {
             let mut nl = Netlink::open().unwrap();
             // Traffic makes the kernel resolve this neighbour.
             UdpSocket::bind("192.0.2.1:0").unwrap().send_to(b"67", "192.0.2.2:9").unwrap();
-            let to = whom("192.0.2.2");
+            let to = parse_ip("192.0.2.2");
             let known = |nl: &mut Netlink| nl.neighbor(index, to).unwrap().map(|n| n.answer);
-            wait("it is known", || known(&mut nl) == Some(FAR));
+            wait("the neighbour is resolved", || known(&mut nl) == Some(FAR));
             let keeper = Maintainer::Ours;
             assert_eq!(nl.keep_neighbor(index, to).unwrap(), Neighbor { answer: FAR, keeper });
-            let nobody = whom("192.0.2.3");
-            assert_eq!(nl.keep_neighbor(index, nobody).unwrap().answer, Resolution::Pending);
-            let answer = |nl: &mut Netlink| nl.keep_neighbor(index, nobody).unwrap().answer;
-            wait("it does not answer", || answer(&mut nl) == Resolution::Silent);
-            nl.release_neighbor(index, nobody).unwrap();
-            assert_eq!(nl.neighbor(index, nobody).unwrap(), None);
+            let absent_host = parse_ip("192.0.2.3");
+            assert_eq!(nl.keep_neighbor(index, absent_host).unwrap().answer, Resolution::Pending);
+            let answer = |nl: &mut Netlink| nl.keep_neighbor(index, absent_host).unwrap().answer;
+            wait("resolution fails", || answer(&mut nl) == Resolution::Silent);
+            nl.release_neighbor(index, absent_host).unwrap();
+            assert_eq!(nl.neighbor(index, absent_host).unwrap(), None);
             let absent = nl.keep_neighbor(67, to).unwrap_err();
             assert_eq!(absent.errno(), Some(Errno::NODEV.raw_os_error()));
         };
@@ -382,22 +390,22 @@ mod tests {
     }
 
     #[test]
-    fn what_others_keep_stays_theirs() {
-        let (near, _far, index) = wire();
-        let station = "lladdr 02:00:00:00:00:43 dev a0";
-        ip(&near, &format!("neigh add 192.0.2.2 {station} nud permanent"));
-        ip(&near, &format!("neigh add 192.0.2.3 {station} nud reachable extern_learn"));
+    fn neighbour_entries_of_other_programs_are_unchanged() {
+        let (near, _far, index) = linked_hosts();
+        let lladdr = "lladdr 02:00:00:00:00:43 dev a0";
+        ip(&near, &format!("neigh add 192.0.2.2 {lladdr} nud permanent"));
+        ip(&near, &format!("neigh add 192.0.2.3 {lladdr} nud reachable extern_learn"));
         ip(&near, "neigh add 192.0.2.4 dev a0 managed");
         let work = || {
             let mut nl = Netlink::open().unwrap();
             let before = nl.neighbors(index).unwrap();
-            for to in ["192.0.2.2", "192.0.2.3", "192.0.2.4"].map(whom) {
+            for to in ["192.0.2.2", "192.0.2.3", "192.0.2.4"].map(parse_ip) {
                 assert_eq!(nl.keep_neighbor(index, to).unwrap().keeper, Maintainer::Other, "{to}");
                 nl.release_neighbor(index, to).unwrap();
             }
             let flags = |found: &[NeighbourMessage]| {
-                let of = |one: &NeighbourMessage| {
-                    (destination(one), one.header.flags, parse(one).keeper)
+                let of = |message: &NeighbourMessage| {
+                    (destination(message), message.header.flags, parse(message).keeper)
                 };
                 found.iter().map(of).collect::<Vec<_>>()
             };

@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use rustix::net::netlink;
 
 use super::raw::{Attributes, Raw, attribute};
-use super::{Error, Netlink, Subject};
+use super::{Context, Error, Netlink};
 
 /// The generic netlink controller, which resolves family names (`GENL_ID_CTRL`).
 const CONTROLLER: u16 = 16;
@@ -38,20 +38,22 @@ pub fn has_zero_copy(index: u32) -> Result<bool, Error> {
 pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
     let mut netlink = Netlink::connect(Some(netlink::GENERIC))?;
     let name = index.to_string();
-    let subject = Subject { operation: "query the XDP features of device", device: &name };
+    let context = Context { operation: "query the XDP features of device", device: &name };
     let mut query = |family, command, attributes, wanted| {
         // The header is `struct genlmsghdr`: command, version, two reserved bytes.
         let request = Raw { kind: family, header: [command, 1, 0, 0], attributes };
-        let answer = netlink.query(subject, request)?;
-        Ok::<_, Error>(answer.and_then(|answer| Attributes(&answer.attributes).native(wanted)))
+        let response = netlink.query(context, request)?;
+        Ok::<_, Error>(
+            response.and_then(|response| Attributes(&response.attributes).native(wanted)),
+        )
     };
     let name = attribute(CTRL_ATTR_FAMILY_NAME, NETDEV.to_bytes_with_nul());
     let family = match query(CONTROLLER, CTRL_CMD_GETFAMILY, name, CTRL_ATTR_FAMILY_ID) {
         Err(error) if error.is(Errno::NOENT) => return Ok(None),
-        answer => answer?,
+        response => response?,
     };
     let Some(family) = family.and_then(|number| u16::try_from(number).ok()) else {
-        return Err(subject.unreadable("the generic netlink family has no id"));
+        return Err(context.unreadable("the generic netlink family has no id"));
     };
     let device = attribute(NETDEV_A_DEV_IFINDEX, &index.to_ne_bytes());
     let features = query(family, NETDEV_CMD_DEV_GET, device, NETDEV_A_DEV_XDP_FEATURES)?;
@@ -66,17 +68,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_of_the_kernel_s_own_have_no_zero_copy() {
+    fn loopback_and_veth_have_no_zero_copy() {
         let name = format!("heddle-netdev-{}", std::process::id());
         let netns = Netns::create(&name).unwrap();
-        let asked = netns.run(|| {
+        let results = netns.run(|| {
             let mut netlink = Netlink::open().unwrap();
             netlink.add_veth("one", "other", 1, None).unwrap();
             let index = netlink.link("one").unwrap().unwrap().index;
             (has_zero_copy(1), has_zero_copy(index), has_zero_copy(index + 67))
         });
         Netns::remove(&name).unwrap();
-        let (loopback, veth, missing) = asked.unwrap();
+        let (loopback, veth, missing) = results.unwrap();
         assert!(!loopback.unwrap());
         assert!(!veth.unwrap());
         assert!(missing.unwrap_err().errno().is_some());
@@ -84,7 +86,7 @@ mod tests {
 
     /// The XDP features are a 64-bit attribute.
     #[test]
-    fn numbers_of_all_widths_are_read() {
+    fn attributes_of_16_32_and_64_bits_are_decoded() {
         let attributes = [
             (1, vec![67, 1]),
             (2, vec![67, 0, 0, 1]),

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_are_read_as_written() {
+    fn nested_attributes_round_trip() {
         let bytes = [text(1, "odd"), nested(2, &[attribute(1, &[7]), number(3, 67)])].concat();
         let attributes = Attributes(&bytes);
         assert_eq!(attributes.text(1).as_deref(), Some("odd"));
@@ -67,7 +67,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_yield_at_most_their_own_length(bytes in prop::collection::vec(0..24_u8, 0..67)) {
+        fn attribute_parser_stays_within_arbitrary_input(bytes in prop::collection::vec(0..24_u8, 0..67)) {
             let length: usize = Attributes(&bytes).map(|(_, value)| 4 + value.len()).sum();
             prop_assert!(length <= bytes.len());
         }

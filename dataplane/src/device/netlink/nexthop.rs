@@ -4,7 +4,7 @@ use rustix::io::Errno;
 
 use super::raw::{Attributes, Raw, attribute};
 use super::route::{NextHop, NextHopState};
-use super::{Error, Netlink, Subject};
+use super::{Context, Error, Netlink};
 
 const RTM_GETNEXTHOP: u16 = 106;
 
@@ -41,9 +41,9 @@ impl Netlink {
 
     fn next_hop(&mut self, id: u32) -> Result<Option<Object>, Error> {
         let name = id.to_string();
-        let subject = Subject { operation: "look up next hop", device: &name };
+        let context = Context { operation: "look up next hop", device: &name };
         let attributes = attribute(NHA_ID, &id.to_ne_bytes());
-        match self.query(subject, Object { kind: RTM_GETNEXTHOP, header: [0; 8], attributes }) {
+        match self.query(context, Object { kind: RTM_GETNEXTHOP, header: [0; 8], attributes }) {
             Err(error) if error.is(Errno::NOENT) => Ok(None),
             found => found,
         }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_that_only_names_its_next_hops_is_found_with_all_of_them() {
+    fn route_lookup_resolves_next_hop_objects_and_groups() {
         let (guard, index) = host();
         for words in [
             "id 1 via 192.0.2.2 dev a0",
@@ -110,15 +110,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_an_answer_holds_reading_it_ends(
+        fn arbitrary_next_hop_messages_are_parsed_safely(
             content in prop_oneof![vec(any::<u8>(), 0..67), vec(0..9u8, 0..257)],
         ) {
             let length = u32::try_from(content.len() + 16).unwrap();
             let head = [&length.to_ne_bytes()[..], &RTM_NEWNEXTHOP.to_ne_bytes(), &[0; 10]].concat();
-            let answer = NetlinkMessage::<Object>::deserialize(&[head, content].concat());
-            let long = answer.is_ok();
-            prop_assert!(!long || length >= 24);
-            if let Ok(NetlinkPayload::InnerMessage(object)) = answer.map(|answer| answer.payload) {
+            let response = NetlinkMessage::<Object>::deserialize(&[head, content].concat());
+            let is_decoded = response.is_ok();
+            prop_assert!(!is_decoded || length >= 24);
+            if let Ok(NetlinkPayload::InnerMessage(object)) = response.map(|response| response.payload) {
                 // A next hop needs the attribute of its device.
                 prop_assert!(hop(&object, 1).is_none() || length >= 30);
             }

@@ -101,8 +101,8 @@ impl Changes {
                 self.links.insert(link.header.index);
             }
             RouteNetlinkMessage::NewNeighbour(entry) | RouteNetlinkMessage::DelNeighbour(entry) => {
-                let whom = neighbor::destination(&entry);
-                self.neighbors.extend(whom.map(|address| (entry.header.ifindex, address)));
+                let neighbor = neighbor::destination(&entry);
+                self.neighbors.extend(neighbor.map(|address| (entry.header.ifindex, address)));
             }
             RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => {
                 match prefix(&route) {
@@ -121,14 +121,14 @@ impl Changes {
 /// A route's destination prefix, if it has one.
 pub(super) fn prefix(route: &RouteMessage) -> Option<Prefix> {
     let length = route.header.destination_prefix_length;
-    let said = route.attributes.iter().find_map(|attribute| match attribute {
+    let destination = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Destination(address) => route::address(address),
         _ => None,
     });
-    match (said, length, route.header.address_family) {
+    match (destination, length, route.header.address_family) {
         (None, 0, AddressFamily::Inet) => Some((Ipv4Addr::UNSPECIFIED.into(), 0)),
         (None, 0, AddressFamily::Inet6) => Some((Ipv6Addr::UNSPECIFIED.into(), 0)),
-        (said, length, _) => said.map(|address| (address, length)),
+        (destination, length, _) => destination.map(|address| (address, length)),
     }
 }
 
@@ -147,12 +147,12 @@ mod tests {
     fn changes(monitor: &mut Monitor) -> Changes {
         match monitor.take() {
             RouteEvents::Of(changes) => changes,
-            RouteEvents::OfAny => panic!("there is too much of it"),
+            RouteEvents::OfAny => panic!("events were lost"),
         }
     }
 
     #[test]
-    fn what_ways_depend_on_is_heard_of() {
+    fn route_rule_neighbour_and_link_changes_are_reported() {
         let (guard, index) = host();
         let mut monitor = guard.netns.run(|| Monitor::open().unwrap()).unwrap();
         for (words, prefix) in [
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_can_be_kept_may_be_about_anything() {
+    fn event_overflow_reports_everything_as_changed() {
         let (guard, index) = host();
         let work = || {
             let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
@@ -196,7 +196,7 @@ mod tests {
                 netlink.set_mtu(index, mtu).unwrap();
             }
             let mut calls = (0..100).map(|_| monitor.take());
-            assert!(calls.any(|news| news == RouteEvents::OfAny));
+            assert!(calls.any(|events| events == RouteEvents::OfAny));
             while !monitor.take().is_empty() {}
             netlink.set_mtu(index, 9999).unwrap();
             assert!(changes(&mut monitor).links.contains(&index));
@@ -208,9 +208,9 @@ mod tests {
     fn message() -> impl Strategy<Value = Vec<u8>> {
         let kind = prop_oneof![0u16..120, 16..34u16, 103..107u16];
         let contents = prop_oneof![vec(any::<u8>(), 0..67), vec(0..9u8, 0..257)];
-        (kind, contents, -20..20i32).prop_map(|(kind, content, lie)| {
+        (kind, contents, -20..20i32).prop_map(|(kind, content, length_error)| {
             let length = i32::try_from(content.len() + 16).unwrap();
-            let length = if lie.abs() < 5 { length + lie } else { length };
+            let length = if length_error.abs() < 5 { length + length_error } else { length };
             let mut message = length.to_ne_bytes().to_vec();
             message.extend(kind.to_ne_bytes());
             message.extend([0; 10]);
@@ -221,7 +221,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_a_datagram_holds_reading_it_ends(messages in vec(message(), 0..9)) {
+        fn arbitrary_event_datagrams_are_parsed_safely(messages in vec(message(), 0..9)) {
             let mut changes = Changes::default();
             let datagram = messages.concat();
             changes.read(&datagram);

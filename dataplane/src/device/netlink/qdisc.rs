@@ -9,8 +9,8 @@ use netlink_packet_route::tc::{
 };
 use rustix::io::Errno;
 
-use super::address::unless;
-use super::{Error, Netlink, Subject};
+use super::address::ignore_errno;
+use super::{Context, Error, Netlink};
 
 /// The name of the qdisc that does not queue.
 pub const NO_QUEUE: &str = "noqueue";
@@ -19,10 +19,10 @@ pub const NO_QUEUE: &str = "noqueue";
 pub const FIFO: &str = "pfifo";
 
 /// The priority of tc filters that run first.
-const FIRST: u32 = 1;
+const FIRST_PRIORITY: u32 = 1;
 
 /// After filters that `tc` adds with its default priority, so that those see every packet.
-const LAST: u32 = 0xc100;
+const LAST_PRIORITY: u32 = 0xc100;
 
 /// The tc filters of a `clsact` qdisc at one priority.
 #[derive(Clone, Copy)]
@@ -68,14 +68,14 @@ impl Netlink {
     pub fn remove_queue(&mut self, index: u32) -> Result<(), Error> {
         let request =
             RouteNetlinkMessage::NewQueueDiscipline(qdisc(index, TcHandle::ROOT, NO_QUEUE));
-        self.change_at("remove the qdisc of", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+        self.change_device("remove the qdisc of", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Sets a FIFO root qdisc, which holds packets while the driver is busy, as on hardware. A veth
     /// has none by default, and drops them.
     pub fn add_queue(&mut self, index: u32) -> Result<(), Error> {
         let request = RouteNetlinkMessage::NewQueueDiscipline(qdisc(index, TcHandle::ROOT, FIFO));
-        self.change_at("set a FIFO qdisc on", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+        self.change_device("set a FIFO qdisc on", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Attaches a direct-action BPF classifier to a device's ingress or egress, or replaces the one
@@ -91,7 +91,7 @@ impl Netlink {
         name: &str,
     ) -> Result<(), Error> {
         let hook = if is_ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
-        self.set_filter(Filters { index, hook, priority: LAST }, handle, program, name)
+        self.set_filter(Filters { index, hook, priority: LAST_PRIORITY }, handle, program, name)
     }
 
     /// Like [`Netlink::set_last_classifier`], ahead of all other ingress filters.
@@ -105,47 +105,47 @@ impl Netlink {
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), Error> {
-        let filters = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST };
+        let filters = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
         self.set_filter(filters, handle, program, name)
     }
 
     /// Removes the classifiers with this handle, and the `clsact` qdisc if it has no other filter.
     pub fn remove_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
-        self.remove_filters(index, handle, &[FIRST, LAST])
+        self.remove_filters(index, handle, &[FIRST_PRIORITY, LAST_PRIORITY])
     }
 
     /// Removes only the classifier of [`Netlink::set_first_classifier`].
     pub fn remove_first_classifier(&mut self, index: u32, handle: u32) -> Result<(), Error> {
-        self.remove_filters(index, handle, &[FIRST])
+        self.remove_filters(index, handle, &[FIRST_PRIORITY])
     }
 
     /// Removes only the classifiers of [`Netlink::set_last_classifier`].
     pub fn remove_last_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
-        self.remove_filters(index, handle, &[LAST])
+        self.remove_filters(index, handle, &[LAST_PRIORITY])
     }
 
     fn remove_filters(&mut self, index: u32, handle: u32, priorities: &[u32]) -> Result<(), Error> {
         let unnamed = format!("device {index}");
-        let subject = Subject { operation: "remove a tc program from", device: &unnamed };
-        let own = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST };
-        let egress = Filters { index, hook: TcHandle::MIN_EGRESS, priority: LAST };
-        let places = [own, Filters { priority: LAST, ..own }, egress].into_iter();
-        for place in places.filter(|place| priorities.contains(&place.priority)) {
-            let filter = place.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
-            let removed = self.change(subject, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
+        let context = Context { operation: "remove a tc program from", device: &unnamed };
+        let ingress = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
+        let egress = Filters { index, hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
+        let hooks = [ingress, Filters { priority: LAST_PRIORITY, ..ingress }, egress].into_iter();
+        for filters in hooks.filter(|filters| priorities.contains(&filters.priority)) {
+            let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
+            let removed = self.change(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
             // `EINVAL`: the hook has no filter, or another kind at this priority.
-            unless(Errno::INVAL, unless(Errno::NOENT, removed))?;
+            ignore_errno(Errno::INVAL, ignore_errno(Errno::NOENT, removed))?;
         }
         for hook in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
-            let mut all = Filters { hook, ..own }.message(0, Vec::new());
+            let mut all = Filters { hook, ..ingress }.message(0, Vec::new());
             all.header.info = 0;
-            if !self.dump(subject, &RouteNetlinkMessage::GetTrafficFilter(all))?.is_empty() {
+            if !self.dump(context, &RouteNetlinkMessage::GetTrafficFilter(all))?.is_empty() {
                 return Ok(());
             }
         }
         // The filter may have been on an `ingress` qdisc.
         let qdisc = RouteNetlinkMessage::DelQueueDiscipline(clsact(index));
-        unless(Errno::INVAL, self.change(subject, qdisc, 0))
+        ignore_errno(Errno::INVAL, self.change(context, qdisc, 0))
     }
 
     fn set_filter(
@@ -156,9 +156,14 @@ impl Netlink {
         name: &str,
     ) -> Result<(), Error> {
         let mut create = |request, flags| {
-            self.change_at("attach a tc program to", filters.index, request, NLM_F_CREATE | flags)
+            self.change_device(
+                "attach a tc program to",
+                filters.index,
+                request,
+                NLM_F_CREATE | flags,
+            )
         };
-        unless(
+        ignore_errno(
             Errno::EXIST,
             create(RouteNetlinkMessage::NewQueueDiscipline(clsact(filters.index)), NLM_F_EXCL),
         )?;
@@ -176,14 +181,14 @@ impl Netlink {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::device::netlink::route::tests::ip;
     use crate::device::netns::tests::Guard;
-    use crate::port::tap::device;
 
     #[test]
-    fn a_tap_does_without() {
+    fn tap_keeps_noqueue_across_a_link_flap() {
         let guard = Guard::new();
+        ip(&guard, "tuntap add tap0 mode tap multi_queue");
         let work = || {
-            let _queues = device::open("tap0", 1).unwrap();
             let mut netlink = Netlink::open().unwrap();
             let tap = |netlink: &mut Netlink| netlink.link("tap0").unwrap().unwrap();
             let index = tap(&mut netlink).index;
@@ -199,7 +204,7 @@ mod tests {
         guard.netns.run(work).unwrap();
     }
     #[test]
-    fn a_veth_gets_one() {
+    fn veth_gets_a_fifo_qdisc() {
         let guard = Guard::new();
         let work = || {
             let mut netlink = Netlink::open().unwrap();

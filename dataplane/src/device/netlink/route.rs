@@ -13,8 +13,8 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
 use super::address::{Prefix, family};
-use super::source::TABLES;
-use super::{Error, Netlink, Subject, paths};
+use super::source::TABLE_BASE;
+use super::{Context, Error, Netlink, paths};
 #[doc(hidden)]
 pub use crate::released::device::netlink::route::*;
 
@@ -89,7 +89,7 @@ pub enum NoRoute {
 
 /// The priority and table of the default policy rules: local, main and default
 /// (`fib_default_rules_init`, `net/ipv4/fib_rules.c`).
-const RULES: [(u32, u32); 3] = [(0, 255), (32_766, 254), (32_767, 253)];
+const DEFAULT_RULES: [(u32, u32); 3] = [(0, 255), (32_766, 254), (32_767, 253)];
 
 /// An entry of the routing tables.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -106,9 +106,9 @@ impl Netlink {
     /// All entries of the local, main and default tables; `None` if there are policy rules other
     /// than the default ones.
     pub fn routes(&mut self) -> Result<Option<Vec<Entry>>, Error> {
-        let subject = Subject { operation: "list the rules of", device: "this host" };
-        let rules = self.dump(subject, &RouteNetlinkMessage::GetRule(RuleMessage::default()))?;
-        if rules.iter().any(tells_apart) {
+        let context = Context { operation: "list the rules of", device: "this host" };
+        let rules = self.dump(context, &RouteNetlinkMessage::GetRule(RuleMessage::default()))?;
+        if rules.iter().any(is_custom_rule) {
             return Ok(None);
         }
         let mut entries = Vec::new();
@@ -123,7 +123,7 @@ impl Netlink {
     /// The destination prefixes of all routes, except in the tables of
     /// [`Netlink::set_source_routes`].
     pub fn destinations(&mut self) -> Result<BTreeSet<Prefix>, Error> {
-        let is_by_source = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLES);
+        let is_by_source = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLE_BASE);
         let routes = self.dump_routes(AddressFamily::Unspec)?;
         let routes = routes.filter(|route| !route.attributes.iter().any(is_by_source));
         Ok(routes.filter_map(|route| paths::prefix(&route)).collect())
@@ -137,11 +137,11 @@ impl Netlink {
         from: Option<IpAddr>,
     ) -> Result<Result<Route, NoRoute>, Error> {
         let name = to.to_string();
-        let subject = Subject { operation: "look up the route to", device: &name };
-        match self.query(subject, question(to, from)) {
+        let context = Context { operation: "look up the route to", device: &name };
+        match self.query(context, lookup_request(to, from)) {
             Ok(Some(RouteNetlinkMessage::NewRoute(found))) => self.resolve(found),
-            Ok(_) => Err(subject.unreadable("the reply contains no route")),
-            Err(error) => nowhere(&error).map(Err).ok_or(error),
+            Ok(_) => Err(context.unreadable("the reply contains no route")),
+            Err(error) => no_route_reason(&error).map(Err).ok_or(error),
         }
     }
 
@@ -150,10 +150,10 @@ impl Netlink {
         &mut self,
         family: AddressFamily,
     ) -> Result<impl Iterator<Item = RouteMessage> + use<>, Error> {
-        let subject = Subject { operation: "list the routes of", device: "this host" };
+        let context = Context { operation: "list the routes of", device: "this host" };
         let mut request = RouteMessage::default();
         request.header.address_family = family;
-        let found = self.dump(subject, &RouteNetlinkMessage::GetRoute(request))?;
+        let found = self.dump(context, &RouteNetlinkMessage::GetRoute(request))?;
         Ok(found.into_iter().filter_map(|message| match message {
             RouteNetlinkMessage::NewRoute(route) => Some(route),
             _ => None,
@@ -163,12 +163,12 @@ impl Netlink {
     /// Parses a route, and resolves its next-hop object. With `net.ipv4.nexthop_compat_mode` off,
     /// the route has only the object's ID.
     fn resolve(&mut self, found: RouteMessage) -> Result<Result<Route, NoRoute>, Error> {
-        let named = found.attributes.iter().find_map(|attribute| match attribute {
+        let next_hop_id = found.attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::NhId(id) => Some(*id),
             _ => None,
         });
         let mut parsed = parse(found);
-        if let (Some(id), Ok(route)) = (named, &mut parsed)
+        if let (Some(id), Ok(route)) = (next_hop_id, &mut parsed)
             && route.hops.is_empty()
         {
             route.hops = self.next_hops(id)?;
@@ -180,7 +180,7 @@ impl Netlink {
 }
 
 /// Whether a policy rule is not one of the default rules.
-fn tells_apart(message: &RouteNetlinkMessage) -> bool {
+fn is_custom_rule(message: &RouteNetlinkMessage) -> bool {
     let RouteNetlinkMessage::NewRule(rule) = message else { return false };
     let (mut priority, mut table) = (0, u32::from(rule.header.table));
     for attribute in &rule.attributes {
@@ -191,8 +191,8 @@ fn tells_apart(message: &RouteNetlinkMessage) -> bool {
         }
     }
     // The dump also has multicast routing rules.
-    let is_ours = matches!(rule.header.family, AddressFamily::Inet | AddressFamily::Inet6);
-    is_ours && !RULES.contains(&(priority, table))
+    let is_unicast = matches!(rule.header.family, AddressFamily::Inet | AddressFamily::Inet6);
+    is_unicast && !DEFAULT_RULES.contains(&(priority, table))
 }
 
 /// An entry's rank; `None` if no default rule uses its table.
@@ -205,19 +205,19 @@ fn rank(route: &RouteMessage) -> Option<(usize, u32)> {
             _ => {}
         }
     }
-    let place = RULES.iter().position(|(_, own)| *own == table)?;
-    Some((place, metric))
+    let position = DEFAULT_RULES.iter().position(|(_, known)| *known == table)?;
+    Some((position, metric))
 }
 
-fn question(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
-    let whole = |address: IpAddr| if address.is_ipv4() { 32 } else { 128 };
+fn lookup_request(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
+    let host_length = |address: IpAddr| if address.is_ipv4() { 32 } else { 128 };
     let mut message = RouteMessage::default();
     message.header.address_family = family(to);
-    message.header.destination_prefix_length = whole(to);
+    message.header.destination_prefix_length = host_length(to);
     message.header.flags = RouteFlags::FibMatch;
     message.attributes.push(RouteAttribute::Destination(to.into()));
     if let Some(from) = from {
-        message.header.source_prefix_length = whole(from);
+        message.header.source_prefix_length = host_length(from);
         message.attributes.push(RouteAttribute::Source(from.into()));
     }
     RouteNetlinkMessage::GetRoute(message)
@@ -225,7 +225,7 @@ fn question(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
 
 /// Maps the errno of a route lookup to the route's type (`fib_props`, `net/ipv4/fib_semantics.c`;
 /// `ip6_rt_init_dst`, `net/ipv6/route.c`).
-fn nowhere(error: &Error) -> Option<NoRoute> {
+fn no_route_reason(error: &Error) -> Option<NoRoute> {
     let is = |errno| error.is(errno);
     if is(Errno::NETUNREACH) || is(Errno::AFNOSUPPORT) || is(Errno::OPNOTSUPP) {
         Some(NoRoute::NoRoute)
@@ -275,7 +275,7 @@ fn parse(message: RouteMessage) -> Result<Route, NoRoute> {
 /// The next hop that attributes describe, if they name a device or one is given.
 fn hop(
     device: Option<u32>,
-    others: u8,
+    extra_weight: u8,
     flags: RouteNextHopFlags,
     attributes: &[RouteAttribute],
 ) -> Option<NextHop> {
@@ -292,7 +292,7 @@ fn hop(
     }
     let down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
     let standing = NextHopState::of(down, encapsulated);
-    Some(NextHop { device: device?, gateway, weight: u16::from(others) + 1, standing })
+    Some(NextHop { device: device?, gateway, weight: u16::from(extra_weight) + 1, standing })
 }
 
 pub(super) fn address(found: &RouteAddress) -> Option<IpAddr> {
@@ -336,8 +336,8 @@ pub(super) mod tests {
     }
 
     fn route(guard: &Guard, to: &str, from: Option<&str>) -> Result<Route, NoRoute> {
-        let ask = || Netlink::open().unwrap().route(address(to), from.map(address)).unwrap();
-        guard.netns.run(ask).unwrap()
+        let look_up = || Netlink::open().unwrap().route(address(to), from.map(address)).unwrap();
+        guard.netns.run(look_up).unwrap()
     }
 
     fn address(text: &str) -> IpAddr {
@@ -377,14 +377,14 @@ pub(super) mod tests {
         ] {
             ip(&guard, words);
         }
-        let ways = [
+        let cases = [
             ("198.51.100.1", &[("192.0.2.2", 1)][..]),
             ("198.51.101.1", &[("192.0.2.2", 1), ("192.0.2.3", 67)]),
             ("198.51.102.1", &[("2001:db8::2", 1)]),
             ("2001:db8:1::1", &[("2001:db8::2", 1), ("2001:db8::3", 1)]),
             ("2001:db8:2::1", &[("2001:db8::2", 1)]),
         ];
-        for (to, gateways) in ways {
+        for (to, gateways) in cases {
             assert_eq!(hops(route(&guard, to, None)), via(gateways, NextHopState::Usable), "{to}");
         }
         assert_eq!(route(&guard, "198.51.100.1", None).unwrap().mtu, Some(1400));
@@ -395,13 +395,13 @@ pub(super) mod tests {
             assert!(std::time::Instant::now() < deadline);
             std::thread::yield_now();
         }
-        for (to, gateways) in ways {
+        for (to, gateways) in cases {
             assert_eq!(hops(route(&guard, to, None)), via(gateways, NextHopState::Down), "{to}");
         }
     }
 
     #[test]
-    fn all_routes_are_listed_unless_rules_choose_among_them() {
+    fn routes_are_listed_only_without_policy_rules() {
         let (guard, index) = host();
         ip(&guard, "route add default via 192.0.2.2 metric 67");
         ip(&guard, "-6 route add default via 2001:db8::2");
@@ -410,8 +410,8 @@ pub(super) mod tests {
         let list = || guard.netns.run(|| Netlink::open().unwrap().routes().unwrap()).unwrap();
         let entries = list().expect("there are no other rules");
         let find = |to: &str, length| {
-            let is_it = |entry: &&Entry| entry.prefix == (address(to), length);
-            entries.iter().find(is_it).map(|entry| (entry.rank, entry.route.clone()))
+            let has_prefix = |entry: &&Entry| entry.prefix == (address(to), length);
+            entries.iter().find(has_prefix).map(|entry| (entry.rank, entry.route.clone()))
         };
         let (rank, route) = find("0.0.0.0", 0).unwrap();
         assert_eq!((rank, hops(route)), ((1, 67), via(&[("192.0.2.2", 1)], NextHopState::Usable)));
@@ -421,16 +421,16 @@ pub(super) mod tests {
         );
         assert_eq!(find("192.0.2.0", 24).unwrap().1.unwrap().hops[0].device, index);
         assert_eq!(find("198.51.100.0", 24).unwrap().1, Err(NoRoute::Blackhole));
-        for (own, length) in [("192.0.2.1", 32), ("2001:db8::1", 128)] {
-            assert_eq!(find(own, length).unwrap(), ((0, 0), Err(NoRoute::Local)));
+        for (known, length) in [("192.0.2.1", 32), ("2001:db8::1", 128)] {
+            assert_eq!(find(known, length).unwrap(), ((0, 0), Err(NoRoute::Local)));
         }
-        assert_eq!(find("203.0.113.0", 24), None, "no packet gets there");
+        assert_eq!(find("203.0.113.0", 24), None, "no default rule uses table 67");
         ip(&guard, "rule add from 192.0.2.1 table 67");
         assert_eq!(list(), None);
     }
 
     #[test]
-    fn routes_that_lead_nowhere_say_why() {
+    fn unusable_routes_report_their_type() {
         let (guard, _) = host();
         for (kind, third) in [("blackhole", 1), ("unreachable", 2), ("prohibit", 3)] {
             ip(&guard, &format!("route add {kind} 198.51.{third}.0/24"));
@@ -454,7 +454,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_source_counts_where_rules_look_at_it() {
+    fn lookup_applies_source_based_rules() {
         let (guard, _) = host();
         ip(&guard, "route add default via 192.0.2.2 table 67");
         ip(&guard, "rule add from 192.0.2.1 table 67");

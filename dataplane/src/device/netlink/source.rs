@@ -11,11 +11,11 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
-use super::address::{EVERYTHING, family, route, unless};
-use super::{Error, Netlink, Subject};
+use super::address::{UNSPECIFIED, family, ignore_errno, route};
+use super::{Context, Error, Netlink};
 
 /// A device's routing table ID is this base plus its index.
-pub(super) const TABLES: u32 = 0x6865_0000;
+pub(super) const TABLE_BASE: u32 = 0x6865_0000;
 /// Ahead of the kernel's own rule for the main table, 32766 (`fib_default_rules_init`, `net/ipv4/fib_rules.c`).
 const PRIORITY: u32 = 32_000;
 
@@ -31,31 +31,31 @@ impl Netlink {
         index: u32,
         routes: &[(IpAddr, IpAddr)],
     ) -> Result<(), Error> {
-        self.forget_sources(index, |source| !routes.iter().any(|(own, _)| *own == source))?;
+        self.remove_rules(index, |source| !routes.iter().any(|(local, _)| *local == source))?;
         let copies = self.copy_local_routes(index)?;
         let added = self.add_source_routes(index, routes);
         for copy in copies {
             let request = RouteNetlinkMessage::DelRoute(copy);
-            unless(Errno::SRCH, self.change_at("remove a route for", index, request, 0))?;
+            ignore_errno(Errno::SRCH, self.change_device("remove a route for", index, request, 0))?;
         }
         added
     }
 
     fn add_source_routes(&mut self, index: u32, routes: &[(IpAddr, IpAddr)]) -> Result<(), Error> {
-        let table = TABLES + index;
+        let table = TABLE_BASE + index;
         for &(source, gateway) in routes {
-            let everything = EVERYTHING[usize::from(gateway.is_ipv6())];
-            let mut route = route((everything, 0), Some(gateway), index);
+            let unspecified = UNSPECIFIED[usize::from(gateway.is_ipv6())];
+            let mut route = route((unspecified, 0), Some(gateway), index);
             route.header.table = RouteHeader::RT_TABLE_UNSPEC;
             route.attributes.push(RouteAttribute::Table(table));
             let request = RouteNetlinkMessage::NewRoute(route);
             let flags = NLM_F_CREATE | NLM_F_REPLACE;
-            self.change_at("add a source route through", index, request, flags)?;
+            self.change_device("add a source route through", index, request, flags)?;
             for rule in rules(source, table) {
                 let request = RouteNetlinkMessage::NewRule(rule);
                 let flags = NLM_F_CREATE | NLM_F_EXCL;
-                let added = self.change_at("add a rule for", index, request, flags);
-                unless(Errno::EXIST, added)?;
+                let added = self.change_device("add a rule for", index, request, flags);
+                ignore_errno(Errno::EXIST, added)?;
             }
         }
         Ok(())
@@ -78,7 +78,9 @@ impl Netlink {
             copy.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Table(_)));
             let request = RouteNetlinkMessage::NewRoute(copy.clone());
             // Its device may be down, or the main table has such a route.
-            if self.change_at("copy a route for", index, request, NLM_F_CREATE | NLM_F_EXCL).is_ok()
+            if self
+                .change_device("copy a route for", index, request, NLM_F_CREATE | NLM_F_EXCL)
+                .is_ok()
             {
                 copies.push(copy);
             }
@@ -90,16 +92,16 @@ impl Netlink {
     /// device.
     pub fn remove_source_routes(&mut self, index: u32) -> Result<(), Error> {
         // A kernel without rules has none to remove.
-        unless(Errno::OPNOTSUPP, self.forget_sources(index, |_| true))
+        ignore_errno(Errno::OPNOTSUPP, self.remove_rules(index, |_| true))
     }
 
     /// Removes the rules of a device for these sources.
-    fn forget_sources(&mut self, index: u32, is_old: impl Fn(IpAddr) -> bool) -> Result<(), Error> {
-        let table = TABLES + index;
+    fn remove_rules(&mut self, index: u32, is_old: impl Fn(IpAddr) -> bool) -> Result<(), Error> {
+        let table = TABLE_BASE + index;
         let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
         let name = format!("device {index}");
-        let subject = Subject { operation: "list the rules for", device: &name };
-        for found in self.dump(subject, &request)? {
+        let context = Context { operation: "list the rules for", device: &name };
+        for found in self.dump(context, &request)? {
             let RouteNetlinkMessage::NewRule(found) = found else { continue };
             if !found.attributes.contains(&RuleAttribute::Table(table)) {
                 continue;
@@ -111,7 +113,10 @@ impl Netlink {
             let Some(source) = source.filter(|source| is_old(*source)) else { continue };
             for rule in rules(source, table) {
                 let request = RouteNetlinkMessage::DelRule(rule);
-                unless(Errno::NOENT, self.change_at("remove a rule for", index, request, 0))?;
+                ignore_errno(
+                    Errno::NOENT,
+                    self.change_device("remove a rule for", index, request, 0),
+                )?;
             }
         }
         Ok(())
@@ -150,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_leave_by_the_device_that_was_asked() {
+    fn source_routes_override_the_default_route() {
         let (guard, index) = host();
         let parse = |text: &str| -> IpAddr { text.parse().unwrap() };
         // A default route through another device.
@@ -160,8 +165,8 @@ mod tests {
         ip(&guard, "address add 198.51.100.1/24 dev c0");
         ip(&guard, "route add default via 198.51.100.2");
         let hop = |to: &str, from: Option<&str>| {
-            let ask = || Netlink::open().unwrap().route(parse(to), from.map(parse)).unwrap();
-            let route = guard.netns.run(ask).unwrap().ok()?;
+            let look_up = || Netlink::open().unwrap().route(parse(to), from.map(parse)).unwrap();
+            let route = guard.netns.run(look_up).unwrap().ok()?;
             route.hops[0].gateway
         };
         let set = |routes: &[(IpAddr, IpAddr)]| {
@@ -169,15 +174,19 @@ mod tests {
             guard.netns.run(set).unwrap();
         };
         let both = [("192.0.2.1", "192.0.2.254"), ("2001:db8::1", "2001:db8::fe")];
-        let routes = both.map(|(own, gateway)| (parse(own), parse(gateway)));
+        let routes = both.map(|(local, gateway)| (parse(local), parse(gateway)));
         for _ in 0..2 {
             set(&routes);
             assert_eq!(hop("203.0.113.1", Some(both[0].0)), Some(routes[0].1));
             assert_eq!(hop("2001:db8:9::1", Some(both[1].0)), Some(routes[1].1));
         }
-        assert_eq!(hop("203.0.113.1", None), Some(parse("198.51.100.2")), "others go their way");
+        assert_eq!(
+            hop("203.0.113.1", None),
+            Some(parse("198.51.100.2")),
+            "other sources use the default route"
+        );
         assert_eq!(hop("2001:db8:9::1", None), None);
-        assert_eq!(hop("192.0.2.7", Some(both[0].0)), None, "neighbours are neighbours");
+        assert_eq!(hop("192.0.2.7", Some(both[0].0)), None, "on-link destinations need no gateway");
         set(&routes[1..]);
         assert_eq!(hop("203.0.113.1", Some(both[0].0)), Some(parse("198.51.100.2")));
         assert_eq!(hop("2001:db8:9::1", Some(both[1].0)), Some(routes[1].1));

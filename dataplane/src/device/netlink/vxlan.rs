@@ -79,7 +79,7 @@ impl Netlink {
     pub fn add_remote_station(
         &mut self,
         index: u32,
-        station: Option<MacAddr>,
+        mac: Option<MacAddr>,
         host: IpAddr,
     ) -> Result<(), Error> {
         let mut entry = NeighbourMessage::default();
@@ -88,11 +88,11 @@ impl Netlink {
         entry.header.state = NeighbourState::Permanent;
         entry.header.flags = NeighbourFlags::Own;
         entry.attributes = vec![
-            NeighbourAttribute::LinkLayerAddress(station.unwrap_or_default().0.to_vec()),
+            NeighbourAttribute::LinkLayerAddress(mac.unwrap_or_default().0.to_vec()),
             NeighbourAttribute::Destination(NeighbourAddress::from(host)),
         ];
         let request = RouteNetlinkMessage::NewNeighbour(entry);
-        self.change_at("add an FDB entry to", index, request, NLM_F_CREATE | NLM_F_APPEND)
+        self.change_device("add an FDB entry to", index, request, NLM_F_CREATE | NLM_F_APPEND)
     }
 }
 
@@ -103,7 +103,7 @@ mod tests {
     use rustix::io::Errno;
 
     #[test]
-    fn a_device_is_made_and_told_where_stations_are() {
+    fn vxlan_device_is_created_and_gets_fdb_entries() {
         let guard = Guard::new();
         let work = || {
             let mut nl = Netlink::open().unwrap();
@@ -112,9 +112,9 @@ mod tests {
                 nl.add_vxlan(name, vni, local, 4789).unwrap();
                 let link = nl.link(name).unwrap().unwrap();
                 assert_eq!(link.kind.as_deref(), Some("vxlan"));
-                let station = MacAddr([2, 0x42, 10, 200, 1, 3]);
-                for station in [Some(station), None, None] {
-                    nl.add_remote_station(link.index, station, local).unwrap();
+                let mac = MacAddr([2, 0x42, 10, 200, 1, 3]);
+                for mac in [Some(mac), None, None] {
+                    nl.add_remote_station(link.index, mac, local).unwrap();
                 }
                 let again = nl.add_vxlan("y", vni, local, 4789).unwrap_err();
                 assert!(again.is(Errno::EXIST), "{again}");

@@ -40,21 +40,21 @@ impl Program {
     /// [`Error::Occupied`] if the device has another program; [`Error::Attach`];
     /// [`Error::OtherNamespace`]; [`Error::NoDevice`]; [`Error::Refused`].
     pub fn attach(&mut self, mode: Option<Mode>) -> Result<Attached, Error> {
-        let attached = match (self.device.occupant()?, self.pinned_link()?) {
-            (Some(there), Some((program, link))) if there.program == program => {
-                if mode.is_none_or(|mode| mode == there.mode) {
-                    Attached { mode: there.mode, adoption: self.adopt(there, link)? }
+        let attached = match (self.device.attached_program()?, self.pinned_link()?) {
+            (Some(current), Some((program, link))) if current.program == program => {
+                if mode.is_none_or(|mode| mode == current.mode) {
+                    Attached { mode: current.mode, adoption: self.adopt(current, link)? }
                 } else {
                     drop(link);
-                    self.take_off(program)?;
-                    self.attach_anew(mode)?
+                    self.detach_link(program)?;
+                    self.attach_new(mode)?
                 }
             }
-            (Some(there), _) => return Err(self.device.occupied(there)),
+            (Some(current), _) => return Err(self.device.occupied(current)),
             (None, _) => {
                 // A link that is still pinned has lost its device.
                 self.pins.unpin(LINK)?;
-                self.attach_anew(mode)?
+                self.attach_new(mode)?
             }
         };
         // An attached program needs no descriptor. Pins of maps that it does not use are removed.
@@ -71,7 +71,7 @@ impl Program {
     pub fn detach(mut self) -> Result<(), Error> {
         let pinned = self.pinned_link()?.map(|(program, _)| program);
         if let Some(program) = pinned {
-            self.take_off(program)?;
+            self.detach_link(program)?;
         }
         self.pins.remove()
     }
@@ -85,9 +85,9 @@ impl Program {
         self.pins.remove()
     }
 
-    fn take_off(&mut self, program: u32) -> Result<(), Error> {
+    fn detach_link(&mut self, program: u32) -> Result<(), Error> {
         self.pins.unpin(LINK)?;
-        self.device.wait_until_without(program)
+        self.device.wait_until_detached(program)
     }
 
     /// The pinned link, with its program ID.
@@ -122,7 +122,7 @@ impl Program {
         Ok(ours.tag() == theirs.tag() && ours.map_ids()? == theirs.map_ids()?)
     }
 
-    fn attach_anew(&mut self, wanted: Option<Mode>) -> Result<Attached, Error> {
+    fn attach_new(&mut self, wanted: Option<Mode>) -> Result<Attached, Error> {
         let mode = wanted.unwrap_or(Mode::Driver);
         let mut tried = (mode, self.attach_in(mode));
         if wanted.is_none() && tried.1.is_err() {
@@ -131,8 +131,8 @@ impl Program {
         let (mode, outcome) = tried;
         let Err(cause) = outcome else { return Ok(Attached { mode, adoption: Adoption::New }) };
         // Another process may have attached a program first.
-        match self.device.occupant()? {
-            Some(there) => Err(self.device.occupied(there)),
+        match self.device.attached_program()? {
+            Some(current) => Err(self.device.occupied(current)),
             None => Err(Error::Attach { device: self.device.name.clone(), mode, cause }),
         }
     }

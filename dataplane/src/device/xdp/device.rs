@@ -32,7 +32,7 @@ impl Device {
     }
 
     /// The currently attached program.
-    pub(super) fn occupant(&self) -> Result<Option<AttachedProgram>, Error> {
+    pub(super) fn attached_program(&self) -> Result<Option<AttachedProgram>, Error> {
         if Netns::current()?.identity()?.inode != self.netns_inode {
             return Err(Error::OtherNamespace { device: self.name.clone() });
         }
@@ -40,17 +40,17 @@ impl Device {
             Err(error) if error.errno() == Some(Errno::NODEV.raw_os_error()) => {
                 Err(Error::NoDevice(self.index))
             }
-            answer => Ok(answer?),
+            result => Ok(result?),
         }
     }
 
     /// Waits until a program is detached. The kernel releases it some time after its last pin and
     /// descriptor.
-    pub(super) fn wait_until_without(&self, program: u32) -> Result<(), Error> {
+    pub(super) fn wait_until_detached(&self, program: u32) -> Result<(), Error> {
         let deadline = Instant::now() + DETACH_DEADLINE;
         loop {
-            match self.occupant() {
-                Ok(Some(there)) if there.program == program => {}
+            match self.attached_program() {
+                Ok(Some(current)) if current.program == program => {}
                 Ok(_) | Err(Error::NoDevice(_)) => return Ok(()),
                 Err(error) => return Err(error),
             }
@@ -61,10 +61,10 @@ impl Device {
         }
     }
 
-    pub(super) fn occupied(&self, there: AttachedProgram) -> Error {
-        let info = program_info(there.program);
+    pub(super) fn occupied(&self, current: AttachedProgram) -> Error {
+        let info = program_info(current.program);
         let name = info.as_ref().and_then(ProgramInfo::name_as_str).unwrap_or_default().to_owned();
-        Error::Occupied { device: self.name.clone(), program: there.program, name }
+        Error::Occupied { device: self.name.clone(), program: current.program, name }
     }
 
     pub(super) fn refused<E: Into<Cause>>(

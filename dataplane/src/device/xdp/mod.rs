@@ -49,7 +49,7 @@ use crate::bpf::{self, Object};
 /// An object file, and the name of its program.
 type Source = (&'static [u8], &'static str);
 
-static EVERYTHING: Source = (include_bytes_aligned!("../../../xdp/everything.o"), "heddle_all");
+static REDIRECT_ALL: Source = (include_bytes_aligned!("../../../xdp/everything.o"), "heddle_all");
 static RULES: Source = (include_bytes_aligned!("../../../xdp/rules.o"), "heddle_rules");
 
 /// A program's frame counters since it was first attached.
@@ -92,7 +92,7 @@ impl Program {
     /// [`Error::NoDevice`]; [`Error::InUse`]; [`Error::Refused`] if the kernel rejects the program;
     /// [`Error::Pins`].
     pub fn load(pins: &Pins, index: u32) -> Result<Self, Error> {
-        Self::load_object(EVERYTHING, pins, index)
+        Self::load_object(REDIRECT_ALL, pins, index)
     }
 
     /// Loads the program that redirects the frames that match its rules. There are none at first;

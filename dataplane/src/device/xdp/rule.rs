@@ -147,13 +147,13 @@ pub enum BadRules {
 #[derive(Clone, PartialEq, Eq, Default)]
 pub(super) struct Compiled {
     pub(super) kinds: u32,
-    pub(super) stations: BTreeMap<[u8; 8], [u8; 4]>,
+    pub(super) macs: BTreeMap<[u8; 8], [u8; 4]>,
     pub(super) addresses: BTreeMap<[u8; 16], [u8; 12]>,
     pub(super) tunnels: BTreeMap<[u8; 24], [u8; 4]>,
     pub(super) ports: BTreeMap<[u8; 20], [u8; 256]>,
 }
 
-const KIND_STATIONS: u32 = 1;
+const KIND_MACS: u32 = 1;
 const KIND_ADDRESSES: u32 = 2;
 const VLAN_SHIFT: u32 = 16;
 
@@ -165,7 +165,7 @@ const ANY_VNI: u32 = u32::MAX;
 
 const SERVICE_TUNNELS: u32 = 1;
 const SERVICE_PORTS: u32 = 2;
-const SERVICE_SEALED: u32 = 4;
+const SERVICE_ESP: u32 = 4;
 
 /// `struct local`.
 #[derive(Clone, Copy, Default, IntoBytes, Immutable)]
@@ -205,7 +205,7 @@ impl Compiled {
         for rule in rules {
             match *rule {
                 Rule::Station(mac) if mac.is_group() => return Err(BadRules::GroupStation(mac)),
-                Rule::Station(mac) => compiled.add_station(mac),
+                Rule::Station(mac) => compiled.add_mac(mac),
                 Rule::Ports { address, transport, ports } => {
                     local(&mut locals, address).services |= SERVICE_PORTS;
                     compiled.add_ports(address, transport, ports);
@@ -214,7 +214,9 @@ impl Compiled {
                     local(&mut locals, address).services |= SERVICE_TUNNELS;
                     compiled.add_tunnel(address, port, vni);
                 }
-                Rule::Esp { address, spis } => local(&mut locals, address).seal(address, spis)?,
+                Rule::Esp { address, spis } => {
+                    local(&mut locals, address).add_esp(address, spis)?
+                }
                 Rule::Vlan(vid) => compiled.kinds = u32::from(vid.number()) << VLAN_SHIFT,
             }
         }
@@ -224,21 +226,21 @@ impl Compiled {
     }
 
     fn finish(mut self) -> Result<Self, BadRules> {
-        within("stations", self.stations.len(), MAX_MACS)?;
-        within("addresses", self.addresses.len(), MAX_ADDRESSES)?;
+        check_limit("stations", self.macs.len(), MAX_MACS)?;
+        check_limit("addresses", self.addresses.len(), MAX_ADDRESSES)?;
         let tunnels = self.tunnels.keys().filter(|key| key[16..20] != ANY_VNI.to_be_bytes());
-        within("VXLAN tunnels", tunnels.count(), MAX_TUNNELS)?;
-        within("blocks of ports", self.ports.len(), MAX_BLOCKS)?;
+        check_limit("VXLAN tunnels", tunnels.count(), MAX_TUNNELS)?;
+        check_limit("blocks of ports", self.ports.len(), MAX_BLOCKS)?;
         let kind = |kind, used: bool| if used { kind } else { 0 };
-        self.kinds |= kind(KIND_STATIONS, !self.stations.is_empty())
+        self.kinds |= kind(KIND_MACS, !self.macs.is_empty())
             | kind(KIND_ADDRESSES, !self.addresses.is_empty());
         Ok(self)
     }
 
-    fn add_station(&mut self, mac: MacAddr) {
+    fn add_mac(&mut self, mac: MacAddr) {
         let mut key = [0; 8];
         key[..6].copy_from_slice(&mac.0);
-        self.stations.insert(key, PRESENT);
+        self.macs.insert(key, PRESENT);
     }
 
     fn add_tunnel(&mut self, address: IpAddr, port: u16, vni: Vni) {
@@ -268,12 +270,12 @@ impl Compiled {
 }
 
 impl Local {
-    fn seal(&mut self, address: IpAddr, spis: SpiPrefix) -> Result<(), BadRules> {
+    fn add_esp(&mut self, address: IpAddr, spis: SpiPrefix) -> Result<(), BadRules> {
         let (mask, value) = (U32::new(spis.mask()), U32::new(spis.value));
-        if self.services & SERVICE_SEALED != 0 && (self.spi_mask, self.spi_value) != (mask, value) {
+        if self.services & SERVICE_ESP != 0 && (self.spi_mask, self.spi_value) != (mask, value) {
             return Err(BadRules::TwoPrefixes(address));
         }
-        self.services |= SERVICE_SEALED;
+        self.services |= SERVICE_ESP;
         (self.spi_mask, self.spi_value) = (mask, value);
         Ok(())
     }
@@ -292,7 +294,7 @@ fn local(locals: &mut BTreeMap<[u8; 16], Local>, address: IpAddr) -> &mut Local 
     locals.entry(mapped(address)).or_default()
 }
 
-fn within(what: &'static str, count: usize, most: usize) -> Result<(), BadRules> {
+fn check_limit(what: &'static str, count: usize, most: usize) -> Result<(), BadRules> {
     if count > most { Err(BadRules::TooMany { what, count, most }) } else { Ok(()) }
 }
 
@@ -316,10 +318,10 @@ impl fmt::Display for SpiPrefix {
 mod tests {
     use super::*;
 
-    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+    const LOCAL_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
     #[test]
-    fn numbers_have_their_range() {
+    fn port_ranges_and_spi_prefixes_are_validated() {
         assert!(PortRange::new(0, 1).is_none() && PortRange::new(2, 1).is_none());
         assert_eq!(PortRange::new(1, 65535).unwrap().to_string(), "1-65535");
         assert!(SpiPrefix::new(0, 0).is_none() && SpiPrefix::new(0, 33).is_none());
@@ -329,9 +331,9 @@ mod tests {
     }
 
     #[test]
-    fn a_range_of_ports_is_bits_in_blocks() {
+    fn port_range_compiles_to_bitmap_blocks() {
         let ports = PortRange::new(2047, 4096).unwrap();
-        let rule = Rule::Ports { address: HERE, transport: Transport::Udp, ports };
+        let rule = Rule::Ports { address: LOCAL_ADDRESS, transport: Transport::Udp, ports };
         let compiled = Compiled::new([&rule]).unwrap();
         assert_eq!(compiled.kinds, KIND_ADDRESSES);
         let blocks: Vec<_> = compiled.ports.iter().collect();
@@ -343,13 +345,13 @@ mod tests {
     }
 
     #[test]
-    fn services_of_an_address_are_one_entry() {
+    fn vxlan_and_esp_rules_share_one_address_entry() {
         let spis = SpiPrefix::new(0xd000_0000, 4).unwrap();
         let vni = Vni::new(0x0a_0b_0c).unwrap();
         let rules = [
-            Rule::Vxlan { address: HERE, port: 4789, vni },
-            Rule::Esp { address: HERE, spis },
-            Rule::Esp { address: HERE, spis },
+            Rule::Vxlan { address: LOCAL_ADDRESS, port: 4789, vni },
+            Rule::Esp { address: LOCAL_ADDRESS, spis },
+            Rule::Esp { address: LOCAL_ADDRESS, spis },
         ];
         let compiled = Compiled::new(&rules).unwrap();
         let local = compiled.addresses.values().next().unwrap();
@@ -360,12 +362,13 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_is_named() {
+    fn invalid_and_excess_rules_are_rejected() {
         let group = Compiled::new([&Rule::Station(MacAddr::BROADCAST)]).err();
         assert_eq!(group, Some(BadRules::GroupStation(MacAddr::BROADCAST)));
-        let esp = |value| Rule::Esp { address: HERE, spis: SpiPrefix::new(value, 4).unwrap() };
+        let esp =
+            |value| Rule::Esp { address: LOCAL_ADDRESS, spis: SpiPrefix::new(value, 4).unwrap() };
         let two = Compiled::new([&esp(0xd000_0000), &esp(0xe000_0000)]).err();
-        assert_eq!(two, Some(BadRules::TwoPrefixes(HERE)));
+        assert_eq!(two, Some(BadRules::TwoPrefixes(LOCAL_ADDRESS)));
         let many: Vec<_> = (0..4097).map(|n| Rule::Station(MacAddr::from_u64(n))).collect();
         let error = Compiled::new(&many).err().unwrap();
         assert_eq!(error, BadRules::TooMany { what: "stations", count: 4097, most: 4096 });

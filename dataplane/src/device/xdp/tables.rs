@@ -11,7 +11,7 @@ use crate::bpf::Object;
 /// The maps that hold the rules.
 pub(super) struct Tables {
     kinds: Array<MapData, u32>,
-    stations: Table<8, 4>,
+    macs: Table<8, 4>,
     addresses: Table<16, 12>,
     tunnels: Table<24, 4>,
     ports: Table<20, 256>,
@@ -22,7 +22,7 @@ impl Tables {
     pub(super) fn take(object: &mut Object) -> Result<Self, Cause> {
         Ok(Self {
             kinds: take_map(object, "kinds")?,
-            stations: Table::take(object, "stations")?,
+            macs: Table::take(object, "stations")?,
             addresses: Table::take(object, "addresses")?,
             tunnels: Table::take(object, "tunnels")?,
             ports: Table::take(object, "ports")?,
@@ -33,15 +33,15 @@ impl Tables {
     /// frames that match both rule sets are always redirected; the maps have twice the capacity for
     /// that. Addresses are added last and removed first, since the other lookups depend on them.
     pub(super) fn set(&mut self, wanted: &Compiled) -> Result<(), Cause> {
-        self.stations.add(&wanted.stations)?;
+        self.macs.add(&wanted.macs)?;
         self.tunnels.add(&wanted.tunnels)?;
         self.ports.add(&wanted.ports)?;
         self.addresses.add(&wanted.addresses)?;
         self.kinds.set(0, wanted.kinds, 0)?;
-        self.addresses.keep(&wanted.addresses)?;
-        self.ports.keep(&wanted.ports)?;
-        self.tunnels.keep(&wanted.tunnels)?;
-        self.stations.keep(&wanted.stations)
+        self.addresses.retain(&wanted.addresses)?;
+        self.ports.retain(&wanted.ports)?;
+        self.tunnels.retain(&wanted.tunnels)?;
+        self.macs.retain(&wanted.macs)
     }
 }
 
@@ -68,7 +68,7 @@ impl<const K: usize, const V: usize> Table<K, V> {
         Ok(())
     }
 
-    fn keep(&mut self, wanted: &BTreeMap<[u8; K], [u8; V]>) -> Result<(), Cause> {
+    fn retain(&mut self, wanted: &BTreeMap<[u8; K], [u8; V]>) -> Result<(), Cause> {
         let old: Vec<_> = self.entries.keys().filter(|key| !wanted.contains_key(*key)).collect();
         for key in old.into_iter().copied().collect::<Vec<_>>() {
             self.map.remove(&key)?;

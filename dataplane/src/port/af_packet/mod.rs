@@ -40,19 +40,19 @@ const DROP_POLL_FRAMES: usize = 64;
 pub struct Queue {
     port: PortId,
     socket: Socket,
-    landings: ReceiveBuffers,
+    buffers: ReceiveBuffers,
     /// Frames received since the kernel's drop counter was last read.
-    unaudited: usize,
-    link: Link,
+    since_drop_poll: usize,
+    link: LinkState,
     capabilities: Capabilities,
 }
 
 /// The device's state, as socket errors report it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Link {
+enum LinkState {
     Up,
     /// The device went down or was deleted; earlier frames may still be queued.
-    Falling,
+    Draining,
     /// The queue is drained; the next frame shows that the device is up again.
     Down,
 }
@@ -60,8 +60,8 @@ enum Link {
 impl Queue {
     /// A port on one socket from [`socket::open`].
     pub fn new(port: PortId, socket: Socket) -> Self {
-        let (landings, capabilities) = (ReceiveBuffers::new(), uso::capabilities());
-        Self { port, socket, landings, unaudited: 0, link: Link::Up, capabilities }
+        let (buffers, capabilities) = (ReceiveBuffers::new(), uso::capabilities());
+        Self { port, socket, buffers, since_drop_poll: 0, link: LinkState::Up, capabilities }
     }
 
     /// Receives up to `limit` frames, and counts those that are dropped.
@@ -69,28 +69,28 @@ impl Queue {
         &mut self,
         pool: &mut Pool,
         batch: &mut Vec<Packet>,
-        most: usize,
+        limit: usize,
         counters: &PortCounters,
     ) -> Result<Taken, Errno> {
-        let Self { port, socket, landings, .. } = self;
+        let Self { port, socket, buffers, .. } = self;
         let lost = |reason| counters.count_lost(reason, 1);
-        let taken = landings.take(socket.as_fd(), *port, most, pool, batch, lost)?;
-        self.unaudited += taken.frames;
-        if self.link == Link::Down {
-            self.link = Link::Up;
+        let taken = buffers.take(socket.as_fd(), *port, limit, pool, batch, lost)?;
+        self.since_drop_poll += taken.frames;
+        if self.link == LinkState::Down {
+            self.link = LinkState::Up;
         }
         Ok(taken)
     }
 
     /// Counts the frames that the kernel has dropped since the last call.
-    fn audit(&mut self, counters: &PortCounters) {
+    fn poll_drops(&mut self, counters: &PortCounters) {
         let lost = system::take_drops(self.socket.as_fd()).unwrap_or(0);
         counters.count_lost(drops::QUEUE_FULL, u64::from(lost));
-        self.unaudited = 0;
+        self.since_drop_poll = 0;
     }
 
     /// Interprets a read error.
-    fn intake_after(&mut self, error: Errno, counters: &PortCounters) -> ReceiveStatus {
+    fn status_after(&mut self, error: Errno, counters: &PortCounters) -> ReceiveStatus {
         match error {
             Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,
             // The kernel dropped a frame whose GSO type a virtio-net header cannot describe.
@@ -100,13 +100,13 @@ impl Queue {
             }
             // Reported once, ahead of the frames that are still queued.
             Errno::NETDOWN => {
-                self.link = Link::Falling;
+                self.link = LinkState::Draining;
                 ReceiveStatus::More
             }
-            _ if self.link == Link::Up => ReceiveStatus::Empty,
+            _ if self.link == LinkState::Up => ReceiveStatus::Empty,
             // A deleted device goes down first, and the socket does not report the deletion.
             _ => {
-                self.link = Link::Down;
+                self.link = LinkState::Down;
                 if self.socket.is_there() { ReceiveStatus::Empty } else { ReceiveStatus::Gone }
             }
         }
@@ -122,23 +122,23 @@ impl Port for Queue {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        let frames = self.landings.take_surplus(budget, batch);
-        let (mut sum, mut intake) = (Taken { frames, bytes: 0 }, ReceiveStatus::More);
+        let frames = self.buffers.take_surplus(budget, batch);
+        let (mut sum, mut status) = (Taken { frames, bytes: 0 }, ReceiveStatus::More);
         while sum.frames < budget && sum.bytes < BATCH_BYTES {
             match self.take(pool, batch, budget - sum.frames, counters) {
                 Ok(Taken { frames, bytes }) => {
                     sum = Taken { frames: sum.frames + frames, bytes: sum.bytes + bytes };
                 }
                 Err(error) => {
-                    intake = self.intake_after(error, counters);
+                    status = self.status_after(error, counters);
                     break;
                 }
             }
         }
-        if self.unaudited >= DROP_POLL_FRAMES {
-            self.audit(counters);
+        if self.since_drop_poll >= DROP_POLL_FRAMES {
+            self.poll_drops(counters);
         }
-        intake
+        status
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -149,7 +149,7 @@ impl Port for Queue {
         coalesce::transmit(pool, packets, |messages| {
             let sent = system::send(socket.as_fd(), messages);
             if matches!(sent, Err(Errno::NETDOWN | Errno::NXIO)) {
-                *link = Link::Falling;
+                *link = LinkState::Draining;
             }
             sent
         })
@@ -168,12 +168,12 @@ impl Port for Queue {
     }
 
     fn leftover(&mut self, _: &mut Pool, batch: &mut Vec<Packet>, budget: usize, _: &PortCounters) {
-        self.landings.take_surplus(budget, batch);
+        self.buffers.take_surplus(budget, batch);
     }
 
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
         let mut surplus = Vec::new();
-        self.landings.take_surplus(usize::MAX, &mut surplus);
+        self.buffers.take_surplus(usize::MAX, &mut surplus);
         frames.extend(surplus.into_iter().map(Packet::into_frame));
     }
 }

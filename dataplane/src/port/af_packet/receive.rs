@@ -30,7 +30,7 @@ thread_local! {
 #[derive(Debug)]
 pub(super) struct ReceiveBuffers {
     /// Empty between calls.
-    waiting: Vec<ScatterBuffer>,
+    pending: Vec<ScatterBuffer>,
     /// The number of frames to request next.
     depth: usize,
     /// The packets beyond a budget, which splitting BIG TCP packets can cause.
@@ -49,13 +49,13 @@ pub(super) struct Taken {
 impl ReceiveBuffers {
     pub(super) fn new() -> Self {
         let surplus = VecDeque::with_capacity(MESSAGES * big_tcp::MAX_PARTS);
-        Self { waiting: Vec::with_capacity(MESSAGES), depth: 1, surplus }
+        Self { pending: Vec::with_capacity(MESSAGES), depth: 1, surplus }
     }
 
     /// Appends up to `limit` packets that exceeded an earlier call's budget, and returns their
     /// number.
-    pub(super) fn take_surplus(&mut self, most: usize, batch: &mut Vec<Packet>) -> usize {
-        let count = self.surplus.len().min(most);
+    pub(super) fn take_surplus(&mut self, limit: usize, batch: &mut Vec<Packet>) -> usize {
+        let count = self.surplus.len().min(limit);
         batch.extend(self.surplus.drain(..count));
         count
     }
@@ -68,13 +68,13 @@ impl ReceiveBuffers {
         &mut self,
         socket: BorrowedFd<'_>,
         port: PortId,
-        most: usize,
+        limit: usize,
         pool: &mut Pool,
         batch: &mut Vec<Packet>,
         mut lost: impl FnMut(Reason),
     ) -> Result<Taken, Errno> {
-        let wanted = self.depth.min(most);
-        self.waiting.extend((0..wanted).map_while(|_| ScatterBuffer::new(pool, port)));
+        let wanted = self.depth.min(limit);
+        self.pending.extend((0..wanted).map_while(|_| ScatterBuffer::new(pool, port)));
         let mut received = [Received::default(); MESSAGES];
         let (mut packets, mut bytes) = (0, 0);
         let result = BIG.with_borrow_mut(|big| {
@@ -82,7 +82,7 @@ impl ReceiveBuffers {
             let mut add = |packet: Result<Packet, Reason>| match packet {
                 Ok(packet) => {
                     (packets, bytes) = (packets + 1, bytes + packet.len());
-                    if packets <= most {
+                    if packets <= limit {
                         batch.push(packet)
                     } else {
                         self.surplus.push_back(packet)
@@ -91,19 +91,19 @@ impl ReceiveBuffers {
                 Err(reason) => lost(reason),
             };
             let messages = received.iter().zip(big.chunks_mut(big_tcp::MAX_LEN));
-            for (mut landing, (received, big)) in self.waiting.drain(..count).zip(messages) {
-                let Some(frame) = landing.complete_big(received.len, big) else {
-                    add(landing
-                        .settle(received.len, pool)
+            for (mut buffer, (received, big)) in self.pending.drain(..count).zip(messages) {
+                let Some((frame, offload)) = buffer.complete_big(received.len, big) else {
+                    add(buffer
+                        .into_packet(received.len, pool)
                         .and_then(|one| tag(one, received, pool)));
                     continue;
                 };
-                landing.abandon(pool);
-                split(frame, (port, received), pool, &mut add);
+                buffer.free(pool);
+                split(frame, offload, port, received, pool, &mut add);
             }
             Ok(count)
         });
-        self.waiting.drain(..).for_each(|landing| landing.abandon(pool));
+        self.pending.drain(..).for_each(|buffer| buffer.free(pool));
         self.depth = depth_after(wanted, Taken { frames: result.unwrap_or(0), bytes });
         result.map(|frames| Taken { frames: frames.max(packets), bytes })
     }
@@ -114,16 +114,16 @@ impl ReceiveBuffers {
         big: &mut [u8],
         received: &mut [Received; MESSAGES],
     ) -> Result<usize, Errno> {
-        if self.waiting.is_empty() {
+        if self.pending.is_empty() {
             return Err(Errno::NOBUFS);
         }
-        let count = self.waiting.len();
+        let count = self.pending.len();
         let mut vectors: [[IoSliceMut<'_>; 3]; MESSAGES] =
             array::from_fn(|_| array::from_fn(|_| IoSliceMut::new(&mut [])));
-        let buffers = self.waiting.iter_mut().zip(big.chunks_mut(big_tcp::MAX_LEN));
-        for (vectors, (landing, big)) in vectors.iter_mut().zip(buffers) {
-            let rest = IoSliceMut::new(&mut big[landing.capacity()..]);
-            let [small, run] = landing.vectors();
+        let buffers = self.pending.iter_mut().zip(big.chunks_mut(big_tcp::MAX_LEN));
+        for (vectors, (buffer, big)) in vectors.iter_mut().zip(buffers) {
+            let rest = IoSliceMut::new(&mut big[buffer.capacity()..]);
+            let [small, run] = buffer.vectors();
             *vectors = [small, run, rest];
         }
         system::receive(socket, &mut vectors[..count], received)
@@ -133,8 +133,10 @@ impl ReceiveBuffers {
 /// Splits a BIG TCP packet, and passes the parts to `add`.
 #[cold]
 fn split(
-    (frame, offload): (&[u8], Offload),
-    (port, received): (PortId, &Received),
+    frame: &[u8],
+    offload: Offload,
+    port: PortId,
+    received: &Received,
     pool: &mut Pool,
     mut add: impl FnMut(Result<Packet, Reason>),
 ) {

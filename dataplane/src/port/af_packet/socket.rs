@@ -152,7 +152,7 @@ fn bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     let fd = rustix::net::socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)
         .map_err(failed("socket"))?;
     let socket = Socket { fd: Arc::new(fd), frames: options.frames };
-    describe_frames(&socket).map_err(failed("PACKET_VNET_HDR"))?;
+    enable_metadata(&socket).map_err(failed("PACKET_VNET_HDR"))?;
     system::set_packet_option(&socket, libc::PACKET_IGNORE_OUTGOING, 1)
         .map_err(failed("PACKET_IGNORE_OUTGOING"))?;
     // The kernel doubles the requested size, for its overhead.
@@ -166,7 +166,7 @@ fn bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
 }
 
 /// Enables virtio-net headers in both directions, and VLAN tags in control messages.
-fn describe_frames(socket: &Socket) -> Result<(), Errno> {
+fn enable_metadata(socket: &Socket) -> Result<(), Errno> {
     const _: () = assert!(HEADER_LEN == 10, "what PACKET_VNET_HDR stands for");
     system::set_packet_option(socket, libc::PACKET_VNET_HDR, 1)?;
     system::set_packet_option(socket, libc::PACKET_AUXDATA, 1)

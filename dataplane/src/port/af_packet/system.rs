@@ -9,7 +9,7 @@ use libc::sockaddr_ll;
 use rustix::io::Errno;
 
 use crate::port::coalesce;
-use crate::sockopt::{NO_MESSAGE, get, last_error, length_of, outcome, set};
+use crate::sockopt::{EMPTY_MMSGHDR, check_result, get, last_error, length_of, set};
 use crate::wire::ethernet;
 use crate::wire::vlan::Tag;
 
@@ -38,7 +38,7 @@ pub(super) fn receive(
     received: &mut [Received; MESSAGES],
 ) -> Result<usize, Errno> {
     let mut controls = [const { Control::EMPTY }; MESSAGES];
-    let mut messages = [const { NO_MESSAGE }; MESSAGES];
+    let mut messages = [const { EMPTY_MMSGHDR }; MESSAGES];
     let wanted = vectors.len().min(MESSAGES);
     for ((message, vectors), control) in messages.iter_mut().zip(vectors).zip(&mut controls) {
         message.msg_hdr.msg_iov = vectors.as_mut_ptr().cast();
@@ -68,7 +68,7 @@ pub(super) fn receive(
 /// The kernel's error, if the first message fails.
 #[inline]
 pub(super) fn send(socket: BorrowedFd<'_>, slices: &[&[IoSlice<'_>]]) -> Result<usize, Errno> {
-    let mut messages = [const { NO_MESSAGE }; MESSAGES];
+    let mut messages = [const { EMPTY_MMSGHDR }; MESSAGES];
     let wanted = slices.len().min(MESSAGES);
     for (message, slices) in messages.iter_mut().zip(slices) {
         // The kernel only reads these buffers.
@@ -113,12 +113,12 @@ impl Control {
     #[inline(always)]
     fn tag(&self) -> Option<Tag> {
         let libc::tpacket_auxdata { tp_status, tp_vlan_tci, tp_vlan_tpid, .. } = self.data;
-        let ours = self.level == libc::SOL_PACKET && self.kind == libc::PACKET_AUXDATA;
-        if !ours || tp_status & libc::TP_STATUS_VLAN_VALID == 0 {
+        let is_auxdata = self.level == libc::SOL_PACKET && self.kind == libc::PACKET_AUXDATA;
+        if !is_auxdata || tp_status & libc::TP_STATUS_VLAN_VALID == 0 {
             return None;
         }
-        let known = tp_status & libc::TP_STATUS_VLAN_TPID_VALID != 0;
-        let protocol = if known { tp_vlan_tpid } else { ethernet::VLAN };
+        let has_tpid = tp_status & libc::TP_STATUS_VLAN_TPID_VALID != 0;
+        let protocol = if has_tpid { tp_vlan_tpid } else { ethernet::VLAN };
         Some(Tag { protocol, control: tp_vlan_tci })
     }
 }
@@ -172,7 +172,7 @@ pub(super) fn bind(socket: impl AsFd, index: u32) -> Result<(), Errno> {
     address.sll_ifindex = index.cast_signed();
     let (fd, len) = (socket.as_fd().as_raw_fd(), length_of(&address));
     // SAFETY: the kernel reads `len` bytes of the address, which outlives the call.
-    outcome(unsafe { libc::bind(fd, (&raw const address).cast(), len) })
+    check_result(unsafe { libc::bind(fd, (&raw const address).cast(), len) })
 }
 
 /// The index of the device that the socket is bound to; -1 once that is gone.
@@ -180,7 +180,7 @@ pub(super) fn device_of(socket: impl AsFd) -> Result<i32, Errno> {
     let mut address = no_address();
     let (fd, mut len) = (socket.as_fd().as_raw_fd(), length_of(&address));
     // SAFETY: the kernel writes at most `len` bytes of the address; both outlive the call.
-    outcome(unsafe { libc::getsockname(fd, (&raw mut address).cast(), &raw mut len) })?;
+    check_result(unsafe { libc::getsockname(fd, (&raw mut address).cast(), &raw mut len) })?;
     Ok(address.sll_ifindex)
 }
 

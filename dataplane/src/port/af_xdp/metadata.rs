@@ -39,10 +39,10 @@ mod tests {
     use crate::offload::Offload;
 
     #[test]
-    fn a_request_lies_in_front_of_the_frame() {
+    fn checksum_request_is_written_into_the_headroom() {
         let mut pool = Arena::create(Geometry { owners: 1, small: 1, runs: 1 }).unwrap().remove(0);
         let mut packet = Packet::holding(&mut pool, PortId(0), &[7; 67]).unwrap();
-        assert!(!request(&mut packet, 67), "nothing is owed");
+        assert!(!request(&mut packet, 67), "the checksum is not partial");
         packet.offload = Offload {
             checksum: Checksum::Partial,
             csum_start: 34,

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::net::sockopt;
 
-use super::socket::Ends;
+use super::socket::SocketPair;
 use crate::counters::Counter;
 
 /// An AF_XDP socket's statistics, beyond the port's counters.
@@ -43,20 +43,20 @@ pub struct Meter {
 #[derive(Debug)]
 enum Source {
     /// The lock is held during a query, so that a reader cannot keep the socket open.
-    Open(Arc<Ends>),
+    Open(Arc<SocketPair>),
     Closed(Statistics),
 }
 
 impl Meter {
-    pub(super) fn new(ends: Arc<Ends>) -> Self {
-        let source = Mutex::new(Source::Open(ends));
+    pub(super) fn new(sockets: Arc<SocketPair>) -> Self {
+        let source = Mutex::new(Source::Open(sockets));
         Self { source, foreign: Counter::default(), quarantined: Counter::default() }
     }
 
     /// The current statistics. While the port is open, this queries the kernel.
     pub fn read(&self) -> Statistics {
         let kernel = match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {
-            Source::Open(ends) => ask(ends),
+            Source::Open(sockets) => query_statistics(sockets),
             Source::Closed(last) => *last,
         };
         let (foreign, quarantined) = (self.foreign.read(), self.quarantined.read());
@@ -71,7 +71,7 @@ impl Meter {
     /// A duplicate of the receive socket, while the port is open.
     pub fn socket(&self) -> Option<OwnedFd> {
         match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {
-            Source::Open(ends) => ends.receive.try_clone().ok(),
+            Source::Open(sockets) => sockets.receive.try_clone().ok(),
             Source::Closed(_) => None,
         }
     }
@@ -79,23 +79,25 @@ impl Meter {
     /// Saves the final statistics, and releases the sockets.
     pub(super) fn close(&self) {
         let mut source = self.source.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Source::Open(ends) = &*source {
-            *source = Source::Closed(ask(ends));
+        if let Source::Open(sockets) = &*source {
+            *source = Source::Closed(query_statistics(sockets));
         }
     }
 }
 
 /// The kernel's statistics of both sockets.
-fn ask(ends: &Ends) -> Statistics {
-    let sent = sockopt::xdp_statistics(&ends.send);
+fn query_statistics(sockets: &SocketPair) -> Statistics {
+    let sent = sockopt::xdp_statistics(&sockets.send);
     let tx_invalid = sent.map_or(0, |sent| sent.tx_invalid_descs);
-    Statistics { tx_invalid, ..ask_receiver(ends) }
+    Statistics { tx_invalid, ..receive_statistics(sockets) }
 }
 
 /// The kernel's statistics of the receive socket.
-pub(super) fn ask_receiver(ends: &Ends) -> Statistics {
+pub(super) fn receive_statistics(sockets: &SocketPair) -> Statistics {
     // This cannot fail on a bound socket.
-    let Ok(kernel) = sockopt::xdp_statistics(&ends.receive) else { return Statistics::default() };
+    let Ok(kernel) = sockopt::xdp_statistics(&sockets.receive) else {
+        return Statistics::default();
+    };
     Statistics {
         rx_dropped: kernel.rx_dropped,
         rx_ring_full: kernel.rx_ring_full.unwrap_or(0),

@@ -39,13 +39,13 @@ use crate::time::Nanos;
 
 pub use claim::{Claim, ClaimError, Driven};
 pub use meter::{Meter, Statistics};
-use receive::Chain;
-use socket::{Ends, Memory, Sizes, Socket};
-use transmit::KICKS;
+use receive::Reassembly;
+use socket::{Memory, Sizes, Socket, SocketPair};
+use transmit::MAX_KICKS;
 pub use umem::{Layout, Umem};
 
 /// Slots of the transmit and the completion ring: two batches, or one of jumbo frames.
-const TRANSMIT: u32 = 1024;
+const TX_RING_SIZE: u32 = 1024;
 
 /// The minimum number of frames between two reads of the kernel's drop counter, as for packet
 /// sockets.
@@ -181,16 +181,16 @@ pub struct AfXdp {
     /// The number of frames that are lent for receiving.
     filled: u32,
     /// Transmitted packets that have not completed.
-    unfinished: u32,
+    in_flight: u32,
     /// A multi-buffer frame that is being reassembled.
-    chain: Option<Chain>,
+    reassembly: Option<Reassembly>,
     /// Frames received since the kernel's drop counter was last read.
-    unaudited: usize,
+    since_drop_poll: usize,
     /// The value of that counter at the last read.
     lost: u64,
     meter: Arc<Meter>,
     /// Whether another process has the rings and their frames.
-    is_lent: bool,
+    is_handed_off: bool,
 }
 
 impl AfXdp {
@@ -207,7 +207,7 @@ impl AfXdp {
     pub fn open(umem: &Umem, settings: Settings) -> Result<Self, Error> {
         let memory = Memory::Shared(umem.anchor());
         let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
-        Ok(Self::over(socket, umem.layout(), Arc::clone(umem.ledger()), settings))
+        Ok(Self::from_socket(socket, umem.layout(), Arc::clone(umem.ledger()), settings))
     }
 
     /// Opens ports on a device's queues with their own UMEM registration: in zero-copy mode if the
@@ -237,10 +237,10 @@ impl AfXdp {
         settings: Settings,
         binding: Binding,
     ) -> Result<Self, Error> {
-        let layout = Layout { pieces: binding.multi_buffer, ..Layout::NATIVE };
+        let layout = Layout { multi_buffer: binding.multi_buffer, ..Layout::NATIVE };
         let memory = Memory::Own(layout.registration(ledger), binding.flags());
         let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
-        Ok(Self::over(socket, layout, Arc::clone(ledger), settings))
+        Ok(Self::from_socket(socket, layout, Arc::clone(ledger), settings))
     }
 
     /// A port on another queue of the same device, with this one's registration and binding. Call
@@ -251,7 +251,7 @@ impl AfXdp {
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
         let memory = Memory::Shared(self.socket());
         let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
-        Ok(Self::over(socket, self.layout, Arc::clone(&self.ledger), settings))
+        Ok(Self::from_socket(socket, self.layout, Arc::clone(&self.ledger), settings))
     }
 
     /// Whether the driver accepts a zero-copy socket on a queue: for kernels before 6.3, which do
@@ -273,17 +273,17 @@ impl AfXdp {
         parameters: &[u64],
     ) -> Result<Self, Error> {
         let failed = |source| Error { queue: settings.queue, step: "taking over", source };
-        let ends = <[OwnedFd; 2]>::try_from(files).ok().zip(parameters.try_into().ok());
+        let sockets = <[OwnedFd; 2]>::try_from(files).ok().zip(parameters.try_into().ok());
         let ([receive, send], [borrower, frames, slots, sent, layout]): (_, [u64; 5]) =
-            ends.ok_or(failed(Errno::INVAL))?;
+            sockets.ok_or(failed(Errno::INVAL))?;
         let number = |word| u32::try_from(word).map_err(|_| failed(Errno::INVAL));
         let settings = Settings { frames: number(frames)?, ..settings };
         let sizes = Sizes { receive: number(slots)?, transmit: number(sent)? };
-        let socket = Socket::take_over(Ends { receive, send }, sizes).map_err(failed)?;
-        let lost = meter::ask_receiver(&socket.ends).lost();
-        let this = Self::over(socket, Layout::from(layout), Arc::clone(ledger), settings);
+        let socket = Socket::take_over(SocketPair { receive, send }, sizes).map_err(failed)?;
+        let lost = meter::receive_statistics(&socket.sockets).lost();
+        let this = Self::from_socket(socket, Layout::from(layout), Arc::clone(ledger), settings);
         let borrower = ledger.borrower_again(borrower);
-        Ok(Self { borrower, sizes, lost, is_lent: true, ..this })
+        Ok(Self { borrower, sizes, lost, is_handed_off: true, ..this })
     }
 
     /// Reclaims the frames of another process's queues, given their [parameters](Port::parameters),
@@ -309,8 +309,13 @@ impl AfXdp {
         ledger.reclaim_all(&mut borrower, Purpose::Transmit, &mut give);
     }
 
-    fn over(socket: Socket, layout: Layout, ledger: Arc<Ledger>, settings: Settings) -> Self {
-        let meter = Arc::new(Meter::new(Arc::clone(&socket.ends)));
+    fn from_socket(
+        socket: Socket,
+        layout: Layout,
+        ledger: Arc<Ledger>,
+        settings: Settings,
+    ) -> Self {
+        let meter = Arc::new(Meter::new(Arc::clone(&socket.sockets)));
         Self {
             port: settings.port,
             socket,
@@ -321,12 +326,12 @@ impl AfXdp {
             sizes: Sizes::of(settings),
             depth: settings.frames.clamp(1, MAX_FILL_FRAMES),
             filled: 0,
-            unfinished: 0,
-            chain: None,
-            unaudited: 0,
+            in_flight: 0,
+            reassembly: None,
+            since_drop_poll: 0,
             lost: 0,
             meter,
-            is_lent: false,
+            is_handed_off: false,
         }
     }
 
@@ -337,7 +342,7 @@ impl AfXdp {
 
     /// The socket, for the map of the device's XDP program.
     pub fn socket(&self) -> BorrowedFd<'_> {
-        self.socket.ends.receive.as_fd()
+        self.socket.sockets.receive.as_fd()
     }
 
     /// The copy mode.
@@ -347,7 +352,7 @@ impl AfXdp {
 
     /// The bind options.
     pub fn binding(&self) -> Binding {
-        Binding { mode: self.mode(), multi_buffer: self.layout.pieces }
+        Binding { mode: self.mode(), multi_buffer: self.layout.multi_buffer }
     }
 
     /// The target number of frames on the fill ring.
@@ -361,11 +366,11 @@ impl AfXdp {
     }
 
     /// Counts the frames that the kernel has dropped since the last call.
-    fn audit(&mut self, counters: &PortCounters) {
-        let lost = meter::ask_receiver(&self.socket.ends).lost();
+    fn poll_drops(&mut self, counters: &PortCounters) {
+        let lost = meter::receive_statistics(&self.socket.sockets).lost();
         let new = lost.saturating_sub(self.lost);
         counters.count_lost(drops::QUEUE_FULL, new);
-        (self.lost, self.unaudited) = (self.lost.max(lost), 0);
+        (self.lost, self.since_drop_poll) = (self.lost.max(lost), 0);
     }
 
     /// Transmits pending descriptors and reclaims completions, for at most [`CLOSE_TIMEOUT`].
@@ -374,8 +379,8 @@ impl AfXdp {
         let mut give = |frame| frames.push(frame);
         loop {
             self.kick(&mut 1, &mut give);
-            self.reap(&mut give);
-            if self.unfinished == 0 || Instant::now() > deadline {
+            self.reclaim_completed(&mut give);
+            if self.in_flight == 0 || Instant::now() > deadline {
                 return;
             }
             std::thread::yield_now();
@@ -392,22 +397,22 @@ impl Port for AfXdp {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        self.reap(&mut |frame| pool.give(frame));
+        self.reclaim_completed(&mut |frame| pool.give(frame));
         let before = batch.len();
         let any = self.take(pool, batch, budget, counters);
         self.refill(pool);
-        self.unaudited += batch.len() - before;
-        if self.unaudited >= DROP_POLL_FRAMES {
-            self.audit(counters);
+        self.since_drop_poll += batch.len() - before;
+        if self.since_drop_poll >= DROP_POLL_FRAMES {
+            self.poll_drops(counters);
         }
         // A zero-copy queue without frames receives nothing, not even for the host, and never
         // becomes readable: it is polled until the pool has frames again.
         let is_starved = self.socket.zero_copy && self.filled == 0;
-        if any || is_starved { ReceiveStatus::More } else { self.look() }
+        if any || is_starved { ReceiveStatus::More } else { self.poll_status() }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
-        self.reap(&mut |frame| pool.give(frame));
+        self.reclaim_completed(&mut |frame| pool.give(frame));
         self.send(pool, packets)
     }
 
@@ -428,12 +433,12 @@ impl Port for AfXdp {
         _budget: usize,
         counters: &PortCounters,
     ) {
-        while self.chain.is_some() && self.take(pool, batch, 1, counters) {}
+        while self.reassembly.is_some() && self.take(pool, batch, 1, counters) {}
     }
 
     /// The receive socket, then the transmit socket.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.socket(), self.socket.ends.send.as_fd()]
+        vec![self.socket(), self.socket.sockets.send.as_fd()]
     }
 
     /// The borrower ID, the fill depth, the receive and transmit ring sizes, and the UMEM layout.
@@ -444,11 +449,11 @@ impl Port for AfXdp {
     }
 
     fn resume(&mut self, pool: &mut Pool, lent: &Lent) {
-        self.is_lent = false;
-        self.socket.catch_up();
-        [self.filled, self.unfinished] = lent.of(&self.borrower);
+        self.is_handed_off = false;
+        self.socket.resync();
+        [self.filled, self.in_flight] = lent.of(&self.borrower);
         // Transmits descriptors that the previous process left in the ring.
-        self.kick(&mut { KICKS }, &mut |frame| pool.give(frame));
+        self.kick(&mut { MAX_KICKS }, &mut |frame| pool.give(frame));
     }
 
     /// Closes the sockets, and reclaims the frames that the kernel no longer uses.
@@ -462,15 +467,15 @@ impl Port for AfXdp {
     /// transmission, and a zero-copy port only completed ones. The rest stays lent and is counted,
     /// until [`AfXdp::reclaim`]. A queue that another process still has is left untouched.
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
-        if self.is_lent {
+        if self.is_handed_off {
             self.meter.close();
             return;
         }
         self.drain(frames);
-        frames.extend(self.chain.take().and_then(Chain::abandon));
+        frames.extend(self.reassembly.take().and_then(Reassembly::abandon));
         let copies = self.mode() == Mode::Copy;
         if copies {
-            self.withdraw(frames);
+            self.reclaim_unsent(frames);
         }
         let Self { socket, ledger, mut borrower, meter, peer, .. } = *self;
         meter.close();
@@ -490,7 +495,7 @@ impl Port for AfXdp {
 impl Sizes {
     fn of(settings: Settings) -> Self {
         let receive = settings.frames.clamp(1, MAX_FILL_FRAMES).next_power_of_two();
-        Self { receive, transmit: TRANSMIT }
+        Self { receive, transmit: TX_RING_SIZE }
     }
 }
 

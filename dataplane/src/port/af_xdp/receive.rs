@@ -3,7 +3,7 @@
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 
-use super::ring::{Descriptor, Piece};
+use super::ring::{Buffer, Descriptor};
 use super::{AfXdp, is_gone};
 use crate::counters::PortCounters;
 use crate::drops::{self, Reason};
@@ -21,9 +21,9 @@ const OFFSET_SHIFT: u32 = 48;
 
 /// The reassembly state of a multi-buffer frame.
 #[derive(Debug)]
-pub(super) enum Chain {
+pub(super) enum Reassembly {
     /// The buffers received so far, copied into one packet.
-    Landed(Packet),
+    Partial(Packet),
     /// The frame is dropped for this reason; its remaining buffers are discarded.
     Lost(Reason),
 }
@@ -40,14 +40,15 @@ impl AfXdp {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let ready = self.socket.rx.ready(budget).min(budget);
         for _ in 0..ready {
-            let piece = self.socket.rx.pop(Descriptor::load);
-            let Some(packet) = self.land(piece, pool) else { continue };
-            let continues = piece.options & CONTINUES != 0;
+            let buffer = self.socket.rx.pop(Descriptor::load);
+            let Some(packet) = self.to_packet(buffer, pool) else { continue };
+            let continues = buffer.options & CONTINUES != 0;
             // The kernel fills chunks to their end, so a frame without tailroom is copied too.
-            if continues || self.chain.is_some() || packet.capacity() < packet.len() + TAILROOM {
-                self.chain(packet, continues, pool, batch, counters);
+            if continues || self.reassembly.is_some() || packet.capacity() < packet.len() + TAILROOM
+            {
+                self.reassemble(packet, continues, pool, batch, counters);
             } else {
-                batch.push(self.known(packet));
+                batch.push(self.detect_checksum(packet));
             }
         }
         self.socket.rx.release();
@@ -79,7 +80,7 @@ impl AfXdp {
 
     /// Polls the socket when the ring is empty. This makes a zero-copy driver check the fill ring,
     /// and is the only way to detect that the device is gone.
-    pub(super) fn look(&mut self) -> ReceiveStatus {
+    pub(super) fn poll_status(&mut self) -> ReceiveStatus {
         let mut nothing = [0; 0];
         match rustix::net::recv(self.socket(), &mut nothing, RecvFlags::DONTWAIT) {
             Err(error) if is_gone(error) => ReceiveStatus::Gone,
@@ -91,9 +92,9 @@ impl AfXdp {
 
     /// Reclaims a descriptor's frame, and makes it a packet.
     #[inline(always)]
-    fn land(&mut self, piece: Piece, pool: &mut Pool) -> Option<Packet> {
-        let at = (piece.address & ((1 << OFFSET_SHIFT) - 1)) + (piece.address >> OFFSET_SHIFT);
-        let (at, length) = (usize::try_from(at).ok()?, usize::try_from(piece.length).ok()?);
+    fn to_packet(&mut self, buffer: Buffer, pool: &mut Pool) -> Option<Packet> {
+        let at = (buffer.address & ((1 << OFFSET_SHIFT) - 1)) + (buffer.address >> OFFSET_SHIFT);
+        let (at, length) = (usize::try_from(at).ok()?, usize::try_from(buffer.length).ok()?);
         match self.ledger.reclaim(&mut self.borrower, Purpose::Fill, at) {
             Return::Frame(frame) => {
                 self.filled -= 1;
@@ -112,30 +113,30 @@ impl AfXdp {
     /// buffer.
     #[cold]
     #[inline(never)]
-    fn chain(
+    fn reassemble(
         &mut self,
-        piece: Packet,
+        buffer: Packet,
         continues: bool,
         pool: &mut Pool,
         batch: &mut Vec<Packet>,
         counters: &PortCounters,
     ) {
-        let chain = self.chain.take().unwrap_or_else(|| match pool.take(Size::Run) {
-            Some(run) => Chain::Landed(Packet::new(run, self.port)),
-            None => Chain::Lost(drops::NO_MEMORY),
+        let reassembly = self.reassembly.take().unwrap_or_else(|| match pool.take(Size::Run) {
+            Some(run) => Reassembly::Partial(Packet::new(run, self.port)),
+            None => Reassembly::Lost(drops::NO_MEMORY),
         });
-        let chain = chain.with(piece.data(), pool);
-        pool.give(piece.into_frame());
-        match chain {
-            chain if continues => self.chain = Some(chain),
-            Chain::Landed(packet) => batch.push(self.known(packet)),
-            Chain::Lost(reason) => counters.count_lost(reason, 1),
+        let reassembly = reassembly.with(buffer.data(), pool);
+        pool.give(buffer.into_frame());
+        match reassembly {
+            reassembly if continues => self.reassembly = Some(reassembly),
+            Reassembly::Partial(packet) => batch.push(self.detect_checksum(packet)),
+            Reassembly::Lost(reason) => counters.count_lost(reason, 1),
         }
     }
 
     /// Detects a partial checksum, and sets the packet's offload state.
     #[inline(always)]
-    fn known(&self, mut packet: Packet) -> Packet {
+    fn detect_checksum(&self, mut packet: Packet) -> Packet {
         if self.socket.zero_copy {
             return packet;
         }
@@ -147,13 +148,13 @@ impl AfXdp {
     }
 }
 
-impl Chain {
+impl Reassembly {
     fn with(self, bytes: &[u8], pool: &mut Pool) -> Self {
-        let Self::Landed(mut packet) = self else { return self };
+        let Self::Partial(mut packet) = self else { return self };
         let (from, to) = (packet.len(), packet.len() + bytes.len());
         if to + TAILROOM <= packet.capacity() && packet.set_len(to) {
             packet.data_mut()[from..].copy_from_slice(bytes);
-            return Self::Landed(packet);
+            return Self::Partial(packet);
         }
         pool.give(packet.into_frame());
         Self::Lost(drops::OVERSIZED)
@@ -162,7 +163,7 @@ impl Chain {
     /// Ends the reassembly, and returns its frame.
     pub(super) fn abandon(self) -> Option<Frame> {
         match self {
-            Self::Landed(packet) => Some(packet.into_frame()),
+            Self::Partial(packet) => Some(packet.into_frame()),
             Self::Lost(_) => None,
         }
     }

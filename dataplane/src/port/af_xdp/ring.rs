@@ -29,7 +29,7 @@ pub(super) struct Descriptor {
 
 /// The contents of a [`Descriptor`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Piece {
+pub(super) struct Buffer {
     /// The byte offset in the UMEM; the upper 16 bits hold a further offset.
     pub(super) address: u64,
     /// The length in bytes.
@@ -40,8 +40,8 @@ pub(super) struct Piece {
 
 impl Descriptor {
     #[inline(always)]
-    pub(super) fn load(&self) -> Piece {
-        Piece {
+    pub(super) fn load(&self) -> Buffer {
+        Buffer {
             address: self.address.load(Ordering::Relaxed),
             length: self.length.load(Ordering::Relaxed),
             options: self.options.load(Ordering::Relaxed),
@@ -49,10 +49,10 @@ impl Descriptor {
     }
 
     #[inline(always)]
-    pub(super) fn store(&self, piece: Piece) {
-        self.address.store(piece.address, Ordering::Relaxed);
-        self.length.store(piece.length, Ordering::Relaxed);
-        self.options.store(piece.options, Ordering::Relaxed);
+    pub(super) fn store(&self, buffer: Buffer) {
+        self.address.store(buffer.address, Ordering::Relaxed);
+        self.length.store(buffer.length, Ordering::Relaxed);
+        self.options.store(buffer.options, Ordering::Relaxed);
     }
 }
 
@@ -105,7 +105,7 @@ impl<B: Backing> Producer<B> {
     }
 
     /// Reloads this side's index after another process has used the ring.
-    pub(super) fn catch_up(&mut self) {
+    pub(super) fn resync(&mut self) {
         self.next = self.backing.ring().producer.load(Ordering::Acquire);
         self.limit = self.next;
     }
@@ -114,12 +114,12 @@ impl<B: Backing> Producer<B> {
     /// known.
     #[inline(always)]
     pub(super) fn free(&mut self, wanted: u32) -> u32 {
-        let known = self.limit.wrapping_sub(self.next);
-        if known >= wanted { known } else { self.look() }
+        let cached = self.limit.wrapping_sub(self.next);
+        if cached >= wanted { cached } else { self.reload() }
     }
 
     #[inline(never)]
-    fn look(&mut self) -> u32 {
+    fn reload(&mut self) -> u32 {
         let ring = self.backing.ring();
         let used = self.next.wrapping_sub(ring.consumer.load(Ordering::Acquire));
         let free = ring.size().saturating_sub(used);
@@ -181,7 +181,7 @@ impl<B: Backing> Consumer<B> {
     }
 
     /// Reloads this side's index after another process has used the ring.
-    pub(super) fn catch_up(&mut self) {
+    pub(super) fn resync(&mut self) {
         self.next = self.backing.ring().consumer.load(Ordering::Acquire);
         self.limit = self.next;
     }
@@ -190,12 +190,12 @@ impl<B: Backing> Consumer<B> {
     /// known.
     #[inline(always)]
     pub(super) fn ready(&mut self, wanted: u32) -> u32 {
-        let known = self.limit.wrapping_sub(self.next);
-        if known >= wanted { known } else { self.look() }
+        let cached = self.limit.wrapping_sub(self.next);
+        if cached >= wanted { cached } else { self.reload() }
     }
 
     #[inline(always)]
-    fn look(&mut self) -> u32 {
+    fn reload(&mut self) -> u32 {
         let ring = self.backing.ring();
         let ready = ring.producer.load(Ordering::Acquire).wrapping_sub(self.next).min(ring.size());
         self.limit = self.next.wrapping_add(ready);
@@ -267,7 +267,7 @@ mod tests {
         /// For bursts of any size and across the index wrap, each value is consumed once and in
         /// order, and the ring never exceeds its size.
         #[test]
-        fn what_is_produced_is_consumed_in_order(
+        fn produced_values_are_consumed_once_and_in_order(
             bursts in prop::collection::vec((0u32..67, 0u32..67), 1..257),
             start in prop_oneof![Just(0), Just(u32::MAX - 33), any::<u32>()],
         ) {
@@ -292,7 +292,7 @@ mod tests {
         }
 
         #[test]
-        fn a_side_goes_on_where_another_has_come_to(
+        fn resynced_sides_continue_from_the_shared_indices(
             (written, read, more) in (0u64..=64, 0u64..=64, 0u64..=64), start in any::<u32>(),
         ) {
             let heap = Heap::starting_at(64, start);
@@ -309,8 +309,8 @@ mod tests {
             });
             consumer.release();
             let mut next = (Producer::new(producer.backing), Consumer::new(consumer.backing));
-            next.0.catch_up();
-            next.1.catch_up();
+            next.0.resync();
+            next.1.resync();
             let more = more.min(next.0.free(64).into());
             prop_assert!(more + written - read <= 64);
             (written..written + more)
@@ -323,19 +323,19 @@ mod tests {
         }
 
         #[test]
-        fn indices_that_make_no_sense_are_bounded(theirs in any::<u32>()) {
+        fn corrupt_indices_are_clamped_to_the_ring_size(corrupt_index in any::<u32>()) {
             let heap = Heap::new(64);
             let mut producer = Producer::new(heap.clone());
             let mut consumer = Consumer::new(heap.clone());
-            heap.ring().consumer.store(theirs, Ordering::Relaxed);
+            heap.ring().consumer.store(corrupt_index, Ordering::Relaxed);
             prop_assert!(producer.free(65) <= 64 && producer.waiting() <= 64);
-            heap.ring().producer.store(theirs, Ordering::Relaxed);
+            heap.ring().producer.store(corrupt_index, Ordering::Relaxed);
             prop_assert!(consumer.ready(65) <= 64);
         }
     }
 
     #[test]
-    fn a_full_ring_has_no_room_and_an_empty_one_nothing() {
+    fn slots_become_visible_only_after_publish_and_release() {
         let (mut producer, mut consumer) = Heap::starting_at(8, u32::MAX);
         assert_eq!((producer.free(1), consumer.ready(1)), (8, 0));
         (0..8).for_each(|n| producer.push(|slot| slot.store(n, Ordering::Relaxed)));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flag_asks_for_a_wakeup() {
+    fn need_wakeup_flag_is_read() {
         let heap = Heap::new(2);
         let producer = Producer::new(heap.clone());
         assert!(!producer.needs_wakeup());

@@ -51,7 +51,7 @@ pub(super) enum Memory<'a> {
 /// frames and would pay for that on every packet, so a separate socket, which is not polled,
 /// transmits.
 #[derive(Debug)]
-pub(super) struct Ends {
+pub(super) struct SocketPair {
     /// The receive socket, which has the fill and completion rings and is polled.
     pub(super) receive: OwnedFd,
     /// The transmit socket.
@@ -68,7 +68,7 @@ pub(super) struct Socket {
     pub(super) tx: Producer<Mapping<Descriptor>>,
     pub(super) fill: Producer<Mapping<AtomicU64>>,
     pub(super) completion: Consumer<Mapping<AtomicU64>>,
-    pub(super) ends: Arc<Ends>,
+    pub(super) sockets: Arc<SocketPair>,
     /// Whether the device reads and writes packet memory itself.
     pub(super) zero_copy: bool,
 }
@@ -84,31 +84,31 @@ impl Socket {
         sockopt::set_xdp_rx_ring_size(&fd, sizes.receive).map_err(failed("XDP_RX_RING"))?;
         sockopt::set_xdp_tx_ring_size(&send, sizes.transmit).map_err(failed("XDP_TX_RING"))?;
         set_umem_rings(&fd, sizes).map_err(failed("the rings of packet memory"))?;
-        let socket = Self::map(Ends { receive: fd, send }, sizes);
+        let socket = Self::map(SocketPair { receive: fd, send }, sizes);
         let socket = socket.map_err(failed("mapping a ring"))?;
-        let Ends { receive, send } = &*socket.ends;
+        let SocketPair { receive, send } = &*socket.sockets;
         bind(receive.as_fd(), queue, memory).map_err(failed("bind"))?;
         let memory = Memory::Shared(receive.as_fd());
         bind(send.as_fd(), queue, memory).map_err(failed("bind to send"))?;
-        socket.tuned().map_err(failed("XDP_OPTIONS"))
+        socket.with_options().map_err(failed("XDP_OPTIONS"))
     }
 
-    /// Adopts another process's sockets with these ring sizes. Call [`Socket::catch_up`] before
+    /// Adopts another process's sockets with these ring sizes. Call [`Socket::resync`] before
     /// using them.
-    pub(super) fn take_over(ends: Ends, sizes: Sizes) -> Result<Self, Errno> {
-        Self::map(ends, sizes)?.known()
+    pub(super) fn take_over(sockets: SocketPair, sizes: Sizes) -> Result<Self, Errno> {
+        Self::map(sockets, sizes)?.read_mode()
     }
 
     /// Reloads the ring indices after another process has used the rings.
-    pub(super) fn catch_up(&mut self) {
-        self.rx.catch_up();
-        self.tx.catch_up();
-        self.fill.catch_up();
-        self.completion.catch_up();
+    pub(super) fn resync(&mut self) {
+        self.rx.resync();
+        self.tx.resync();
+        self.fill.resync();
+        self.completion.resync();
     }
 
-    fn map(ends: Ends, sizes: Sizes) -> Result<Self, Errno> {
-        let Ends { receive: fd, send } = &ends;
+    fn map(sockets: SocketPair, sizes: Sizes) -> Result<Self, Errno> {
+        let SocketPair { receive: fd, send } = &sockets;
         let offsets = sockopt::xdp_mmap_offsets(fd)?;
         let (rx, tx) = (XDP_PGOFF_RX_RING, XDP_PGOFF_TX_RING);
         let (fr, cr) = (XDP_UMEM_PGOFF_FILL_RING, XDP_UMEM_PGOFF_COMPLETION_RING);
@@ -118,23 +118,24 @@ impl Socket {
             fill: Producer::new(map(fd, fr, offsets.fr, sizes.receive)?),
             completion: Consumer::new(map(fd, cr, offsets.cr, sizes.transmit)?),
             zero_copy: false,
-            ends: Arc::new(ends),
+            sockets: Arc::new(sockets),
         })
     }
 
     /// Sets the optional socket options, and reads the copy mode.
-    fn tuned(self) -> Result<Self, Errno> {
+    fn with_options(self) -> Result<Self, Errno> {
         // Older kernels lack the option, and use 32.
         //
         // SAFETY: the value holds no address.
-        let _ = unsafe { set(&self.ends.send, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
+        let _ =
+            unsafe { set(&self.sockets.send, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
         // Without the privilege the default stays, and long batches take more calls.
-        let _ = sockopt::set_socket_send_buffer_size_force(&self.ends.send, SEND_BUFFER);
-        self.known()
+        let _ = sockopt::set_socket_send_buffer_size_force(&self.sockets.send, SEND_BUFFER);
+        self.read_mode()
     }
 
-    fn known(mut self) -> Result<Self, Errno> {
-        let options = sockopt::xdp_options(&self.ends.receive)?;
+    fn read_mode(mut self) -> Result<Self, Errno> {
+        let options = sockopt::xdp_options(&self.sockets.receive)?;
         self.zero_copy = options.contains(XdpOptionsFlags::XDP_OPTIONS_ZEROCOPY);
         Ok(self)
     }

@@ -7,8 +7,8 @@ use rustix::net::SendFlags;
 use super::AfXdp;
 use super::metadata::{self, METADATA};
 use super::receive::CONTINUES;
-use super::ring::{Descriptor, Piece};
-use super::umem::Pieces;
+use super::ring::{Buffer, Descriptor};
+use super::umem::Buffers;
 use crate::memory::{Frame, Packet, Pool, Purpose, Return, SMALL_BYTES, Size, drain_each};
 use crate::offload::Checksum;
 use crate::port::Refused;
@@ -19,7 +19,7 @@ use crate::wire::{checksum, ethernet};
 const HAS_METADATA: u32 = 1 << 1;
 
 /// The maximum number of send calls per flush: enough for a batch at 32 descriptors per call.
-pub(super) const KICKS: u32 = 16;
+pub(super) const MAX_KICKS: u32 = 16;
 
 /// Why a packet can't be sent.
 enum TransmitError {
@@ -31,10 +31,10 @@ impl AfXdp {
     /// Sends packets, in order; afterwards `packets` is empty.
     pub(super) fn send(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let mut refused = Refused::default();
-        let mut kicks = KICKS;
+        let mut kicks = MAX_KICKS;
         drain_each(packets, |packet| {
-            if let Err((packet, refusal)) = self.enqueue(packet, pool, &mut kicks) {
-                match refusal {
+            if let Err((packet, error)) = self.enqueue(packet, pool, &mut kicks) {
+                match error {
                     TransmitError::Full => refused.full(&packet),
                     TransmitError::Failed => refused.failed(&packet),
                 }
@@ -54,11 +54,12 @@ impl AfXdp {
         kicks: &mut u32,
     ) -> Result<(), (Packet, TransmitError)> {
         let (mut packet, metadata) = self.prepare(packet, pool)?;
-        if !self.layout.pieces && packet.headroom() % SMALL_BYTES + packet.len() > SMALL_BYTES {
+        if !self.layout.multi_buffer && packet.headroom() % SMALL_BYTES + packet.len() > SMALL_BYTES
+        {
             packet = into_one_chunk(packet, pool)?;
         }
-        let pieces = self.layout.pieces(packet.headroom(), packet.len());
-        let Ok(count) = u8::try_from(pieces.clone().count()) else {
+        let buffers = self.layout.buffers(packet.headroom(), packet.len());
+        let Ok(count) = u8::try_from(buffers.clone().count()) else {
             return Err((packet, TransmitError::Failed));
         };
         if !self.has_room(count.into(), pool, kicks) {
@@ -67,7 +68,7 @@ impl AfXdp {
         let (port, frame) = (packet.in_port, packet.into_frame());
         match self.ledger.lend(frame, &mut self.borrower, Purpose::Transmit, count) {
             Ok(slot) => {
-                self.describe(slot, pieces, count, metadata);
+                self.write_descriptors(slot, buffers, count, metadata);
                 Ok(())
             }
             // Unreachable: the worker and the ledger have the same arena.
@@ -86,17 +87,17 @@ impl AfXdp {
 
     /// Writes the descriptors of the packet in the slot that begins at `slot`.
     #[inline(always)]
-    fn describe(&mut self, slot: usize, pieces: Pieces, count: u8, metadata: bool) {
-        self.unfinished += 1;
-        for (index, (at, bytes)) in (1..=count).zip(pieces) {
+    fn write_descriptors(&mut self, slot: usize, buffers: Buffers, count: u8, metadata: bool) {
+        self.in_flight += 1;
+        for (index, (at, bytes)) in (1..=count).zip(buffers) {
             let mut options = if index < count { CONTINUES } else { 0 };
             if metadata && index == 1 {
                 options |= HAS_METADATA;
             }
             #[expect(clippy::cast_possible_truncation, reason = "a piece is at most a chunk")]
             let length = bytes as u32;
-            let piece = Piece { address: (slot + at) as u64, length, options };
-            self.socket.tx.push(|descriptor| descriptor.store(piece));
+            let buffer = Buffer { address: (slot + at) as u64, length, options };
+            self.socket.tx.push(|descriptor| descriptor.store(buffer));
         }
     }
 
@@ -122,8 +123,9 @@ impl AfXdp {
         if packet.offload.checksum != Checksum::Partial {
             return Ok((packet, false));
         }
-        let first = self.layout.pieces(packet.headroom(), packet.len()).next();
-        if self.layout.metadata && metadata::request(&mut packet, first.map_or(0, |piece| piece.1))
+        let first = self.layout.buffers(packet.headroom(), packet.len()).next();
+        if self.layout.metadata
+            && metadata::request(&mut packet, first.map_or(0, |buffer| buffer.1))
         {
             return Ok((packet, true));
         }
@@ -146,8 +148,8 @@ impl AfXdp {
             *kicks -= 1;
             // Only the ring's progress matters, not the result: EAGAIN at the budget or with a full
             // send buffer, EBUSY if the device dropped a frame, ENETDOWN while it is down.
-            let _ = rustix::net::send(self.socket.ends.send.as_fd(), &[], SendFlags::DONTWAIT);
-            if self.reap(give) == 0 && self.socket.tx.waiting() == waiting {
+            let _ = rustix::net::send(self.socket.sockets.send.as_fd(), &[], SendFlags::DONTWAIT);
+            if self.reclaim_completed(give) == 0 && self.socket.tx.waiting() == waiting {
                 break;
             }
         }
@@ -155,8 +157,8 @@ impl AfXdp {
 
     /// Reclaims completed descriptors, and returns their number.
     #[inline]
-    pub(super) fn reap(&mut self, give: &mut impl FnMut(Frame)) -> u32 {
-        if self.unfinished == 0 {
+    pub(super) fn reclaim_completed(&mut self, give: &mut impl FnMut(Frame)) -> u32 {
+        if self.in_flight == 0 {
             return 0;
         }
         let done = self.socket.completion.ready(u32::MAX);
@@ -171,9 +173,9 @@ impl AfXdp {
     }
 
     /// Reclaims the descriptors that the kernel has not taken. It must not be woken afterwards.
-    pub(super) fn withdraw(&mut self, frames: &mut Vec<Frame>) {
-        for piece in self.socket.tx.unconsumed(Descriptor::load) {
-            self.finish(piece.address, &mut |frame| frames.push(frame));
+    pub(super) fn reclaim_unsent(&mut self, frames: &mut Vec<Frame>) {
+        for buffer in self.socket.tx.unconsumed(Descriptor::load) {
+            self.finish(buffer.address, &mut |frame| frames.push(frame));
         }
     }
 
@@ -181,7 +183,7 @@ impl AfXdp {
         let address = usize::try_from(address).unwrap_or(usize::MAX);
         match self.ledger.reclaim(&mut self.borrower, Purpose::Transmit, address) {
             Return::Frame(frame) => {
-                self.unfinished -= 1;
+                self.in_flight -= 1;
                 give(frame);
             }
             Return::Part => {}

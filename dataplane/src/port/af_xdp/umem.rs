@@ -27,7 +27,7 @@ pub struct Layout {
     /// Whether transmit metadata precedes each buffer.
     pub(super) metadata: bool,
     /// Whether a frame may span several buffers.
-    pub(super) pieces: bool,
+    pub(super) multi_buffer: bool,
 }
 
 /// The arena, registered once for all copy-mode ports.
@@ -58,14 +58,17 @@ impl Umem {
     /// [`struct@Error`] of the step that the kernel refuses.
     pub fn register(ledger: Arc<Ledger>) -> Result<Self, Error> {
         let flags = SocketAddrXdpFlags::XDP_COPY | SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
-        let several = flags | SocketAddrXdpFlags::XDP_USE_SG;
-        let full = Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, pieces: true };
+        let multi_buffer_flags = flags | SocketAddrXdpFlags::XDP_USE_SG;
+        let full =
+            Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, multi_buffer: true };
         // Kernels before 6.8 lack metadata, and those before 6.6 multi-buffer frames. Both give
         // EINVAL.
         let plain = Layout { metadata: false, ..full };
-        let single = Layout { pieces: false, ..plain };
+        let single = Layout { multi_buffer: false, ..plain };
         let mut refused = None;
-        for (layout, flags) in [(full, several), (plain, several), (single, flags)] {
+        for (layout, flags) in
+            [(full, multi_buffer_flags), (plain, multi_buffer_flags), (single, flags)]
+        {
             match socket::anchor(LOOPBACK, layout.registration(&ledger), flags) {
                 Ok(anchor) => return Ok(Self { anchor, ledger, layout }),
                 Err(error) if error.source == Errno::INVAL => refused = Some(error),
@@ -93,7 +96,7 @@ impl Umem {
 
     /// How the sockets that share it are bound.
     pub fn binding(&self) -> Binding {
-        Binding { mode: Mode::Copy, multi_buffer: self.layout.pieces }
+        Binding { mode: Mode::Copy, multi_buffer: self.layout.multi_buffer }
     }
 
     /// The socket that keeps it registered.
@@ -104,18 +107,18 @@ impl Umem {
 
 impl From<Layout> for u64 {
     /// Encodes the layout for a hot restart: the chunk size above three flag bits.
-    fn from(Layout { chunk, unaligned, metadata, pieces }: Layout) -> Self {
-        let bits = [unaligned, metadata, pieces].map(Self::from);
+    fn from(Layout { chunk, unaligned, metadata, multi_buffer }: Layout) -> Self {
+        let bits = [unaligned, metadata, multi_buffer].map(Self::from);
         (chunk as Self) << 3 | bits[0] << 2 | bits[1] << 1 | bits[2]
     }
 }
 
 impl From<u64> for Layout {
     fn from(word: u64) -> Self {
-        let [unaligned, metadata, pieces] = [4, 2, 1].map(|bit| word & bit != 0);
+        let [unaligned, metadata, multi_buffer] = [4, 2, 1].map(|bit| word & bit != 0);
         let chunk = usize::try_from(word >> 3).ok().filter(|&chunk| chunk > METADATA);
         let chunk = chunk.unwrap_or(SMALL_BYTES);
-        Self { chunk, unaligned, metadata, pieces }
+        Self { chunk, unaligned, metadata, multi_buffer }
     }
 }
 
@@ -123,7 +126,7 @@ impl Layout {
     /// The layout for a zero-copy driver: it needs aligned chunks, and its metadata support cannot
     /// be queried.
     pub(super) const NATIVE: Self =
-        Self { chunk: SMALL_BYTES, unaligned: false, metadata: false, pieces: true };
+        Self { chunk: SMALL_BYTES, unaligned: false, metadata: false, multi_buffer: true };
 
     pub(super) fn registration(self, ledger: &Ledger) -> XdpUmemReg {
         let (addr, len) = ledger.arena().span();
@@ -144,31 +147,31 @@ impl Layout {
     /// Splits a frame of `length` bytes at offset `start` of its slot into buffers, each as
     /// `(offset, length)`.
     #[inline(always)]
-    pub(super) fn pieces(self, start: usize, length: usize) -> Pieces {
-        Pieces { layout: self, at: start, left: length }
+    pub(super) fn buffers(self, start: usize, length: usize) -> Buffers {
+        Buffers { layout: self, at: start, left: length }
     }
 }
 
-/// The iterator of [`Layout::pieces`].
+/// The iterator of [`Layout::buffers`].
 #[derive(Clone, Debug)]
-pub(super) struct Pieces {
+pub(super) struct Buffers {
     layout: Layout,
     at: usize,
     left: usize,
 }
 
-impl Iterator for Pieces {
+impl Iterator for Buffers {
     type Item = (usize, usize);
 
     #[inline(always)]
     fn next(&mut self) -> Option<(usize, usize)> {
         let Layout { chunk, unaligned, .. } = self.layout;
-        let most =
+        let limit =
             if unaligned { chunk - self.layout.metadata_bytes() } else { chunk - self.at % chunk };
-        let piece = (self.at, self.left.min(most));
-        self.at += piece.1;
-        self.left -= piece.1;
-        (piece.1 > 0).then_some(piece)
+        let buffer = (self.at, self.left.min(limit));
+        self.at += buffer.1;
+        self.left -= buffer.1;
+        (buffer.1 > 0).then_some(buffer)
     }
 }
 
@@ -180,19 +183,19 @@ mod tests {
     use crate::memory::RUN_BYTES;
 
     const COPYING: Layout =
-        Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, pieces: true };
+        Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, multi_buffer: true };
 
     proptest! {
         /// The buffers are contiguous, cover the frame, and pass the kernel's checks
         /// (`xp_aligned_validate_desc`, `xp_unaligned_validate_desc`).
         #[test]
-        fn pieces_cover_the_frame(
+        fn transmit_buffers_cover_the_frame_within_kernel_limits(
             start in METADATA..SMALL_BYTES, length in 1usize..65_600, native in any::<bool>(),
         ) {
             let length = length.min(RUN_BYTES - start);
             let layout = if native { Layout::NATIVE } else { COPYING };
             let mut next = start;
-            for (at, bytes) in layout.pieces(start, length) {
+            for (at, bytes) in layout.buffers(start, length) {
                 prop_assert_eq!(at, next);
                 next += bytes;
                 let metadata = layout.metadata_bytes();
@@ -201,7 +204,7 @@ mod tests {
             }
             prop_assert_eq!(next, start + length);
             // The limit of an skb: its head and 17 fragments.
-            prop_assert!(layout.pieces(start, length).count() <= 18);
+            prop_assert!(layout.buffers(start, length).count() <= 18);
         }
     }
 }

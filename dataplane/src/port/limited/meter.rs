@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::time::Nanos;
+use crate::duration_ns::Nanos;
 
 /// A rate with a burst. Zero per second is no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -35,13 +35,13 @@ pub struct Meter {
 /// GSO packets take longer.
 const MIN_DELAY_LIMIT: u64 = 50_000_000;
 /// Bytes of two GSO packets.
-const TWO_SUPER_PACKETS: u64 = 2 << 16;
+const TWO_GSO_PACKETS: u64 = 2 << 16;
 
 impl Meter {
     /// Sets the rates. A change resets the meter's state.
     pub fn set(&self, rates: Rates) {
         let changed =
-            [self.bytes.set(rates.bytes, TWO_SUPER_PACKETS), self.packets.set(rates.packets, 2)];
+            [self.bytes.set(rates.bytes, TWO_GSO_PACKETS), self.packets.set(rates.packets, 2)];
         if changed.contains(&true) {
             self.changes.fetch_add(1, Ordering::Release);
         }
@@ -68,24 +68,24 @@ impl Meter {
 struct Bucket {
     per_second: AtomicU64,
     burst_ns: AtomicU64,
-    patience_ns: AtomicU64,
+    max_delay_ns: AtomicU64,
     clock_ns: AtomicU64,
 }
 
 impl Bucket {
     /// Returns whether the rate has changed.
     fn set(&self, rate: Rate, largest: u64) -> bool {
-        let patience = time(2 * largest, rate.per_second).max(MIN_DELAY_LIMIT);
-        let burst = time(rate.burst, rate.per_second);
-        let other_burst = self.burst_ns.swap(burst, Ordering::Relaxed) != burst;
-        self.patience_ns.store(patience, Ordering::Relaxed);
+        let max_delay = duration_ns(2 * largest, rate.per_second).max(MIN_DELAY_LIMIT);
+        let burst = duration_ns(rate.burst, rate.per_second);
+        let burst_changed = self.burst_ns.swap(burst, Ordering::Relaxed) != burst;
+        self.max_delay_ns.store(max_delay, Ordering::Relaxed);
         let before = self.per_second.swap(rate.per_second, Ordering::Relaxed);
-        let is_other = other_burst || before != rate.per_second;
-        if is_other {
+        let has_changed = burst_changed || before != rate.per_second;
+        if has_changed {
             // After a slow rate, the clock may be many seconds ahead.
             self.clock_ns.store(0, Ordering::Relaxed);
         }
-        is_other
+        has_changed
     }
 
     fn reserve(&self, amount: u64, now: Nanos) -> Option<Nanos> {
@@ -94,8 +94,8 @@ impl Bucket {
             return Some(now);
         }
         let earliest = now.0.saturating_sub(self.burst_ns.load(Ordering::Relaxed));
-        let latest = now.0.saturating_add(self.patience_ns.load(Ordering::Relaxed));
-        let cost = time(amount, per_second);
+        let latest = now.0.saturating_add(self.max_delay_ns.load(Ordering::Relaxed));
+        let cost = duration_ns(amount, per_second);
         let step = |clock: u64| {
             let start = clock.max(earliest);
             (start <= latest).then(|| start.saturating_add(cost))
@@ -107,7 +107,7 @@ impl Bucket {
 }
 
 /// The nanoseconds that an amount takes, rounded up so that the rate is never exceeded.
-fn time(amount: u64, per_second: u64) -> u64 {
+fn duration_ns(amount: u64, per_second: u64) -> u64 {
     match per_second {
         0 => 0,
         _ => amount.saturating_mul(1_000_000_000).div_ceil(per_second),
@@ -127,13 +127,13 @@ mod tests {
     }
 
     #[test]
-    fn without_a_limit_nothing_waits() {
+    fn unlimited_meter_never_delays() {
         let meter = Meter::default();
         assert!((0..257).all(|_| meter.reserve((1 << 16, 45), Nanos(67)) == Some(Nanos(67))));
     }
 
     #[test]
-    fn after_the_burst_packets_wait_for_their_time_and_not_for_ever() {
+    fn packets_after_the_burst_are_delayed_up_to_a_limit() {
         // 1 MB/s: 1,000 bytes take a millisecond.
         let meter = meter(Rate { per_second: 1_000_000, burst: 3_000 }, Rate::default());
         let now = Nanos(67_000_000_000);
@@ -141,11 +141,11 @@ mod tests {
         let first: Vec<_> = (0..6).map(|_| waits()).collect();
         assert_eq!(first, [0, 0, 0, 0, 1, 2].map(Some), "one more than the burst goes at once");
         let rest = std::iter::from_fn(waits).count();
-        assert!((255..=262).contains(&rest), "{rest} of 262 ms, the time of four super-packets");
+        assert!((255..=262).contains(&rest), "{rest} of 262 ms, the time of four GSO packets");
     }
 
     #[test]
-    fn another_rate_begins_afresh() {
+    fn rate_change_resets_the_meter() {
         let slow = Rates { bytes: Rate { per_second: 1_000, burst: 1_000 }, ..Rates::default() };
         let fast = Rates { bytes: Rate { per_second: 1_000_000, ..slow.bytes }, ..slow };
         let (meter, now) = (Meter::default(), Nanos(67_000_000_000));
@@ -160,11 +160,11 @@ mod tests {
     }
 
     #[test]
-    fn packets_are_counted_beside_bytes() {
+    fn packet_rate_is_enforced_without_a_byte_rate() {
         let meter = meter(Rate::default(), Rate { per_second: 1_000, burst: 10 });
         let now = Nanos(67_000_000_000);
         let at = |packets| meter.reserve((0, packets), now).unwrap().since(now).0 / 1_000_000;
-        assert_eq!([at(11), at(5), at(1)], [0, 1, 6], "a super-packet is as many as its segments");
+        assert_eq!([at(11), at(5), at(1)], [0, 1, 6], "a GSO packet counts as its segments");
     }
 
     proptest! {

@@ -52,7 +52,7 @@ impl Bench {
 }
 
 #[test]
-fn what_comes_too_fast_waits_in_its_order() {
+fn received_packets_above_the_rate_are_delayed_in_order() {
     let mut bench = Bench::new(|limits| limits.received.set(RATES));
     for number in 0..600 {
         let packet = bench.packet(number);
@@ -72,7 +72,7 @@ fn what_comes_too_fast_waits_in_its_order() {
 }
 
 #[test]
-fn what_leaves_too_fast_is_counted_when_it_leaves() {
+fn delayed_packets_are_counted_when_transmitted() {
     let mut bench = Bench::new(|limits| limits.transmitted.set(RATES));
     let mut packets: Vec<_> = (0..8).map(|number| bench.packet(number)).collect();
     let refused = bench.port.transmit(&mut bench.pool, &mut packets);
@@ -80,7 +80,7 @@ fn what_leaves_too_fast_is_counted_when_it_leaves() {
     let at_once = bench.far.rx.slots() as u64;
     assert_eq!((refused.limited, refused.held), (0, 8 - at_once));
     assert!((2..8).contains(&at_once), "{at_once}");
-    refused.count((8, 8_000), &bench.counters);
+    refused.count(8, 8_000, &bench.counters);
     assert_eq!(bench.counters.tx_packets.read(), at_once);
     bench.receive(Nanos(67_000_000_000));
     assert_eq!((bench.counters.tx_packets.read(), bench.counters.tx_bytes.read()), (8, 8_000));
@@ -90,7 +90,7 @@ fn what_leaves_too_fast_is_counted_when_it_leaves() {
 }
 
 #[test]
-fn a_limit_that_is_lifted_lets_nobody_overtake() {
+fn removing_the_limit_keeps_packet_order() {
     let mut bench = Bench::new(|limits| limits.received.set(RATES));
     let now = Nanos(5_000_000_000);
     for number in 0..9 {
@@ -107,7 +107,7 @@ fn a_limit_that_is_lifted_lets_nobody_overtake() {
 }
 
 #[test]
-fn a_super_packet_counts_as_its_segments() {
+fn gso_packet_is_charged_as_its_segments() {
     let mut bench = Bench::new(|_| ());
     let payload = 2 * 1_000 + 67;
     let headers = 14 + 20 + 20;
@@ -132,21 +132,21 @@ fn a_super_packet_counts_as_its_segments() {
 
 /// A busy worker may keep transmitting on the port before it sees the timer's readiness.
 #[test]
-fn more_to_send_does_not_put_off_what_is_due() {
+fn transmit_does_not_rearm_an_expired_timer() {
     let mut bench = Bench::new(|limits| limits.transmitted.set(RATES));
     let mut packets: Vec<_> = (0..67).map(|number| bench.packet(number)).collect();
     bench.port.transmit(&mut bench.pool, &mut packets);
     while rustix::io::read(&bench.port.timer.0, &mut [0; 8]).is_err() {
         assert!(bench.port.origin.elapsed() < Duration::from_secs(15), "the timer is not set");
     }
-    let wakes = bench.port.wakes;
+    let deadline = bench.port.deadline;
     packets.push(bench.packet(67));
     bench.port.transmit(&mut bench.pool, &mut packets);
-    assert_eq!(bench.port.wakes, wakes);
+    assert_eq!(bench.port.deadline, deadline);
 }
 
 #[test]
-fn what_has_no_room_to_wait_takes_nothing_of_the_rate() {
+fn packets_dropped_by_a_full_queue_consume_no_rate() {
     // All packets would take 19 ms; those that fit the queue take 5.12 ms.
     let bytes = Rate { per_second: 100_000_000, burst: 0 };
     let mut bench = Bench::new(|limits| limits.transmitted.set(Rates { bytes, ..RATES }));

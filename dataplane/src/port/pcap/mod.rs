@@ -54,7 +54,7 @@ impl ReplayClock {
 pub struct Capture<W: Write> {
     port: PortId,
     writer: PcapWriter<W>,
-    tape: Arc<ReplayClock>,
+    clock: Arc<ReplayClock>,
 }
 
 /// The snap length, which is tcpdump's default and exceeds any slot.
@@ -65,21 +65,21 @@ impl<W: Write> Capture<W> {
     ///
     /// # Errors
     /// The writer's error.
-    pub fn new(port: PortId, writer: W, tape: Arc<ReplayClock>) -> io::Result<Self> {
+    pub fn new(port: PortId, writer: W, clock: Arc<ReplayClock>) -> io::Result<Self> {
         let header = PcapHeader {
             ts_resolution: TsResolution::NanoSecond,
             snaplen: SNAPLEN,
             ..PcapHeader::default()
         };
-        let writer = PcapWriter::with_header(writer, header).map_err(of_the_writer)?;
-        Ok(Self { port, writer, tape })
+        let writer = PcapWriter::with_header(writer, header).map_err(to_io_error)?;
+        Ok(Self { port, writer, clock })
     }
 
     fn write(&mut self, packet: &Packet) -> io::Result<()> {
-        let now = Nanos(self.tape.now.load(Ordering::Relaxed));
+        let now = Nanos(self.clock.now.load(Ordering::Relaxed));
         let length = u32::try_from(packet.len()).unwrap_or(u32::MAX);
         let record = PcapPacket::new(Duration::from(now), length, packet.data());
-        self.writer.write_packet(&record).map(|_| ()).map_err(of_the_writer)
+        self.writer.write_packet(&record).map(|_| ()).map_err(to_io_error)
     }
 }
 
@@ -100,7 +100,7 @@ impl<W: Write + Send> Port for Capture<W> {
         for packet in packets.drain(..) {
             if let Err(error) = self.write(&packet) {
                 refused.failed(&packet);
-                self.tape.fail(self.port, error);
+                self.clock.fail(self.port, error);
             }
             pool.give(packet.into_frame());
         }
@@ -118,12 +118,12 @@ impl<W: Write + Send> Port for Capture<W> {
 
     fn close(self: Box<Self>, _frames: &mut Vec<Frame>) {
         if let Err(error) = self.writer.into_writer().flush() {
-            self.tape.fail(self.port, error);
+            self.clock.fail(self.port, error);
         }
     }
 }
 
-fn of_the_writer(error: PcapError) -> io::Error {
+fn to_io_error(error: PcapError) -> io::Error {
     match error {
         PcapError::IoError(error) => error,
         other => io::Error::other(other),
@@ -165,17 +165,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_can_be_read_with_its_times() {
-        let (mut pool, tape, mut file) = (pool(), Arc::new(ReplayClock::default()), Vec::new());
-        let mut port = Capture::new(PortId(3), &mut file, Arc::clone(&tape)).unwrap();
+    fn written_records_are_read_back_with_their_time_stamps() {
+        let (mut pool, clock, mut file) = (pool(), Arc::new(ReplayClock::default()), Vec::new());
+        let mut port = Capture::new(PortId(3), &mut file, Arc::clone(&clock)).unwrap();
         for (at, len) in [(67, 1), (1_000_000_257, 66_000)] {
-            tape.set(Nanos(at));
+            clock.set(Nanos(at));
             let mut batch = packets(&mut pool, &[len]);
             assert_eq!(port.transmit(&mut pool, &mut batch), Refused::default());
         }
         Box::new(port).close(&mut Vec::new());
         assert_eq!(pool.free(), (8, 2));
-        assert!(tape.failure().is_none());
+        assert!(clock.failure().is_none());
         let mut reader = Reader::new(&file[..]).unwrap();
         let mut next =
             || reader.record().unwrap().map(|record| (record.time.0, record.bytes.len()));
@@ -185,16 +185,16 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_told() {
-        let (mut pool, tape) = (pool(), Arc::new(ReplayClock::default()));
-        assert!(Capture::new(PortId(3), Full { left: 3 }, Arc::clone(&tape)).is_err());
+    fn write_error_is_reported_with_its_port() {
+        let (mut pool, clock) = (pool(), Arc::new(ReplayClock::default()));
+        assert!(Capture::new(PortId(3), Full { left: 3 }, Arc::clone(&clock)).is_err());
         let full = Full { left: 24 + 16 + 67 };
-        let mut port = Capture::new(PortId(3), full, Arc::clone(&tape)).unwrap();
+        let mut port = Capture::new(PortId(3), full, Arc::clone(&clock)).unwrap();
         let mut batch = packets(&mut pool, &[67, 67]);
         let refused = port.transmit(&mut pool, &mut batch);
         assert_eq!(refused, Refused { failed: 1, bytes: 67, ..Refused::default() });
         assert!(
-            matches!(tape.failure(), Some((PortId(3), error)) if error.kind() == io::ErrorKind::StorageFull)
+            matches!(clock.failure(), Some((PortId(3), error)) if error.kind() == io::ErrorKind::StorageFull)
         );
         assert_eq!(pool.free(), (8, 2));
     }

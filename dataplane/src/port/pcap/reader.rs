@@ -36,7 +36,7 @@ pub struct CaptureError {
 #[derive(Debug, Error)]
 pub enum Fault {
     /// The file is neither pcap nor pcapng, is truncated, or has inconsistent fields.
-    #[error("not a readable capture: {}", in_full(.0))]
+    #[error("not a readable capture: {}", error_message(.0))]
     Format(#[from] PcapError),
     /// A file without any content.
     #[error("the file is empty")]
@@ -76,16 +76,16 @@ pub struct Reader<R: Read> {
 }
 
 /// A source with the bytes that were read for format detection put back in front.
-type Whole<R> = Chain<Cursor<Vec<u8>>, R>;
+type Peeked<R> = Chain<Cursor<Vec<u8>>, R>;
 
 enum Source<R> {
-    Plain(Whole<R>),
-    Gzip(Box<MultiGzDecoder<Whole<R>>>),
+    Plain(Peeked<R>),
+    Gzip(Box<MultiGzDecoder<Peeked<R>>>),
 }
 
 enum Format<R: Read> {
-    Pcap(PcapReader<Whole<Source<R>>>),
-    PcapNg(pcapng::Reader<BufReader<Whole<Source<R>>>>),
+    Pcap(PcapReader<Peeked<Source<R>>>),
+    PcapNg(pcapng::Reader<BufReader<Peeked<Source<R>>>>),
 }
 
 impl<R: Read> Reader<R> {
@@ -148,7 +148,7 @@ impl<R: Read> Read for Source<R> {
 }
 
 /// Reads up to four bytes, and returns them with a source that still includes them.
-fn peek<R: Read>(mut source: R) -> Result<(Vec<u8>, Whole<R>), Fault> {
+fn peek<R: Read>(mut source: R) -> Result<(Vec<u8>, Peeked<R>), Fault> {
     let mut start = Vec::new();
     source.by_ref().take(4).read_to_end(&mut start).map_err(PcapError::IoError)?;
     Ok((start.clone(), Cursor::new(start).chain(source)))
@@ -171,7 +171,7 @@ fn in_range((time, bytes): (Duration, Vec<u8>)) -> Result<Record, Fault> {
 }
 
 /// The library's message omits the I/O error.
-fn in_full(error: &PcapError) -> String {
+fn error_message(error: &PcapError) -> String {
     match error {
         PcapError::IoError(error) => error.to_string(),
         other => other.to_string(),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read_in_their_units() {
+    fn time_stamps_follow_the_file_resolution() {
         let time = Duration::new(1_700_000_000, 123_456_789);
         for (resolution, nanos) in
             [(TsResolution::MicroSecond, 123_456_000), (TsResolution::NanoSecond, 123_456_789)]
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn gzip_is_read() {
+    fn gzip_compressed_captures_are_read() {
         for file in [pcap(PcapHeader::default(), &[(Duration::ZERO, 67, 67)]), pcapng(vec![], 1)] {
             let mut compressed = Vec::new();
             let mut encoder = flate2::read::GzEncoder::new(&file[..], flate2::Compression::fast());
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_ethernet_capture_is_refused() {
+    fn unsupported_link_types_and_non_captures_are_rejected() {
         let header = PcapHeader { datalink: DataLink::PPP, ..PcapHeader::default() };
         let refused = |file: &[u8]| first(file).unwrap_err();
         let CaptureError { record, fault } = refused(&pcap(header, &[]));
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_without_a_time_is_refused() {
+    fn packet_block_without_a_time_stamp_is_rejected() {
         let mut writer = PcapNgWriter::new(Vec::new()).unwrap();
         let interface = InterfaceDescriptionBlock::new(DataLink::ETHERNET, 0);
         writer.write_block(&interface.into_block()).unwrap();
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_cut_anywhere_gives_an_error_or_an_end() {
+    fn truncated_file_gives_an_error_or_end_of_file() {
         let whole = pcap(PcapHeader::default(), &[(Duration::from_secs(1), 67, 67)]);
         for length in 0..whole.len() {
             // A file that ends after its header is a valid empty capture.

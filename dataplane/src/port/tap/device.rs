@@ -15,7 +15,7 @@ use thiserror::Error;
 
 use crate::port::steering::{self, Layer};
 use crate::port::uso;
-use crate::sockopt::outcome;
+use crate::sockopt::check_result;
 use crate::wire::vnet::HEADER_LEN;
 
 /// Why a TAP device can't be opened or set up.
@@ -74,10 +74,10 @@ pub fn name(queue: BorrowedFd<'_>) -> Option<String> {
     // SAFETY: all zeroes are a valid `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     // SAFETY: TUNGETIFF writes one `ifreq`, which outlives the call.
-    let answer = unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNGETIFF, &raw mut request) };
-    let letters = request.ifr_name.iter().take_while(|letter| **letter != 0);
-    let name: Vec<u8> = letters.map(|letter| letter.to_ne_bytes()[0]).collect();
-    (answer >= 0).then(|| String::from_utf8_lossy(&name).into_owned())
+    let result = unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNGETIFF, &raw mut request) };
+    let chars = request.ifr_name.iter().take_while(|char| **char != 0);
+    let name: Vec<u8> = chars.map(|char| char.to_ne_bytes()[0]).collect();
+    (result >= 0).then(|| String::from_utf8_lossy(&name).into_owned())
 }
 
 /// Whether the device behind a queue is still there.
@@ -123,8 +123,8 @@ fn attach(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
         | libc::IFF_NO_CARRIER;
     request.ifr_ifru.ifru_flags = i16::try_from(flags).map_err(|_| Errno::INVAL)?;
     // SAFETY: TUNSETIFF reads and writes one `ifreq`, which outlives the call.
-    let answer = unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
-    outcome(answer)
+    let result = unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
+    check_result(result)
 }
 
 /// Lets the kernel leave checksums and segmentation to the reader. Returns whether that includes
@@ -134,18 +134,18 @@ pub(in crate::port) fn set_offloads(queue: &OwnedFd) -> Result<bool, Errno> {
     let udp = libc::TUN_F_USO4 | libc::TUN_F_USO6;
     match set(queue, libc::TUNSETOFFLOAD, (tcp | udp).into()) {
         Err(Errno::INVAL) => set(queue, libc::TUNSETOFFLOAD, tcp.into()).map(|()| false),
-        outcome => outcome.map(|()| true),
+        result => result.map(|()| true),
     }
 }
 
 /// An ioctl whose argument is the value itself.
 fn set(queue: impl AsFd, request: libc::Ioctl, value: c_ulong) -> Result<(), Errno> {
     // SAFETY: the request takes its argument by value and touches no memory of ours.
-    outcome(unsafe { libc::ioctl(queue.as_fd().as_raw_fd(), request, value) })
+    check_result(unsafe { libc::ioctl(queue.as_fd().as_raw_fd(), request, value) })
 }
 
 /// An ioctl whose argument is the address of an int that the kernel reads.
 fn set_by_pointer(queue: impl AsFd, request: libc::Ioctl, value: c_int) -> Result<(), Errno> {
     // SAFETY: the kernel reads one int from the address, which outlives the call.
-    outcome(unsafe { libc::ioctl(queue.as_fd().as_raw_fd(), request, &raw const value) })
+    check_result(unsafe { libc::ioctl(queue.as_fd().as_raw_fd(), request, &raw const value) })
 }

@@ -82,11 +82,11 @@ pub(super) fn receive(
         let read = match rustix::io::readv(queue, &mut buffer.vectors()) {
             Ok(read) => read,
             Err(error) => {
-                buffer.abandon(pool);
+                buffer.free(pool);
                 return status_after(error);
             }
         };
-        match buffer.settle(read, pool) {
+        match buffer.into_packet(read, pool) {
             Ok(packet) => {
                 bytes += packet.len();
                 batch.push(packet);

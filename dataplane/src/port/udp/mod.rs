@@ -70,11 +70,11 @@ pub struct Queue {
     receiving: OwnedFd,
     /// The port's number, if `receiving` is a queue of the TAP behind a VXLAN device.
     tap: Option<PortId>,
-    landings: ReceiveBuffers,
-    here: SocketAddr,
+    buffers: ReceiveBuffers,
+    local: SocketAddr,
     sender: Sender,
     /// Messages received since the kernel's drop counter was last read.
-    unaudited: usize,
+    since_drop_poll: usize,
     /// The value of that counter at the last read.
     lost: u32,
 }
@@ -87,22 +87,22 @@ pub fn port(id: PortId, sockets: Sockets) -> Box<dyn Port> {
 impl Queue {
     /// A port on one worker's sockets from [`socket::open`].
     pub fn new(port: PortId, sockets: Sockets) -> Self {
-        let Sockets { here, receiving, sending } = sockets;
+        let Sockets { local, receiving, sending } = sockets;
         let mut sender = Sender::new(sending);
         let tap = tap::device::is_there(receiving.as_fd()).then_some(port);
         if tap.is_none()
-            && here.port() == esp::UDP_PORT
+            && local.port() == esp::UDP_PORT
             && let Ok(socket) = receiving.try_clone()
         {
-            sender.keep_port(here.port(), socket);
+            sender.keep_port(local.port(), socket);
         }
         Self {
             receiving,
             tap,
-            landings: ReceiveBuffers::new(port),
-            here,
+            buffers: ReceiveBuffers::new(port),
+            local,
             sender,
-            unaudited: 0,
+            since_drop_poll: 0,
             lost: 0,
         }
     }
@@ -118,11 +118,11 @@ impl Queue {
     /// The next buffered datagram, with its outer headers.
     #[inline]
     fn next(&mut self, pool: &mut Pool) -> Option<Result<Packet, Reason>> {
-        let (mut packet, message) = match self.landings.next(pool)? {
+        let (mut packet, message) = match self.buffers.next(pool)? {
             Ok(found) => found,
             Err(reason) => return Some(Err(reason)),
         };
-        if outer::prepend(self.here, &mut packet, message).is_some() {
+        if outer::prepend(self.local, &mut packet, message).is_some() {
             if let Some(offload) = partial::recognise_in_tunnel(packet.data()) {
                 packet.offload = offload;
             }
@@ -133,13 +133,18 @@ impl Queue {
     }
 
     /// Reads more messages, and periodically counts the kernel's drops.
-    fn fill(&mut self, most: usize, pool: &mut Pool, counters: &PortCounters) -> Result<(), Errno> {
-        self.unaudited += self.landings.fill(self.receiving.as_fd(), most, pool)?;
-        if self.unaudited >= DROP_POLL_MESSAGES {
+    fn fill(
+        &mut self,
+        limit: usize,
+        pool: &mut Pool,
+        counters: &PortCounters,
+    ) -> Result<(), Errno> {
+        self.since_drop_poll += self.buffers.fill(self.receiving.as_fd(), limit, pool)?;
+        if self.since_drop_poll >= DROP_POLL_MESSAGES {
             let lost = system::drops(self.receiving.as_fd()).unwrap_or(self.lost);
             let more = u64::from(lost.wrapping_sub(self.lost));
             counters.count_lost(drops::QUEUE_FULL, more);
-            (self.unaudited, self.lost) = (0, lost);
+            (self.since_drop_poll, self.lost) = (0, lost);
         }
         Ok(())
     }
@@ -211,6 +216,6 @@ impl Port for Queue {
     }
 
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
-        self.landings.close(frames);
+        self.buffers.close(frames);
     }
 }

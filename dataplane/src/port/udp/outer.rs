@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use zerocopy::byteorder::network_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::system::{Name, Received};
+use super::system::{Received, SockAddr};
 use crate::ids::MacAddr;
 use crate::memory::Packet;
 use crate::wire::{ethernet, ipv4, ipv6, protocol, udp};
@@ -17,7 +17,7 @@ pub(super) const V4_LEN: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN + udp::
 pub(super) const V6_LEN: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + udp::HEADER_LEN;
 
 /// The TTL of synthesised headers, since the socket does not report it.
-const HOPS: u8 = 64;
+const TTL: u8 = 64;
 
 /// IPv4's first byte: version 4, and a header of five words.
 const VERSION_IHL: u8 = 0x45;
@@ -30,7 +30,7 @@ const CLASS_SHIFT: u32 = 20;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Address {
     /// The destination address and port.
-    pub(super) to: Name,
+    pub(super) to: SockAddr,
     /// Type of service or traffic class.
     pub(super) traffic_class: u8,
     /// The source port, which is a hash of the inner flow.
@@ -57,7 +57,7 @@ impl Address {
         let (ip, rest) = ipv4::Header::ref_from_prefix(packet).ok()?;
         let (udp, _) = udp::Header::ref_from_prefix(rest).ok()?;
         (ip.version_ihl == VERSION_IHL && ip.protocol == protocol::UDP).then_some(Self {
-            to: Name::v4(ip.destination_address, udp.destination_port),
+            to: SockAddr::v4(ip.destination_address, udp.destination_port),
             traffic_class: ip.type_of_service,
             source_port: udp.source_port.get(),
             len: V4_LEN,
@@ -70,7 +70,7 @@ impl Address {
         let (udp, _) = udp::Header::ref_from_prefix(rest).ok()?;
         let [traffic_class, ..] = (ip.version_class_flow.get() >> CLASS_SHIFT).to_le_bytes();
         (ip.is_version_6() && ip.next_header == protocol::UDP).then_some(Self {
-            to: Name::v6(ip.destination_address, udp.destination_port),
+            to: SockAddr::v6(ip.destination_address, udp.destination_port),
             traffic_class,
             source_port: udp.source_port.get(),
             len: V6_LEN,
@@ -84,26 +84,26 @@ impl Address {
 /// The MAC addresses are zero. So is the UDP checksum, for IPv6 too, which shows that the kernel
 /// has verified it.
 #[inline]
-pub(super) fn prepend(here: SocketAddr, packet: &mut Packet, of: &Received) -> Option<()> {
+pub(super) fn prepend(local: SocketAddr, packet: &mut Packet, received: &Received) -> Option<()> {
     let length = udp::HEADER_LEN + packet.len();
     let udp = udp::Header {
-        source_port: of.source.port,
-        destination_port: U16::new(here.port()),
+        source_port: received.source.port,
+        destination_port: U16::new(local.port()),
         length: U16::new(u16::try_from(length).ok()?),
         checksum: U16::ZERO,
     };
-    match here.ip() {
-        IpAddr::V4(here) => {
+    match local.ip() {
+        IpAddr::V4(local) => {
             packet.push_front(V4_LEN_U16)?;
             let total = u16::try_from(ipv4::HEADER_LEN + length).ok()?;
-            let mut ip = ipv4_header(of, here.octets(), total);
+            let mut ip = ipv4_header(received, local.octets(), total);
             ipv4::fill_checksum(ip.as_mut_bytes());
-            lay(packet, ethernet::IPV4, &ip, &udp)
+            write_headers(packet, ethernet::IPV4, &ip, &udp)
         }
-        IpAddr::V6(here) => {
+        IpAddr::V6(local) => {
             packet.push_front(V6_LEN_U16)?;
-            let ip = ipv6_header(of, here.octets(), udp.length);
-            lay(packet, ethernet::IPV6, &ip, &udp)
+            let ip = ipv6_header(received, local.octets(), udp.length);
+            write_headers(packet, ethernet::IPV6, &ip, &udp)
         }
     }
 }
@@ -115,37 +115,37 @@ const V6_LEN_U16: u16 = V6_LEN as u16;
 
 /// The IPv4 header, without its checksum.
 #[inline(always)]
-fn ipv4_header(of: &Received, here: [u8; 4], total: u16) -> ipv4::Header {
+fn ipv4_header(received: &Received, local: [u8; 4], total: u16) -> ipv4::Header {
     ipv4::Header {
         version_ihl: VERSION_IHL,
-        type_of_service: of.traffic_class,
+        type_of_service: received.traffic_class,
         total_length: U16::new(total),
         identification: U16::ZERO,
         flags_fragment_offset: U16::new(ipv4::DONT_FRAGMENT),
-        time_to_live: HOPS,
+        time_to_live: TTL,
         protocol: protocol::UDP,
         header_checksum: U16::ZERO,
-        source_address: of.source.v4,
-        destination_address: here,
+        source_address: received.source.v4,
+        destination_address: local,
     }
 }
 
 #[inline(always)]
-fn ipv6_header(of: &Received, here: [u8; 16], length: U16) -> ipv6::Header {
-    let class = u32::from(of.traffic_class) << CLASS_SHIFT;
+fn ipv6_header(received: &Received, local: [u8; 16], length: U16) -> ipv6::Header {
+    let class = u32::from(received.traffic_class) << CLASS_SHIFT;
     ipv6::Header {
         version_class_flow: U32::new(VERSION_6 | class),
         payload_length: length,
         next_header: protocol::UDP,
-        hop_limit: HOPS,
-        source_address: of.source.v6,
-        destination_address: here,
+        hop_limit: TTL,
+        source_address: received.source.v6,
+        destination_address: local,
     }
 }
 
 /// Writes the Ethernet, IP and UDP headers at the start of a packet.
 #[inline(always)]
-fn lay(
+fn write_headers(
     packet: &mut Packet,
     ethertype: u16,
     ip: &(impl IntoBytes + Immutable),

@@ -25,7 +25,7 @@ const VECTORS: usize = 256;
 const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 
 /// The length that every small slot can hold, whatever its cache colour.
-const SHORT: usize = 2752;
+const SMALL_CAPACITY: usize = 2752;
 
 /// Shorter datagrams are not scattered into their own slots: copying them is cheap.
 const MIN_SCATTER_LEN: usize = 512;
@@ -37,7 +37,7 @@ const MIN_SCATTER_LEN: usize = 512;
 #[derive(Debug)]
 pub(super) struct ReceiveBuffers {
     port: PortId,
-    shape: Shape,
+    prediction: Prediction,
     /// The number of messages to request; it grows while reads are full.
     depth: usize,
     /// For each message, the predicted number of slots of the predicted size.
@@ -47,14 +47,14 @@ pub(super) struct ReceiveBuffers {
     arrived: [Received; MESSAGES],
     /// The numbers of messages received, and already split.
     count: usize,
-    cut: usize,
+    split: usize,
     /// The byte offset in the first message that is not completely split.
     at: usize,
 }
 
 /// The predicted layout of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Shape {
+struct Prediction {
     /// The datagram size in bytes.
     size: usize,
     /// The number of datagrams.
@@ -65,13 +65,13 @@ impl ReceiveBuffers {
     pub(super) fn new(port: PortId) -> Self {
         Self {
             port,
-            shape: Shape { size: SHORT, count: 1 },
+            prediction: Prediction { size: SMALL_CAPACITY, count: 1 },
             depth: 1,
             slots: Vec::with_capacity(VECTORS),
             runs: Vec::with_capacity(MESSAGES),
             arrived: [Received::default(); MESSAGES],
             count: 0,
-            cut: 0,
+            split: 0,
             at: 0,
         }
     }
@@ -79,18 +79,18 @@ impl ReceiveBuffers {
     /// The next buffered datagram, without outer headers, and its message; or the drop reason.
     #[inline]
     pub(super) fn next(&mut self, pool: &mut Pool) -> Option<Result<(Packet, &Received), Reason>> {
-        let number = self.cut;
+        let number = self.split;
         let message = *self.arrived[..self.count].get(number)?;
         let size = if message.segment == 0 { message.len } else { message.segment };
         let part = self.at..message.len.min(self.at + size);
         self.at = part.end;
         if self.at == message.len || message.truncated {
-            (self.at, self.cut) = (0, number + 1);
+            (self.at, self.split) = (0, number + 1);
         }
         if message.truncated {
             return Some(Err(drops::OVERSIZED));
         }
-        let whole = size == self.shape.size || part.len() == message.len;
+        let whole = size == self.prediction.size || part.len() == message.len;
         let packet = match self.slot_of(number, &part).filter(|_| whole) {
             Some(slot) => self.take(slot, part.len(), pool),
             None => self.copy(number, part, pool),
@@ -105,22 +105,23 @@ impl ReceiveBuffers {
     pub(super) fn fill(
         &mut self,
         socket: BorrowedFd<'_>,
-        most: usize,
+        limit: usize,
         pool: &mut Pool,
     ) -> Result<usize, Errno> {
-        debug_assert!(self.cut == self.count, "what has not been cut would be overwritten");
-        self.reshape(pool);
-        let asked = self.reserve(self.depth.min(most).min(self.shape.depth()), pool)?;
-        (self.count, self.cut) = (0, 0);
+        debug_assert!(self.split == self.count, "unsplit messages would be overwritten");
+        self.update_prediction(pool);
+        let requested = self.reserve(self.depth.min(limit).min(self.prediction.depth()), pool)?;
+        (self.count, self.split) = (0, 0);
         let mut vectors = ArrayVec::<_, VECTORS>::new();
-        let places = self.slots.chunks_exact_mut(self.shape.count).zip(&mut self.runs).take(asked);
-        for (slots, run) in places {
+        let targets =
+            self.slots.chunks_exact_mut(self.prediction.count).zip(&mut self.runs).take(requested);
+        for (slots, run) in targets {
             let buffers = slots.iter_mut().chain([run]);
             vectors.extend(buffers.map(|buffer| IoSliceMut::new(buffer.data_mut())));
         }
         self.count =
-            system::receive(socket, &mut vectors, self.shape.count + 1, &mut self.arrived)?;
-        self.depth = if self.count == asked { 2 * asked } else { self.count + 1 };
+            system::receive(socket, &mut vectors, self.prediction.count + 1, &mut self.arrived)?;
+        self.depth = if self.count == requested { 2 * requested } else { self.count + 1 };
         Ok(self.count)
     }
 
@@ -133,26 +134,26 @@ impl ReceiveBuffers {
     /// The predicted datagram size.
     #[cfg(test)]
     pub(super) fn expected_size(&self) -> usize {
-        self.shape.size
+        self.prediction.size
     }
 
     /// Releases all slots.
     pub(super) fn close(&mut self, frames: &mut Vec<Frame>) {
-        (self.count, self.cut) = (0, 0);
+        (self.count, self.split) = (0, 0);
         frames.extend(self.slots.drain(..).chain(self.runs.drain(..)).map(Packet::into_frame));
     }
 
     /// Updates the prediction from the last messages.
-    fn reshape(&mut self, pool: &mut Pool) {
-        let shape = self.shape.after(&self.arrived[..self.count]);
-        if shape.class() != self.shape.class() {
+    fn update_prediction(&mut self, pool: &mut Pool) {
+        let prediction = self.prediction.after(&self.arrived[..self.count]);
+        if prediction.class() != self.prediction.class() {
             self.slots.drain(..).for_each(|slot| pool.give(slot.into_frame()));
         }
-        if shape.size != self.shape.size {
-            let fit = self.slots.iter_mut().all(|slot| slot.set_len(shape.size));
+        if prediction.size != self.prediction.size {
+            let fit = self.slots.iter_mut().all(|slot| slot.set_len(prediction.size));
             debug_assert!(fit, "the class is chosen by the size");
         }
-        self.shape = shape;
+        self.prediction = prediction;
     }
 
     /// Allocates slots for up to `messages` messages. It leaves as many free in the pool, since
@@ -160,16 +161,16 @@ impl ReceiveBuffers {
     /// slots than predicted.
     fn reserve(&mut self, messages: usize, pool: &mut Pool) -> Result<usize, Errno> {
         while self.runs.len() < messages && pool.free().1 > self.runs.len() {
-            let Some(run) = landing(pool, self.port, Size::Run, MAX_MESSAGE_LEN) else { break };
+            let Some(run) = allocate(pool, self.port, Size::Run, MAX_MESSAGE_LEN) else { break };
             self.runs.push(run);
         }
-        let wanted = messages * self.shape.count;
-        while self.slots.len() < wanted && self.shape.free(pool) > self.slots.len() {
-            let Some(slot) = self.shape.slot(pool, self.port) else { break };
+        let wanted = messages * self.prediction.count;
+        while self.slots.len() < wanted && self.prediction.free(pool) > self.slots.len() {
+            let Some(slot) = self.prediction.slot(pool, self.port) else { break };
             self.slots.push(slot);
         }
-        self.shape.count = self.shape.count.min(self.slots.len());
-        let possible = self.slots.len().checked_div(self.shape.count).unwrap_or(0);
+        self.prediction.count = self.prediction.count.min(self.slots.len());
+        let possible = self.slots.len().checked_div(self.prediction.count).unwrap_or(0);
         let messages = messages.min(self.runs.len()).min(possible);
         if messages == 0 { Err(Errno::NOBUFS) } else { Ok(messages) }
     }
@@ -177,11 +178,11 @@ impl ReceiveBuffers {
     /// The slot that holds exactly this byte range of a message, if there is one.
     #[inline(always)]
     fn slot_of(&self, message: usize, part: &Range<usize>) -> Option<usize> {
-        let Shape { size, count } = self.shape;
+        let Prediction { size, count } = self.prediction;
         let number = part.start / size;
         let inside = number < count && part.start == number * size && part.len() <= size;
         // A datagram that fits a small slot must not occupy a run.
-        let fits = self.shape.class() == Size::Small || part.len() > SHORT;
+        let fits = self.prediction.class() == Size::Small || part.len() > SMALL_CAPACITY;
         (inside && fits).then_some(message * count + number)
     }
 
@@ -189,7 +190,7 @@ impl ReceiveBuffers {
     /// dropped.
     #[inline(always)]
     fn take(&mut self, slot: usize, len: usize, pool: &mut Pool) -> Result<Packet, Reason> {
-        let next = self.shape.slot(pool, self.port).ok_or(drops::NO_MEMORY)?;
+        let next = self.prediction.slot(pool, self.port).ok_or(drops::NO_MEMORY)?;
         let mut packet = mem::replace(&mut self.slots[slot], next);
         let fits = packet.set_len(len);
         debug_assert!(fits, "shorter than before");
@@ -200,14 +201,14 @@ impl ReceiveBuffers {
     fn copy(&self, message: usize, part: Range<usize>, pool: &mut Pool) -> Result<Packet, Reason> {
         let mut packet = Packet::with_room(pool, self.port, part.len())?;
         let fits = packet.set_len(part.len());
-        debug_assert!(fits, "room was asked for");
+        debug_assert!(fits, "the slot was chosen for this length");
         let (mut rest, mut at) = (packet.data_mut(), part.start);
         while !rest.is_empty() {
             let piece = self.bytes(message, at);
             let len = piece.len().min(rest.len());
-            let (place, behind) = rest.split_at_mut(len);
-            place.copy_from_slice(&piece[..len]);
-            (rest, at) = (behind, at + len);
+            let (target, remaining) = rest.split_at_mut(len);
+            target.copy_from_slice(&piece[..len]);
+            (rest, at) = (remaining, at + len);
         }
         Ok(packet)
     }
@@ -215,7 +216,7 @@ impl ReceiveBuffers {
     /// A message's bytes from offset `at` to the end of their slot; not empty if `at` is inside the
     /// message.
     fn bytes(&self, message: usize, at: usize) -> &[u8] {
-        let Shape { size, count } = self.shape;
+        let Prediction { size, count } = self.prediction;
         let (number, from) = (at / size, at % size);
         if number < count {
             &self.slots[message * count + number].data()[from..]
@@ -225,7 +226,7 @@ impl ReceiveBuffers {
     }
 }
 
-impl Shape {
+impl Prediction {
     /// The maximum number of messages per call.
     fn depth(self) -> usize {
         let by_vectors = VECTORS / (self.count + 1);
@@ -244,15 +245,15 @@ impl Shape {
                 count = count.max(message.len.div_ceil(size));
             }
         }
-        let least = if messages.is_empty() { self.count } else { self.count.saturating_sub(1) };
-        next.count = count.max(least).clamp(1, MAX_MESSAGE_LEN.div_ceil(next.size));
+        let min_count = if messages.is_empty() { self.count } else { self.count.saturating_sub(1) };
+        next.count = count.max(min_count).clamp(1, MAX_MESSAGE_LEN.div_ceil(next.size));
         next
     }
 
     /// The size class that holds one datagram.
     #[inline(always)]
     fn class(self) -> Size {
-        if self.size <= SHORT { Size::Small } else { Size::Run }
+        if self.size <= SMALL_CAPACITY { Size::Small } else { Size::Run }
     }
 
     /// Free slots of that class.
@@ -264,16 +265,16 @@ impl Shape {
     /// A slot for one datagram.
     #[inline(always)]
     fn slot(self, pool: &mut Pool, port: PortId) -> Option<Packet> {
-        landing(pool, port, self.class(), self.size)
+        allocate(pool, port, self.class(), self.size)
     }
 }
 
 /// Allocates a receive buffer of `len` bytes.
 #[inline(always)]
-fn landing(pool: &mut Pool, port: PortId, size: Size, len: usize) -> Option<Packet> {
+fn allocate(pool: &mut Pool, port: PortId, size: Size, len: usize) -> Option<Packet> {
     let mut packet = Packet::new(pool.take(size)?, port);
     let fits = packet.set_len(len);
-    debug_assert!(fits, "`SHORT` and `LONGEST` fit");
+    debug_assert!(fits, "the length fits the size class");
     Some(packet)
 }
 
@@ -288,50 +289,54 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_holds_what_is_expected_of_it() {
+    fn every_slot_fits_its_size_class_capacity() {
         let geometry = Geometry { owners: 1, small: 67, runs: 1 };
         let mut pool = Arena::create(geometry).unwrap().remove(0);
-        let slots = [(Size::Small, SHORT); 67].into_iter().chain([(Size::Run, MAX_MESSAGE_LEN)]);
+        let slots =
+            [(Size::Small, SMALL_CAPACITY); 67].into_iter().chain([(Size::Run, MAX_MESSAGE_LEN)]);
         let slots: Vec<_> =
-            slots.map(|(size, len)| landing(&mut pool, PortId(3), size, len).unwrap()).collect();
-        assert!(slots.iter().all(|slot| [SHORT, MAX_MESSAGE_LEN].contains(&slot.len())));
+            slots.map(|(size, len)| allocate(&mut pool, PortId(3), size, len).unwrap()).collect();
+        assert!(slots.iter().all(|slot| [SMALL_CAPACITY, MAX_MESSAGE_LEN].contains(&slot.len())));
         slots.into_iter().for_each(|slot| pool.give(slot.into_frame()));
     }
 
     #[test]
-    fn the_shape_follows_trains_and_not_what_comes_between() {
-        let first = Shape { size: SHORT, count: 1 };
-        let train = first.after(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
-        assert_eq!(train, Shape { size: 1472, count: 45 });
-        assert_eq!(train.after(&messages(&[(100, 0), (1000, 100)])), Shape { count: 44, ..train });
-        assert_eq!(train.after(&[]), train);
-        let small = train.after(&messages(&[(60 * 257, 257)]));
-        assert_eq!(small.size, 1472, "too small to be worth it");
-        assert_eq!(train.after(&messages(&[(8972, 0)])), Shape { size: 8972, count: 8 });
-        assert_eq!(train.after(&messages(&[(65_507, 0)])), Shape { size: 65_507, count: 2 });
+    fn prediction_follows_gro_batches_and_ignores_short_messages() {
+        let first = Prediction { size: SMALL_CAPACITY, count: 1 };
+        let batch = first.after(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
+        assert_eq!(batch, Prediction { size: 1472, count: 45 });
+        assert_eq!(
+            batch.after(&messages(&[(100, 0), (1000, 100)])),
+            Prediction { count: 44, ..batch }
+        );
+        assert_eq!(batch.after(&[]), batch);
+        let small = batch.after(&messages(&[(60 * 257, 257)]));
+        assert_eq!(small.size, 1472, "below `MIN_SCATTER_LEN`");
+        assert_eq!(batch.after(&messages(&[(8972, 0)])), Prediction { size: 8972, count: 8 });
+        assert_eq!(batch.after(&messages(&[(65_507, 0)])), Prediction { size: 65_507, count: 2 });
         for size in MIN_SCATTER_LEN..=MAX_MESSAGE_LEN {
-            let shape = first.after(&messages(&[(MAX_MESSAGE_LEN, size)]));
-            assert!(shape.depth() * (shape.count + 1) <= VECTORS, "{shape:?}");
+            let prediction = first.after(&messages(&[(MAX_MESSAGE_LEN, size)]));
+            assert!(prediction.depth() * (prediction.count + 1) <= VECTORS, "{prediction:?}");
         }
     }
 
     #[test]
-    fn a_truncated_message_is_lost_and_the_next_is_not() {
+    fn truncated_message_is_dropped_without_affecting_the_next() {
         let geometry = Geometry { owners: 1, small: 8, runs: 8 };
         let mut pool = Arena::create(geometry).unwrap().remove(0);
-        let mut landings = ReceiveBuffers::new(PortId(3));
-        assert_eq!(landings.reserve(2, &mut pool), Ok(2));
-        landings.arrived[0] =
+        let mut buffers = ReceiveBuffers::new(PortId(3));
+        assert_eq!(buffers.reserve(2, &mut pool), Ok(2));
+        buffers.arrived[0] =
             Received { len: 6000, segment: 1000, truncated: true, ..Received::default() };
-        landings.arrived[1] = Received { len: 7, ..Received::default() };
-        landings.count = 2;
-        assert_eq!(landings.next(&mut pool).unwrap().unwrap_err(), drops::OVERSIZED);
-        let (packet, _) = landings.next(&mut pool).unwrap().unwrap();
+        buffers.arrived[1] = Received { len: 7, ..Received::default() };
+        buffers.count = 2;
+        assert_eq!(buffers.next(&mut pool).unwrap().unwrap_err(), drops::OVERSIZED);
+        let (packet, _) = buffers.next(&mut pool).unwrap().unwrap();
         assert_eq!(packet.len(), 7);
         pool.give(packet.into_frame());
-        assert!(landings.next(&mut pool).is_none());
+        assert!(buffers.next(&mut pool).is_none());
         let mut frames = Vec::new();
-        landings.close(&mut frames);
+        buffers.close(&mut frames);
         frames.into_iter().for_each(|frame| pool.give(frame));
         assert_eq!(pool.free(), (8, 8));
     }

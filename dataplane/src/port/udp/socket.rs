@@ -8,7 +8,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use thiserror::Error;
 
 use super::system;
-use crate::sockopt::{CLOSED, attach_filter, never_fragment};
+use crate::sockopt::{DROP_ALL, attach_filter, never_fragment};
 
 /// The options for opening the sockets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,7 +72,7 @@ pub enum Error {
 #[derive(Debug)]
 pub struct Sockets {
     /// The local address and port.
-    pub(super) here: SocketAddr,
+    pub(super) local: SocketAddr,
     pub(super) receiving: OwnedFd,
     pub(super) sending: Vec<OwnedFd>,
 }
@@ -80,10 +80,10 @@ pub struct Sockets {
 impl Sockets {
     /// Adopts a worker's sockets that another process has [opened](open), in the order of
     /// [`Port::descriptors`](crate::port::Port::descriptors); `None` if there are too few.
-    pub fn taken_over(here: SocketAddr, sockets: Vec<OwnedFd>) -> Option<Self> {
+    pub fn taken_over(local: SocketAddr, sockets: Vec<OwnedFd>) -> Option<Self> {
         let mut sockets = sockets.into_iter();
         let (receiving, sending) = (sockets.next()?, Vec::from_iter(sockets));
-        (!sending.is_empty()).then_some(Self { here, receiving, sending })
+        (!sending.is_empty()).then_some(Self { local, receiving, sending })
     }
 }
 
@@ -105,7 +105,7 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
     let share = sockopt::set_socket_reuseport(&first, true);
     share.map_err(refused(options, "SO_REUSEPORT"))?;
     let others = (1..workers).map(|_| receiving(options, true));
-    std::iter::once(Ok(first)).chain(others).map(|own| with_senders(options, own?)).collect()
+    std::iter::once(Ok(first)).chain(others).map(|socket| with_senders(options, socket?)).collect()
 }
 
 /// Opens the sending sockets of a worker that receives by `receiving`: a socket, or a queue of the
@@ -116,7 +116,7 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
 /// [`Error::NoAddress`], [`Error::System`].
 pub fn with_senders(options: &Options, receiving: OwnedFd) -> Result<Sockets, Error> {
     let sending = (0..options.sending).map(|_| sender(options)).collect::<Result<_, _>>()?;
-    Ok(Sockets { here: SocketAddr::new(options.address, options.port), receiving, sending })
+    Ok(Sockets { local: SocketAddr::new(options.address, options.port), receiving, sending })
 }
 
 /// Opens a receive socket.
@@ -126,7 +126,7 @@ fn receiving(options: &Options, shared: bool) -> Result<OwnedFd, Error> {
     sockopt::set_socket_reuseport(&socket, shared).map_err(failed("SO_REUSEPORT"))?;
     sockopt::set_socket_recv_buffer_size_force(&socket, options.receive_bytes / 2)
         .map_err(failed("SO_RCVBUFFORCE"))?;
-    system::take_trains(&socket).map_err(failed("UDP_GRO"))?;
+    system::enable_gro(&socket).map_err(failed("UDP_GRO"))?;
     if options.address.is_ipv4() {
         sockopt::set_ip_recvtos(&socket, true).map_err(failed("IP_RECVTOS"))?;
     } else {
@@ -140,7 +140,7 @@ fn receiving(options: &Options, shared: bool) -> Result<OwnedFd, Error> {
 fn sender(options: &Options) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
     let failed = |step| refused(options, step);
-    attach_filter(&socket, &CLOSED).map_err(failed("SO_ATTACH_FILTER"))?;
+    attach_filter(&socket, &DROP_ALL).map_err(failed("SO_ATTACH_FILTER"))?;
     bind(&socket, SocketAddr::new(options.address, 0))?;
     Ok(socket)
 }

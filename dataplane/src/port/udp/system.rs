@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::sockopt::{NO_MESSAGE, get, last_error, set};
+use crate::sockopt::{EMPTY_MMSGHDR, get, last_error, set};
 
 /// The maximum number of messages per system call.
 pub(super) const MESSAGES: usize = 32;
@@ -23,7 +23,7 @@ pub(super) const MESSAGES: usize = 32;
     Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, KnownLayout, Immutable,
 )]
 #[repr(C)]
-pub(super) struct Name {
+pub(super) struct SockAddr {
     /// `AF_INET` or `AF_INET6`, in the machine's byte order.
     family: u16,
     /// The UDP port.
@@ -38,7 +38,7 @@ pub(super) struct Name {
 #[expect(clippy::cast_possible_truncation, reason = "2 and 10")]
 const FAMILIES: [u16; 2] = [libc::AF_INET as u16, libc::AF_INET6 as u16];
 
-impl Name {
+impl SockAddr {
     #[inline(always)]
     pub(super) const fn v4(address: [u8; 4], port: U16) -> Self {
         Self { family: FAMILIES[0], port, v4: address, v6: [0; 16], scope: 0 }
@@ -51,11 +51,11 @@ impl Name {
 
     #[inline(always)]
     fn len(&self) -> socklen_t {
-        if self.family == FAMILIES[0] { V4_NAME_LEN } else { NAME_LEN }
+        if self.family == FAMILIES[0] { V4_SOCKADDR_LEN } else { SOCKADDR_LEN }
     }
 }
 
-impl From<SocketAddr> for Name {
+impl From<SocketAddr> for SockAddr {
     fn from(address: SocketAddr) -> Self {
         let port = U16::new(address.port());
         match address {
@@ -77,14 +77,14 @@ pub(super) struct Received {
     /// Type of service or traffic class, ECN included.
     pub(super) traffic_class: u8,
     /// The source address.
-    pub(super) source: Name,
+    pub(super) source: SockAddr,
 }
 
 /// An outgoing message: one datagram, or a GSO batch.
 #[derive(Clone, Copy)]
 pub(super) struct Message<'a> {
     /// The destination address.
-    pub(super) to: &'a Name,
+    pub(super) to: &'a SockAddr,
     /// Type of service or traffic class, ECN included.
     pub(super) traffic_class: u8,
     /// The length of each packet's outer headers, for drop accounting.
@@ -104,14 +104,14 @@ pub(super) fn receive(
 ) -> Result<usize, Errno> {
     let vectors = vectors.chunks_exact_mut(count.max(1)).take(MESSAGES);
     let mut extras = ArrayVec::<_, MESSAGES>::new();
-    extras.extend((0..vectors.len()).map(|_| (Name::default(), Control::EMPTY)));
+    extras.extend((0..vectors.len()).map(|_| (SockAddr::default(), Control::EMPTY)));
     let mut messages = ArrayVec::<_, MESSAGES>::new();
-    messages.extend(extras.iter().map(|_| NO_MESSAGE));
+    messages.extend(extras.iter().map(|_| EMPTY_MMSGHDR));
     let mut wanted = 0;
     for ((message, vectors), (name, control)) in messages.iter_mut().zip(vectors).zip(&mut extras) {
         let header = &mut message.msg_hdr;
         (header.msg_iov, header.msg_iovlen) = (vectors.as_mut_ptr().cast(), vectors.len());
-        (header.msg_name, header.msg_namelen) = ((&raw mut *name).cast(), NAME_LEN);
+        (header.msg_name, header.msg_namelen) = ((&raw mut *name).cast(), SOCKADDR_LEN);
         header.msg_control = control.0.as_mut_ptr().cast();
         header.msg_controllen = size_of::<Control>();
         wanted += 1;
@@ -131,7 +131,7 @@ pub(super) fn receive(
 
 /// Extracts a message's metadata from its header and control messages.
 #[inline(always)]
-fn describe(message: &libc::mmsghdr, control: &Control, name: &Name) -> Received {
+fn describe(message: &libc::mmsghdr, control: &Control, name: &SockAddr) -> Received {
     let mut received = Received {
         len: message.msg_len as usize,
         truncated: message.msg_hdr.msg_flags & libc::MSG_TRUNC != 0,
@@ -162,10 +162,10 @@ pub(super) fn send(socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> Result<u
     let mut controls = ArrayVec::<_, MESSAGES>::new();
     controls.extend(messages.iter().take(MESSAGES).map(|_| Control::EMPTY));
     let mut headers = ArrayVec::<_, MESSAGES>::new();
-    headers.extend(controls.iter().map(|_| NO_MESSAGE));
+    headers.extend(controls.iter().map(|_| EMPTY_MMSGHDR));
     let mut wanted = 0;
     for ((header, control), message) in headers.iter_mut().zip(&mut controls).zip(messages) {
-        let used = control.ask_for(message);
+        let used = control.write_for(message);
         let header = &mut header.msg_hdr;
         // The kernel only reads these buffers.
         header.msg_name = (&raw const *message.to).cast_mut().cast();
@@ -187,7 +187,7 @@ pub(super) fn send(socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> Result<u
 ///
 /// # Errors
 /// The kernel's error, before Linux 5.0.
-pub(super) fn take_trains(socket: impl AsFd) -> Result<(), Errno> {
+pub(super) fn enable_gro(socket: impl AsFd) -> Result<(), Errno> {
     // SAFETY: an int holds no address.
     unsafe { set(socket, libc::SOL_UDP, libc::UDP_GRO, &c_int::from(true)) }
 }
@@ -198,21 +198,21 @@ pub(super) fn take_trains(socket: impl AsFd) -> Result<(), Errno> {
 /// # Errors
 /// The kernel's error, before Linux 4.12.
 pub(super) fn drops(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
-    let mut figures = [0u32; FIGURES];
+    let mut values = [0u32; MEMINFO_VALUES];
     // SAFETY: the figures are plain integers.
-    unsafe { get(socket, libc::SOL_SOCKET, libc::SO_MEMINFO, &mut figures) }?;
-    Ok(figures[FIGURES - 1])
+    unsafe { get(socket, libc::SOL_SOCKET, libc::SO_MEMINFO, &mut values) }?;
+    Ok(values[MEMINFO_VALUES - 1])
 }
 
 /// The number of `SO_MEMINFO` values, of which the drops are the last (`linux/sock_diag.h`,
 /// `SK_MEMINFO_DROPS`).
-const FIGURES: usize = 9;
+const MEMINFO_VALUES: usize = 9;
 
-const NAME_LEN: socklen_t = 28;
-const V4_NAME_LEN: socklen_t = 16;
-const _: () = assert!(NAME_LEN as usize == size_of::<Name>());
-const _: () = assert!(NAME_LEN as usize == size_of::<libc::sockaddr_in6>());
-const _: () = assert!(V4_NAME_LEN as usize == size_of::<libc::sockaddr_in>());
+const SOCKADDR_LEN: socklen_t = 28;
+const V4_SOCKADDR_LEN: socklen_t = 16;
+const _: () = assert!(SOCKADDR_LEN as usize == size_of::<SockAddr>());
+const _: () = assert!(SOCKADDR_LEN as usize == size_of::<libc::sockaddr_in6>());
+const _: () = assert!(V4_SOCKADDR_LEN as usize == size_of::<libc::sockaddr_in>());
 
 /// Room for two control messages, each `struct cmsghdr` and a value of up to 8 bytes.
 #[repr(C, align(8))]
@@ -247,7 +247,7 @@ impl Control {
 
     /// Writes the control messages for segment size and traffic class, and returns their length.
     #[inline(always)]
-    fn ask_for(&mut self, message: &Message<'_>) -> usize {
+    fn write_for(&mut self, message: &Message<'_>) -> usize {
         let mut used = 0;
         if let [first, _, ..] = message.payloads {
             #[expect(clippy::cast_possible_truncation, reason = "a datagram is below 64 KiB")]
@@ -283,12 +283,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_fit_is_known_to_be_cut_off() {
+    fn oversized_datagram_is_flagged_as_truncated() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let here = socket.local_addr().unwrap();
+        let local = socket.local_addr().unwrap();
         let sizes = [257, 0, 10, 11];
         for size in sizes {
-            socket.send_to(&vec![7; size], here).unwrap();
+            socket.send_to(&vec![7; size], local).unwrap();
         }
         let mut places = [[0; 4]; 5 * 3];
         let mut vectors: Vec<_> = places.iter_mut().map(|p| IoSliceMut::new(&mut p[..])).collect();
@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(receive(socket.as_fd(), &mut vectors, 3, &mut received), Ok(4));
         for (received, size) in received.iter().zip(sizes) {
             assert_eq!((received.truncated, received.len), (size > 12, size.min(12)));
-            assert_eq!((received.source, received.segment), (here.into(), 0));
+            assert_eq!((received.source, received.segment), (local.into(), 0));
         }
         assert_eq!(receive(socket.as_fd(), &mut vectors, 3, &mut received), Err(Errno::AGAIN));
     }

@@ -15,17 +15,17 @@ use super::outer::Address;
 use super::system::{self, MESSAGES, Message};
 use crate::memory::{Packet, Pool};
 use crate::port::Refused;
-use crate::port::coalesce::{Load, refuse};
+use crate::port::coalesce::{Counts, count_failure};
 
 /// The maximum number of packets that are grouped at once.
 const WINDOW: usize = 256;
 
 /// The maximum number of datagrams per message. Later kernels allow twice as many, but only small
 /// datagrams would then fit [`MAX_BATCH_BYTES`].
-const TRAIN: usize = 64;
+const MAX_BATCH: usize = 64;
 
 /// The maximum payload of one message: an IP packet's limit, less its headers.
-const TRAIN_BYTES: usize = 65_000;
+const MAX_BATCH_BYTES: usize = 65_000;
 
 /// A worker's transmit sockets. Each has its own source port, which gives entropy for ECMP and RSS.
 /// It does not use `MSG_ZEROCOPY`. Between veths that is 5 to 10 % slower, because the receiving
@@ -39,12 +39,12 @@ pub(super) struct Sender {
     /// The port of the socket after those, which sends only packets with this source port.
     fixed: Option<u16>,
     /// Whether the kernel supports UDP GSO on this route.
-    cuts: bool,
+    has_gso: bool,
 }
 
 impl Sender {
     pub(super) fn new(sockets: Vec<OwnedFd>) -> Self {
-        Self { spread: sockets.len(), sockets, fixed: None, cuts: true }
+        Self { spread: sockets.len(), sockets, fixed: None, has_gso: true }
     }
 
     /// Sends packets with this source port by a socket that is bound to it.
@@ -61,25 +61,25 @@ impl Sender {
     /// Sends all of `packets`, in order within each flow, and frees their frames.
     pub(super) fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let mut refused = Refused::default();
-        let mut waiting = packets.as_slice();
-        while !waiting.is_empty() {
+        let mut remaining = packets.as_slice();
+        while !remaining.is_empty() {
             let mut plan = Plan::default();
-            plan.sort(waiting, self, &mut refused);
-            let (planned, rest) = waiting.split_at(plan.train_of.len());
-            self.carry_out(&plan, planned, &mut refused);
-            waiting = rest;
+            plan.assign(remaining, self, &mut refused);
+            let (planned, rest) = remaining.split_at(plan.batch_of.len());
+            self.send_plan(&plan, planned, &mut refused);
+            remaining = rest;
         }
         packets.drain(..).for_each(|packet| pool.give(packet.into_frame()));
         refused
     }
 
-    fn carry_out(&mut self, plan: &Plan, packets: &[Packet], refused: &mut Refused) {
+    fn send_plan(&mut self, plan: &Plan, packets: &[Packet], refused: &mut Refused) {
         let mut payloads = ArrayVec::new();
         plan.gather(packets, &mut payloads);
         for socket in 0..self.sockets.len() {
             let mut messages = ArrayVec::<_, MESSAGES>::new();
-            let own = plan.trains.iter().filter(|train| train.socket == socket);
-            messages.extend(own.map(|train| train.message(&payloads)));
+            let batches = plan.batches.iter().filter(|batch| batch.socket == socket);
+            messages.extend(batches.map(|batch| batch.message(&payloads)));
             self.send(socket, &messages, refused);
         }
     }
@@ -91,7 +91,7 @@ impl Sender {
                 Ok(count) => sent += count.max(1),
                 Err(Errno::INTR) => {}
                 Err(error) => {
-                    self.send_apart(socket, &messages[sent], error, refused);
+                    self.send_singly(socket, &messages[sent], error, refused);
                     sent += 1;
                 }
             }
@@ -101,22 +101,22 @@ impl Sender {
     /// Retries a failed message as single datagrams where that may help. Routes and devices without
     /// GSO return `EINVAL` or `EIO`; after `EMSGSIZE`, the shorter last datagram may still fit.
     #[cold]
-    fn send_apart(
+    fn send_singly(
         &mut self,
         socket: usize,
         message: &Message<'_>,
         error: Errno,
         refused: &mut Refused,
     ) {
-        let uncut = matches!(error, Errno::INVAL | Errno::IO);
-        if message.payloads.len() == 1 || !(uncut || error == Errno::MSGSIZE) {
-            return refuse(refused, load(message), error);
+        let lacks_gso = matches!(error, Errno::INVAL | Errno::IO);
+        if message.payloads.len() == 1 || !(lacks_gso || error == Errno::MSGSIZE) {
+            return count_failure(refused, counts(message), error);
         }
         for payload in message.payloads {
             let single = Message { payloads: slice::from_ref(payload), ..*message };
             match system::send(self.sockets[socket].as_fd(), &[single]) {
-                Ok(_) => self.cuts &= !uncut,
-                Err(error) => refuse(refused, load(&single), error),
+                Ok(_) => self.has_gso &= !lacks_gso,
+                Err(error) => count_failure(refused, counts(&single), error),
             }
         }
     }
@@ -132,18 +132,18 @@ impl Sender {
 }
 
 /// The packet and byte counts of a message.
-fn load(message: &Message<'_>) -> Load {
+fn counts(message: &Message<'_>) -> Counts {
     let bytes = message.payloads.iter().map(|payload| payload.len() + message.headers);
-    Load { packets: message.payloads.len() as u64, bytes: bytes.sum::<usize>() as u64 }
+    Counts { packets: message.payloads.len() as u64, bytes: bytes.sum::<usize>() as u64 }
 }
 
 /// The assignment of packets to GSO batches.
 #[derive(Default)]
 struct Plan {
     /// The batches, in the order in which they started.
-    trains: ArrayVec<Train, MESSAGES>,
+    batches: ArrayVec<Batch, MESSAGES>,
     /// Each packet's batch index; [`NONE`] for one that cannot be sent.
-    train_of: ArrayVec<u8, WINDOW>,
+    batch_of: ArrayVec<u8, WINDOW>,
 }
 
 /// An invalid batch index.
@@ -152,7 +152,7 @@ const _: () = assert!(MESSAGES < NONE as usize);
 
 /// Packets for one socket and destination that are sent as one message.
 #[derive(Clone, Copy)]
-struct Train {
+struct Batch {
     socket: usize,
     address: Address,
     /// Bytes of each payload but the last.
@@ -168,58 +168,59 @@ struct Train {
 
 impl Plan {
     /// Assigns leading packets to batches, until the plan is full.
-    fn sort(&mut self, packets: &[Packet], sender: &Sender, refused: &mut Refused) {
+    fn assign(&mut self, packets: &[Packet], sender: &Sender, refused: &mut Refused) {
         for packet in packets.iter().take(WINDOW) {
             let Some(address) = Address::of(packet.data()) else {
                 refused.failed(packet);
-                self.train_of.push(NONE);
+                self.batch_of.push(NONE);
                 continue;
             };
             let (socket, size) = (sender.choose(address.source_port), packet.len() - address.len);
-            let Some(train) = self.train_for(socket, &address, size, sender.cuts) else { break };
-            self.train_of.push(train);
+            let Some(batch) = self.batch_for(socket, &address, size, sender.has_gso) else { break };
+            self.batch_of.push(batch);
         }
         self.number_payloads();
     }
 
     /// The batch that a payload joins or starts; `None` if the plan is full.
     #[inline(always)]
-    fn train_for(
+    fn batch_for(
         &mut self,
         socket: usize,
         address: &Address,
         size: usize,
-        cuts: bool,
+        has_gso: bool,
     ) -> Option<u8> {
-        let trains = &mut self.trains;
+        let batches = &mut self.batches;
         // Only the flow's last batch is considered, so that a change of traffic class cannot
         // reorder packets.
-        let last = trains.iter().rposition(|train| train.leads(socket, address));
-        if let Some(number) = last.filter(|_| cuts)
-            && trains[number].accept(address.traffic_class, size)
+        let last = batches.iter().rposition(|batch| batch.has_destination(socket, address));
+        if let Some(number) = last.filter(|_| has_gso)
+            && batches[number].accept(address.traffic_class, size)
         {
             return u8::try_from(number).ok();
         }
-        trains.try_push(Train::begin(socket, *address, size)).ok()?;
-        u8::try_from(trains.len() - 1).ok()
+        batches.try_push(Batch::begin(socket, *address, size)).ok()?;
+        u8::try_from(batches.len() - 1).ok()
     }
 
     fn number_payloads(&mut self) {
         let mut first = 0;
-        for train in &mut self.trains {
-            train.first = first;
-            first += train.packets;
+        for batch in &mut self.batches {
+            batch.first = first;
+            first += batch.packets;
         }
     }
 
     /// Arranges the payloads contiguously by batch.
     fn gather<'a>(&self, packets: &'a [Packet], payloads: &mut ArrayVec<IoSlice<'a>, WINDOW>) {
         payloads.extend(packets.iter().map(|_| IoSlice::new(&[])));
-        let mut next: ArrayVec<_, MESSAGES> = self.trains.iter().map(|train| train.first).collect();
-        for (packet, &number) in packets.iter().zip(&self.train_of) {
+        let mut next: ArrayVec<_, MESSAGES> =
+            self.batches.iter().map(|batch| batch.first).collect();
+        for (packet, &number) in packets.iter().zip(&self.batch_of) {
             let number = usize::from(number);
-            if let Some(train) = self.trains.get(number) {
-                let payload = &packet.data()[train.address.len..];
+            if let Some(batch) = self.batches.get(number) {
+                let payload = &packet.data()[batch.address.len..];
                 payloads[next[number]] = IoSlice::new(payload);
                 next[number] += 1;
             }
@@ -227,22 +228,22 @@ impl Plan {
     }
 }
 
-impl Train {
+impl Batch {
     fn begin(socket: usize, address: Address, size: usize) -> Self {
         Self { socket, address, size, bytes: size, packets: 1, first: 0, complete: size == 0 }
     }
 
     /// Whether packets with these headers have the batch's socket and destination.
     #[inline(always)]
-    fn leads(&self, socket: usize, address: &Address) -> bool {
+    fn has_destination(&self, socket: usize, address: &Address) -> bool {
         self.socket == socket && self.address.to == address.to
     }
 
     /// Adds a payload of this size, or returns false.
     #[inline(always)]
     fn accept(&mut self, traffic_class: u8, size: usize) -> bool {
-        let fits = size > 0 && size <= self.size && self.bytes + size <= TRAIN_BYTES;
-        let full = self.complete || self.packets == TRAIN;
+        let fits = size > 0 && size <= self.size && self.bytes + size <= MAX_BATCH_BYTES;
+        let full = self.complete || self.packets == MAX_BATCH;
         if full || !fits || traffic_class != self.address.traffic_class {
             return false;
         }
@@ -267,23 +268,23 @@ impl Train {
 mod tests {
     use std::net::UdpSocket;
 
-    use super::super::system::Name;
+    use super::super::system::SockAddr;
     use super::*;
 
     /// After the first failure, the sender uses single datagrams.
     #[test]
-    fn what_can_t_be_cut_leaves_apart() {
+    fn failed_gso_send_falls_back_to_single_datagrams() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let here = socket.local_addr().unwrap();
+        let local = socket.local_addr().unwrap();
         let mut sender = Sender::new(vec![socket.try_clone().unwrap().into()]);
         // More segments than any kernel accepts, which gives EINVAL.
         let payloads = [IoSlice::new(&[7; 10]); 167];
-        let to = Name::from(here);
+        let to = SockAddr::from(local);
         let message = Message { to: &to, payloads: &payloads, headers: 42, traffic_class: 0 };
         let mut refused = Refused::default();
         sender.send(0, &[message], &mut refused);
         assert_eq!(refused, Refused::default());
-        assert!(!sender.cuts);
+        assert!(!sender.has_gso);
         socket.set_nonblocking(true).unwrap();
         let mut bytes = [0; 100];
         for _ in payloads {

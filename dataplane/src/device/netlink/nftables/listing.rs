@@ -1,13 +1,13 @@
 //! Reads the ruleset: its generation, and the chains and rules of every table.
 
 use super::super::netfilter::{ANY_FAMILY, Attributes, INET, Message, text};
-use super::super::{Error, Subject};
+use super::super::{Context, Error};
 use super::{NFTABLES, Nftables};
 
 const GET_CHAIN: u16 = NFTABLES << 8 | 4;
 const GET_RULE: u16 = NFTABLES << 8 | 7;
 const GET_GENERATION: u16 = NFTABLES << 8 | 16;
-const RULESET: Subject<'static> = Subject { operation: "list", device: "the nftables ruleset" };
+const RULESET: Context<'static> = Context { operation: "list", device: "the nftables ruleset" };
 
 /// Identifies a chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -57,8 +57,8 @@ impl Nftables {
     /// # Errors
     /// [`enum@Error`], for example if the kernel has no nftables.
     pub fn generation(&mut self) -> Result<u32, Error> {
-        let answer = self.0.query(RULESET, Message::new(GET_GENERATION, ANY_FAMILY, vec![]))?;
-        let generation = answer.and_then(|answer| Attributes(&answer.attributes).number(1));
+        let response = self.0.query(RULESET, Message::new(GET_GENERATION, ANY_FAMILY, vec![]))?;
+        let generation = response.and_then(|response| Attributes(&response.attributes).number(1));
         generation.ok_or_else(|| RULESET.unreadable("no generation"))
     }
 
@@ -101,7 +101,10 @@ impl Nftables {
         read: impl Fn(u8, Attributes<'_>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
         let found = self.0.dump(RULESET, request)?;
-        Ok(found.iter().filter_map(|one| read(one.family(), Attributes(&one.attributes))).collect())
+        Ok(found
+            .iter()
+            .filter_map(|item| read(item.family(), Attributes(&item.attributes)))
+            .collect())
     }
 }
 

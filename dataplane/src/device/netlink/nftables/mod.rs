@@ -11,7 +11,7 @@ use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
 pub use super::netfilter::Attributes;
 use super::netfilter::{ANY_FAMILY, INET, Message, text};
-use super::{Error, Netlink, Subject};
+use super::{Context, Error, Netlink};
 pub use listing::{ChainId, Expression, ListedChain, ListedRule};
 pub use rule::{Action, Key, Match, Rule, state, status};
 pub use set::Set;
@@ -56,7 +56,7 @@ impl Nftables {
         let mut messages = removal(&table.name);
         messages.push(Message::new(NEW_TABLE, INET, text(1, &table.name)));
         messages.extend(table.messages(sets));
-        self.commit(Subject { operation: "create nftables table", device: &table.name }, messages)
+        self.commit(Context { operation: "create nftables table", device: &table.name }, messages)
     }
 
     /// Removes a table of the `inet` family, if it exists.
@@ -64,13 +64,13 @@ impl Nftables {
     /// # Errors
     /// [`enum@Error`] when the kernel refuses.
     pub fn remove(&mut self, table: &str) -> Result<(), Error> {
-        self.commit(Subject { operation: "remove nftables table", device: table }, removal(table))
+        self.commit(Context { operation: "remove nftables table", device: table }, removal(table))
     }
 
     /// Sends the messages as one transaction, and waits for its commit.
-    fn commit(&mut self, subject: Subject<'_>, messages: Vec<Message>) -> Result<(), Error> {
+    fn commit(&mut self, context: Context<'_>, messages: Vec<Message>) -> Result<(), Error> {
         let [high, low] = NFTABLES.to_be_bytes();
-        let edge =
+        let delimiter =
             |kind| (Message { kind, header: [ANY_FAMILY, 0, high, low], attributes: vec![] }, 0);
         let count = messages.len();
         let changes = (1..).zip(messages).map(|(number, message)| {
@@ -79,11 +79,12 @@ impl Nftables {
         });
         // All messages share one sequence number, so an error for any of them is the batch's
         // response.
-        let batch =
-            self.0.encode([edge(BATCH_BEGIN)].into_iter().chain(changes).chain([edge(BATCH_END)]));
+        let batch = self.0.encode(
+            [delimiter(BATCH_BEGIN)].into_iter().chain(changes).chain([delimiter(BATCH_END)]),
+        );
         // A transaction is one datagram. If this fails, the send reports a batch that is too long.
         let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);
-        self.0.exchange::<Message>(subject, &batch, &mut drop).map(drop)
+        self.0.exchange::<Message>(context, &batch, &mut drop).map(drop)
     }
 }
 

@@ -111,8 +111,8 @@ pub struct Rule {
 }
 
 /// `NFT_REG_1` and `NFT_REG_2`.
-const FIRST: u32 = 1;
-const SECOND: u32 = 2;
+const REG_1: u32 = 1;
+const REG_2: u32 = 2;
 /// `enum nft_payload_bases`.
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
@@ -123,7 +123,7 @@ const LOCAL: u32 = 2;
 impl Rule {
     /// A rule that applies `action` to packets that meet all `conditions`.
     pub fn new(conditions: impl IntoIterator<Item = Match>, action: Action) -> Self {
-        let conditions = conditions.into_iter().flat_map(|one| one.encode(true)).collect();
+        let conditions = conditions.into_iter().flat_map(|item| item.encode(true)).collect();
         Self { conditions, action: action.encode() }
     }
 
@@ -134,12 +134,12 @@ impl Rule {
         is_v4: bool,
     ) -> Self {
         // The port follows the address: in `NFT_REG32_01`, or in the next register of 16 bytes.
-        let port = if is_v4 { 9 } else { SECOND };
+        let port = if is_v4 { 9 } else { REG_2 };
         let nat =
-            [number(1, 1), number(2, family(is_v4).into()), number(3, FIRST), number(5, port)];
+            [number(1, 1), number(2, family(is_v4).into()), number(3, REG_1), number(5, port)];
         let action = vec![
             payload(TRANSPORT_HEADER, 2, 2),
-            expression("lookup", &lookup(map, FIRST, number(3, FIRST))),
+            expression("lookup", &lookup(map, REG_1, number(3, REG_1))),
             expression("nat", &nat),
         ];
         Self { action, ..Self::new(conditions, Action::Accept) }
@@ -157,7 +157,7 @@ impl Rule {
         self.with_lookup(key, set, false)
     }
 
-    fn with_lookup(mut self, key: Key, set: &str, holds: bool) -> Self {
+    fn with_lookup(mut self, key: Key, set: &str, must_match: bool) -> Self {
         let meta = |register, key| expression("meta", &[number(1, register), number(2, key)]);
         let address = |is_v4, [v4, v6]: [u32; 2]| {
             let (offset, size) = if is_v4 { (v4, 4) } else { (v6, 16) };
@@ -165,17 +165,17 @@ impl Rule {
                 .concat()
         };
         self.conditions.extend(match key {
-            Key::Input => vec![meta(FIRST, 6)],
-            Key::Output => vec![meta(FIRST, 7)],
-            Key::InputAndOutput => vec![meta(FIRST, 6), meta(SECOND, 7)],
+            Key::Input => vec![meta(REG_1, 6)],
+            Key::Output => vec![meta(REG_1, 7)],
+            Key::InputAndOutput => vec![meta(REG_1, 6), meta(REG_2, 7)],
             Key::Source(is_v4) => address(is_v4, [12, 8]),
             Key::Destination(is_v4) => address(is_v4, [16, 24]),
             // `NFT_CT_PROTO_DST` of the original direction.
             Key::OriginalPort => {
-                vec![expression("ct", &[number(1, FIRST), number(2, 12), attribute(3, &[0])])]
+                vec![expression("ct", &[number(1, REG_1), number(2, 12), attribute(3, &[0])])]
             }
         });
-        let lookup = lookup(set, FIRST, number(5, u32::from(!holds)));
+        let lookup = lookup(set, REG_1, number(5, u32::from(!must_match)));
         self.conditions.push(expression("lookup", &lookup));
         self
     }
@@ -194,36 +194,38 @@ impl Rule {
 }
 
 impl Match {
-    fn encode(&self, holds: bool) -> Vec<Vec<u8>> {
-        let meta = |key| expression("meta", &[number(1, FIRST), number(2, key)]);
+    fn encode(&self, must_match: bool) -> Vec<Vec<u8>> {
+        let meta = |key| expression("meta", &[number(1, REG_1), number(2, key)]);
         let bits = |key, bits: u32| {
-            let load = expression("ct", &[number(1, FIRST), number(2, key)]);
-            vec![load, mask(&bits.to_ne_bytes()), compare(&[0; 4], !holds)]
+            let load = expression("ct", &[number(1, REG_1), number(2, key)]);
+            vec![load, mask(&bits.to_ne_bytes()), compare(&[0; 4], !must_match)]
         };
         let address_type = |flag, kind: u32| {
-            let load = expression("fib", &[number(1, FIRST), number(2, 3), number(3, flag)]);
-            vec![load, compare(&kind.to_ne_bytes(), holds)]
+            let load = expression("fib", &[number(1, REG_1), number(2, 3), number(3, flag)]);
+            vec![load, compare(&kind.to_ne_bytes(), must_match)]
         };
         match self {
-            Self::Input(name) => vec![meta(6), compare(&device(name), holds)],
-            Self::Output(name) => vec![meta(7), compare(&device(name), holds)],
-            Self::InputKind(kind) => vec![meta(26), compare(&device(kind), holds)],
-            Self::IsIpv4(is_v4) => vec![meta(15), compare(&[family(*is_v4)], holds)],
-            Self::Protocol(protocol) => vec![meta(16), compare(&[*protocol], holds)],
-            Self::Source(prefix) => address(*prefix, [12, 8], holds),
-            Self::Destination(prefix) => address(*prefix, [16, 24], holds),
-            Self::SourcePorts(range) => vec![payload(TRANSPORT_HEADER, 0, 2), ports(range, holds)],
+            Self::Input(name) => vec![meta(6), compare(&device(name), must_match)],
+            Self::Output(name) => vec![meta(7), compare(&device(name), must_match)],
+            Self::InputKind(kind) => vec![meta(26), compare(&device(kind), must_match)],
+            Self::IsIpv4(is_v4) => vec![meta(15), compare(&[family(*is_v4)], must_match)],
+            Self::Protocol(protocol) => vec![meta(16), compare(&[*protocol], must_match)],
+            Self::Source(prefix) => address(*prefix, [12, 8], must_match),
+            Self::Destination(prefix) => address(*prefix, [16, 24], must_match),
+            Self::SourcePorts(range) => {
+                vec![payload(TRANSPORT_HEADER, 0, 2), ports(range, must_match)]
+            }
             Self::DestinationPorts(range) => {
-                vec![payload(TRANSPORT_HEADER, 2, 2), ports(range, holds)]
+                vec![payload(TRANSPORT_HEADER, 2, 2), ports(range, must_match)]
             }
             Self::DestinationPortIn(set) => {
-                let lookup = lookup(set, FIRST, number(5, u32::from(!holds)));
+                let lookup = lookup(set, REG_1, number(5, u32::from(!must_match)));
                 vec![payload(TRANSPORT_HEADER, 2, 2), expression("lookup", &lookup)]
             }
             Self::State(states) => bits(0, *states),
             Self::Status(status) => bits(2, *status),
             Self::IsReply => {
-                vec![expression("ct", &[number(1, FIRST), number(2, 1)]), compare(&[1], holds)]
+                vec![expression("ct", &[number(1, REG_1), number(2, 1)]), compare(&[1], must_match)]
             }
             Self::FromLocal => address_type(1, LOCAL),
             Self::ToLocal => address_type(2, LOCAL),
@@ -244,24 +246,23 @@ impl Action {
             expression("immediate", &[number(1, 0), verdict])
         };
         let nat = |kind, to: &IpAddr| {
-            let nat = [number(1, kind), number(2, family(to.is_ipv4()).into()), number(3, FIRST)];
-            vec![load(FIRST, &octets(*to)), expression("nat", &nat)]
+            let nat = [number(1, kind), number(2, family(to.is_ipv4()).into()), number(3, REG_1)];
+            vec![load(REG_1, &octets(*to)), expression("nat", &nat)]
         };
         // With an IP version, `nft list ruleset` prints a rule that `nft` cannot read.
         let port_nat = |kind, ports: &RangeInclusive<u16>| {
-            let nat =
-                [number(1, kind), number(2, INET.into()), number(5, FIRST), number(6, SECOND)];
+            let nat = [number(1, kind), number(2, INET.into()), number(5, REG_1), number(6, REG_2)];
             let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
-            vec![load(FIRST, &first), load(SECOND, &last), expression("nat", &nat)]
+            vec![load(REG_1, &first), load(REG_2, &last), expression("nat", &nat)]
         };
         match self {
             Self::Accept => vec![verdict(1)],
             Self::Drop => vec![expression("counter", &[]), verdict(0)],
             Self::Masquerade(None) => vec![expression("masq", &[])],
             Self::Masquerade(Some(ports)) => vec![
-                load(FIRST, &ports.start().to_be_bytes()),
-                load(SECOND, &ports.end().to_be_bytes()),
-                expression("masq", &[number(1, WITH_PORTS), number(2, FIRST), number(3, SECOND)]),
+                load(REG_1, &ports.start().to_be_bytes()),
+                load(REG_2, &ports.end().to_be_bytes()),
+                expression("masq", &[number(1, WITH_PORTS), number(2, REG_1), number(3, REG_2)]),
             ],
             Self::SourcePorts(ports) => port_nat(0, ports),
             Self::DestinationPort(port) => port_nat(1, &(*port..=*port)),
@@ -272,7 +273,7 @@ impl Action {
 }
 
 /// Compares the address at the offset for its IP version with a prefix.
-fn address((address, length): Prefix, [v4, v6]: [u32; 2], holds: bool) -> Vec<Vec<u8>> {
+fn address((address, length): Prefix, [v4, v6]: [u32; 2], must_match: bool) -> Vec<Vec<u8>> {
     let octets = octets(address);
     let all = u128::MAX.checked_shl(128 - u32::from(length.min(128))).unwrap_or(0).to_be_bytes();
     let bits = &all[..octets.len()];
@@ -281,31 +282,31 @@ fn address((address, length): Prefix, [v4, v6]: [u32; 2], holds: bool) -> Vec<Ve
     let mut expressions = Match::IsIpv4(address.is_ipv4()).encode(true);
     expressions.push(payload(NETWORK_HEADER, offset, size));
     expressions.extend((u32::from(length) < size * 8).then(|| mask(bits)));
-    expressions.push(compare(&network, holds));
+    expressions.push(compare(&network, must_match));
     expressions
 }
 
 fn payload(base: u32, offset: u32, length: u32) -> Vec<u8> {
     expression(
         "payload",
-        &[number(1, FIRST), number(2, base), number(3, offset), number(4, length)],
+        &[number(1, REG_1), number(2, base), number(3, offset), number(4, length)],
     )
 }
 
 fn compare(value: &[u8], is_equal: bool) -> Vec<u8> {
-    expression("cmp", &[number(1, FIRST), number(2, u32::from(!is_equal)), data(3, value)])
+    expression("cmp", &[number(1, REG_1), number(2, u32::from(!is_equal)), data(3, value)])
 }
 
 fn ports(range: &RangeInclusive<u16>, is_inside: bool) -> Vec<u8> {
     let (first, last) =
         (data(3, &range.start().to_be_bytes()), data(4, &range.end().to_be_bytes()));
-    expression("range", &[number(1, FIRST), number(2, u32::from(!is_inside)), first, last])
+    expression("range", &[number(1, REG_1), number(2, u32::from(!is_inside)), first, last])
 }
 
 fn mask(bits: &[u8]) -> Vec<u8> {
     let length = number(3, u32::try_from(bits.len()).unwrap_or_default());
     let (and, xor) = (data(4, bits), data(5, &vec![0; bits.len()]));
-    expression("bitwise", &[number(1, FIRST), number(2, FIRST), length, and, xor])
+    expression("bitwise", &[number(1, REG_1), number(2, REG_1), length, and, xor])
 }
 
 fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {

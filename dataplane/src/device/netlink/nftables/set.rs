@@ -55,9 +55,10 @@ impl Set {
     pub(super) fn elements(&self) -> Vec<Vec<u8>> {
         let plain = |key: Vec<u8>| element(&key, number(3, 0));
         match self {
-            Self::Ports(ranges) => {
-                intervals(ranges.iter().map(|one| ((*one.start()).into(), (*one.end()).into())), 2)
-            }
+            Self::Ports(ranges) => intervals(
+                ranges.iter().map(|item| ((*item.start()).into(), (*item.end()).into())),
+                2,
+            ),
             Self::Prefixes(is_v4, prefixes) => {
                 intervals(prefixes.iter().map(bounds), if *is_v4 { 4 } else { 16 })
             }
@@ -77,12 +78,12 @@ impl Set {
 }
 
 /// The expression that loads a set's data into a register, or tests whether a key is in the set.
-pub(super) fn lookup(set: &str, register: u32, more: Vec<u8>) -> [Vec<u8>; 3] {
-    [text(1, set), number(2, register), more]
+pub(super) fn lookup(set: &str, register: u32, extra: Vec<u8>) -> [Vec<u8>; 3] {
+    [text(1, set), number(2, register), extra]
 }
 
-fn element(key: &[u8], more: Vec<u8>) -> Vec<u8> {
-    nested(1, &[nested(1, &[attribute(1, key)]), more])
+fn element(key: &[u8], extra: Vec<u8>) -> Vec<u8> {
+    nested(1, &[nested(1, &[attribute(1, key)]), extra])
 }
 
 /// The first and the last address of a prefix.

@@ -10,11 +10,11 @@ use crate::ids::MacAddr;
 use crate::wire::{ethernet, protocol};
 
 /// A MAC address that some rules match.
-pub(super) const STATION: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
+pub(super) const ENDPOINT_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
 /// The device's own MAC address.
 pub(super) const HOST: MacAddr = MacAddr([2, 0, 0, 0, 0, 2]);
 /// Local addresses that some rules match.
-pub(super) const HERE: [IpAddr; 2] = [
+pub(super) const LOCAL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
@@ -129,7 +129,7 @@ impl Network {
                 frame.extend([id.to_be_bytes(), fragment.to_be_bytes()].concat());
                 frame.extend([64, next, 0, 0]);
                 frame.extend(address(PEERS[0], 9));
-                frame.extend(address(HERE[0], *destination));
+                frame.extend(address(LOCAL_ADDRESSES[0], *destination));
                 frame.extend(std::iter::repeat_n(1, header - 20));
                 frame.extend(body);
             }
@@ -145,7 +145,7 @@ impl Network {
                 frame.extend(u16::try_from(body.len()).unwrap().to_be_bytes());
                 frame.extend([next, 64]);
                 frame.extend(address(PEERS[1], 9));
-                frame.extend(address(HERE[1], *destination));
+                frame.extend(address(LOCAL_ADDRESSES[1], *destination));
                 frame.extend(body);
             }
         }
@@ -195,11 +195,15 @@ impl Transport {
                 let mut message = vec![*kind, 0, 0, 0, 0, 0, 0, 0];
                 if *is_v4 {
                     message.extend([0x46, 0, 0, 28, 0, 0, 0, *fragment, 64, *protocol, 0, 0]);
-                    message.extend([address(HERE[0], *source), address(PEERS[0], 9)].concat());
+                    message.extend(
+                        [address(LOCAL_ADDRESSES[0], *source), address(PEERS[0], 9)].concat(),
+                    );
                     message.extend([1; 4]);
                 } else {
                     message.extend([0x60, 0, 0, 0, 0, 8, *protocol, 64]);
-                    message.extend([address(HERE[1], *source), address(PEERS[1], 9)].concat());
+                    message.extend(
+                        [address(LOCAL_ADDRESSES[1], *source), address(PEERS[1], 9)].concat(),
+                    );
                 }
                 message.extend([port.to_be_bytes(), [0x9c, 0x40]].concat());
                 (message, if *is_v4 { protocol::ICMP } else { protocol::ICMPV6 })
@@ -239,7 +243,7 @@ pub(super) fn any_frame() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn any_shape() -> impl Strategy<Value = Shape> {
-    let destination = select(vec![HOST, HOST, HOST, STATION, MacAddr::BROADCAST]);
+    let destination = select(vec![HOST, HOST, HOST, ENDPOINT_MAC, MacAddr::BROADCAST]);
     let tag = (select(vec![ethernet::VLAN, ethernet::SERVICE_VLAN]), select(vec![0, 0xa000, 0x2a]));
     let tags = prop_oneof![3 => Just(vec![]), 1 => vec(tag, 0..4)];
     let cut = prop_oneof![6 => Just(None), 1 => any::<Index>().prop_map(Some)];

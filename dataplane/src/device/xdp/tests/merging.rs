@@ -31,17 +31,17 @@ const HEADERS: usize = 14 + 20 + 20;
 /// segments (`rx-gro`), but the kernel does not.
 #[test]
 fn segments_are_not_merged_in_front_of_a_program_in_skb_mode() {
-    let scene = Scene::new();
-    scene.run(|| {
+    let fixture = Fixture::new();
+    fixture.run(|| {
         ethtool::set_features("a0", &[("rx-gro", true)]).unwrap();
         // So that its kernel cuts what is sent there.
         ethtool::set_offloads("b0", false).unwrap();
         let peer = Netlink::open().unwrap().link("b0").unwrap().unwrap().index;
         let open = |index| socket::open(index, &Options::default()).unwrap().remove(0);
-        let (near, far) = (open(scene.index), open(peer));
+        let (near, far) = (open(fixture.index), open(peer));
         assert!(arrivals(&near, &far) < SEGMENTS, "merged without a program");
-        let pins = scene.pins();
-        let mut program = Program::load_with_rules(&pins, scene.index).unwrap();
+        let pins = fixture.pins();
+        let mut program = Program::load_with_rules(&pins, fixture.index).unwrap();
         program.attach(Some(Mode::Skb)).unwrap();
         assert_eq!(arrivals(&near, &far), SEGMENTS);
         let features = ethtool::active("a0", &["rx-gro"]).unwrap();

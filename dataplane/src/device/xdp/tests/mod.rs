@@ -18,13 +18,13 @@ use crate::device::netlink::xdp::AttachedProgram;
 use crate::device::netns::tests::Guard;
 
 /// A veth `a0` with its peer `b0` in a namespace, both up, and a BPF file system.
-struct Scene {
+struct Fixture {
     netns: Guard,
     bpffs: PathBuf,
     index: u32,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -54,12 +54,12 @@ impl Scene {
         self.netns.netns.run(work).unwrap()
     }
 
-    fn occupant(&self) -> Option<AttachedProgram> {
+    fn attached_program(&self) -> Option<AttachedProgram> {
         self.run(|| Netlink::open().unwrap().xdp(self.index).unwrap())
     }
 }
 
-impl Drop for Scene {
+impl Drop for Fixture {
     fn drop(&mut self) {
         let _ = unmount(&self.bpffs, UnmountFlags::DETACH);
         let _ = fs::remove_dir(&self.bpffs);

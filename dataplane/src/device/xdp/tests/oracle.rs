@@ -9,17 +9,17 @@ use crate::ids::MacAddr;
 use crate::wire::{ethernet, protocol};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Whose {
-    Others,
-    Ours,
+pub(super) enum Outcome {
+    Passed,
+    Redirected,
     Malformed,
     Fragmented,
 }
 
-use Whose::{Fragmented, Malformed, Others, Ours};
+use Outcome::{Fragmented, Malformed, Passed, Redirected};
 
 /// The frame is truncated.
-struct CutShort;
+struct Truncated;
 
 /// A packet's addresses, identification and (in IPv4) protocol.
 type Packet = (IpAddr, IpAddr, u32, u8);
@@ -28,11 +28,11 @@ type Packet = (IpAddr, IpAddr, u32, u8);
 #[derive(Default)]
 pub(super) struct Oracle {
     pub(super) rules: Vec<Rule>,
-    firsts: HashSet<Packet>,
+    first_fragments: HashSet<Packet>,
 }
 
 /// The result of parsing the IP headers.
-struct Found {
+struct IpHeader {
     packet: Packet,
     protocol: u8,
     first: bool,
@@ -40,183 +40,188 @@ struct Found {
 }
 
 impl Oracle {
-    pub(super) fn judge(&mut self, frame: &[u8]) -> Whose {
+    pub(super) fn classify(&mut self, frame: &[u8]) -> Outcome {
         self.frame(frame).unwrap_or(Malformed)
     }
 
-    fn frame(&mut self, mut rest: &[u8]) -> Result<Whose, CutShort> {
+    fn frame(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
         let [destination, _source] = [take::<6>(&mut rest)?, take::<6>(&mut rest)?].map(MacAddr);
         let mut ethertype = number(&mut rest)?;
         if destination.is_group() {
-            return Ok(Others);
+            return Ok(Passed);
         }
         if self.rules.contains(&Rule::Station(destination)) {
-            return Ok(Ours);
+            return Ok(Redirected);
         }
         if !self.rules.iter().any(|rule| address_of(rule).is_some()) {
-            return Ok(Others);
+            return Ok(Passed);
         }
         for _ in 0..2 {
             if ethernet::is_tag(ethertype) {
                 let vlan = number(&mut rest)? % 4096;
                 ethertype = number(&mut rest)?;
                 if vlan != 0 {
-                    return Ok(Others);
+                    return Ok(Passed);
                 }
             }
         }
         match ethertype {
             ethernet::IPV4 => self.ipv4(rest),
             ethernet::IPV6 => self.ipv6(rest),
-            _ => Ok(Others),
+            _ => Ok(Passed),
         }
     }
 
-    fn ipv4(&mut self, packet: &[u8]) -> Result<Whose, CutShort> {
-        let header: [u8; 20] = *packet.first_chunk().ok_or(CutShort)?;
+    fn ipv4(&mut self, packet: &[u8]) -> Result<Outcome, Truncated> {
+        let header: [u8; 20] = *packet.first_chunk().ok_or(Truncated)?;
         let [version_length, _, total_high, total_low, id_high, id_low, high, low, ..] = header;
         let total = usize::from(u16::from_be_bytes([total_high, total_low]));
         let length = usize::from(version_length % 16) * 4;
         if version_length / 16 != 4 || length < 20 || total < length {
-            return Err(CutShort);
+            return Err(Truncated);
         }
         let address =
             |at: usize| IpAddr::from([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         let identification = u32::from(u16::from_be_bytes([id_high, id_low]));
-        let found = Found {
+        let ip = IpHeader {
             packet: (address(12), address(16), identification, header[9]),
             protocol: header[9],
             first: high & 0x1f == 0 && low == 0,
             more: high & 0x20 != 0,
         };
-        let within = &packet[..total.min(packet.len())];
-        self.packet(&found, within.get(length..).unwrap_or_default(), total - length)
+        let check_limit = &packet[..total.min(packet.len())];
+        self.packet(&ip, check_limit.get(length..).unwrap_or_default(), total - length)
     }
 
-    fn ipv6(&mut self, mut rest: &[u8]) -> Result<Whose, CutShort> {
+    fn ipv6(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
         let first = take::<4>(&mut rest)?;
         let length = usize::from(number(&mut rest)?);
         let [next, _hops] = take::<2>(&mut rest)?;
         let source = IpAddr::from(take::<16>(&mut rest)?);
         let destination = IpAddr::from(take::<16>(&mut rest)?);
         if first[0] / 16 != 6 {
-            return Err(CutShort);
+            return Err(Truncated);
         }
         if !self.is_local(destination) {
-            return Ok(Others);
+            return Ok(Passed);
         }
-        let mut found =
-            Found { packet: (source, destination, 0, 0), protocol: next, first: true, more: false };
+        let mut ip = IpHeader {
+            packet: (source, destination, 0, 0),
+            protocol: next,
+            first: true,
+            more: false,
+        };
         rest = &rest[..length.min(rest.len())];
         // The remaining length according to the IP header.
         let mut claimed = length;
-        if !extensions(&mut found, &mut rest, &mut claimed)? {
-            return Ok(Others);
+        if !extensions(&mut ip, &mut rest, &mut claimed)? {
+            return Ok(Passed);
         }
-        if found.protocol == protocol::FRAGMENT {
+        if ip.protocol == protocol::FRAGMENT {
             let [next, _, high, low] = take::<4>(&mut rest)?;
-            found.packet.2 = u32::from_le_bytes(take(&mut rest)?);
-            found.protocol = next;
-            found.first = high == 0 && low & 0xf8 == 0;
-            found.more = low & 1 != 0;
+            ip.packet.2 = u32::from_le_bytes(take(&mut rest)?);
+            ip.protocol = next;
+            ip.first = high == 0 && low & 0xf8 == 0;
+            ip.more = low & 1 != 0;
             claimed -= 8;
-            if found.first && !extensions(&mut found, &mut rest, &mut claimed)? {
-                return Ok(Others);
+            if ip.first && !extensions(&mut ip, &mut rest, &mut claimed)? {
+                return Ok(Passed);
             }
         }
-        self.packet(&found, rest, claimed)
+        self.packet(&ip, rest, claimed)
     }
 
     /// `claimed` is the length of `rest` according to the IP header.
-    fn packet(&mut self, found: &Found, rest: &[u8], claimed: usize) -> Result<Whose, CutShort> {
-        let destination = found.packet.1;
+    fn packet(&mut self, ip: &IpHeader, rest: &[u8], claimed: usize) -> Result<Outcome, Truncated> {
+        let destination = ip.packet.1;
         if !self.is_local(destination) {
-            return Ok(Others);
+            return Ok(Passed);
         }
-        if !found.first {
-            return Ok(if self.firsts.contains(&found.packet) { Ours } else { Others });
+        if !ip.first {
+            return Ok(if self.first_fragments.contains(&ip.packet) { Redirected } else { Passed });
         }
-        let whose = self.transport(found, destination, rest, claimed).unwrap_or(Malformed);
-        if found.more && whose == Ours {
-            self.firsts.insert(found.packet);
-        } else if found.more {
-            self.firsts.remove(&found.packet);
+        let outcome = self.transport(ip, destination, rest, claimed).unwrap_or(Malformed);
+        if ip.more && outcome == Redirected {
+            self.first_fragments.insert(ip.packet);
+        } else if ip.more {
+            self.first_fragments.remove(&ip.packet);
         }
-        Ok(whose)
+        Ok(outcome)
     }
 
     fn transport(
         &self,
-        found: &Found,
+        ip: &IpHeader,
         destination: IpAddr,
         mut rest: &[u8],
         claimed: usize,
-    ) -> Result<Whose, CutShort> {
-        let ours = |yes| if yes { Ours } else { Others };
-        let transport = match found.protocol {
+    ) -> Result<Outcome, Truncated> {
+        let ours = |matches| if matches { Redirected } else { Passed };
+        let transport = match ip.protocol {
             protocol::ESP => {
                 let spi = u32::from_be_bytes(take(&mut rest)?);
                 take::<4>(&mut rest)?;
                 return Ok(ours(self.is_our_spi(destination, spi)));
             }
             protocol::ICMP | protocol::ICMPV6 => {
-                let is_v4 = found.protocol == protocol::ICMP;
-                let quoted = quoted_source(rest, is_v4).filter(|_| !found.more);
+                let is_v4 = ip.protocol == protocol::ICMP;
+                let quoted = quoted_source(rest, is_v4).filter(|_| !ip.more);
                 let is_ours = |(source, protocol, port): (IpAddr, u8, u16)| {
                     let port = transport(protocol).map(|transport| (transport, port));
-                    source == destination && port.is_some_and(|port| self.has(destination, port))
+                    source == destination
+                        && port.is_some_and(|port| self.has_port(destination, port))
                 };
                 return Ok(ours(quoted.is_some_and(is_ours)));
             }
             protocol => match transport(protocol) {
                 Some(transport) => transport,
-                None => return Ok(Others),
+                None => return Ok(Passed),
             },
         };
         let (_source, port) = (number(&mut rest)?, number(&mut rest)?);
-        if self.has(destination, (transport, port)) || transport == Transport::Tcp {
-            return Ok(ours(self.has(destination, (transport, port))));
+        if self.has_port(destination, (transport, port)) || transport == Transport::Tcp {
+            return Ok(ours(self.has_port(destination, (transport, port))));
         }
         let length = usize::from(number(&mut rest)?);
         number(&mut rest)?;
-        if length < 8 || (length > claimed && !found.more) {
-            return Err(CutShort);
+        if length < 8 || (length > claimed && !ip.more) {
+            return Err(Truncated);
         }
         let claimed = claimed.min(length) - 8;
-        self.datagram(found, port, &rest[..claimed.min(rest.len())], claimed)
+        self.datagram(ip, port, &rest[..claimed.min(rest.len())], claimed)
     }
 
     fn datagram(
         &self,
-        found: &Found,
+        ip: &IpHeader,
         port: u16,
         mut rest: &[u8],
         claimed: usize,
-    ) -> Result<Whose, CutShort> {
-        let destination = found.packet.1;
-        let concerned = |rule: &Rule| matches!(*rule, Rule::Vxlan { address, .. } | Rule::Esp { address, .. } if address == destination);
-        if claimed < 8 || !self.rules.iter().any(concerned) {
-            return Ok(Others);
+    ) -> Result<Outcome, Truncated> {
+        let destination = ip.packet.1;
+        let is_tunnel_rule = |rule: &Rule| matches!(*rule, Rule::Vxlan { address, .. } | Rule::Esp { address, .. } if address == destination);
+        if claimed < 8 || !self.rules.iter().any(is_tunnel_rule) {
+            return Ok(Passed);
         }
         let first = u32::from_be_bytes(take(&mut rest)?);
         let second = u32::from_be_bytes(take(&mut rest)?);
-        let sealed = port == 4500 && first != 0 && self.is_our_spi(destination, first);
+        let is_esp = port == 4500 && first != 0 && self.is_our_spi(destination, first);
         let network = |rule: &Rule| match *rule {
             Rule::Vxlan { address, port: of, vni } => {
                 (address, of, vni.to_u32()) == (destination, port, second / 256)
             }
             _ => false,
         };
-        let tunnelled = first & 0x0800_0000 != 0 && self.rules.iter().any(network);
-        Ok(match (sealed, tunnelled) {
-            (true, _) => Ours,
-            (false, true) if found.more => Fragmented,
-            (false, true) => Ours,
-            (false, false) => Others,
+        let is_vxlan = first & 0x0800_0000 != 0 && self.rules.iter().any(network);
+        Ok(match (is_esp, is_vxlan) {
+            (true, _) => Redirected,
+            (false, true) if ip.more => Fragmented,
+            (false, true) => Redirected,
+            (false, false) => Passed,
         })
     }
 
-    fn has(&self, destination: IpAddr, (transport, port): (Transport, u16)) -> bool {
+    fn has_port(&self, destination: IpAddr, (transport, port): (Transport, u16)) -> bool {
         self.rules.iter().any(|rule| match *rule {
             Rule::Ports { address, transport: of, ports } => {
                 address == destination && of == transport && ports.ports().contains(&port)
@@ -241,9 +246,9 @@ impl Oracle {
 }
 
 /// Skips up to four extension headers. Returns false if a routing header has segments left.
-fn extensions(found: &mut Found, rest: &mut &[u8], claimed: &mut usize) -> Result<bool, CutShort> {
+fn extensions(ip: &mut IpHeader, rest: &mut &[u8], claimed: &mut usize) -> Result<bool, Truncated> {
     for _ in 0..4 {
-        let kind = found.protocol;
+        let kind = ip.protocol;
         let [options, routing] = [
             [protocol::HOP_BY_HOP, protocol::DESTINATION_OPTIONS].contains(&kind),
             kind == protocol::ROUTING,
@@ -255,7 +260,7 @@ fn extensions(found: &mut Found, rest: &mut &[u8], claimed: &mut usize) -> Resul
         if routing && segments != 0 {
             return Ok(false);
         }
-        found.protocol = next;
+        ip.protocol = next;
         let more = usize::from(length) * 8;
         *rest = rest.get(more..).unwrap_or_default();
         *claimed = (*claimed - 8).saturating_sub(more);
@@ -297,12 +302,12 @@ fn address_of(rule: &Rule) -> Option<IpAddr> {
     }
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], CutShort> {
-    let (bytes, after) = rest.split_first_chunk().ok_or(CutShort)?;
+fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Truncated> {
+    let (bytes, after) = rest.split_first_chunk().ok_or(Truncated)?;
     *rest = after;
     Ok(*bytes)
 }
 
-fn number(rest: &mut &[u8]) -> Result<u16, CutShort> {
+fn number(rest: &mut &[u8]) -> Result<u16, Truncated> {
     take(rest).map(u16::from_be_bytes)
 }

@@ -32,7 +32,7 @@ fn frame(destination: MacAddr, tags: &[(u16, u16)], mark: u8) -> Vec<u8> {
 }
 
 /// A TCP GSO packet with a partial checksum, behind these tags.
-fn super_packet(tags: &[(u16, u16)]) -> (Vec<u8>, Offload) {
+fn gso_packet(tags: &[(u16, u16)]) -> (Vec<u8>, Offload) {
     let mut header = TcpHeader::new(4711, 80, 1, 1024);
     (header.ack, header.acknowledgment_number) = (true, 7);
     let ip = PacketBuilder::ethernet2(SOURCE, UNICAST.0).ipv4([10, 0, 9, 1], [10, 0, 9, 2], 64);
@@ -67,10 +67,10 @@ const TAGS: [&[(u16, u16)]; 5] = [
 ];
 
 #[test]
-fn a_stripped_tag_is_put_back_byte_by_byte() {
+fn stripped_vlan_tag_is_reinserted_exactly() {
     let stripped = Tag { protocol: 0x8100, control: 0xa02a };
     let mut receiver = Receiver::new();
-    let (untagged, offload) = super_packet(&[]);
+    let (untagged, offload) = gso_packet(&[]);
     let mut packet = Packet::holding(&mut receiver.pool, PortId(3), &untagged).unwrap();
     packet.offload = offload;
     vlan::push(&mut packet, stripped).unwrap();
@@ -87,7 +87,7 @@ fn a_stripped_tag_is_put_back_byte_by_byte() {
 }
 
 #[test]
-fn what_is_no_frame_gets_no_tag() {
+fn invalid_frame_gets_no_vlan_tag() {
     let stripped = Tag { protocol: 0x8100, control: 0xa02a };
     let mut receiver = Receiver::new();
     for (length, start) in [(11, 0), (60, u16::MAX - 3)] {
@@ -101,7 +101,7 @@ fn what_is_no_frame_gets_no_tag() {
 
 #[test]
 fn tagged_frames_arrive_as_they_were_sent() {
-    let veth = Veth::silent();
+    let veth = Veth::quiet();
     let (mut near, far) = (veth.near(Options::default()).remove(0), veth.sender());
     let mut receiver = Receiver::new();
     for (mark, tags) in (1..).zip(TAGS) {
@@ -112,12 +112,12 @@ fn tagged_frames_arrive_as_they_were_sent() {
 }
 
 #[test]
-fn tagged_super_packets_arrive_whole_with_their_offsets_moved() {
-    let veth = Veth::silent();
+fn tagged_gso_packets_arrive_unsegmented_with_adjusted_offsets() {
+    let veth = Veth::quiet();
     let (mut near, far) = (veth.near(Options::default()).remove(0), veth.sender());
     let mut receiver = Receiver::new();
     for tags in TAGS {
-        let sent = super_packet(tags);
+        let sent = gso_packet(tags);
         send(&far, &sent.0, sent.1);
         let received = receiver.drain(&mut near);
         assert!(received == [sent], "{tags:x?}: {} frames", received.len());
@@ -125,12 +125,12 @@ fn tagged_super_packets_arrive_whole_with_their_offsets_moved() {
 }
 
 #[test]
-fn tags_leave_in_the_frame() {
-    let veth = Veth::silent();
+fn vlan_tags_are_transmitted_in_the_frame() {
+    let veth = Veth::quiet();
     let (mut near, mut far) = (veth.near(Options::default()).remove(0), veth.far());
     let mut receiver = Receiver::new();
     for tags in TAGS {
-        for sent in [(frame(UNICAST, tags, 7), Offload::PLAIN), super_packet(tags)] {
+        for sent in [(frame(UNICAST, tags, 7), Offload::PLAIN), gso_packet(tags)] {
             let mut packet = Packet::holding(&mut receiver.pool, PortId(3), &sent.0).unwrap();
             packet.offload = sent.1;
             let refused = near.transmit(&mut receiver.pool, &mut vec![packet]);
@@ -142,8 +142,8 @@ fn tags_leave_in_the_frame() {
 }
 
 #[test]
-fn what_we_and_the_host_send_does_not_come_back() {
-    let veth = Veth::silent();
+fn outgoing_frames_are_not_received() {
+    let veth = Veth::quiet();
     for sockets in [1, 2] {
         let mut queues = veth.near(Options { sockets, ..Options::default() });
         let host = veth.near(Options::default()).remove(0);
@@ -152,14 +152,14 @@ fn what_we_and_the_host_send_does_not_come_back() {
         send(&host.socket, &frame(MacAddr::BROADCAST, &[], 2), Offload::PLAIN);
         let arriving = frame(UNICAST, &[], 3);
         send(&veth.sender(), &arriving, Offload::PLAIN);
-        let heard: Vec<_> = queues.iter_mut().flat_map(|queue| receiver.drain(queue)).collect();
-        assert_eq!(heard, [(arriving, Offload::PLAIN)], "{sockets} sockets");
+        let received: Vec<_> = queues.iter_mut().flat_map(|queue| receiver.drain(queue)).collect();
+        assert_eq!(received, [(arriving, Offload::PLAIN)], "{sockets} sockets");
     }
 }
 
 #[test]
-fn a_group_tap_takes_group_frames_and_sends_none() {
-    let veth = Veth::silent();
+fn multicast_socket_receives_only_multicast_and_never_transmits() {
+    let veth = Veth::quiet();
     let membership = Membership::AllMulticast;
     for sockets in [1, 2] {
         let options = Options { sockets, frames: Frames::Groups, membership, ..Options::default() };
@@ -168,9 +168,9 @@ fn a_group_tap_takes_group_frames_and_sends_none() {
         let multicast = MacAddr([0x01, 0x00, 0x5e, 0, 0, 0xfb]);
         let sent = [(UNICAST, 1), (multicast, 2), (UNICAST, 3), (MacAddr::BROADCAST, 4)];
         sent.iter().for_each(|(to, mark)| send(&far, &frame(*to, &[], *mark), Offload::PLAIN));
-        let heard: Vec<_> = taps.iter_mut().flat_map(|tap| receiver.drain(tap)).collect();
+        let received: Vec<_> = taps.iter_mut().flat_map(|tap| receiver.drain(tap)).collect();
         let expected = [(multicast, 2), (MacAddr::BROADCAST, 4)];
-        assert_eq!(heard, expected.map(|(to, mark)| (frame(to, &[], mark), Offload::PLAIN)));
+        assert_eq!(received, expected.map(|(to, mark)| (frame(to, &[], mark), Offload::PLAIN)));
 
         let bytes = frame(MacAddr::BROADCAST, &[], 5);
         let packet = Packet::holding(&mut receiver.pool, PortId(3), &bytes).unwrap();

@@ -1,6 +1,6 @@
 //! Devices that go down, come back and are deleted; frames for which there was no room.
 
-use super::super::Link;
+use super::super::LinkState;
 use super::*;
 use crate::drops;
 
@@ -15,18 +15,18 @@ const FRAME: [u8; 60] = {
 };
 
 /// Polls the queue until its status is not `More`, as a worker does.
-fn last_answer(receiver: &mut Receiver, queue: &mut Queue) -> ReceiveStatus {
+fn drain_status(receiver: &mut Receiver, queue: &mut Queue) -> ReceiveStatus {
     loop {
-        let intake = receiver.turn(queue);
-        if intake != ReceiveStatus::More {
-            return intake;
+        let status = receiver.poll(queue);
+        if status != ReceiveStatus::More {
+            return status;
         }
     }
 }
 
 #[test]
-fn a_deleted_device_is_gone_and_one_that_is_down_is_not() {
-    let veth = Veth::silent();
+fn status_distinguishes_a_deleted_device_from_a_down_one() {
+    let veth = Veth::quiet();
     let (mut queues, far) =
         (veth.near(Options { sockets: 2, ..Options::default() }), veth.sender());
     let mut receiver = Receiver::new();
@@ -36,30 +36,30 @@ fn a_deleted_device_is_gone_and_one_that_is_down_is_not() {
     };
     change(|netlink, index| netlink.set_down(index).unwrap());
     for queue in &mut queues {
-        assert_eq!(last_answer(&mut receiver, queue), ReceiveStatus::Empty);
-        assert_eq!(last_answer(&mut receiver, queue), ReceiveStatus::Empty);
+        assert_eq!(drain_status(&mut receiver, queue), ReceiveStatus::Empty);
+        assert_eq!(drain_status(&mut receiver, queue), ReceiveStatus::Empty);
         assert!(queue.socket.is_there());
     }
     change(|netlink, index| netlink.set_up(index).unwrap());
     veth.wait_until_running();
     send(&far, &FRAME, Offload::PLAIN);
-    let heard: usize = queues.iter_mut().map(|queue| receiver.drain(queue).len()).sum();
-    assert_eq!(heard, 1, "after it came back");
+    let received: usize = queues.iter_mut().map(|queue| receiver.drain(queue).len()).sum();
+    assert_eq!(received, 1, "after it came back");
 
     // A frame that arrived before the deletion is still delivered.
     send(&far, &FRAME, Offload::PLAIN);
     change(|netlink, index| netlink.delete(index).unwrap());
-    let heard: usize = queues.iter_mut().map(|queue| receiver.drain(queue).len()).sum();
-    assert_eq!(heard, 1, "from before it was deleted");
+    let received: usize = queues.iter_mut().map(|queue| receiver.drain(queue).len()).sum();
+    assert_eq!(received, 1, "from before it was deleted");
     for queue in &mut queues {
-        assert_eq!(last_answer(&mut receiver, queue), ReceiveStatus::Gone);
-        assert_eq!(last_answer(&mut receiver, queue), ReceiveStatus::Gone);
+        assert_eq!(drain_status(&mut receiver, queue), ReceiveStatus::Gone);
+        assert_eq!(drain_status(&mut receiver, queue), ReceiveStatus::Gone);
     }
 }
 
 #[test]
-fn a_link_that_flaps_is_seen_again() {
-    let veth = Veth::silent();
+fn receiving_resumes_after_a_link_flap() {
+    let veth = Veth::quiet();
     let (mut queue, far) = (veth.near(Options::default()).remove(0), veth.sender());
     let mut receiver = Receiver::new();
     for _ in 0..3 {
@@ -70,17 +70,17 @@ fn a_link_that_flaps_is_seen_again() {
         };
         veth.switch.netns.run(flap).unwrap();
         veth.wait_until_running();
-        assert_eq!(last_answer(&mut receiver, &mut queue), ReceiveStatus::Empty);
-        assert_eq!(queue.link, Link::Down);
+        assert_eq!(drain_status(&mut receiver, &mut queue), ReceiveStatus::Empty);
+        assert_eq!(queue.link, LinkState::Down);
         send(&far, &FRAME, Offload::PLAIN);
         assert_eq!(receiver.drain(&mut queue).len(), 1);
-        assert_eq!(queue.link, Link::Up);
+        assert_eq!(queue.link, LinkState::Up);
     }
 }
 
 #[test]
-fn a_device_that_moves_away_is_gone() {
-    let veth = Veth::silent();
+fn device_moved_to_another_namespace_is_reported_gone() {
+    let veth = Veth::quiet();
     let mut queue = veth.near(Options::default()).remove(0);
     let move_away = || {
         let mut netlink = Netlink::open().unwrap();
@@ -88,12 +88,12 @@ fn a_device_that_moves_away_is_gone() {
     };
     veth.switch.netns.run(move_away).unwrap();
     let mut receiver = Receiver::new();
-    assert_eq!(last_answer(&mut receiver, &mut queue), ReceiveStatus::Gone);
+    assert_eq!(drain_status(&mut receiver, &mut queue), ReceiveStatus::Gone);
 }
 
 #[test]
-fn a_frame_for_a_device_that_is_gone_is_refused() {
-    let veth = Veth::silent();
+fn transmit_on_a_deleted_device_fails() {
+    let veth = Veth::quiet();
     let mut queue = veth.near(Options::default()).remove(0);
     let delete = || Netlink::open().unwrap().delete(veth.near).unwrap();
     veth.switch.netns.run(delete).unwrap();
@@ -101,20 +101,20 @@ fn a_frame_for_a_device_that_is_gone_is_refused() {
     let packet = Packet::holding(&mut receiver.pool, PortId(3), &FRAME).unwrap();
     let refused = queue.transmit(&mut receiver.pool, &mut vec![packet]);
     assert_eq!((refused.failed, refused.bytes), (1, 60));
-    assert_eq!(last_answer(&mut receiver, &mut queue), ReceiveStatus::Gone);
+    assert_eq!(drain_status(&mut receiver, &mut queue), ReceiveStatus::Gone);
 }
 
 #[test]
-fn a_device_that_is_not_there_is_named() {
-    let veth = Veth::silent();
+fn open_error_names_the_missing_device() {
+    let veth = Veth::quiet();
     let open = || socket::open(4711, &Options::default()).unwrap_err();
     let error = veth.switch.netns.run(open).unwrap();
     assert!(error.to_string().starts_with("packet socket on device 4711: bind: No such device"));
 }
 
 #[test]
-fn what_the_kernel_had_no_room_for_is_counted() {
-    let veth = Veth::silent();
+fn socket_buffer_overflows_are_counted() {
+    let veth = Veth::quiet();
     let options = Options { receive_bytes: 128 << 10, ..Options::default() };
     let (mut queue, far) = (veth.near(options).remove(0), veth.sender());
     let mut receiver = Receiver::new();

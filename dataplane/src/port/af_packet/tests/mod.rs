@@ -22,7 +22,7 @@ use crate::port::{Port, ReceiveStatus};
 use crate::time::Nanos;
 use crate::wire::vnet::Header;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A veth pair: `near` is in the switch's namespace, and `far` in a container's.
 struct Veth {
@@ -34,7 +34,7 @@ struct Veth {
 
 impl Veth {
     /// A pair that is up, with IPv6 disabled so that the kernels send nothing.
-    fn silent() -> Self {
+    fn quiet() -> Self {
         let (switch, container) = (Guard::new(), Guard::new());
         let near = switch.netns.run(|| add_veth("near", "far", &container.netns)).unwrap();
         let far = container.netns.run(|| index_of("far")).unwrap();
@@ -92,13 +92,13 @@ impl Receiver {
         Self { pool, counters: PortCounters::default(), batch: Vec::new() }
     }
 
-    fn turn(&mut self, queue: &mut Queue) -> ReceiveStatus {
+    fn poll(&mut self, queue: &mut Queue) -> ReceiveStatus {
         queue.receive(&mut self.pool, &mut self.batch, 67, Nanos(0), &self.counters)
     }
 
     /// Receives all queued frames.
     fn drain(&mut self, queue: &mut Queue) -> Vec<(Vec<u8>, Offload)> {
-        while self.turn(queue) == ReceiveStatus::More {}
+        while self.poll(queue) == ReceiveStatus::More {}
         let Self { pool, batch, .. } = self;
         let take = |packet: Packet| {
             let taken = (packet.data().to_vec(), packet.offload);
@@ -148,9 +148,9 @@ fn prefix(address: IpAddr) -> Prefix {
 }
 
 fn until(mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "nothing happened for {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "nothing happened for {TIMEOUT:?}");
         std::thread::yield_now();
     }
 }

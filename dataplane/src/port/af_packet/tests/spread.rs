@@ -57,61 +57,61 @@ struct Group {
 
 impl Group {
     fn new() -> Self {
-        let veth = Veth::silent();
+        let veth = Veth::quiet();
         let queues = veth.near(Options { sockets: 2, ..Options::default() });
         let sender = veth.sender();
         Self { queues, sender, receiver: Receiver::new(), _veth: veth }
     }
 
     /// Sends a frame, and returns the index of the only socket that receives it.
-    fn place_of(&mut self, frame: &[u8]) -> usize {
+    fn socket_for(&mut self, frame: &[u8]) -> usize {
         send(&self.sender, frame, Offload::PLAIN);
-        let heard: Vec<usize> =
+        let received: Vec<usize> =
             self.queues.iter_mut().map(|queue| self.receiver.drain(queue).len()).collect();
-        assert_eq!(heard.iter().sum::<usize>(), 1, "{heard:?} of one frame");
-        heard.iter().position(|&count| count == 1).unwrap()
+        assert_eq!(received.iter().sum::<usize>(), 1, "{received:?} of one frame");
+        received.iter().position(|&count| count == 1).unwrap()
     }
 }
 
 #[test]
-fn both_directions_of_a_flow_meet_and_flows_spread() {
+fn fanout_is_symmetric_and_uses_all_sockets() {
     let mut group = Group::new();
     let mut used = [HashSet::new(), HashSet::new(), HashSet::new(), HashSet::new(), HashSet::new()];
     for flow in 0..67 {
         let [client, server] = ends(flow);
         let pairs = frames(client, server).into_iter().zip(frames(server, client));
-        for ((there, back), used) in pairs.zip(&mut used) {
-            let place = group.place_of(&there);
-            assert_eq!(group.place_of(&back), place, "{client:?} {server:?}");
-            used.insert(place);
+        for ((forward, reverse), used) in pairs.zip(&mut used) {
+            let socket = group.socket_for(&forward);
+            assert_eq!(group.socket_for(&reverse), socket, "{client:?} {server:?}");
+            used.insert(socket);
         }
     }
     assert!(used.iter().all(|used| used.len() == 2), "{used:?}");
 }
 
 #[test]
-fn a_tag_does_not_change_the_place() {
+fn vlan_tag_does_not_change_the_fanout_socket() {
     let mut group = Group::new();
     for flow in 0..67 {
         let [client, server] = ends(flow);
         for frame in frames(client, server) {
-            let place = group.place_of(&frame);
+            let socket = group.socket_for(&frame);
             let tagged = [&frame[..12], &[0x81, 0, 0x20, 0x0a], &frame[12..]].concat();
-            assert_eq!(group.place_of(&tagged), place);
+            assert_eq!(group.socket_for(&tagged), socket);
         }
     }
 }
 
 #[test]
-fn all_fragments_of_a_packet_meet() {
+fn all_fragments_of_a_packet_reach_one_socket() {
     let mut group = Group::new();
     let mut used = HashSet::new();
     for host in 0..67 {
         let [client, mut server] = ends(host);
         server.host = 2 + host;
-        let places = fragments(client, server).map(|fragment| group.place_of(&fragment));
-        assert_eq!((places[0], places[2]), (places[1], places[3]), "{places:?}");
-        used.extend(places);
+        let sockets = fragments(client, server).map(|fragment| group.socket_for(&fragment));
+        assert_eq!((sockets[0], sockets[2]), (sockets[1], sockets[3]), "{sockets:?}");
+        used.extend(sockets);
     }
     assert_eq!(used.len(), 2);
 }

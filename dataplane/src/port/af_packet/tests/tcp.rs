@@ -23,9 +23,9 @@ use crate::worker::{Handle, Policy, WorkerSlot};
 const BYTES: usize = 8 << 20;
 
 /// Cross-connects two ports.
-struct Patch;
+struct CrossConnect;
 
-impl Pipeline for Patch {
+impl Pipeline for CrossConnect {
     fn begin(&mut self, _now: Nanos) {}
 
     fn tracing(&self) -> bool {
@@ -60,7 +60,7 @@ struct Bench {
     containers: [Guard; 2],
     counters: [Arc<PortCounters>; 2],
     /// Dropped before the namespace of its devices.
-    _worker: Handle<Patch>,
+    _worker: Handle<CrossConnect>,
     _switch: Guard,
 }
 
@@ -79,9 +79,10 @@ impl Bench {
         let (switch, containers) = (Guard::new(), [Guard::new(), Guard::new()]);
         let geometry = Geometry { owners: 1, small: 4096, runs: 257 };
         let pool = Arena::create(geometry).unwrap().remove(0);
-        let seat = WorkerSlot::new(WorkerId(0)).unwrap();
-        let (neighbours, policy) = (Rings::default(), Policy::default());
-        let worker = Handle::start(seat, Patch, pool, neighbours, policy, Instant::now()).unwrap();
+        let worker_slot = WorkerSlot::new(WorkerId(0)).unwrap();
+        let (rings, policy) = (Rings::default(), Policy::default());
+        let worker =
+            Handle::start(worker_slot, CrossConnect, pool, rings, policy, Instant::now()).unwrap();
         let counters: [Arc<PortCounters>; 2] = Default::default();
         for number in 0..2 {
             let container = &containers[usize::from(number)];
@@ -98,7 +99,7 @@ impl Bench {
     }
 
     /// Opens a connection, and transfers checked data in both directions.
-    fn talk(&self, addresses: [IpAddr; 2]) {
+    fn transfer(&self, addresses: [IpAddr; 2]) {
         let [client, server] = &self.containers;
         let bind = || TcpListener::bind((addresses[1], 0)).unwrap();
         let listener = server.netns.run(bind).unwrap();
@@ -106,12 +107,12 @@ impl Bench {
         thread::scope(|scope| {
             scope.spawn(|| {
                 let (mut stream, _) = listener.accept().unwrap();
-                limit(&stream);
+                set_timeouts(&stream);
                 check(&mut stream, 1);
-                speak(&mut stream, 2);
+                send_data(&mut stream, 2);
             });
             let mut stream = client.netns.run(|| connect(address)).unwrap();
-            speak(&mut stream, 1);
+            send_data(&mut stream, 1);
             check(&mut stream, 2);
         });
     }
@@ -146,31 +147,32 @@ fn set_up_container(number: usize, mtu: u32, offloads: bool) {
 }
 
 fn connect(address: SocketAddr) -> TcpStream {
-    let stream = TcpStream::connect_timeout(&address, PATIENCE).unwrap();
-    limit(&stream);
+    let stream = TcpStream::connect_timeout(&address, TIMEOUT).unwrap();
+    set_timeouts(&stream);
     stream
 }
 
-fn limit(stream: &TcpStream) {
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    stream.set_write_timeout(Some(PATIENCE)).unwrap();
+fn set_timeouts(stream: &TcpStream) {
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(TIMEOUT)).unwrap();
 }
 
 /// Pseudo-random data, so that a lost or duplicated segment is detected.
-fn text(salt: u8) -> Vec<u8> {
+fn test_data(salt: u8) -> Vec<u8> {
     let word = |n: usize| (n as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
     let bytes = (0..BYTES / 8).flat_map(|n| word(n).to_ne_bytes());
     bytes.map(|byte| byte ^ salt).collect()
 }
 
-fn speak(stream: &mut TcpStream, salt: u8) {
-    stream.write_all(&text(salt)).unwrap();
+fn send_data(stream: &mut TcpStream, salt: u8) {
+    stream.write_all(&test_data(salt)).unwrap();
 }
 
 fn check(stream: &mut TcpStream, salt: u8) {
-    let mut heard = vec![0; BYTES];
-    stream.read_exact(&mut heard).unwrap();
-    let differ = heard.iter().zip(text(salt)).position(|(heard, said)| *heard != said);
+    let mut received = vec![0; BYTES];
+    stream.read_exact(&mut received).unwrap();
+    let differ =
+        received.iter().zip(test_data(salt)).position(|(received, sent)| *received != sent);
     assert_eq!(differ, None, "the first byte that is wrong");
 }
 
@@ -185,13 +187,13 @@ fn bad_segments() -> u64 {
 }
 
 /// Runs IPv4 and IPv6 transfers at one MTU, with or without the containers' offloads.
-fn speaks(mtu: u32, offloads: bool) {
+fn check_tcp(mtu: u32, offloads: bool) {
     let bench = Bench::new(mtu, offloads);
     // Frames that a container sent before the other port was attached.
     let lost = bench.lost();
     for addresses in [V4, V6] {
         let before = bench.frames();
-        bench.talk(addresses);
+        bench.transfer(addresses);
         let segments = 2 * BYTES / usize::try_from(mtu).unwrap();
         let whole = bench.frames() - before < segments as u64 / 2;
         assert_eq!(whole, offloads, "{} frames for {segments} segments", bench.frames() - before);
@@ -203,21 +205,21 @@ fn speaks(mtu: u32, offloads: bool) {
 }
 
 #[test]
-fn tcp_crosses_whole_at_1500() {
-    speaks(1500, true);
+fn tcp_with_gso_is_forwarded_unsegmented_at_mtu_1500() {
+    check_tcp(1500, true);
 }
 
 #[test]
-fn tcp_crosses_whole_at_9000() {
-    speaks(9000, true);
+fn tcp_with_gso_is_forwarded_unsegmented_at_mtu_9000() {
+    check_tcp(9000, true);
 }
 
 #[test]
-fn tcp_crosses_without_offloads_at_1500() {
-    speaks(1500, false);
+fn tcp_without_offloads_is_forwarded_at_mtu_1500() {
+    check_tcp(1500, false);
 }
 
 #[test]
-fn tcp_crosses_without_offloads_at_9000() {
-    speaks(9000, false);
+fn tcp_without_offloads_is_forwarded_at_mtu_9000() {
+    check_tcp(9000, false);
 }

@@ -28,12 +28,12 @@ const GEOMETRY: Geometry = Geometry { owners: 1, small: 2048, runs: 400 };
 /// The budget of one receive call.
 const BUDGET: usize = 67;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One queue with its pool and counters, driven by the test instead of a worker.
 struct Host {
     queue: Option<Box<Queue>>,
-    here: SocketAddr,
+    local: SocketAddr,
     pool: Pool,
     counters: PortCounters,
     geometry: Geometry,
@@ -41,14 +41,14 @@ struct Host {
 
 impl Host {
     fn new(sockets: Sockets, geometry: Geometry) -> Self {
-        let here = sockets.here;
+        let local = sockets.local;
         let pool = Arena::create(geometry).unwrap().remove(0);
         let queue = Some(Box::new(Queue::new(PortId(3), sockets)));
-        Self { queue, here, pool, counters: PortCounters::default(), geometry }
+        Self { queue, local, pool, counters: PortCounters::default(), geometry }
     }
 
     /// A host on an address of a namespace's loopback device.
-    fn alone(guard: &Guard, address: IpAddr) -> Self {
+    fn on_loopback(guard: &Guard, address: IpAddr) -> Self {
         Self::with(guard, &Options::on(address, PORT))
     }
 
@@ -75,14 +75,14 @@ impl Host {
         loop {
             let queue = self.queue.as_mut().unwrap();
             let pool = &mut self.pool;
-            let intake = queue.receive(pool, &mut batch, BUDGET, Nanos(0), &self.counters);
+            let status = queue.receive(pool, &mut batch, BUDGET, Nanos(0), &self.counters);
             assert!(batch.len() <= BUDGET);
             for packet in batch.drain(..) {
                 assert!(packet.headroom() + 62 >= crate::memory::HEADROOM);
                 frames.push(packet.data().to_vec());
                 pool.give(packet.into_frame());
             }
-            if intake == ReceiveStatus::Empty {
+            if status == ReceiveStatus::Empty {
                 return frames;
             }
         }
@@ -91,7 +91,7 @@ impl Host {
     /// Receives all queued frames, and returns their payloads.
     fn payloads(&mut self) -> Vec<Vec<u8>> {
         let frames = self.drain();
-        let headers = if self.here.is_ipv4() { 42 } else { 62 };
+        let headers = if self.local.is_ipv4() { 42 } else { 62 };
         frames.iter().map(|frame| frame[headers..].to_vec()).collect()
     }
 }
@@ -114,11 +114,11 @@ fn open(guard: &Guard, options: &Options) -> Result<Vec<Sockets>, socket::Error>
 
 /// A frame as the pipeline emits it; the source port identifies its flow.
 fn frame(to: SocketAddr, source_port: u16, traffic_class: u8, payload: &[u8]) -> Vec<u8> {
-    framed(to, to, source_port, traffic_class, payload)
+    frame_from(to, to, source_port, traffic_class, payload)
 }
 
 /// A frame with a given source address, and without a UDP checksum.
-fn framed(from: SocketAddr, to: SocketAddr, flow: u16, class: u8, payload: &[u8]) -> Vec<u8> {
+fn frame_from(from: SocketAddr, to: SocketAddr, flow: u16, class: u8, payload: &[u8]) -> Vec<u8> {
     let ethernet = PacketBuilder::ethernet2([0; 6], [0; 6]);
     let ip = match (from.ip(), to.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {

@@ -20,7 +20,7 @@ fn run(guard: &Guard, command: &str) {
 /// Opens a port that was just closed. A forked child of another test may hold the socket until it
 /// calls exec.
 fn open_again(guard: &Guard, options: &Options) -> Vec<Sockets> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match open(guard, options) {
             Err(Error::Taken(_)) if Instant::now() < deadline => std::thread::yield_now(),
@@ -30,7 +30,7 @@ fn open_again(guard: &Guard, options: &Options) -> Vec<Sockets> {
 }
 
 #[test]
-fn a_port_that_a_kernel_s_vxlan_device_has_is_taken() {
+fn open_fails_if_a_kernel_vxlan_device_has_the_port() {
     for address in LOOPBACK {
         let guard = Guard::new();
         let options = Options::on(address, PORT);
@@ -46,7 +46,7 @@ fn a_port_that_a_kernel_s_vxlan_device_has_is_taken() {
 }
 
 #[test]
-fn a_port_of_another_program_is_taken_even_if_that_would_share() {
+fn open_fails_if_the_port_is_bound_even_with_reuseport() {
     let guard = Guard::new();
     let options = Options { workers: 3, ..Options::on(LOOPBACK[0], PORT) };
     let taken = Error::Taken(SocketAddr::new(LOOPBACK[0], PORT));
@@ -64,19 +64,19 @@ fn a_port_of_another_program_is_taken_even_if_that_would_share() {
 }
 
 #[test]
-fn an_address_that_is_not_there_is_named() {
+fn open_rejects_a_foreign_address_and_zero_sockets() {
     let guard = Guard::new();
     for address in ["192.0.2.1", "2001:db8::1"] {
         let address: IpAddr = address.parse().unwrap();
         let error = open(&guard, &Options::on(address, PORT)).unwrap_err();
         assert_eq!(error, Error::NoAddress(address));
     }
-    let nobody = Options { sending: 0, ..Options::on(LOOPBACK[0], PORT) };
-    assert_eq!(open(&guard, &nobody).unwrap_err(), Error::None { workers: 1, sending: 0 });
+    let no_senders = Options { sending: 0, ..Options::on(LOOPBACK[0], PORT) };
+    assert_eq!(open(&guard, &no_senders).unwrap_err(), Error::None { workers: 1, sending: 0 });
 }
 
 #[test]
-fn a_sending_socket_takes_nothing() {
+fn transmit_sockets_receive_nothing() {
     let guard = Guard::new();
     let sockets = open(&guard, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
     let peer = guard.netns.run(|| UdpSocket::bind((LOOPBACK[0], 0)).unwrap()).unwrap();
@@ -86,6 +86,6 @@ fn a_sending_socket_takes_nothing() {
         peer.send_to(&[7], sender.local_addr().unwrap()).unwrap();
         assert_eq!(receive(socket).unwrap_err(), Errno::AGAIN);
     }
-    peer.send_to(&[7], sockets.here).unwrap();
+    peer.send_to(&[7], sockets.local).unwrap();
     assert!(receive(&sockets.receiving).is_ok());
 }

@@ -29,8 +29,8 @@ proptest! {
         packets in prop::collection::vec((0u8..5, 0usize..4, 0u8..2), 1..600), v6 in any::<bool>()
     ) {
         let guard = Guard::new();
-        let mut host = Host::alone(&guard, LOOPBACK[usize::from(v6)]);
-        let to = host.here;
+        let mut host = Host::on_loopback(&guard, LOOPBACK[usize::from(v6)]);
+        let to = host.local;
         let sizes = [1400, 2000, 67, 1];
         let sent: Vec<_> = packets.iter().enumerate()
             .map(|(n, &(flow, size, _))| payload(flow, n, sizes[size]))
@@ -52,45 +52,45 @@ proptest! {
 }
 
 #[test]
-fn flows_have_source_ports_of_their_own_and_keep_them() {
+fn flows_get_distinct_and_stable_source_ports() {
     let guard = Guard::new();
-    let mut host = Host::alone(&guard, LOOPBACK[0]);
-    let to = host.here;
+    let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
+    let to = host.local;
     let mut ports = HashSet::new();
     for flow in 0..8 {
         let frames: Vec<_> =
             (0..67).map(|n| frame(to, 60_000 + flow, 0, &payload(1, n, 100 + n % 3))).collect();
         host.transmit(&frames);
-        let heard = source_ports(&mut host);
-        assert_eq!(heard.len(), 1);
-        ports.extend(heard);
+        let seen = source_ports(&mut host);
+        assert_eq!(seen.len(), 1);
+        ports.extend(seen);
     }
     assert_eq!(ports.len(), 8);
 }
 
 #[test]
-fn a_flow_comes_to_one_worker_and_all_workers_have_some() {
+fn each_flow_reaches_one_worker_and_all_workers_get_flows() {
     let guard = Guard::new();
     let options = Options { workers: 3, sending: 67, ..Options::on(LOOPBACK[1], PORT) };
     let mut hosts: Vec<_> =
         open(&guard, &options).unwrap().into_iter().map(|s| Host::new(s, GEOMETRY)).collect();
-    let to = hosts[0].here;
+    let to = hosts[0].local;
     for _ in 0..2 {
         let frames: Vec<_> = (0..257).map(|n| frame(to, n, 0, &[1; 100])).collect();
         assert_eq!(hosts[0].transmit(&frames), Refused::default());
-        let heard: Vec<_> = hosts.iter_mut().map(source_ports).collect();
-        assert!(heard.iter().all(|ports| !ports.is_empty()), "{heard:?}");
-        assert_eq!(heard.iter().map(HashSet::len).sum::<usize>(), 67, "{heard:?}");
+        let seen: Vec<_> = hosts.iter_mut().map(source_ports).collect();
+        assert!(seen.iter().all(|ports| !ports.is_empty()), "{seen:?}");
+        assert_eq!(seen.iter().map(HashSet::len).sum::<usize>(), 67, "{seen:?}");
     }
 }
 
 #[test]
-fn what_is_too_long_for_the_device_fails_and_the_rest_goes_on() {
+fn datagrams_above_the_mtu_fail_and_others_are_sent() {
     for address in LOOPBACK {
         let guard = Guard::new();
         guard.netns.run(|| Netlink::open().unwrap().set_mtu(1, 1500).unwrap()).unwrap();
-        let mut host = Host::alone(&guard, address);
-        let to = host.here;
+        let mut host = Host::on_loopback(&guard, address);
+        let to = host.local;
         let headers = if address.is_ipv4() { 42 } else { 62 };
         let longest = 1500 - headers + 14;
         // A GSO batch of which only the last datagram fits, one that fits, and a single datagram
@@ -106,10 +106,10 @@ fn what_is_too_long_for_the_device_fails_and_the_rest_goes_on() {
 }
 
 #[test]
-fn what_has_no_way_or_no_headers_fails_and_the_rest_goes_on() {
+fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
     let guard = Guard::new();
-    let mut host = Host::alone(&guard, LOOPBACK[0]);
-    let (to, bytes) = (host.here, payload(1, 1, 100));
+    let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
+    let (to, bytes) = (host.local, payload(1, 1, 100));
     let good = frame(to, 50_000, 0, &bytes);
     let unreachable = frame("203.0.113.1:4789".parse().unwrap(), 50_000, 0, &bytes);
     let other_family = frame("[::1]:4789".parse().unwrap(), 50_000, 0, &bytes);
@@ -130,18 +130,18 @@ fn what_has_no_way_or_no_headers_fails_and_the_rest_goes_on() {
 }
 
 #[test]
-fn a_full_socket_takes_no_more_and_says_so() {
-    let (guard, silent) = (Guard::new(), Guard::new());
-    let here = SocketAddr::from(([10, 0, 9, 1], PORT));
+fn full_send_buffer_is_counted_as_port_full() {
+    let (guard, peer) = (Guard::new(), Guard::new());
+    let local = SocketAddr::from(([10, 0, 9, 1], PORT));
     let set_up = || {
         let mut netlink = Netlink::open().unwrap();
-        netlink.add_veth("near", "far", 1, Some(&silent.netns)).unwrap();
+        netlink.add_veth("near", "far", 1, Some(&peer.netns)).unwrap();
         let near = netlink.link("near").unwrap().unwrap().index;
         netlink.set_up(near).unwrap();
-        netlink.add_address(near, (here.ip(), 24)).unwrap();
+        netlink.add_address(near, (local.ip(), 24)).unwrap();
     };
     guard.netns.run(set_up).unwrap();
-    let options = Options { send_bytes: 64 << 10, ..Options::on(here.ip(), PORT) };
+    let options = Options { send_bytes: 64 << 10, ..Options::on(local.ip(), PORT) };
     let mut host = Host::with(&guard, &options);
     // The datagrams stay in the kernel, waiting for ARP resolution of an absent neighbour.
     let to = SocketAddr::from(([10, 0, 9, 2], PORT));

@@ -9,11 +9,11 @@ use crate::drops;
 const SIZES: [usize; 12] = [1, 67, 257, 511, 512, 1400, 1472, 2751, 2752, 2753, 8972, 20_000];
 
 #[test]
-fn a_datagram_has_the_shape_of_the_wire() {
+fn received_datagram_gets_its_outer_headers() {
     for address in LOOPBACK {
         let guard = Guard::new();
-        let mut host = Host::alone(&guard, address);
-        let to = host.here;
+        let mut host = Host::on_loopback(&guard, address);
+        let to = host.local;
         for class in [0, 1, 2, 0xb9, 0xff] {
             let sent = payload(3, 1, 257);
             assert_eq!(host.transmit(&[frame(to, 50_000, class, &sent)]), Refused::default());
@@ -21,7 +21,7 @@ fn a_datagram_has_the_shape_of_the_wire() {
             let sliced = SlicedPacket::from_ethernet(&received).unwrap();
             let Some(etherparse::TransportSlice::Udp(udp)) = sliced.transport else { panic!() };
             let from = SocketAddr::new(address, 0);
-            let expected = framed(from, to, udp.source_port(), class, &sent);
+            let expected = frame_from(from, to, udp.source_port(), class, &sent);
             // The comparison includes the IPv4 header checksum.
             assert_eq!(received, expected, "{address}");
             assert_ne!(udp.source_port(), PORT);
@@ -30,11 +30,11 @@ fn a_datagram_has_the_shape_of_the_wire() {
 }
 
 #[test]
-fn trains_of_any_size_arrive_whatever_came_before() {
+fn gro_batches_arrive_intact_for_any_sequence_of_sizes() {
     for address in LOOPBACK {
         let guard = Guard::new();
-        let mut host = Host::alone(&guard, address);
-        let to = host.here;
+        let mut host = Host::on_loopback(&guard, address);
+        let to = host.local;
         // Each round uses another order of the sizes.
         for (round, count) in [1, 2, 67, 257, 3].into_iter().enumerate() {
             let sizes = SIZES.iter().cycle().skip(round * 5).step_by(round * 2 + 1);
@@ -52,18 +52,18 @@ fn trains_of_any_size_arrive_whatever_came_before() {
 }
 
 #[test]
-fn a_train_of_the_expected_size_is_not_copied() {
+fn gro_batch_of_the_predicted_size_is_not_copied() {
     let guard = Guard::new();
     for size in [1472, 8972] {
-        let mut host = Host::alone(&guard, LOOPBACK[0]);
-        let (to, count) = (host.here, 64_000 / size);
+        let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
+        let (to, count) = (host.local, 64_000 / size);
         let frames: Vec<_> =
             (0..count).map(|n| frame(to, 50_000, 0, &payload(1, n, size))).collect();
         host.transmit(&frames);
         assert_eq!(host.drain().len(), count, "a wrong guess");
         host.transmit(&frames);
         let mut batch = Vec::new();
-        let before = host.queue().landings.addresses();
+        let before = host.queue().buffers.addresses();
         let Host { queue, pool, counters, .. } = &mut host;
         let queue = queue.as_mut().unwrap();
         while queue.receive(pool, &mut batch, 257, Nanos(0), counters) != ReceiveStatus::Empty {}
@@ -74,15 +74,15 @@ fn a_train_of_the_expected_size_is_not_copied() {
 }
 
 #[test]
-fn datagrams_of_no_bytes_and_of_all_that_fit_arrive() {
+fn empty_and_maximum_size_datagrams_arrive() {
     for (address, longest) in LOOPBACK.into_iter().zip([65_507, 65_527]) {
         let guard = Guard::new();
-        let mut host = Host::alone(&guard, address);
+        let mut host = Host::on_loopback(&guard, address);
         let bind = || UdpSocket::bind((address, 0)).unwrap();
         let peer = guard.netns.run(bind).unwrap();
         for size in [0, 1, 65_000, longest, 0] {
             let sent = payload(2, 5, size);
-            assert_eq!(peer.send_to(&sent, host.here).unwrap(), size);
+            assert_eq!(peer.send_to(&sent, host.local).unwrap(), size);
             assert!(host.payloads() == [sent], "{size} bytes");
         }
     }
@@ -92,14 +92,14 @@ fn datagrams_of_no_bytes_and_of_all_that_fit_arrive() {
 fn without_memory_datagrams_are_dropped_and_counted() {
     let guard = Guard::new();
     let sockets = open(&guard, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
-    let here = sockets.here;
-    let mut sender = Host::alone(&guard, "127.0.0.2".parse().unwrap());
+    let local = sockets.local;
+    let mut sender = Host::on_loopback(&guard, "127.0.0.2".parse().unwrap());
     let mut host = Host::new(sockets, Geometry { owners: 1, small: 8, runs: 2 });
     let (mut batch, mut lost) = (Vec::new(), 0);
     // GRO batches that each need more slots than the pool has, and single datagrams.
     for count in [44, 1, 67, 44, 2, 257, 1, 1] {
         let frames: Vec<_> =
-            (0..count).map(|n| frame(here, 50_000, 0, &payload(1, n, 1400))).collect();
+            (0..count).map(|n| frame(local, 50_000, 0, &payload(1, n, 1400))).collect();
         assert_eq!(sender.transmit(&frames), Refused::default());
         let Host { queue, pool, counters, .. } = &mut host;
         let queue = queue.as_mut().unwrap();
@@ -115,7 +115,7 @@ fn without_memory_datagrams_are_dropped_and_counted() {
 }
 
 #[test]
-fn what_the_kernel_had_no_room_for_is_counted() {
+fn socket_buffer_overflows_are_counted() {
     let guard = Guard::new();
     let options = Options { receive_bytes: 128 << 10, ..Options::on(LOOPBACK[0], PORT) };
     let mut host = Host::with(&guard, &options);
@@ -123,7 +123,7 @@ fn what_the_kernel_had_no_room_for_is_counted() {
     let flood = 257;
     for round in 1..=3 {
         for n in 0..flood {
-            peer.send_to(&payload(1, n, 67), host.here).unwrap();
+            peer.send_to(&payload(1, n, 67), host.local).unwrap();
         }
         let received = host.drain().len();
         assert!(received > super::super::DROP_POLL_MESSAGES && received < flood);

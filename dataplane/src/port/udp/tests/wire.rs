@@ -31,11 +31,11 @@ fn is_running(device: &str) -> bool {
 
 /// Datagrams that are segmented (GSO) and coalesced (GRO) on the way arrive intact and in order.
 #[test]
-fn trains_cross_a_wire() {
+fn gso_batches_cross_a_link_without_offloads() {
     let ends = [Guard::new(), Guard::new()];
     let add = || Netlink::open().unwrap().add_veth("wire0", "wire1", 1, Some(&ends[1].netns));
     ends[0].netns.run(add).unwrap().unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     for (number, device) in ["wire0", "wire1"].into_iter().enumerate() {
         ends[number].netns.run(|| set_up(device, number)).unwrap();
     }
@@ -45,12 +45,12 @@ fn trains_cross_a_wire() {
         }
     }
     for addresses in ADDRESSES {
-        let host = |number: usize| Host::alone(&ends[number], addresses[number]);
+        let host = |number: usize| Host::on_loopback(&ends[number], addresses[number]);
         let (mut near, mut far) = (host(0), host(1));
         // Repeats until GRO has coalesced some, which happens when the receiver is behind.
         for round in 0.. {
             let sent: Vec<_> = (0..67).map(|n| payload(1, n + round, 1400)).collect();
-            let frames: Vec<_> = sent.iter().map(|p| frame(far.here, 50_000, 3, p)).collect();
+            let frames: Vec<_> = sent.iter().map(|p| frame(far.local, 50_000, 3, p)).collect();
             assert_eq!(near.transmit(&frames), Refused::default());
             let mut received = Vec::new();
             while received.len() < sent.len() {
@@ -58,7 +58,7 @@ fn trains_cross_a_wire() {
                 assert!(Instant::now() < deadline, "{} in round {round}", received.len());
             }
             assert!(received == sent, "round {round} to {}", addresses[1]);
-            if far.queue().landings.expected_size() == 1400 && round > 2 {
+            if far.queue().buffers.expected_size() == 1400 && round > 2 {
                 break;
             }
         }
