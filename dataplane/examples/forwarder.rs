@@ -10,8 +10,8 @@
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-use dataplane::device::xdp::{MOUNT_POINT, Pins};
 use dataplane::forwarder::{Forwarder, Tally};
+use netdev::xdp::{MOUNT_POINT, Pins};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use netdev::xdp::Pins;
 use thiserror::Error;
 
 use crate::counters::PortCounters;
-use crate::device::xdp::Pins;
 use crate::engine::BATCH;
 use crate::ids::PortId;
 use crate::memory::{Arena, ArenaError, Geometry, Ledger, Packet, Pool};

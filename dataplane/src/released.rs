@@ -2,6 +2,8 @@
 //! which new code should use. `tests/released` lists what has to stay.
 #![allow(missing_docs)]
 
+pub use netdev::{self as device, sockopt};
+
 #[cfg(not(loom))]
 pub mod activated {
     pub use crate::socket_activation::listener;
@@ -9,77 +11,6 @@ pub mod activated {
 
 pub(crate) mod aead {
     pub use crate::aead::AuthError as Damaged;
-}
-
-pub(crate) mod device {
-    pub(crate) mod icmp {
-        pub use crate::device::icmp::{MAX_PACKET_LEN as LONGEST, MIN_SIZE as LEAST_SIZE};
-    }
-
-    pub(crate) mod netlink {
-        use std::net::IpAddr;
-        use std::ops::RangeInclusive;
-
-        pub use crate::device::netlink::LinkEvents as News;
-        use crate::device::netlink::nftables::{
-            Action, Chain, ChainKind, Hook, Match, Nftables, Rule, Table,
-        };
-        use crate::device::netlink::{Error, Netlink};
-
-        #[doc(hidden)]
-        impl Netlink {
-            /// Use [`Nftables::replace`].
-            pub fn masquerade(
-                table: &str,
-                sources: &[IpAddr],
-                ports: &RangeInclusive<u16>,
-            ) -> Result<(), Error> {
-                let rule = |source: &IpAddr| {
-                    let source = Match::Source((*source, if source.is_ipv4() { 32 } else { 128 }));
-                    Rule::new([source], Action::Masquerade(Some(ports.clone())))
-                };
-                let (kind, hook) = (ChainKind::Nat, Hook::Postrouting);
-                let rules = sources.iter().map(rule).collect();
-                let chains = vec![Chain { name: "out", kind, hook, priority: 100, rules }];
-                Nftables::open()?.replace(&Table { name: table.into(), port_sets: vec![], chains })
-            }
-
-            /// Use [`Nftables::remove`].
-            pub fn remove_table(table: &str) -> Result<(), Error> {
-                Nftables::open()?.remove(table)
-            }
-        }
-
-        pub(crate) mod monitor {
-            pub use crate::device::netlink::LinkEvents as News;
-        }
-
-        pub(crate) mod neighbor {
-            pub use crate::device::netlink::neighbor::{
-                Maintainer as Keeper, Resolution as Answer,
-            };
-        }
-
-        pub(crate) mod paths {
-            pub use crate::device::netlink::paths::RouteEvents as News;
-        }
-
-        pub(crate) mod route {
-            pub use crate::device::netlink::route::{NextHopState as Standing, NoRoute as Nowhere};
-        }
-
-        pub(crate) mod xdp {
-            #[deprecated]
-            pub type Occupant = crate::device::netlink::xdp::AttachedProgram;
-        }
-    }
-
-    pub(crate) mod xdp {
-        pub use crate::device::xdp::{
-            InheritedPins as Left, MAX_ADDRESSES as MOST_ADDRESSES, MAX_BLOCKS as MOST_BLOCKS,
-            MAX_MACS as MOST_STATIONS, MAX_TUNNELS as MOST_TUNNELS,
-        };
-    }
 }
 
 pub(crate) mod engine {
@@ -106,7 +37,7 @@ pub(crate) mod port {
     }
 
     pub mod sockopt {
-        pub use crate::sockopt::{deafen, hear};
+        pub use netdev::sockopt::{deafen, hear};
     }
 }
 
@@ -121,29 +52,9 @@ pub mod trapped {
 }
 
 pub(crate) mod wire {
-    pub(crate) mod gso {
-        pub use crate::wire::gso::SegmentationError as CutError;
+    pub mod vlan {
+        pub use ::wire::vlan::*;
 
-        #[deprecated]
-        pub type Cut = crate::wire::gso::Segmentation;
-    }
-
-    pub(crate) mod igmp {
-        pub use crate::wire::igmp::MAX_RECORDS as MOST_RECORDS;
-    }
-
-    pub(crate) mod membership {
-        pub use crate::wire::membership::Interest as Wish;
-
-        #[deprecated]
-        pub type Heard = crate::wire::membership::ReceivedMessage;
-    }
-
-    pub(crate) mod mld {
-        pub use crate::wire::mld::MAX_RECORDS as MOST_RECORDS;
-    }
-
-    pub(crate) mod vlan {
         pub use crate::memory::vlan::{pull, push};
     }
 }
@@ -155,7 +66,8 @@ pub(crate) mod worker {
 
 #[cfg(not(loom))]
 mod flows {
-    use crate::device::netlink::Netlink;
+    use netdev::netlink::Netlink;
+
     use crate::flows::{Entry, Error, Fields, Programs, Table};
 
     impl Fields {

@@ -18,6 +18,9 @@ pub use mapped::SharedError;
 
 use crate::sync::AtomicU64;
 
+/// Bytes of a huge page (x86-64 and, with pages of 4 KiB, arm64).
+pub(crate) const HUGE_PAGE: usize = 2 << 20;
+
 /// One cache line: eight words, in the host's byte order.
 #[derive(Default)]
 #[repr(C, align(64))]
@@ -114,7 +117,7 @@ mod tests {
     fn collapsing_into_huge_pages_keeps_contents_and_sharing() {
         let lines = SharedLines::create("test", LAYOUT, 100_000).unwrap();
         let second = SharedLines::map(duplicate(&lines), LAYOUT).unwrap();
-        assert_eq!(lines.as_ptr().addr() % crate::memory::HUGE_PAGE, 4096);
+        assert_eq!(lines.as_ptr().addr() % HUGE_PAGE, 4096);
         lines.iter().zip(0..).for_each(|(line, word)| line.0[3].store(word, Ordering::Relaxed));
         lines.collapse(usize::MAX);
         assert!(

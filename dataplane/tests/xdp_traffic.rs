@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use std::process;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::Netlink;
-use dataplane::device::xdp::{Adoption, Mode, Pins, PortRange, Program, Rule, Transport};
 use dataplane::ids::{MacAddr, Vni};
 use dataplane::wire::vnet;
 use etherparse::PacketBuilder;
+use netdev::netlink::Netlink;
+use netdev::xdp::{Adoption, Mode, Pins, PortRange, Program, Rule, Transport};
 use rustix::mount::{UnmountFlags, unmount};
 use wire_end::{in_a_namespace, packet_socket};
 

@@ -1,113 +1,94 @@
-//! Selects the AEAD implementation, once per process, by testing the candidates.
+//! Selects the AEAD implementation, once per process.
 
 use std::fmt;
 use std::sync::OnceLock;
 
-#[cfg(feature = "ipsec-mb")]
-use super::ipsec_mb;
-use super::known_answers::PACKETS;
+use super::known_answers::VECTORS;
 #[cfg(target_arch = "x86_64")]
 use super::vaes;
 use super::{Cipher, ICV_LENGTH, Key, Nonce, aws_lc};
-use crate::cpu::tsc;
 
 static CHOSEN: OnceLock<Backend> = OnceLock::new();
 
-/// A library that seals and opens packets.
+/// An implementation of the AEAD ciphers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Backend {
     /// AWS-LC: all ciphers, on all processors.
     AwsLc,
-    /// Our own: AES-GCM, on processors with VAES.
+    /// heddle's own AES-GCM, on processors with VAES.
     #[cfg(target_arch = "x86_64")]
     Vaes,
-    /// Intel's Multi-Buffer Crypto for IPsec: AES-GCM, on processors with VAES.
+    /// Retired: Intel's Multi-Buffer Crypto for IPsec.
     #[cfg(feature = "ipsec-mb")]
+    #[deprecated = "this back-end is retired; its keys use AWS-LC"]
     IpsecMb,
-    /// Our own: AES-GCM, on processors with VAES and AVX-512.
+    /// Retired: heddle's own AES-GCM for AVX-512.
     #[cfg(target_arch = "x86_64")]
+    #[deprecated = "this back-end is retired; its keys use AWS-LC"]
     Vaes512,
 }
 
 impl Backend {
-    const ALL: &[Self] = &[
-        Self::AwsLc,
+    const BY_PREFERENCE: &[Self] = &[
         #[cfg(target_arch = "x86_64")]
         Self::Vaes,
-        #[cfg(target_arch = "x86_64")]
-        Self::Vaes512,
-        #[cfg(feature = "ipsec-mb")]
-        Self::IpsecMb,
+        Self::AwsLc,
     ];
 
-    /// Those of this binary that run on this processor and answer right: they seal and open
-    /// published packets as published, and packets of all lengths as AWS-LC does.
+    /// The back-ends that this processor supports and that pass the self-test, in order of
+    /// preference. The test uses published vectors, and compares with AWS-LC at many lengths.
     pub fn usable() -> impl Iterator<Item = Self> {
-        Self::ALL.iter().copied().filter(|backend| backend.runs() && backend.is_right())
+        let is_usable = |backend: &Self| backend.is_supported() && backend.passes_self_test();
+        Self::BY_PREFERENCE.iter().copied().filter(is_usable)
     }
 
-    /// The one that expands new keys: of the usable ones the fastest with AES-128-GCM. The first
-    /// call tries them, which takes less than a millisecond.
+    /// The back-end for new keys: the first [usable](Self::usable) one. The first call runs the
+    /// self-test, which takes less than a millisecond.
     pub fn chosen() -> Self {
-        *CHOSEN.get_or_init(|| Self::usable().min_by_key(|it| it.clocks()).unwrap_or(Self::AwsLc))
+        *CHOSEN.get_or_init(|| Self::usable().next().unwrap_or(Self::AwsLc))
     }
 
-    /// Makes AWS-LC the [chosen](Self::chosen) one, unless the choice has been made.
+    /// Makes AWS-LC the [chosen](Self::chosen) back-end, unless one has been chosen already.
     pub fn choose_aws_lc() {
         CHOSEN.get_or_init(|| Self::AwsLc);
     }
 
-    fn runs(self) -> bool {
-        self.key(Cipher::Aes128Gcm).backend() == self
+    fn is_supported(self) -> bool {
+        self.test_key(Cipher::Aes128Gcm).backend() == self
     }
 
-    fn is_right(self) -> bool {
-        let published = PACKETS.iter().all(|packet| packet.holds(self));
-        published && Cipher::ALL.into_iter().all(|cipher| self.agrees(cipher))
+    fn passes_self_test(self) -> bool {
+        VECTORS.iter().all(|vector| vector.passes(self))
+            && Cipher::ALL.into_iter().all(|cipher| self.matches_aws_lc(cipher))
     }
 
-    /// Whether it seals as AWS-LC does, and opens that again. The lengths cover every remainder
-    /// of code for 16 blocks at a time, and a reduction after 64 blocks.
-    fn agrees(self, cipher: Cipher) -> bool {
-        let (key, reference) = (self.key(cipher), Self::AwsLc.key(cipher));
+    /// Whether it encrypts as AWS-LC does, and decrypts that again. The lengths cover every
+    /// remainder of code for 16 blocks at a time, and packets of several such parts.
+    fn matches_aws_lc(self, cipher: Cipher) -> bool {
+        const LONG: usize = 1420;
+        let (key, reference) = (self.test_key(cipher), Self::AwsLc.test_key(cipher));
         if key.backend() == reference.backend() {
             return true;
         }
-        let (iv, aad, text) = ([1; 8], [2; 8], [3; LONG]);
+        let (iv, aad, plaintext) = ([1; 8], [2; 8], [3; LONG]);
         (0..=2 * 16 * 16 + 1).chain([992, 993, LONG]).all(|length| {
-            let (mut sealed, mut expected) = (text, text);
-            let icv = key.seal(iv, &aad, &mut sealed[..length]);
-            let is_same = icv == reference.seal(iv, &aad, &mut expected[..length]);
-            let is_same = is_same && sealed == expected;
-            is_same && key.open(iv, &aad, &mut sealed[..length], &icv).is_ok() && sealed == text
+            let (mut text, mut expected) = (plaintext, plaintext);
+            let icv = key.seal(iv, &aad, &mut text[..length]);
+            icv == reference.seal(iv, &aad, &mut expected[..length])
+                && text == expected
+                && key.open(iv, &aad, &mut text[..length], &icv).is_ok()
+                && text == plaintext
         })
     }
 
-    /// What a short packet and a long one take together, in counts of the time-stamp counter: the
-    /// least of several rounds, since whatever disturbs one makes it longer.
-    fn clocks(self) -> u64 {
-        const ROUNDS: usize = 64;
-        let (key, mut text) = (self.key(Cipher::Aes128Gcm), [0; LONG]);
-        let round = |_| {
-            let begin = tsc();
-            key.seal([0; 8], &[0; 8], &mut text[..SHORT]);
-            key.seal([0; 8], &[0; 8], &mut text);
-            tsc() - begin
-        };
-        (0..ROUNDS).map(round).min().unwrap_or(u64::MAX)
-    }
-
-    /// A key for trials.
-    fn key(self, cipher: Cipher) -> Key {
-        Key::by(self, cipher, &[3; 32][..cipher.key_length()], [4; 4]).expect("of that length")
+    fn test_key(self, cipher: Cipher) -> Key {
+        let key = &[3; 32][..cipher.key_length()];
+        Key::by(self, cipher, key, [4; 4]).expect("the key has the cipher's length")
     }
 }
 
-/// Packets for trials, in bytes.
-const SHORT: usize = 64;
-const LONG: usize = 1420;
-
 impl fmt::Display for Backend {
+    #[allow(deprecated)]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::AwsLc => "aws-lc",
@@ -121,38 +102,30 @@ impl fmt::Display for Backend {
     }
 }
 
-/// What a back-end does with a key that it has expanded.
+/// The operations of a back-end's expanded key.
 pub(super) trait Sealer {
     /// Encrypts in place, and returns the ICV.
     fn seal(&self, nonce: Nonce, aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH];
 
-    /// Decrypts in place, and says whether the ICV holds. If not, what is in `text` is not to be used.
+    /// Decrypts in place, and returns whether the ICV is valid. If not, `text` must not be used.
     fn open(&self, nonce: Nonce, aad: &[u8], text: &mut [u8], icv: &[u8; ICV_LENGTH]) -> bool;
 }
 
-/// A key as its back-end has it.
+/// An expanded key of any back-end.
 pub(super) enum Expanded {
     AwsLc(aws_lc::Expanded),
     #[cfg(target_arch = "x86_64")]
     Vaes(vaes::Expanded),
-    #[cfg(target_arch = "x86_64")]
-    Vaes512(vaes::wide::Expanded),
-    #[cfg(feature = "ipsec-mb")]
-    IpsecMb(ipsec_mb::Expanded),
 }
 
 impl Expanded {
-    /// By AWS-LC where `backend` lacks the cipher or the processor what it needs; nothing if the
-    /// key's length is not the cipher's.
+    /// Falls back to AWS-LC if `backend` does not support the cipher or the processor. `None` if
+    /// the key length is wrong.
     pub(super) fn new(backend: Backend, cipher: Cipher, key: &[u8]) -> Option<Self> {
         match backend {
-            Backend::AwsLc => None,
             #[cfg(target_arch = "x86_64")]
             Backend::Vaes => vaes::Expanded::new(cipher, key).map(Self::Vaes),
-            #[cfg(target_arch = "x86_64")]
-            Backend::Vaes512 => vaes::wide::Expanded::new(cipher, key).map(Self::Vaes512),
-            #[cfg(feature = "ipsec-mb")]
-            Backend::IpsecMb => ipsec_mb::Expanded::new(cipher, key).map(Self::IpsecMb),
+            _ => None,
         }
         .or_else(|| aws_lc::Expanded::new(cipher, key).map(Self::AwsLc))
     }
@@ -162,10 +135,6 @@ impl Expanded {
             Self::AwsLc(_) => Backend::AwsLc,
             #[cfg(target_arch = "x86_64")]
             Self::Vaes(_) => Backend::Vaes,
-            #[cfg(target_arch = "x86_64")]
-            Self::Vaes512(_) => Backend::Vaes512,
-            #[cfg(feature = "ipsec-mb")]
-            Self::IpsecMb(_) => Backend::IpsecMb,
         }
     }
 
@@ -175,10 +144,6 @@ impl Expanded {
             Self::AwsLc(key) => key,
             #[cfg(target_arch = "x86_64")]
             Self::Vaes(key) => key,
-            #[cfg(target_arch = "x86_64")]
-            Self::Vaes512(key) => key,
-            #[cfg(feature = "ipsec-mb")]
-            Self::IpsecMb(key) => key,
         }
     }
 }

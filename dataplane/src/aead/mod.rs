@@ -26,8 +26,7 @@ pub use backend::Backend;
 
 mod aws_lc;
 mod backend;
-#[cfg(feature = "ipsec-mb")]
-mod ipsec_mb;
+
 mod known_answers;
 #[cfg(target_arch = "x86_64")]
 mod vaes;

@@ -10,7 +10,6 @@
 
 mod aes;
 mod ghash;
-pub(super) mod wide;
 
 use std::arch::asm;
 use std::arch::x86_64::{
@@ -234,7 +233,7 @@ impl Schedule {
 }
 
 /// Whether the processor has the required instructions and the kernel saves their registers.
-pub(super) fn is_supported() -> bool {
+fn is_supported() -> bool {
     has!("aes") && has!("pclmulqdq") && has!("avx2") && has!("vaes") && has!("vpclmulqdq")
 }
 

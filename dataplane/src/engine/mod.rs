@@ -21,21 +21,19 @@ use crate::counters::PortCounters;
 use crate::drops::{self, Reason};
 use crate::ids::{PortId, WorkerId};
 use crate::memory::{Drain, Packet, Pool, drain_each};
-use crate::offload::Accepted;
+
 use crate::pipeline::{Egress, Pipeline, Trace, Traced, Untraced, Verdict};
+pub use crate::port::BATCH;
 use crate::port::{Port, ReceiveStatus};
 use crate::time::Nanos;
 
 #[doc(hidden)]
 pub use crate::released::engine::*;
 pub use mirror::{Mirror, MirrorFilter};
-use queue::{Queue, Slot, Target};
+use queue::{Accepted, Queue, Slot, Target};
 pub use restart::QueueHandoff;
 use rings::MAX_HELD;
 pub use rings::{Punted, RingSender, Rings, WorkerMessage};
-
-/// The maximum number of packets in a batch, and in a transmit array before it is flushed.
-pub const BATCH: usize = 256;
 
 /// Packets per call of [`Pipeline::decide`]: with their table rows they fit a 32 KiB L1 cache.
 const PART: usize = 64;

@@ -7,7 +7,7 @@ use super::{BATCH, Placement};
 use crate::counters::PortCounters;
 use crate::ids::{PortId, WorkerId};
 use crate::memory::{Packet, Pool};
-use crate::offload::{Accepted, Capabilities};
+use crate::offload::{Capabilities, Checksum, Gso, Offload};
 use crate::pipeline::Pipeline;
 use crate::port::Port;
 
@@ -105,5 +105,36 @@ impl Queue {
         let (packets, bytes) = (self.transmit.len() as u64, std::mem::take(&mut self.bytes));
         self.port.transmit(pool, &mut self.transmit).count(packets, bytes, counters);
         self.complete = 0;
+    }
+}
+
+/// [`Capabilities::takes`] as a table, with one bit for each pair of [`Gso`] and [`Checksum`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Accepted(u32);
+
+impl Accepted {
+    /// Packets that need neither a checksum nor segmentation.
+    pub(super) const NO_OFFLOADS: Self =
+        Self(1 << Checksum::Unverified as u32 | 1 << Checksum::Verified as u32);
+
+    pub(super) fn new(capabilities: Capabilities) -> Self {
+        let mut bits = 0;
+        for gso in [Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp] {
+            for checksum in [Checksum::Unverified, Checksum::Verified, Checksum::Partial] {
+                let offload = Offload { gso, checksum, ..Offload::PLAIN };
+                bits |= u32::from(capabilities.takes(offload)) << Self::bit(offload);
+            }
+        }
+        Self(bits)
+    }
+
+    #[inline(always)]
+    pub(super) const fn contains(self, offload: Offload) -> bool {
+        self.0 >> Self::bit(offload) & 1 == 1
+    }
+
+    #[inline(always)]
+    const fn bit(offload: Offload) -> u32 {
+        offload.gso as u32 * 4 + offload.checksum as u32
     }
 }

@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use aya::include_bytes_aligned;
+use netdev::bpf::{self, Object};
+use netdev::netlink::{self, Netlink};
+use netdev::xdp::Pins;
 use rustix::io::Errno;
 use thiserror::Error;
 
 use super::btf::Btf;
 use super::table::Table;
-use crate::bpf::{self, Object};
-use crate::device::netlink::{self, Netlink};
-use crate::device::xdp::Pins;
 use crate::time::Nanos;
 
 /// The directory of the pins. Another layout of the maps needs another number.

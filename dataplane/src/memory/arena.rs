@@ -15,9 +15,7 @@ use thiserror::Error;
 use super::frame::{Frame, RUN_BYTES, SMALL_BYTES, Size};
 use super::pool::Pool;
 use crate::ids::WorkerId;
-
-/// Bytes of a huge page (x86-64 and, with pages of 4 KiB, arm64).
-pub(crate) const HUGE_PAGE: usize = 2 << 20;
+use crate::shm::HUGE_PAGE;
 
 /// How many slots the arena has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

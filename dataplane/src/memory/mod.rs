@@ -22,7 +22,6 @@ pub mod vlan;
 
 #[doc(hidden)]
 pub use crate::released::memory::*;
-pub(crate) use arena::HUGE_PAGE;
 pub use arena::{Arena, ArenaError, Geometry};
 pub(crate) use drain::Drain;
 pub use drain::drain_each;

@@ -3,9 +3,8 @@
 
 use std::os::fd::BorrowedFd;
 
-use super::{Port, ReceiveStatus, Refused};
+use super::{BATCH, Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
-use crate::engine::BATCH;
 use crate::memory::{Frame, Lent, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;

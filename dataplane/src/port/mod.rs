@@ -33,6 +33,9 @@ use crate::offload::Capabilities;
 pub use crate::released::port::*;
 use crate::time::Nanos;
 
+/// The maximum number of packets in a batch, and in a transmit array before it is flushed.
+pub const BATCH: usize = 256;
+
 /// One worker's queue of one port.
 ///
 /// Receiving and transmitting never block.

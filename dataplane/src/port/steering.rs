@@ -1,4 +1,4 @@
-//! Flow steering to workers: a BPF socket filter (`bpf/steering.c`) that returns a symmetric flow hash,
+//! Flow steering to workers: a BPF socket filter (`dataplane/xdp/steering.c`) that returns a symmetric flow hash,
 //! which the kernel takes modulo the number of queues of a TAP (`tun_select_queue`) or of sockets in a fanout
 //! group (`fanout_demux_bpf`).
 //!
@@ -11,7 +11,7 @@ use std::os::fd::OwnedFd;
 use aya::include_bytes_aligned;
 use rustix::io::Errno;
 
-use crate::bpf::Object;
+use netdev::bpf::Object;
 
 static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/steering.o");
 

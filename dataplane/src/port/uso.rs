@@ -6,8 +6,9 @@
 use std::sync::{OnceLock, mpsc};
 use std::thread;
 
+use netdev::netns;
+
 use super::tap;
-use crate::device::netns;
 use crate::offload::Capabilities;
 
 static SUPPORTED: OnceLock<bool> = OnceLock::new();

@@ -7,15 +7,14 @@ use std::path::Path;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use netdev::bpf;
 use rustix::fs::{
     MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, ftruncate, memfd_create,
 };
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, munmap};
 use thiserror::Error;
 
-use super::{Backing, Layout, Line, SharedLines};
-use crate::bpf;
-use crate::memory::HUGE_PAGE;
+use super::{Backing, HUGE_PAGE, Layout, Line, SharedLines};
 
 /// The header's size: one page before the lines.
 const HEADER_BYTES: usize = 4096;

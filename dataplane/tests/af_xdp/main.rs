@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dataplane::counters::PortCounters;
-use dataplane::device::netlink::Netlink;
 use dataplane::drops;
 use dataplane::port::ReceiveStatus;
 use dataplane::port::af_xdp::{AfXdp, Queue, Settings};
+use netdev::netlink::Netlink;
 use rustix::io::Errno;
 
-use fixture::{ALL_FRAMES, Namespace, TIMEOUT, Fixture, until, v4, v6};
+use fixture::{ALL_FRAMES, Fixture, Namespace, TIMEOUT, until, v4, v6};
 
 /// The length of one stream: many windows, and an odd number of bytes.
 const STREAM: usize = (24 << 20) + 67;

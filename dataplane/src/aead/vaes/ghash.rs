@@ -94,7 +94,7 @@ impl Sum {
 
 /// Writes the powers of a hash key whose bytes are in reverse order, the highest first.
 #[target_feature(enable = "vaes,vpclmulqdq")]
-pub(super) fn fill(powers: &mut [__m128i], hash_key: __m128i) {
+fn fill(powers: &mut [__m128i], hash_key: __m128i) {
     let hash_key: u128 = transmute!(hash_key);
     let carry = (hash_key.cast_signed() >> 127).cast_unsigned();
     let first = transmute!(hash_key << 1 ^ carry & (0xc2 << 120 | 1));
@@ -127,8 +127,8 @@ fn reduce(low: __m128i, middle: __m128i, high: __m128i) -> __m128i {
 }
 
 /// x^63 + x^62 + x^57: the reflected polynomial without its highest and lowest terms.
-pub(super) const POLYNOMIAL: __m128i = transmute!([0xc2_u64 << 56, 0]);
+const POLYNOMIAL: __m128i = transmute!([0xc2_u64 << 56, 0]);
 /// The shuffle that swaps 64-bit halves.
-pub(super) const SWAP: i32 = 0x4e;
+const SWAP: i32 = 0x4e;
 const ZERO: __m128i = transmute!([0_u64; 2]);
 const ZERO_PAIR: __m256i = transmute!([0_u64; 4]);

@@ -3,13 +3,13 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
+use netdev::sockopt;
 use rustix::io::Errno;
 use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use thiserror::Error;
 
 use super::{fanout, filter, system};
-use crate::sockopt;
 use crate::wire::vnet::HEADER_LEN;
 
 /// The frames that a port receives.

@@ -6,10 +6,10 @@ use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use libc::sockaddr_ll;
+use netdev::sockopt::{EMPTY_MMSGHDR, check_result, get, last_error, length_of, set};
 use rustix::io::Errno;
 
 use crate::port::coalesce;
-use crate::sockopt::{EMPTY_MMSGHDR, check_result, get, last_error, length_of, set};
 use crate::wire::ethernet;
 use crate::wire::vlan::Tag;
 

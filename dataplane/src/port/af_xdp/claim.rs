@@ -3,10 +3,11 @@
 use std::fmt;
 use std::sync::Arc;
 
+use netdev::ethtool;
+use netdev::netlink::{self, Netlink};
+use netdev::xdp::{self, Pins, Program};
+
 use super::{AfXdp, Error, Meter, Mode, Peer, Queue, Settings, Umem};
-use crate::device::ethtool;
-use crate::device::netlink::{self, Netlink};
-use crate::device::xdp::{self, Pins, Program};
 use crate::ids::PortId;
 
 /// Why a device could not be claimed.

@@ -41,7 +41,7 @@ impl AfXdp {
         let ready = self.socket.rx.ready(budget).min(budget);
         for _ in 0..ready {
             let buffer = self.socket.rx.pop(Descriptor::load);
-            let Some(packet) = self.to_packet(buffer, pool) else { continue };
+            let Some(packet) = self.reclaim_packet(buffer, pool) else { continue };
             let continues = buffer.options & CONTINUES != 0;
             // The kernel fills chunks to their end, so a frame without tailroom is copied too.
             if continues || self.reassembly.is_some() || packet.capacity() < packet.len() + TAILROOM
@@ -92,7 +92,7 @@ impl AfXdp {
 
     /// Reclaims a descriptor's frame, and makes it a packet.
     #[inline(always)]
-    fn to_packet(&mut self, buffer: Buffer, pool: &mut Pool) -> Option<Packet> {
+    fn reclaim_packet(&mut self, buffer: Buffer, pool: &mut Pool) -> Option<Packet> {
         let at = (buffer.address & ((1 << OFFSET_SHIFT) - 1)) + (buffer.address >> OFFSET_SHIFT);
         let (at, length) = (usize::try_from(at).ok()?, usize::try_from(buffer.length).ok()?);
         match self.ledger.reclaim(&mut self.borrower, Purpose::Fill, at) {

@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::Arc;
 
+use netdev::sockopt::set;
 use rustix::io::Errno;
 use rustix::mm::{MapFlags, ProtFlags};
 use rustix::net::xdp::{
@@ -17,7 +18,6 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::ring::{Backing, Consumer, Descriptor, Producer, Ring};
 use super::{Error, Queue};
-use crate::sockopt::set;
 use crate::sync::{AtomicU32, AtomicU64};
 
 /// Descriptors per send call, one batch, on kernels that make it configurable (6.17 and later).

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::duration_ns::Nanos;
+use crate::time::Nanos;
 
 /// A rate with a burst. Zero per second is no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

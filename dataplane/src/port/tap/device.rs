@@ -9,13 +9,13 @@
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use libc::{c_char, c_int, c_ulong};
+use netdev::sockopt::check_result;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use thiserror::Error;
 
 use crate::port::steering::{self, Layer};
 use crate::port::uso;
-use crate::sockopt::check_result;
 use crate::wire::vnet::HEADER_LEN;
 
 /// Why a TAP device can't be opened or set up.

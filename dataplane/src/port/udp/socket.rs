@@ -3,12 +3,12 @@
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 
+use netdev::sockopt::{DROP_ALL, attach_filter, never_fragment};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use thiserror::Error;
 
 use super::system;
-use crate::sockopt::{DROP_ALL, attach_filter, never_fragment};
 
 /// The options for opening the sockets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

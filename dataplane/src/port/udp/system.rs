@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::sockopt::{EMPTY_MMSGHDR, get, last_error, set};
+use netdev::sockopt::{EMPTY_MMSGHDR, get, last_error, set};
 
 /// The maximum number of messages per system call.
 pub(super) const MESSAGES: usize = 32;

@@ -1,24 +1,26 @@
 //! Packet sockets against real devices: veth pairs in namespaces of their own. Needs root.
 
+mod fanout;
 mod frames;
 mod lifetime;
-mod spread;
 mod tcp;
+mod xdp_gro;
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use netdev::netlink::Netlink;
+use netdev::netlink::address::Prefix;
+use netdev::netns::Netns;
+
 use super::Queue;
 use super::socket::{self, Options, Socket};
 use crate::counters::PortCounters;
-use crate::device::netlink::Netlink;
-use crate::device::netlink::address::Prefix;
-use crate::device::netns::Netns;
-use crate::device::netns::tests::Guard;
 use crate::ids::PortId;
 use crate::memory::{Arena, Geometry, Packet, Pool};
 use crate::offload::Offload;
 use crate::port::{Port, ReceiveStatus};
+use crate::test_netns::Guard;
 use crate::time::Nanos;
 use crate::wire::vnet::Header;
 

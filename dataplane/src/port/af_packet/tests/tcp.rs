@@ -7,16 +7,17 @@ use std::sync::Arc;
 use std::time::Instant;
 use std::{fs, thread};
 
+use netdev::ethtool;
+use netdev::netlink::Netlink;
+
 use super::*;
 use crate::counters::PortCounters;
-use crate::device::ethtool;
-use crate::device::netlink::Netlink;
-use crate::device::netns::tests::Guard;
 use crate::drops;
 use crate::engine::{Placement, Rings};
 use crate::ids::{PortId, SegmentId, WorkerId};
 use crate::memory::{Arena, Geometry, Packet};
 use crate::pipeline::{Egress, List, Pipeline, Step, Trace, Verdict};
+use crate::test_netns::Guard;
 use crate::worker::{Handle, Policy, WorkerSlot};
 
 /// Bytes in each direction: a few hundred GSO packets.

@@ -1,24 +1,24 @@
 //! UDP sockets against a real kernel, in namespaces of their own. Needs root.
 
 mod opening;
+mod receiving;
 mod sending;
-mod trains;
-mod wire;
+mod veth;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use etherparse::{PacketBuilder, SlicedPacket};
+use netdev::netlink::Netlink;
 use proptest::prelude::*;
 
 use super::Queue;
 use super::socket::{self, Options, Sockets};
 use crate::counters::PortCounters;
-use crate::device::netlink::Netlink;
-use crate::device::netns::tests::Guard;
 use crate::ids::PortId;
 use crate::memory::{Arena, Geometry, Packet, Pool};
 use crate::port::{Port, ReceiveStatus, Refused};
+use crate::test_netns::Guard;
 use crate::time::Nanos;
 
 const PORT: u16 = 4789;

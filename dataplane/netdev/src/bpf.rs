@@ -1,0 +1,256 @@
+//! The loader of all BPF programs, and the bpf(2) commands that it needs (`linux/bpf.h`).
+//!
+//! `aya`'s loader is not used: it decodes all of the kernel's BTF first, which delays a restart by 0.1 s.
+#![allow(unsafe_code)]
+
+use std::collections::{HashMap, HashSet};
+use std::ffi::c_char;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::path::Path;
+
+use aya_obj::ProgramSection;
+use aya_obj::generated::bpf_attach_type::{BPF_SK_LOOKUP, BPF_XDP};
+use aya_obj::generated::{BPF_F_XDP_HAS_FRAGS, bpf_attr, bpf_cmd, bpf_prog_type};
+use rustix::io::Errno;
+use rustix::path::Arg;
+use zerocopy::{Immutable, IntoBytes};
+
+/// An object file whose programs refer to open maps. A damaged file, or an unknown name, gives `ENOEXEC`.
+#[derive(Debug)]
+pub struct Object {
+    parsed: aya_obj::Object,
+    /// The object's maps, by name.
+    pub maps: HashMap<String, OwnedFd>,
+}
+
+/// The kernel rejected a program.
+#[derive(Debug, thiserror::Error)]
+#[error("BPF_PROG_LOAD failed with the verifier log {log:?}")]
+pub struct LoadError {
+    /// The kernel's error.
+    pub source: Errno,
+    log: String,
+}
+
+/// A map's type, key size, value size, number of entries and flags.
+pub type Shape = [u32; 5];
+
+impl Object {
+    /// Opens an object with new maps. With a directory, it uses the maps that are pinned there instead,
+    /// and pins new ones in place of those that are missing or have another type or size.
+    pub fn open(bytes: &[u8], directory: Option<&Path>) -> Result<Self, Errno> {
+        Self::with_maps(bytes, |name, shape| {
+            let Some(path) = directory.map(|directory| directory.join(name)) else {
+                return create_map(name, shape);
+            };
+            match open_pinned(&path) {
+                Ok(map) if shape_of(map.as_fd())?[..4] == shape[..4] => return Ok(map),
+                Ok(_) => rustix::fs::unlink(&path)?,
+                Err(Errno::NOENT) => {}
+                Err(error) => return Err(error),
+            }
+            let map = create_map(name, shape)?;
+            pin(map.as_fd(), &path).map(|()| map)
+        })
+    }
+
+    /// Opens an object whose only map has these entries, and no room for more.
+    pub(crate) fn with_entries<K, V>(bytes: &[u8], entries: &[(K, V)]) -> Result<Self, Errno>
+    where
+        K: IntoBytes + Immutable,
+        V: IntoBytes + Immutable,
+    {
+        Self::with_maps(bytes, |name, [kind, .., flags]| {
+            let sizes = [size_of::<K>(), size_of::<V>(), entries.len().max(1)];
+            let [key, value, capacity] = sizes.map(|size| u32::try_from(size).unwrap_or(u32::MAX));
+            let map = create_map(name, [kind, key, value, capacity, flags])?;
+            for (key, value) in entries {
+                let mut attributes = NO_ATTRIBUTES;
+                attributes.__bindgen_anon_2.map_fd = raw_fd(map.as_fd());
+                attributes.__bindgen_anon_2.key = address(key);
+                attributes.__bindgen_anon_2.__bindgen_anon_1.value = address(value);
+                // SAFETY: the key and the value have the map's sizes and outlive the call.
+                unsafe { call(bpf_cmd::BPF_MAP_UPDATE_ELEM, &mut attributes) }?;
+            }
+            Ok(map)
+        })
+    }
+
+    fn with_maps(
+        bytes: &[u8],
+        open: impl Fn(&str, Shape) -> Result<OwnedFd, Errno>,
+    ) -> Result<Self, Errno> {
+        let mut parsed = aya_obj::Object::parse(bytes).map_err(|_| Errno::NOEXEC)?;
+        // clang leaves unused initialisers in `.rodata`. A program that reads global data fails to relocate.
+        parsed.maps.retain(|_, map| map.data().is_empty());
+        let (definitions, mut maps) = (std::mem::take(&mut parsed.maps), HashMap::new());
+        for (name, map) in &definitions {
+            let shape = [
+                map.map_type(),
+                map.key_size(),
+                map.value_size(),
+                map.max_entries(),
+                map.map_flags(),
+            ];
+            maps.insert(name.clone(), open(name, shape)?);
+        }
+        let opened = definitions.iter().map(|(name, map)| (&**name, maps[name].as_raw_fd(), map));
+        parsed.relocate_maps(opened, &HashSet::new()).map_err(|_| Errno::NOEXEC)?;
+        Ok(Self { parsed, maps })
+    }
+
+    /// The names of the object's programs.
+    pub fn programs(&self) -> impl Iterator<Item = &String> {
+        self.parsed.programs.keys()
+    }
+
+    /// Loads a program with the type of its section. `replacements` patches constants that the
+    /// program moves into registers, as `(old, new)`.
+    pub fn load(&self, name: &str, replacements: &[(i32, i32)]) -> Result<OwnedFd, LoadError> {
+        const MOVE_CONSTANT: u8 = 0xb7;
+        /// The verifier's errors and totals, without a trace of the instructions.
+        const BPF_LOG_STATS: u32 = 4;
+        let unknown = || LoadError { source: Errno::NOEXEC, log: String::new() };
+        let program = self.parsed.programs.get(name).ok_or_else(unknown)?;
+        let mut code = self.parsed.functions[&program.function_key()].instructions.clone();
+        for instruction in code.iter_mut().filter(|instruction| instruction.code == MOVE_CONSTANT) {
+            instruction.imm = replacements
+                .iter()
+                .find(|(old, _)| *old == instruction.imm)
+                .map_or(instruction.imm, |to| to.1);
+        }
+        let (kind, attach_type, flags) = match program.section {
+            ProgramSection::SocketFilter => (bpf_prog_type::BPF_PROG_TYPE_SOCKET_FILTER, 0, 0),
+            ProgramSection::SchedClassifier => (bpf_prog_type::BPF_PROG_TYPE_SCHED_CLS, 0, 0),
+            ProgramSection::SkLookup => {
+                (bpf_prog_type::BPF_PROG_TYPE_SK_LOOKUP, BPF_SK_LOOKUP as u32, 0)
+            }
+            ProgramSection::Xdp { frags: true, .. } => {
+                (bpf_prog_type::BPF_PROG_TYPE_XDP, BPF_XDP as u32, BPF_F_XDP_HAS_FRAGS)
+            }
+            _ => return Err(unknown()),
+        };
+        let mut attributes = NO_ATTRIBUTES;
+        // SAFETY: all zeroes are valid for every member of the union.
+        let load = unsafe { &mut attributes.__bindgen_anon_3 };
+        (load.prog_type, load.prog_flags) = (kind as u32, flags);
+        (load.expected_attach_type, load.prog_name) = (attach_type, short_name(name));
+        (load.insns, load.insn_cnt) = (address(code.as_ptr()), code.len().try_into().unwrap_or(0));
+        load.license = address(c"Dual MIT/GPL".as_ptr());
+        // SAFETY: the instructions and the licence outlive the call, which returns a new descriptor.
+        unsafe { create(bpf_cmd::BPF_PROG_LOAD, &mut attributes) }.map_err(|source| {
+            // The log is requested only on a retry, since a log overflow makes the kernel reject a
+            // valid program.
+            let mut log = [0_u8; 4096];
+            attributes.__bindgen_anon_3.log_buf = address(log.as_mut_ptr());
+            attributes.__bindgen_anon_3.log_size = 4096;
+            attributes.__bindgen_anon_3.log_level = BPF_LOG_STATS;
+            // SAFETY: as above, and the log has that size.
+            let _ = unsafe { create(bpf_cmd::BPF_PROG_LOAD, &mut attributes) };
+            let log = String::from_utf8_lossy(&log);
+            LoadError { source, log: log.trim_end_matches(['\0', '\n']).to_owned() }
+        })
+    }
+}
+
+/// Creates a map. An array is zeroed.
+pub fn create_map(name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
+    let mut attributes = NO_ATTRIBUTES;
+    // SAFETY: all zeroes are valid for every member of the union.
+    let map = unsafe { &mut attributes.__bindgen_anon_1 };
+    [map.map_type, map.key_size, map.value_size, map.max_entries, map.map_flags] = shape;
+    map.map_name = short_name(name);
+    // SAFETY: the attributes hold no address, and the call returns a new descriptor.
+    unsafe { create(bpf_cmd::BPF_MAP_CREATE, &mut attributes) }
+}
+
+/// The shape of a map. `EINVAL` for a descriptor that is no BPF object.
+pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
+    // The start of `struct bpf_map_info`.
+    let (mut attributes, mut info) = (NO_ATTRIBUTES, [0_u32; 6]);
+    attributes.info.bpf_fd = raw_fd(map);
+    (attributes.info.info, attributes.info.info_len) = (address(info.as_mut_ptr()), 24);
+    // SAFETY: the kernel writes at most that many bytes of `info`.
+    unsafe { call(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, &mut attributes) }?;
+    let [kind, _id, key, value, entries, flags] = info;
+    Ok([kind, key, value, entries, flags])
+}
+
+/// Pins a map or a program on a BPF file system.
+pub fn pin(object: BorrowedFd<'_>, path: &Path) -> Result<(), Errno> {
+    let (mut attributes, path) = (NO_ATTRIBUTES, path.into_c_str()?);
+    attributes.__bindgen_anon_4.pathname = address(path.as_ptr());
+    attributes.__bindgen_anon_4.bpf_fd = raw_fd(object);
+    // SAFETY: the path outlives the call.
+    unsafe { call(bpf_cmd::BPF_OBJ_PIN, &mut attributes) }.map(drop)
+}
+
+/// Opens a pinned map.
+pub fn open_pinned(path: &Path) -> Result<OwnedFd, Errno> {
+    let (mut attributes, path) = (NO_ATTRIBUTES, path.into_c_str()?);
+    attributes.__bindgen_anon_4.pathname = address(path.as_ptr());
+    // SAFETY: the path outlives the call, which returns a new descriptor.
+    unsafe { create(bpf_cmd::BPF_OBJ_GET, &mut attributes) }
+}
+
+/// Attaches an `sk_lookup` program to a network namespace until the result is closed.
+pub(crate) fn link_sk_lookup(
+    program: BorrowedFd<'_>,
+    netns: BorrowedFd<'_>,
+) -> Result<OwnedFd, Errno> {
+    let mut attributes = NO_ATTRIBUTES;
+    attributes.link_create.__bindgen_anon_1.prog_fd = raw_fd(program);
+    attributes.link_create.__bindgen_anon_2.target_fd = raw_fd(netns);
+    attributes.link_create.attach_type = BPF_SK_LOOKUP as u32;
+    // SAFETY: the attributes hold no address, and the call returns a new descriptor.
+    unsafe { create(bpf_cmd::BPF_LINK_CREATE, &mut attributes) }
+}
+
+/// Runs a tc program on a frame that it does not lengthen. Returns its result and the frame.
+pub fn test_run(program: BorrowedFd<'_>, frame: &[u8]) -> Result<(u32, Vec<u8>), Errno> {
+    let (mut attributes, mut output) = (NO_ATTRIBUTES, vec![0; frame.len()]);
+    let length = u32::try_from(frame.len()).map_err(|_| Errno::INVAL)?;
+    attributes.test.prog_fd = raw_fd(program);
+    (attributes.test.data_in, attributes.test.data_size_in) = (address(frame.as_ptr()), length);
+    (attributes.test.data_out, attributes.test.data_size_out) =
+        (address(output.as_mut_ptr()), length);
+    // SAFETY: the kernel uses at most `length` bytes of each buffer, and writes the result.
+    unsafe {
+        call(bpf_cmd::BPF_PROG_TEST_RUN, &mut attributes).map(|_| (attributes.test.retval, output))
+    }
+}
+
+// SAFETY: all zeroes are valid for this plain C union. The kernel requires them in unused fields.
+const NO_ATTRIBUTES: bpf_attr = unsafe { std::mem::zeroed() };
+
+/// # Safety
+///
+/// As for [`call`], and `command` must return a new descriptor.
+unsafe fn create(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<OwnedFd, Errno> {
+    // SAFETY: the caller guarantees the attributes, and that nothing else owns the descriptor.
+    unsafe { call(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
+}
+
+/// # Safety
+///
+/// The addresses in `attributes` must be valid for what `command` does with them.
+unsafe fn call(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<i32, Errno> {
+    let (pointer, size) = (&raw mut *attributes, size_of::<bpf_attr>());
+    // SAFETY: the size is that of the attributes; the caller guarantees their contents.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, command as u32, pointer, size) };
+    i32::try_from(result).ok().filter(|result| *result >= 0).ok_or_else(crate::sockopt::last_error)
+}
+
+/// The first 15 bytes of a name, which `bpftool` shows.
+fn short_name(name: &str) -> [c_char; 16] {
+    let mut bytes = name.bytes().take(15);
+    std::array::from_fn(|_| c_char::from_ne_bytes([bytes.next().unwrap_or(0)]))
+}
+
+fn raw_fd(descriptor: BorrowedFd<'_>) -> u32 {
+    descriptor.as_raw_fd().cast_unsigned()
+}
+
+fn address<T>(pointer: *const T) -> u64 {
+    pointer.expose_provenance() as u64
+}

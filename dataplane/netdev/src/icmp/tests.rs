@@ -1,0 +1,171 @@
+//! Tests of the raw ICMP sockets.
+
+use etherparse::{Icmpv4Type, Icmpv6Type, PacketBuilder, icmpv4};
+use proptest::prelude::*;
+
+use super::*;
+use crate::netlink::Netlink;
+use crate::netns::tests::Guard;
+
+const LOOPBACK: [IpAddr; 2] =
+    [IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)];
+const LOCAL: [u8; 4] = [192, 0, 2, 11];
+const PEER: [u8; 4] = [192, 0, 2, 12];
+const ROUTER: [u8; 4] = [192, 0, 2, 254];
+
+/// Waits up to 10 s for a message.
+fn wait(socket: &Socket) -> Result<Message, Ignored> {
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
+    loop {
+        match socket.receive(&mut [0; 2048]) {
+            Some(message) => return message,
+            None => assert!(std::time::Instant::now() < deadline, "no ICMP message arrived"),
+        }
+        std::thread::yield_now();
+    }
+}
+
+/// Sockets on a namespace's loopback device, with an MTU of 1,500.
+fn sockets(guard: &Guard) -> [Socket; 2] {
+    let open = || {
+        Netlink::open().unwrap().set_mtu(1, 1500).unwrap();
+        LOOPBACK.map(|address| Socket::open(address).unwrap())
+    };
+    guard.netns.run(open).unwrap()
+}
+
+#[test]
+fn probes_up_to_the_mtu_get_replies() {
+    let guard = Guard::new();
+    for socket in sockets(&guard) {
+        let to = socket.address();
+        for (sequence, size) in (0..).zip([MIN_SIZE, 67, 257, 1280, 1499, 1500]) {
+            let token = u64::MAX - u64::from(size);
+            socket.send(to, Probe { size, identifier: 7, sequence, token }).unwrap();
+            let size = usize::from(size);
+            let reply = Message::Reply { from: to, size, identifier: 7, sequence, token };
+            assert_eq!(wait(&socket), Ok(reply));
+        }
+        assert_eq!(socket.receive(&mut [0; 2048]), None, "the request itself is filtered");
+    }
+}
+
+#[test]
+fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
+    let guard = Guard::new();
+    for socket in sockets(&guard) {
+        let probe = |size| Probe { size, identifier: 7, sequence: 1, token: 2 };
+        let send = |size| socket.send(socket.address(), probe(size));
+        assert_eq!(send(1501), Err(SendError::TooLong(1501)));
+        assert_eq!(send(65_535), Err(SendError::TooLong(65_535)));
+        let min_size = if socket.address().is_ipv4() { 36 } else { 56 };
+        for size in [0, 19, 20, min_size - 1] {
+            assert_eq!(send(size), Err(SendError::TooShort(size)));
+        }
+        assert_eq!(send(min_size), Ok(()));
+    }
+    let elsewhere = "192.0.2.1".parse().unwrap();
+    let error = guard.netns.run(|| Socket::open(elsewhere)).unwrap().unwrap_err();
+    assert_eq!((error.step, error.source), ("bind", Errno::ADDRNOTAVAIL));
+}
+
+#[test]
+fn port_unreachable_quotes_the_datagram() {
+    let guard = Guard::new();
+    for socket in sockets(&guard) {
+        let local = socket.address();
+        let send = || {
+            let sender = std::net::UdpSocket::bind((local, 0)).unwrap();
+            sender.send_to(&[0; 67], (local, 4789)).unwrap();
+            sender.local_addr().unwrap().port()
+        };
+        let source_port = guard.netns.run(send).unwrap();
+        let quoted = Quoted::Datagram { source_port, destination_port: 4789 };
+        let (code, ip) = if local.is_ipv4() { (icmp::PORT_UNREACHABLE, 20) } else { (4, 40) };
+        let quote = Quote { source: local, destination: local, length: ip + 8 + 67, quoted };
+        assert_eq!(wait(&socket), Ok(Message::Unreachable { code, quote }));
+    }
+}
+
+/// A router's *fragmentation needed* error for a 1,500-byte datagram.
+fn too_big_v4(mtu: u16) -> Vec<u8> {
+    let quoted = PacketBuilder::ipv4(LOCAL, PEER, 60).udp(50_000, 4789);
+    let mut datagram = Vec::new();
+    quoted.write(&mut datagram, &[0; 1472]).unwrap();
+    let kind =
+        Icmpv4Type::DestinationUnreachable(icmpv4::DestUnreachableHeader::FragmentationNeeded {
+            next_hop_mtu: mtu,
+        });
+    let mut packet = Vec::new();
+    PacketBuilder::ipv4(ROUTER, LOCAL, 64)
+        .icmpv4(kind)
+        .write(&mut packet, &datagram[..28])
+        .unwrap();
+    packet
+}
+
+fn too_big_v6(mtu: u32) -> Vec<u8> {
+    let addresses = ([0xfd; 16], [0xfe; 16]);
+    let mut datagram = Vec::new();
+    let quoted = PacketBuilder::ipv6(addresses.0, addresses.1, 60).udp(50_000, 4789);
+    quoted.write(&mut datagram, &[0; 1452]).unwrap();
+    let mut packet = Vec::new();
+    let error =
+        PacketBuilder::ipv6([0xfc; 16], addresses.0, 64).icmpv6(Icmpv6Type::PacketTooBig { mtu });
+    error.write(&mut packet, &datagram[..48]).unwrap();
+    packet.split_off(ipv6::HEADER_LEN)
+}
+
+#[test]
+fn packet_too_big_is_parsed_with_its_quoted_packet() {
+    let quoted = Quoted::Datagram { source_port: 50_000, destination_port: 4789 };
+    let quote = Quote { source: LOCAL.into(), destination: PEER.into(), length: 1500, quoted };
+    assert_eq!(Message::of_v4(&too_big_v4(1400)), Ok(Message::TooBig { mtu: 1400, quote }));
+    let quote = Quote { source: [0xfd; 16].into(), destination: [0xfe; 16].into(), ..quote };
+    let from = IpAddr::from([0xfc; 16]);
+    for mtu in [1280, 70_000] {
+        let read = Message::of_v6(from, &too_big_v6(mtu));
+        assert_eq!(read, Ok(Message::TooBig { mtu, quote }));
+    }
+}
+
+#[test]
+fn truncated_corrupt_and_unrelated_errors_are_ignored() {
+    let whole = too_big_v4(1400);
+    for length in 0..whole.len() {
+        assert!(Message::of_v4(&whole[..length]).is_err(), "{length} bytes");
+    }
+    let whole = too_big_v6(1400);
+    for length in 0..whole.len() {
+        let read = Message::of_v6([0xfc; 16].into(), &whole[..length]);
+        assert!(matches!(read, Err(Ignored::Short | Ignored::Quote)), "{length} bytes");
+    }
+    let mut damaged = too_big_v4(1400);
+    damaged[27] ^= 1;
+    assert_eq!(Message::of_v4(&damaged), Err(Ignored::Checksum));
+    // A quoted fragment, and quoted TCP.
+    for (at, value) in [(28 + 6, 0x20), (28 + 9, 6)] {
+        let mut other = too_big_v4(1400);
+        other[at] = value;
+        other[22..24].fill(0);
+        let checksum = Sum::of(&other[20..]).checksum();
+        other[22..24].copy_from_slice(checksum.as_bytes());
+        assert_eq!(Message::of_v4(&other), Err(Ignored::Quote));
+    }
+}
+
+proptest! {
+    #[test]
+    fn arbitrary_bytes_never_panic_the_parser(bytes in prop::collection::vec(any::<u8>(), 0..257), at in 0..64usize) {
+        let _ = Message::of_v4(&bytes);
+        let _ = Message::of_v6([0xfc; 16].into(), &bytes);
+        // Mutations of valid packets reach deeper into the parser.
+        for mut packet in [too_big_v4(1400), too_big_v6(1400)] {
+            for (place, byte) in packet[at % 48..].iter_mut().zip(&bytes) {
+                *place ^= byte;
+            }
+            let _ = Message::of_v4(&packet);
+            let _ = Message::of_v6([0xfc; 16].into(), &packet);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! MAC address translation on a parent, with the effect of ipvlan's L2 mode: on the wire, endpoints
+//! have the parent's address. Two tc programs do it (`dataplane/xdp/ipvlan.c`), and stay when heddle exits.
+
+use std::net::IpAddr;
+
+use aya::include_bytes_aligned;
+use wire::ids::MacAddr;
+use wire::vlan::Vid;
+use zerocopy::{Immutable, IntoBytes};
+
+use super::netlink::{Link, Netlink};
+pub use super::tc::Error;
+use crate::bpf::Object;
+
+static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/ipvlan.o");
+
+/// An endpoint or a gateway whose MAC address is translated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Station {
+    /// The VLAN of its frames on the wire.
+    pub vlan: Option<Vid>,
+    /// Its own MAC address.
+    pub mac: MacAddr,
+    /// The IP addresses that identify its incoming frames.
+    pub addresses: Vec<IpAddr>,
+}
+
+#[derive(IntoBytes, Immutable)]
+#[repr(C)]
+struct Key {
+    vlan: u16,
+    address_length: u16,
+    address: [u8; 16],
+}
+
+/// Translates the MAC addresses of `stations` on `parent`, replacing an earlier call with the same
+/// `handle`. [`Netlink::remove_classifiers`] undoes it.
+pub fn attach(
+    netlink: &mut Netlink,
+    parent: &Link,
+    handle: u32,
+    stations: &[Station],
+) -> Result<(), Error> {
+    let entries: Vec<_> = stations.iter().flat_map(|station| station.entries(parent.mac)).collect();
+    let object = Object::with_entries(OBJECT, &entries)?;
+    super::tc::attach(netlink, parent.index, handle, &object, ["heddle_to_lan", "heddle_from_lan"])
+}
+
+impl Station {
+    fn entries(&self, parent: MacAddr) -> impl Iterator<Item = (Key, [u8; 6])> {
+        let inbound = self.addresses.iter().map(|address| match address {
+            IpAddr::V4(address) => (self.key(address.octets()), self.mac.0),
+            IpAddr::V6(address) => (self.key(address.octets()), self.mac.0),
+        });
+        inbound.chain([(self.key(self.mac.0), parent.0)])
+    }
+
+    fn key<const N: usize>(&self, bytes: [u8; N]) -> Key {
+        let mut address = [0; 16];
+        address[..N].copy_from_slice(&bytes);
+        let address_length = u16::try_from(N).unwrap_or_default();
+        Key { vlan: self.vlan.map_or(0, Vid::number), address_length, address }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netns::tests::Guard;
+
+    /// The object has a `.rodata` section, which must not be loaded as a map.
+    #[test]
+    fn the_kernel_accepts_both_programs() {
+        let guard = Guard::new();
+        let mut netlink = guard.netns.run(Netlink::open).unwrap().unwrap();
+        netlink.add_veth("a0", "b0", 1, None).unwrap();
+        let parent = netlink.link("a0").unwrap().unwrap();
+        let addresses = vec![[192, 0, 2, 67].into()];
+        let station = Station { vlan: None, mac: MacAddr([2, 0, 0, 0, 0, 67]), addresses };
+        attach(&mut netlink, &parent, 2, &[station]).unwrap();
+    }
+}

@@ -1,0 +1,43 @@
+//! Bridges between heddle's endpoints on a parent and the host's macvlan devices there. Two tc
+//! programs do it (`dataplane/xdp/macvlan.c`), and stay when heddle exits.
+
+use aya::include_bytes_aligned;
+use wire::ids::MacAddr;
+use zerocopy::{Immutable, IntoBytes};
+
+use super::netlink::Netlink;
+pub use super::tc::Error;
+use crate::bpf::Object;
+
+/// The maximum number of macvlan devices per parent that receive the endpoints' multicast.
+pub const MAX_DEVICES: u16 = 64;
+
+static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/macvlan.o");
+
+/// The map value for a MAC address of heddle's, instead of a device index.
+const HEDDLE_MAC: u32 = 0;
+
+#[derive(IntoBytes, Immutable)]
+#[repr(C)]
+struct Key {
+    mac: [u8; 6],
+    position: u16,
+}
+
+/// Bridges between heddle's `macs` and the macvlan `devices` (index and MAC) on a parent, replacing
+/// an earlier call with the same `handle`. [`Netlink::remove_classifiers`] undoes it.
+pub fn attach(
+    netlink: &mut Netlink,
+    parent: u32,
+    handle: u32,
+    macs: &[MacAddr],
+    devices: &[(u32, MacAddr)],
+) -> Result<(), Error> {
+    let owners = macs.iter().map(|mac| (HEDDLE_MAC, *mac)).chain(devices.iter().copied());
+    let owners = owners.map(|(owner, mac)| (Key { mac: mac.0, position: 0 }, owner));
+    let list = (1..=MAX_DEVICES).zip(devices);
+    let list = list.map(|(position, (index, _))| (Key { mac: [0; 6], position }, *index));
+    let entries: Vec<_> = owners.chain(list).collect();
+    let object = Object::with_entries(OBJECT, &entries)?;
+    super::tc::attach(netlink, parent, handle, &object, ["heddle_macvlan", "heddle_no_echo"])
+}

@@ -1,0 +1,240 @@
+//! Addresses and routes of a namespace's devices.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage,
+};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rustix::io::Errno;
+
+use super::{Context, Error, Netlink};
+
+/// An address with the length of its prefix in bits, as in `10.0.9.65/24`.
+pub type Prefix = (IpAddr, u8);
+
+impl Netlink {
+    /// The addresses of a device, with their prefix lengths.
+    pub fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, Error> {
+        let all = self.all_addresses()?.into_iter();
+        Ok(all.filter(|(device, _)| *device == index).map(|(_, address)| address).collect())
+    }
+
+    /// The addresses of all devices, each with its device index.
+    pub fn all_addresses(&mut self) -> Result<Vec<(u32, Prefix)>, Error> {
+        let context = Context { operation: "list the addresses of", device: "all devices" };
+        let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+        Ok(self.dump(context, &request)?.into_iter().filter_map(parse).collect())
+    }
+
+    /// Adds an address to a device, unless it has it. An IPv6 address is usable at once: duplicate
+    /// address detection (RFC 4862, 5.4) is off, since heddle allocates the addresses.
+    pub fn add_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
+        let request = RouteNetlinkMessage::NewAddress(message(index, address));
+        let flags = NLM_F_CREATE | NLM_F_EXCL;
+        let added = self.change_device("add an address to", index, request, flags);
+        ignore_errno(Errno::EXIST, added)
+    }
+
+    /// Like [`Netlink::add_address`], without the prefix route.
+    pub fn add_address_without_route(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
+        let mut message = message(index, address);
+        let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+        message.attributes.push(AddressAttribute::Flags(flags));
+        let request = RouteNetlinkMessage::NewAddress(message);
+        let added =
+            self.change_device("add an address to", index, request, NLM_F_CREATE | NLM_F_EXCL);
+        ignore_errno(Errno::EXIST, added)
+    }
+
+    /// Removes an address from a device, if it has it.
+    pub fn remove_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
+        let request = RouteNetlinkMessage::DelAddress(message(index, address));
+        let removed = self.change_device("remove an address from", index, request, 0);
+        ignore_errno(Errno::ADDRNOTAVAIL, removed)
+    }
+
+    /// Adds a default route via `gateway`: [`Netlink::add_route`] for the zero-length prefix.
+    ///
+    /// # Errors
+    /// As [`Netlink::add_route`].
+    pub fn add_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
+        self.add_route((UNSPECIFIED[usize::from(gateway.is_ipv6())], 0), Some(gateway), index)
+    }
+
+    /// Adds a default route for a container that may have several devices. The metric grows with
+    /// the device index, so the oldest device wins unless another route has a lower metric.
+    ///
+    /// # Errors
+    /// As [`Netlink::add_route`].
+    pub fn offer_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
+        let mut route =
+            route((UNSPECIFIED[usize::from(gateway.is_ipv6())], 0), Some(gateway), index);
+        // IPv6 routes without a metric get 1,024 (`IP6_RT_PRIO_USER`, `include/net/ip6_fib.h`).
+        route.attributes.push(RouteAttribute::Priority(BASE_METRIC.saturating_add(index)));
+        let request = RouteNetlinkMessage::NewRoute(route);
+        self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+    }
+
+    /// Removes the device's default route that [`Netlink::add_default_route`] or
+    /// [`Netlink::offer_default_route`] added, if it exists.
+    pub fn remove_default_route(&mut self, v6: bool, index: u32) -> Result<(), Error> {
+        let mut route = route((UNSPECIFIED[usize::from(v6)], 0), None, index);
+        // `NoWhere` matches any scope.
+        (route.header.scope, route.header.kind) = (RouteScope::NoWhere, RouteType::Unspec);
+        let request = RouteNetlinkMessage::DelRoute(route);
+        let removed = self.change_device("remove the default route through", index, request, 0);
+        // A namespace without IPv6 has no such route.
+        ignore_errno(
+            Errno::AFNOSUPPORT,
+            ignore_errno(Errno::OPNOTSUPP, ignore_errno(Errno::SRCH, removed)),
+        )
+    }
+
+    /// Adds a route through a device, via a next hop or on-link. It replaces a route to the same
+    /// prefix, so the call is idempotent.
+    ///
+    /// # Errors
+    /// `ENETUNREACH` or `EHOSTUNREACH` if the next hop is not a neighbour, `ENETDOWN` if the device
+    /// is down.
+    pub fn add_route(
+        &mut self,
+        destination: Prefix,
+        via: Option<IpAddr>,
+        index: u32,
+    ) -> Result<(), Error> {
+        let request = RouteNetlinkMessage::NewRoute(route(destination, via, index));
+        self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+    }
+}
+
+/// The metric of the first offered default route.
+const BASE_METRIC: u32 = 1024;
+
+/// The prefix of length zero, v4 and v6.
+pub(super) const UNSPECIFIED: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
+
+pub(super) fn route(destination: Prefix, via: Option<IpAddr>, index: u32) -> RouteMessage {
+    let mut route = RouteMessage::default();
+    route.header = RouteHeader {
+        address_family: family(destination.0),
+        destination_prefix_length: destination.1,
+        table: RouteHeader::RT_TABLE_MAIN,
+        protocol: RouteProtocol::Static,
+        scope: if via.is_some() { RouteScope::Universe } else { RouteScope::Link },
+        kind: RouteType::Unicast,
+        ..RouteHeader::default()
+    };
+    route.attributes.push(RouteAttribute::Destination(destination.0.into()));
+    route.attributes.push(RouteAttribute::Oif(index));
+    route.attributes.extend(via.map(|hop| RouteAttribute::Gateway(hop.into())));
+    route
+}
+
+/// Treats one errno as success, where it means that there was nothing to do.
+pub(super) fn ignore_errno(errno: Errno, done: Result<(), Error>) -> Result<(), Error> {
+    match done {
+        Err(error) if error.is(errno) => Ok(()),
+        other => other,
+    }
+}
+
+pub(super) fn family(address: IpAddr) -> AddressFamily {
+    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
+}
+
+fn message(index: u32, (address, prefix_len): Prefix) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.index = index;
+    message.header.family = family(address);
+    message.header.prefix_len = prefix_len;
+    message.header.flags = AddressHeaderFlags::Nodad;
+    message.attributes = vec![AddressAttribute::Local(address), AddressAttribute::Address(address)];
+    message
+}
+
+/// The device's own address in a message. IPv4 has it in `IFA_LOCAL`, and in `IFA_ADDRESS` the
+/// peer of a point-to-point link; IPv6 gives only `IFA_ADDRESS` unless there is a peer.
+fn parse(message: RouteNetlinkMessage) -> Option<(u32, Prefix)> {
+    let RouteNetlinkMessage::NewAddress(message) = message else { return None };
+    let local = message.attributes.iter().find_map(|attribute| match attribute {
+        AddressAttribute::Local(address) => Some(*address),
+        _ => None,
+    });
+    let fallback = || {
+        message.attributes.iter().find_map(|attribute| match attribute {
+            AddressAttribute::Address(address) => Some(*address),
+            _ => None,
+        })
+    };
+    Some((message.header.index, (local.or_else(fallback)?, message.header.prefix_len)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netns::tests::Guard;
+    use std::net::UdpSocket;
+
+    #[test]
+    fn addresses_are_usable_at_once_and_changes_are_idempotent() {
+        let (near, far) = (Guard::new(), Guard::new());
+        let four: IpAddr = "192.0.2.7".parse().unwrap();
+        let six: IpAddr = "2001:db8::7".parse().unwrap();
+        let work = || {
+            let mut nl = Netlink::open().unwrap();
+            nl.add_veth("a0", "b0", 1, Some(&far.netns)).unwrap();
+            let index = nl.link("a0").unwrap().unwrap().index;
+            nl.set_up(index).unwrap();
+            for prefix in [(four, 24), (six, 64)] {
+                nl.add_address(index, prefix).unwrap();
+                nl.add_address(index, prefix).unwrap();
+                assert!(nl.addresses(index).unwrap().contains(&prefix));
+                UdpSocket::bind((prefix.0, 0)).unwrap();
+            }
+            let addresses = nl.addresses(index).unwrap();
+            assert_eq!(addresses.iter().filter(|(a, _)| *a == four || *a == six).count(), 2);
+            nl.remove_address(index, (four, 24)).unwrap();
+            nl.remove_address(index, (four, 24)).unwrap();
+            assert!(UdpSocket::bind((four, 0)).is_err());
+        };
+        near.netns.run(work).unwrap();
+    }
+
+    #[test]
+    fn default_route_gives_reachability_and_can_be_replaced() {
+        let guard = Guard::new();
+        let work = || {
+            let mut nl = Netlink::open().unwrap();
+            nl.add_veth("a0", "a1", 1, None).unwrap();
+            let index = nl.link("a0").unwrap().unwrap().index;
+            let peer = nl.link("a1").unwrap().unwrap().index;
+            nl.set_up(index).unwrap();
+            nl.set_up(peer).unwrap();
+            for (local, gateway, far) in [
+                ("192.0.2.7", "192.0.2.1", "198.51.100.1"),
+                ("2001:db8::7", "2001:db8::1", "2001:db8:1::1"),
+            ] {
+                let [local, gateway, far]: [IpAddr; 3] =
+                    [local, gateway, far].map(|a| a.parse().unwrap());
+                let length = if local.is_ipv4() { 24 } else { 64 };
+                nl.add_address(index, (local, length)).unwrap();
+                let reaches = || UdpSocket::bind((local, 0)).unwrap().connect((far, 9)).is_ok();
+                assert!(!reaches());
+                nl.add_default_route(gateway, index).unwrap();
+                nl.add_default_route(gateway, index).unwrap();
+                assert!(reaches());
+                let host = if far.is_ipv4() { 32 } else { 128 };
+                nl.add_route((far, host), None, index).unwrap();
+                let off_link = nl.add_default_route("203.0.113.1".parse().unwrap(), index);
+                assert!(off_link.unwrap_err().to_string().contains("route through a0"));
+            }
+        };
+        guard.netns.run(work).unwrap();
+    }
+}

@@ -1,0 +1,176 @@
+//! Finds, lists, adds and deletes entries of the kernel's conntrack table (`linux/netfilter/nfnetlink_conntrack.h`).
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL};
+use rustix::io::Errno;
+use wire::protocol::TCP;
+
+use super::address::ignore_errno;
+use super::netfilter::{ANY_FAMILY, Attributes, IPV4, IPV6, Message, attribute, nested, number};
+use super::{Context, Error, Netlink};
+
+/// `NFNL_SUBSYS_CTNETLINK` in the upper byte.
+const NEW: u16 = 1 << 8;
+const GET: u16 = 1 << 8 | 1;
+const DELETE: u16 = 1 << 8 | 2;
+/// `enum ctattr_type`.
+const ORIGINAL: u16 = 1;
+const REPLY: u16 = 2;
+const STATUS: u16 = 3;
+const PROTOCOL_INFO: u16 = 4;
+const SOURCE_NAT: u16 = 6;
+const TIMEOUT: u16 = 7;
+const ID: u16 = 12;
+const ZONE: u16 = 18;
+/// `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
+const ESTABLISHED: u32 = 0b1110;
+
+/// A connection to conntrack of the namespace in which it was opened.
+#[derive(Debug)]
+pub struct Conntrack(Netlink);
+
+/// A tracked connection. Ports are zero for protocols without them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Entry {
+    /// The transport protocol.
+    pub protocol: u8,
+    /// Source and destination of the first packet, before NAT.
+    pub original: [SocketAddr; 2],
+    /// Source and destination of replies, before NAT is undone.
+    pub reply: [SocketAddr; 2],
+    /// The entry's [`status`](super::nftables::status) bits.
+    pub status: u32,
+}
+
+impl Conntrack {
+    /// Connects in the calling thread's namespace.
+    ///
+    /// # Errors
+    /// [`Error::Open`].
+    pub fn open() -> Result<Self, Error> {
+        Netlink::open_netfilter().map(Self)
+    }
+
+    /// The connection whose replies have this source and destination, if there is one.
+    pub fn find_by_reply(&mut self, protocol: u8, reply: [SocketAddr; 2]) -> Option<Entry> {
+        let context = Context { operation: "search", device: "the conntrack table" };
+        let (family, tuple) = (family(reply[0]), encode_tuple(REPLY, protocol, reply));
+        let found = self.0.query(context, Message::new(GET, family, tuple)).ok()??;
+        entry(Attributes(&found.attributes))
+    }
+
+    /// Adds an established TCP or UDP connection with this source and destination, whose source is
+    /// translated to `translated`. It expires after `timeout` without a packet.
+    ///
+    /// # Errors
+    /// [`enum@Error`]; `EEXIST` if another connection has one of its tuples.
+    pub fn add_snat(
+        &mut self,
+        protocol: u8,
+        original @ [source, destination]: [SocketAddr; 2],
+        translated: SocketAddr,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        let context = Context { operation: "add an entry to", device: "the conntrack table" };
+        let mut attributes = vec![
+            encode_tuple(ORIGINAL, protocol, original),
+            // The kernel applies the SNAT to the reply tuple.
+            encode_tuple(REPLY, protocol, [destination, source]),
+            source_nat(translated),
+            number(STATUS, ESTABLISHED),
+            number(TIMEOUT, u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)),
+        ];
+        attributes.extend((protocol == TCP).then(established_tcp));
+        let message = Message::new(NEW, family(source), attributes.concat());
+        self.0.change(context, message, NLM_F_CREATE | NLM_F_EXCL)
+    }
+
+    /// Visits every entry, and deletes those for which `keep` returns false. Returns the number
+    /// deleted.
+    ///
+    /// # Errors
+    /// [`enum@Error`], for example if the kernel has no conntrack.
+    pub fn retain(&mut self, mut keep: impl FnMut(&Entry) -> bool) -> Result<usize, Error> {
+        let context = Context { operation: "update", device: "the conntrack table" };
+        let mut deletions = Vec::new();
+        self.0.request(
+            context,
+            Message::new(GET, ANY_FAMILY, vec![]),
+            NLM_F_DUMP,
+            &mut |message| {
+                let attributes = Attributes(&message.attributes);
+                if entry(attributes).is_some_and(|entry| !keep(&entry)) {
+                    // The ID protects a newer connection with the same tuple.
+                    let tuple = nested(ORIGINAL, &[attributes.nested(ORIGINAL).0.to_vec()]);
+                    let copy = |kind| attributes.bytes(kind).map(|value| attribute(kind, value));
+                    let key = [Some(tuple), copy(ID), copy(ZONE)].into_iter().flatten().flatten();
+                    deletions.push(Message::new(DELETE, message.family(), key.collect()));
+                }
+            },
+        )?;
+        let count = deletions.len();
+        for deletion in deletions {
+            ignore_errno(Errno::NOENT, self.0.query(context, deletion).map(drop))?;
+        }
+        Ok(count)
+    }
+}
+
+const fn family(end: SocketAddr) -> u8 {
+    if end.is_ipv4() { IPV4 } else { IPV6 }
+}
+
+/// The inverse of [`tuple`](fn@tuple), as an attribute of this kind.
+fn encode_tuple(kind: u16, protocol: u8, ends: [SocketAddr; 2]) -> Vec<u8> {
+    let address = |index: u16| match ends[usize::from(index)].ip() {
+        IpAddr::V4(v4) => attribute(1 + index, &v4.octets()),
+        IpAddr::V6(v6) => attribute(3 + index, &v6.octets()),
+    };
+    let port = |index: u16| attribute(2 + index, &ends[usize::from(index)].port().to_be_bytes());
+    let transport = nested(2, &[attribute(1, &[protocol]), port(0), port(1)]);
+    nested(kind, &[nested(1, &[address(0), address(1)]), transport])
+}
+
+/// `CTA_NAT_SRC` holds the lowest IPv4 address as 1, the lowest IPv6 address as 4, and the ports as 3.
+/// Without the highest ones, each range has one value.
+fn source_nat(to: SocketAddr) -> Vec<u8> {
+    let address = match to.ip() {
+        IpAddr::V4(v4) => attribute(1, &v4.octets()),
+        IpAddr::V6(v6) => attribute(4, &v6.octets()),
+    };
+    nested(SOURCE_NAT, &[address, nested(3, &[attribute(1, &to.port().to_be_bytes())])])
+}
+
+/// `CTA_PROTOINFO_TCP` holds the state as 1, and each direction's flags and their mask as 4 and 5.
+/// The window scales are unknown, so windows must not be checked.
+fn established_tcp() -> Vec<u8> {
+    const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+    const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 8;
+    let flags = |kind| attribute(kind, &[IP_CT_TCP_FLAG_BE_LIBERAL; 2]);
+    let tcp = nested(1, &[attribute(1, &[TCP_CONNTRACK_ESTABLISHED]), flags(4), flags(5)]);
+    nested(PROTOCOL_INFO, &[tcp])
+}
+
+fn entry(attributes: Attributes<'_>) -> Option<Entry> {
+    let original = attributes.nested(ORIGINAL);
+    Some(Entry {
+        protocol: *original.nested(2).bytes(1)?.first()?,
+        original: tuple(original)?,
+        reply: tuple(attributes.nested(REPLY))?,
+        status: attributes.number(STATUS)?,
+    })
+}
+
+/// `CTA_TUPLE_IP` holds the IPv4 addresses as 1 and 2, and the IPv6 addresses as 3 and 4;
+/// `CTA_TUPLE_PROTO` holds the ports as 2 and 3.
+fn tuple(tuple: Attributes<'_>) -> Option<[SocketAddr; 2]> {
+    let (ip, transport) = (tuple.nested(1), tuple.nested(2));
+    let end = |index: u16| {
+        let address = ip.address(1 + index).or_else(|| ip.address(3 + index))?;
+        let port = transport.bytes(2 + index).and_then(|port| port.try_into().ok());
+        Some(SocketAddr::new(address, port.map_or(0, u16::from_be_bytes)))
+    };
+    Some([end(0)?, end(1)?])
+}

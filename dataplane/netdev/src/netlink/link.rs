@@ -1,0 +1,461 @@
+//! Lists, creates, configures and deletes the network devices (links) of a namespace.
+
+use std::os::fd::{AsFd, AsRawFd};
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{
+    InfoBridge, InfoData, InfoKind, InfoMacVlan, InfoVeth, InfoVlan, LinkAttribute, LinkFlags,
+    LinkInfo, LinkLayerType, LinkMessage, MacVlanMode, VlanProtocol,
+};
+use rustix::io::Errno;
+use wire::big_tcp;
+use wire::ids::MacAddr;
+use wire::vlan::Vid;
+
+use super::{Context, Error, Netlink};
+use crate::netns_handle::Netns;
+
+/// A snapshot of a network device's attributes.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Link {
+    /// The interface index, unique in its namespace.
+    pub index: u32,
+    /// The name, unique in its namespace, at most 15 bytes.
+    pub name: String,
+    /// The MAC address; zero if it has none.
+    pub mac: MacAddr,
+    /// The largest layer 3 packet, in bytes.
+    pub mtu: u32,
+    /// Whether it is administratively up (`IFF_UP`).
+    pub up: bool,
+    /// Whether it has carrier (`IFF_LOWER_UP`).
+    pub carrier: bool,
+    /// Whether it is operationally up (`IFF_RUNNING`, RFC 2863). This follows the carrier with a
+    /// delay, during which all packets are lost.
+    pub running: bool,
+    /// The alias: up to 255 bytes of text that survive a move to another namespace.
+    pub alias: Option<String>,
+    /// The link kind (`veth`, `bridge`, `tun`); `None` for hardware.
+    pub kind: Option<String>,
+    /// The root qdisc (`mq`, `noqueue`).
+    pub discipline: Option<String>,
+    /// The number of allocated receive queues, including inactive ones.
+    pub rx_queues: u32,
+    /// The index of the bridge or bond that it is a port of.
+    pub master: Option<u32>,
+    /// Whether its frames have an Ethernet header; not so on `lo`, a TUN or WireGuard.
+    pub is_ethernet: bool,
+    /// The index of the device that it is stacked on (`IFLA_LINK`), if that is in the same namespace.
+    pub lower: Option<u32>,
+    /// Its VLAN, if it is an IEEE 802.1Q device.
+    pub vlan: Option<Vid>,
+    /// Whether it is a bridge with VLAN filtering.
+    pub filters_vlans: bool,
+}
+
+impl Netlink {
+    /// The device called `name`, or `None` if the namespace has none.
+    pub fn link(&mut self, name: &str) -> Result<Option<Link>, Error> {
+        Ok(missing_as_none(self.describe(0, Some(name)))?.map(parse))
+    }
+
+    /// The device with this index, or `None` if the namespace has none.
+    pub fn link_at(&mut self, index: u32) -> Result<Option<Link>, Error> {
+        Ok(missing_as_none(self.describe(index, None))?.map(parse))
+    }
+
+    /// The packets that a device has dropped instead of transmitting them.
+    pub fn transmit_drops(&mut self, name: &str) -> Result<u64, Error> {
+        let drops = |attribute| match attribute {
+            LinkAttribute::Stats64(counters) => Some(counters.tx_dropped),
+            _ => None,
+        };
+        Ok(self.describe(0, Some(name))?.attributes.into_iter().find_map(drops).unwrap_or(0))
+    }
+
+    /// All devices of the namespace.
+    pub fn links(&mut self) -> Result<Vec<Link>, Error> {
+        Ok(self.list("devices", vec![])?.map(parse).collect())
+    }
+
+    /// The namespace's macvlan devices in bridge mode.
+    pub fn bridged_macvlans(&mut self) -> Result<Vec<Link>, Error> {
+        // The kernel leaves out other kinds, unless the macvlan module is not loaded.
+        let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::MacVlan)]);
+        Ok(self
+            .list("macvlan devices", vec![kind])?
+            .filter(is_bridged_macvlan)
+            .map(parse)
+            .collect())
+    }
+
+    /// Brings a device up.
+    pub fn set_up(&mut self, index: u32) -> Result<(), Error> {
+        self.set_flag("set up", index, LinkFlags::Up, true)
+    }
+
+    /// Brings a device down, which also deletes its routes.
+    pub fn set_down(&mut self, index: u32) -> Result<(), Error> {
+        self.set_flag("set down", index, LinkFlags::Up, false)
+    }
+
+    /// Sets or clears `IFF_PROMISC`. Packet sockets and bridges have their own count.
+    pub fn set_promiscuous(&mut self, index: u32, is_on: bool) -> Result<(), Error> {
+        self.set_flag("set the promiscuous mode of", index, LinkFlags::Promisc, is_on)
+    }
+
+    /// Whether `IFF_PROMISC` is set.
+    pub fn is_promiscuous(&mut self, index: u32) -> Result<bool, Error> {
+        Ok(self.describe(index, None)?.header.flags.contains(LinkFlags::Promisc))
+    }
+
+    /// Lets TCP send GSO packets of up to [`big_tcp::MAX_LEN`] by a device.
+    ///
+    /// # Errors
+    /// `EINVAL` before Linux 5.19. Before 6.3 it applies to IPv6 only.
+    pub fn enable_big_tcp(&mut self, index: u32) -> Result<(), Error> {
+        let bytes = u32::try_from(big_tcp::MAX_LEN).unwrap_or(u32::MAX);
+        let sizes = vec![LinkAttribute::GsoMaxSize(bytes), LinkAttribute::GsoIpv4MaxSize(bytes)];
+        let request = RouteNetlinkMessage::SetLink(message(index, sizes));
+        self.change_device("enable BIG TCP on", index, request, 0)
+    }
+
+    /// Renames a device.
+    ///
+    /// # Errors
+    /// `EEXIST` if the name is taken.
+    pub fn rename(&mut self, index: u32, name: &str) -> Result<(), Error> {
+        self.set("rename", index, LinkAttribute::IfName(name.to_owned()))
+    }
+
+    /// Sets a device's MAC address.
+    ///
+    /// # Errors
+    /// `EADDRNOTAVAIL` for a group address.
+    pub fn set_mac(&mut self, index: u32, mac: MacAddr) -> Result<(), Error> {
+        self.set("set the address of", index, LinkAttribute::Address(mac.0.to_vec()))
+    }
+
+    /// Sets a device's MTU, in bytes.
+    ///
+    /// # Errors
+    /// `EINVAL` if the device does not support it.
+    pub fn set_mtu(&mut self, index: u32, bytes: u32) -> Result<(), Error> {
+        self.set("set the MTU of", index, LinkAttribute::Mtu(bytes))
+    }
+
+    /// Sets a device's alias.
+    ///
+    /// # Errors
+    /// `EINVAL` above 255 bytes.
+    pub fn set_alias(&mut self, index: u32, alias: &str) -> Result<(), Error> {
+        self.set("set the alias of", index, LinkAttribute::IfAlias(alias.to_owned()))
+    }
+
+    /// Sets a device's transmit queue length (`txqlen`). A TAP drops packets beyond it.
+    pub fn set_queue_length(&mut self, index: u32, packets: u32) -> Result<(), Error> {
+        self.set("set the queue length of", index, LinkAttribute::TxQueueLen(packets))
+    }
+
+    /// Limits the size and the segment count of the GSO packets that the kernel passes to a device.
+    ///
+    /// # Errors
+    /// `EINVAL` above the device's limits.
+    pub fn set_gso_max(&mut self, index: u32, bytes: u32, segments: u32) -> Result<(), Error> {
+        self.set("limit the GSO size of", index, LinkAttribute::GsoMaxSize(bytes))?;
+        self.set("limit the GSO segments of", index, LinkAttribute::GsoMaxSegs(segments))
+    }
+
+    /// Attaches a device to a bridge, or detaches it.
+    pub fn set_master(&mut self, index: u32, bridge: Option<u32>) -> Result<(), Error> {
+        self.set("set the bridge of", index, LinkAttribute::Controller(bridge.unwrap_or(0)))
+    }
+
+    /// Moves a device into another namespace. It arrives down and without addresses, and may
+    /// get another index there.
+    ///
+    /// # Errors
+    /// `EEXIST` if its name is taken there.
+    pub fn move_to(&mut self, index: u32, netns: &Netns) -> Result<(), Error> {
+        self.set("move", index, LinkAttribute::NetNsFd(netns.as_fd().as_raw_fd()))
+    }
+
+    /// Deletes a device. Deleting a veth deletes its peer.
+    ///
+    /// # Errors
+    /// `EOPNOTSUPP` for hardware.
+    pub fn delete(&mut self, index: u32) -> Result<(), Error> {
+        let request = RouteNetlinkMessage::DelLink(message(index, vec![]));
+        self.change_device("delete", index, request, 0)
+    }
+
+    /// Creates a veth pair: `name` here, and `peer` here or in `peer_netns`, each with `queues`
+    /// receive and transmit queues.
+    ///
+    /// # Errors
+    /// `EEXIST` if a name is taken.
+    pub fn add_veth(
+        &mut self,
+        name: &str,
+        peer: &str,
+        queues: u32,
+        peer_netns: Option<&Netns>,
+    ) -> Result<(), Error> {
+        let mut far = with_queues(queues);
+        far.push(LinkAttribute::IfName(peer.to_owned()));
+        far.extend(peer_netns.map(|n| LinkAttribute::NetNsFd(n.as_fd().as_raw_fd())));
+        let data = InfoData::Veth(InfoVeth::Peer(message(0, far)));
+        self.create("add veth", name, InfoKind::Veth, Some(data), with_queues(queues))
+    }
+
+    /// Creates a bridge without STP.
+    ///
+    /// # Errors
+    /// `EEXIST` if the name is taken.
+    pub fn add_bridge(&mut self, name: &str) -> Result<(), Error> {
+        self.create("add bridge", name, InfoKind::Bridge, None, vec![])
+    }
+
+    /// Queries the link message of the device with this name, or else with this index.
+    pub(super) fn describe(
+        &mut self,
+        index: u32,
+        name: Option<&str>,
+    ) -> Result<LinkMessage, Error> {
+        let device = name.map_or_else(|| format!("device {index}"), str::to_owned);
+        let context = Context { operation: "look up", device: &device };
+        let name = name.map(|name| LinkAttribute::IfName(name.to_owned()));
+        match self
+            .query(context, RouteNetlinkMessage::GetLink(message(index, Vec::from_iter(name))))?
+        {
+            Some(RouteNetlinkMessage::NewLink(link)) => Ok(link),
+            _ => Err(context.unreadable("the reply contains no device")),
+        }
+    }
+
+    fn list(
+        &mut self,
+        device: &str,
+        filter: Vec<LinkAttribute>,
+    ) -> Result<impl Iterator<Item = LinkMessage> + use<>, Error> {
+        let request = RouteNetlinkMessage::GetLink(message(0, filter));
+        let found = self.dump(Context { operation: "list", device }, &request)?;
+        Ok(found.into_iter().filter_map(|message| match message {
+            RouteNetlinkMessage::NewLink(link) => Some(link),
+            _ => None,
+        }))
+    }
+
+    pub(super) fn create(
+        &mut self,
+        operation: &'static str,
+        device: &str,
+        kind: InfoKind,
+        data: Option<InfoData>,
+        mut attributes: Vec<LinkAttribute>,
+    ) -> Result<(), Error> {
+        let info = [LinkInfo::Kind(kind)].into_iter().chain(data.map(LinkInfo::Data)).collect();
+        attributes
+            .extend([LinkAttribute::IfName(device.to_owned()), LinkAttribute::LinkInfo(info)]);
+        let request = RouteNetlinkMessage::NewLink(message(0, attributes));
+        self.change(Context { operation, device }, request, NLM_F_CREATE | NLM_F_EXCL)
+    }
+
+    fn set(
+        &mut self,
+        operation: &'static str,
+        index: u32,
+        attribute: LinkAttribute,
+    ) -> Result<(), Error> {
+        let request = RouteNetlinkMessage::SetLink(message(index, vec![attribute]));
+        self.change_device(operation, index, request, 0)
+    }
+
+    fn set_flag(
+        &mut self,
+        operation: &'static str,
+        index: u32,
+        flag: LinkFlags,
+        is_on: bool,
+    ) -> Result<(), Error> {
+        let mut request = message(index, vec![]);
+        request.header.change_mask = flag;
+        request.header.flags.set(flag, is_on);
+        self.change_device(operation, index, RouteNetlinkMessage::SetLink(request), 0)
+    }
+}
+
+fn message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.header.index = index;
+    message.attributes = attributes;
+    message
+}
+
+fn with_queues(queues: u32) -> Vec<LinkAttribute> {
+    vec![LinkAttribute::NumTxQueues(queues), LinkAttribute::NumRxQueues(queues)]
+}
+
+fn missing_as_none(found: Result<LinkMessage, Error>) -> Result<Option<LinkMessage>, Error> {
+    match found {
+        Err(error) if error.is(Errno::NODEV) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+fn parse(message: LinkMessage) -> Link {
+    let flags = message.header.flags;
+    let mut link = Link {
+        index: message.header.index,
+        up: flags.contains(LinkFlags::Up),
+        carrier: flags.contains(LinkFlags::LowerUp),
+        running: flags.contains(LinkFlags::Running),
+        is_ethernet: message.header.link_layer_type == LinkLayerType::Ether,
+        ..Link::default()
+    };
+    let is_elsewhere =
+        |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::LinkNetNsId(_));
+    let lower_is_here = !message.attributes.iter().any(is_elsewhere);
+    for attribute in message.attributes {
+        match attribute {
+            LinkAttribute::IfName(name) => link.name = name,
+            LinkAttribute::Address(octets) => {
+                link.mac = octets.try_into().map_or(link.mac, MacAddr);
+            }
+            LinkAttribute::Mtu(bytes) => link.mtu = bytes,
+            LinkAttribute::Qdisc(name) => link.discipline = Some(name),
+            LinkAttribute::NumRxQueues(queues) => link.rx_queues = queues,
+            LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
+            LinkAttribute::Controller(index) => link.master = Some(index),
+            LinkAttribute::Link(index) if lower_is_here => link.lower = Some(index),
+            LinkAttribute::LinkInfo(infos) => {
+                infos.iter().for_each(|info| read_info(&mut link, info))
+            }
+            _ => {}
+        }
+    }
+    link
+}
+
+fn is_bridged_macvlan(message: &LinkMessage) -> bool {
+    let is_bridged = |info: &LinkInfo| {
+        matches!(info, LinkInfo::Data(InfoData::MacVlan(settings))
+            if settings.contains(&InfoMacVlan::Mode(MacVlanMode::Bridge)))
+    };
+    message.attributes.iter().any(
+        |attribute| matches!(attribute, LinkAttribute::LinkInfo(all) if all.iter().any(is_bridged)),
+    )
+}
+
+fn read_info(link: &mut Link, info: &LinkInfo) {
+    match info {
+        LinkInfo::Kind(kind) => link.kind = Some(kind.to_string()),
+        LinkInfo::Data(InfoData::Bridge(settings)) => {
+            link.filters_vlans = settings.contains(&InfoBridge::VlanFiltering(true));
+        }
+        LinkInfo::Data(InfoData::Vlan(settings))
+            if settings.contains(&InfoVlan::Protocol(VlanProtocol::Ieee8021Q)) =>
+        {
+            link.vlan = settings.iter().find_map(|setting| match setting {
+                InfoVlan::Id(id) => Vid::new(*id),
+                _ => None,
+            });
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netns::tests::Guard;
+
+    fn inside<R: Send>(guard: &Guard, work: impl FnOnce(&mut Netlink) -> R + Send) -> R {
+        guard.netns.run(|| work(&mut Netlink::open().unwrap())).unwrap()
+    }
+
+    #[test]
+    fn a_veth_across_namespaces_gets_carrier_when_both_ends_are_up() {
+        let (near, far) = (Guard::new(), Guard::new());
+        let index = inside(&near, |nl| {
+            nl.add_veth("a0", "b0", 3, Some(&far.netns)).unwrap();
+            let link = nl.link("a0").unwrap().unwrap();
+            nl.set_up(link.index).unwrap();
+            let without_peer = nl.link("a0").unwrap().unwrap();
+            assert!(without_peer.up && !without_peer.carrier && !without_peer.running);
+            link.index
+        });
+        inside(&far, |nl| {
+            let link = nl.link("b0").unwrap().unwrap();
+            assert_eq!(link.kind.as_deref(), Some("veth"));
+            nl.set_up(link.index).unwrap();
+        });
+        inside(&near, |nl| {
+            let link = nl.link_at(index).unwrap().unwrap();
+            assert!(link.up && link.carrier);
+            nl.set_down(index).unwrap();
+            assert!(!nl.link("a0").unwrap().unwrap().up);
+            nl.delete(index).unwrap();
+            assert_eq!(nl.link("a0").unwrap(), None);
+        });
+        assert_eq!(inside(&far, |nl| nl.link("b0").unwrap()), None);
+    }
+
+    #[test]
+    fn attributes_are_set_and_read_back() {
+        let guard = Guard::new();
+        inside(&guard, |nl| {
+            nl.add_bridge("br0").unwrap();
+            nl.add_veth("a0", "a1", 1, None).unwrap();
+            let bridge = nl.link("br0").unwrap().unwrap();
+            let index = nl.link("a0").unwrap().unwrap().index;
+            let mac: MacAddr = "02:42:0a:00:09:41".parse().unwrap();
+            nl.rename(index, "eth0").unwrap();
+            nl.set_mac(index, mac).unwrap();
+            nl.set_mtu(index, 9000).unwrap();
+            nl.set_alias(index, "heddle:web-1").unwrap();
+            nl.set_queue_length(index, 257).unwrap();
+            nl.set_gso_max(index, 32_000, 44).unwrap();
+            nl.set_master(index, Some(bridge.index)).unwrap();
+            let link = nl.link("eth0").unwrap().unwrap();
+            assert_eq!((link.index, link.mac, link.mtu), (index, mac, 9000));
+            assert_eq!(link.alias.as_deref(), Some("heddle:web-1"));
+            assert_eq!(link.master, Some(bridge.index));
+            assert_eq!(bridge.kind.as_deref(), Some("bridge"));
+            nl.set_master(index, None).unwrap();
+            assert_eq!(nl.link("eth0").unwrap().unwrap().master, None);
+            let names: Vec<_> = nl.links().unwrap().into_iter().map(|l| l.name).collect();
+            assert!(["lo", "br0", "eth0", "a1"].iter().all(|n| names.iter().any(|m| m == n)));
+        });
+    }
+
+    #[test]
+    fn alias_survives_a_move_to_another_namespace() {
+        let (from, to) = (Guard::new(), Guard::new());
+        inside(&from, |nl| {
+            nl.add_veth("a0", "a1", 1, None).unwrap();
+            let index = nl.link("a0").unwrap().unwrap().index;
+            nl.set_alias(index, "kept").unwrap();
+            nl.move_to(index, &to.netns).unwrap();
+            assert_eq!(nl.link("a0").unwrap(), None);
+        });
+        let moved = inside(&to, |nl| nl.link("a0").unwrap().unwrap());
+        assert_eq!(moved.alias.as_deref(), Some("kept"));
+    }
+
+    #[test]
+    fn errors_name_the_operation_and_the_device() {
+        let guard = Guard::new();
+        inside(&guard, |nl| {
+            nl.add_bridge("br0").unwrap();
+            let again = nl.add_bridge("br0").unwrap_err();
+            assert!(again.is(Errno::EXIST));
+            let index = nl.link("br0").unwrap().unwrap().index;
+            let group = nl.set_mac(index, MacAddr::BROADCAST).unwrap_err();
+            assert!(group.to_string().starts_with("cannot set the address of br0: "));
+            let missing = nl.set_up(4711).unwrap_err();
+            assert!(missing.to_string().starts_with("cannot set up device 4711: "));
+        });
+    }
+}

@@ -1,0 +1,311 @@
+//! A blocking rtnetlink client: [`link`], [`qdisc`], [`address`], source routing, [`route`] lookup,
+//! [`neighbor`], [`xdp`] programs, driver features ([`netdev`]), [`vxlan`] devices,
+//! [`nftables`] and [`conntrack`]. Link events come from [`monitor`], routing events from [`paths`].
+//!
+//! It is blocking because each use is short and runs on a thread that has entered a namespace;
+//! an asynchronous client would need a runtime per namespace. Every wait is bounded.
+
+pub mod address;
+pub mod conntrack;
+pub mod host_route;
+pub mod link;
+pub mod monitor;
+pub mod neighbor;
+pub mod netdev;
+mod netfilter;
+mod nexthop;
+pub mod nftables;
+pub mod paths;
+pub mod qdisc;
+mod raw;
+pub mod route;
+mod source;
+pub mod vxlan;
+pub mod xdp;
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use netlink_packet_core::{
+    DecodeError, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkDeserializable,
+    NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
+};
+use rustix::io::Errno;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType};
+use thiserror::Error;
+
+#[doc(hidden)]
+pub use crate::released::netlink::*;
+pub use link::Link;
+pub use monitor::{LinkEvents, Monitor};
+pub use qdisc::NO_QUEUE;
+
+/// The timeout for one response. The kernel responds within the system call, but may wait for the
+/// RTNL lock, for example while a namespace is being removed.
+pub const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The kernel sends at most 32 KiB per message of a dump (`netlink_dump`, `net/netlink`).
+const RECEIVE_BYTES: usize = 64 << 10;
+
+/// How often a dump is tried while concurrent changes interrupt it.
+const DUMP_ATTEMPTS: u32 = 10;
+
+/// An error of a netlink request.
+#[derive(Debug, Error)]
+pub enum Error {
+    /// The socket could not be made.
+    #[error("cannot open a netlink socket: {0}")]
+    Open(io::Error),
+    /// The kernel refused an operation.
+    #[error("cannot {operation} {device}: {source}")]
+    Refused {
+        /// The operation, as a verb.
+        operation: &'static str,
+        /// The device's name, or `device` and its index if it has none.
+        device: String,
+        /// The kernel's error.
+        source: io::Error,
+    },
+    /// The socket failed, or there was no response within [`TIMEOUT`].
+    #[error("no answer from rtnetlink to `{operation} {device}`: {source}")]
+    NoAnswer {
+        /// The operation, as a verb.
+        operation: &'static str,
+        /// The device's name, or `device` and its index if it has none.
+        device: String,
+        /// The socket's error.
+        source: io::Error,
+    },
+    /// The kernel's response could not be decoded.
+    #[error("unreadable answer from rtnetlink to `{operation} {device}`: {detail}")]
+    Unreadable {
+        /// The operation, as a verb.
+        operation: &'static str,
+        /// The device's name, or `device` and its index if it has none.
+        device: String,
+        /// The reason.
+        detail: String,
+    },
+}
+
+impl Error {
+    /// The errno of a refused request.
+    pub fn errno(&self) -> Option<i32> {
+        match self {
+            Self::Refused { source, .. } => source.raw_os_error(),
+            _ => None,
+        }
+    }
+
+    fn is(&self, errno: Errno) -> bool {
+        self.errno() == Some(errno.raw_os_error())
+    }
+}
+
+/// An rtnetlink socket. It stays in the namespace in which it was opened.
+///
+/// Every request can fail with [`Error::NoAnswer`], [`Error::Unreadable`] or [`Error::Refused`].
+/// The methods list only the error numbers that are specific to them.
+#[derive(Debug)]
+pub struct Netlink {
+    socket: OwnedFd,
+    buffer: Vec<u8>,
+    sequence: u32,
+}
+
+/// A netlink payload that can be encoded and decoded.
+trait Message: NetlinkSerializable + NetlinkDeserializable {}
+
+impl<M: NetlinkSerializable + NetlinkDeserializable> Message for M {}
+
+/// The operation and the device of a request, for error messages.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    operation: &'static str,
+    device: &'a str,
+}
+
+impl Netlink {
+    /// Connects to rtnetlink of the calling thread's namespace.
+    ///
+    /// # Errors
+    /// [`Error::Open`].
+    pub fn open() -> Result<Self, Error> {
+        Self::connect(None)
+    }
+
+    /// Opens a socket for a netlink protocol; `None` is rtnetlink.
+    fn connect(protocol: Option<Protocol>) -> Result<Self, Error> {
+        let open = || {
+            let flags = SocketFlags::CLOEXEC;
+            let family = AddressFamily::NETLINK;
+            let socket = rustix::net::socket_with(family, SocketType::RAW, flags, protocol)?;
+            set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT))?;
+            Ok(socket)
+        };
+        let socket = open().map_err(|e: Errno| Error::Open(e.into()))?;
+        Ok(Self { socket, buffer: vec![0; RECEIVE_BYTES], sequence: 0 })
+    }
+
+    /// Sends a request that changes something, and waits for its acknowledgement.
+    fn change<M: Message>(
+        &mut self,
+        context: Context<'_>,
+        message: M,
+        flags: u16,
+    ) -> Result<(), Error> {
+        self.request(context, message, NLM_F_ACK | flags, &mut drop).map(drop)
+    }
+
+    /// Like [`Netlink::change`], and names the device in the error.
+    fn change_device<M: Message>(
+        &mut self,
+        operation: &'static str,
+        index: u32,
+        message: M,
+        flags: u16,
+    ) -> Result<(), Error> {
+        let context = Context { operation, device: &format!("device {index}") };
+        let mut result = self.change(context, message, flags);
+        if let Err(Error::Refused { device, .. }) = &mut result
+            && let Ok(Some(link)) = self.link_at(index)
+        {
+            *device = link.name;
+        }
+        result
+    }
+
+    /// Requests one object, and returns it.
+    fn query<M: Message>(&mut self, context: Context<'_>, message: M) -> Result<Option<M>, Error> {
+        let mut response = None;
+        self.request(context, message, NLM_F_ACK, &mut |found| response = Some(found))?;
+        Ok(response)
+    }
+
+    /// Dumps all objects of a kind, and retries until the dump is consistent.
+    fn dump<M: Message + Clone>(
+        &mut self,
+        context: Context<'_>,
+        message: &M,
+    ) -> Result<Vec<M>, Error> {
+        for _ in 0..DUMP_ATTEMPTS {
+            let mut found = Vec::new();
+            if self
+                .request(context, message.clone(), NLM_F_DUMP, &mut |object| found.push(object))?
+            {
+                return Ok(found);
+            }
+        }
+        Err(context.unreadable("the dump was repeatedly interrupted by changes"))
+    }
+
+    /// [`Netlink::exchange`] for one message.
+    fn request<M: Message>(
+        &mut self,
+        context: Context<'_>,
+        message: M,
+        flags: u16,
+        each: &mut dyn FnMut(M),
+    ) -> Result<bool, Error> {
+        let datagram = self.encode([(message, flags)]);
+        self.exchange(context, &datagram, each)
+    }
+
+    /// Encodes the next request's datagram. All its messages have the same sequence number.
+    fn encode<M: Message>(&mut self, messages: impl IntoIterator<Item = (M, u16)>) -> Vec<u8> {
+        self.sequence = self.sequence.wrapping_add(1);
+        let mut datagram = Vec::new();
+        for (message, flags) in messages {
+            let payload = NetlinkPayload::InnerMessage(message);
+            let mut message = NetlinkMessage::new(NetlinkHeader::default(), payload);
+            message.header.flags = NLM_F_REQUEST | flags;
+            message.header.sequence_number = self.sequence;
+            message.finalize();
+            let start = datagram.len();
+            datagram.resize(start + message.buffer_len(), 0);
+            message.serialize(&mut datagram[start..]);
+        }
+        datagram
+    }
+
+    /// Sends a request, and passes each object of the response to `each`. Returns false if a dump
+    /// was interrupted by changes.
+    fn exchange<M: Message>(
+        &mut self,
+        context: Context<'_>,
+        datagram: &[u8],
+        each: &mut dyn FnMut(M),
+    ) -> Result<bool, Error> {
+        let no_answer = |errno| context.no_answer(errno);
+        rustix::net::send(&self.socket, datagram, SendFlags::empty()).map_err(no_answer)?;
+        let mut is_consistent = true;
+        loop {
+            let received = rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC);
+            let Some(response) = self.buffer.get(..received.map_err(no_answer)?.1) else {
+                return Err(context.unreadable("the message exceeds the receive buffer"));
+            };
+            for message in decode(response) {
+                let message = message.map_err(|error| context.unreadable(&error.to_string()))?;
+                // Other sequence numbers are late responses to requests that timed out.
+                if message.header.sequence_number == self.sequence {
+                    is_consistent &= message.header.flags & NLM_F_DUMP_INTR == 0;
+                    if context.handle(message.payload, each)? {
+                        return Ok(is_consistent);
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Context<'_> {
+    /// Handles one message of a response. Returns true for the last.
+    fn handle<M: Message>(
+        self,
+        payload: NetlinkPayload<M>,
+        each: &mut dyn FnMut(M),
+    ) -> Result<bool, Error> {
+        match payload {
+            NetlinkPayload::InnerMessage(found) => {
+                each(found);
+                Ok(false)
+            }
+            NetlinkPayload::Error(response) if response.code.is_some() => {
+                Err(self.refused(response.to_io()))
+            }
+            NetlinkPayload::Done(done) if done.code != 0 => {
+                Err(self.refused(io::Error::from_raw_os_error(done.code.saturating_abs())))
+            }
+            NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => Ok(true),
+            NetlinkPayload::Overrun(_) => Err(self.no_answer(Errno::NOBUFS)),
+            _ => Ok(false),
+        }
+    }
+
+    fn refused(self, source: io::Error) -> Error {
+        Error::Refused { operation: self.operation, device: self.device.to_owned(), source }
+    }
+
+    fn no_answer(self, errno: Errno) -> Error {
+        let source = errno.into();
+        Error::NoAnswer { operation: self.operation, device: self.device.to_owned(), source }
+    }
+
+    fn unreadable(self, detail: &str) -> Error {
+        let (operation, device) = (self.operation, self.device.to_owned());
+        Error::Unreadable { operation, device, detail: detail.to_owned() }
+    }
+}
+
+/// The messages of a datagram. Each starts with its length, at a multiple of four bytes (`NLMSG_ALIGN`).
+fn decode<M: Message>(
+    mut rest: &[u8],
+) -> impl Iterator<Item = Result<NetlinkMessage<M>, DecodeError>> {
+    std::iter::from_fn(move || {
+        let (message, length) = (rest, u32::from_ne_bytes(*rest.first_chunk()?) as usize);
+        rest = rest.get(length.next_multiple_of(4)..).filter(|_| length > 0).unwrap_or_default();
+        Some(NetlinkMessage::deserialize(message))
+    })
+}

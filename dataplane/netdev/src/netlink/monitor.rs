@@ -1,0 +1,177 @@
+//! Netlink link events: devices of a namespace that were added, changed, removed or readdressed.
+
+use std::collections::BTreeSet;
+
+use netlink_packet_core::NetlinkPayload;
+use netlink_packet_route::RouteNetlinkMessage;
+use rustix::io::Errno;
+use rustix::net::RecvFlags;
+use rustix::net::netlink::SocketAddrNetlink;
+
+use super::{Error, Netlink, decode};
+#[doc(hidden)]
+pub use crate::released::netlink::monitor::*;
+
+/// The multicast groups for link and address events (`RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and
+/// `RTMGRP_IPV6_IFADDR`, `linux/rtnetlink.h`).
+const LINK_GROUPS: u32 = 1 | 0x10 | 0x100;
+
+/// Datagrams that one call reads at most, so that it returns when events outpace it.
+const MAX_DATAGRAMS: usize = 4096;
+
+/// A subscription to the link events of the namespace in which it was opened.
+#[derive(Debug)]
+pub struct Monitor(Netlink);
+
+/// The link events since the last read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkEvents {
+    /// The indices of the devices that were added, changed or removed, or whose addresses changed.
+    Of(BTreeSet<u32>),
+    /// Events were lost: any device may have changed.
+    OfAny,
+}
+
+impl LinkEvents {
+    /// Whether a device may have changed.
+    pub fn concern(&self, index: u32) -> bool {
+        match self {
+            Self::Of(devices) => devices.contains(&index),
+            Self::OfAny => true,
+        }
+    }
+
+    /// Whether there were no events.
+    pub fn is_empty(&self) -> bool {
+        matches!(self, Self::Of(devices) if devices.is_empty())
+    }
+}
+
+impl Monitor {
+    /// Subscribes in the calling thread's namespace.
+    ///
+    /// # Errors
+    /// [`Error::Open`].
+    pub fn open() -> Result<Self, Error> {
+        Netlink::subscribe(LINK_GROUPS).map(Self)
+    }
+
+    /// Takes the events since the last call, without blocking.
+    pub fn take(&mut self) -> LinkEvents {
+        use RouteNetlinkMessage::{DelAddress, DelLink, NewAddress, NewLink};
+        let mut devices = BTreeSet::new();
+        let is_complete = self.0.read_events(|datagram| {
+            devices.extend(decode(datagram).flatten().filter_map(
+                |message| match message.payload {
+                    NetlinkPayload::InnerMessage(NewLink(link) | DelLink(link)) => {
+                        Some(link.header.index)
+                    }
+                    NetlinkPayload::InnerMessage(NewAddress(address) | DelAddress(address)) => {
+                        Some(address.header.index)
+                    }
+                    _ => None,
+                },
+            ));
+        });
+        if is_complete { LinkEvents::Of(devices) } else { LinkEvents::OfAny }
+    }
+}
+
+impl Netlink {
+    /// A connection that receives the events of these multicast groups, one bit each.
+    pub(super) fn subscribe(groups: u32) -> Result<Self, Error> {
+        let netlink = Self::open()?;
+        let bound = rustix::net::bind(&netlink.socket, &SocketAddrNetlink::new(0, groups));
+        bound.map(|()| netlink).map_err(|errno| Error::Open(errno.into()))
+    }
+
+    /// Passes the datagrams that have arrived to `read`, without waiting. Returns false if events were lost.
+    pub(super) fn read_events(&mut self, mut read: impl FnMut(&[u8])) -> bool {
+        let flags = RecvFlags::TRUNC | RecvFlags::DONTWAIT;
+        for _ in 0..MAX_DATAGRAMS {
+            match rustix::net::recv(&self.socket, &mut self.buffer[..], flags) {
+                Ok((_, length)) if length <= self.buffer.len() => read(&self.buffer[..length]),
+                Err(Errno::AGAIN) => break,
+                Err(Errno::INTR) => {}
+                // Usually ENOBUFS. The next call reads the remaining events.
+                _ => return false,
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use super::*;
+    use crate::netns::tests::Guard;
+
+    #[test]
+    fn added_changed_and_deleted_links_are_reported() {
+        let guard = Guard::new();
+        let work = || {
+            let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
+            assert!(monitor.take().is_empty());
+            netlink.add_veth("a0", "a1", 3, None).unwrap();
+            let link = |netlink: &mut Netlink, name| netlink.link(name).unwrap().unwrap();
+            let [near, far] = ["a0", "a1"].map(|name| link(&mut netlink, name));
+            assert_eq!((near.rx_queues, far.rx_queues), (3, 3));
+            assert_eq!(monitor.take(), LinkEvents::Of([near.index, far.index].into()));
+            netlink.set_mtu(near.index, 9000).unwrap();
+            netlink.rename(near.index, "b0").unwrap();
+            let events = monitor.take();
+            assert!(events.concern(near.index) && !events.concern(far.index));
+            netlink.delete(far.index).unwrap();
+            assert_eq!(monitor.take(), LinkEvents::Of([near.index, far.index].into()));
+            assert!(monitor.take().is_empty());
+        };
+        guard.netns.run(work).unwrap();
+    }
+
+    #[test]
+    fn added_and_removed_addresses_are_reported() {
+        let guard = Guard::new();
+        let work = || {
+            let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
+            netlink.add_veth("a0", "a1", 1, None).unwrap();
+            let index = netlink.link("a0").unwrap().unwrap().index;
+            netlink.set_up(index).unwrap();
+            monitor.take();
+            // The kernel reports IPv6 addresses later, after duplicate address detection.
+            let mut next = |what: &str| {
+                let deadline = Instant::now() + Duration::from_secs(10);
+                while !monitor.take().concern(index) {
+                    assert!(Instant::now() < deadline, "no event for {what}");
+                    std::thread::yield_now();
+                }
+            };
+            for address in ["192.0.2.67".parse().unwrap(), "2001:db8::67".parse().unwrap()] {
+                netlink.add_address(index, (address, 24)).unwrap();
+                next(&format!("adding {address}"));
+                netlink.remove_address(index, (address, 24)).unwrap();
+                next(&format!("removing {address}"));
+            }
+        };
+        guard.netns.run(work).unwrap();
+    }
+
+    #[test]
+    fn event_overflow_reports_any_device_as_changed() {
+        let guard = Guard::new();
+        let work = || {
+            let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
+            netlink.add_veth("a0", "a1", 1, None).unwrap();
+            let index = netlink.link("a0").unwrap().unwrap().index;
+            for mtu in 1000..2000 {
+                netlink.set_mtu(index, mtu).unwrap();
+            }
+            assert_eq!(monitor.take(), LinkEvents::OfAny);
+            while !monitor.take().is_empty() {}
+            netlink.set_mtu(index, 68).unwrap();
+            assert_eq!(monitor.take(), LinkEvents::Of([index].into()));
+        };
+        guard.netns.run(work).unwrap();
+    }
+}

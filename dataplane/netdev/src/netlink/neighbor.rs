@@ -1,0 +1,417 @@
+//! The kernel's neighbour table (ARP, RFC 826; neighbour discovery, RFC 4861).
+
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourMessage,
+    NeighbourState,
+};
+use netlink_packet_route::route::RouteProtocol;
+use rustix::io::Errno;
+use wire::ids::MacAddr;
+
+use super::address::{family, ignore_errno};
+use super::{Context, Error, Netlink};
+#[doc(hidden)]
+pub use crate::released::netlink::neighbor::*;
+
+/// The `NDA_PROTOCOL` of heddle's entries, unassigned in `rtnetlink.h`. It identifies the entries
+/// that a killed process left behind.
+const PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
+
+/// How often a change is tried when the entry appears or expires between the lookup and the change.
+const ATTEMPTS: u32 = 3;
+
+/// An entry of the neighbour table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Neighbor {
+    /// The state of address resolution.
+    pub answer: Resolution,
+    /// What keeps the entry up to date.
+    pub keeper: Maintainer,
+}
+
+/// The result of resolving a neighbour.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Resolution {
+    /// Resolution is in progress.
+    Pending,
+    /// Resolution has timed out.
+    Silent,
+    /// The MAC address, which may be stale or being probed but is still used.
+    At(MacAddr),
+}
+
+/// What keeps an entry up to date.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Maintainer {
+    /// Nothing: the entry expires when the kernel sends nothing to the neighbour.
+    Nobody,
+    /// The kernel, at the request of [`Netlink::keep_neighbor`].
+    Ours,
+    /// Another program: the entry is permanent, learned by a routing daemon, or managed for that
+    /// program.
+    Other,
+}
+
+impl Netlink {
+    /// The entry for a neighbour on a device, if there is one.
+    pub fn neighbor(&mut self, index: u32, address: IpAddr) -> Result<Option<Neighbor>, Error> {
+        let name = format!("{address} on device {index}");
+        let context = Context { operation: "look up neighbour", device: &name };
+        let request = RouteNetlinkMessage::GetNeighbour(message(index, address));
+        match self.query(context, request) {
+            Ok(Some(RouteNetlinkMessage::NewNeighbour(found))) => Ok(Some(parse(&found))),
+            Err(error) if error.is(Errno::NOENT) => Ok(None),
+            other => other.map(|_| None),
+        }
+    }
+
+    /// Makes the kernel resolve a neighbour and refresh the entry even without traffic
+    /// (`NTF_EXT_MANAGED`, Linux 5.16), and returns the current entry. Another program's entry is
+    /// left unchanged.
+    ///
+    /// # Errors
+    /// `ENODEV` if there is no such device.
+    pub fn keep_neighbor(&mut self, index: u32, address: IpAddr) -> Result<Neighbor, Error> {
+        let name = format!("{address} on device {index}");
+        let context = Context { operation: "keep neighbour", device: &name };
+        for _ in 0..ATTEMPTS {
+            let flags = match self.neighbor(index, address)? {
+                Some(Neighbor { keeper: Maintainer::Nobody, .. }) => 0,
+                Some(kept) => return Ok(kept),
+                None => NLM_F_CREATE | NLM_F_EXCL,
+            };
+            let managed = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
+            match self.change(context, use_request(index, address, PROTOCOL, Some(managed)), flags)
+            {
+                // The entry appeared or expired since the lookup.
+                Err(error) if error.is(Errno::EXIST) || error.is(Errno::NOENT) => {}
+                done => done?,
+            }
+        }
+        let keeper = Maintainer::Nobody;
+        Ok(self
+            .neighbor(index, address)?
+            .unwrap_or(Neighbor { answer: Resolution::Pending, keeper }))
+    }
+
+    /// Undoes [`Netlink::keep_neighbor`]: a resolved entry becomes an ordinary one, and an
+    /// unresolved one is deleted. Another program's entry is left unchanged.
+    pub fn release_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
+        let name = format!("{address} on device {index}");
+        let context = Context { operation: "release neighbour", device: &name };
+        let request = match self.neighbor(index, address)? {
+            Some(Neighbor { keeper: Maintainer::Ours, answer: Resolution::At(_) }) => {
+                use_request(index, address, RouteProtocol::Kernel, None)
+            }
+            Some(Neighbor { keeper: Maintainer::Ours, .. }) => {
+                RouteNetlinkMessage::DelNeighbour(message(index, address))
+            }
+            _ => return Ok(()),
+        };
+        // It may have expired meanwhile.
+        ignore_errno(Errno::NOENT, self.change(context, request, 0))
+    }
+
+    /// All neighbour entries of a device.
+    pub fn known_neighbors(&mut self, index: u32) -> Result<Vec<(IpAddr, Neighbor)>, Error> {
+        let found = self.neighbors(index)?;
+        Ok(found.iter().filter_map(|entry| Some((destination(entry)?, parse(entry)))).collect())
+    }
+
+    /// The neighbours that are managed for this or an earlier heddle process.
+    pub fn kept_neighbors(&mut self, index: u32) -> Result<Vec<IpAddr>, Error> {
+        let found = self.known_neighbors(index)?.into_iter();
+        let ours = found.filter(|(_, neighbor)| neighbor.keeper == Maintainer::Ours);
+        Ok(ours.map(|(address, _)| address).collect())
+    }
+
+    /// Deletes a device's unresolved entries, so that the next packet triggers a solicitation at
+    /// once instead of after `retrans_time_ms`, up to a second. Returns their number.
+    pub fn forget_unresolved_neighbors(&mut self, index: u32) -> Result<usize, Error> {
+        let found = self.neighbors(index)?;
+        let unresolved: Vec<_> = found.into_iter().filter(is_unresolved).collect();
+        let count = unresolved.len();
+        for neighbor in unresolved {
+            let request = RouteNetlinkMessage::DelNeighbour(neighbor);
+            // It may have expired meanwhile.
+            ignore_errno(
+                Errno::NOENT,
+                self.change_device("delete a neighbour of", index, request, 0),
+            )?;
+        }
+        Ok(count)
+    }
+
+    /// Adds a permanent entry, which the kernel keeps while the device has no carrier.
+    pub fn set_neighbor(&mut self, index: u32, address: IpAddr, mac: MacAddr) -> Result<(), Error> {
+        let name = format!("{address} on device {index}");
+        let context = Context { operation: "set neighbour", device: &name };
+        let mut entry = message(index, address);
+        entry.header.state = NeighbourState::Permanent;
+        entry.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
+        self.change(context, RouteNetlinkMessage::NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
+    }
+
+    /// Removes an entry, if there is one.
+    pub fn remove_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
+        let name = format!("{address} on device {index}");
+        let context = Context { operation: "remove neighbour", device: &name };
+        let request = RouteNetlinkMessage::DelNeighbour(message(index, address));
+        ignore_errno(Errno::NOENT, self.change(context, request, 0))
+    }
+
+    fn neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {
+        let device = format!("device {index}");
+        let context = Context { operation: "list the neighbours of", device: &device };
+        let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+        let found = self.dump(context, &request)?.into_iter();
+        Ok(found.filter_map(|message| on_device(index, message)).collect())
+    }
+}
+
+fn on_device(index: u32, message: RouteNetlinkMessage) -> Option<NeighbourMessage> {
+    let RouteNetlinkMessage::NewNeighbour(neighbor) = message else { return None };
+    (neighbor.header.ifindex == index).then_some(neighbor)
+}
+
+fn is_unresolved(neighbor: &NeighbourMessage) -> bool {
+    matches!(neighbor.header.state, NeighbourState::Incomplete | NeighbourState::Failed)
+}
+
+fn message(index: u32, address: IpAddr) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = family(address);
+    message.header.ifindex = index;
+    message.attributes.push(NeighbourAttribute::Destination(address.into()));
+    message
+}
+
+/// A request that changes an entry's protocol and flags, and leaves its state to the kernel
+/// (`NTF_USE`).
+fn use_request(
+    index: u32,
+    address: IpAddr,
+    protocol: RouteProtocol,
+    flags: Option<NeighbourAttribute>,
+) -> RouteNetlinkMessage {
+    let mut message = message(index, address);
+    message.header.flags = NeighbourFlags::Use;
+    message.attributes.push(NeighbourAttribute::Protocol(protocol));
+    message.attributes.extend(flags);
+    RouteNetlinkMessage::NewNeighbour(message)
+}
+
+fn parse(message: &NeighbourMessage) -> Neighbor {
+    let (mut mac, mut managed, mut ours) = (None, false, false);
+    for attribute in &message.attributes {
+        match attribute {
+            NeighbourAttribute::LinkLayerAddress(octets) => {
+                mac = <[u8; 6]>::try_from(&octets[..]).ok().map(MacAddr);
+            }
+            NeighbourAttribute::ExtFlags(flags) => {
+                managed = flags.contains(NeighbourExtFlags::Managed);
+            }
+            NeighbourAttribute::Protocol(protocol) => ours = *protocol == PROTOCOL,
+            _ => {}
+        }
+    }
+    let state = message.header.state;
+    let fixed = matches!(state, NeighbourState::Permanent | NeighbourState::Noarp)
+        || message.header.flags.contains(NeighbourFlags::ExtLearned);
+    let answer = match (state, mac) {
+        (NeighbourState::Failed, _) => Resolution::Silent,
+        (NeighbourState::None | NeighbourState::Incomplete, _) | (_, None) => Resolution::Pending,
+        (_, Some(mac)) => Resolution::At(mac),
+    };
+    let keeper = match (fixed, managed) {
+        (false, false) => Maintainer::Nobody,
+        (false, true) if ours => Maintainer::Ours,
+        _ => Maintainer::Other,
+    };
+    Neighbor { answer, keeper }
+}
+
+/// The IP address of an entry.
+pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
+    message.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some((*address).into()),
+        NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
+            Some((*address).into())
+        }
+        _ => None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+    use std::time::{Duration, Instant};
+    use std::{fs, thread};
+
+    use super::super::route::tests::{host, ip};
+    use super::*;
+    use crate::netns::tests::Guard;
+
+    #[test]
+    fn only_unresolved_neighbours_are_flushed() {
+        let (near, far) = (Guard::new(), Guard::new());
+        let addresses = |host: u8| -> [IpAddr; 2] {
+            [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|a| a.parse().unwrap())
+        };
+        let prepare = |name: &str, host: u8| {
+            let mut nl = Netlink::open().unwrap();
+            let index = nl.link(name).unwrap().unwrap().index;
+            for (address, length) in addresses(host).into_iter().zip([24, 64]) {
+                nl.add_address(index, (address, length)).unwrap();
+            }
+            nl.set_up(index).unwrap();
+            index
+        };
+        let make = || Netlink::open().unwrap().add_veth("a0", "b0", 1, Some(&far.netns)).unwrap();
+        near.netns.run(make).unwrap();
+        far.netns.run(|| prepare("b0", 2)).unwrap();
+        let work = || {
+            let index = prepare("a0", 1);
+            let mut nl = Netlink::open().unwrap();
+            for (own, to) in addresses(1).iter().zip(addresses(3)) {
+                UdpSocket::bind((*own, 0)).unwrap().send_to(b"67", (to, 9)).unwrap();
+            }
+            assert_eq!(nl.forget_unresolved_neighbors(index + 1).unwrap(), 0);
+            assert_eq!(nl.forget_unresolved_neighbors(index).unwrap(), 2);
+            // For the ICMP error to the sender, the kernel may resolve the sender's own address if
+            // that is new.
+            let mut again = (0..3).map(|_| nl.forget_unresolved_neighbors(index).unwrap());
+            assert!(again.any(|found| found == 0));
+        };
+        near.netns.run(work).unwrap();
+    }
+
+    /// Two hosts on a veth pair: `192.0.2.1` on `a0`, which probes its neighbours several times a
+    /// second, and `192.0.2.2`.
+    fn linked_hosts() -> (Guard, Guard, u32) {
+        let (near, index) = host();
+        let far = Guard::new();
+        let far_name = far.netns.path().file_name().unwrap().to_str().unwrap();
+        ip(&near, &format!("link set b0 netns {far_name}"));
+        ip(&far, "address add 192.0.2.2/24 dev b0");
+        ip(&far, "link set b0 address 02:00:00:00:00:02");
+        ip(&far, "link set b0 up");
+        let shorten_timers = || {
+            for (timer, value) in [
+                ("base_reachable_time_ms", "200"),
+                ("interval_probe_time_ms", "100"),
+                ("delay_first_probe_time", "0"),
+                ("retrans_time_ms", "100"),
+            ] {
+                fs::write(format!("/proc/sys/net/ipv4/neigh/a0/{timer}"), value).unwrap();
+            }
+        };
+        near.netns.run(shorten_timers).unwrap();
+        (near, far, index)
+    }
+
+    const FAR: Resolution = Resolution::At(MacAddr([2, 0, 0, 0, 0, 2]));
+
+    fn parse_ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    fn wait(what: &str, mut condition: impl FnMut() -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while !condition() {
+            assert!(Instant::now() < deadline, "{what}");
+            thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    /// The NUD state of `192.0.2.2`.
+    fn state(nl: &mut Netlink, index: u32) -> NeighbourState {
+        let found = nl.neighbors(index).unwrap();
+        let entry = found.iter().find(|entry| destination(entry) == Some(parse_ip("192.0.2.2")));
+        entry.unwrap().header.state
+    }
+
+    #[test]
+    fn managed_neighbour_is_probed_periodically_without_traffic() {
+        let (near, _far, index) = linked_hosts();
+        let work = || {
+            let mut nl = Netlink::open().unwrap();
+            let to = parse_ip("192.0.2.2");
+            assert_eq!(nl.neighbor(index, to).unwrap(), None);
+            let kept = nl.keep_neighbor(index, to).unwrap();
+            assert_eq!(kept.keeper, Maintainer::Ours);
+            assert_eq!(nl.kept_neighbors(index).unwrap(), [to]);
+            for _ in 0..3 {
+                wait("the neighbour becomes reachable", || {
+                    state(&mut nl, index) == NeighbourState::Reachable
+                });
+                wait("reachability expires", || state(&mut nl, index) != NeighbourState::Reachable);
+                assert_eq!(nl.keep_neighbor(index, to).unwrap().answer, FAR);
+            }
+            nl.release_neighbor(index, to).unwrap();
+            nl.release_neighbor(index, to).unwrap();
+            let keeper = Maintainer::Nobody;
+            let left = nl.neighbor(index, to).unwrap();
+            assert_eq!(left, Some(Neighbor { answer: FAR, keeper }));
+            wait("the released entry becomes stale", || {
+                state(&mut nl, index) == NeighbourState::Stale
+            });
+            assert!(nl.kept_neighbors(index).unwrap().is_empty());
+        };
+        near.netns.run(work).unwrap();
+    }
+
+    #[test]
+    fn managing_keeps_a_resolved_entry_and_release_deletes_a_failed_one() {
+        let (near, _far, index) = linked_hosts();
+        let work = || {
+            let mut nl = Netlink::open().unwrap();
+            // Traffic makes the kernel resolve this neighbour.
+            UdpSocket::bind("192.0.2.1:0").unwrap().send_to(b"67", "192.0.2.2:9").unwrap();
+            let to = parse_ip("192.0.2.2");
+            let known = |nl: &mut Netlink| nl.neighbor(index, to).unwrap().map(|n| n.answer);
+            wait("the neighbour is resolved", || known(&mut nl) == Some(FAR));
+            let keeper = Maintainer::Ours;
+            assert_eq!(nl.keep_neighbor(index, to).unwrap(), Neighbor { answer: FAR, keeper });
+            let absent_host = parse_ip("192.0.2.3");
+            assert_eq!(nl.keep_neighbor(index, absent_host).unwrap().answer, Resolution::Pending);
+            let answer = |nl: &mut Netlink| nl.keep_neighbor(index, absent_host).unwrap().answer;
+            wait("resolution fails", || answer(&mut nl) == Resolution::Silent);
+            nl.release_neighbor(index, absent_host).unwrap();
+            assert_eq!(nl.neighbor(index, absent_host).unwrap(), None);
+            let absent = nl.keep_neighbor(67, to).unwrap_err();
+            assert_eq!(absent.errno(), Some(Errno::NODEV.raw_os_error()));
+        };
+        near.netns.run(work).unwrap();
+    }
+
+    #[test]
+    fn neighbour_entries_of_other_programs_are_unchanged() {
+        let (near, _far, index) = linked_hosts();
+        let lladdr = "lladdr 02:00:00:00:00:43 dev a0";
+        ip(&near, &format!("neigh add 192.0.2.2 {lladdr} nud permanent"));
+        ip(&near, &format!("neigh add 192.0.2.3 {lladdr} nud reachable extern_learn"));
+        ip(&near, "neigh add 192.0.2.4 dev a0 managed");
+        let work = || {
+            let mut nl = Netlink::open().unwrap();
+            let before = nl.neighbors(index).unwrap();
+            for to in ["192.0.2.2", "192.0.2.3", "192.0.2.4"].map(parse_ip) {
+                assert_eq!(nl.keep_neighbor(index, to).unwrap().keeper, Maintainer::Other, "{to}");
+                nl.release_neighbor(index, to).unwrap();
+            }
+            let flags = |found: &[NeighbourMessage]| {
+                let of = |message: &NeighbourMessage| {
+                    (destination(message), message.header.flags, parse(message).keeper)
+                };
+                found.iter().map(of).collect::<Vec<_>>()
+            };
+            assert_eq!(flags(&nl.neighbors(index).unwrap()), flags(&before));
+            assert_eq!(state(&mut nl, index), NeighbourState::Permanent);
+        };
+        near.netns.run(work).unwrap();
+    }
+}

@@ -1,0 +1,232 @@
+//! Netlink events that can change a next hop: routes, rules, neighbours, devices, addresses.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::{AsFd, BorrowedFd};
+
+use netlink_packet_core::NetlinkPayload;
+use netlink_packet_route::route::{RouteAttribute, RouteMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rustix::net::sockopt::set_socket_recv_buffer_size_force;
+
+use super::address::Prefix;
+use super::{Error, Netlink, decode, neighbor, route};
+#[doc(hidden)]
+pub use crate::released::netlink::paths::*;
+
+/// The multicast groups (`enum rtnetlink_groups`, `linux/rtnetlink.h`): links, neighbours;
+/// addresses, routes and rules for IPv4 and IPv6; next-hop objects.
+const GROUPS: [u32; 9] = [1, 3, 5, 7, 8, 9, 11, 19, 32];
+
+/// The receive buffer's size, including the kernel's overhead: a few thousand messages.
+const BUFFER_BYTES: usize = 4 << 20;
+
+/// A subscription to the routing events of the namespace in which it was opened.
+#[derive(Debug)]
+pub struct Monitor(Netlink);
+
+/// The routing events since the last read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RouteEvents {
+    /// The changes, which may be empty.
+    Of(Changes),
+    /// Events were lost: anything may have changed.
+    OfAny,
+}
+
+/// The objects that have changed.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Changes {
+    /// The indices of devices that were added, changed or removed.
+    pub links: BTreeSet<u32>,
+    /// Changed neighbour entries, by device index and address.
+    pub neighbors: BTreeSet<(u32, IpAddr)>,
+    /// Prefixes whose routes have changed.
+    pub routes: BTreeSet<Prefix>,
+    /// Whether any route may have changed: after a change of a rule or a next-hop object, or the
+    /// removal of an address, which deletes its routes without events.
+    pub any_route: bool,
+}
+
+impl RouteEvents {
+    /// Whether there were no events.
+    pub fn is_empty(&self) -> bool {
+        matches!(self, Self::Of(changes) if *changes == Changes::default())
+    }
+}
+
+impl Monitor {
+    /// Subscribes in the calling thread's namespace.
+    ///
+    /// # Errors
+    /// [`Error::Open`].
+    pub fn open() -> Result<Self, Error> {
+        let groups = GROUPS.iter().fold(0, |groups, group| groups | 1 << (group - 1));
+        let netlink = Netlink::subscribe(groups)?;
+        let enlarged = set_socket_recv_buffer_size_force(&netlink.socket, BUFFER_BYTES);
+        enlarged.map(|()| Self(netlink)).map_err(|error| Error::Open(error.into()))
+    }
+
+    /// Takes the events since the last call, without blocking. A large backlog takes several calls.
+    pub fn take(&mut self) -> RouteEvents {
+        let mut changes = Changes::default();
+        let is_complete = self.0.read_events(|datagram| changes.read(datagram));
+        if is_complete { RouteEvents::Of(changes) } else { RouteEvents::OfAny }
+    }
+}
+
+impl AsFd for Monitor {
+    /// Readable when there are events.
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.socket.as_fd()
+    }
+}
+
+impl Changes {
+    /// Adds a datagram's messages. One that cannot be decoded may concern any route, as those of
+    /// next-hop objects do (`RTM_NEWNEXTHOP`, `RTM_DELNEXTHOP`).
+    fn read(&mut self, datagram: &[u8]) {
+        for message in decode(datagram) {
+            match message {
+                Ok(message) => self.add(message.payload),
+                Err(_) => self.any_route = true,
+            }
+        }
+    }
+
+    fn add(&mut self, payload: NetlinkPayload<RouteNetlinkMessage>) {
+        let NetlinkPayload::InnerMessage(message) = payload else { return };
+        match message {
+            RouteNetlinkMessage::NewLink(link) | RouteNetlinkMessage::DelLink(link) => {
+                self.links.insert(link.header.index);
+            }
+            RouteNetlinkMessage::NewNeighbour(entry) | RouteNetlinkMessage::DelNeighbour(entry) => {
+                let neighbor = neighbor::destination(&entry);
+                self.neighbors.extend(neighbor.map(|address| (entry.header.ifindex, address)));
+            }
+            RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => {
+                match prefix(&route) {
+                    Some(prefix) => drop(self.routes.insert(prefix)),
+                    None => self.any_route = true,
+                }
+            }
+            RouteNetlinkMessage::NewRule(_)
+            | RouteNetlinkMessage::DelRule(_)
+            | RouteNetlinkMessage::DelAddress(_) => self.any_route = true,
+            _ => {}
+        }
+    }
+}
+
+/// A route's destination prefix, if it has one.
+pub(super) fn prefix(route: &RouteMessage) -> Option<Prefix> {
+    let length = route.header.destination_prefix_length;
+    let destination = route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(address) => route::address(address),
+        _ => None,
+    });
+    match (destination, length, route.header.address_family) {
+        (None, 0, AddressFamily::Inet) => Some((Ipv4Addr::UNSPECIFIED.into(), 0)),
+        (None, 0, AddressFamily::Inet6) => Some((Ipv6Addr::UNSPECIFIED.into(), 0)),
+        (destination, length, _) => destination.map(|address| (address, length)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::super::route::tests::{host, ip};
+    use super::*;
+
+    fn address(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    fn changes(monitor: &mut Monitor) -> Changes {
+        match monitor.take() {
+            RouteEvents::Of(changes) => changes,
+            RouteEvents::OfAny => panic!("events were lost"),
+        }
+    }
+
+    #[test]
+    fn route_rule_neighbour_and_link_changes_are_reported() {
+        let (guard, index) = host();
+        let mut monitor = guard.netns.run(|| Monitor::open().unwrap()).unwrap();
+        for (words, prefix) in [
+            ("route add 198.51.100.0/24 via 192.0.2.2", ("198.51.100.0", 24)),
+            ("route del 198.51.100.0/24", ("198.51.100.0", 24)),
+            ("route add default via 192.0.2.2", ("0.0.0.0", 0)),
+            ("-6 route add 2001:db8:1::/64 via 2001:db8::2", ("2001:db8:1::", 64)),
+            ("-6 route add default via 2001:db8::2", ("::", 0)),
+        ] {
+            ip(&guard, words);
+            let routes = changes(&mut monitor).routes;
+            assert!(routes.contains(&(address(prefix.0), prefix.1)), "{words}: {routes:?}");
+        }
+        ip(&guard, "neigh add 192.0.2.3 lladdr 02:00:00:00:00:03 dev a0");
+        let neighbor = (index, address("192.0.2.3"));
+        assert!(changes(&mut monitor).neighbors.contains(&neighbor));
+        ip(&guard, "neigh del 192.0.2.3 dev a0");
+        assert!(changes(&mut monitor).neighbors.contains(&neighbor));
+        for words in [
+            "rule add from 192.0.2.1 table 67",
+            "rule del from 192.0.2.1 table 67",
+            "nexthop add id 67 via 192.0.2.2 dev a0",
+            "nexthop del id 67",
+            "address del 192.0.2.1/24 dev a0",
+        ] {
+            ip(&guard, words);
+            assert!(changes(&mut monitor).any_route, "{words}");
+        }
+        ip(&guard, "link set a0 mtu 9000");
+        assert!(changes(&mut monitor).links.contains(&index));
+        ip(&guard, "link del a0");
+        assert!(changes(&mut monitor).links.contains(&index));
+    }
+
+    #[test]
+    fn event_overflow_reports_everything_as_changed() {
+        let (guard, index) = host();
+        let work = || {
+            let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
+            for mtu in (1000..9000).cycle().take(16_000) {
+                netlink.set_mtu(index, mtu).unwrap();
+            }
+            let mut calls = (0..100).map(|_| monitor.take());
+            assert!(calls.any(|events| events == RouteEvents::OfAny));
+            while !monitor.take().is_empty() {}
+            netlink.set_mtu(index, 9999).unwrap();
+            assert!(changes(&mut monitor).links.contains(&index));
+        };
+        guard.netns.run(work).unwrap();
+    }
+
+    /// A message of a subscribed type, with arbitrary content.
+    fn message() -> impl Strategy<Value = Vec<u8>> {
+        let kind = prop_oneof![0u16..120, 16..34u16, 103..107u16];
+        let contents = prop_oneof![vec(any::<u8>(), 0..67), vec(0..9u8, 0..257)];
+        (kind, contents, -20..20i32).prop_map(|(kind, content, length_error)| {
+            let length = i32::try_from(content.len() + 16).unwrap();
+            let length = if length_error.abs() < 5 { length + length_error } else { length };
+            let mut message = length.to_ne_bytes().to_vec();
+            message.extend(kind.to_ne_bytes());
+            message.extend([0; 10]);
+            message.extend(content);
+            message
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_event_datagrams_are_parsed_safely(messages in vec(message(), 0..9)) {
+            let mut changes = Changes::default();
+            let datagram = messages.concat();
+            changes.read(&datagram);
+            let found = changes.links.len() + changes.neighbors.len() + changes.routes.len();
+            prop_assert!(found <= datagram.len() / 16);
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Sets a device's queueing discipline (qdisc) and its tc classifier.
+
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::tc::{
+    TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
+};
+use rustix::io::Errno;
+
+use super::address::ignore_errno;
+use super::{Context, Error, Netlink};
+
+/// The name of the qdisc that does not queue.
+pub const NO_QUEUE: &str = "noqueue";
+
+/// The name of the FIFO qdisc, whose limit is the device's queue length.
+pub const FIFO: &str = "pfifo";
+
+/// The priority of tc filters that run first.
+const FIRST_PRIORITY: u32 = 1;
+
+/// After filters that `tc` adds with its default priority, so that those see every packet.
+const LAST_PRIORITY: u32 = 0xc100;
+
+/// The tc filters of a `clsact` qdisc at one priority.
+#[derive(Clone, Copy)]
+struct Filters {
+    index: u32,
+    hook: u16,
+    priority: u32,
+}
+
+impl Filters {
+    fn message(self, handle: u32, attributes: Vec<TcAttribute>) -> TcMessage {
+        const ETH_P_ALL: u16 = 3;
+        let mut message = TcMessage::default();
+        message.header.index = self.index.cast_signed();
+        message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor: self.hook };
+        message.header.handle = handle.into();
+        message.header.info = self.priority << 16 | u32::from(ETH_P_ALL.to_be());
+        message.attributes = attributes;
+        message
+    }
+}
+
+fn qdisc(index: u32, parent: TcHandle, kind: &str) -> TcMessage {
+    let mut message = TcMessage::default();
+    message.header.index = index.cast_signed();
+    message.header.parent = parent;
+    message.attributes = vec![TcAttribute::Kind(kind.to_owned())];
+    message
+}
+
+fn clsact(index: u32) -> TcMessage {
+    let mut message = qdisc(index, TcHandle::CLSACT, "clsact");
+    message.header.handle.major = TcHandle::CLSACT.major;
+    message
+}
+
+impl Netlink {
+    /// Sets the root qdisc to `noqueue`, so that packets go straight to the driver.
+    ///
+    /// By default a multi-queue TAP has 256 qdiscs, each with room for three times the queue
+    /// length: 24 MB of kernel memory at a length of 4,096. They stay empty, since the TAP driver
+    /// queues or drops packets and never pushes back.
+    pub fn remove_queue(&mut self, index: u32) -> Result<(), Error> {
+        let request =
+            RouteNetlinkMessage::NewQueueDiscipline(qdisc(index, TcHandle::ROOT, NO_QUEUE));
+        self.change_device("remove the qdisc of", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+    }
+
+    /// Sets a FIFO root qdisc, which holds packets while the driver is busy, as on hardware. A veth
+    /// has none by default, and drops them.
+    pub fn add_queue(&mut self, index: u32) -> Result<(), Error> {
+        let request = RouteNetlinkMessage::NewQueueDiscipline(qdisc(index, TcHandle::ROOT, FIFO));
+        self.change_device("set a FIFO qdisc on", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+    }
+
+    /// Attaches a direct-action BPF classifier to a device's ingress or egress, or replaces the one
+    /// with this `handle`, which is not zero.
+    ///
+    /// # Errors
+    /// `ENOENT` if the kernel lacks `clsact` or `cls_bpf`.
+    pub fn set_last_classifier(
+        &mut self,
+        (index, is_ingress): (u32, bool),
+        handle: u32,
+        program: BorrowedFd<'_>,
+        name: &str,
+    ) -> Result<(), Error> {
+        let hook = if is_ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
+        self.set_filter(Filters { index, hook, priority: LAST_PRIORITY }, handle, program, name)
+    }
+
+    /// Like [`Netlink::set_last_classifier`], ahead of all other ingress filters.
+    ///
+    /// # Errors
+    /// As [`Netlink::set_last_classifier`]; `EINVAL` if another kind of filter has priority 1.
+    pub fn set_first_classifier(
+        &mut self,
+        index: u32,
+        handle: u32,
+        program: BorrowedFd<'_>,
+        name: &str,
+    ) -> Result<(), Error> {
+        let filters = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
+        self.set_filter(filters, handle, program, name)
+    }
+
+    /// Removes the classifiers with this handle, and the `clsact` qdisc if it has no other filter.
+    pub fn remove_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
+        self.remove_filters(index, handle, &[FIRST_PRIORITY, LAST_PRIORITY])
+    }
+
+    /// Removes only the classifier of [`Netlink::set_first_classifier`].
+    pub fn remove_first_classifier(&mut self, index: u32, handle: u32) -> Result<(), Error> {
+        self.remove_filters(index, handle, &[FIRST_PRIORITY])
+    }
+
+    /// Removes only the classifiers of [`Netlink::set_last_classifier`].
+    pub fn remove_last_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
+        self.remove_filters(index, handle, &[LAST_PRIORITY])
+    }
+
+    fn remove_filters(&mut self, index: u32, handle: u32, priorities: &[u32]) -> Result<(), Error> {
+        let unnamed = format!("device {index}");
+        let context = Context { operation: "remove a tc program from", device: &unnamed };
+        let ingress = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
+        let egress = Filters { index, hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
+        let hooks = [ingress, Filters { priority: LAST_PRIORITY, ..ingress }, egress].into_iter();
+        for filters in hooks.filter(|filters| priorities.contains(&filters.priority)) {
+            let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
+            let removed = self.change(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
+            // `EINVAL`: the hook has no filter, or another kind at this priority.
+            ignore_errno(Errno::INVAL, ignore_errno(Errno::NOENT, removed))?;
+        }
+        for hook in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
+            let mut all = Filters { hook, ..ingress }.message(0, Vec::new());
+            all.header.info = 0;
+            if !self.dump(context, &RouteNetlinkMessage::GetTrafficFilter(all))?.is_empty() {
+                return Ok(());
+            }
+        }
+        // The filter may have been on an `ingress` qdisc.
+        let qdisc = RouteNetlinkMessage::DelQueueDiscipline(clsact(index));
+        ignore_errno(Errno::INVAL, self.change(context, qdisc, 0))
+    }
+
+    fn set_filter(
+        &mut self,
+        filters: Filters,
+        handle: u32,
+        program: BorrowedFd<'_>,
+        name: &str,
+    ) -> Result<(), Error> {
+        let mut create = |request, flags| {
+            self.change_device(
+                "attach a tc program to",
+                filters.index,
+                request,
+                NLM_F_CREATE | flags,
+            )
+        };
+        ignore_errno(
+            Errno::EXIST,
+            create(RouteNetlinkMessage::NewQueueDiscipline(clsact(filters.index)), NLM_F_EXCL),
+        )?;
+        let options = [
+            TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
+            TcFilterBpfOption::ProgName(name.to_owned()),
+            TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
+        ];
+        let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
+        let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned()), options]);
+        create(RouteNetlinkMessage::NewTrafficFilter(filter), NLM_F_REPLACE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netlink::route::tests::ip;
+    use crate::netns::tests::Guard;
+
+    #[test]
+    fn tap_keeps_noqueue_across_a_link_flap() {
+        let guard = Guard::new();
+        ip(&guard, "tuntap add tap0 mode tap multi_queue");
+        let work = || {
+            let mut netlink = Netlink::open().unwrap();
+            let tap = |netlink: &mut Netlink| netlink.link("tap0").unwrap().unwrap();
+            let index = tap(&mut netlink).index;
+            netlink.remove_queue(index).unwrap();
+            netlink.set_up(index).unwrap();
+            assert_eq!(tap(&mut netlink).discipline.as_deref(), Some(NO_QUEUE));
+            // The default qdisc does not return after a link flap or a new queue length.
+            netlink.set_down(index).unwrap();
+            netlink.set_queue_length(index, 67).unwrap();
+            netlink.set_up(index).unwrap();
+            assert_eq!(tap(&mut netlink).discipline.as_deref(), Some(NO_QUEUE));
+        };
+        guard.netns.run(work).unwrap();
+    }
+    #[test]
+    fn veth_gets_a_fifo_qdisc() {
+        let guard = Guard::new();
+        let work = || {
+            let mut netlink = Netlink::open().unwrap();
+            netlink.add_veth("a0", "a1", 1, None).unwrap();
+            let link = |netlink: &mut Netlink| netlink.link("a0").unwrap().unwrap();
+            let index = link(&mut netlink).index;
+            netlink.set_up(index).unwrap();
+            assert_eq!(link(&mut netlink).discipline.as_deref(), Some(NO_QUEUE));
+            netlink.add_queue(index).unwrap();
+            assert_eq!(link(&mut netlink).discipline.as_deref(), Some(FIFO));
+        };
+        guard.netns.run(work).unwrap();
+    }
+}

@@ -1,0 +1,465 @@
+//! Reads the kernel's routing tables (FIB): the route for an address with all its next hops, or all
+//! entries.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteNextHopFlags,
+    RouteType, RouteVia,
+};
+use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rustix::io::Errno;
+
+use super::address::{Prefix, family};
+use super::source::TABLE_BASE;
+use super::{Context, Error, Netlink, paths};
+#[doc(hidden)]
+pub use crate::released::netlink::route::*;
+
+/// A unicast route.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Route {
+    /// The ECMP next hops, in the kernel's order, which for IPv6 varies between calls.
+    pub hops: Vec<NextHop>,
+    /// The source that the route prefers (`RTA_PREFSRC`).
+    pub source: Option<IpAddr>,
+    /// The route's MTU metric, in bytes.
+    pub mtu: Option<u32>,
+}
+
+/// One of a route's next hops.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NextHop {
+    /// The index of the egress device.
+    pub device: u32,
+    /// The gateway, or `None` if the destination is on-link. An IPv4 route may have an IPv6 gateway
+    /// (RFC 5549, 6).
+    pub gateway: Option<IpAddr>,
+    /// The ECMP weight, at least 1.
+    pub weight: u16,
+    /// Whether the next hop is usable.
+    pub standing: NextHopState,
+}
+
+/// The state of a next hop.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NextHopState {
+    /// It can carry packets.
+    Usable,
+    /// Its device is down or has no carrier.
+    Down,
+    /// It needs lightweight-tunnel encapsulation, such as MPLS or segment routing.
+    Encapsulated,
+}
+
+impl NextHopState {
+    pub(super) const fn of(is_down: bool, is_encapsulated: bool) -> Self {
+        match (is_down, is_encapsulated) {
+            (true, _) => Self::Down,
+            (false, true) => Self::Encapsulated,
+            (false, false) => Self::Usable,
+        }
+    }
+}
+
+/// Why a destination has no usable route.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum NoRoute {
+    /// No route matches.
+    #[error("there is no route")]
+    NoRoute,
+    /// An `unreachable` route, or one whose next hops are all down.
+    #[error("its route is of type unreachable")]
+    Unreachable,
+    /// A `prohibit` route.
+    #[error("its route is of type prohibit")]
+    Prohibited,
+    /// A `blackhole` route.
+    #[error("its route is a blackhole")]
+    Blackhole,
+    /// A local address.
+    #[error("it is an address of this host")]
+    Local,
+    /// A broadcast or multicast address.
+    #[error("it is not a unicast address")]
+    Group,
+}
+
+/// The priority and table of the default policy rules: local, main and default
+/// (`fib_default_rules_init`, `net/ipv4/fib_rules.c`).
+const DEFAULT_RULES: [(u32, u32); 3] = [(0, 255), (32_766, 254), (32_767, 253)];
+
+/// An entry of the routing tables.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Entry {
+    /// The destination prefix.
+    pub prefix: Prefix,
+    /// The table's position and the metric. For the same prefix, the lower rank wins.
+    pub rank: (usize, u32),
+    /// The route, or why it is unusable.
+    pub route: Result<Route, NoRoute>,
+}
+
+impl Netlink {
+    /// All entries of the local, main and default tables; `None` if there are policy rules other
+    /// than the default ones.
+    pub fn routes(&mut self) -> Result<Option<Vec<Entry>>, Error> {
+        let context = Context { operation: "list the rules of", device: "this host" };
+        let rules = self.dump(context, &RouteNetlinkMessage::GetRule(RuleMessage::default()))?;
+        if rules.iter().any(is_custom_rule) {
+            return Ok(None);
+        }
+        let mut entries = Vec::new();
+        for route in self.dump_routes(AddressFamily::Unspec)? {
+            if let Some((prefix, rank)) = paths::prefix(&route).zip(rank(&route)) {
+                entries.push(Entry { prefix, rank, route: self.resolve(route)? });
+            }
+        }
+        Ok(Some(entries))
+    }
+
+    /// The destination prefixes of all routes, except in the tables of
+    /// [`Netlink::set_source_routes`].
+    pub fn destinations(&mut self) -> Result<BTreeSet<Prefix>, Error> {
+        let is_by_source = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLE_BASE);
+        let routes = self.dump_routes(AddressFamily::Unspec)?;
+        let routes = routes.filter(|route| !route.attributes.iter().any(is_by_source));
+        Ok(routes.filter_map(|route| paths::prefix(&route)).collect())
+    }
+
+    /// Looks up the route to `to` from `from`, with all its next hops (`RTM_F_FIB_MATCH`).
+    /// Exceptions cached from redirects and ICMP errors are ignored.
+    pub fn route(
+        &mut self,
+        to: IpAddr,
+        from: Option<IpAddr>,
+    ) -> Result<Result<Route, NoRoute>, Error> {
+        let name = to.to_string();
+        let context = Context { operation: "look up the route to", device: &name };
+        match self.query(context, lookup_request(to, from)) {
+            Ok(Some(RouteNetlinkMessage::NewRoute(found))) => self.resolve(found),
+            Ok(_) => Err(context.unreadable("the reply contains no route")),
+            Err(error) => no_route_reason(&error).map(Err).ok_or(error),
+        }
+    }
+
+    /// The routes of all tables.
+    pub(super) fn dump_routes(
+        &mut self,
+        family: AddressFamily,
+    ) -> Result<impl Iterator<Item = RouteMessage> + use<>, Error> {
+        let context = Context { operation: "list the routes of", device: "this host" };
+        let mut request = RouteMessage::default();
+        request.header.address_family = family;
+        let found = self.dump(context, &RouteNetlinkMessage::GetRoute(request))?;
+        Ok(found.into_iter().filter_map(|message| match message {
+            RouteNetlinkMessage::NewRoute(route) => Some(route),
+            _ => None,
+        }))
+    }
+
+    /// Parses a route, and resolves its next-hop object. With `net.ipv4.nexthop_compat_mode` off,
+    /// the route has only the object's ID.
+    fn resolve(&mut self, found: RouteMessage) -> Result<Result<Route, NoRoute>, Error> {
+        let next_hop_id = found.attributes.iter().find_map(|attribute| match attribute {
+            RouteAttribute::NhId(id) => Some(*id),
+            _ => None,
+        });
+        let mut parsed = parse(found);
+        if let (Some(id), Ok(route)) = (next_hop_id, &mut parsed)
+            && route.hops.is_empty()
+        {
+            route.hops = self.next_hops(id)?;
+        }
+        Ok(parsed.and_then(
+            |route| if route.hops.is_empty() { Err(NoRoute::NoRoute) } else { Ok(route) },
+        ))
+    }
+}
+
+/// Whether a policy rule is not one of the default rules.
+fn is_custom_rule(message: &RouteNetlinkMessage) -> bool {
+    let RouteNetlinkMessage::NewRule(rule) = message else { return false };
+    let (mut priority, mut table) = (0, u32::from(rule.header.table));
+    for attribute in &rule.attributes {
+        match attribute {
+            RuleAttribute::Priority(number) => priority = *number,
+            RuleAttribute::Table(number) => table = *number,
+            _ => {}
+        }
+    }
+    // The dump also has multicast routing rules.
+    let is_unicast = matches!(rule.header.family, AddressFamily::Inet | AddressFamily::Inet6);
+    is_unicast && !DEFAULT_RULES.contains(&(priority, table))
+}
+
+/// An entry's rank; `None` if no default rule uses its table.
+fn rank(route: &RouteMessage) -> Option<(usize, u32)> {
+    let (mut table, mut metric) = (u32::from(route.header.table), 0);
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Table(number) => table = *number,
+            RouteAttribute::Priority(number) => metric = *number,
+            _ => {}
+        }
+    }
+    let position = DEFAULT_RULES.iter().position(|(_, known)| *known == table)?;
+    Some((position, metric))
+}
+
+fn lookup_request(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
+    let host_length = |address: IpAddr| if address.is_ipv4() { 32 } else { 128 };
+    let mut message = RouteMessage::default();
+    message.header.address_family = family(to);
+    message.header.destination_prefix_length = host_length(to);
+    message.header.flags = RouteFlags::FibMatch;
+    message.attributes.push(RouteAttribute::Destination(to.into()));
+    if let Some(from) = from {
+        message.header.source_prefix_length = host_length(from);
+        message.attributes.push(RouteAttribute::Source(from.into()));
+    }
+    RouteNetlinkMessage::GetRoute(message)
+}
+
+/// Maps the errno of a route lookup to the route's type (`fib_props`, `net/ipv4/fib_semantics.c`;
+/// `ip6_rt_init_dst`, `net/ipv6/route.c`).
+fn no_route_reason(error: &Error) -> Option<NoRoute> {
+    let is = |errno| error.is(errno);
+    if is(Errno::NETUNREACH) || is(Errno::AFNOSUPPORT) || is(Errno::OPNOTSUPP) {
+        Some(NoRoute::NoRoute)
+    } else if is(Errno::HOSTUNREACH) {
+        Some(NoRoute::Unreachable)
+    } else if is(Errno::ACCESS) {
+        Some(NoRoute::Prohibited)
+    } else if is(Errno::INVAL) {
+        Some(NoRoute::Blackhole)
+    } else {
+        None
+    }
+}
+
+fn parse(message: RouteMessage) -> Result<Route, NoRoute> {
+    match message.header.kind {
+        RouteType::Unicast => {}
+        RouteType::Local => return Err(NoRoute::Local),
+        RouteType::BlackHole => return Err(NoRoute::Blackhole),
+        RouteType::Unreachable => return Err(NoRoute::Unreachable),
+        RouteType::Prohibit => return Err(NoRoute::Prohibited),
+        _ => return Err(NoRoute::Group),
+    }
+    let mut route = Route::default();
+    // A single next hop has its flags in the route's flags, in the same bits.
+    let bits = u8::try_from(message.header.flags.bits() & 0xff).unwrap_or(0);
+    let only = hop(None, 0, RouteNextHopFlags::from_bits_retain(bits), &message.attributes);
+    route.hops.extend(only);
+    for attribute in message.attributes {
+        match attribute {
+            RouteAttribute::MultiPath(hops) => route.hops.extend(hops.iter().filter_map(|each| {
+                hop(Some(each.interface_index), each.hops, each.flags, &each.attributes)
+            })),
+            RouteAttribute::PrefSource(source) => route.source = address(&source),
+            RouteAttribute::Metrics(metrics) => {
+                route.mtu = metrics.iter().find_map(|metric| match metric {
+                    RouteMetric::Mtu(bytes) => Some(*bytes),
+                    _ => None,
+                });
+            }
+            _ => {}
+        }
+    }
+    Ok(route)
+}
+
+/// The next hop that attributes describe, if they name a device or one is given.
+fn hop(
+    device: Option<u32>,
+    extra_weight: u8,
+    flags: RouteNextHopFlags,
+    attributes: &[RouteAttribute],
+) -> Option<NextHop> {
+    let (mut device, mut gateway, mut encapsulated) = (device, None, false);
+    for attribute in attributes {
+        match attribute {
+            RouteAttribute::Oif(index) => device = Some(*index),
+            RouteAttribute::Gateway(found) => gateway = address(found),
+            RouteAttribute::Via(RouteVia::Inet(found)) => gateway = Some((*found).into()),
+            RouteAttribute::Via(RouteVia::Inet6(found)) => gateway = Some((*found).into()),
+            RouteAttribute::EncapType(_) | RouteAttribute::Encap(_) => encapsulated = true,
+            _ => {}
+        }
+    }
+    let down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
+    let standing = NextHopState::of(down, encapsulated);
+    Some(NextHop { device: device?, gateway, weight: u16::from(extra_weight) + 1, standing })
+}
+
+pub(super) fn address(found: &RouteAddress) -> Option<IpAddr> {
+    match found {
+        RouteAddress::Inet(address) => Some((*address).into()),
+        RouteAddress::Inet6(address) => Some((*address).into()),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::netns::tests::Guard;
+
+    /// Runs `ip` in a namespace.
+    pub(in super::super) fn ip(guard: &Guard, words: &str) {
+        let name = guard.netns.path().file_name().unwrap();
+        let done = Command::new("ip").arg("-n").arg(name).args(words.split(' ')).output().unwrap();
+        assert!(done.status.success(), "ip {words}: {}", String::from_utf8_lossy(&done.stderr));
+    }
+
+    /// A namespace with a veth pair, whose end `a0` is on `192.0.2.0/24` and `2001:db8::/64`.
+    pub(in super::super) fn host() -> (Guard, u32) {
+        let guard = Guard::new();
+        let index = guard.netns.run(|| {
+            let mut nl = Netlink::open().unwrap();
+            nl.add_veth("a0", "b0", 1, None).unwrap();
+            for name in ["a0", "b0"] {
+                let index = nl.link(name).unwrap().unwrap().index;
+                nl.set_up(index).unwrap();
+            }
+            nl.link("a0").unwrap().unwrap().index
+        });
+        for words in ["192.0.2.1/24 dev a0", "2001:db8::1/64 dev a0 nodad"] {
+            ip(&guard, &format!("address add {words}"));
+        }
+        (guard, index.unwrap())
+    }
+
+    fn route(guard: &Guard, to: &str, from: Option<&str>) -> Result<Route, NoRoute> {
+        let look_up = || Netlink::open().unwrap().route(address(to), from.map(address)).unwrap();
+        guard.netns.run(look_up).unwrap()
+    }
+
+    fn address(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    /// The next hops, sorted because their order varies for IPv6.
+    fn hops(route: Result<Route, NoRoute>) -> Vec<(Option<IpAddr>, u16, NextHopState)> {
+        let mut hops: Vec<_> =
+            route.unwrap().hops.iter().map(|hop| (hop.gateway, hop.weight, hop.standing)).collect();
+        hops.sort_by_key(|hop| hop.0);
+        hops
+    }
+
+    fn via(
+        gateways: &[(&str, u16)],
+        standing: NextHopState,
+    ) -> Vec<(Option<IpAddr>, u16, NextHopState)> {
+        gateways.iter().map(|(gateway, w)| (Some(address(gateway)), *w, standing)).collect()
+    }
+
+    #[test]
+    fn the_matching_route_is_found_with_all_of_its_next_hops() {
+        let (guard, index) = host();
+        let on_link = route(&guard, "192.0.2.7", None).unwrap();
+        let hop =
+            NextHop { device: index, gateway: None, weight: 1, standing: NextHopState::Usable };
+        let source = Some(address("192.0.2.1"));
+        assert_eq!(on_link, Route { hops: vec![hop], source, mtu: None });
+        assert_eq!(route(&guard, "2001:db8::7", None).unwrap().hops, [hop]);
+        for words in [
+            "route add 198.51.100.0/24 via 192.0.2.2 mtu 1400",
+            "route add 198.51.101.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3 weight 67",
+            "route add 198.51.102.0/24 via inet6 2001:db8::2",
+            "-6 route add 2001:db8:1::/64 nexthop via 2001:db8::2 nexthop via 2001:db8::3",
+            "-6 route add 2001:db8:2::/64 via 2001:db8::2",
+        ] {
+            ip(&guard, words);
+        }
+        let cases = [
+            ("198.51.100.1", &[("192.0.2.2", 1)][..]),
+            ("198.51.101.1", &[("192.0.2.2", 1), ("192.0.2.3", 67)]),
+            ("198.51.102.1", &[("2001:db8::2", 1)]),
+            ("2001:db8:1::1", &[("2001:db8::2", 1), ("2001:db8::3", 1)]),
+            ("2001:db8:2::1", &[("2001:db8::2", 1)]),
+        ];
+        for (to, gateways) in cases {
+            assert_eq!(hops(route(&guard, to, None)), via(gateways, NextHopState::Usable), "{to}");
+        }
+        assert_eq!(route(&guard, "198.51.100.1", None).unwrap().mtu, Some(1400));
+        // Without carrier.
+        ip(&guard, "link set b0 down");
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
+        while hops(route(&guard, "192.0.2.7", None))[0].2 != NextHopState::Down {
+            assert!(std::time::Instant::now() < deadline);
+            std::thread::yield_now();
+        }
+        for (to, gateways) in cases {
+            assert_eq!(hops(route(&guard, to, None)), via(gateways, NextHopState::Down), "{to}");
+        }
+    }
+
+    #[test]
+    fn routes_are_listed_only_without_policy_rules() {
+        let (guard, index) = host();
+        ip(&guard, "route add default via 192.0.2.2 metric 67");
+        ip(&guard, "-6 route add default via 2001:db8::2");
+        ip(&guard, "route add blackhole 198.51.100.0/24");
+        ip(&guard, "route add 203.0.113.0/24 via 192.0.2.3 table 67");
+        let list = || guard.netns.run(|| Netlink::open().unwrap().routes().unwrap()).unwrap();
+        let entries = list().expect("there are no other rules");
+        let find = |to: &str, length| {
+            let has_prefix = |entry: &&Entry| entry.prefix == (address(to), length);
+            entries.iter().find(has_prefix).map(|entry| (entry.rank, entry.route.clone()))
+        };
+        let (rank, route) = find("0.0.0.0", 0).unwrap();
+        assert_eq!((rank, hops(route)), ((1, 67), via(&[("192.0.2.2", 1)], NextHopState::Usable)));
+        assert_eq!(
+            hops(find("::", 0).unwrap().1),
+            via(&[("2001:db8::2", 1)], NextHopState::Usable)
+        );
+        assert_eq!(find("192.0.2.0", 24).unwrap().1.unwrap().hops[0].device, index);
+        assert_eq!(find("198.51.100.0", 24).unwrap().1, Err(NoRoute::Blackhole));
+        for (known, length) in [("192.0.2.1", 32), ("2001:db8::1", 128)] {
+            assert_eq!(find(known, length).unwrap(), ((0, 0), Err(NoRoute::Local)));
+        }
+        assert_eq!(find("203.0.113.0", 24), None, "no default rule uses table 67");
+        ip(&guard, "rule add from 192.0.2.1 table 67");
+        assert_eq!(list(), None);
+    }
+
+    #[test]
+    fn unusable_routes_report_their_type() {
+        let (guard, _) = host();
+        for (kind, third) in [("blackhole", 1), ("unreachable", 2), ("prohibit", 3)] {
+            ip(&guard, &format!("route add {kind} 198.51.{third}.0/24"));
+            ip(&guard, &format!("-6 route add {kind} 2001:db8:{third}::/64"));
+        }
+        for (to, why) in [
+            ("203.0.113.1", NoRoute::NoRoute),
+            ("2001:db8:9::1", NoRoute::NoRoute),
+            ("198.51.1.1", NoRoute::Blackhole),
+            ("2001:db8:1::1", NoRoute::Blackhole),
+            ("198.51.2.1", NoRoute::Unreachable),
+            ("2001:db8:2::1", NoRoute::Unreachable),
+            ("198.51.3.1", NoRoute::Prohibited),
+            ("2001:db8:3::1", NoRoute::Prohibited),
+            ("192.0.2.1", NoRoute::Local),
+            ("2001:db8::1", NoRoute::Local),
+            ("192.0.2.255", NoRoute::Group),
+        ] {
+            assert_eq!(route(&guard, to, None), Err(why), "{to}");
+        }
+    }
+
+    #[test]
+    fn lookup_applies_source_based_rules() {
+        let (guard, _) = host();
+        ip(&guard, "route add default via 192.0.2.2 table 67");
+        ip(&guard, "rule add from 192.0.2.1 table 67");
+        assert_eq!(route(&guard, "203.0.113.1", None), Err(NoRoute::NoRoute));
+        let found = hops(route(&guard, "203.0.113.1", Some("192.0.2.1")));
+        assert_eq!(found, via(&[("192.0.2.2", 1)], NextHopState::Usable));
+    }
+}

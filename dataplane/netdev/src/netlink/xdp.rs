@@ -1,0 +1,62 @@
+//! Queries the XDP program that is attached to a device, heddle's or not.
+
+use std::fmt;
+
+use netlink_packet_route::link::{LinkAttribute, LinkMessage, LinkXdp};
+
+use super::{Error, Netlink};
+#[doc(hidden)]
+pub use crate::released::netlink::xdp::*;
+
+/// Where in a device's receive path a program runs.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Mode {
+    /// In the driver, before there is a socket buffer.
+    Driver,
+    /// In the network stack (generic XDP), for drivers without XDP support.
+    Skb,
+    /// Offloaded to the NIC.
+    Hardware,
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Driver => "driver",
+            Self::Skb => "skb",
+            Self::Hardware => "hardware",
+        })
+    }
+}
+
+/// A device's XDP program. If several are attached in different modes, one of them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct AttachedProgram {
+    /// The program ID, which is unique until the next boot.
+    pub program: u32,
+    /// The attach mode.
+    pub mode: Mode,
+}
+
+impl Netlink {
+    /// The XDP program on the device with this index, or `None` if it has none.
+    ///
+    /// # Errors
+    /// `ENODEV` if there is no such device.
+    pub fn xdp(&mut self, index: u32) -> Result<Option<AttachedProgram>, Error> {
+        self.describe(index, None).map(attached)
+    }
+}
+
+fn attached(message: LinkMessage) -> Option<AttachedProgram> {
+    let nested = message.attributes.into_iter().find_map(|attribute| match attribute {
+        LinkAttribute::Xdp(nested) => Some(nested),
+        _ => None,
+    })?;
+    nested.into_iter().find_map(|attribute| match attribute {
+        LinkXdp::DrvProgId(program) => Some(AttachedProgram { program, mode: Mode::Driver }),
+        LinkXdp::SkbProgId(program) => Some(AttachedProgram { program, mode: Mode::Skb }),
+        LinkXdp::HwProgId(program) => Some(AttachedProgram { program, mode: Mode::Hardware }),
+        _ => None,
+    })
+}

@@ -1,0 +1,18 @@
+//! The handle of a network namespace, which netlink requests refer to. Its operations are in
+//! [`netns`](crate::netns), since they use netlink.
+
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+
+/// An open network namespace. It lives at least as long as this value, even if its name is removed.
+#[derive(Debug)]
+pub struct Netns {
+    pub(crate) fd: OwnedFd,
+    pub(crate) path: PathBuf,
+}
+
+impl AsFd for Netns {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}

@@ -1,0 +1,48 @@
+//! Delivers UDP and TCP for one IPv4 address and port to sockets that are bound elsewhere, with a BPF
+//! `sk_lookup` program (`dataplane/xdp/lookup.c`; Linux 5.9, `Documentation/bpf/prog_sk_lookup.rst`).
+//!
+//! The port stays free for other sockets. Packets are not rewritten, so the namespace's firewall
+//! sees the original port, and the program does not run for established connections.
+
+use std::io;
+use std::net::SocketAddrV4;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+
+use aya::include_bytes_aligned;
+use wire::protocol::{TCP, UDP};
+
+use super::netns::Netns;
+use crate::bpf::{self, Object};
+
+static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/lookup.o");
+
+/// An attached program. The kernel removes it when this value is dropped or the process ends.
+#[derive(Debug)]
+pub struct Redirect {
+    _link: OwnedFd,
+}
+
+impl Redirect {
+    /// Delivers packets for `address` in `netns` to a bound UDP socket and a listening TCP socket
+    /// of that namespace. This overrides sockets bound to the port, and earlier redirects.
+    ///
+    /// Accepted connections have `address` as their local address. Datagrams sent through `udp` do
+    /// not: they have the port that it is bound to.
+    ///
+    /// # Errors
+    /// Those of bpf(2): the kernel lacks the feature, the caller lacks privileges, or the namespace
+    /// has 64 programs.
+    pub fn attach(
+        netns: &Netns,
+        address: SocketAddrV4,
+        udp: BorrowedFd<'_>,
+        tcp: BorrowedFd<'_>,
+    ) -> io::Result<Self> {
+        let (ip, port) = (u32::from_ne_bytes(address.ip().octets()), address.port().into());
+        let sockets = [(UDP, udp), (TCP, tcp)]
+            .map(|(protocol, socket)| ([ip, port, protocol.into()], socket.as_raw_fd()));
+        let program = Object::with_entries(OBJECT, &sockets)?.load("heddle_lookup", &[]);
+        let program = program.map_err(|error| error.source)?;
+        Ok(Self { _link: bpf::link_sk_lookup(program.as_fd(), netns.as_fd())? })
+    }
+}

@@ -1,0 +1,130 @@
+//! Socket options that have no safe wrapper, and helpers for raw socket system calls.
+#![allow(unsafe_code)]
+
+use std::ffi::c_int;
+use std::os::fd::{AsFd, AsRawFd};
+
+use libc::{sock_filter, sock_fprog, socklen_t};
+use rustix::io::Errno;
+use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
+
+/// A zeroed message header for recvmmsg(2) and sendmmsg(2).
+// SAFETY: all zeroes are valid for this plain C struct.
+pub const EMPTY_MMSGHDR: libc::mmsghdr = unsafe { std::mem::zeroed() };
+
+/// A filter that drops every packet.
+pub const DROP_ALL: [sock_filter; 1] =
+    // BPF_RET | BPF_K (`linux/bpf_common.h`) with a snap length of zero.
+    [sock_filter { code: 0x06, jt: 0, jf: 0, k: 0 }];
+
+/// Attaches a classic BPF filter, replacing the previous filter.
+pub fn attach_filter(socket: impl AsFd, program: &[sock_filter]) -> Result<(), Errno> {
+    let len = u16::try_from(program.len()).map_err(|_| Errno::INVAL)?;
+    // The kernel only reads what `filter` points to.
+    let program = sock_fprog { len, filter: program.as_ptr().cast_mut() };
+    // SAFETY: `filter` points to `len` instructions that outlive the call.
+    unsafe { set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program) }
+}
+
+/// Attaches an eBPF socket filter, replacing the previous filter.
+pub fn attach_program(socket: impl AsFd, program: impl AsFd) -> Result<(), Errno> {
+    /// `asm-generic/socket.h`.
+    const SO_ATTACH_BPF: c_int = 50;
+    // SAFETY: the value is a descriptor, and holds no address.
+    unsafe { set(socket, libc::SOL_SOCKET, SO_ATTACH_BPF, &program.as_fd().as_raw_fd()) }
+}
+
+/// Makes a socket drop all packets until [`hear`] is called. TCP clients retransmit their SYN.
+pub fn deafen(socket: impl AsFd) -> Result<(), Errno> {
+    attach_filter(socket, &DROP_ALL)
+}
+
+/// Removes a socket's filter.
+///
+/// # Errors
+/// `ENOENT` if it has none.
+pub fn hear(socket: impl AsFd) -> Result<(), Errno> {
+    // SAFETY: the kernel ignores the value.
+    unsafe { set(socket, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, &0) }
+}
+
+/// Disables fragmentation and ignores the cached path MTU: the kernel rejects packets above the
+/// device's MTU, and routers report smaller limits.
+pub fn never_fragment(socket: impl AsFd, v4: bool) -> Result<(), Errno> {
+    if v4 {
+        return sockopt::set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::PROBE);
+    }
+    sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::PROBE)
+}
+
+/// Restricts a raw ICMP or ICMPv6 socket to these message types (`linux/icmp.h`, `linux/icmpv6.h`).
+/// ICMP types from 32 on cannot be filtered.
+pub(crate) fn filter_icmp(socket: impl AsFd, v4: bool, allowed_types: &[u8]) -> Result<(), Errno> {
+    // One bit per blocked type.
+    let mut blocked = [u32::MAX; 8];
+    for &kind in allowed_types {
+        blocked[usize::from(kind / 32)] &= !(1 << (kind % 32));
+    }
+    if v4 {
+        // SAFETY: a `struct icmp_filter` is the word for the first types.
+        return unsafe { set(socket, SOL_RAW, ICMP_FILTER, &blocked[0]) };
+    }
+    // SAFETY: these words are a `struct icmp6_filter`.
+    unsafe { set(socket, libc::IPPROTO_ICMPV6, ICMPV6_FILTER, &blocked) }
+}
+
+/// The level of raw sockets' options (`linux/socket.h`).
+const SOL_RAW: c_int = 255;
+/// `linux/icmp.h`.
+const ICMP_FILTER: c_int = 1;
+/// `linux/icmpv6.h`.
+const ICMPV6_FILTER: c_int = 1;
+
+/// Sets an option from the bytes of `value`.
+///
+/// # Safety
+/// Any memory that the option reads through a pointer in `value` must outlive the call.
+pub unsafe fn set<T>(
+    socket: impl AsFd,
+    level: c_int,
+    option: c_int,
+    value: &T,
+) -> Result<(), Errno> {
+    let (fd, pointer) = (socket.as_fd().as_raw_fd(), (&raw const *value).cast());
+    // SAFETY: the kernel reads at most the length that it is given, which is that of `value`.
+    check_result(unsafe { libc::setsockopt(fd, level, option, pointer, length_of(value)) })
+}
+
+/// Reads an option into the bytes of `value`.
+///
+/// # Safety
+/// Any bytes that the kernel writes must be a valid `T`.
+pub unsafe fn get<T>(
+    socket: impl AsFd,
+    level: c_int,
+    option: c_int,
+    value: &mut T,
+) -> Result<(), Errno> {
+    let (fd, mut len) = (socket.as_fd().as_raw_fd(), length_of(value));
+    let pointer = (&raw mut *value).cast();
+    // SAFETY: the kernel writes at most `len` bytes, which are `value`'s.
+    check_result(unsafe { libc::getsockopt(fd, level, option, pointer, &raw mut len) })
+}
+
+/// The size of a small value as a `socklen_t`.
+pub fn length_of<T>(value: &T) -> socklen_t {
+    socklen_t::try_from(size_of_val(value)).unwrap_or(0)
+}
+
+/// Converts a system call's return value: a negative one means `errno`.
+#[inline]
+pub fn check_result(result: c_int) -> Result<(), Errno> {
+    if result >= 0 { Ok(()) } else { Err(last_error()) }
+}
+
+/// The calling thread's `errno`.
+#[inline]
+pub fn last_error() -> Errno {
+    let code = std::io::Error::last_os_error().raw_os_error();
+    code.map_or(Errno::IO, Errno::from_raw_os_error)
+}

@@ -1,0 +1,44 @@
+//! Properties of a device that only sysfs reports.
+
+use std::io;
+
+use rustix::fs::{Dir, Mode, OFlags, openat};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+
+/// The number of transmit queues that the network stack uses on a device in the calling thread's
+/// namespace (`real_num_tx_queues`). An AF_XDP socket in copy mode silently sends nothing on a queue
+/// beyond them. ethtool reports more where the driver adds queues for XDP, as virtio-net does.
+///
+/// `/sys` shows the namespace in which it was mounted, so this reads a new detached mount.
+///
+/// # Errors
+/// The kernel's error: without `CAP_SYS_ADMIN`, or if there is no such device.
+pub fn transmit_queues(device: &str) -> io::Result<u32> {
+    let context = fsopen("sysfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    let root = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_RDONLY)?;
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let queues = openat(&root, format!("class/net/{device}/queues"), flags, Mode::empty())?;
+    Dir::new(queues)?.try_fold(0, |count, entry| {
+        Ok(count + u32::from(entry?.file_name().to_bytes().starts_with(b"tx-")))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ethtool::{self, Queues};
+    use crate::netlink::Netlink;
+    use crate::netns::tests::Guard;
+
+    #[test]
+    fn the_queues_in_use_are_counted_in_the_namespace_of_the_thread() {
+        let count = || {
+            Netlink::open().unwrap().add_veth("a0", "b0", 5, None).unwrap();
+            ethtool::set_queues("a0", Queues { receive: 5, send: 3 }).unwrap();
+            assert_eq!(transmit_queues("a0").unwrap(), 3);
+            assert!(transmit_queues("c0").is_err());
+        };
+        Guard::new().netns.run(count).unwrap();
+    }
+}

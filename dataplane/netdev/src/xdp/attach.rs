@@ -1,0 +1,153 @@
+//! XDP attach and detach: links a program to its device, or adopts the pinned link of an earlier
+//! run.
+
+use aya::programs::XdpMode;
+use aya::programs::links::{FdLink, PinnedLink};
+use aya::programs::xdp::XdpLink;
+use rustix::io::Errno;
+
+use super::device::program_info;
+use super::pins::LINK;
+use super::{Cause, Error, Mode, Program};
+use crate::netlink::xdp::AttachedProgram;
+
+/// The relation of an attached program to an earlier process's.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Adoption {
+    /// The device had no program.
+    New,
+    /// The earlier program stays attached: it has the same instructions and maps.
+    Kept,
+    /// The earlier program was replaced atomically.
+    Replaced,
+}
+
+/// The result of attaching a program.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Attached {
+    /// The attach mode.
+    pub mode: Mode,
+    /// What happened to an earlier program.
+    pub adoption: Adoption,
+}
+
+impl Program {
+    /// Attaches the program, or adopts an earlier process's attachment. Without `mode`, an existing
+    /// attachment keeps its mode, and a new one tries driver mode and then skb mode. Call it once,
+    /// in the device's namespace.
+    ///
+    /// # Errors
+    /// [`Error::Occupied`] if the device has another program; [`Error::Attach`];
+    /// [`Error::OtherNamespace`]; [`Error::NoDevice`]; [`Error::Refused`].
+    pub fn attach(&mut self, mode: Option<Mode>) -> Result<Attached, Error> {
+        let attached = match (self.device.attached_program()?, self.pinned_link()?) {
+            (Some(current), Some((program, link))) if current.program == program => {
+                if mode.is_none_or(|mode| mode == current.mode) {
+                    Attached { mode: current.mode, adoption: self.adopt(current, link)? }
+                } else {
+                    drop(link);
+                    self.detach_link(program)?;
+                    self.attach_new(mode)?
+                }
+            }
+            (Some(current), _) => return Err(self.device.occupied(current)),
+            (None, _) => {
+                // A link that is still pinned has lost its device.
+                self.pins.unpin(LINK)?;
+                self.attach_new(mode)?
+            }
+        };
+        // An attached program needs no descriptor. Pins of maps that it does not use are removed.
+        self.loaded = None;
+        self.pins.keep(&self.maps)?;
+        Ok(attached)
+    }
+
+    /// Detaches the program, and removes its maps and pins. Call it in the device's namespace. A
+    /// deleted device is not an error.
+    ///
+    /// # Errors
+    /// [`Error::Pins`]; [`Error::StillAttached`]; [`Error::OtherNamespace`].
+    pub fn detach(mut self) -> Result<(), Error> {
+        let pinned = self.pinned_link()?.map(|(program, _)| program);
+        if let Some(program) = pinned {
+            self.detach_link(program)?;
+        }
+        self.pins.remove()
+    }
+
+    /// Removes the pins of a device whose namespace is gone. If the kernel has moved the device
+    /// elsewhere, that detaches the program.
+    ///
+    /// # Errors
+    /// [`Error::Pins`].
+    pub fn abandon(mut self) -> Result<(), Error> {
+        self.pins.remove()
+    }
+
+    fn detach_link(&mut self, program: u32) -> Result<(), Error> {
+        self.pins.unpin(LINK)?;
+        self.device.wait_until_detached(program)
+    }
+
+    /// The pinned link, with its program ID.
+    fn pinned_link(&self) -> Result<Option<(u32, FdLink)>, Error> {
+        let path = self.pins.file(LINK);
+        if !path.exists() {
+            return Ok(None);
+        }
+        let open = || -> Result<_, Cause> {
+            let link = FdLink::from(PinnedLink::from_pin(path)?);
+            Ok(Some((link.info()?.program_id(), link)))
+        };
+        open().map_err(self.device.refused("open the XDP link"))
+    }
+
+    fn adopt(&mut self, running: AttachedProgram, link: FdLink) -> Result<Adoption, Error> {
+        let refused = self.device.refused("replace the XDP program");
+        let replace = || -> Result<Adoption, Cause> {
+            if self.is_same_as(running.program)? {
+                return Ok(Adoption::Kept);
+            }
+            self.xdp()?.attach_to_link(XdpLink::try_from(link)?)?;
+            Ok(Adoption::Replaced)
+        };
+        replace().map_err(refused)
+    }
+
+    /// Whether a running program has our instructions and our maps.
+    fn is_same_as(&mut self, program: u32) -> Result<bool, Cause> {
+        let ours = self.xdp()?.info()?;
+        let Some(theirs) = program_info(program) else { return Ok(false) };
+        Ok(ours.tag() == theirs.tag() && ours.map_ids()? == theirs.map_ids()?)
+    }
+
+    fn attach_new(&mut self, wanted: Option<Mode>) -> Result<Attached, Error> {
+        let mode = wanted.unwrap_or(Mode::Driver);
+        let mut tried = (mode, self.attach_in(mode));
+        if wanted.is_none() && tried.1.is_err() {
+            tried = (Mode::Skb, self.attach_in(Mode::Skb));
+        }
+        let (mode, outcome) = tried;
+        let Err(cause) = outcome else { return Ok(Attached { mode, adoption: Adoption::New }) };
+        // Another process may have attached a program first.
+        match self.device.attached_program()? {
+            Some(current) => Err(self.device.occupied(current)),
+            None => Err(Error::Attach { device: self.device.name.clone(), mode, cause }),
+        }
+    }
+
+    fn attach_in(&mut self, mode: Mode) -> Result<(), Cause> {
+        let (index, path) = (self.device.index, self.pins.file(LINK));
+        let mode = match mode {
+            Mode::Driver => XdpMode::Driver,
+            Mode::Skb => XdpMode::Skb,
+            Mode::Hardware => return Err(Errno::OPNOTSUPP.into()),
+        };
+        let program = self.xdp()?;
+        let id = program.attach_to_if_index(index, mode)?;
+        // On kernels without XDP links this fails, and dropping the link detaches the program.
+        FdLink::try_from(program.take_link(id)?)?.pin(path)?;
+        Ok(())
+    }
+}

@@ -1,0 +1,151 @@
+//! Errors of loading, attaching and configuring XDP programs; each names the device.
+
+use std::error::Error as StdError;
+use std::fmt;
+use std::io;
+use std::path::PathBuf;
+
+use rustix::io::Errno;
+use thiserror::Error;
+
+use super::{BadRules, Mode};
+use crate::{netlink, netns};
+
+/// An error of a device's XDP program.
+#[derive(Debug, Error)]
+pub enum Error {
+    /// The device has a foreign XDP program, or one of another heddle instance.
+    #[error(
+        "{device} has an XDP program already: number {program}, called `{name}`; \
+         heddle can't share a device with another program (`bpftool net` shows it)"
+    )]
+    Occupied {
+        /// The device's name.
+        device: String,
+        /// The program ID.
+        program: u32,
+        /// The program's name; empty if it has been unloaded since.
+        name: String,
+    },
+    /// Another process holds the pins of the device.
+    #[error("another heddle runs on {device}: it holds {}", path.display())]
+    InUse {
+        /// The device's name.
+        device: String,
+        /// The directory of pins.
+        path: PathBuf,
+    },
+    /// The program could not be attached in any mode.
+    #[error("cannot attach to {device} in {mode} mode: {cause}")]
+    Attach {
+        /// The device's name.
+        device: String,
+        /// The last mode that was tried.
+        mode: Mode,
+        /// The kernel's error.
+        cause: Cause,
+    },
+    /// A step with the program, its link or its maps was refused.
+    #[error("cannot {operation} of {device}: {cause}")]
+    Refused {
+        /// The step, as a verb.
+        operation: &'static str,
+        /// The device's name.
+        device: String,
+        /// The kernel's error.
+        cause: Cause,
+    },
+    /// The device's rules are invalid.
+    #[error("cannot set the XDP rules of {device}: {source}")]
+    Rules {
+        /// The device's name.
+        device: String,
+        /// The reason.
+        source: BadRules,
+    },
+    /// Rules were set on the program that redirects all frames.
+    #[error("the XDP program of {device} redirects all frames and does not support rules")]
+    TakesEverything {
+        /// The device's name.
+        device: String,
+    },
+    /// The program is still attached after the detach timeout.
+    #[error("the XDP program of {device} was removed, but is still attached")]
+    StillAttached {
+        /// The device's name.
+        device: String,
+    },
+    /// The device is in another namespace than the calling thread.
+    #[error("{device} is not in the calling thread's network namespace")]
+    OtherNamespace {
+        /// The device's name.
+        device: String,
+    },
+    /// The namespace has no device with this index.
+    #[error("there is no device with index {0} in this network namespace")]
+    NoDevice(u32),
+    /// The directory of pins can't be used.
+    #[error("cannot {operation} {}: {source}", path.display())]
+    Pins {
+        /// The step, as a verb.
+        operation: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The kernel's error.
+        source: io::Error,
+    },
+    /// A netlink request failed.
+    #[error(transparent)]
+    Netlink(#[from] netlink::Error),
+    /// The calling thread's namespace could not be identified.
+    #[error(transparent)]
+    Namespace(#[from] netns::Error),
+}
+
+impl Error {
+    /// Whether a file of the pins does not exist.
+    pub(super) fn is_not_found(&self) -> bool {
+        matches!(self, Self::Pins { source, .. } if source.kind() == io::ErrorKind::NotFound)
+    }
+}
+
+/// An error with its chain of sources, displayed on one line.
+#[derive(Debug)]
+pub struct Cause(Box<dyn StdError + Send + Sync>);
+
+impl Cause {
+    /// The errno in the chain, if a system call failed.
+    pub fn errno(&self) -> Option<i32> {
+        self.chain().find_map(|error| match error.downcast_ref::<Errno>() {
+            Some(errno) => Some(errno.raw_os_error()),
+            None => error.downcast_ref::<io::Error>()?.raw_os_error(),
+        })
+    }
+
+    fn chain(&self) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+        let first: &(dyn StdError + 'static) = self.0.as_ref();
+        std::iter::successors(Some(first), |&error| error.source())
+    }
+}
+
+impl<E: StdError + Send + Sync + 'static> From<E> for Cause {
+    fn from(error: E) -> Self {
+        Self(Box::new(error))
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut before = String::new();
+        for (depth, error) in self.chain().enumerate() {
+            let text = error.to_string();
+            // Some wrappers already include their source's message.
+            if before.ends_with(&text) {
+                continue;
+            }
+            write!(f, "{}{text}", if depth == 0 { "" } else { ": " })?;
+            before = text;
+        }
+        Ok(())
+    }
+}

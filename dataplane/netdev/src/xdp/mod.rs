@@ -1,0 +1,252 @@
+//! The XDP programs that redirect heddle's frames from a device to the AF_XDP sockets of its
+//! queues.
+//!
+//! On a dedicated device all frames are redirected. On one shared with the host, [`Rule`]s select
+//! them and the rest passes to the kernel. The programs are written in C (`dataplane/xdp`), and
+//! their objects are embedded in this crate.
+//!
+//! Link and maps are pinned ([`Pins`]): while heddle is not running its frames are dropped, rather
+//! than answered by a host that does not know their connections. The next start adopts the pins;
+//! only [`Program::detach`] removes them.
+
+mod attach;
+mod device;
+mod error;
+mod inherited;
+mod pins;
+mod rule;
+mod tables;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::os::fd::{AsFd, AsRawFd};
+
+use aya::include_bytes_aligned;
+use aya::maps::{MapData, PerCpuArray, XskMap};
+use aya::programs::{ProgramError, Xdp};
+use aya_obj::programs::XdpAttachType;
+use rustix::io::Errno;
+
+pub use self::attach::{Adoption, Attached};
+pub use self::error::{Cause, Error};
+pub use self::inherited::InheritedPins;
+pub use self::pins::{MOUNT_POINT, OURS, Pins};
+pub use self::rule::{
+    BadRules, MAX_ADDRESSES, MAX_BLOCKS, MAX_MACS, MAX_TUNNELS, PortRange, Rule, SpiPrefix,
+    Transport,
+};
+pub use super::netlink::xdp::Mode;
+#[doc(hidden)]
+pub use crate::released::xdp::*;
+
+use self::device::Device;
+use self::rule::Compiled;
+use self::tables::{Tables, take_map};
+use crate::bpf::{self, Object};
+
+/// An object file, and the name of its program.
+type Source = (&'static [u8], &'static str);
+
+static REDIRECT_ALL: Source = (include_bytes_aligned!("../../../xdp/everything.o"), "heddle_all");
+static RULES: Source = (include_bytes_aligned!("../../../xdp/rules.o"), "heddle_rules");
+
+/// A program's frame counters since it was first attached.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Counters {
+    /// Redirected to a socket. The socket's statistics count its own overflows.
+    pub taken: u64,
+    /// Passed to the kernel.
+    pub passed: u64,
+    /// Matched, but dropped because their queue has no socket.
+    pub unserved: u64,
+    /// Passed because a header is truncated or inconsistent; included in `passed`.
+    pub malformed: u64,
+    /// First fragments of heddle's tunnel packets, which are passed like the later fragments;
+    /// included in `passed`.
+    pub fragments: u64,
+    /// VXLAN packets for heddle's port with another VNI, which may be the kernel's; part of `passed`.
+    pub unknown_vni: u64,
+}
+
+/// heddle's XDP program for one device. Dropping it does not detach it.
+pub struct Program {
+    device: Device,
+    /// The names of its maps.
+    maps: Vec<String>,
+    pins: pins::LockedDir,
+    /// The loaded program, until it is attached.
+    loaded: Option<Xdp>,
+    sockets: XskMap<MapData>,
+    counters: PerCpuArray<MapData, [u64; 6]>,
+    tables: Option<Tables>,
+    rules: BTreeSet<Rule>,
+}
+
+impl Program {
+    /// Loads the program that redirects all frames, for a device in the calling thread's namespace.
+    /// It has no effect until it is attached.
+    ///
+    /// # Errors
+    /// [`Error::NoDevice`]; [`Error::InUse`]; [`Error::Refused`] if the kernel rejects the program;
+    /// [`Error::Pins`].
+    pub fn load(pins: &Pins, index: u32) -> Result<Self, Error> {
+        Self::load_object(REDIRECT_ALL, pins, index)
+    }
+
+    /// Loads the program that redirects the frames that match its rules. There are none at first;
+    /// they can be set before it is attached. An earlier process's rules apply until the first
+    /// change.
+    ///
+    /// # Errors
+    /// As [`Program::load`].
+    pub fn load_with_rules(pins: &Pins, index: u32) -> Result<Self, Error> {
+        Self::load_object(RULES, pins, index)
+    }
+
+    /// Checks that the kernel accepts the program with rules. Nothing is pinned or attached.
+    ///
+    /// # Errors
+    /// The [`Cause`] of the refusal.
+    pub fn check_support() -> Result<(), Cause> {
+        let (bytes, name) = RULES;
+        Object::open(bytes, None)?.load(name, &[])?;
+        Ok(())
+    }
+
+    fn load_object((bytes, name): Source, pins: &Pins, index: u32) -> Result<Self, Error> {
+        let device = Device::look_up(index)?;
+        let (pins, refused) = (pins.hold(&device)?, device.refused("load the XDP program"));
+        let load = || -> Result<_, Cause> {
+            let mut object = Object::open(bytes, Some(&pins.path))?;
+            // `aya` takes a program of another loader only from a pin.
+            pins.unpin(name)?;
+            bpf::pin(object.load(name, &[])?.as_fd(), &pins.file(name))?;
+            let loaded = Xdp::from_pin(pins.file(name), XdpAttachType::Interface)?;
+            pins.unpin(name)?;
+            Ok(Self {
+                maps: object.maps.keys().cloned().collect(),
+                loaded: Some(loaded),
+                sockets: take_map(&mut object, "sockets")?,
+                counters: take_map(&mut object, "counters")?,
+                tables: (name == RULES.1).then(|| Tables::take(&mut object)).transpose()?,
+                rules: BTreeSet::new(),
+                device,
+                pins,
+            })
+        };
+        load().map_err(refused)
+    }
+
+    /// Whether an earlier process's program is attached, which drops heddle's frames.
+    pub fn has_earlier(&self) -> bool {
+        self.pins.file(pins::LINK).exists()
+    }
+
+    /// Replaces all rules. Frames that match both the old and the new rules are redirected
+    /// throughout.
+    ///
+    /// # Errors
+    /// [`Error::Rules`], and nothing is changed; [`Error::TakesEverything`]; [`Error::Refused`],
+    /// and some of the old or new rules may be in effect.
+    pub fn set_rules(&mut self, rules: impl IntoIterator<Item = Rule>) -> Result<(), Error> {
+        let rules: BTreeSet<Rule> = rules.into_iter().collect();
+        let compiled = self.compile(&rules)?;
+        let Some(tables) = &mut self.tables else {
+            return Err(Error::TakesEverything { device: self.device.name.clone() });
+        };
+        tables.set(&compiled).map_err(self.device.refused("change the XDP rules"))?;
+        self.rules = rules;
+        Ok(())
+    }
+
+    /// Checks that rules are valid and fit the maps, without setting them.
+    ///
+    /// # Errors
+    /// [`Error::Rules`].
+    pub fn check_rules(&self, rules: &[Rule]) -> Result<(), Error> {
+        self.compile(rules).map(drop)
+    }
+
+    fn compile<'a>(&self, rules: impl IntoIterator<Item = &'a Rule>) -> Result<Compiled, Error> {
+        Compiled::new(rules)
+            .map_err(|source| Error::Rules { device: self.device.name.clone(), source })
+    }
+
+    /// Adds a rule. The first change removes an earlier process's rules.
+    ///
+    /// # Errors
+    /// As [`Program::set_rules`].
+    pub fn add_rule(&mut self, rule: Rule) -> Result<(), Error> {
+        let rules = self.rules.iter().copied().chain([rule]).collect::<Vec<_>>();
+        self.set_rules(rules)
+    }
+
+    /// Removes a rule, if present. The first change removes an earlier process's rules.
+    ///
+    /// # Errors
+    /// As [`Program::set_rules`].
+    pub fn remove_rule(&mut self, rule: &Rule) -> Result<(), Error> {
+        let rules = self.rules.iter().copied().filter(|other| other != rule).collect::<Vec<_>>();
+        self.set_rules(rules)
+    }
+
+    /// The rules that were set.
+    pub fn rules(&self) -> &BTreeSet<Rule> {
+        &self.rules
+    }
+
+    /// Redirects a receive queue's frames to an AF_XDP socket that is bound to it. The kernel
+    /// removes a socket from the map when it is closed.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if it is another kind of socket, or the queue's number is above 255.
+    pub fn insert_socket(&mut self, queue: u32, socket: impl AsFd) -> Result<(), Error> {
+        let inserted = self.sockets.set(queue, socket.as_fd().as_raw_fd(), 0);
+        inserted.map_err(self.device.refused("insert a socket into the XDP program"))
+    }
+
+    /// Removes a queue's socket, if it has one. Matching frames are then dropped.
+    ///
+    /// # Errors
+    /// [`Error::Refused`].
+    pub fn remove_socket(&mut self, queue: u32) -> Result<(), Error> {
+        match self.sockets.unset(queue).map_err(Cause::from) {
+            Err(cause) if cause.errno() == Some(Errno::NOENT.raw_os_error()) => Ok(()),
+            removed => removed.map_err(self.device.refused("remove a socket from the XDP program")),
+        }
+    }
+
+    /// The counters, summed over CPUs.
+    ///
+    /// # Errors
+    /// [`Error::Refused`].
+    pub fn counters(&self) -> Result<Counters, Error> {
+        let counts = self.counters.get(&0, 0);
+        let counts = counts.map_err(self.device.refused("read the XDP counters"))?;
+        let sum = |at: usize| counts.iter().map(|of_cpu| of_cpu[at]).sum();
+        Ok(Counters {
+            taken: sum(0),
+            passed: sum(1),
+            unserved: sum(2),
+            malformed: sum(3),
+            fragments: sum(4),
+            unknown_vni: sum(5),
+        })
+    }
+
+    fn xdp(&mut self) -> Result<&mut Xdp, Cause> {
+        Ok(self.loaded.as_mut().ok_or(ProgramError::AlreadyAttached)?)
+    }
+}
+
+impl fmt::Debug for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut shown = f.debug_struct("Program");
+        shown
+            .field("device", &self.device)
+            .field("rules", &self.rules.len())
+            .finish_non_exhaustive()
+    }
+}

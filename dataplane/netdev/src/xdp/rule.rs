@@ -1,0 +1,377 @@
+//! XDP match rules for a device shared with the host, and their encoding in the program's maps.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use thiserror::Error;
+use zerocopy::byteorder::network_endian::{U16, U32};
+use zerocopy::{Immutable, IntoBytes, transmute};
+
+use wire::ids::{MacAddr, Vni};
+use wire::ipv6::mapped;
+use wire::protocol;
+use wire::vlan::Vid;
+
+/// The maximum number of MAC addresses.
+pub const MAX_MACS: usize = 4096;
+/// The maximum number of IP addresses, over all rules.
+pub const MAX_ADDRESSES: usize = 256;
+/// The maximum number of VXLAN tunnels.
+pub const MAX_TUNNELS: usize = 4096;
+/// The maximum number of blocks of 2,048 ports in use, each for one address and protocol.
+pub const MAX_BLOCKS: usize = 1024;
+
+/// Selects frames for heddle. A frame is redirected if any rule matches.
+///
+/// Rules with an IP address match only untagged unicast frames: in a VLAN, the address belongs to
+/// another host. IPv4-mapped IPv6 addresses count as IPv4 addresses.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Rule {
+    /// A destination MAC address, in any VLAN.
+    Station(MacAddr),
+    /// A port range on a local address.
+    Ports {
+        /// The destination address.
+        address: IpAddr,
+        /// The transport protocol.
+        transport: Transport,
+        /// The destination ports.
+        ports: PortRange,
+    },
+    /// VXLAN packets (RFC 7348) of one of our networks.
+    Vxlan {
+        /// The destination address.
+        address: IpAddr,
+        /// The destination port.
+        port: u16,
+        /// The VNI.
+        vni: Vni,
+    },
+    /// ESP (RFC 4303), on IP or in UDP to port 4500 (RFC 3948). An address has one such rule.
+    Esp {
+        /// The destination address.
+        address: IpAddr,
+        /// The local SPIs.
+        spis: SpiPrefix,
+    },
+    /// Restricts all other rules to frames with this IEEE 802.1Q tag, which is removed from the
+    /// redirected frames. For the lower device of a VLAN device; a program has one such rule.
+    Vlan(Vid),
+}
+
+/// A protocol with ports.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Transport {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+}
+
+/// A non-empty range of non-zero ports.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct PortRange {
+    first: u16,
+    last: u16,
+}
+
+impl PortRange {
+    /// The range `first..=last`; `None` if it is empty or includes zero.
+    pub const fn new(first: u16, last: u16) -> Option<Self> {
+        if first == 0 || first > last { None } else { Some(Self { first, last }) }
+    }
+
+    /// The ports as a range.
+    pub const fn ports(self) -> RangeInclusive<u16> {
+        self.first..=self.last
+    }
+}
+
+/// A range of SPIs with a common prefix.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct SpiPrefix {
+    value: u32,
+    length: u8,
+}
+
+impl SpiPrefix {
+    /// The indices whose `length` upper bits are those of `value`; `None` if `length` isn't
+    /// between 1 and 32, or `value` has other bits.
+    pub const fn new(value: u32, length: u8) -> Option<Self> {
+        if length == 0 || length > 32 {
+            return None;
+        }
+        let prefix = Self { value, length };
+        if value & !prefix.mask() == 0 { Some(prefix) } else { None }
+    }
+
+    /// The prefix, in the upper bits.
+    pub const fn value(self) -> u32 {
+        self.value
+    }
+
+    /// The prefix length, from 1 to 32.
+    pub const fn length(self) -> u8 {
+        self.length
+    }
+
+    const fn mask(self) -> u32 {
+        u32::MAX << (32 - self.length)
+    }
+}
+
+/// Why a set of rules is invalid.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum BadRules {
+    /// Multicast frames must also reach the host.
+    #[error("{0} is a multicast address, not a unicast MAC address")]
+    GroupStation(MacAddr),
+    /// One address has two SPI prefixes.
+    #[error("{0} has two ESP SPI prefixes; only one is allowed")]
+    TwoPrefixes(IpAddr),
+    /// The rules exceed a map's capacity.
+    #[error("the XDP rules need {count} {what}; the maximum is {most}")]
+    TooMany {
+        /// The kind of entry.
+        what: &'static str,
+        /// The number needed.
+        count: usize,
+        /// The maximum.
+        most: usize,
+    },
+}
+
+/// Rules as the program reads them: per map, the keys and values of `dataplane/xdp/rules.c`.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub(super) struct Compiled {
+    pub(super) kinds: u32,
+    pub(super) macs: BTreeMap<[u8; 8], [u8; 4]>,
+    pub(super) addresses: BTreeMap<[u8; 16], [u8; 12]>,
+    pub(super) tunnels: BTreeMap<[u8; 24], [u8; 4]>,
+    pub(super) ports: BTreeMap<[u8; 20], [u8; 256]>,
+}
+
+const KIND_MACS: u32 = 1;
+const KIND_ADDRESSES: u32 = 2;
+const VLAN_SHIFT: u32 = 16;
+
+/// The value in maps that are used as sets.
+const PRESENT: [u8; 4] = [1, 0, 0, 0];
+
+/// The VNI of the entry that only marks a UDP port as heddle's.
+const ANY_VNI: u32 = u32::MAX;
+
+const SERVICE_TUNNELS: u32 = 1;
+const SERVICE_PORTS: u32 = 2;
+const SERVICE_ESP: u32 = 4;
+
+/// `struct local`.
+#[derive(Clone, Copy, Default, IntoBytes, Immutable)]
+#[repr(C)]
+struct Local {
+    services: u32,
+    spi_mask: U32,
+    spi_value: U32,
+}
+
+/// `struct tunnel`.
+#[derive(IntoBytes, Immutable)]
+#[repr(C)]
+struct Tunnel {
+    address: [u8; 16],
+    vni: U32,
+    port: U16,
+    zero: [u8; 2],
+}
+
+/// `struct block`.
+#[derive(IntoBytes, Immutable)]
+#[repr(C)]
+struct Block {
+    address: [u8; 16],
+    protocol: u8,
+    number: u8,
+    zero: [u8; 2],
+}
+
+const BLOCK_PORTS: u16 = 2048;
+
+impl Compiled {
+    pub(super) fn new<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Self, BadRules> {
+        let mut compiled = Self::default();
+        let mut locals = BTreeMap::new();
+        for rule in rules {
+            match *rule {
+                Rule::Station(mac) if mac.is_group() => return Err(BadRules::GroupStation(mac)),
+                Rule::Station(mac) => compiled.add_mac(mac),
+                Rule::Ports { address, transport, ports } => {
+                    local(&mut locals, address).services |= SERVICE_PORTS;
+                    compiled.add_ports(address, transport, ports);
+                }
+                Rule::Vxlan { address, port, vni } => {
+                    local(&mut locals, address).services |= SERVICE_TUNNELS;
+                    compiled.add_tunnel(address, port, vni);
+                }
+                Rule::Esp { address, spis } => {
+                    local(&mut locals, address).add_esp(address, spis)?
+                }
+                Rule::Vlan(vid) => compiled.kinds = u32::from(vid.number()) << VLAN_SHIFT,
+            }
+        }
+        compiled.addresses =
+            locals.into_iter().map(|(key, local)| (key, transmute!(local))).collect();
+        compiled.finish()
+    }
+
+    fn finish(mut self) -> Result<Self, BadRules> {
+        check_limit("stations", self.macs.len(), MAX_MACS)?;
+        check_limit("addresses", self.addresses.len(), MAX_ADDRESSES)?;
+        let tunnels = self.tunnels.keys().filter(|key| key[16..20] != ANY_VNI.to_be_bytes());
+        check_limit("VXLAN tunnels", tunnels.count(), MAX_TUNNELS)?;
+        check_limit("blocks of ports", self.ports.len(), MAX_BLOCKS)?;
+        let kind = |kind, used: bool| if used { kind } else { 0 };
+        self.kinds |= kind(KIND_MACS, !self.macs.is_empty())
+            | kind(KIND_ADDRESSES, !self.addresses.is_empty());
+        Ok(self)
+    }
+
+    fn add_mac(&mut self, mac: MacAddr) {
+        let mut key = [0; 8];
+        key[..6].copy_from_slice(&mac.0);
+        self.macs.insert(key, PRESENT);
+    }
+
+    fn add_tunnel(&mut self, address: IpAddr, port: u16, vni: Vni) {
+        for vni in [vni.to_u32() << 8, ANY_VNI] {
+            let (address, vni, port) = (mapped(address), U32::new(vni), U16::new(port));
+            self.tunnels.insert(transmute!(Tunnel { address, vni, port, zero: [0; 2] }), PRESENT);
+        }
+    }
+
+    fn add_ports(&mut self, address: IpAddr, transport: Transport, ports: PortRange) {
+        let PortRange { first, last } = ports;
+        for number in first / BLOCK_PORTS..=last / BLOCK_PORTS {
+            let key = Block {
+                address: mapped(address),
+                protocol: transport.number(),
+                number: number.to_le_bytes()[0],
+                zero: [0; 2],
+            };
+            let bits = self.ports.entry(transmute!(key)).or_insert([0; 256]);
+            let begin = number * BLOCK_PORTS;
+            for port in first.max(begin)..=last.min(begin + (BLOCK_PORTS - 1)) {
+                let bit = port - begin;
+                bits[usize::from(bit / 8)] |= 1 << (bit % 8);
+            }
+        }
+    }
+}
+
+impl Local {
+    fn add_esp(&mut self, address: IpAddr, spis: SpiPrefix) -> Result<(), BadRules> {
+        let (mask, value) = (U32::new(spis.mask()), U32::new(spis.value));
+        if self.services & SERVICE_ESP != 0 && (self.spi_mask, self.spi_value) != (mask, value) {
+            return Err(BadRules::TwoPrefixes(address));
+        }
+        self.services |= SERVICE_ESP;
+        (self.spi_mask, self.spi_value) = (mask, value);
+        Ok(())
+    }
+}
+
+impl Transport {
+    const fn number(self) -> u8 {
+        match self {
+            Self::Tcp => protocol::TCP,
+            Self::Udp => protocol::UDP,
+        }
+    }
+}
+
+fn local(locals: &mut BTreeMap<[u8; 16], Local>, address: IpAddr) -> &mut Local {
+    locals.entry(mapped(address)).or_default()
+}
+
+fn check_limit(what: &'static str, count: usize, most: usize) -> Result<(), BadRules> {
+    if count > most { Err(BadRules::TooMany { what, count, most }) } else { Ok(()) }
+}
+
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.first == self.last {
+            self.first.fmt(f)
+        } else {
+            write!(f, "{}-{}", self.first, self.last)
+        }
+    }
+}
+
+impl fmt::Display for SpiPrefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:#010x}/{}", self.value, self.length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOCAL_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+
+    #[test]
+    fn port_ranges_and_spi_prefixes_are_validated() {
+        assert!(PortRange::new(0, 1).is_none() && PortRange::new(2, 1).is_none());
+        assert_eq!(PortRange::new(1, 65535).unwrap().to_string(), "1-65535");
+        assert!(SpiPrefix::new(0, 0).is_none() && SpiPrefix::new(0, 33).is_none());
+        assert!(SpiPrefix::new(0xd000_0001, 4).is_none());
+        assert_eq!(SpiPrefix::new(0xd000_0000, 4).unwrap().to_string(), "0xd0000000/4");
+        assert_eq!(SpiPrefix::new(0xdead_beef, 32).unwrap().mask(), u32::MAX);
+    }
+
+    #[test]
+    fn port_range_compiles_to_bitmap_blocks() {
+        let ports = PortRange::new(2047, 4096).unwrap();
+        let rule = Rule::Ports { address: LOCAL_ADDRESS, transport: Transport::Udp, ports };
+        let compiled = Compiled::new([&rule]).unwrap();
+        assert_eq!(compiled.kinds, KIND_ADDRESSES);
+        let blocks: Vec<_> = compiled.ports.iter().collect();
+        assert_eq!(blocks.len(), 3);
+        assert_eq!(blocks[0].0[16..], [17, 0, 0, 0]);
+        assert_eq!((blocks[0].1[254], blocks[0].1[255]), (0, 0x80));
+        assert_eq!(blocks[1].1, &[0xff; 256]);
+        assert_eq!((blocks[2].0[17], blocks[2].1[0], blocks[2].1[1]), (2, 1, 0));
+    }
+
+    #[test]
+    fn vxlan_and_esp_rules_share_one_address_entry() {
+        let spis = SpiPrefix::new(0xd000_0000, 4).unwrap();
+        let vni = Vni::new(0x0a_0b_0c).unwrap();
+        let rules = [
+            Rule::Vxlan { address: LOCAL_ADDRESS, port: 4789, vni },
+            Rule::Esp { address: LOCAL_ADDRESS, spis },
+            Rule::Esp { address: LOCAL_ADDRESS, spis },
+        ];
+        let compiled = Compiled::new(&rules).unwrap();
+        let local = compiled.addresses.values().next().unwrap();
+        assert_eq!(compiled.addresses.len(), 1);
+        assert_eq!(local, &[5, 0, 0, 0, 0xf0, 0, 0, 0, 0xd0, 0, 0, 0]);
+        let tunnel = compiled.tunnels.keys().next().unwrap();
+        assert_eq!(tunnel[10..], [0xff, 0xff, 192, 0, 2, 1, 10, 11, 12, 0, 0x12, 0xb5, 0, 0]);
+    }
+
+    #[test]
+    fn invalid_and_excess_rules_are_rejected() {
+        let group = Compiled::new([&Rule::Station(MacAddr::BROADCAST)]).err();
+        assert_eq!(group, Some(BadRules::GroupStation(MacAddr::BROADCAST)));
+        let esp =
+            |value| Rule::Esp { address: LOCAL_ADDRESS, spis: SpiPrefix::new(value, 4).unwrap() };
+        let two = Compiled::new([&esp(0xd000_0000), &esp(0xe000_0000)]).err();
+        assert_eq!(two, Some(BadRules::TwoPrefixes(LOCAL_ADDRESS)));
+        let many: Vec<_> = (0..4097).map(|n| Rule::Station(MacAddr::from_u64(n))).collect();
+        let error = Compiled::new(&many).err().unwrap();
+        assert_eq!(error, BadRules::TooMany { what: "stations", count: 4097, most: 4096 });
+        assert!(Compiled::new(&many[1..]).is_ok());
+    }
+}

@@ -1,0 +1,334 @@
+//! The life cycle of an attachment: attached, left behind, adopted, replaced, swept, detached.
+
+use std::time::{Duration, Instant};
+
+use aya::maps::{HashMap, MapData, MapInfo};
+use rustix::net::sockopt::set_xdp_rx_ring_size;
+use rustix::net::{AddressFamily, SocketType, socket};
+use wire::ids::MacAddr;
+
+use super::super::*;
+use super::{Fixture, add_veth};
+use crate::netlink::Netlink;
+
+const DEADLINE: Duration = Duration::from_secs(10);
+
+const ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 1]));
+const OTHER_ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 2]));
+
+fn attached(pins: &Pins, index: u32) -> (Program, Attached) {
+    let mut program = Program::load(pins, index).unwrap();
+    let attached = program.attach(None).unwrap();
+    (program, attached)
+}
+
+/// Flaps the peer's link, so that it sends IPv6 neighbour discovery.
+fn trigger_traffic() {
+    let mut netlink = Netlink::open().unwrap();
+    let peer = netlink.link("b0").unwrap().unwrap().index;
+    netlink.set_down(peer).unwrap();
+    netlink.set_up(peer).unwrap();
+}
+
+fn wait_for(program: &Program, enough: impl Fn(Counters) -> bool) {
+    let deadline = Instant::now() + DEADLINE;
+    while !enough(program.counters().unwrap()) {
+        assert!(Instant::now() < deadline, "{:?}", program.counters());
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn detach_removes_the_program_and_its_pins() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let pins = fixture.pins();
+        for mode in [None, Some(Mode::Skb), Some(Mode::Driver)] {
+            let mut program = Program::load(&pins, fixture.index).unwrap();
+            let attached = program.attach(mode).unwrap();
+            let mode = mode.unwrap_or(Mode::Driver);
+            assert_eq!(attached, Attached { mode, adoption: Adoption::New });
+            assert_eq!(fixture.attached_program().unwrap().mode, mode);
+            assert_eq!(fixture.pinned(), ["counters", "link", "sockets"]);
+            program.detach().unwrap();
+            assert_eq!(fixture.attached_program(), None);
+            assert!(fixture.pinned().is_empty());
+        }
+    });
+}
+
+#[test]
+fn abandon_removes_the_program_and_its_pins() {
+    let fixture = Fixture::new();
+    let (pins, program) = fixture.run(|| {
+        let pins = fixture.pins();
+        let (program, _) = attached(&pins, fixture.index);
+        (pins, program)
+    });
+    // Outside the device's namespace, where `detach` could not check its result.
+    program.abandon().unwrap();
+    assert!(fixture.pinned().is_empty());
+    let deadline = Instant::now() + DEADLINE;
+    while fixture.attached_program().is_some() {
+        assert!(Instant::now() < deadline, "the program is still there");
+    }
+    pins.close().unwrap();
+}
+
+#[test]
+fn dropping_an_unattached_program_removes_its_pins() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        drop(Program::load_with_rules(&fixture.pins(), fixture.index).unwrap());
+        assert!(fixture.pinned().is_empty());
+    });
+}
+
+#[test]
+fn frames_are_redirected_to_a_socket_or_dropped() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let (mut program, _) = attached(&fixture.pins(), fixture.index);
+        trigger_traffic();
+        wait_for(&program, |counters| counters.unserved > 0);
+        let first = socket(AddressFamily::XDP, SocketType::RAW, None).unwrap();
+        // Linux 7 rejects a socket without an RX ring.
+        set_xdp_rx_ring_size(&first, 64).unwrap();
+        program.insert_socket(0, &first).unwrap();
+        trigger_traffic();
+        wait_for(&program, |counters| counters.taken > 0);
+        program.remove_socket(0).unwrap();
+        program.remove_socket(0).unwrap();
+        let unserved = program.counters().unwrap().unserved;
+        trigger_traffic();
+        wait_for(&program, |counters| counters.unserved > unserved);
+        assert_eq!(program.counters().unwrap().passed, 0);
+        let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let error = program.insert_socket(0, &udp).unwrap_err();
+        assert!(
+            error.to_string().contains("program of a0: `bpf_map_update_elem` failed"),
+            "{error}"
+        );
+        assert!(program.insert_socket(256, &first).is_err());
+        program.detach().unwrap();
+    });
+}
+
+#[test]
+fn program_drops_frames_after_exit_and_is_adopted_at_restart() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let pins = fixture.pins();
+        let (first, _) = attached(&pins, fixture.index);
+        trigger_traffic();
+        wait_for(&first, |counters| counters.unserved > 0);
+        let before = first.counters().unwrap();
+        let current = fixture.attached_program().unwrap();
+        // Closes the descriptors, as a process exit does.
+        drop(first);
+        trigger_traffic();
+        assert_eq!(fixture.attached_program(), Some(current));
+        let (second, attached) = attached(&pins, fixture.index);
+        assert_eq!(attached, Attached { mode: Mode::Driver, adoption: Adoption::Kept });
+        assert_eq!(fixture.attached_program(), Some(current));
+        wait_for(&second, |counters| counters.unserved > before.unserved);
+        assert_eq!(second.counters().unwrap().passed, 0, "the host saw none");
+        second.detach().unwrap();
+        assert_eq!(fixture.attached_program(), None);
+    });
+}
+
+#[test]
+fn another_version_replaces_the_program_and_keeps_the_maps() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let pins = fixture.pins();
+        let (first, _) = attached(&pins, fixture.index);
+        trigger_traffic();
+        wait_for(&first, |counters| counters.unserved > 0);
+        let counted = first.counters().unwrap().unserved;
+        let old = fixture.attached_program().unwrap();
+        drop(first);
+        let mut second = Program::load_with_rules(&pins, fixture.index).unwrap();
+        assert_eq!(second.attach(None).unwrap().adoption, Adoption::Replaced);
+        assert_ne!(fixture.attached_program().unwrap().program, old.program);
+        assert!(second.counters().unwrap().unserved >= counted, "the same counters");
+        assert_eq!(fixture.pinned().len(), 9);
+        drop(second);
+        // Replacing it again unpins the maps of the rule program.
+        let (third, attached) = attached(&pins, fixture.index);
+        assert_eq!(attached.adoption, Adoption::Replaced);
+        assert_eq!(fixture.pinned(), ["counters", "link", "sockets"]);
+        third.detach().unwrap();
+    });
+}
+
+#[test]
+fn pinned_map_with_another_layout_is_recreated() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let pins = fixture.pins();
+        let mut first = Program::load_with_rules(&pins, fixture.index).unwrap();
+        first.set_rules([ENDPOINT_MAC]).unwrap();
+        first.attach(None).unwrap();
+        let file = first.pins.file("stations");
+        drop(first);
+        std::fs::remove_file(&file).unwrap();
+        HashMap::<MapData, u32, u32>::create(3, 0).unwrap().pin(&file).unwrap();
+        let mut second = Program::load_with_rules(&pins, fixture.index).unwrap();
+        second.set_rules([ENDPOINT_MAC]).unwrap();
+        // The instructions are the same, but the maps differ.
+        assert_eq!(second.attach(None).unwrap().adoption, Adoption::Replaced);
+        assert_eq!(MapInfo::from_pin(&file).unwrap().max_entries(), 8192);
+        second.detach().unwrap();
+    });
+}
+
+#[test]
+fn inherited_rules_apply_until_the_first_change() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let pins = fixture.pins();
+        let mut first = Program::load_with_rules(&pins, fixture.index).unwrap();
+        first.set_rules([ENDPOINT_MAC]).unwrap();
+        first.add_rule(OTHER_ENDPOINT_MAC).unwrap();
+        first.attach(None).unwrap();
+        drop(first);
+        let mut second = Program::load_with_rules(&pins, fixture.index).unwrap();
+        assert_eq!(second.attach(None).unwrap().adoption, Adoption::Kept);
+        let macs = |program: &Program| {
+            let map = MapData::from_pin(program.pins.file("stations")).unwrap();
+            let map = HashMap::<_, [u8; 8], u32>::try_from(aya::maps::Map::HashMap(map)).unwrap();
+            map.keys().count()
+        };
+        assert_eq!((macs(&second), second.rules().len()), (2, 0));
+        second.set_rules([ENDPOINT_MAC, OTHER_ENDPOINT_MAC]).unwrap();
+        second.remove_rule(&ENDPOINT_MAC).unwrap();
+        assert_eq!((macs(&second), second.rules().len()), (1, 1));
+        let group = second.add_rule(Rule::Station(MacAddr::BROADCAST)).unwrap_err();
+        assert!(
+            group.to_string().starts_with("cannot set the XDP rules of a0: ff:ff:ff"),
+            "{group}"
+        );
+        assert_eq!(macs(&second), 1);
+        second.detach().unwrap();
+    });
+}
+
+#[test]
+fn maps_hold_old_and_new_rules_at_the_maximum_size() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let pins = fixture.pins();
+        let mut program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        let macs = |from: u64| {
+            let macs = (from..).take(MAX_MACS).map(MacAddr::from_u64);
+            macs.map(Rule::Station).collect::<Vec<_>>()
+        };
+        program.set_rules(macs(0)).unwrap();
+        program.set_rules(macs(1 << 20)).unwrap();
+        let capacity = MapInfo::from_pin(program.pins.file("stations")).unwrap().max_entries();
+        assert_eq!(usize::try_from(capacity).unwrap(), 2 * MAX_MACS);
+    });
+}
+
+#[test]
+fn errors_name_a_second_instance_or_a_foreign_program() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let pins = fixture.pins();
+        let (first, _) = attached(&pins, fixture.index);
+        let second = Program::load(&pins, fixture.index).unwrap_err();
+        assert!(second.to_string().starts_with("another heddle runs on a0"), "{second}");
+        assert!(first.counters().is_ok() && fixture.attached_program().is_some());
+        // An instance with another pin directory sees a foreign program.
+        let elsewhere = Fixture::new();
+        let mut other_instance = Program::load(&elsewhere.pins(), fixture.index).unwrap();
+        let current = fixture.attached_program().unwrap().program;
+        let error = other_instance.attach(None).unwrap_err();
+        let expected =
+            format!("a0 has an XDP program already: number {current}, called `heddle_all`");
+        assert!(error.to_string().starts_with(&expected), "{error}");
+        first.detach().unwrap();
+        other_instance.attach(None).unwrap();
+        other_instance.detach().unwrap();
+    });
+}
+
+#[test]
+fn sweep_removes_only_unlocked_pins() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let pins = fixture.pins();
+        let (gone, _) = attached(&pins, fixture.index);
+        Netlink::open().unwrap().delete(fixture.index).unwrap();
+        let index = add_veth();
+        let (held, _) = attached(&pins, index);
+        assert!(pins.sweep().unwrap().is_empty(), "both are held");
+        drop(gone);
+        let swept = pins.sweep().unwrap();
+        assert_eq!(swept.len(), 1);
+        assert!(swept[0].starts_with(&format!("{}@", fixture.index)), "{swept:?}");
+        assert_eq!(fixture.pinned(), ["counters", "link", "sockets"]);
+        held.detach().unwrap();
+    });
+}
+
+#[test]
+fn locked_inherited_pins_survive_a_sweep() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let pins = fixture.pins();
+        assert!(InheritedPins::hold(&pins, fixture.index).unwrap().is_none());
+        drop(attached(&pins, fixture.index));
+        let current = fixture.attached_program();
+        let left = InheritedPins::hold(&pins, fixture.index).unwrap().unwrap();
+        assert!(pins.sweep().unwrap().is_empty());
+        assert_eq!(fixture.attached_program(), current);
+        let error = Program::load(&pins, fixture.index).unwrap_err();
+        assert!(matches!(error, Error::InUse { .. }), "{error}");
+        drop(left);
+        let (program, attached) = attached(&pins, fixture.index);
+        assert_eq!(attached.adoption, Adoption::Kept);
+        drop(program);
+        InheritedPins::hold(&pins, fixture.index).unwrap().unwrap().remove().unwrap();
+        assert!(fixture.pinned().is_empty());
+    });
+}
+
+#[test]
+fn detach_succeeds_after_the_device_is_deleted() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let (program, _) = attached(&fixture.pins(), fixture.index);
+        Netlink::open().unwrap().delete(fixture.index).unwrap();
+        program.detach().unwrap();
+        assert!(fixture.pinned().is_empty());
+        let error = Program::load(&fixture.pins(), fixture.index).unwrap_err();
+        assert!(matches!(error, Error::NoDevice(index) if index == fixture.index));
+    });
+}
+
+#[test]
+fn loopback_uses_skb_mode_and_redirect_all_rejects_rules() {
+    let fixture = Fixture::new();
+    fixture.run(|| {
+        let (mut program, attached) = attached(&fixture.pins(), 1);
+        assert_eq!(attached, Attached { mode: Mode::Skb, adoption: Adoption::New });
+        let error = program.set_rules([ENDPOINT_MAC]).unwrap_err();
+        assert!(matches!(error, Error::TakesEverything { device } if device == "lo"));
+        program.detach().unwrap();
+        let mut program = Program::load(&fixture.pins(), 1).unwrap();
+        let error = program.attach(Some(Mode::Driver)).unwrap_err();
+        assert!(error.to_string().starts_with("cannot attach to lo in driver mode"), "{error}");
+    });
+}
+
+#[test]
+fn attach_from_another_namespace_fails() {
+    let (fixture, other) = (Fixture::new(), Fixture::new());
+    let pins = fixture.pins();
+    let mut program = fixture.run(|| Program::load(&pins, fixture.index).unwrap());
+    let error = other.run(|| program.attach(None).unwrap_err());
+    assert!(matches!(error, Error::OtherNamespace { .. }), "{error}");
+}

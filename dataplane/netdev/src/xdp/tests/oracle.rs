@@ -1,0 +1,314 @@
+//! A reference implementation of the rules: parses header by header and tries each rule in turn,
+//! without maps or tables.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+use wire::ids::MacAddr;
+use wire::{ethernet, protocol};
+
+use super::super::{Rule, Transport};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Outcome {
+    Passed,
+    Redirected,
+    Malformed,
+    Fragmented,
+}
+
+use Outcome::{Fragmented, Malformed, Passed, Redirected};
+
+/// The frame is truncated.
+struct Truncated;
+
+/// A packet's addresses, identification and (in IPv4) protocol.
+type Packet = (IpAddr, IpAddr, u32, u8);
+
+/// The rules, and the packets whose first fragment matched the rules of that time.
+#[derive(Default)]
+pub(super) struct Oracle {
+    pub(super) rules: Vec<Rule>,
+    first_fragments: HashSet<Packet>,
+}
+
+/// The result of parsing the IP headers.
+struct IpHeader {
+    packet: Packet,
+    protocol: u8,
+    first: bool,
+    more: bool,
+}
+
+impl Oracle {
+    pub(super) fn classify(&mut self, frame: &[u8]) -> Outcome {
+        self.frame(frame).unwrap_or(Malformed)
+    }
+
+    fn frame(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
+        let [destination, _source] = [take::<6>(&mut rest)?, take::<6>(&mut rest)?].map(MacAddr);
+        let mut ethertype = number(&mut rest)?;
+        if destination.is_group() {
+            return Ok(Passed);
+        }
+        if self.rules.contains(&Rule::Station(destination)) {
+            return Ok(Redirected);
+        }
+        if !self.rules.iter().any(|rule| address_of(rule).is_some()) {
+            return Ok(Passed);
+        }
+        for _ in 0..2 {
+            if ethernet::is_tag(ethertype) {
+                let vlan = number(&mut rest)? % 4096;
+                ethertype = number(&mut rest)?;
+                if vlan != 0 {
+                    return Ok(Passed);
+                }
+            }
+        }
+        match ethertype {
+            ethernet::IPV4 => self.ipv4(rest),
+            ethernet::IPV6 => self.ipv6(rest),
+            _ => Ok(Passed),
+        }
+    }
+
+    fn ipv4(&mut self, packet: &[u8]) -> Result<Outcome, Truncated> {
+        let header: [u8; 20] = *packet.first_chunk().ok_or(Truncated)?;
+        let [version_length, _, total_high, total_low, id_high, id_low, high, low, ..] = header;
+        let total = usize::from(u16::from_be_bytes([total_high, total_low]));
+        let length = usize::from(version_length % 16) * 4;
+        if version_length / 16 != 4 || length < 20 || total < length {
+            return Err(Truncated);
+        }
+        let address =
+            |at: usize| IpAddr::from([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+        let identification = u32::from(u16::from_be_bytes([id_high, id_low]));
+        let ip = IpHeader {
+            packet: (address(12), address(16), identification, header[9]),
+            protocol: header[9],
+            first: high & 0x1f == 0 && low == 0,
+            more: high & 0x20 != 0,
+        };
+        let check_limit = &packet[..total.min(packet.len())];
+        self.packet(&ip, check_limit.get(length..).unwrap_or_default(), total - length)
+    }
+
+    fn ipv6(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
+        let first = take::<4>(&mut rest)?;
+        let length = usize::from(number(&mut rest)?);
+        let [next, _hops] = take::<2>(&mut rest)?;
+        let source = IpAddr::from(take::<16>(&mut rest)?);
+        let destination = IpAddr::from(take::<16>(&mut rest)?);
+        if first[0] / 16 != 6 {
+            return Err(Truncated);
+        }
+        if !self.is_local(destination) {
+            return Ok(Passed);
+        }
+        let mut ip = IpHeader {
+            packet: (source, destination, 0, 0),
+            protocol: next,
+            first: true,
+            more: false,
+        };
+        rest = &rest[..length.min(rest.len())];
+        // The remaining length according to the IP header.
+        let mut claimed = length;
+        if !extensions(&mut ip, &mut rest, &mut claimed)? {
+            return Ok(Passed);
+        }
+        if ip.protocol == protocol::FRAGMENT {
+            let [next, _, high, low] = take::<4>(&mut rest)?;
+            ip.packet.2 = u32::from_le_bytes(take(&mut rest)?);
+            ip.protocol = next;
+            ip.first = high == 0 && low & 0xf8 == 0;
+            ip.more = low & 1 != 0;
+            claimed -= 8;
+            if ip.first && !extensions(&mut ip, &mut rest, &mut claimed)? {
+                return Ok(Passed);
+            }
+        }
+        self.packet(&ip, rest, claimed)
+    }
+
+    /// `claimed` is the length of `rest` according to the IP header.
+    fn packet(&mut self, ip: &IpHeader, rest: &[u8], claimed: usize) -> Result<Outcome, Truncated> {
+        let destination = ip.packet.1;
+        if !self.is_local(destination) {
+            return Ok(Passed);
+        }
+        if !ip.first {
+            return Ok(if self.first_fragments.contains(&ip.packet) { Redirected } else { Passed });
+        }
+        let outcome = self.transport(ip, destination, rest, claimed).unwrap_or(Malformed);
+        if ip.more && outcome == Redirected {
+            self.first_fragments.insert(ip.packet);
+        } else if ip.more {
+            self.first_fragments.remove(&ip.packet);
+        }
+        Ok(outcome)
+    }
+
+    fn transport(
+        &self,
+        ip: &IpHeader,
+        destination: IpAddr,
+        mut rest: &[u8],
+        claimed: usize,
+    ) -> Result<Outcome, Truncated> {
+        let ours = |matches| if matches { Redirected } else { Passed };
+        let transport = match ip.protocol {
+            protocol::ESP => {
+                let spi = u32::from_be_bytes(take(&mut rest)?);
+                take::<4>(&mut rest)?;
+                return Ok(ours(self.is_our_spi(destination, spi)));
+            }
+            protocol::ICMP | protocol::ICMPV6 => {
+                let is_v4 = ip.protocol == protocol::ICMP;
+                let quoted = quoted_source(rest, is_v4).filter(|_| !ip.more);
+                let is_ours = |(source, protocol, port): (IpAddr, u8, u16)| {
+                    let port = transport(protocol).map(|transport| (transport, port));
+                    source == destination
+                        && port.is_some_and(|port| self.has_port(destination, port))
+                };
+                return Ok(ours(quoted.is_some_and(is_ours)));
+            }
+            protocol => match transport(protocol) {
+                Some(transport) => transport,
+                None => return Ok(Passed),
+            },
+        };
+        let (_source, port) = (number(&mut rest)?, number(&mut rest)?);
+        if self.has_port(destination, (transport, port)) || transport == Transport::Tcp {
+            return Ok(ours(self.has_port(destination, (transport, port))));
+        }
+        let length = usize::from(number(&mut rest)?);
+        number(&mut rest)?;
+        if length < 8 || (length > claimed && !ip.more) {
+            return Err(Truncated);
+        }
+        let claimed = claimed.min(length) - 8;
+        self.datagram(ip, port, &rest[..claimed.min(rest.len())], claimed)
+    }
+
+    fn datagram(
+        &self,
+        ip: &IpHeader,
+        port: u16,
+        mut rest: &[u8],
+        claimed: usize,
+    ) -> Result<Outcome, Truncated> {
+        let destination = ip.packet.1;
+        let is_tunnel_rule = |rule: &Rule| matches!(*rule, Rule::Vxlan { address, .. } | Rule::Esp { address, .. } if address == destination);
+        if claimed < 8 || !self.rules.iter().any(is_tunnel_rule) {
+            return Ok(Passed);
+        }
+        let first = u32::from_be_bytes(take(&mut rest)?);
+        let second = u32::from_be_bytes(take(&mut rest)?);
+        let is_esp = port == 4500 && first != 0 && self.is_our_spi(destination, first);
+        let network = |rule: &Rule| match *rule {
+            Rule::Vxlan { address, port: of, vni } => {
+                (address, of, vni.to_u32()) == (destination, port, second / 256)
+            }
+            _ => false,
+        };
+        let is_vxlan = first & 0x0800_0000 != 0 && self.rules.iter().any(network);
+        Ok(match (is_esp, is_vxlan) {
+            (true, _) => Redirected,
+            (false, true) if ip.more => Fragmented,
+            (false, true) => Redirected,
+            (false, false) => Passed,
+        })
+    }
+
+    fn has_port(&self, destination: IpAddr, (transport, port): (Transport, u16)) -> bool {
+        self.rules.iter().any(|rule| match *rule {
+            Rule::Ports { address, transport: of, ports } => {
+                address == destination && of == transport && ports.ports().contains(&port)
+            }
+            _ => false,
+        })
+    }
+
+    fn is_our_spi(&self, destination: IpAddr, spi: u32) -> bool {
+        self.rules.iter().any(|rule| match *rule {
+            Rule::Esp { address, spis } => {
+                let shift = 32 - spis.length();
+                address == destination && spi >> shift == spis.value() >> shift
+            }
+            _ => false,
+        })
+    }
+
+    fn is_local(&self, address: IpAddr) -> bool {
+        self.rules.iter().any(|rule| address_of(rule) == Some(address))
+    }
+}
+
+/// Skips up to four extension headers. Returns false if a routing header has segments left.
+fn extensions(ip: &mut IpHeader, rest: &mut &[u8], claimed: &mut usize) -> Result<bool, Truncated> {
+    for _ in 0..4 {
+        let kind = ip.protocol;
+        let [options, routing] = [
+            [protocol::HOP_BY_HOP, protocol::DESTINATION_OPTIONS].contains(&kind),
+            kind == protocol::ROUTING,
+        ];
+        if !options && !routing {
+            break;
+        }
+        let [next, length, _, segments, ..] = take::<8>(rest)?;
+        if routing && segments != 0 {
+            return Ok(false);
+        }
+        ip.protocol = next;
+        let more = usize::from(length) * 8;
+        *rest = rest.get(more..).unwrap_or_default();
+        *claimed = (*claimed - 8).saturating_sub(more);
+    }
+    Ok(true)
+}
+
+fn transport(protocol: u8) -> Option<Transport> {
+    match protocol {
+        protocol::TCP => Some(Transport::Tcp),
+        protocol::UDP => Some(Transport::Udp),
+        _ => None,
+    }
+}
+
+/// The source address, protocol and source port of the packet that an ICMP error quotes.
+fn quoted_source(message: &[u8], is_v4: bool) -> Option<(IpAddr, u8, u16)> {
+    let (kind, quoted) = (message[..].first()?, message.get(8..)?);
+    let port = |at: usize| Some(u16::from_be_bytes(*quoted.get(at..at + 4)?.first_chunk()?));
+    if is_v4 {
+        let header: &[u8; 20] = quoted.first_chunk()?;
+        let is_whole = header[6] & 0x1f == 0 && header[7] == 0;
+        let is_error = [3, 11, 12].contains(kind) && header[0] / 16 == 4 && is_whole;
+        let source = IpAddr::from(*header[12..].first_chunk::<4>()?);
+        let length = usize::from(header[0] % 16) * 4;
+        return Some((source, header[9], port(length)?)).filter(|_| is_error);
+    }
+    let header: &[u8; 40] = quoted.first_chunk()?;
+    let source = IpAddr::from(*header[8..].first_chunk::<16>()?);
+    Some((source, header[6], port(40)?)).filter(|_| *kind < 128)
+}
+
+fn address_of(rule: &Rule) -> Option<IpAddr> {
+    match *rule {
+        Rule::Station(_) | Rule::Vlan(_) => None,
+        Rule::Ports { address, .. } | Rule::Vxlan { address, .. } | Rule::Esp { address, .. } => {
+            Some(address)
+        }
+    }
+}
+
+fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Truncated> {
+    let (bytes, after) = rest.split_first_chunk().ok_or(Truncated)?;
+    *rest = after;
+    Ok(*bytes)
+}
+
+fn number(rest: &mut &[u8]) -> Result<u16, Truncated> {
+    take(rest).map(u16::from_be_bytes)
+}

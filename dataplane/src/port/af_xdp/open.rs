@@ -1,0 +1,160 @@
+//! Opens AF_XDP ports, adopts those of another process, and reclaims the frames of closed ones.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use rustix::io::Errno;
+
+use super::socket::{self, Memory, Sizes, Socket, SocketPair};
+use super::{AfXdp, Binding, Error, Layout, Meter, Mode, Queue, Settings, Umem, meter};
+use crate::memory::{Frame, Ledger, Purpose};
+
+/// Slots of the transmit and the completion ring: two batches, or one of jumbo frames.
+const TX_RING_SIZE: u32 = 1024;
+/// The maximum size of a fill ring, in slots.
+const MAX_FILL_FRAMES: u32 = 1 << 15;
+
+impl AfXdp {
+    /// Opens a port in copy mode, which every device supports, on the shared UMEM. Call it in the
+    /// device's namespace, with the XDP program attached.
+    ///
+    /// # Errors
+    /// [`struct@Error`] of the step that the kernel refuses.
+    pub fn open(umem: &Umem, settings: Settings) -> Result<Self, Error> {
+        let memory = Memory::Shared(umem.anchor());
+        let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
+        Ok(Self::from_socket(socket, umem.layout(), Arc::clone(umem.ledger()), settings))
+    }
+
+    /// Opens ports on a device's queues with their own UMEM registration: in zero-copy mode if the
+    /// driver supports it, otherwise in copy mode. Call it like [`AfXdp::open`].
+    ///
+    /// # Errors
+    /// [`struct@Error`] of the step that the kernel refuses; nothing stays open.
+    pub fn open_native(ledger: &Arc<Ledger>, queues: &[Settings]) -> Result<Vec<Self>, Error> {
+        let Some((&first, others)) = queues.split_first() else { return Ok(Vec::new()) };
+        let [best, fallbacks @ ..] = Binding::ALL;
+        let open = |binding| Self::open_bound(ledger, first, binding);
+        let first =
+            fallbacks.into_iter().fold(open(best), |tried, next| tried.or_else(|_| open(next)))?;
+        let others = others.iter().map(|&settings| first.open_sibling(settings));
+        let others = others.collect::<Result<Vec<_>, _>>()?;
+        Ok([first].into_iter().chain(others).collect())
+    }
+
+    /// Opens the first port of a device with its own UMEM registration. Call it like
+    /// [`AfXdp::open`].
+    ///
+    /// # Errors
+    /// [`struct@Error`] of the step that the kernel refuses: `bind`, if it or the driver lacks
+    /// this binding.
+    pub fn open_bound(
+        ledger: &Arc<Ledger>,
+        settings: Settings,
+        binding: Binding,
+    ) -> Result<Self, Error> {
+        let layout = Layout { multi_buffer: binding.multi_buffer, ..Layout::NATIVE };
+        let memory = Memory::Own(layout.registration(ledger), binding.flags());
+        let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
+        Ok(Self::from_socket(socket, layout, Arc::clone(ledger), settings))
+    }
+
+    /// A port on another queue of the same device, with this one's registration and binding. Call
+    /// it like [`AfXdp::open`].
+    ///
+    /// # Errors
+    /// [`struct@Error`] of the step that the kernel refuses.
+    pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
+        let memory = Memory::Shared(self.socket());
+        let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
+        Ok(Self::from_socket(socket, self.layout, Arc::clone(&self.ledger), settings))
+    }
+
+    /// Whether the driver accepts a zero-copy socket on a queue: for kernels before 6.3, which do
+    /// not report it. A driver that does restarts the queue. Call it in the device's namespace.
+    pub fn probe_zero_copy(ledger: &Ledger, queue: Queue) -> bool {
+        let binding = Binding { mode: Mode::ZeroCopy, multi_buffer: false };
+        socket::anchor(queue, Layout::NATIVE.registration(ledger), binding.flags()).is_ok()
+    }
+
+    /// Adopts another process's queue on this memory, from its [descriptors](crate::port::Port::descriptors) and
+    /// [parameters](crate::port::Port::parameters). Call [`resume`](crate::port::Port::resume) before using it.
+    ///
+    /// # Errors
+    /// [`struct@Error`] if something is missing, or the kernel refuses to map the rings.
+    pub fn take_over(
+        ledger: &Arc<Ledger>,
+        settings: Settings,
+        files: Vec<OwnedFd>,
+        parameters: &[u64],
+    ) -> Result<Self, Error> {
+        let failed = |source| Error { queue: settings.queue, step: "taking over", source };
+        let sockets = <[OwnedFd; 2]>::try_from(files).ok().zip(parameters.try_into().ok());
+        let ([receive, send], [borrower, frames, slots, sent, layout]): (_, [u64; 5]) =
+            sockets.ok_or(failed(Errno::INVAL))?;
+        let number = |word| u32::try_from(word).map_err(|_| failed(Errno::INVAL));
+        let settings = Settings { frames: number(frames)?, ..settings };
+        let sizes = Sizes { receive: number(slots)?, transmit: number(sent)? };
+        let socket = Socket::take_over(SocketPair { receive, send }, sizes).map_err(failed)?;
+        let lost = meter::receive_statistics(&socket.sockets).lost();
+        let this = Self::from_socket(socket, Layout::from(layout), Arc::clone(ledger), settings);
+        let borrower = ledger.borrower_again(borrower);
+        Ok(Self { borrower, sizes, lost, is_handed_off: true, ..this })
+    }
+
+    /// Reclaims the frames of another process's queues, given their [parameters](crate::port::Port::parameters),
+    /// after their sockets are closed. Frames that a device may still access stay lent: see
+    /// [`close`](crate::port::Port::close).
+    pub fn forsake(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
+        for queue in parameters.as_chunks::<{ Self::PARAMETERS }>().0 {
+            let [.., layout] = *queue;
+            // Only the registration that all copying ports share is unaligned.
+            if Layout::from(layout).unaligned {
+                Self::reclaim(ledger, queue, &mut give);
+            }
+        }
+    }
+
+    /// Reclaims all frames that a closed queue with these [parameters](crate::port::Port::parameters) still has
+    /// on loan. The kernel must have released its sockets, which is certain once another socket has
+    /// been bound to the same queue of the device.
+    pub fn reclaim(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
+        let Some(&borrower) = parameters.first() else { return };
+        let mut borrower = ledger.borrower_again(borrower);
+        ledger.reclaim_all(&mut borrower, Purpose::Fill, &mut give);
+        ledger.reclaim_all(&mut borrower, Purpose::Transmit, &mut give);
+    }
+
+    fn from_socket(
+        socket: Socket,
+        layout: Layout,
+        ledger: Arc<Ledger>,
+        settings: Settings,
+    ) -> Self {
+        let meter = Arc::new(Meter::new(Arc::clone(&socket.sockets)));
+        Self {
+            port: settings.port,
+            socket,
+            layout,
+            borrower: ledger.borrower(),
+            ledger,
+            peer: settings.peer,
+            sizes: Sizes::of(settings),
+            depth: settings.frames.clamp(1, MAX_FILL_FRAMES),
+            filled: 0,
+            in_flight: 0,
+            reassembly: None,
+            since_drop_poll: 0,
+            lost: 0,
+            meter,
+            is_handed_off: false,
+        }
+    }
+}
+
+impl Sizes {
+    fn of(settings: Settings) -> Self {
+        let receive = settings.frames.clamp(1, MAX_FILL_FRAMES).next_power_of_two();
+        Self { receive, transmit: TX_RING_SIZE }
+    }
+}

@@ -1,0 +1,211 @@
+//! BIG TCP: GSO packets above 64 KiB, which have zero as their IP length. Workers split them into
+//! ordinary GSO packets.
+
+use zerocopy::FromBytes;
+
+use super::checksum::{pseudo_v4, pseudo_v6};
+use super::{ethernet, ipv4, ipv6, protocol, tcp};
+use crate::offload::{Checksum, Gso, Offload};
+
+/// The longest frame that workers accept.
+pub const MAX_LEN: usize = 3 << 16;
+
+/// The maximum number of parts of such a frame: a part has more than half of `PART_PAYLOAD`.
+pub const MAX_PARTS: usize = MAX_LEN.div_ceil(PART_PAYLOAD / 2);
+
+/// The longest payload of a part. `packet.h` counts the parts with the same value.
+const PART_PAYLOAD: usize = 0xffff - 120;
+
+const L3: usize = ethernet::HEADER_LEN;
+
+/// The hop-by-hop header that many kernels add over IPv6, and how it starts (RFC 2675, 2).
+const JUMBO_LEN: usize = 8;
+const JUMBO_BEFORE_TCP: [u8; 4] = [protocol::TCP, 0, 0xc2, 4];
+
+/// A valid BIG TCP packet.
+#[derive(Debug, Clone, Copy)]
+pub struct BigPacket<'f> {
+    /// The Ethernet and IP headers, without the hop-by-hop one.
+    network: &'f [u8],
+    transport: &'f [u8],
+    payload: &'f [u8],
+    offload: Offload,
+}
+
+/// Whether a frame of `len` bytes that starts with `head` claims to be a BIG TCP packet.
+#[inline]
+pub fn is_big(head: &[u8], len: usize, gso: Gso) -> bool {
+    let has_no_length = |at| head.get(L3 + at..L3 + at + 2) == Some(&[0, 0]);
+    (L3 + 0x1_0000..=MAX_LEN).contains(&len)
+        && (gso == Gso::Tcp4 && has_no_length(2) || gso == Gso::Tcp6 && has_no_length(4))
+}
+
+impl<'f> BigPacket<'f> {
+    /// `None` unless the headers match `offload`.
+    pub fn parse(frame: &'f [u8], offload: Offload) -> Option<Self> {
+        let (l2, ip) = ethernet::Header::ref_from_prefix(frame).ok()?;
+        let (ip_len, skipped) = match (offload.gso, l2.ethertype.get()) {
+            (Gso::Tcp4, ethernet::IPV4) => {
+                let (header, _) = ipv4::Header::ref_from_prefix(ip).ok()?;
+                let is_tcp = header.protocol == protocol::TCP && !header.is_fragment();
+                (header.length().filter(|_| is_tcp)?, 0)
+            }
+            (Gso::Tcp6, ethernet::IPV6) => match ipv6::Header::ref_from_prefix(ip).ok()? {
+                (header, _) if header.next_header == protocol::TCP => (ipv6::HEADER_LEN, 0),
+                (header, rest)
+                    if header.next_header == 0 && rest.starts_with(&JUMBO_BEFORE_TCP) =>
+                {
+                    (ipv6::HEADER_LEN, JUMBO_LEN)
+                }
+                _ => return None,
+            },
+            _ => return None,
+        };
+        let (network, l4) = (frame.get(..L3 + ip_len)?, L3 + ip_len + skipped);
+        let (header, _) = tcp::Header::ref_from_prefix(frame.get(l4..)?).ok()?;
+        let (transport, payload) = frame[l4..].split_at_checked(header.length()?)?;
+        let is_valid = offload.checksum == Checksum::Partial
+            && (offload.csum_start.into(), offload.csum_offset) == (l4, tcp::CHECKSUM_OFFSET)
+            && (1..=PART_PAYLOAD).contains(&offload.gso_size.into());
+        let offload = Offload { csum_start: network.len().try_into().ok()?, ..offload };
+        is_valid.then_some(Self { network, transport, payload, offload })
+    }
+
+    /// Its parts, in order.
+    pub fn parts(&self) -> impl Iterator<Item = Part<'f>> {
+        let step = PART_PAYLOAD - PART_PAYLOAD % usize::from(self.offload.gso_size);
+        let parts = self.payload.chunks(step).enumerate();
+        parts.map(move |(index, payload)| Part { whole: *self, start: index * step, payload })
+    }
+}
+
+/// One ordinary GSO packet of a [`BigPacket`].
+pub struct Part<'f> {
+    whole: BigPacket<'f>,
+    start: usize,
+    payload: &'f [u8],
+}
+
+impl Part<'_> {
+    /// The length of its frame.
+    #[expect(clippy::len_without_is_empty, reason = "a part always has headers")]
+    pub fn len(&self) -> usize {
+        self.whole.network.len() + self.whole.transport.len() + self.payload.len()
+    }
+
+    /// Fills a frame of that length, and returns its offload state.
+    pub fn write(&self, frame: &mut [u8]) -> Option<Offload> {
+        let BigPacket { network, transport, offload, .. } = self.whole;
+        let (headers, l4) = frame.split_at_mut_checked(network.len())?;
+        headers.copy_from_slice(network);
+        l4[..transport.len()].copy_from_slice(transport);
+        l4[transport.len()..].copy_from_slice(self.payload);
+        let (ip, l4_len) = (&mut headers[L3..], u16::try_from(l4.len()).ok()?);
+        let pseudo = if offload.gso == Gso::Tcp4 {
+            let total = l4_len.checked_add(ip.len().try_into().ok()?)?;
+            let earlier =
+                u16::try_from(self.start / usize::from(offload.gso_size) % 0x1_0000).ok()?;
+            let (header, _) = ipv4::Header::mut_from_prefix(ip).ok()?;
+            header.total_length.set(total);
+            header.identification.set(header.identification.get().wrapping_add(earlier));
+            let sum =
+                pseudo_v4(header.source_address, header.destination_address, protocol::TCP, l4_len);
+            ipv4::fill_checksum(ip);
+            sum
+        } else {
+            let (header, _) = ipv6::Header::mut_from_prefix(ip).ok()?;
+            header.payload_length.set(l4_len);
+            header.next_header = protocol::TCP;
+            pseudo_v6(
+                &header.source_address,
+                &header.destination_address,
+                protocol::TCP,
+                l4_len.into(),
+            )
+        };
+        let (header, _) = tcp::Header::mut_from_prefix(l4).ok()?;
+        let sequence = header.sequence_number.get().wrapping_add(self.start.try_into().ok()?);
+        header.sequence_number.set(sequence);
+        header.checksum = pseudo.fold();
+        if self.start > 0 {
+            header.flags &= !tcp::CWR;
+        }
+        if self.start + self.payload.len() < self.whole.payload.len() {
+            header.flags &= !(tcp::FIN | tcp::PSH);
+        }
+        let is_one_segment = self.payload.len() <= offload.gso_size.into();
+        Some(if is_one_segment {
+            Offload { gso: Gso::None, gso_size: 0, ..offload }
+        } else {
+            offload
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etherparse::{PacketBuilder, SlicedPacket, TransportSlice};
+
+    use super::*;
+    use crate::checksum::{complete, verify};
+    use crate::layers::Layers;
+
+    const SEQUENCE: u32 = u32::MAX - 67;
+
+    /// A FIN with this payload; over IPv6 with `jumbo` bytes of hop-by-hop header.
+    fn big(gso: Gso, jumbo: usize, payload: &[u8]) -> (Vec<u8>, Offload) {
+        let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
+        let (ip, length_at) = match gso {
+            Gso::Tcp4 => (ethernet.ipv4([10; 4], [11; 4], 64), L3 + 2),
+            _ => (ethernet.ipv6([10; 16], [11; 16], 64), L3 + 4),
+        };
+        let mut frame = Vec::new();
+        ip.tcp(1, 2, SEQUENCE, 3).fin().write(&mut frame, &[]).unwrap();
+        frame[length_at..][..2].fill(0);
+        let l4 = frame.len() - tcp::HEADER_LEN;
+        if jumbo > 0 {
+            frame[L3 + 6] = 0;
+            frame.splice(l4..l4, JUMBO_BEFORE_TCP.into_iter().chain([0; 4]));
+        }
+        frame.extend(payload);
+        let (checksum, csum_start) = (Checksum::Partial, (l4 + jumbo).try_into().unwrap());
+        (frame, Offload { checksum, gso, gso_size: 1448, csum_start, csum_offset: 16 })
+    }
+
+    #[test]
+    fn the_parts_are_valid_packets_with_the_whole_payload() {
+        let payload: Vec<u8> = (0..=250).cycle().take(135 * 1448 + 67).collect();
+        for (gso, jumbo) in [(Gso::Tcp4, 0), (Gso::Tcp6, 0), (Gso::Tcp6, JUMBO_LEN)] {
+            let (frame, offload) = big(gso, jumbo, &payload);
+            assert!(is_big(&frame, frame.len(), gso));
+            let (mut received, mut kinds) = (Vec::new(), Vec::new());
+            for part in BigPacket::parse(&frame, offload).unwrap().parts() {
+                let mut frame = vec![0; part.len()];
+                let mut offload = part.write(&mut frame).unwrap();
+                kinds.push(std::mem::replace(&mut offload.gso, Gso::None));
+                complete(&mut frame, &mut offload).unwrap();
+                assert!(verify(&frame, &Layers::of(&frame).unwrap()));
+                let transport = SlicedPacket::from_ethernet(&frame).unwrap().transport;
+                let Some(TransportSlice::Tcp(tcp)) = transport else { panic!("no TCP") };
+                assert_eq!(tcp.sequence_number().wrapping_sub(SEQUENCE) as usize, received.len());
+                received.extend_from_slice(tcp.payload());
+                assert_eq!(tcp.fin(), received.len() == payload.len());
+            }
+            assert_eq!(kinds, [gso, gso, gso, Gso::None]);
+            assert!(received == payload);
+        }
+    }
+
+    #[test]
+    fn a_wrong_offload_state_is_refused() {
+        let (frame, right) = big(Gso::Tcp4, 0, &vec![0; 70_000]);
+        for wrong in [
+            Offload { csum_offset: 2, ..right },
+            Offload { checksum: Checksum::Unverified, ..right },
+            Offload { gso: Gso::Tcp6, ..right },
+            Offload { gso_size: u16::MAX, ..right },
+        ] {
+            assert!(BigPacket::parse(&frame, wrong).is_none(), "{wrong:?}");
+        }
+    }
+}

@@ -1,0 +1,432 @@
+//! Generic receive offload (GRO): coalesces a run of segments into one GSO packet without copying.
+//! The first segment's headers are patched, and the other payloads follow it in one vectored write.
+//!
+//! The rules are those of Linux's GRO, so that a forwarded flow is unchanged: segmenting the GSO
+//! packet restores the segments. Segments of a run have the same addresses, ports, acknowledgement,
+//! window, TCP options, ECN, DF, TTL and link header; they are in sequence and of one size; IPv4
+//! identifications increase by one, or stay the same with DF, where they are meaningless (RFC 6864,
+//! 4.1). PSH, FIN and a shorter segment end a run; SYN, RST, URG, CWR, IPv4 options, IPv6 extension
+//! headers and fragments are never part of one. A segment with a bad checksum is sent alone and
+//! unchanged.
+
+use std::ops::Range;
+
+use zerocopy::FromBytes;
+use zerocopy::byteorder::network_endian::{U16, U32};
+
+use super::checksum::{self, Sum};
+use super::layers::{Layers, Version};
+use super::{ipv4, ipv6, protocol, tcp, udp};
+use crate::offload::{Checksum, Gso, Offload};
+
+/// The longest headers of a segment: Ethernet with two tags, IPv6, TCP with all options.
+const MAX_HEADERS: usize = 22 + 40 + 60;
+
+/// The longest GSO packet, link header included, so that every offset and length has 16 bits.
+const MAX_FRAME: usize = 65_535;
+
+/// The maximum number of datagrams per GSO packet: the kernel coalesces no more
+/// (`UDP_GRO_CNT_MAX`), and with a virtio-net header it rejects more than this before 6.9, and 128
+/// since (`UDP_MAX_SEGMENTS`).
+const MAX_DATAGRAMS: usize = 64;
+
+/// A run of segments that will be one GSO packet.
+#[derive(Clone, Debug)]
+pub struct Run {
+    /// The first segment's original headers.
+    headers: [u8; MAX_HEADERS],
+    head: Segment,
+    /// The first segment's offload state, which applies if nothing is coalesced with it.
+    offload: Offload,
+    /// Payload bytes of all segments.
+    bytes: usize,
+    identifications: Identifications,
+    /// PSH and FIN of the last segment.
+    final_flags: u8,
+    /// Whether the run has ended.
+    ended: bool,
+}
+
+/// A frame that may be part of a run.
+#[derive(Clone, Copy, Debug)]
+struct Segment {
+    layers: Layers,
+    /// The segmentation type of the run.
+    gso: Gso,
+    /// Where the payload starts; it ends with the IP packet.
+    payload: usize,
+    /// The segment size. A GSO packet has several segments.
+    segment_size: usize,
+    /// The TCP sequence number of the first byte; zero for UDP.
+    sequence_number: u32,
+    /// The TCP control bits; zero for UDP.
+    flags: u8,
+}
+
+/// The progression of a run's IPv4 identifications.
+#[derive(Clone, Copy, Debug)]
+struct Identifications {
+    last: u16,
+    /// Whether they are constant; unknown before the second segment.
+    fixed: Option<bool>,
+}
+
+impl Run {
+    /// Starts a run with `frame`, if another segment could follow it.
+    ///
+    /// An unverified checksum is verified here; see [`Run::finish`] for the use of it.
+    #[inline]
+    pub fn start(frame: &[u8], mut offload: Offload) -> Option<Self> {
+        let head = Segment::of(frame, offload)?;
+        // A padded head would have its padding in the middle of the GSO packet.
+        let whole = head.layers.end == frame.len();
+        let open = head.flags & (tcp::PSH | tcp::FIN) == 0 && head.bytes() % head.segment_size == 0;
+        if !whole || !open || !is_right(frame, &head.layers, offload) {
+            return None;
+        }
+        if offload.checksum == Checksum::Unverified {
+            offload.checksum = Checksum::Verified;
+        }
+        let mut headers = [0; MAX_HEADERS];
+        headers.get_mut(..head.payload)?.copy_from_slice(frame.get(..head.payload)?);
+        Some(Self {
+            headers,
+            head,
+            offload,
+            bytes: head.bytes(),
+            identifications: Identifications::first(frame, &head),
+            final_flags: 0,
+            ended: false,
+        })
+    }
+
+    /// Extends the run by `frame`, if it is the next segment: returns where its payload lies,
+    /// without the Ethernet padding of a short one. Otherwise the run is as it was.
+    #[inline]
+    pub fn accept(&mut self, frame: &[u8], offload: Offload) -> Option<Range<usize>> {
+        if self.ended {
+            return None;
+        }
+        let next = Segment::of(frame, offload)?;
+        let bytes = self.bytes + next.bytes();
+        let fits = next.layers.l4 == self.head.layers.l4
+            && next.payload == self.head.payload
+            && self.follows(&next)
+            && self.head.payload + bytes <= MAX_FRAME
+            && (next.gso != Gso::Udp || bytes <= self.head.segment_size * MAX_DATAGRAMS)
+            && self.same_flow(frame);
+        let identifications = self.identifications.followed_by(frame, &next)?;
+        if !fits || !is_right(frame, &next.layers, offload) {
+            return None;
+        }
+        self.identifications = identifications;
+        self.bytes = bytes;
+        self.final_flags = next.flags & (tcp::PSH | tcp::FIN);
+        self.ended = self.final_flags != 0 || next.bytes() % self.head.segment_size != 0;
+        Some(next.payload..next.layers.end)
+    }
+
+    /// Whether it is a run of UDP datagrams.
+    #[inline(always)]
+    pub const fn is_udp(&self) -> bool {
+        matches!(self.head.gso, Gso::Udp)
+    }
+
+    /// Whether another segment may still follow.
+    #[inline(always)]
+    pub const fn is_open(&self) -> bool {
+        !self.ended
+    }
+
+    /// Length of the GSO packet: the head and all payloads behind it, in bytes.
+    #[inline(always)]
+    pub const fn frame_len(&self) -> usize {
+        self.head.payload + self.bytes
+    }
+
+    /// Rewrites the headers of `head`, the frame that started the run, for the whole GSO packet,
+    /// and returns that packet's offload state.
+    ///
+    /// A run of one segment keeps its bytes and its state, except that an unverified checksum is
+    /// now verified.
+    #[inline]
+    pub fn finish(self, head: &mut [u8]) -> Offload {
+        if self.bytes == self.head.bytes() {
+            return self.offload;
+        }
+        let Segment { layers, gso, payload, segment_size, .. } = self.head;
+        let layer4 = word(payload - layers.l4 + self.bytes);
+        let seed = checksum::pseudo(head, &layers, layer4).fold();
+        set_length(head, &layers, layer4);
+        let transport = head.get_mut(layers.l4..).unwrap_or_default();
+        let csum_offset = if gso == Gso::Udp {
+            finish_udp(transport, layer4, seed)
+        } else {
+            finish_tcp(transport, self.final_flags, seed)
+        };
+        Offload {
+            checksum: Checksum::Partial,
+            gso,
+            gso_size: word(segment_size),
+            csum_start: word(layers.l4),
+            csum_offset,
+        }
+    }
+
+    /// Whether kind, size and sequence of `next` are those of the next segment. Its IP version is
+    /// the same if its ethertype is, which is part of the flow.
+    #[inline(always)]
+    fn follows(&self, next: &Segment) -> bool {
+        let is_super = next.bytes() > next.segment_size;
+        let expected = match self.head.gso {
+            Gso::Udp => 0,
+            _ => self.head.sequence_number.wrapping_add(long(self.bytes)),
+        };
+        next.gso == self.head.gso
+            && next.sequence_number == expected
+            && (next.segment_size == self.head.segment_size
+                || (next.segment_size < self.head.segment_size && !is_super))
+    }
+
+    /// Whether all header fields that the segments of a run share are equal.
+    #[inline(always)]
+    fn same_flow(&self, frame: &[u8]) -> bool {
+        let Layers { version, l3, l4, .. } = self.head.layers;
+        let (Some(ours), Some(other)) =
+            (self.headers.get(..self.head.payload), frame.get(..self.head.payload))
+        else {
+            return false;
+        };
+        let same_network = match version {
+            Version::V4 => same(&ours[l3..l4], &other[l3..l4], blank_ipv4),
+            Version::V6 => same(&ours[l3..l4], &other[l3..l4], blank_ipv6),
+        };
+        let same_transport = match self.head.gso {
+            Gso::Udp => same(&ours[l4..], &other[l4..], blank_udp),
+            _ => same(&ours[l4..], &other[l4..], blank_tcp),
+        };
+        ours[..l3] == other[..l3] && same_network && same_transport
+    }
+}
+
+impl Segment {
+    /// Parses a segment; `None` if the frame can never be coalesced.
+    #[inline]
+    fn of(frame: &[u8], offload: Offload) -> Option<Self> {
+        let layers = Layers::of(frame)?;
+        let header = match layers.version {
+            Version::V4 => ipv4::HEADER_LEN,
+            Version::V6 => ipv6::HEADER_LEN,
+        };
+        if layers.fragment || layers.l4 - layers.l3 != header {
+            return None;
+        }
+        let segment = match (layers.protocol, layers.version) {
+            (protocol::TCP, Version::V4) => Self::of_tcp(frame, layers, Gso::Tcp4)?,
+            (protocol::TCP, Version::V6) => Self::of_tcp(frame, layers, Gso::Tcp6)?,
+            (protocol::UDP, _) => Self::of_udp(frame, layers)?,
+            _ => return None,
+        };
+        segment.with_segment_size(offload)
+    }
+
+    #[inline(always)]
+    fn of_tcp(frame: &[u8], layers: Layers, gso: Gso) -> Option<Self> {
+        let (header, _) = tcp::Header::ref_from_prefix(frame.get(layers.l4..)?).ok()?;
+        let payload = layers.l4 + header.length()?;
+        let plain = header.has(tcp::ACK) && !header.has(tcp::SYN | tcp::RST | tcp::URG | tcp::CWR);
+        (plain && payload < layers.end).then(|| Self {
+            layers,
+            gso,
+            payload,
+            segment_size: layers.end - payload,
+            sequence_number: header.sequence_number.get(),
+            flags: header.flags,
+        })
+    }
+
+    /// A datagram without a checksum is not coalesced, since segmentation would add one.
+    #[inline(always)]
+    fn of_udp(frame: &[u8], layers: Layers) -> Option<Self> {
+        let (header, _) = udp::Header::ref_from_prefix(frame.get(layers.l4..)?).ok()?;
+        let payload = layers.l4 + udp::HEADER_LEN;
+        let whole = layers.l4 + usize::from(header.length.get()) == layers.end;
+        (whole && payload < layers.end && header.checksum.get() != 0).then(|| Self {
+            layers,
+            gso: Gso::Udp,
+            payload,
+            segment_size: layers.end - payload,
+            sequence_number: 0,
+            flags: 0,
+        })
+    }
+
+    /// Takes the segment size from `offload`; `None` if a pending offload is for another layer.
+    #[inline(always)]
+    fn with_segment_size(mut self, offload: Offload) -> Option<Self> {
+        let csum_offset = match self.gso {
+            Gso::Udp => udp::CHECKSUM_OFFSET,
+            _ => tcp::CHECKSUM_OFFSET,
+        };
+        let is_this_layer =
+            usize::from(offload.csum_start) == self.layers.l4 && offload.csum_offset == csum_offset;
+        if offload.checksum == Checksum::Partial && !is_this_layer {
+            return None;
+        }
+        if offload.is_super() {
+            self.segment_size = usize::from(offload.gso_size);
+            // The checksum of an unverified GSO packet says nothing about its segments.
+            let is_valid =
+                offload.gso == self.gso && (1..=self.bytes()).contains(&self.segment_size);
+            return (is_valid && offload.checksum != Checksum::Unverified).then_some(self);
+        }
+        Some(self)
+    }
+
+    /// Bytes of the payload.
+    #[inline(always)]
+    const fn bytes(&self) -> usize {
+        self.layers.end - self.payload
+    }
+}
+
+impl Identifications {
+    #[inline]
+    fn first(frame: &[u8], head: &Segment) -> Self {
+        let segments = head.bytes().div_ceil(head.segment_size);
+        let last = identification(frame, &head.layers).wrapping_add(word(segments - 1));
+        Self { last, fixed: (segments > 1).then_some(false) }
+    }
+
+    /// The progression after `next`; `None` if its identification does not fit.
+    #[inline(always)]
+    fn followed_by(self, frame: &[u8], next: &Segment) -> Option<Self> {
+        if next.layers.version == Version::V6 {
+            return Some(self);
+        }
+        let segments = next.bytes().div_ceil(next.segment_size);
+        let first = identification(frame, &next.layers);
+        let last = first.wrapping_add(word(segments - 1));
+        if self.fixed != Some(true) && first == self.last.wrapping_add(1) {
+            return Some(Self { last, fixed: Some(false) });
+        }
+        let may_stay = self.fixed != Some(false) && segments == 1 && dont_fragment(frame, next);
+        (may_stay && first == self.last).then_some(Self { last, fixed: Some(true) })
+    }
+}
+
+/// Whether the checksums are valid or trusted. The IPv4 header's is always verified, since the GSO
+/// packet's new one would hide an error.
+#[inline(always)]
+fn is_right(frame: &[u8], layers: &Layers, offload: Offload) -> bool {
+    // Without options, so that the length is known and the sum unrolled.
+    let header = || frame.get(layers.l3..)?.first_chunk::<{ ipv4::HEADER_LEN }>();
+    let network =
+        layers.version == Version::V6 || header().is_some_and(|header| Sum::of(header).is_right());
+    network && (offload.checksum != Checksum::Unverified || checksum::verify(frame, layers))
+}
+
+/// Whether two headers, including options, are equal except for the fields that `blank` zeroes.
+#[inline(always)]
+fn same<H>(ours: &[u8], other: &[u8], blank: impl Fn(&H) -> H) -> bool
+where
+    H: FromBytes + zerocopy::KnownLayout + zerocopy::Immutable + zerocopy::Unaligned + PartialEq,
+{
+    match (H::ref_from_prefix(ours), H::ref_from_prefix(other)) {
+        (Ok((ours, our_options)), Ok((other, other_options))) => {
+            blank(ours) == blank(other) && our_options == other_options
+        }
+        _ => false,
+    }
+}
+
+#[inline(always)]
+fn blank_ipv4(header: &ipv4::Header) -> ipv4::Header {
+    let (total_length, identification, header_checksum) = (U16::ZERO, U16::ZERO, U16::ZERO);
+    ipv4::Header { total_length, identification, header_checksum, ..*header }
+}
+
+#[inline(always)]
+fn blank_ipv6(header: &ipv6::Header) -> ipv6::Header {
+    ipv6::Header { payload_length: U16::ZERO, ..*header }
+}
+
+#[inline(always)]
+fn blank_udp(header: &udp::Header) -> udp::Header {
+    udp::Header { length: U16::ZERO, checksum: U16::ZERO, ..*header }
+}
+
+#[inline(always)]
+fn blank_tcp(header: &tcp::Header) -> tcp::Header {
+    let flags = header.flags & !(tcp::PSH | tcp::FIN);
+    tcp::Header { sequence_number: U32::ZERO, checksum: U16::ZERO, flags, ..*header }
+}
+
+#[inline(always)]
+fn ipv4_header<'a>(frame: &'a [u8], layers: &Layers) -> Option<&'a ipv4::Header> {
+    let (header, _) = ipv4::Header::ref_from_prefix(frame.get(layers.l3..)?).ok()?;
+    (layers.version == Version::V4).then_some(header)
+}
+
+/// The identification; zero for IPv6, which has none.
+#[inline(always)]
+fn identification(frame: &[u8], layers: &Layers) -> u16 {
+    ipv4_header(frame, layers).map_or(0, |header| header.identification.get())
+}
+
+#[inline(always)]
+fn dont_fragment(frame: &[u8], segment: &Segment) -> bool {
+    ipv4_header(frame, &segment.layers).is_some_and(ipv4::Header::dont_fragment)
+}
+
+/// Sets the length in the IP header for `layer4` bytes behind it.
+#[inline(always)]
+fn set_length(frame: &mut [u8], layers: &Layers, layer4: u16) {
+    let packet = frame.get_mut(layers.l3..).unwrap_or_default();
+    match layers.version {
+        Version::V4 => {
+            if let Ok((header, _)) = ipv4::Header::mut_from_prefix(packet) {
+                header.set_total_length(layer4 + word(ipv4::HEADER_LEN));
+            }
+        }
+        Version::V6 => {
+            if let Ok((header, _)) = ipv6::Header::mut_from_prefix(packet) {
+                header.payload_length = U16::new(layer4);
+            }
+        }
+    }
+}
+
+/// Returns the checksum field's offset in the header.
+#[inline(always)]
+fn finish_tcp(segment: &mut [u8], final_flags: u8, seed: U16) -> u16 {
+    if let Ok((header, _)) = tcp::Header::mut_from_prefix(segment) {
+        header.flags |= final_flags;
+        header.checksum = seed;
+    }
+    tcp::CHECKSUM_OFFSET
+}
+
+/// Returns the checksum field's offset in the header.
+#[inline(always)]
+fn finish_udp(datagram: &mut [u8], length: u16, seed: U16) -> u16 {
+    if let Ok((header, _)) = udp::Header::mut_from_prefix(datagram) {
+        header.length = U16::new(length);
+        header.checksum = seed;
+    }
+    udp::CHECKSUM_OFFSET
+}
+
+/// A length within a GSO packet: at most [`MAX_FRAME`].
+#[inline(always)]
+#[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME, see above")]
+const fn word(value: usize) -> u16 {
+    value as u16
+}
+
+/// Like [`word`], in 32 bits.
+#[inline(always)]
+#[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME, see above")]
+const fn long(value: usize) -> u32 {
+    value as u32
+}

@@ -1,0 +1,190 @@
+//! The message types and the report format that IGMP and MLD share.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use zerocopy::byteorder::network_endian::U16;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+/// An IGMP or MLD message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Message {
+    /// A membership query.
+    Query(Query),
+    /// A membership report or leave.
+    Report(Vec<Record>),
+}
+
+/// A membership query.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Query {
+    /// The queried group; `None` in a general query.
+    pub group: Option<IpAddr>,
+    /// The maximum response time.
+    pub patience: Duration,
+}
+
+/// A report's record for one group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Record {
+    /// The group.
+    pub group: IpAddr,
+    /// Whether the sender joins or leaves.
+    pub wish: Interest,
+}
+
+/// Whether a host listens to a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Interest {
+    /// The host is a member.
+    Wanted,
+    /// The host has left the group, or some of its sources. Other members may remain.
+    Left,
+}
+
+/// The fields after the header of an IGMPv3 or MLDv2 query, without its sources (RFC 3376, 4.1; RFC
+/// 3810, 5.1).
+#[derive(
+    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
+)]
+#[repr(C)]
+pub(super) struct Tail {
+    pub(super) flags: u8,
+    pub(super) interval: u8,
+    pub(super) sources: U16,
+}
+
+/// The header of an IGMPv3 or MLDv2 report (RFC 3376, 4.2; RFC 3810, 5.2).
+#[derive(
+    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
+)]
+#[repr(C)]
+struct Report {
+    kind: u8,
+    reserved: u8,
+    checksum: U16,
+    more: U16,
+    records: U16,
+}
+
+/// The header of a group record. Source addresses and auxiliary data follow.
+#[derive(
+    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
+)]
+#[repr(C)]
+struct GroupRecord<const OCTETS: usize> {
+    kind: u8,
+    /// The length of the auxiliary data, in 4-byte words.
+    auxiliary: u8,
+    sources: U16,
+    group: [u8; OCTETS],
+}
+
+/// Decodes an 8-bit time code, which is floating-point from 128 on (RFC 3376, 4.1.1).
+pub(super) fn decode(code: u8) -> u32 {
+    let (exponent, mantissa) = (code >> 4 & 7, code & 0xf);
+    match code {
+        ..128 => code.into(),
+        _ => u32::from(mantissa | 0x10) << (exponent + 3),
+    }
+}
+
+/// Parses an IGMPv3 or MLDv2 report. `group` converts the group addresses.
+pub(super) fn read_report<const OCTETS: usize>(
+    message: &[u8],
+    group: impl Fn([u8; OCTETS]) -> Option<IpAddr>,
+) -> Option<Vec<Record>> {
+    let (report, mut rest) = Report::ref_from_prefix(message).ok()?;
+    let mut records = Vec::new();
+    for _ in 0..report.records.get() {
+        let (record, after) = GroupRecord::ref_from_prefix(rest).ok()?;
+        let sources = record.sources.get();
+        rest = after.get(OCTETS * usize::from(sources) + 4 * usize::from(record.auxiliary)..)?;
+        let group = group(record.group)?;
+        records.extend(
+            interest_of(record.kind, sources).map(|interest| Record { group, wish: interest }),
+        );
+    }
+    Some(records)
+}
+
+/// Builds an IGMPv3 or MLDv2 report of state changes or of the current state, without its checksum.
+pub(super) fn write_report<const OCTETS: usize>(
+    kind: u8,
+    records: impl Iterator<Item = (Interest, [u8; OCTETS])>,
+    changed: bool,
+) -> Vec<u8> {
+    let (mut body, mut count) = (Vec::new(), 0);
+    for (interest, group) in records {
+        let (kind, sources) = (record_kind(interest, changed), U16::ZERO);
+        let record = GroupRecord { kind, auxiliary: 0, sources, group };
+        body.extend_from_slice(record.as_bytes());
+        count += 1;
+    }
+    let (checksum, more, records) = (U16::ZERO, U16::ZERO, U16::new(count));
+    let report = Report { kind, reserved: 0, checksum, more, records };
+    [report.as_bytes(), &body].concat()
+}
+
+/// Whether a record joins or leaves its group, from its type and source count (RFC 3376, 4.2.12;
+/// RFC 3810, 5.2.12); `None` if it does neither or its type is unknown.
+fn interest_of(kind: u8, sources: u16) -> Option<Interest> {
+    match (kind, sources) {
+        (IS_EXCLUDE | TO_EXCLUDE, _) => Some(Interest::Wanted),
+        (IS_INCLUDE | TO_INCLUDE | ALLOW_NEW, 1..) => Some(Interest::Wanted),
+        (TO_INCLUDE, 0) | (BLOCK_OLD, 1..) => Some(Interest::Left),
+        _ => None,
+    }
+}
+
+/// The record type for a join or a leave, as a state change or as the current state.
+const fn record_kind(interest: Interest, changed: bool) -> u8 {
+    match (interest, changed) {
+        (Interest::Wanted, false) => IS_EXCLUDE,
+        (Interest::Wanted, true) => TO_EXCLUDE,
+        (Interest::Left, false) => IS_INCLUDE,
+        (Interest::Left, true) => TO_INCLUDE,
+    }
+}
+
+const IS_INCLUDE: u8 = 1;
+const IS_EXCLUDE: u8 = 2;
+const TO_INCLUDE: u8 = 3;
+const TO_EXCLUDE: u8 = 4;
+const ALLOW_NEW: u8 = 5;
+const BLOCK_OLD: u8 = 6;
+
+/// The address, if it is multicast.
+pub(super) fn group_v4(octets: [u8; 4]) -> Option<IpAddr> {
+    let group = Ipv4Addr::from(octets);
+    group.is_multicast().then_some(group.into())
+}
+
+/// The address, if it is multicast.
+pub(super) fn group_v6(octets: [u8; 16]) -> Option<IpAddr> {
+    let group = Ipv6Addr::from(octets);
+    group.is_multicast().then_some(group.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_types_map_to_join_leave_or_nothing() {
+        assert_eq!(
+            [interest_of(1, 0), interest_of(5, 0), interest_of(6, 0), interest_of(9, 1)],
+            [None; 4]
+        );
+        assert_eq!(
+            [interest_of(1, 1), interest_of(3, 1), interest_of(5, 1), interest_of(2, 0)],
+            [Some(Interest::Wanted); 4]
+        );
+        assert_eq!([interest_of(3, 0), interest_of(6, 1)], [Some(Interest::Left); 2]);
+    }
+
+    #[test]
+    fn time_codes_from_128_are_floating_point() {
+        assert_eq!([decode(100), decode(0x80), decode(0xff)], [100, 128, 31_744]);
+    }
+}

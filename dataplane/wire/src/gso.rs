@@ -1,0 +1,430 @@
+//! Generic segmentation offload (GSO) in software: segments a packet as a device with TSO or USO
+//! does (`net/ipv4/tcp_offload.c` and `udp_offload.c` of Linux are the reference for each field).
+//!
+//! [`Segmentation::plan`] validates the packet once, and sums what all segments have in common.
+//! [`Segmentation::write`] then produces any segment, in any order, in one pass over its payload.
+
+use std::ops::Range;
+
+use thiserror::Error;
+use zerocopy::FromBytes;
+use zerocopy::byteorder::network_endian::{U16, U32};
+
+use super::checksum::{self, Sum};
+use super::layers::{Layers, Version};
+use super::{ipv4, ipv6, protocol, tcp, udp};
+use crate::offload::{Checksum, Gso, Offload};
+#[doc(hidden)]
+pub use crate::released::gso::*;
+
+/// How to write a segment's layer 4 checksum.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Finish {
+    /// Complete: summed while the payload is copied.
+    Complete,
+    /// The pseudo-header's sum only: the port completes it.
+    Partial,
+}
+
+/// Why a frame cannot be segmented as its offload state asks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum SegmentationError {
+    /// The frame is not a GSO packet.
+    #[error("the packet is not a GSO packet")]
+    NotSuper,
+    /// The size of a segment's payload is zero.
+    #[error("the segment size is zero")]
+    NoSize,
+    /// The frame is not a whole IP packet.
+    #[error("the frame of {0} bytes holds no complete IP packet")]
+    NotIp(usize),
+    /// The IP packet is a fragment.
+    #[error("a fragment cannot be segmented")]
+    Fragment,
+    /// The packet's IP version or protocol does not match the GSO type.
+    #[error("{gso:?} was asked for, but the packet is IP{version:?} with protocol {protocol}")]
+    Mismatch {
+        /// The GSO type.
+        gso: Gso,
+        /// The IP version of the packet.
+        version: Version,
+        /// The protocol in the packet.
+        protocol: u8,
+    },
+    /// The layer 4 header, or the length in it, does not fit the packet.
+    #[error("the layer 4 header does not fit in {0} bytes")]
+    BadHeader(usize),
+    /// The packet has no payload.
+    #[error("the packet has no payload")]
+    Empty,
+    /// The partial checksum belongs to another layer than the segmented one.
+    #[error(
+        "the checksum starts at {start} with its field at {offset}, the layer 4 header at {l4}"
+    )]
+    Checksum {
+        /// The checksum's start.
+        start: u16,
+        /// The field's offset from that start.
+        offset: u16,
+        /// Where the layer 4 header starts.
+        l4: usize,
+    },
+}
+
+/// Why a segment can't be written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum WriteError {
+    /// There is no such segment.
+    #[error("segment {index} of {count}")]
+    NoSegment {
+        /// The requested index.
+        index: usize,
+        /// The number of segments.
+        count: usize,
+    },
+    /// The slot is too small.
+    #[error("a segment of {needed} bytes in a slot of {available}")]
+    TooSmall {
+        /// Bytes of the segment.
+        needed: usize,
+        /// Bytes of the slot.
+        available: usize,
+    },
+    /// The frame is shorter than the one that was planned.
+    #[error("the frame shrank to {0} bytes since it was planned")]
+    Shrank(usize),
+}
+
+/// A segmentation plan: what the segments of one GSO packet have in common.
+#[derive(Clone, Copy, Debug)]
+pub struct Segmentation {
+    network: Network,
+    transport: Transport,
+    l3: usize,
+    l4: usize,
+    /// Where the payload starts.
+    payload: usize,
+    /// Where the payload ends.
+    end: usize,
+    gso_size: usize,
+    count: usize,
+}
+
+/// The per-segment fields of the IP header.
+#[derive(Clone, Copy, Debug)]
+enum Network {
+    V4 {
+        /// The first segment's identification; it increases by one.
+        identification: u16,
+        /// The sum of the header without total length, identification and checksum.
+        rest: Sum,
+    },
+    V6,
+}
+
+/// The per-segment fields of the layer 4 header. `rest` is the sum of the pseudo-header and the
+/// header without those fields, both lengths and the checksum.
+#[derive(Clone, Copy, Debug)]
+enum Transport {
+    Tcp { sequence_number: u32, data_offset: u8, flags: u8, pseudo: Sum, rest: Sum },
+    Udp { pseudo: Sum, rest: Sum },
+}
+
+impl Segmentation {
+    /// Plans the segmentation of `frame`, a GSO packet from its Ethernet header on.
+    ///
+    /// # Errors
+    /// [`SegmentationError`] if the frame does not match `offload`. Once planned, any frame can be
+    /// segmented.
+    pub fn plan(frame: &[u8], offload: Offload) -> Result<Self, SegmentationError> {
+        if !offload.is_super() {
+            return Err(SegmentationError::NotSuper);
+        }
+        let layers = Layers::of(frame).ok_or(SegmentationError::NotIp(frame.len()))?;
+        check_protocol(offload.gso, &layers)?;
+        check_checksum(offload, &layers)?;
+        let (transport, header) = Transport::plan(frame, &layers)?;
+        let payload = layers.l4 + header;
+        let gso_size = usize::from(offload.gso_size);
+        if gso_size == 0 {
+            return Err(SegmentationError::NoSize);
+        }
+        if payload >= layers.end {
+            return Err(SegmentationError::Empty);
+        }
+        Ok(Self {
+            network: Network::plan(frame, &layers)?,
+            transport,
+            l3: layers.l3,
+            l4: layers.l4,
+            payload,
+            end: layers.end,
+            gso_size,
+            count: (layers.end - payload).div_ceil(gso_size),
+        })
+    }
+
+    /// How many segments there will be: at least 1, and up to 65,515 if the sender chose a size
+    /// of one byte, so bound it where senders are not trusted.
+    #[inline(always)]
+    pub const fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Length of all segments together, in bytes from their Ethernet headers on.
+    pub const fn total_len(&self) -> usize {
+        self.payload * self.count + self.end - self.payload
+    }
+
+    /// Length of the longest segment, in bytes from its Ethernet header on.
+    #[inline]
+    pub fn segment_len(&self) -> usize {
+        self.payload + self.gso_size.min(self.end - self.payload)
+    }
+
+    /// Writes segment `index` of the planned `frame` to the start of `into`; returns its length and
+    /// its offload state.
+    ///
+    /// # Errors
+    /// If there is no such segment, it does not fit, or the frame is not the planned one; `into`
+    /// is untouched then.
+    #[inline]
+    pub fn write(
+        &self,
+        index: usize,
+        frame: &[u8],
+        into: &mut [u8],
+        finish: Finish,
+    ) -> Result<(usize, Offload), WriteError> {
+        let payload = self.payload_of(index)?;
+        let needed = self.payload + payload.len();
+        let (Some(headers), Some(source)) = (frame.get(..self.payload), frame.get(payload)) else {
+            return Err(WriteError::Shrank(frame.len()));
+        };
+        let available = into.len();
+        let segment = into.get_mut(..needed).ok_or(WriteError::TooSmall { needed, available })?;
+        let (new_headers, target) = segment.split_at_mut(self.payload);
+        new_headers.copy_from_slice(headers);
+        let sum = match finish {
+            Finish::Complete => Some(checksum::copy_and_sum(source, target)),
+            Finish::Partial => {
+                target.copy_from_slice(source);
+                None
+            }
+        };
+        self.patch(new_headers, index, source.len(), sum);
+        Ok((needed, self.offload(finish)))
+    }
+
+    /// Where the payload of segment `index` lies in the GSO packet.
+    #[inline(always)]
+    fn payload_of(&self, index: usize) -> Result<Range<usize>, WriteError> {
+        if index >= self.count {
+            return Err(WriteError::NoSegment { index, count: self.count });
+        }
+        let start = self.payload + index * self.gso_size;
+        Ok(start..self.end.min(start + self.gso_size))
+    }
+
+    /// Rewrites the headers for segment `index`, whose payload has `length` bytes. `payload` is its
+    /// sum if the checksum is to be complete.
+    #[inline(always)]
+    fn patch(&self, headers: &mut [u8], index: usize, length: usize, payload: Option<Sum>) {
+        let layer4 = word(self.payload - self.l4 + length);
+        let Some((network, transport)) = headers
+            .get_mut(self.l3..)
+            .and_then(|rest| rest.split_at_mut_checked(self.l4 - self.l3))
+        else {
+            return;
+        };
+        self.network.patch(network, index, layer4);
+        let position = Position { index, last: index + 1 == self.count, gso_size: self.gso_size };
+        self.transport.patch(transport, position, layer4, payload);
+    }
+
+    #[inline(always)]
+    fn offload(&self, finish: Finish) -> Offload {
+        match finish {
+            Finish::Complete => Offload { checksum: Checksum::Verified, ..Offload::PLAIN },
+            Finish::Partial => Offload {
+                checksum: Checksum::Partial,
+                csum_start: word(self.l4),
+                csum_offset: self.transport.csum_offset(),
+                ..Offload::PLAIN
+            },
+        }
+    }
+}
+
+/// A segment's position in its GSO packet.
+#[derive(Clone, Copy)]
+struct Position {
+    index: usize,
+    last: bool,
+    gso_size: usize,
+}
+
+impl Network {
+    fn plan(frame: &[u8], layers: &Layers) -> Result<Self, SegmentationError> {
+        if layers.version == Version::V6 {
+            return Ok(Self::V6);
+        }
+        let whole = frame.get(layers.l3..layers.l4).unwrap_or_default();
+        let (header, _) = ipv4::Header::ref_from_prefix(whole)
+            .map_err(|_| SegmentationError::NotIp(frame.len()))?;
+        let rest = Sum::of(whole)
+            .without(Sum::word(header.total_length.get()))
+            .without(Sum::word(header.identification.get()))
+            .without(Sum::word(header.header_checksum.get()));
+        Ok(Self::V4 { identification: header.identification.get(), rest })
+    }
+
+    /// Patches the IP header, with its options or extensions, for `layer4` bytes behind it.
+    #[inline(always)]
+    fn patch(&self, header: &mut [u8], index: usize, layer4: u16) {
+        let length = word(header.len()).wrapping_add(layer4);
+        match *self {
+            Self::V4 { identification, rest } => {
+                let Ok((header, _)) = ipv4::Header::mut_from_prefix(header) else { return };
+                let id = identification.wrapping_add(word(index));
+                let sum = rest.combine(Sum::word(length)).combine(Sum::word(id));
+                header.total_length = U16::new(length);
+                header.identification = U16::new(id);
+                header.header_checksum = sum.checksum();
+            }
+            Self::V6 => {
+                let Ok((header, _)) = ipv6::Header::mut_from_prefix(header) else { return };
+                header.payload_length = U16::new(length.wrapping_sub(word(ipv6::HEADER_LEN)));
+            }
+        }
+    }
+}
+
+impl Transport {
+    /// The plan, and the header's length in bytes.
+    fn plan(frame: &[u8], layers: &Layers) -> Result<(Self, usize), SegmentationError> {
+        let layer4 = frame.get(layers.l4..layers.end).unwrap_or_default();
+        let pseudo = checksum::pseudo(frame, layers, 0);
+        let planned = match layers.protocol {
+            protocol::TCP => Self::plan_tcp(layer4, pseudo),
+            _ => Self::plan_udp(layer4, pseudo),
+        };
+        planned.ok_or(SegmentationError::BadHeader(layer4.len()))
+    }
+
+    fn plan_tcp(layer4: &[u8], pseudo: Sum) -> Option<(Self, usize)> {
+        let (header, _) = tcp::Header::ref_from_prefix(layer4).ok()?;
+        let length = header.length()?;
+        let &tcp::Header { data_offset, flags, .. } = header;
+        let sequence_number = header.sequence_number.get();
+        let rest = pseudo
+            .combine(Sum::of(layer4.get(..length)?))
+            .without(Sum::long(sequence_number))
+            .without(Sum::word(u16::from_be_bytes([data_offset, flags])))
+            .without(Sum::word(header.checksum.get()));
+        Some((Self::Tcp { sequence_number, data_offset, flags, pseudo, rest }, length))
+    }
+
+    fn plan_udp(layer4: &[u8], pseudo: Sum) -> Option<(Self, usize)> {
+        let (header, _) = udp::Header::ref_from_prefix(layer4).ok()?;
+        let rest = pseudo
+            .combine(Sum::word(header.source_port.get()))
+            .combine(Sum::word(header.destination_port.get()));
+        let whole = usize::from(header.length.get()) == layer4.len();
+        whole.then_some((Self::Udp { pseudo, rest }, udp::HEADER_LEN))
+    }
+
+    #[inline(always)]
+    const fn csum_offset(&self) -> u16 {
+        match self {
+            Self::Tcp { .. } => tcp::CHECKSUM_OFFSET,
+            Self::Udp { .. } => udp::CHECKSUM_OFFSET,
+        }
+    }
+
+    /// Patches the layer 4 header of a segment of `length` bytes, header included.
+    #[inline(always)]
+    fn patch(&self, header: &mut [u8], position: Position, length: u16, payload: Option<Sum>) {
+        match *self {
+            Self::Tcp { sequence_number, data_offset, flags, pseudo, rest } => {
+                let Ok((header, _)) = tcp::Header::mut_from_prefix(header) else { return };
+                let sequence = sequence_number.wrapping_add(position.sequence_offset());
+                let flags = flags & position.flags();
+                header.sequence_number = U32::new(sequence);
+                header.flags = flags;
+                header.checksum = match payload {
+                    None => pseudo.combine(Sum::word(length)).fold(),
+                    Some(payload) => rest
+                        .combine(Sum::long(sequence))
+                        .combine(Sum::word(u16::from_be_bytes([data_offset, flags])))
+                        .combine(Sum::word(length))
+                        .combine(payload)
+                        .checksum(),
+                };
+            }
+            Self::Udp { pseudo, rest } => {
+                let Ok((header, _)) = udp::Header::mut_from_prefix(header) else { return };
+                // The length counts twice: in the pseudo-header and in the header.
+                let length_sum = Sum::word(length);
+                header.length = U16::new(length);
+                header.checksum = match payload {
+                    None => pseudo.combine(length_sum).fold(),
+                    Some(payload) => {
+                        rest.combine(length_sum).combine(length_sum).combine(payload).udp_checksum()
+                    }
+                };
+            }
+        }
+    }
+}
+
+impl Position {
+    /// Payload bytes before this segment.
+    #[inline(always)]
+    #[expect(clippy::cast_possible_truncation, reason = "below 65,536: it lies in an IP packet")]
+    const fn sequence_offset(self) -> u32 {
+        (self.index * self.gso_size) as u32
+    }
+
+    /// The mask of TCP flags that this segment keeps: CWR only in the first (RFC 3168, 6.1.2), FIN
+    /// and PSH only in the last.
+    #[inline(always)]
+    const fn flags(self) -> u8 {
+        let first = if self.index == 0 { 0xff } else { !tcp::CWR };
+        let last = if self.last { 0xff } else { !(tcp::FIN | tcp::PSH) };
+        first & last
+    }
+}
+
+/// A length within an IP packet, which is below 65,536 plus the link's header.
+#[inline(always)]
+#[expect(clippy::cast_possible_truncation, reason = "layers of an IP packet, see above")]
+const fn word(value: usize) -> u16 {
+    value as u16
+}
+
+fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), SegmentationError> {
+    let Layers { version, protocol, .. } = *layers;
+    let fits = match gso {
+        Gso::Tcp4 => (version, protocol) == (Version::V4, protocol::TCP),
+        Gso::Tcp6 => (version, protocol) == (Version::V6, protocol::TCP),
+        Gso::Udp => protocol == protocol::UDP,
+        Gso::None => false,
+    };
+    match (fits, layers.fragment) {
+        (false, _) => Err(SegmentationError::Mismatch { gso, version, protocol }),
+        (true, true) => Err(SegmentationError::Fragment),
+        (true, false) => Ok(()),
+    }
+}
+
+/// A partial checksum of another layer would be left wrong in every segment.
+fn check_checksum(offload: Offload, layers: &Layers) -> Result<(), SegmentationError> {
+    let Offload { checksum, gso, csum_start: start, csum_offset: offset, .. } = offload;
+    let expected = if gso == Gso::Udp { udp::CHECKSUM_OFFSET } else { tcp::CHECKSUM_OFFSET };
+    let is_this_layer = usize::from(start) == layers.l4 && offset == expected;
+    if checksum == Checksum::Partial && !is_this_layer {
+        return Err(SegmentationError::Checksum { start, offset, l4: layers.l4 });
+    }
+    Ok(())
+}

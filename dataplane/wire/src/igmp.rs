@@ -1,0 +1,193 @@
+//! IGMP: IPv4 multicast group membership (RFC 1112, appendix I; RFC 2236; RFC 3376).
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use zerocopy::byteorder::network_endian::U16;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use super::checksum::Sum;
+use super::group_records::{
+    Interest, Message, Query, Record, Tail, decode, group_v4, read_report, write_report,
+};
+#[doc(hidden)]
+pub use crate::released::igmp::*;
+
+/// Type: membership query.
+pub const QUERY: u8 = 0x11;
+/// Type: version 1 report.
+pub const REPORT_V1: u8 = 0x12;
+/// Type: version 2 report.
+pub const REPORT_V2: u8 = 0x16;
+/// Type: version 2 leave.
+pub const LEAVE: u8 = 0x17;
+/// Type: version 3 report.
+pub const REPORT_V3: u8 = 0x22;
+
+/// The TTL of IGMP messages, which are never routed.
+pub const TIME_TO_LIVE: u8 = 1;
+/// The all-systems group, the destination of general queries (RFC 1112).
+pub const ALL_SYSTEMS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);
+/// The destination of version 3 reports.
+pub const V3_ROUTERS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 22);
+
+/// The maximum number of records per report, so that it fits any Ethernet MTU.
+pub const MAX_RECORDS: usize = 140;
+
+/// A version 1 or 2 message, and the start of every query.
+#[derive(
+    Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
+)]
+#[repr(C)]
+pub struct Header {
+    /// The message type.
+    pub kind: u8,
+    /// The maximum response time in tenths of a second; in version 3, a code for it.
+    pub max_resp: u8,
+    /// The checksum of the whole message.
+    pub checksum: U16,
+    /// The group address; zero in a general query.
+    pub group: [u8; 4],
+}
+
+/// Whether this type is a query, report or leave, rather than another protocol's message.
+#[inline]
+pub const fn is_of_membership(kind: u8) -> bool {
+    matches!(kind, QUERY | REPORT_V1 | REPORT_V2 | LEAVE | REPORT_V3)
+}
+
+/// Parses a message whose checksum was verified; `None` if it is truncated or inconsistent.
+pub fn parse(message: &[u8]) -> Option<Message> {
+    let (header, rest) = Header::ref_from_prefix(message).ok()?;
+    let report = |interest| {
+        let group = group_v4(header.group)?;
+        Some(Message::Report(vec![Record { group, wish: interest }]))
+    };
+    match header.kind {
+        QUERY => parse_query(header, rest).map(Message::Query),
+        REPORT_V1 | REPORT_V2 => report(Interest::Wanted),
+        LEAVE => report(Interest::Left),
+        REPORT_V3 => read_report(message, group_v4).map(Message::Report),
+        _ => None,
+    }
+}
+
+/// The length distinguishes the versions (RFC 3376, 7.1).
+fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
+    let tenths = match (rest.len(), header.max_resp) {
+        (0, 0) => 100,
+        (0, tenths) => tenths.into(),
+        (4.., code) => decode(code),
+        _ => return None,
+    };
+    let group = match header.group {
+        [0, 0, 0, 0] => None,
+        group => Some(group_v4(group)?),
+    };
+    Some(Query { group, patience: Duration::from_millis(u64::from(tenths) * 100) })
+}
+
+/// Builds a version 3 query for one group or all. `max_response` is capped at 12.7 s, and the query
+/// `interval` at 127 s. The robustness variable is 2.
+pub fn query(group: Option<Ipv4Addr>, max_response: Duration, interval: u8) -> Vec<u8> {
+    let tenths = u8::try_from(max_response.as_millis() / 100).unwrap_or(127).min(127);
+    let group = group.unwrap_or(Ipv4Addr::UNSPECIFIED).octets();
+    let header = Header { kind: QUERY, max_resp: tenths, checksum: U16::ZERO, group };
+    let tail = Tail { flags: 2, interval: interval.min(127), sources: U16::ZERO };
+    with_checksum([header.as_bytes(), tail.as_bytes()].concat())
+}
+
+/// Builds a version 3 report, of state changes or of the current state. IPv6 groups and records
+/// beyond [`MAX_RECORDS`] are omitted.
+pub fn report(records: &[Record], changed: bool) -> Vec<u8> {
+    let groups = records.iter().filter_map(|record| match record.group {
+        IpAddr::V4(group) => Some((record.wish, group.octets())),
+        IpAddr::V6(_) => None,
+    });
+    with_checksum(write_report(REPORT_V3, groups.take(MAX_RECORDS), changed))
+}
+
+fn with_checksum(mut message: Vec<u8>) -> Vec<u8> {
+    let sum = Sum::of(&message).checksum();
+    message[2..4].copy_from_slice(sum.as_bytes());
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
+
+    fn records(count: u8) -> Vec<Record> {
+        let interest = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
+        let record = |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: interest(n) };
+        (0..count).map(record).collect()
+    }
+
+    #[test]
+    fn older_protocol_versions_are_parsed() {
+        let message = |kind, max_resp| {
+            let group = GROUP.octets();
+            Header { kind, max_resp, checksum: U16::ZERO, group }.as_bytes().to_vec()
+        };
+        let report =
+            |interest| Some(Message::Report(vec![Record { group: GROUP.into(), wish: interest }]));
+        assert_eq!(parse(&message(REPORT_V1, 0)), report(Interest::Wanted));
+        assert_eq!(parse(&message(REPORT_V2, 0)), report(Interest::Wanted));
+        assert_eq!(parse(&message(LEAVE, 0)), report(Interest::Left));
+        let query = |seconds| {
+            let patience = Duration::from_secs(seconds);
+            Some(Message::Query(Query { group: Some(GROUP.into()), patience }))
+        };
+        assert_eq!(parse(&message(QUERY, 0)), query(10), "of version 1");
+        assert_eq!(parse(&message(QUERY, 10)), query(1), "of version 2");
+        assert_eq!(parse(&message(0x13, 0)), None, "of another protocol");
+        let unicast = Header { kind: REPORT_V2, max_resp: 0, checksum: U16::ZERO, group: [10; 4] };
+        assert_eq!(parse(unicast.as_bytes()), None);
+    }
+
+    #[test]
+    fn queries_and_reports_round_trip() {
+        let query = query(Some(GROUP), Duration::from_secs(1), 125);
+        assert!(Sum::of(&query).is_right());
+        let read = Query { group: Some(GROUP.into()), patience: Duration::from_secs(1) };
+        assert_eq!(parse(&query), Some(Message::Query(read)));
+        let report = report(&records(67), true);
+        assert!(Sum::of(&report).is_right());
+        assert_eq!(parse(&report), Some(Message::Report(records(67))));
+    }
+
+    #[test]
+    fn sources_and_auxiliary_data_are_skipped() {
+        let mut message = report(&records(1), false);
+        // Adds one source and two words of auxiliary data, then another record.
+        (message[9], message[11], message[7]) = (2, 1, 2);
+        message.extend_from_slice(&[1; 12]);
+        message.extend_from_slice(&[2, 0, 0, 0, 239, 0, 0, 9]);
+        let group = Ipv4Addr::new(239, 0, 0, 9).into();
+        let expected = [records(1)[0], Record { group, wish: Interest::Wanted }];
+        assert_eq!(parse(&message), Some(Message::Report(expected.to_vec())));
+        message.pop();
+        assert_eq!(parse(&message), None, "cut short");
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_never_panic_the_parser(message in prop::collection::vec(any::<u8>(), 0..257)) {
+            let records = match parse(&message) {
+                Some(Message::Report(records)) => records.len(),
+                _ => 0,
+            };
+            prop_assert!(records <= message.len() / 8);
+        }
+
+        #[test]
+        fn truncated_report_is_rejected(count in 1u8..67, cut in 1usize..8) {
+            let report = report(&records(count), true);
+            prop_assert_eq!(parse(&report[..report.len() - cut]), None);
+        }
+    }
+}

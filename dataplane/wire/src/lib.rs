@@ -1,0 +1,38 @@
+//! Wire formats: protocol headers, checksums, segmentation (GSO) and coalescing (GRO). Also the
+//! identifier types that all crates share.
+//!
+//! Each protocol has one file, in one order: the figure of its RFC as a struct, accessors,
+//! `Display`, tests. The structs are views: `Header::ref_from_prefix(bytes)` (zerocopy) checks
+//! the length once, and nothing after it can fail. Multi-byte fields are in network order and
+//! convert with `get` and `set`; nowhere outside this crate does wire order exist.
+
+#![forbid(unsafe_code)]
+
+pub mod arp;
+pub mod big_tcp;
+pub mod checksum;
+pub mod esp;
+pub mod ethernet;
+pub mod greeting;
+pub mod gro;
+mod group_records;
+pub mod gso;
+pub mod icmp;
+pub mod icmpv6;
+pub mod ids;
+pub mod igmp;
+pub mod ipv4;
+pub mod ipv6;
+pub mod layers;
+pub mod membership;
+pub mod mld;
+pub mod offload;
+pub mod partial;
+pub mod protocol;
+pub mod tcp;
+pub mod udp;
+pub mod vlan;
+pub mod vnet;
+pub mod vxlan;
+
+mod released;

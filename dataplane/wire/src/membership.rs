@@ -1,0 +1,133 @@
+//! Multicast group membership: parses [`igmp`] and [`mld`] messages from whole frames.
+//!
+//! Source filters are ignored: joining a group for some sources joins it for all (RFC 3376, 6.4,
+//! without its source timers).
+
+use std::net::IpAddr;
+
+use zerocopy::FromBytes;
+
+use super::checksum::{Sum, pseudo_v6};
+pub use super::group_records::{Interest, Message, Query, Record};
+use super::layers::{Layers, Version};
+use super::{ethernet, igmp, ipv4, ipv6, mld, protocol};
+#[doc(hidden)]
+pub use crate::released::membership::*;
+
+/// A message and its sender.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReceivedMessage {
+    /// The sender's address.
+    pub source: IpAddr,
+    /// The message.
+    pub message: Message,
+}
+
+/// Whether a group is link-local, and so flooded without membership: 224.0.0.0/24 (RFC 4541,
+/// 2.1.2), and the well-known interface-local and link-local groups (RFC 4291, 2.7.1).
+#[inline]
+pub const fn is_link_scoped(group: IpAddr) -> bool {
+    match group {
+        IpAddr::V4(group) => matches!(group.octets(), [224, 0, 0, _]),
+        IpAddr::V6(group) => matches!(group.octets(), [0xff, 0x01 | 0x02, ..]),
+    }
+}
+
+/// Parses the message in an untagged frame; `None` if there is none, or it is corrupt or not from
+/// this link. The router alert option is not required (RFC 4541, 2.1.1).
+pub fn parse(frame: &[u8]) -> Option<ReceivedMessage> {
+    let layers = Layers::of(frame)?;
+    if layers.l3 != ethernet::HEADER_LEN || layers.fragment {
+        return None;
+    }
+    let payload = frame.get(layers.l4..layers.end)?;
+    match layers.version {
+        Version::V4 => parse_v4(&frame[layers.l3..], layers.protocol, payload),
+        Version::V6 => parse_v6(&frame[layers.l3..], layers.protocol, payload),
+    }
+}
+
+fn parse_v4(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessage> {
+    let (ip, _) = ipv4::Header::ref_from_prefix(packet).ok()?;
+    let header = packet.get(..ip.length()?)?;
+    let is_valid = protocol == protocol::IGMP
+        && ip.time_to_live == igmp::TIME_TO_LIVE
+        && Sum::of(header).is_right()
+        && Sum::of(payload).is_right();
+    let message = is_valid.then(|| igmp::parse(payload))??;
+    Some(ReceivedMessage { source: ip.source().into(), message })
+}
+
+/// Messages are from link-local addresses (RFC 3810, 5); reports also from hosts that have none yet
+/// (RFC 3590, 4).
+fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessage> {
+    let (ip, _) = ipv6::Header::ref_from_prefix(packet).ok()?;
+    let length = u32::try_from(payload.len()).ok()?;
+    let (source, destination) = (&ip.source_address, &ip.destination_address);
+    let pseudo = pseudo_v6(source, destination, protocol::ICMPV6, length);
+    let is_valid = protocol == protocol::ICMPV6
+        && ip.hop_limit == mld::HOP_LIMIT
+        && pseudo.combine(Sum::of(payload)).is_right();
+    let message = is_valid.then(|| mld::parse(payload))??;
+    let source = ip.source();
+    let reports = matches!(message, Message::Report(_));
+    let local = source.is_unicast_link_local() || source.is_unspecified() && reports;
+    local.then_some(ReceivedMessage { source: source.into(), message })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use proptest::prelude::*;
+    use zerocopy::IntoBytes;
+
+    use super::*;
+
+    /// An IPv4 packet with a report of this many groups.
+    fn frame(groups: u8) -> Vec<u8> {
+        let record =
+            |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: Interest::Wanted };
+        let message = igmp::report(&(0..groups).map(record).collect::<Vec<_>>(), true);
+        let length = u16::try_from(ipv4::HEADER_LEN + message.len()).unwrap();
+        let mut header = ipv4::Header {
+            version_ihl: 0x45,
+            type_of_service: 0,
+            total_length: length.into(),
+            identification: 0.into(),
+            flags_fragment_offset: 0.into(),
+            time_to_live: igmp::TIME_TO_LIVE,
+            protocol: protocol::IGMP,
+            header_checksum: 0.into(),
+            source_address: [10, 0, 9, 67],
+            destination_address: igmp::V3_ROUTERS.octets(),
+        }
+        .as_bytes()
+        .to_vec();
+        ipv4::fill_checksum(&mut header);
+        [&[1, 0, 0x5e, 0, 0, 22, 2, 0, 0, 0, 0, 1, 8, 0], &header[..], &message].concat()
+    }
+
+    proptest! {
+        /// Any flipped bit after the MAC addresses is detected, and truncation never panics.
+        #[test]
+        fn valid_frames_parse_and_bit_flips_are_rejected(groups in 0u8..67, at in 0usize..4096, cut in 0usize..67) {
+            let good = frame(groups);
+            let received = parse(&good).expect("the frame is valid");
+            prop_assert_eq!(received.source, IpAddr::from([10, 0, 9, 67]));
+            let Message::Report(records) = received.message else { panic!("it is a report") };
+            prop_assert_eq!(records.len(), usize::from(groups));
+            let mut bad = good.clone();
+            let bit = at % (8 * (good.len() - 12)) + 8 * 12;
+            bad[bit / 8] ^= 1 << (bit % 8);
+            prop_assert_eq!(parse(&bad), None, "bit {}", bit);
+            bad.truncate(bad.len() - cut.min(bad.len()));
+            let _ = parse(&bad);
+        }
+
+        #[test]
+        fn arbitrary_bytes_never_panic_the_parser(frame in prop::collection::vec(any::<u8>(), 0..257)) {
+            let _ = parse(&frame);
+        }
+    }
+}

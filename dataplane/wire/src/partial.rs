@@ -1,0 +1,318 @@
+//! Detects partial checksums that the device does not report, and validates those that it does.
+//!
+//! A kernel that transmits on a veth leaves the layer 4 checksum to the device, and the veth never
+//! completes it: the field holds only the pseudo-header's sum. A virtio-net header would report
+//! that, but AF_XDP and UDP sockets do not, so the field is compared with that sum. Paravirtual
+//! devices (virtio-net, Xen's netfront) also pass such packets between the guests of one
+//! hypervisor.
+
+use zerocopy::FromBytes;
+
+use super::checksum::{complete, pseudo, verify};
+use super::layers::Layers;
+use super::{ethernet, protocol, tcp, udp, vxlan};
+use crate::offload::{Checksum, Offload};
+
+/// The maximum number of VLAN tags: a trunk's, a service tag and a customer tag.
+const MAX_TAGS: usize = 3;
+
+/// Detects a partial TCP or UDP checksum, and returns the frame's offload state.
+///
+/// A complete checksum equals the pseudo-header's sum once in 65,536 packets; verifying the packet
+/// distinguishes that case. Fragments are complete, since a kernel completes the checksum before it
+/// fragments. SCTP is not recognised, and [`recognise_in_tunnel`] handles VXLAN.
+#[inline]
+pub fn recognise(frame: &[u8]) -> Offload {
+    match pseudo_header_only(frame, 0) {
+        None => Offload::PLAIN,
+        Some((layers, _)) if verify(frame, &layers) => {
+            Offload { checksum: Checksum::Verified, ..Offload::PLAIN }
+        }
+        Some((_, partial)) => partial,
+    }
+}
+
+/// The state of a VXLAN packet whose inner TCP or UDP checksum is partial, with offsets from the
+/// start of the outer frame. `None` for every other frame.
+///
+/// A complete checksum that equals the sum of the pseudo-header is reported as partial. Completing
+/// it gives the same value again.
+#[inline]
+pub fn recognise_in_tunnel(frame: &[u8]) -> Option<Offload> {
+    in_tunnel(frame).map(|(_, partial)| partial)
+}
+
+/// Completes the partial inner checksum of a VXLAN packet, and returns whether it did.
+///
+/// The sender computed the outer checksum as if the inner one were complete (local checksum
+/// offload, `Documentation/networking/checksum-offloads.rst`). A datagram whose outer checksum
+/// would be wrong afterwards only looks like such a packet, and is left unchanged.
+#[inline]
+pub fn complete_in_tunnel(frame: &mut [u8]) -> bool {
+    let Some((outer, mut partial)) = in_tunnel(frame) else { return false };
+    let at = usize::from(partial.csum_start) + usize::from(partial.csum_offset);
+    let before = [frame[at], frame[at + 1]];
+    let has_no_checksum = frame[outer.l4 + usize::from(udp::CHECKSUM_OFFSET)..][..2] == [0, 0];
+    let completed = complete(&mut frame[..outer.end], &mut partial).is_ok()
+        && (has_no_checksum || verify(frame, &outer));
+    if !completed {
+        frame[at..at + 2].copy_from_slice(&before);
+    }
+    completed
+}
+
+/// The outer layers of a VXLAN packet with a partial inner checksum, and the state of that.
+#[inline(always)]
+fn in_tunnel(frame: &[u8]) -> Option<(Layers, Offload)> {
+    let outer = Layers::of(frame)?;
+    if outer.protocol != protocol::UDP || outer.fragment {
+        return None;
+    }
+    let payload = frame.get(outer.l4 + udp::HEADER_LEN..outer.end)?;
+    let (header, inner) = vxlan::Header::ref_from_prefix(payload).ok()?;
+    header.vni()?;
+    let (layers, partial) = pseudo_header_only(inner, outer.end - inner.len())?;
+    (layers.end == inner.len()).then_some((outer, partial))
+}
+
+/// The layers of a frame whose checksum field holds the sum of the pseudo-header, and its state as
+/// a partial checksum, with `offset` bytes in front of the frame.
+#[inline(always)]
+fn pseudo_header_only(frame: &[u8], offset: usize) -> Option<(Layers, Offload)> {
+    let layers = Layers::of(frame).filter(|layers| !layers.fragment)?;
+    let (csum_offset, length) = field(frame, &layers)?;
+    let found = frame.get(layers.l4 + usize::from(csum_offset)..)?.first_chunk()?;
+    if *found != pseudo(frame, &layers, length).fold().to_bytes() {
+        return None;
+    }
+    let (checksum, csum_start) = (Checksum::Partial, u16::try_from(offset + layers.l4).ok()?);
+    Some((layers, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN }))
+}
+
+/// Whether a partial checksum, if the frame has one, is at the protocol's checksum field.
+///
+/// heddle or a NIC fills it in after filtering, and the sender can make it any value: elsewhere it
+/// could change addresses, ports or flags. In a tunnel, the partial checksum may be the inner
+/// packet's.
+#[inline]
+pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
+    if offload.checksum != Checksum::Partial {
+        return true;
+    }
+    let ethertype = |skipped: usize| {
+        let (header, _) = ethernet::Header::ref_from_prefix(frame.get(skipped..)?).ok()?;
+        Some((skipped, header.ethertype.get())).filter(|(_, kind)| !ethernet::is_tag(*kind))
+    };
+    let mut behind_tags = (0..=MAX_TAGS).filter_map(|tags| ethertype(tags * ethernet::TAG_LEN));
+    let Some((skipped, ethertype)) = behind_tags.next() else { return false };
+    let (l4, protocol) = match (ethertype, Layers::of(&frame[skipped..])) {
+        (_, Some(Layers { l4, protocol, fragment: false, .. })) => (l4, protocol),
+        (ethernet::IPV4 | ethernet::IPV6 | ethernet::ARP, _) => return false,
+        _ => (ethernet::HEADER_LEN, protocol::NO_NEXT_HEADER),
+    };
+    let Some(start) = usize::from(offload.csum_start).checked_sub(skipped + l4) else {
+        return false;
+    };
+    let position = (start, offload.csum_offset);
+    match protocol {
+        protocol::TCP => position == (0, tcp::CHECKSUM_OFFSET),
+        protocol::UDP => position == (0, udp::CHECKSUM_OFFSET) || start >= udp::HEADER_LEN,
+        // RFC 9260, 3.1.
+        protocol::SCTP => position == (0, 8),
+        protocol::ICMP | protocol::ICMPV6 | protocol::IGMP => position == (0, 2),
+        _ => true,
+    }
+}
+
+/// The checksum field's offset in the layer 4 header, and the length for the pseudo-header.
+#[inline(always)]
+fn field(frame: &[u8], layers: &Layers) -> Option<(u16, u16)> {
+    let layer4 = frame.get(layers.l4..layers.end)?;
+    let length = u16::try_from(layer4.len()).ok()?;
+    match layers.protocol {
+        protocol::TCP if layer4.len() >= tcp::HEADER_LEN => Some((tcp::CHECKSUM_OFFSET, length)),
+        // UDP has its own length field, which equals this length in a kernel's packets.
+        protocol::UDP if layer4.len() >= udp::HEADER_LEN => Some((udp::CHECKSUM_OFFSET, length)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etherparse::{PacketBuilder, SingleVlanHeader, VlanHeader};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::checksum;
+
+    /// The description of a test frame, built by etherparse with a valid checksum.
+    #[derive(Clone, Debug)]
+    struct Shape {
+        v6: bool,
+        tcp: bool,
+        tagged: bool,
+        payload: Vec<u8>,
+    }
+
+    impl Shape {
+        fn complete(&self) -> Vec<u8> {
+            let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
+            let tag = VlanHeader::Single(SingleVlanHeader::default());
+            let ip = match (self.tagged, self.v6) {
+                (false, false) => ethernet.ipv4([10, 0, 9, 65], [10, 0, 9, 66], 9),
+                (false, true) => ethernet.ipv6([1; 16], [2; 16], 9),
+                (true, false) => ethernet.vlan(tag).ipv4([10, 0, 9, 65], [10, 0, 9, 66], 9),
+                (true, true) => ethernet.vlan(tag).ipv6([1; 16], [2; 16], 9),
+            };
+            let mut bytes = Vec::new();
+            if self.tcp {
+                ip.tcp(67, 257, 3, 4).write(&mut bytes, &self.payload).unwrap();
+            } else {
+                ip.udp(67, 257).write(&mut bytes, &self.payload).unwrap();
+            }
+            bytes
+        }
+
+        /// The frame with a partial checksum, as a kernel passes it to a device.
+        fn partial(&self) -> (Vec<u8>, Offload) {
+            let mut frame = self.complete();
+            let layers = Layers::of(&frame).unwrap();
+            let (csum_offset, length) = field(&frame, &layers).unwrap();
+            let sum = pseudo(&frame, &layers, length).fold().to_bytes();
+            let at = layers.l4 + usize::from(csum_offset);
+            frame[at..at + 2].copy_from_slice(&sum);
+            let csum_start = u16::try_from(layers.l4).unwrap();
+            let checksum = Checksum::Partial;
+            (frame, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN })
+        }
+    }
+
+    fn any_shape() -> impl Strategy<Value = Shape> {
+        let payload = prop::collection::vec(any::<u8>(), 0..1500);
+        (any::<bool>(), any::<bool>(), any::<bool>(), payload)
+            .prop_map(|(v6, tcp, tagged, payload)| Shape { v6, tcp, tagged, payload })
+    }
+
+    /// Two bytes of payload with which the complete checksum is the sum of the pseudo-header.
+    fn coincidence(shape: &Shape) -> Vec<u8> {
+        let mut shape = shape.clone();
+        (0..=u16::MAX)
+            .find_map(|word| {
+                shape.payload = word.to_be_bytes().to_vec();
+                let (complete, (partial, _)) = (shape.complete(), shape.partial());
+                (complete == partial).then_some(complete)
+            })
+            .unwrap()
+    }
+
+    #[test]
+    fn complete_checksum_equal_to_the_pseudo_header_sum_is_verified() {
+        for (v6, tcp) in [(false, true), (true, true), (false, false), (true, false)] {
+            let frame = coincidence(&Shape { v6, tcp, tagged: false, payload: Vec::new() });
+            let verified = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
+            assert_eq!(recognise(&frame), verified, "v6 {v6}, tcp {tcp}");
+        }
+    }
+
+    #[test]
+    fn fragments_zero_checksums_and_truncated_frames_are_not_partial() {
+        let udp = Shape { v6: false, tcp: false, tagged: false, payload: vec![7; 67] };
+        let (frame, _) = udp.partial();
+        let mut fragment = frame.clone();
+        fragment[20] |= 0x20;
+        assert_eq!(recognise(&fragment), Offload::PLAIN);
+        let mut none = frame.clone();
+        none[40..42].fill(0);
+        assert_eq!(recognise(&none), Offload::PLAIN);
+        for length in 0..frame.len() {
+            assert_eq!(recognise(&frame[..length]), Offload::PLAIN, "cut to {length} bytes");
+        }
+    }
+
+    /// `inner` in VXLAN, with the outer checksum that is right for `summed`, or with none.
+    fn tunnelled(inner: &[u8], summed: Option<&[u8]>, v6: bool) -> Vec<u8> {
+        let payload = [&[8, 0, 0, 0, 0, 0, 67, 0], summed.unwrap_or(inner)].concat();
+        let mut frame = Shape { v6, tcp: false, tagged: false, payload }.complete();
+        let start = frame.len() - inner.len();
+        frame[start..].copy_from_slice(inner);
+        if summed.is_none() {
+            frame[start - 10..start - 8].fill(0);
+        }
+        frame
+    }
+
+    proptest! {
+        #[test]
+        fn partial_checksums_inside_vxlan_are_completed(
+            shape in any_shape(), v6 in any::<bool>(), has_checksum in any::<bool>(),
+        ) {
+            let (whole, (partial, offload)) = (shape.complete(), shape.partial());
+            prop_assume!(partial != whole);
+            let summed = has_checksum.then_some(&*whole);
+            let (mut frame, expected) = (tunnelled(&partial, summed, v6), tunnelled(&whole, summed, v6));
+            let csum_start = offload.csum_start + if v6 { 70 } else { 50 };
+            prop_assert_eq!(recognise_in_tunnel(&frame), Some(Offload { csum_start, ..offload }));
+            prop_assert!(complete_in_tunnel(&mut frame));
+            prop_assert_eq!(&frame, &expected);
+            prop_assert_eq!(recognise_in_tunnel(&frame), None);
+
+            // If the outer checksum is valid for the bytes as they are, they are application data.
+            let mut data = tunnelled(&partial, Some(&partial), v6);
+            prop_assert!(!complete_in_tunnel(&mut data));
+            prop_assert_eq!(data, tunnelled(&partial, Some(&partial), v6));
+        }
+
+        #[test]
+        fn partial_checksums_are_detected_and_complete_correctly(shape in any_shape()) {
+            let (mut frame, expected) = shape.partial();
+            let mut found = recognise(&frame);
+            // Skips frames whose complete and partial checksums are equal by chance.
+            prop_assume!(frame != shape.complete());
+            prop_assert_eq!(found, expected);
+            checksum::complete(&mut frame, &mut found).unwrap();
+            prop_assert_eq!(frame, shape.complete());
+        }
+
+        #[test]
+        fn complete_checksums_are_not_reported_as_partial(shape in any_shape()) {
+            prop_assert_ne!(recognise(&shape.complete()).checksum, Checksum::Partial);
+        }
+
+        #[test]
+        fn detected_checksum_offset_is_always_inside_the_frame(
+            mut frame in prop::collection::vec(any::<u8>(), 0..200), v6 in any::<bool>(),
+        ) {
+            if frame.len() > 24 {
+                frame[12..15].copy_from_slice(if v6 { &[0x86, 0xdd, 0x60] } else { &[8, 0, 0x45] });
+                frame[if v6 { 20 } else { 23 }] = 17;
+            }
+            let offload = recognise(&frame);
+            let end = usize::from(offload.csum_start) + usize::from(offload.csum_offset) + 2;
+            prop_assert!(offload.checksum != Checksum::Partial || end <= frame.len());
+        }
+    }
+
+    #[test]
+    fn partial_checksum_is_accepted_only_at_the_checksum_field() {
+        let accepts = |frame: &[u8], start: usize, csum_offset| {
+            let (checksum, csum_start) = (Checksum::Partial, u16::try_from(start).unwrap());
+            is_in_place(frame, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN })
+        };
+        for bits in 0..8 {
+            let [v6, tcp, tagged] = [1, 2, 4].map(|bit| bits & bit != 0);
+            let mut frame = Shape { v6, tcp, tagged, payload: vec![7; 67] }.complete();
+            let (l4, expected) = (Layers::of(&frame).unwrap().l4, if tcp { 16 } else { 6 });
+            let places = (0..l4 + 8).flat_map(|start| (0..20).map(move |offset| (start, offset)));
+            let taken = places.filter(|&(start, offset)| accepts(&frame, start, offset));
+            assert_eq!(taken.collect::<Vec<_>>(), [(l4, expected)]);
+            assert_eq!(accepts(&frame, l4 + 50, 16), !tcp, "inside of a tunnel");
+            frame.splice(12..12, [0x88, 0xa8, 0, 7, 0x81, 0, 0, 9]);
+            assert!(accepts(&frame, l4 + 8, expected) && !accepts(&frame, l4, expected));
+            assert!(!accepts(&frame[..frame.len() - 1], l4 + 8, expected), "it is not whole");
+        }
+        // MPLS is not parsed, but ARP is.
+        let other = |ethertype: [u8; 2]| [&[2; 12][..], &ethertype, &[0; 67]].concat();
+        assert!(accepts(&other([0x88, 0x47]), 38, 16) && !accepts(&other([0x88, 0x47]), 6, 0));
+        assert!(!accepts(&other([8, 6]), 28, 0));
+    }
+}
