@@ -127,7 +127,7 @@ pub trait Pipeline {
     /// It is for work that would stall on bytes that `emit` has just stored.
     fn complete(&mut self, _packets: &mut [Packet]) {}
 
-    /// Is called when all packets so far have been handed to their ports.
+    /// Called when all pending packets have been handed to their ports.
     fn flushed(&mut self) {}
 
     /// When the packets that it has handed off to its own worker are due for another pass.

@@ -195,7 +195,6 @@ impl<T> Shared<T> {
         self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Increments and publishes the generation.
     fn next_generation(&self, snapshots: &mut Snapshots<T>) -> Generation {
         snapshots.generation += 1;
         self.generation.store(snapshots.generation, Ordering::Release);

@@ -20,7 +20,6 @@ fn all() -> Vec<(Backend, Cipher)> {
     BACKENDS.iter().flat_map(with_ciphers).collect()
 }
 
-/// A fixed key.
 fn key((backend, cipher): (Backend, Cipher)) -> Key {
     Key::by(backend, cipher, &[7; 32][..cipher.key_length()], [1, 2, 3, 4]).unwrap()
 }

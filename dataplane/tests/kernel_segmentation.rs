@@ -26,10 +26,8 @@ use zerocopy::IntoBytes;
 use packets::{SOURCE, Shape, any_shape};
 use wire_end::{in_a_namespace, packet_socket};
 
-/// The number of random GSO packets that are compared.
 const CASES: usize = 257;
 
-/// The timeout for reading a segment.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// A TAP without offloads and a packet socket that sends into it.
@@ -52,7 +50,7 @@ fn software_gso_matches_the_kernel() {
                 let theirs = wire.receive().unwrap();
                 assert_eq!(&theirs, ours, "segment {index} of case {case}, {shape:?}");
             }
-            assert_eq!(wire.try_receive().unwrap(), None, "more than ours, case {case}");
+            assert_eq!(wire.try_receive().unwrap(), None, "an extra segment, case {case}");
         }
     });
 }
@@ -141,7 +139,6 @@ impl Wire {
         Ok(())
     }
 
-    /// Waits for the next test frame.
     fn receive(&mut self) -> io::Result<Vec<u8>> {
         let deadline = Instant::now() + DEADLINE;
         loop {

@@ -29,7 +29,6 @@ const PUBLISHED: u16 = 7001;
 /// The timeout for a frame to cross the veth.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Datagrams per check.
 const COUNT: u64 = 67;
 
 /// The host's device and sockets, and a packet socket on the veth's peer.

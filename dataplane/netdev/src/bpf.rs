@@ -224,7 +224,6 @@ pub fn test_run(program: BorrowedFd<'_>, frame: &[u8]) -> Result<(u32, Vec<u8>),
 const NO_ATTRIBUTES: bpf_attr = unsafe { std::mem::zeroed() };
 
 /// # Safety
-///
 /// As for [`call`], and `command` must return a new descriptor.
 unsafe fn create(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<OwnedFd, Errno> {
     // SAFETY: the caller guarantees the attributes, and that nothing else owns the descriptor.
@@ -232,7 +231,6 @@ unsafe fn create(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<OwnedFd,
 }
 
 /// # Safety
-///
 /// The addresses in `attributes` must be valid for what `command` does with them.
 unsafe fn call(command: bpf_cmd, attributes: &mut bpf_attr) -> Result<i32, Errno> {
     let (pointer, size) = (&raw mut *attributes, size_of::<bpf_attr>());

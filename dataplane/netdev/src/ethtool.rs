@@ -67,7 +67,7 @@ pub enum Error {
     /// The kernel refused an operation.
     #[error("cannot {operation} {device}: {source}")]
     Refused {
-        /// The operation, as a verb.
+        /// The operation that failed.
         operation: &'static str,
         /// The device's name.
         device: String,
@@ -83,7 +83,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the device's driver has no such operation.
     fn is_unsupported(&self) -> bool {
         let unsupported = Some(rustix::io::Errno::OPNOTSUPP.raw_os_error());
         matches!(self, Self::Refused { source, .. } if source.raw_os_error() == unsupported)

@@ -22,7 +22,6 @@ pub use crate::netns_handle::Netns;
 /// The directory of named namespaces, as in iproute2.
 pub const RUN_DIR: &str = "/run/netns";
 
-/// The namespace of the calling thread.
 const THREAD_NETNS: &str = "/proc/thread-self/ns/net";
 
 /// The file system type of namespace files (`linux/magic.h`, `NSFS_MAGIC`).
@@ -37,7 +36,7 @@ pub enum Error {
     /// The kernel refused a step.
     #[error("cannot {operation} network namespace {}: {source}", path.display())]
     Refused {
-        /// The step, as a verb.
+        /// The operation that failed.
         operation: &'static str,
         /// The namespace's file.
         path: PathBuf,

@@ -29,7 +29,6 @@ use crate::cpu::prefetch_lines;
 use aes::RoundKeys;
 use ghash::{Powers, Sum};
 
-/// The AES block size in bytes.
 const BLOCK: usize = 16;
 /// Two blocks, which one register holds.
 type Pair = [u8; 2 * BLOCK];

@@ -47,9 +47,7 @@ pub(super) struct Queue {
     complete: usize,
     /// Bytes in `transmit`.
     pub(super) bytes: u64,
-    /// Whether the port is listed as dirty.
     pub(super) dirty: bool,
-    /// The port's mirror, if any.
     pub(super) mirror: Option<Box<QueueMirror>>,
 }
 
@@ -68,7 +66,6 @@ impl Queue {
         }
     }
 
-    /// Appends a packet, and returns a reference to it.
     #[inline(always)]
     pub(super) fn push(
         &mut self,

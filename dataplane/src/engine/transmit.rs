@@ -75,7 +75,7 @@ impl<P: Pipeline> Engine<P> {
         self.pool.give(packet.into_frame());
     }
 
-    /// Sends packets by one port, as a run if possible.
+    /// Sends packets on one port, as a run if possible.
     fn send_all<T: Trace>(&mut self, egress: Egress, packets: &mut Vec<Packet>) {
         let count = packets.len();
         let mut packets = Drain::new(packets);

@@ -16,7 +16,6 @@ struct Header {
     sections: [[u32; 2]; 2],
 }
 
-/// The types and names of one BTF file.
 pub(super) struct Btf<'b> {
     /// Indexed by type ID minus 1.
     types: Vec<Type<'b>>,

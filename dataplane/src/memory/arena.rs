@@ -55,7 +55,7 @@ pub enum ArenaError {
     System {
         /// The requested size in bytes.
         bytes: usize,
-        /// The call that failed.
+        /// The system call that failed.
         step: &'static str,
         /// The kernel's error.
         source: rustix::io::Errno,
@@ -144,7 +144,6 @@ impl Arena {
         (self.base.as_ptr().addr() as u64, self.geometry.bytes() as u64)
     }
 
-    /// The total number of slots of both size classes.
     pub(super) fn slots(&self) -> usize {
         usize::from(self.geometry.owners) * (self.geometry.small + self.geometry.runs)
     }

@@ -55,7 +55,6 @@ impl Frame {
     /// The token for the slot at `start`.
     ///
     /// # Safety
-    ///
     /// `start` is aligned to [`SMALL_BYTES`], begins `size.bytes()` initialised bytes that stay
     /// mapped while the frame lives, and no other frame exists for any of them.
     pub(super) unsafe fn new(start: NonNull<u8>, size: Size, home: WorkerId) -> Self {
@@ -97,7 +96,6 @@ impl Frame {
         if self.0.as_ptr().addr() & RUN_FLAG == 0 { Size::Small } else { Size::Run }
     }
 
-    /// The slot's first byte.
     #[inline(always)]
     pub(super) fn start(&self) -> *mut u8 {
         self.0.as_ptr().map_addr(|a| a & !TAG_MASK)
@@ -121,7 +119,6 @@ impl Frame {
     /// `length` bytes from `offset` on.
     ///
     /// # Safety
-    ///
     /// `offset + length` is at most `self.size().bytes()`.
     #[inline(always)]
     pub(super) unsafe fn window(&self, offset: usize, length: usize) -> &[u8] {
@@ -132,7 +129,6 @@ impl Frame {
     /// `length` bytes from `offset` on, writable.
     ///
     /// # Safety
-    ///
     /// `offset + length` is at most `self.size().bytes()`.
     #[inline(always)]
     pub(super) unsafe fn window_mut(&mut self, offset: usize, length: usize) -> &mut [u8] {

@@ -250,7 +250,6 @@ impl Ledger {
         Some(&self.lines.get(slot / ENTRIES_PER_LINE)?.0[slot % ENTRIES_PER_LINE])
     }
 
-    /// The entries in slot order.
     fn entries(&self) -> impl Iterator<Item = &AtomicU64> {
         self.lines.iter().flat_map(|line| &line.0).take(self.arena.slots())
     }

@@ -128,7 +128,6 @@ impl Packet {
     /// A packet in a free frame of the smallest class that holds `bytes` and its tailroom.
     ///
     /// # Errors
-    ///
     /// [`drops::NO_MEMORY`] when all such frames are in use, [`drops::OVERSIZED`] when no slot is
     /// that large.
     pub fn holding(pool: &mut Pool, in_port: PortId, bytes: &[u8]) -> Result<Self, Reason> {
@@ -142,7 +141,6 @@ impl Packet {
     /// An empty packet that can grow to `len` bytes and leave the tailroom free.
     ///
     /// # Errors
-    ///
     /// As [`Packet::holding`].
     pub fn with_room(pool: &mut Pool, in_port: PortId, len: usize) -> Result<Self, Reason> {
         for size in [Size::Small, Size::Run] {

@@ -119,7 +119,6 @@ impl Pool {
     /// is none.
     ///
     /// # Errors
-    ///
     /// As [`Packet::holding`].
     pub fn duplicate(&mut self, packet: &Packet) -> Result<Packet, Reason> {
         let mut copy = Packet::holding(self, packet.in_port, packet.data())?;

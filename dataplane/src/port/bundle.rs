@@ -120,12 +120,10 @@ impl Port for Bundle {
         }
     }
 
-    /// Those of all queues, in order.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         self.queues.iter().flat_map(|queue| queue.descriptors()).collect()
     }
 
-    /// Those of all queues, in order.
     fn parameters(&self) -> Vec<u64> {
         self.queues.iter().flat_map(|queue| queue.parameters()).collect()
     }

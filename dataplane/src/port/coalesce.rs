@@ -65,7 +65,6 @@ struct SendBatch<'a> {
 }
 
 impl<'a> SendBatch<'a> {
-    /// Whether a message of the maximum length fits.
     fn has_room(&self) -> bool {
         !self.messages.is_full() && self.slices.remaining_capacity() >= MAX_RUN
     }
@@ -143,7 +142,6 @@ impl<'a> SendBatch<'a> {
     }
 }
 
-/// Counts a message that failed with this error.
 pub(super) fn count_failure(refused: &mut Refused, counts: Counts, error: Errno) {
     match error {
         Errno::AGAIN | Errno::NOBUFS => refused.full += counts.packets,

@@ -40,7 +40,6 @@ impl ScatterBuffer {
         Some(this)
     }
 
-    /// Frees both slots.
     #[inline]
     pub(super) fn free(self, pool: &mut Pool) {
         pool.give(self.small.into_frame());

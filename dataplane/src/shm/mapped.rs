@@ -18,9 +18,7 @@ use super::{Backing, HUGE_PAGE, Layout, Line, SharedLines};
 
 /// The header's size: one page before the lines.
 const HEADER_BYTES: usize = 4096;
-/// The first word of every header.
 const MAGIC: u64 = u64::from_be_bytes(*b"hdlLINES");
-/// The version of the header itself.
 const HEADER_VERSION: u64 = 1;
 
 /// Linux 6.1 and later (`asm-generic/mman-common.h`).
@@ -123,7 +121,6 @@ impl SharedLines {
     /// `count` zeroed lines in a new BPF array. All of them are resident, in small pages.
     ///
     /// # Errors
-    ///
     /// As [`SharedLines::create`].
     pub fn create_array(layout: Layout, count: usize) -> Result<Self, SharedError> {
         let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
@@ -154,7 +151,6 @@ impl SharedLines {
     /// The lines that are pinned at a path.
     ///
     /// # Errors
-    ///
     /// As [`SharedLines::map`].
     pub fn open_pinned(path: &Path, layout: Layout) -> Result<Self, SharedError> {
         Self::map(

@@ -147,7 +147,6 @@ enum PauseState {
     HandedOff,
 }
 
-/// How often a finishing worker polls for more packets.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// The maximum number of packets that wait at a port.
 const MAX_BACKLOG: usize = 1 << 16;

@@ -32,7 +32,6 @@ pub(super) struct Polling {
     /// Whether the last two batches came from different ports.
     alternates: bool,
     is_extended: bool,
-    /// The port and the time of the last batch.
     last_batch: (PortId, Nanos),
     idle_since: Option<Nanos>,
     /// Whether the worker has slept since the last batch.
@@ -62,7 +61,6 @@ impl Polling {
         }
     }
 
-    /// Notes a batch from a port.
     pub(super) fn received(&mut self, port: PortId, now: Nanos) {
         let (last_port, last_time) = std::mem::replace(&mut self.last_batch, (port, now));
         let pause = now.since(last_time).0;
@@ -80,17 +78,14 @@ impl Polling {
         self.skips_left = self.skips_left.saturating_sub(is_response.into());
     }
 
-    /// Whether polling is extended.
     pub(super) const fn expects_response(&self) -> bool {
         self.is_extended
     }
 
-    /// Whether to yield the core before polling again.
     pub(super) fn should_yield(&self, now: Nanos) -> bool {
         self.alternates && now >= self.suspended_until
     }
 
-    /// Notes how long a yield has taken.
     pub(super) fn yielded(&mut self, start: Nanos, end: Nanos) {
         if end.since(start).0 > LONG_YIELD {
             let factor = if start.since(self.suspended_until).0 < RECURRENCE { 4 } else { 0 };
@@ -99,7 +94,7 @@ impl Polling {
         }
     }
 
-    /// Notes a turn of the worker's loop, and returns whether to sleep now.
+    /// Records an iteration of the worker's loop, and returns whether to sleep now.
     pub(super) fn should_sleep(&mut self, was_busy: bool, now: Nanos) -> bool {
         let since = self.idle_since.unwrap_or(now);
         let limit = self.linger.saturating_mul(if self.is_extended { EXTENSION } else { 1 });

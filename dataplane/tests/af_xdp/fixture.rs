@@ -182,7 +182,6 @@ impl Fixture {
         }
     }
 
-    /// The worker's free frames.
     pub(crate) fn free(&self) -> (usize, usize) {
         self.worker().ask(|worker| worker.engine().pool().free()).unwrap()
     }
@@ -256,7 +255,6 @@ pub(crate) fn v6(side: u8) -> IpAddr {
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0x67, 0, 0, 0, side.into()))
 }
 
-/// Polls until the closure returns a value.
 pub(crate) fn until<R>(mut condition: impl FnMut() -> Option<R>) -> R {
     let deadline = Instant::now() + TIMEOUT;
     loop {

@@ -5,7 +5,6 @@ use dataplane::wire::{ethernet, tcp};
 use etherparse::{IpNumber, Ipv4Header, Ipv6Header, TcpHeader, UdpHeader};
 use proptest::prelude::*;
 
-/// The source address of every frame.
 pub(crate) const SOURCE: [u8; 6] = [0x02, 0x68, 0x65, 0x64, 0x64, 0x01];
 
 /// The description of a GSO packet.

@@ -40,7 +40,7 @@ pub(crate) fn packet_socket(device: &str) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Makes the interface the one that the socket sends into.
+/// Binds the socket to an interface.
 fn bind(socket: &OwnedFd, index: u32) -> io::Result<()> {
     // SAFETY: all zeroes are valid for this plain C struct.
     let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };

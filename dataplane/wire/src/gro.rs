@@ -43,7 +43,6 @@ pub struct Run {
     identifications: Identifications,
     /// PSH and FIN of the last segment.
     final_flags: u8,
-    /// Whether the run has ended.
     ended: bool,
 }
 
@@ -51,7 +50,6 @@ pub struct Run {
 #[derive(Clone, Copy, Debug)]
 struct Segment {
     layers: Layers,
-    /// The segmentation type of the run.
     gso: Gso,
     /// Where the payload starts; it ends with the IP packet.
     payload: usize,
@@ -283,7 +281,6 @@ impl Segment {
         Some(self)
     }
 
-    /// Bytes of the payload.
     #[inline(always)]
     const fn bytes(&self) -> usize {
         self.layers.end - self.payload

@@ -102,9 +102,7 @@ pub struct Segmentation {
     transport: Transport,
     l3: usize,
     l4: usize,
-    /// Where the payload starts.
     payload: usize,
-    /// Where the payload ends.
     end: usize,
     gso_size: usize,
     count: usize,

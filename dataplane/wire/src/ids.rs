@@ -187,7 +187,6 @@ pub struct Spi(u32);
 pub struct Reserved(pub u32);
 
 impl Spi {
-    /// The lowest number that is not reserved.
     pub(crate) const FIRST: u32 = 256;
 
     /// The SPI `number`, or `None` if it is reserved.

@@ -171,7 +171,7 @@ mod tests {
         let expected = [records(1)[0], Record { group, wish: Interest::Wanted }];
         assert_eq!(parse(&message), Some(Message::Report(expected.to_vec())));
         message.pop();
-        assert_eq!(parse(&message), None, "cut short");
+        assert_eq!(parse(&message), None, "truncated");
     }
 
     proptest! {

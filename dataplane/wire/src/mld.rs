@@ -147,7 +147,7 @@ mod tests {
         let query = Message::Query(Query { group: Some(GROUP.into()), patience });
         assert_eq!(parse(&message(QUERY, 1000)), Some(query));
         assert_eq!(parse(&message(128, 0)), None, "an echo");
-        assert_eq!(parse(&message(QUERY, 1000)[..23]), None, "cut short");
+        assert_eq!(parse(&message(QUERY, 1000)[..23]), None, "truncated");
     }
 
     #[test]

@@ -225,7 +225,7 @@ mod tests {
         none[40..42].fill(0);
         assert_eq!(recognise(&none), Offload::PLAIN);
         for length in 0..frame.len() {
-            assert_eq!(recognise(&frame[..length]), Offload::PLAIN, "cut to {length} bytes");
+            assert_eq!(recognise(&frame[..length]), Offload::PLAIN, "truncated to {length} bytes");
         }
     }
 

@@ -44,7 +44,6 @@ impl Marking {
 
     /// Priority and drop eligible indicator, in the upper four bits as in [`Tag::control`].
     const PRIORITY: u16 = 0xf000;
-    /// Set for a service tag.
     const SERVICE: u16 = 1;
 }
 

@@ -64,9 +64,9 @@ pub enum VnetError {
     /// The checksum would lie behind the packet's end.
     #[error("checksum at {start} + {offset} does not fit in a packet of {length} bytes")]
     ChecksumOutside {
-        /// Where the sum starts.
+        /// The checksum's start.
         start: u16,
-        /// Where the field is, from there.
+        /// The field's offset from that start.
         offset: u16,
         /// The packet's length in bytes.
         length: usize,

@@ -108,7 +108,6 @@ fn subnet_routes(subnet: Prefix, index: u32) -> [RouteMessage; 2] {
     [main, fallback]
 }
 
-/// A route and its next hop.
 fn summary(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
     let (is_local, mut next_hop) = (route.header.kind == RouteType::Local, None);
     let mut summary =

@@ -61,7 +61,7 @@ pub enum Error {
     /// The kernel refused an operation.
     #[error("cannot {operation} {device}: {source}")]
     Refused {
-        /// The operation, as a verb.
+        /// The operation that failed.
         operation: &'static str,
         /// The device's name, or `device` and its index if it has none.
         device: String,
@@ -71,7 +71,7 @@ pub enum Error {
     /// The socket failed, or there was no response within [`TIMEOUT`].
     #[error("no answer from rtnetlink to `{operation} {device}`: {source}")]
     NoAnswer {
-        /// The operation, as a verb.
+        /// The operation that failed.
         operation: &'static str,
         /// The device's name, or `device` and its index if it has none.
         device: String,
@@ -81,7 +81,7 @@ pub enum Error {
     /// The kernel's response could not be decoded.
     #[error("unreadable answer from rtnetlink to `{operation} {device}`: {detail}")]
     Unreadable {
-        /// The operation, as a verb.
+        /// The operation that failed.
         operation: &'static str,
         /// The device's name, or `device` and its index if it has none.
         device: String,

@@ -235,7 +235,6 @@ fn parse(message: &NeighbourMessage) -> Neighbor {
     Neighbor { answer, keeper }
 }
 
-/// The IP address of an entry.
 pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
     message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some((*address).into()),

@@ -18,7 +18,6 @@ pub const NO_QUEUE: &str = "noqueue";
 /// The name of the FIFO qdisc, whose limit is the device's queue length.
 pub const FIFO: &str = "pfifo";
 
-/// The priority of tc filters that run first.
 const FIRST_PRIORITY: u32 = 1;
 
 /// After filters that `tc` adds with its default priority, so that those see every packet.

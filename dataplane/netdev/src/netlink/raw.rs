@@ -63,7 +63,6 @@ impl<'a> Attributes<'a> {
         }
     }
 
-    /// An IPv4 or IPv6 address.
     pub(super) fn address(self, kind: u16) -> Option<IpAddr> {
         let bytes = self.bytes(kind)?;
         let v6 = <[u8; 16]>::try_from(bytes).map(IpAddr::from);

@@ -145,7 +145,6 @@ impl Netlink {
         }
     }
 
-    /// The routes of all tables.
     pub(super) fn dump_routes(
         &mut self,
         family: AddressFamily,
@@ -310,7 +309,6 @@ pub(super) mod tests {
     use super::*;
     use crate::netns::tests::Guard;
 
-    /// Runs `ip` in a namespace.
     pub(in super::super) fn ip(guard: &Guard, words: &str) {
         let name = guard.netns.path().file_name().unwrap();
         let done = Command::new("ip").arg("-n").arg(name).args(words.split(' ')).output().unwrap();

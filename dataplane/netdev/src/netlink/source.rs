@@ -95,7 +95,6 @@ impl Netlink {
         ignore_errno(Errno::OPNOTSUPP, self.remove_rules(index, |_| true))
     }
 
-    /// Removes the rules of a device for these sources.
     fn remove_rules(&mut self, index: u32, is_old: impl Fn(IpAddr) -> bool) -> Result<(), Error> {
         let table = TABLE_BASE + index;
         let request = RouteNetlinkMessage::GetRule(RuleMessage::default());

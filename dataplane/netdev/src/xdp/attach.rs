@@ -115,7 +115,7 @@ impl Program {
         replace().map_err(refused)
     }
 
-    /// Whether a running program has our instructions and our maps.
+    /// Whether a running program has the same instructions and maps as the loaded one.
     fn is_same_as(&mut self, program: u32) -> Result<bool, Cause> {
         let ours = self.xdp()?.info()?;
         let Some(theirs) = program_info(program) else { return Ok(false) };

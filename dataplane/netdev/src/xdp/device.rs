@@ -31,7 +31,6 @@ impl Device {
         Ok(Self { index, name: link.name, netns_inode: Netns::current()?.identity()?.inode })
     }
 
-    /// The currently attached program.
     pub(super) fn attached_program(&self) -> Result<Option<AttachedProgram>, Error> {
         if Netns::current()?.identity()?.inode != self.netns_inode {
             return Err(Error::OtherNamespace { device: self.name.clone() });

@@ -48,7 +48,7 @@ pub enum Error {
     /// A step with the program, its link or its maps was refused.
     #[error("cannot {operation} of {device}: {cause}")]
     Refused {
-        /// The step, as a verb.
+        /// The operation that failed.
         operation: &'static str,
         /// The device's name.
         device: String,
@@ -87,7 +87,7 @@ pub enum Error {
     /// The directory of pins can't be used.
     #[error("cannot {operation} {}: {source}", path.display())]
     Pins {
-        /// The step, as a verb.
+        /// The operation that failed.
         operation: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -103,7 +103,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether a file of the pins does not exist.
     pub(super) fn is_not_found(&self) -> bool {
         matches!(self, Self::Pins { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }

@@ -73,7 +73,6 @@ pub struct Counters {
 /// heddle's XDP program for one device. Dropping it does not detach it.
 pub struct Program {
     device: Device,
-    /// The names of its maps.
     maps: Vec<String>,
     pins: pins::LockedDir,
     /// The loaded program, until it is attached.

@@ -140,7 +140,6 @@ impl LockedDir {
         Ok(Some(Self { path, _lock: lock, removed: false }))
     }
 
-    /// The file of a map or of the link.
     pub(super) fn file(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }

@@ -78,7 +78,6 @@ impl<const K: usize, const V: usize> Table<K, V> {
     }
 }
 
-/// Takes a map out of an object whose programs are loaded.
 pub(super) fn take_map<M>(object: &mut Object, name: &str) -> Result<M, Cause>
 where
     M: TryFrom<Map, Error = MapError>,

@@ -89,7 +89,6 @@ impl Queue {
         self.since_drop_poll = 0;
     }
 
-    /// Interprets a read error.
     fn status_after(&mut self, error: Errno, counters: &PortCounters) -> ReceiveStatus {
         match error {
             Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,

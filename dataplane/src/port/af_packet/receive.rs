@@ -26,7 +26,6 @@ thread_local! {
     static BIG: RefCell<Vec<u8>> = RefCell::new(vec![0; MESSAGES * big_tcp::MAX_LEN]);
 }
 
-/// The buffers for the next frames.
 #[derive(Debug)]
 pub(super) struct ReceiveBuffers {
     /// Empty between calls.
@@ -42,7 +41,6 @@ pub(super) struct ReceiveBuffers {
 pub(super) struct Taken {
     /// The number of frames read, or of packets made from them if that is larger.
     pub(super) frames: usize,
-    /// The total length of the packets.
     pub(super) bytes: usize,
 }
 

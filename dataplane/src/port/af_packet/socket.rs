@@ -89,9 +89,6 @@ pub struct Socket {
 
 /// Opens sockets on a device in the calling thread's namespace. None receives a frame before all
 /// are ready, or a frame of another device.
-///
-/// # Errors
-/// [`SocketError`] names the step that the kernel refused.
 pub fn open(index: u32, options: &Options) -> Result<Vec<Socket>, SocketError> {
     open_filtered(index, options, None)
 }

@@ -16,7 +16,6 @@ use crate::wire::vlan::Tag;
 /// The maximum number of frames per system call.
 pub(super) const MESSAGES: usize = coalesce::MESSAGES;
 
-/// The metadata of a received frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Received {
     /// The length of the virtio-net header and the frame, before truncation.
@@ -50,7 +49,7 @@ pub(super) fn receive(
     let (fd, timeout) = (socket.as_raw_fd(), std::ptr::null_mut());
     #[expect(clippy::cast_possible_truncation, reason = "at most `MESSAGES`")]
     let wanted = wanted as u32;
-    // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are ours to write; each control buffer is
+    // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are writable; each control buffer is
     // as long as its stated length; all outlive the call.
     let count = unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), wanted, flags, timeout) };
     let count = usize::try_from(count).map_err(|_| last_error())?;

@@ -4,7 +4,6 @@
 use crate::memory::Packet;
 use crate::offload::Checksum;
 
-/// The size of the metadata in bytes.
 pub(super) const METADATA: usize = 24;
 
 /// Requests checksum offload (`XDP_TXMD_FLAGS_CHECKSUM`).

@@ -85,14 +85,12 @@ impl Meter {
     }
 }
 
-/// The kernel's statistics of both sockets.
 fn query_statistics(sockets: &SocketPair) -> Statistics {
     let sent = sockopt::xdp_statistics(&sockets.send);
     let tx_invalid = sent.map_or(0, |sent| sent.tx_invalid_descs);
     Statistics { tx_invalid, ..receive_statistics(sockets) }
 }
 
-/// The kernel's statistics of the receive socket.
 pub(super) fn receive_statistics(sockets: &SocketPair) -> Statistics {
     // This cannot fail on a bound socket.
     let Ok(kernel) = sockopt::xdp_statistics(&sockets.receive) else {

@@ -1,7 +1,7 @@
 //! AF_XDP: frames of one queue of a device, as its XDP program redirects them.
 //!
 //! The arena is registered with the kernel, so frames are received into its slots and sent from
-//! them. Most devices copy between their own buffers and ours; a few drivers (zero-copy) do not.
+//! them. Most devices copy between their own buffers and the arena; a few drivers (zero-copy) do not.
 //!
 //! A queue has a receive socket, a transmit socket and four rings. Free frames go to the kernel on
 //! the *fill* ring and return on the *receive* ring; outgoing frames go on the *transmit* ring and

@@ -17,9 +17,6 @@ const MAX_FILL_FRAMES: u32 = 1 << 15;
 impl AfXdp {
     /// Opens a port in copy mode, which every device supports, on the shared UMEM. Call it in the
     /// device's namespace, with the XDP program attached.
-    ///
-    /// # Errors
-    /// [`struct@Error`] of the step that the kernel refuses.
     pub fn open(umem: &Umem, settings: Settings) -> Result<Self, Error> {
         let memory = Memory::Shared(umem.anchor());
         let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
@@ -61,9 +58,6 @@ impl AfXdp {
 
     /// A port on another queue of the same device, with this one's registration and binding. Call
     /// it like [`AfXdp::open`].
-    ///
-    /// # Errors
-    /// [`struct@Error`] of the step that the kernel refuses.
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
         let memory = Memory::Shared(self.socket());
         let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;

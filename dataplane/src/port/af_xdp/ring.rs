@@ -32,7 +32,6 @@ pub(super) struct Descriptor {
 pub(super) struct Buffer {
     /// The byte offset in the UMEM; the upper 16 bits hold a further offset.
     pub(super) address: u64,
-    /// The length in bytes.
     pub(super) length: u32,
     /// `XDP_PKT_CONTD`, `XDP_TX_METADATA`.
     pub(super) options: u32,
@@ -98,7 +97,6 @@ pub(super) struct Producer<B> {
 }
 
 impl<B: Backing> Producer<B> {
-    /// A producer for an unused ring.
     pub(super) fn new(backing: B) -> Self {
         let limit = backing.ring().size();
         Self { backing, next: 0, limit }
@@ -175,7 +173,6 @@ pub(super) struct Consumer<B> {
 }
 
 impl<B: Backing> Consumer<B> {
-    /// A consumer for an unused ring.
     pub(super) fn new(backing: B) -> Self {
         Self { backing, next: 0, limit: 0 }
     }

@@ -54,7 +54,6 @@ pub(super) enum Memory<'a> {
 pub(super) struct SocketPair {
     /// The receive socket, which has the fill and completion rings and is polled.
     pub(super) receive: OwnedFd,
-    /// The transmit socket.
     pub(super) send: OwnedFd,
 }
 
@@ -190,7 +189,6 @@ pub(super) struct Mapping<T> {
     slot: PhantomData<T>,
 }
 
-/// The byte offsets of a ring's parts in its mapping.
 #[derive(Clone, Copy, Debug)]
 struct Offsets {
     producer: usize,

@@ -21,7 +21,6 @@ const HAS_METADATA: u32 = 1 << 1;
 /// The maximum number of send calls per flush: enough for a batch at 32 descriptors per call.
 pub(super) const MAX_KICKS: u32 = 16;
 
-/// Why a packet can't be sent.
 enum TransmitError {
     Full,
     Failed,

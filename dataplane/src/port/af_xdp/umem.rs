@@ -52,10 +52,6 @@ pub struct Umem {
 impl Umem {
     /// Registers the arena of `ledger` by an anchor in the namespace of the calling thread. One
     /// namespace has one anchor at a time.
-    ///
-    /// # Errors
-    ///
-    /// [`struct@Error`] of the step that the kernel refuses.
     pub fn register(ledger: Arc<Ledger>) -> Result<Self, Error> {
         let flags = SocketAddrXdpFlags::XDP_COPY | SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
         let multi_buffer_flags = flags | SocketAddrXdpFlags::XDP_USE_SG;
@@ -152,7 +148,6 @@ impl Layout {
     }
 }
 
-/// The iterator of [`Layout::buffers`].
 #[derive(Clone, Debug)]
 pub(super) struct Buffers {
     layout: Layout,

@@ -27,7 +27,6 @@ pub struct Rates {
 pub struct Meter {
     bytes: Bucket,
     packets: Bucket,
-    /// The number of rate changes.
     changes: AtomicU64,
 }
 
@@ -73,7 +72,6 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Returns whether the rate has changed.
     fn set(&self, rate: Rate, largest: u64) -> bool {
         let max_delay = duration_ns(2 * largest, rate.per_second).max(MIN_DELAY_LIMIT);
         let burst = duration_ns(rate.burst, rate.per_second);

@@ -71,7 +71,6 @@ pub enum Fault {
 /// Reads the records of one capture, in the order of the file.
 pub struct Reader<R: Read> {
     format: Format<R>,
-    /// Records read so far.
     records: u64,
 }
 
@@ -101,7 +100,6 @@ impl<R: Read> Reader<R> {
     /// The next record; `None` at the end of the file.
     ///
     /// # Errors
-    ///
     /// [`CaptureError`] when the record is unreadable or has no time.
     pub fn record(&mut self) -> Result<Option<Record>, CaptureError> {
         let record = match &mut self.format {

@@ -34,9 +34,6 @@ pub struct TapError {
 /// device if necessary. It gets all supported offloads and heddle's flow steering, and has no
 /// carrier yet. A new device is deleted with its queues unless it is [made
 /// persistent](set_persistent).
-///
-/// # Errors
-/// [`TapError`] names the step that the kernel refused.
 pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let failed = |step| move |source| TapError { device: name.to_owned(), step, source };
     let queues = open_unsteered(name, queues)?;
@@ -140,7 +137,7 @@ pub(in crate::port) fn set_offloads(queue: &OwnedFd) -> Result<bool, Errno> {
 
 /// An ioctl whose argument is the value itself.
 fn set(queue: impl AsFd, request: libc::Ioctl, value: c_ulong) -> Result<(), Errno> {
-    // SAFETY: the request takes its argument by value and touches no memory of ours.
+    // SAFETY: the request takes its argument by value and touches no process memory.
     check_result(unsafe { libc::ioctl(queue.as_fd().as_raw_fd(), request, value) })
 }
 

@@ -106,7 +106,6 @@ fn write(queue: BorrowedFd<'_>, messages: &[&[IoSlice<'_>]]) -> Result<usize, Er
     rustix::io::writev(queue, first).map(|_| 1)
 }
 
-/// Interprets a read error.
 fn status_after(error: Errno) -> ReceiveStatus {
     match error {
         Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,

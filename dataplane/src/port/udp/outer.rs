@@ -11,9 +11,7 @@ use crate::ids::MacAddr;
 use crate::memory::Packet;
 use crate::wire::{ethernet, ipv4, ipv6, protocol, udp};
 
-/// Bytes of the outer headers over IPv4.
 pub(super) const V4_LEN: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN + udp::HEADER_LEN;
-/// Bytes of the outer headers over IPv6.
 pub(super) const V6_LEN: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + udp::HEADER_LEN;
 
 /// The TTL of synthesised headers, since the socket does not report it.
@@ -29,13 +27,10 @@ const CLASS_SHIFT: u32 = 20;
 /// The fields of a packet's outer headers that a socket needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Address {
-    /// The destination address and port.
     pub(super) to: SockAddr,
-    /// Type of service or traffic class.
     pub(super) traffic_class: u8,
     /// The source port, which is a hash of the inner flow.
     pub(super) source_port: u16,
-    /// Bytes of the outer headers.
     pub(super) len: usize,
 }
 

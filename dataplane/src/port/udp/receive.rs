@@ -55,9 +55,7 @@ pub(super) struct ReceiveBuffers {
 /// The predicted layout of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Prediction {
-    /// The datagram size in bytes.
     size: usize,
-    /// The number of datagrams.
     count: usize,
 }
 
@@ -125,19 +123,16 @@ impl ReceiveBuffers {
         Ok(self.count)
     }
 
-    /// The addresses of the slots for the next datagrams.
     #[cfg(test)]
     pub(super) fn addresses(&self) -> Vec<*const u8> {
         self.slots.iter().map(|slot| slot.frame().bytes().as_ptr()).collect()
     }
 
-    /// The predicted datagram size.
     #[cfg(test)]
     pub(super) fn expected_size(&self) -> usize {
         self.prediction.size
     }
 
-    /// Releases all slots.
     pub(super) fn close(&mut self, frames: &mut Vec<Frame>) {
         (self.count, self.split) = (0, 0);
         frames.extend(self.slots.drain(..).chain(self.runs.drain(..)).map(Packet::into_frame));
@@ -256,13 +251,11 @@ impl Prediction {
         if self.size <= SMALL_CAPACITY { Size::Small } else { Size::Run }
     }
 
-    /// Free slots of that class.
     fn free(self, pool: &Pool) -> usize {
         let (small, runs) = pool.free();
         if self.class() == Size::Small { small } else { runs }
     }
 
-    /// A slot for one datagram.
     #[inline(always)]
     fn slot(self, pool: &mut Pool, port: PortId) -> Option<Packet> {
         allocate(pool, port, self.class(), self.size)

@@ -112,14 +112,12 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
 /// TAP behind a VXLAN device.
 ///
 /// # Errors
-///
 /// [`Error::NoAddress`], [`Error::System`].
 pub fn with_senders(options: &Options, receiving: OwnedFd) -> Result<Sockets, Error> {
     let sending = (0..options.sending).map(|_| sender(options)).collect::<Result<_, _>>()?;
     Ok(Sockets { local: SocketAddr::new(options.address, options.port), receiving, sending })
 }
 
-/// Opens a receive socket.
 fn receiving(options: &Options, shared: bool) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
     let failed = |step| refused(options, step);

@@ -26,11 +26,9 @@ pub(super) const MESSAGES: usize = 32;
 pub(super) struct SockAddr {
     /// `AF_INET` or `AF_INET6`, in the machine's byte order.
     family: u16,
-    /// The UDP port.
     pub(super) port: U16,
     /// The IPv4 address, or IPv6's flow information.
     pub(super) v4: [u8; 4],
-    /// The IPv6 address.
     pub(super) v6: [u8; 16],
     scope: u32,
 }
@@ -68,7 +66,6 @@ impl From<SocketAddr> for SockAddr {
 /// The metadata of a received message: one datagram, or a GRO batch of one flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Received {
-    /// The total payload length.
     pub(super) len: usize,
     /// Payload bytes of each datagram but the last; zero when there is only one.
     pub(super) segment: usize,
@@ -117,7 +114,7 @@ pub(super) fn receive(
         wanted += 1;
     }
     let (fd, timeout) = (socket.as_raw_fd(), std::ptr::null_mut());
-    // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are ours to write; names and control
+    // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are writable; names and control
     // buffers have their stated lengths; `wanted` messages are filled in; all outlive the call.
     let count =
         unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), wanted, libc::MSG_DONTWAIT, timeout) };

@@ -47,7 +47,7 @@ impl Sender {
         Self { spread: sockets.len(), sockets, fixed: None, has_gso: true }
     }
 
-    /// Sends packets with this source port by a socket that is bound to it.
+    /// Sends packets with this source port on a socket that is bound to it.
     pub(super) fn keep_port(&mut self, port: u16, socket: OwnedFd) {
         self.sockets.push(socket);
         self.fixed = Some(port);
@@ -121,7 +121,6 @@ impl Sender {
         }
     }
 
-    /// The socket for a flow.
     #[inline(always)]
     fn choose(&self, source_port: u16) -> usize {
         if Some(source_port) == self.fixed {
@@ -131,7 +130,6 @@ impl Sender {
     }
 }
 
-/// The packet and byte counts of a message.
 fn counts(message: &Message<'_>) -> Counts {
     let bytes = message.payloads.iter().map(|payload| payload.len() + message.headers);
     Counts { packets: message.payloads.len() as u64, bytes: bytes.sum::<usize>() as u64 }
@@ -157,7 +155,6 @@ struct Batch {
     address: Address,
     /// Bytes of each payload but the last.
     size: usize,
-    /// The total payload length.
     bytes: usize,
     packets: usize,
     /// The index of its first payload among those of all batches.

@@ -60,9 +60,6 @@ impl Nftables {
     }
 
     /// Removes a table of the `inet` family, if it exists.
-    ///
-    /// # Errors
-    /// [`enum@Error`] when the kernel refuses.
     pub fn remove(&mut self, table: &str) -> Result<(), Error> {
         self.commit(Context { operation: "remove nftables table", device: table }, removal(table))
     }

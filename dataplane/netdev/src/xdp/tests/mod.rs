@@ -37,7 +37,6 @@ impl Fixture {
         Pins::open(&self.bpffs, "67").unwrap()
     }
 
-    /// The sorted names of the pins of all devices.
     fn pinned(&self) -> Vec<String> {
         let names = |path: PathBuf| -> Vec<PathBuf> {
             fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()).collect()

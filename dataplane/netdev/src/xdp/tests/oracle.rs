@@ -19,7 +19,6 @@ pub(super) enum Outcome {
 
 use Outcome::{Fragmented, Malformed, Passed, Redirected};
 
-/// The frame is truncated.
 struct Truncated;
 
 /// A packet's addresses, identification and (in IPv4) protocol.

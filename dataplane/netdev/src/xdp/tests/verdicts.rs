@@ -165,7 +165,10 @@ fn program_and_oracle_agree_on_any_frame_under_any_rules() {
     outcome.unwrap();
     let seen = seen.into_inner();
     // Fragmented tunnel packets are rare here, and have their own test.
-    assert!(seen[..3].iter().all(|count| *count > 500), "others, ours and malformed: {seen:?}");
+    assert!(
+        seen[..3].iter().all(|count| *count > 500),
+        "passed, redirected and malformed: {seen:?}"
+    );
 }
 
 #[test]
@@ -301,7 +304,6 @@ fn fragmented_vxlan_is_passed_and_counted() {
     }
 }
 
-/// The first fragment of a packet, or a later one.
 fn fragment(mut shape: Shape, first: bool) -> Shape {
     match &mut shape.network {
         Network::Ipv4 { fragment, .. } => *fragment = if first { 0x2000 } else { 0x0010 },

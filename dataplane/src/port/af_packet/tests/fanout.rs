@@ -8,7 +8,6 @@ use super::*;
 
 const MACS: [[u8; 6]; 2] = [[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]];
 
-/// One end of a flow.
 #[derive(Clone, Copy, Debug)]
 struct End {
     mac: [u8; 6],

@@ -80,7 +80,6 @@ impl Veth {
     }
 }
 
-/// Polls queues as a worker would.
 struct Receiver {
     pool: Pool,
     counters: PortCounters,
@@ -98,7 +97,6 @@ impl Receiver {
         queue.receive(&mut self.pool, &mut self.batch, 67, Nanos(0), &self.counters)
     }
 
-    /// Receives all queued frames.
     fn drain(&mut self, queue: &mut Queue) -> Vec<(Vec<u8>, Offload)> {
         while self.poll(queue) == ReceiveStatus::More {}
         let Self { pool, batch, .. } = self;
@@ -117,7 +115,6 @@ impl Drop for Receiver {
     }
 }
 
-/// Sends a frame with its offload state.
 fn send(socket: &Socket, frame: &[u8], offload: Offload) {
     use zerocopy::IntoBytes;
     let header = Header::from_offload(offload, frame);

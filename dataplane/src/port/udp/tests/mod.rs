@@ -25,7 +25,6 @@ const PORT: u16 = 4789;
 const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 2048, runs: 400 };
 
-/// The budget of one receive call.
 const BUDGET: usize = 67;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -60,7 +59,6 @@ impl Host {
         self.queue.as_mut().unwrap()
     }
 
-    /// Transmits frames as one batch.
     fn transmit(&mut self, frames: &[Vec<u8>]) -> Refused {
         let hold = |frame: &Vec<u8>| Packet::holding(&mut self.pool, PortId(3), frame).unwrap();
         let mut packets: Vec<Packet> = frames.iter().map(hold).collect();
@@ -69,7 +67,6 @@ impl Host {
         refused
     }
 
-    /// Receives all queued frames.
     fn drain(&mut self) -> Vec<Vec<u8>> {
         let (mut batch, mut frames) = (Vec::new(), Vec::new());
         loop {

@@ -11,7 +11,6 @@ fn by_flow(payloads: Vec<Vec<u8>>) -> HashMap<Option<u8>, Vec<Vec<u8>>> {
     flows
 }
 
-/// The source ports of all queued datagrams.
 fn source_ports(host: &mut Host) -> HashSet<u16> {
     let port = |frame: &Vec<u8>| match SlicedPacket::from_ethernet(frame).unwrap().transport {
         Some(etherparse::TransportSlice::Udp(udp)) => udp.source_port(),

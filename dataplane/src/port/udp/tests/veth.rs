@@ -14,7 +14,6 @@ const ADDRESSES: [[IpAddr; 2]; 2] = [
     ],
 ];
 
-/// Sets up one end of the pair, with its addresses.
 fn set_up(device: &str, number: usize) {
     ethtool::set_offloads(device, false).unwrap();
     ethtool::switch(device, &["rx-gro"], true).unwrap();
