@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::checksum::{self, Sum};
+use super::sum::{self, Sum};
 
 /// Length of the header without options, in bytes.
 pub const HEADER_LEN: usize = size_of::<Header>();
@@ -90,7 +90,7 @@ impl Header {
     #[inline]
     pub fn set_total_length(&mut self, bytes: u16) {
         let (old, new) = (Sum::word(self.total_length.get()), Sum::word(bytes));
-        self.header_checksum = checksum::update(self.header_checksum, old, new);
+        self.header_checksum = sum::update(self.header_checksum, old, new);
         self.total_length = U16::new(bytes);
     }
 }

@@ -29,6 +29,7 @@ pub mod mld;
 pub mod offload;
 pub mod partial;
 pub mod protocol;
+mod sum;
 pub mod tcp;
 pub mod udp;
 pub mod vlan;
