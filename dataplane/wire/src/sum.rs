@@ -1,0 +1,203 @@
+//! One's-complement arithmetic (RFC 1071), independent of any header.
+//!
+//! A one's-complement sum does not care about byte order (RFC 1071, 2(B)): memory is summed in
+//! the machine's own order, and the 16-bit result, stored in the same order, is right on the
+//! wire. So a [`Sum`] is a sum of native words, and nothing is swapped.
+
+use zerocopy::byteorder::network_endian::U16;
+
+/// Bytes of one step of the summing loops: LLVM makes vector code of it.
+const BLOCK: usize = 64;
+
+/// A one's-complement sum of 16-bit words, not yet folded to 16 bits.
+///
+/// Kept modulo 2^64 - 1, of which 2^16 - 1 is a divisor: carries out of the top come in again at
+/// the bottom.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Sum(u64);
+
+impl Sum {
+    /// The empty sum.
+    pub const ZERO: Self = Self(0);
+
+    /// The sum of `bytes`, of which the first is the high byte of a word; an odd last one is the
+    /// high byte of a word whose low byte is zero.
+    #[inline]
+    pub fn of(bytes: &[u8]) -> Self {
+        let (blocks, tail) = bytes.as_chunks::<BLOCK>();
+        let tail = Self::of_tail(tail);
+        if blocks.is_empty() { tail } else { Lanes::of(blocks).sum().combine(tail) }
+    }
+
+    /// The sum of one word in host order.
+    #[inline(always)]
+    pub const fn word(value: u16) -> Self {
+        // A lossless widening; `From` is not const.
+        Self(value.to_be() as u64)
+    }
+
+    /// The sum of two words, given as one number in host order.
+    #[inline(always)]
+    pub const fn long(value: u32) -> Self {
+        // A lossless widening; `From` is not const.
+        Self(value.to_be() as u64)
+    }
+
+    /// The sum of four words, given as one number in host order.
+    #[inline(always)]
+    pub const fn quad(value: u64) -> Self {
+        Self(value.to_be())
+    }
+
+    /// Adds two sums. Their data must start at even offsets from each other.
+    #[inline(always)]
+    #[must_use]
+    pub const fn combine(self, other: Self) -> Self {
+        let (sum, carry) = self.0.overflowing_add(other.0);
+        // No overflow: with a carry, `sum` is at most 2^64 - 2.
+        Self(sum + carry as u64)
+    }
+
+    /// Subtracts `other`, by adding its complement.
+    #[inline(always)]
+    #[must_use]
+    pub const fn without(self, other: Self) -> Self {
+        self.combine(Self(!other.0))
+    }
+
+    /// Adjusts the sum for data at `offset`: at an odd offset, high and low bytes swap (RFC 1071,
+    /// 2(B)).
+    #[inline(always)]
+    #[must_use]
+    pub const fn at(self, offset: usize) -> Self {
+        if offset % 2 == 1 { Self(self.0.rotate_left(8)) } else { self }
+    }
+
+    /// The sum in 16 bits: what a partial checksum's field holds.
+    #[inline(always)]
+    pub const fn fold(self) -> U16 {
+        // A word plus its rotation by half has the sum of its halves, with the carry, in the upper half.
+        let sum = (self.0.wrapping_add(self.0.rotate_left(32)) >> 32) as u32;
+        let sum = (sum.wrapping_add(sum.rotate_left(16)) >> 16) as u16;
+        U16::from_bytes(sum.to_ne_bytes())
+    }
+
+    /// The complement of the folded sum: what a complete checksum's field holds.
+    #[inline(always)]
+    pub const fn checksum(self) -> U16 {
+        U16::new(!self.fold().get())
+    }
+
+    /// The checksum for UDP, where zero means none and is sent as all ones (RFC 768).
+    #[inline(always)]
+    pub const fn udp_checksum(self) -> U16 {
+        match self.checksum().get() {
+            0 => U16::new(0xffff),
+            sum => U16::new(sum),
+        }
+    }
+
+    /// Whether data that includes its checksum field sums to a valid result.
+    #[inline(always)]
+    pub const fn is_right(self) -> bool {
+        self.fold().get() == 0xffff
+    }
+
+    /// The sum of less than a block.
+    #[inline(always)]
+    fn of_tail(tail: &[u8]) -> Self {
+        let (words, rest) = tail.as_chunks::<8>();
+        let (long, rest) = rest.split_first_chunk().map_or(([0; 4], rest), |(a, b)| (*a, b));
+        let (pair, rest) = rest.split_first_chunk().map_or(([0; 2], rest), |(a, b)| (*a, b));
+        let last = [rest.first().copied().unwrap_or(0), 0];
+        let short = u64::from(u32::from_ne_bytes(long))
+            + u64::from(u16::from_ne_bytes(pair))
+            + u64::from(u16::from_ne_bytes(last));
+        words.iter().fold(Self(short), |sum, word| sum.combine(Self(u64::from_ne_bytes(*word))))
+    }
+}
+
+/// The running sums of the 64-bit words of blocks, shaped for vector units, which have no carry:
+/// `total` wraps around, but with `high`, the sum of the upper halves, the lost carries can be
+/// recovered.
+#[derive(Clone, Copy, Default)]
+struct Lanes {
+    total: [u64; BLOCK / 8],
+    high: [u64; BLOCK / 8],
+}
+
+// The loops are functions of their own that return the lanes in memory: LLVM vectorises them only
+// when it sees the lanes stored side by side. AVX2 is no faster: with packets, memory is the limit.
+impl Lanes {
+    #[inline(never)]
+    fn of(blocks: &[[u8; BLOCK]]) -> Self {
+        blocks.iter().fold(Self::default(), Self::with)
+    }
+
+    #[inline(never)]
+    fn of_copy(from: &[[u8; BLOCK]], to: &mut [[u8; BLOCK]]) -> Self {
+        let mut lanes = Self::default();
+        for (to, from) in to.iter_mut().zip(from) {
+            // By value, so that memory is read once: behind a store, it would be read again.
+            let block = *from;
+            lanes = lanes.with(&block);
+            *to = block;
+        }
+        lanes
+    }
+
+    #[inline(always)]
+    fn with(mut self, block: &[u8; BLOCK]) -> Self {
+        let (words, _) = block.as_chunks::<8>();
+        for (index, word) in words.iter().enumerate() {
+            let word = u64::from_ne_bytes(*word);
+            self.total[index] = self.total[index].wrapping_add(word);
+            self.high[index] += word >> 32;
+        }
+        self
+    }
+
+    /// The sums of lower and upper halves, neither of which overflows before 2^29 blocks.
+    #[inline(always)]
+    fn sum(self) -> Sum {
+        let (mut low, mut high) = (0u64, 0u64);
+        for (total, upper) in self.total.into_iter().zip(self.high) {
+            low = low.wrapping_add(total.wrapping_sub(upper << 32));
+            high = high.wrapping_add(upper);
+        }
+        // Upper and lower halves have the same weight: 2^32 is 1 modulo 2^16 - 1.
+        Sum(low).combine(Sum(high))
+    }
+}
+
+/// Copies as many bytes as both slices have, and sums them on the way.
+#[inline]
+pub fn copy_and_sum(source: &[u8], target: &mut [u8]) -> Sum {
+    let length = source.len().min(target.len());
+    let (from, from_tail) = source[..length].as_chunks::<BLOCK>();
+    let (to, to_tail) = target[..length].as_chunks_mut::<BLOCK>();
+    to_tail.copy_from_slice(from_tail);
+    Lanes::of_copy(from, to).sum().combine(Sum::of_tail(from_tail))
+}
+
+/// A complete checksum after summed bytes changed from `old` to `new` (RFC 1624, 3):
+///
+/// ```text
+///   HC  = ~C                  the field is the complement of the sum
+///   C'  = C + (-m) + m'       old word out, new word in
+///       = C + ~m + m'         one's complement: -m is ~m
+///   HC' = ~C'
+///       = ~(C + ~m + m')
+///       = ~(~HC + ~m + m')    equation 3, right also when the result is zero
+/// ```
+#[inline(always)]
+pub fn update(checksum: U16, old: Sum, new: Sum) -> U16 {
+    Sum::word(!checksum.get()).without(old).combine(new).checksum()
+}
+
+/// A partial checksum, a sum that is not complemented, after the pseudo-header changed from `old`
+/// to `new`.
+#[inline(always)]
+pub fn update_partial(sum: U16, old: Sum, new: Sum) -> U16 {
+    Sum::word(sum.get()).without(old).combine(new).fold()
+}
