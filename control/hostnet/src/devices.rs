@@ -7,14 +7,22 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
 
-use dataplane::device::netlink::{Link, Netlink};
+use dataplane::device::netlink::{self, Link, Netlink};
 use dataplane::ids::MacAddr;
 use dataplane::wire::ipv6::link_local;
 use ipnet::IpNet;
 
-use crate::host::Error;
 use crate::ruleset::prefix;
 use crate::{NetworkDevice, forwarding};
+
+/// An error in configuring the kernel.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Netlink(#[from] netlink::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// The configuration that has been applied to the networks' devices.
 #[derive(Debug, Default)]

@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use config::{Firewall, Outside};
+use dataplane::device::netlink::Netlink;
 use dataplane::device::netlink::nftables::Nftables;
 use dataplane::device::netlink::paths::{Monitor, RouteEvents};
-use dataplane::device::netlink::{self, Netlink};
 use dataplane::ids::MacAddr;
 use dataplane::wire::protocol::TCP;
 use ipnet::IpNet;
 
-use crate::devices::Devices;
+use crate::devices::{Devices, Error};
 use crate::firewall::{Access, MappedPort, Watcher};
 use crate::migration::{self, PendingMigration};
 use crate::record::Record;
@@ -31,14 +31,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const BACKOFF: u32 = 10;
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 const IP_VERSIONS: [bool; 2] = [true, false];
-
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
-    #[error(transparent)]
-    Netlink(#[from] netlink::Error),
-    #[error(transparent)]
-    Io(#[from] std::io::Error),
-}
 
 /// Configures the host's kernel for heddle. Failures are logged and retried: networks
 /// keep working without the host.
