@@ -1,4 +1,4 @@
 //! Fuzzes a peer's key exchange messages.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|text: &str| tests::hostile::listen(text));
+libfuzzer_sys::fuzz_target!(|text: &str| tests::hostile::run_key_exchange(text));

@@ -3,6 +3,6 @@
 
 libfuzzer_sys::fuzz_target!(|script: &[u8]| {
     if let Ok(script) = std::str::from_utf8(script) {
-        tests::hostile::serve(script);
+        tests::hostile::run_cluster_requests(script);
     }
 });

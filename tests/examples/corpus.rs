@@ -1,18 +1,18 @@
-//! Writes the fuzz targets' first inputs: `cargo run -p tests --example corpus`, from the
-//! workspace's root. The same ones each time.
+//! Writes the seed inputs of the fuzz targets, which are the same on each run. Run `cargo run -p tests --example
+//! corpus` in the workspace's root.
 
 use std::fs;
 use std::path::Path;
 
 use tests::hostile::Generator;
 
-/// Scripts, of one frame and more each.
+/// The number of frame scripts. Each has one to seven frames.
 const SCRIPTS: usize = 24;
 
 /// Longer frames are left out, so that inputs stay small.
-const LONGEST: usize = 400;
+const MAX_FRAME_LEN: usize = 400;
 
-/// Tables that a configuration is put together from, good ones and bad ones.
+/// Valid and invalid tables from which the configurations are assembled.
 const PARTS: &[&str] = &[
     "[host]\nname = \"host-a\"\nworkers = [2, 3]\nmemory = \"256MiB\"\n",
     "[host]\nworkers = \"auto\"\nstate = \"/tmp/a\"\napi = \"/tmp/a.sock\"\n",
@@ -62,12 +62,12 @@ fn frames(directory: &Path) -> std::io::Result<()> {
     let mut generator = Generator::new(257);
     for number in 0..SCRIPTS {
         let mut script = Vec::new();
-        let mut shots = 0;
-        while shots <= number % 7 {
-            let shot = generator.shot();
-            if shot.frame.len() <= LONGEST {
-                shot.write_to(&mut script);
-                shots += 1;
+        let mut inputs = 0;
+        while inputs <= number % 7 {
+            let input = generator.next_frame();
+            if input.frame.len() <= MAX_FRAME_LEN {
+                input.write_to(&mut script);
+                inputs += 1;
             }
         }
         fs::write(directory.join(format!("generated-{number:02}")), script)?;
@@ -75,7 +75,7 @@ fn frames(directory: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Each part alone, and with the ones that follow it.
+/// Writes each part alone, and with the four parts that follow it.
 fn configurations(directory: &Path) -> std::io::Result<()> {
     fs::create_dir_all(directory)?;
     for first in 0..PARTS.len() {

@@ -1,24 +1,24 @@
 //! Writes the fixtures of a release with its binary. README.md says how to run it.
 
+#[expect(dead_code, reason = "the tests use the rest")]
+#[path = "../tests/end_to_end/released/hosts.rs"]
+mod hosts;
 #[path = "../tests/end_to_end/released/interface.rs"]
 mod interface;
 #[path = "../tests/end_to_end/released/release.rs"]
 mod release;
-#[expect(dead_code, reason = "the tests use the rest")]
-#[path = "../tests/end_to_end/released/site.rs"]
-mod site;
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use interface::{Names, output};
+use hosts::{Host, HostPair, SECOND_ADDRESS};
+use interface::Names;
 use release::Release;
 use serde_json::Value;
-use site::{Host, SECOND_ADDRESS, Site};
+use tests::{stdout_of, write_script};
 
 const AFTER_SNAPSHOT: &str = "\
 network create late --driver overlay
@@ -33,7 +33,7 @@ cluster token --rotate
 cluster rotate-keys
 cluster demote host-b";
 /// After this time, ports are up and every metric has a sample.
-const SETTLE: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 fn main() {
     let release =
@@ -47,14 +47,14 @@ fn main() {
     write_standalone(&release, &backdated);
     write_manager(&release, &backdated);
 
-    let site = Site::new(&release);
-    reopen("standalone", &site, &binary).stop();
-    drop(site);
-    let site = Site::new(&release);
-    let host = reopen("manager", &site, &binary);
-    let (token, settled) = (host.token(), Instant::now() + 2 * SETTLE);
+    let pair = HostPair::new(&release);
+    reopen("standalone", &pair, &binary).stop();
+    drop(pair);
+    let pair = HostPair::new(&release);
+    let host = reopen("manager", &pair, &binary);
+    let (token, settled) = (host.token(), Instant::now() + 2 * SETTLE_TIME);
     let wait = |_: &Names| if Instant::now() < settled { Err(String::new()) } else { Ok(()) };
-    write_names("metrics.txt", &site.metrics_in_use(&host, &token, wait));
+    write_names("metrics.txt", &pair.metrics_in_use(&host, &token, wait));
     fs::write("manager-token.txt", token + "\n").unwrap();
 }
 
@@ -66,17 +66,15 @@ fn backdate(binary: &Path) -> PathBuf {
         format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
     assert!(Path::new(&library).exists(), "install the package libfaketime");
     let clock = format!("LD_PRELOAD={library} FAKETIME=-10y FAKETIME_DONT_FAKE_MONOTONIC=1");
-    fs::write(&script, format!("#!/bin/sh\n{clock} exec '{}' \"$@\"\n", binary.display())).unwrap();
-    fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
-    script
+    write_script(&script, &format!("{clock} exec '{}' \"$@\"", binary.display()))
 }
 
 fn write_schemas(release: &Release, binary: &Path) {
     for name in ["config", "api"] {
         let (file, text) =
-            (format!("schema-{name}.json"), output(Command::new(binary).args(["schema", name])));
+            (format!("schema-{name}.json"), stdout_of(Command::new(binary).args(["schema", name])));
         fs::write(&file, &text).unwrap();
-        output(Command::new("gzip").args(["-9", "--no-name", "--force", &file]));
+        stdout_of(Command::new("gzip").args(["-9", "--no-name", "--force", &file]));
         if name == "config" {
             check_every_key(release, binary, &serde_json::from_str(&text).unwrap());
         }
@@ -98,54 +96,56 @@ fn check_every_key(release: &Release, binary: &Path, schema: &Value) {
 }
 
 fn write_standalone(release: &Release, binary: &Path) {
-    let site = Site::new(release);
-    let host = site.start_first(binary);
+    let pair = HostPair::new(release);
+    let host = pair.start_first(binary);
     host.create_objects();
-    sleep(SETTLE);
+    sleep(SETTLE_TIME);
     host.stop();
-    archive("standalone", &site);
+    archive("standalone", &pair);
 }
 
 /// A host takes a Raft snapshot when it becomes a manager. `host-a` is promoted late, so that both its
 /// snapshot and the log after it hold members, networks, addresses and published ports.
 fn write_manager(release: &Release, binary: &Path) {
-    let site = Site::new(release);
+    let pair = HostPair::new(release);
     let (host, founder) =
-        (site.start_first(binary), site.start_second("host-b", SECOND_ADDRESS, binary));
+        (pair.start_first(binary), pair.start_second("host-b", SECOND_ADDRESS, binary));
     host.join(&founder.init(), SECOND_ADDRESS);
     host.create_objects();
-    site.attach_client(&founder);
+    pair.attach_client(&founder);
     founder.run("cluster pools --set 10.128.0.0/12=24");
     founder.run("cluster promote host-a");
     host.wait_for_members(|member| member.decides);
-    sleep(SETTLE);
+    sleep(SETTLE_TIME);
     for command in AFTER_SNAPSHOT.lines() {
         host.run_until_accepted(command);
     }
-    sleep(SETTLE);
+    sleep(SETTLE_TIME);
     host.stop();
     founder.stop();
-    archive("manager", &site);
+    archive("manager", &pair);
 }
 
-fn archive(name: &str, site: &Site) {
+fn archive(name: &str, pair: &HostPair) {
     let options = ["--sort=name", "--mtime=@0", "--use-compress-program=gzip -9 --no-name", "-cf"];
-    output(
+    stdout_of(
         Command::new("tar")
             .args(options)
             .arg(format!("{name}.tar.gz"))
             .arg("-C")
-            .arg(site.state())
+            .arg(pair.state())
             .arg("."),
     );
 }
 
 /// Starts the released binary from an archive, as the tests start today's, and records its objects.
-fn reopen<'s>(name: &str, site: &'s Site, binary: &Path) -> Host<'s> {
-    fs::create_dir(site.state()).unwrap();
-    output(Command::new("tar").args(["-xzf", &format!("{name}.tar.gz"), "-C"]).arg(site.state()));
-    let host = site.start_first(binary);
-    sleep(SETTLE);
+fn reopen<'s>(name: &str, pair: &'s HostPair, binary: &Path) -> Host<'s> {
+    fs::create_dir(pair.state()).unwrap();
+    stdout_of(
+        Command::new("tar").args(["-xzf", &format!("{name}.tar.gz"), "-C"]).arg(pair.state()),
+    );
+    let host = pair.start_first(binary);
+    sleep(SETTLE_TIME);
     let objects = host.objects().unwrap();
     let lines: Vec<_> =
         objects.iter().map(|(route, body)| format!("\"{route}\": {body}")).collect();

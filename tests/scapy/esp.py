@@ -1,8 +1,8 @@
-"""Scapy's ESP beside heddle's: `seal` makes the packets of cases, `open` reads them.
+"""Scapy's side of the ESP interoperability test: `seal` encrypts packets into captures, `open` decrypts them.
 
 The cases are JSON on standard input, each with the keys `spi`, `cipher`, `key` (hex, the salt at its end),
 `esn`, `tunnel`, `in_udp`, `ends` (the sender's address and the receiver's) and `file`, a capture. `open` prints
-for each case a line of JSON with the payloads behind the VXLAN headers, in hex; `seal` takes them from `inner`.
+for each case a line of JSON with the payloads after the VXLAN headers, in hex; `seal` takes them from `inner`.
 """
 
 import json
@@ -38,7 +38,7 @@ def seal(case):
         clear = header(case) / UDP(sport=50000, dport=4789) / Raw(VXLAN + bytes.fromhex(inner))
         sealed = sa.encrypt(type(clear)(bytes(clear)))
         if case["in_udp"]:
-            # Scapy 2.5 counts the header alone.
+            # Scapy 2.5 sets the UDP length to that of the header alone.
             sealed[UDP].len = len(sealed[UDP])
         frames.append(Ether(src="02:00:00:00:00:02", dst="02:00:00:00:00:01") / sealed)
     wrpcap(case["file"], frames)

@@ -1,4 +1,4 @@
-//! Configuration lists of CNI's, gone through as `cnitool` does (specification 1.1.0, section 3).
+//! Runs CNI network configuration lists as `cnitool` does (specification 1.1.0, section 3).
 
 use std::collections::HashMap;
 
@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::Runtime;
 
-/// A network by its list of plug-ins, with the containers that were put on it.
+/// A network configuration list, and the containers that are attached to its network.
 #[derive(Debug)]
 pub struct Cnitool<'r> {
     runtime: &'r Runtime,
@@ -15,74 +15,65 @@ pub struct Cnitool<'r> {
     attachments: HashMap<String, Attachment>,
 }
 
-/// What is kept of a container from ADD to DEL.
+/// The state that a runtime keeps for a container from ADD to DEL.
 #[derive(Debug, Clone, Default)]
 struct Attachment {
-    /// What was wanted for it, by capabilities (`CAP_ARGS`).
-    wishes: Value,
-    /// What the last plug-in said.
+    /// The values of `CAP_ARGS`.
+    capability_args: Value,
+    /// The result of the last plug-in.
     result: Value,
 }
 
 impl<'r> Cnitool<'r> {
-    /// The network that a list describes.
+    /// A tool for a configuration list, without attachments.
     pub fn new(runtime: &'r Runtime, list: Value) -> Self {
         Self { runtime, list, attachments: HashMap::new() }
     }
 
-    /// Puts a container on it.
-    ///
-    /// # Errors
-    /// The refusal of the first plug-in that fails.
-    pub fn add(&mut self, on: &Container, wishes: Value) -> Result<Value, Value> {
-        let mut attachment = Attachment { wishes, result: Value::Null };
+    /// Runs ADD for a container. Like the other methods, returns the error of the first plug-in that fails.
+    pub fn add(&mut self, container: &Container, capability_args: Value) -> Result<Value, Value> {
+        let mut attachment = Attachment { capability_args, result: Value::Null };
         for plugin in self.plugins() {
             let request = self.request(plugin, &attachment);
-            attachment.result = self.runtime.run("ADD", on, &request)?;
+            attachment.result = self.runtime.run("ADD", container, &request)?;
         }
         let result = attachment.result.clone();
-        self.attachments.insert(on.netns_name().to_owned(), attachment);
+        self.attachments.insert(container.netns_name().to_owned(), attachment);
         Ok(result)
     }
 
-    /// Asks every plug-in whether the container has what it got.
-    ///
-    /// # Errors
-    /// As [`Cnitool::add`].
-    pub fn check(&self, on: &Container) -> Result<(), Value> {
-        let attachment = &self.attachments[on.netns_name()];
+    /// Runs CHECK for a container.
+    pub fn check(&self, container: &Container) -> Result<(), Value> {
+        let attachment = &self.attachments[container.netns_name()];
         self.plugins().iter().try_for_each(|plugin| {
-            self.runtime.run("CHECK", on, &self.request(plugin, attachment)).map(silence)
+            self.runtime
+                .run("CHECK", container, &self.request(plugin, attachment))
+                .map(assert_no_output)
         })
     }
 
-    /// Takes a container off again, whether it is on it or not.
-    ///
-    /// # Errors
-    /// As [`Cnitool::add`].
-    pub fn del(&mut self, on: &Container) -> Result<(), Value> {
-        let attachment = self.attachments.get(on.netns_name()).cloned().unwrap_or_default();
+    /// Runs DEL for a container, which need not be attached.
+    pub fn del(&mut self, container: &Container) -> Result<(), Value> {
+        let attachment = self.attachments.get(container.netns_name()).cloned().unwrap_or_default();
         self.plugins().iter().rev().try_for_each(|plugin| {
-            self.runtime.run("DEL", on, &self.request(plugin, &attachment)).map(silence)
+            self.runtime
+                .run("DEL", container, &self.request(plugin, &attachment))
+                .map(assert_no_output)
         })?;
-        self.attachments.remove(on.netns_name());
+        self.attachments.remove(container.netns_name());
         Ok(())
     }
 
-    /// Asks every plug-in whether it could do ADD, or has it remove all that is not among `valid`: `cnitool` itself never says
-    /// what is.
-    ///
-    /// # Errors
-    /// As [`Cnitool::add`].
-    pub fn ask(&self, command: &str, valid: Option<Value>) -> Result<(), Value> {
+    /// Runs STATUS or GC. `valid` lists the attachments that GC must keep; the real `cnitool` never sends it.
+    pub fn run_for_network(&self, command: &str, valid: Option<Value>) -> Result<(), Value> {
         self.plugins().iter().try_for_each(|plugin| {
             let mut request = self.request(plugin, &Attachment::default());
             if let Some(valid) = &valid {
                 request["cni.dev/valid-attachments"] = valid.clone();
             }
-            let nothing = ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"].map(|name| (name, ""));
-            let variables = [&[("CNI_COMMAND", command)][..], &nothing].concat();
-            self.runtime.call(&variables, &request).map(silence)
+            let empty = ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"].map(|name| (name, ""));
+            let variables = [&[("CNI_COMMAND", command)][..], &empty].concat();
+            self.runtime.call(&variables, &request).map(assert_no_output)
         })
     }
 
@@ -90,18 +81,18 @@ impl<'r> Cnitool<'r> {
         self.list["plugins"].as_array().unwrap()
     }
 
-    /// What a plug-in is told: of what is wanted, only that for which it has a capability.
+    /// A plug-in's input. Its `runtimeConfig` has only the arguments for which it declares a capability.
     fn request(&self, plugin: &Value, attachment: &Attachment) -> Value {
         let mut request = plugin.as_object().unwrap().clone();
         for key in ["name", "cniVersion"] {
             request.insert(key.to_owned(), self.list[key].clone());
         }
         let capabilities = request.remove("capabilities").unwrap_or_default();
-        let wishes = attachment.wishes.as_object().cloned().unwrap_or_default();
-        let heard: Map<_, _> =
-            wishes.into_iter().filter(|(name, _)| capabilities[name] == true).collect();
-        if !heard.is_empty() {
-            request.insert("runtimeConfig".to_owned(), heard.into());
+        let capability_args = attachment.capability_args.as_object().cloned().unwrap_or_default();
+        let supported: Map<_, _> =
+            capability_args.into_iter().filter(|(name, _)| capabilities[name] == true).collect();
+        if !supported.is_empty() {
+            request.insert("runtimeConfig".to_owned(), supported.into());
         }
         if !attachment.result.is_null() {
             request.insert("prevResult".to_owned(), attachment.result.clone());
@@ -110,7 +101,7 @@ impl<'r> Cnitool<'r> {
     }
 }
 
-/// Only ADD has something to say when it succeeds.
-fn silence(said: Value) {
-    assert_eq!(said, Value::Null);
+/// Only ADD prints a result on success.
+fn assert_no_output(printed: Value) {
+    assert_eq!(printed, Value::Null);
 }

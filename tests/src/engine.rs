@@ -1,4 +1,4 @@
-//! Docker Engine on a host of [`Sites`], with heddle for its network driver.
+//! Docker Engine on a host of a [`Testbed`], with heddle as its network driver.
 
 use std::io::Write;
 use std::os::unix::net::UnixStream;
@@ -11,11 +11,11 @@ use dataplane::device::netns::Netns;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::greeter::connect;
-use crate::{Calls, Moment, Sites, eventually, heddle};
+use crate::echo::connect;
+use crate::{Args, KillPoint, Overlay, PluginProxy, Testbed, stdout_of, within};
 
-/// An engine with its data in a directory of its own, and the plugin that it finds heddle by. Dropping it ends both, and
-/// its containers.
+/// An engine with its own data directory, and heddle's Docker plugin. Dropping it stops both and removes the
+/// containers.
 #[derive(Debug)]
 pub struct Engine {
     host: usize,
@@ -23,159 +23,144 @@ pub struct Engine {
     engine: Option<Child>,
     plugin: Option<Child>,
     is_in_swarm: bool,
-    calls: Option<Calls>,
+    proxy: Option<PluginProxy>,
 }
 
-/// How long the engine may take for anything.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Where a plugin listens that is not asked by the engine itself.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The plugin's socket when it is behind a [`PluginProxy`].
 const PLUGIN: &str = "plugin.sock";
-/// The image that containers are made of.
 const IMAGE: &str = "busybox";
 const TOOLS: [&str; 11] =
     ["cat", "true", "sh", "ping", "ip", "sleep", "wget", "httpd", "nc", "nslookup", "sha256sum"];
 
 impl Engine {
-    /// Starts the plugin, unless the host's heddle does its work, and then the engine, and makes an image.
-    ///
-    /// # Panics
-    /// If they don't come up.
-    pub fn start(sites: &Sites, host: usize) -> Self {
+    /// Starts the plugin, unless the host's heddle serves the plugin socket itself. Then starts the engine and imports
+    /// the image.
+    pub fn start(bed: &Testbed<Overlay>, host: usize) -> Self {
         let mut engine = Self::new(host);
-        if !engine.is_heard() {
-            engine.launch_plugin(sites);
+        if !engine.plugin_listens() {
+            engine.launch_plugin(bed);
         }
-        engine.launch(sites);
+        engine.launch(bed);
         engine.make_image();
         engine
     }
 
-    /// Starts an engine for swarm mode, with heddle for a plugin that it runs by itself: `driver`.
-    ///
-    /// # Panics
-    /// If it does not come up.
-    pub fn start_for_swarm(sites: &Sites, host: usize, driver: &str) -> Self {
+    /// Starts an engine for swarm mode, with heddle as a managed plugin named `driver`.
+    pub fn start_for_swarm(bed: &Testbed<Overlay>, host: usize, driver: &str) -> Self {
         let mut engine = Self::new(host);
         engine.is_in_swarm = true;
-        engine.launch(sites);
+        engine.launch(bed);
         engine.make_image();
-        let place = |name: &str| engine.directory.path().join(name).display().to_string();
-        let (plugin, state) = (place("plugin"), place("state"));
+        let path = |name: &str| engine.directory.path().join(name).display().to_string();
+        let (plugin, state) = (path("plugin"), path("state"));
         let words = ["docker-plugin", "--managed", &plugin, "--state", &state];
-        assert!(sites.command(host, &words).status().unwrap().success());
+        bed.on(host).run(&words);
         engine.run(&["plugin", "create", driver, &plugin]);
         engine.run(&["plugin", "enable", driver]);
         engine
     }
 
-    /// The same with a plugin of its own, and somebody who hears what the engine asks it.
-    ///
-    /// # Panics
-    /// As [`Engine::start`].
-    pub fn start_heard(sites: &Sites, host: usize) -> Self {
+    /// Like [`Engine::start`], with a separate plugin process behind a [`PluginProxy`].
+    pub fn start_with_proxy(bed: &Testbed<Overlay>, host: usize) -> Self {
         let mut engine = Self::new(host);
         let plugin = engine.directory.path().join(PLUGIN);
-        engine.calls = Some(Calls::between(&engine.engines_socket(), &plugin));
-        engine.launch_plugin(sites);
-        engine.launch(sites);
+        engine.proxy = Some(PluginProxy::start(&engine.discovery_socket(), &plugin));
+        engine.launch_plugin(bed);
+        engine.launch(bed);
         engine.make_image();
         engine
     }
 
     fn new(host: usize) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        Self { host, directory, engine: None, plugin: None, is_in_swarm: false, calls: None }
+        Self { host, directory, engine: None, plugin: None, is_in_swarm: false, proxy: None }
     }
 
-    /// What the engine asks, if that is heard.
-    ///
-    /// # Panics
-    /// If it is not.
-    pub fn calls(&self) -> &Calls {
-        self.calls.as_ref().unwrap()
+    /// The proxy of an engine from [`Engine::start_with_proxy`].
+    pub fn proxy(&self) -> &PluginProxy {
+        self.proxy.as_ref().unwrap()
     }
 
-    /// Has the engine be killed in the middle of a call, when it has had answers to so many others.
-    pub fn doom(&self, calls: usize, moment: Moment) {
+    /// Kills the engine during a plugin call, once `after_calls` others have completed.
+    pub fn schedule_kill(&self, after_calls: usize, point: KillPoint) {
         let engine =
             self.engine.as_ref().and_then(|engine| Pid::from_raw(engine.id().try_into().ok()?));
-        self.calls().doom(engine.unwrap(), calls, moment);
+        self.proxy().schedule_kill(engine.unwrap(), after_calls, point);
     }
 
-    /// What the driver is called on this host.
+    /// The name of heddle's driver on this host.
     pub fn driver(&self) -> String {
         format!("heddle-test-{}", self.host)
     }
 
-    /// Whether anybody would answer the engine.
-    fn is_heard(&self) -> bool {
+    fn plugin_listens(&self) -> bool {
         UnixStream::connect(self.plugin_socket()).is_ok()
     }
 
     fn plugin_socket(&self) -> PathBuf {
-        match self.calls {
+        match self.proxy {
             Some(_) => self.directory.path().join(PLUGIN),
-            None => self.engines_socket(),
+            None => self.discovery_socket(),
         }
     }
 
-    /// Where the engine looks for a plugin.
-    fn engines_socket(&self) -> PathBuf {
+    /// The path at which the engine discovers the plugin.
+    fn discovery_socket(&self) -> PathBuf {
         PathBuf::from("/run/docker/plugins").join(self.driver()).with_extension("sock")
     }
 
     /// Starts the plugin.
-    pub fn launch_plugin(&mut self, sites: &Sites) {
-        let mut command = Command::new(heddle());
-        command.arg("--api").arg(sites.topology().api(self.host)).arg("docker-plugin");
+    pub fn launch_plugin(&mut self, bed: &Testbed<Overlay>) {
+        let mut command = bed.on(self.host).command("docker-plugin");
         command.arg("--socket").arg(self.plugin_socket());
         command.arg("--state").arg(self.directory.path());
         self.plugin = Some(command.spawn().unwrap());
-        eventually("the plugin listens", PATIENCE, || self.is_heard().then_some(()));
+        within("the plugin listens", ENGINE_TIMEOUT, || self.plugin_listens().then_some(()));
     }
 
-    /// Starts the engine, if need be instead of one that was killed.
-    pub fn launch(&mut self, sites: &Sites) {
-        end(self.engine.take(), Signal::KILL);
-        let place = |name: &str| self.directory.path().join(name);
-        // A killed engine is dead, and so is its containerd. Where nobody buries them, or others have their numbers, the next
-        // one would wait for them.
-        for of_killed in ["pid", "exec/containerd/containerd.pid"] {
-            _ = fs::remove_file(place(of_killed));
+    /// Starts the engine, and first kills the previous one if it still runs.
+    pub fn launch(&mut self, bed: &Testbed<Overlay>) {
+        terminate(self.engine.take(), Signal::KILL);
+        let path = |name: &str| self.directory.path().join(name);
+        // The new engine would wait for the processes in stale PID files if they are zombies, or if their PIDs were
+        // reused.
+        for pid_file in ["pid", "exec/containerd/containerd.pid"] {
+            _ = fs::remove_file(path(pid_file));
         }
         let mut command = program("dockerd");
-        command.arg("--data-root").arg(place("data")).arg("--exec-root").arg(place("exec"));
-        command.arg("--pidfile").arg(place("pid")).arg("--host").arg(self.address());
+        command.arg("--data-root").arg(path("data")).arg("--exec-root").arg(path("exec"));
+        command.arg("--pidfile").arg(path("pid")).arg("--host").arg(self.address());
         command.args(["--bridge=none", "--storage-driver=vfs"]);
         // On the machine's bus, the engine would configure the firewalld of another namespace.
-        command.env("DBUS_SYSTEM_BUS_ADDRESS", format!("unix:path={}", place("no-bus").display()));
+        command.env("DBUS_SYSTEM_BUS_ADDRESS", format!("unix:path={}", path("no-bus").display()));
         if !self.is_in_swarm {
             command.arg("--live-restore");
         }
-        let log = fs::File::create(place("log")).unwrap();
+        let log = fs::File::create(path("log")).unwrap();
         command.stdout(log.try_clone().unwrap()).stderr(log);
-        let netns = sites.topology().host(self.host).netns();
+        let netns = bed.host(self.host).netns();
         self.engine = Some(netns.run(|| command.spawn()).unwrap().unwrap());
-        let deadline = Instant::now() + PATIENCE;
-        while !self.command(&["version"]).output().unwrap().status.success() {
-            let log = || fs::read_to_string(place("log")).unwrap();
-            assert!(Instant::now() < deadline, "the engine does not answer: {}", log());
+        let deadline = Instant::now() + ENGINE_TIMEOUT;
+        while !self.command("version").output().unwrap().status.success() {
+            let log = || fs::read_to_string(path("log")).unwrap();
+            assert!(Instant::now() < deadline, "the engine does not respond: {}", log());
         }
     }
 
-    /// Ends the plugin at once.
+    /// Kills the plugin with SIGKILL.
     pub fn kill_plugin(&mut self) {
-        end(self.plugin.take(), Signal::KILL);
-        // As nobody removes it, it is there for the next one to replace.
+        terminate(self.plugin.take(), Signal::KILL);
+        // The stale socket remains, and the next plugin process has to replace it.
         assert!(self.plugin_socket().exists());
     }
 
-    /// Ends the engine. Containers stay.
+    /// Stops the engine. Its containers keep running.
     pub fn stop(&mut self) {
-        end(self.engine.take(), Signal::TERM);
+        terminate(self.engine.take(), Signal::TERM);
     }
 
-    /// Where it listens.
+    /// The path of the engine's API socket.
     pub fn socket(&self) -> PathBuf {
         self.directory.path().join("docker.sock")
     }
@@ -184,10 +169,10 @@ impl Engine {
         format!("unix://{}", self.socket().display())
     }
 
-    /// A command of the engine's.
-    pub fn command(&self, words: &[&str]) -> Command {
+    /// A `docker` command for this engine.
+    pub fn command(&self, arguments: &(impl Args + ?Sized)) -> Command {
         let mut command = program("docker");
-        command.arg("--host").arg(self.address()).args(words);
+        command.arg("--host").arg(self.address()).args(arguments.words());
         command
     }
 
@@ -198,54 +183,45 @@ impl Engine {
         command
     }
 
-    /// What a command prints.
-    ///
-    /// # Panics
-    /// If it fails.
-    pub fn run(&self, words: &[&str]) -> String {
-        let output = self.command(words).output().unwrap();
-        assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    /// Runs a `docker` command that must succeed. Returns its trimmed standard output.
+    pub fn run(&self, arguments: &(impl Args + ?Sized)) -> String {
+        stdout_of(&mut self.command(arguments)).trim().to_owned()
     }
 
-    /// Why a command is refused.
-    ///
-    /// # Panics
-    /// If it is not.
-    pub fn refusal(&self, words: &[&str]) -> String {
-        let output = self.command(words).output().unwrap();
-        assert!(!output.status.success(), "{words:?} is not refused");
+    /// Runs a `docker` command that must fail. Returns its standard error.
+    pub fn error_of(&self, arguments: &(impl Args + ?Sized)) -> String {
+        let output = self.command(arguments).output().unwrap();
+        assert!(!output.status.success(), "{:?} succeeds", arguments.words());
         String::from_utf8(output.stderr).unwrap()
     }
 
     /// Starts a container on a network.
-    pub fn container(&self, name: &str, network: &str, more: &[&str], work: &[&str]) {
+    pub fn container(&self, name: &str, network: &str, options: &[&str], command: &[&str]) {
         let words = ["run", "--detach", "--name", name, "--network", network];
-        self.run(&[&words[..], more, &[IMAGE], work].concat());
+        self.run(&[&words[..], options, &[IMAGE], command].concat());
     }
 
-    /// Starts one that serves its own programs by HTTP, and waits until it listens.
-    pub fn server(&self, name: &str, network: &str, more: &[&str]) {
-        self.container(name, network, more, &["httpd", "-f", "-p", "80", "-h", "/bin"]);
+    /// Starts a container that serves its `/bin` over HTTP, and waits until it listens.
+    pub fn server(&self, name: &str, network: &str, options: &[&str]) {
+        self.container(name, network, options, &["httpd", "-f", "-p", "80", "-h", "/bin"]);
         self.wait_until_served(name);
     }
 
-    /// Waits until a container listens at port 80: it runs before it does.
+    /// Waits until a running container listens on port 80.
     pub fn wait_until_served(&self, name: &str) {
         let netns = self.netns(name);
-        eventually("it listens", PATIENCE, || connect(&netns, ("127.0.0.1", 80)).ok());
+        within("the container listens on port 80", ENGINE_TIMEOUT, || {
+            connect(&netns, ("127.0.0.1", 80)).ok()
+        });
     }
 
     /// A container's namespace.
-    ///
-    /// # Panics
-    /// If it has none.
     pub fn netns(&self, name: &str) -> Netns {
         let format = "{{.NetworkSettings.SandboxKey}}";
         Netns::open(self.run(&["inspect", "--format", format, name])).unwrap()
     }
 
-    /// An image with a few tools, made of what the machine has.
+    /// Imports an image that contains this machine's BusyBox.
     fn make_image(&self) {
         let root = self.directory.path().join("image");
         fs::create_dir_all(root.join("bin")).unwrap();
@@ -265,22 +241,23 @@ impl Drop for Engine {
     fn drop(&mut self) {
         if self.engine.is_some() {
             if self.is_in_swarm {
-                _ = self.command(&["swarm", "leave", "--force"]).output();
+                _ = self.command("swarm leave --force").output();
             }
-            let all = self.command(&["ps", "--all", "--quiet"]).output();
+            let all = self.command("ps --all --quiet").output();
             let all = all.map(|all| String::from_utf8_lossy(&all.stdout).into_owned());
             for container in all.unwrap_or_default().lines() {
                 _ = self.command(&["rm", "--force", container]).output();
             }
         }
         self.stop();
-        end(self.plugin.take(), Signal::TERM);
+        terminate(self.plugin.take(), Signal::TERM);
     }
 }
 
-/// `rest`, after the directories of the Docker under test. Without `HEDDLE_DOCKER_PATH`, that is the installed one.
+/// A `PATH` with the directories in `HEDDLE_DOCKER_PATH`, if that is set, before `rest`.
 pub(crate) fn search_path(rest: &str) -> String {
-    env::var("HEDDLE_DOCKER_PATH").map_or_else(|_| rest.to_owned(), |own| format!("{own}:{rest}"))
+    env::var("HEDDLE_DOCKER_PATH")
+        .map_or_else(|_| rest.to_owned(), |directories| format!("{directories}:{rest}"))
 }
 
 fn program(name: &str) -> Command {
@@ -289,7 +266,7 @@ fn program(name: &str) -> Command {
     command
 }
 
-fn end(process: Option<Child>, signal: Signal) {
+fn terminate(process: Option<Child>, signal: Signal) {
     let Some(mut process) = process else { return };
     if let Some(pid) = i32::try_from(process.id()).ok().and_then(Pid::from_raw) {
         _ = kill_process(pid, signal);

@@ -1,151 +1,135 @@
-//! What heddle's end-to-end tests share: a host with containers as namespaces and a heddle
-//! between them ([`World`]), from a few words about its networks ([`Plan`]), and traffic that
-//! shows every loss ([`Paced`]) or fills the wire ([`Load`]). Whole frames go by [`raw`]; those that
-//! nobody should send are made by [`hostile`].
+//! The fixture and the tools of heddle's end-to-end tests.
 //!
-//! The tests need root and the binary: the one that is built with them, or another one named by the
-//! environment variable `HEDDLE`. They run concurrently only in separate processes under `tests/isolate`
-//! (see [`Turn`]).
+//! A [`Testbed`] builds hosts and containers as network namespaces, and runs heddle in them. [`Client`]
+//! calls a running heddle, and [`Namespace`] runs programs and opens sockets in a namespace. Traffic
+//! comes from [`echo`], [`Paced`] (UDP that records every loss), [`transfer`] (verified TCP), [`raw`]
+//! (Ethernet frames) and [`hostile`] (malformed input). All of them panic if a step fails.
+//!
+//! The tests need root and the binary: the one that is built with them, or the one that the
+//! environment variable `HEDDLE` names. They run concurrently only in separate processes under
+//! `tests/isolate` (see [`TestLock`]).
 #![forbid(unsafe_code)]
 
-mod api;
-mod calls;
+mod client;
 mod cnitool;
 mod containerd;
+pub mod echo;
 mod engine;
 mod firewalld;
-pub mod greeter;
-mod holdings;
 pub mod hostile;
-mod load;
+mod links;
 mod machine;
+mod namespace;
 mod paced;
 pub mod pcap;
 mod plan;
+mod plugin_proxy;
+mod process;
 pub mod raw;
+mod resources;
 mod runtime;
 mod session;
-mod sites;
-mod wire;
-mod world;
+mod tcp;
+mod testbed;
+mod threads;
 
 use std::fs::File;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-pub use api::Api;
-pub use calls::{Call, Calls, Moment};
+pub use client::{Args, Client, http};
 pub use cnitool::Cnitool;
 pub use containerd::Containerd;
 pub use engine::Engine;
 pub use firewalld::Firewalld;
-pub use holdings::{Holdings, Loaded, Memory};
-pub use load::Load;
+pub use links::{DeviceCounters, NIC, add_port_veth, assign, bridge};
 pub use machine::Machine;
+pub use namespace::Namespace;
 pub use paced::{Arrivals, Paced};
-pub use plan::{Kind, Plan, far_mac, near_end};
+pub use perf::lab::underlay::Family;
+pub use plan::{Kind, Plan, container_mac, host_device};
+pub use plugin_proxy::{Call, KillPoint, PluginProxy};
+pub use process::{KillOnDrop, stdout_of, write_script};
+pub use resources::{BpfObjects, Memory, Resources};
 pub use runtime::Runtime;
 pub use session::Session;
-pub use sites::Sites;
-pub use wire::{NIC, assign, bridge};
-pub use world::{DeviceCounters, End, World, plug};
+pub use tcp::{tcp_load, transfer, transfer_both_ways, wait_for_tcp};
+pub use testbed::{
+    Exit, Lan, Overlay, SingleHost, Testbed, TopologyPlan, overlay_hosts, overlay_pair,
+    published_service,
+};
+pub use threads::{Repeater, concurrently};
 
-/// The device's name in every container.
+/// The name of the device in every container.
 pub const DEVICE: &str = "eth0";
 
-/// How long anything may take that is not traffic, on a machine that is busy with other things.
-pub const PATIENCE: Duration = Duration::from_secs(15);
+/// The default timeout. It allows for a busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// IPv4 or IPv6.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Family {
-    /// IPv4.
-    V4,
-    /// IPv6.
-    V6,
-}
-
-impl Family {
-    /// The one and the other.
-    pub const BOTH: [Self; 2] = [Self::V4, Self::V6];
-
-    /// Bytes of the IP header without options.
-    pub fn header(self) -> usize {
-        match self {
-            Self::V4 => 20,
-            Self::V6 => 40,
-        }
-    }
-
-    fn pick(self, both: [IpAddr; 2]) -> IpAddr {
-        match self {
-            Self::V4 => both[0],
-            Self::V6 => both[1],
-        }
-    }
-}
-
-/// The binary under test.
-///
-/// # Panics
-/// If there is none.
+/// The path of the binary under test.
 pub fn heddle() -> PathBuf {
-    let path = std::env::var_os("HEDDLE").map_or_else(|| beside("heddle"), PathBuf::from);
-    assert!(path.is_file(), "{} is not there: tests/run build", path.display());
+    let path = std::env::var_os("HEDDLE").map_or_else(|| built_binary("heddle"), PathBuf::from);
+    assert!(path.is_file(), "{} is missing: run tests/run build", path.display());
     path
 }
 
-/// The one whose cluster speaks the next version of its language.
-///
-/// # Panics
-/// If it was not built.
+/// The path of the binary that has the next version of the cluster protocol.
 pub fn next_heddle() -> PathBuf {
-    let path = beside("heddle-next");
-    assert!(path.is_file(), "{} is not there: tests/next-version", path.display());
+    let path = built_binary("heddle-next");
+    assert!(path.is_file(), "{} is missing: run tests/next-version", path.display());
     path
 }
 
-/// A program that was built with the test.
-fn beside(name: &str) -> PathBuf {
-    // target/PROFILE/deps/TEST: it is two up.
-    let own = std::env::current_exe().expect("the test's own path");
-    own.ancestors().nth(2).expect("a target directory").join(name)
+fn built_binary(name: &str) -> PathBuf {
+    // The test executable is target/PROFILE/deps/TEST.
+    let test = std::env::current_exe().expect("the path of the test executable");
+    test.ancestors().nth(2).expect("a target directory").join(name)
 }
 
-/// Asks again and again until there is an answer.
-///
-/// # Panics
-/// After `within`, naming what did not happen.
-pub fn eventually<T>(what: &str, within: Duration, mut answer: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + within;
+/// The number in an environment variable, or `default` if the variable is not set.
+pub fn env_number<T: std::str::FromStr>(name: &str, default: T) -> T {
+    let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name} is not a number"));
+    std::env::var(name).map_or(default, parse)
+}
+
+/// Polls until `condition` holds. After [`TIMEOUT`], panics with `what`.
+#[track_caller]
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    eventually(what, || condition().then_some(()));
+}
+
+/// Polls until `attempt` returns a value. After [`TIMEOUT`], panics with `what`.
+#[track_caller]
+pub fn eventually<T>(what: &str, attempt: impl FnMut() -> Option<T>) -> T {
+    within(what, TIMEOUT, attempt)
+}
+
+/// Like [`eventually`], with another timeout.
+#[track_caller]
+pub fn within<T>(what: &str, timeout: Duration, mut attempt: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + timeout;
     loop {
-        if let Some(found) = answer() {
+        if let Some(found) = attempt() {
             return found;
         }
-        assert!(Instant::now() < deadline, "{what}: not within {within:?}");
+        assert!(Instant::now() < deadline, "{what}: not within {timeout:?}");
         thread::sleep(Duration::from_millis(2));
     }
 }
 
-/// A lock that serialises the tests that share a temporary directory, and so `/run`. Under nextest,
-/// `tests/isolate` gives each test its own.
+/// A file lock that serialises the tests that share a temporary directory, and so `/run`. Under
+/// nextest, `tests/isolate` gives each test its own.
 #[derive(Debug)]
-pub struct Turn {
-    /// Closing it gives the turn to the next.
-    _lock: File,
+pub struct TestLock {
+    _file: File,
 }
 
-impl Turn {
-    /// Waits until it is this test's turn.
-    ///
-    /// # Panics
-    /// If locks don't work here.
-    pub fn take() -> Self {
-        let path = std::env::temp_dir().join("heddle-tests.lock");
-        let lock = File::create(&path).expect("a file in the directory for temporary ones");
-        lock.lock().expect("a file system with locks");
-        Self { _lock: lock }
+impl TestLock {
+    /// Blocks until no other test holds the lock.
+    pub fn acquire() -> Self {
+        let file = File::create(std::env::temp_dir().join("heddle-tests.lock")).unwrap();
+        file.lock().expect("a file system with locks");
+        Self { _file: file }
     }
 }

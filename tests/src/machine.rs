@@ -1,13 +1,13 @@
-//! The lab's host with heddle and Docker at their default paths, with methods that wait and panic.
+//! An isolated host with heddle and Docker at their default paths.
 
 use std::path::Path;
 use std::process::Output;
 
 use perf::lab::host::Container;
-use perf::lab::machine::{self, TIMEOUT};
+use perf::lab::machine;
 
 use crate::engine::search_path;
-use crate::{eventually, heddle};
+use crate::{heddle, within};
 
 /// A network namespace with its own mount, UTS and PID namespaces. Dropping it is a power failure.
 #[derive(Debug)]
@@ -15,35 +15,26 @@ pub struct Machine(machine::Machine);
 
 impl Machine {
     /// Boots in a container's network namespace. `/etc`, `/var/lib` and `/var/log` are kept in `disk`.
-    ///
-    /// # Panics
-    /// If it does not boot.
     pub fn boot(container: &Container, disk: &Path) -> Self {
         let path = search_path("/usr/sbin:/usr/bin:/sbin:/bin");
         Self(machine::Machine::boot(container, disk, &heddle(), &path).unwrap())
     }
 
     /// Runs a shell command line.
-    ///
-    /// # Panics
-    /// If it cannot be started.
     pub fn try_run(&self, line: &str) -> Output {
         self.0.command(line).output().unwrap()
     }
 
-    /// What a command line prints.
-    ///
-    /// # Panics
-    /// If it fails.
+    /// Runs a command line that must succeed. Returns its trimmed standard output.
     pub fn run(&self, line: &str) -> String {
         let output = self.try_run(line);
         assert!(output.status.success(), "{line}: {output:?}");
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     }
 
-    /// What a command line prints once it succeeds.
+    /// Repeats a command line until it succeeds. Returns its trimmed standard output.
     pub fn retry(&self, line: &str) -> String {
-        eventually(line, TIMEOUT, || {
+        within(line, machine::TIMEOUT, || {
             let output = self.try_run(line);
             let printed = String::from_utf8_lossy(&output.stdout).trim().to_owned();
             output.status.success().then_some(printed)
@@ -55,13 +46,13 @@ impl Machine {
         self.0.spawn(name, program).unwrap();
     }
 
-    /// Sends a signal to such a program, and waits until it has exited.
+    /// Sends a signal to a program from [`Machine::spawn`], and waits until it has exited.
     pub fn signal(&self, name: &str, signal: &str) {
         let wait = "while kill -0 $pid 2> /dev/null; do sleep 0.05; done";
         self.run(&format!("pid=$(cat /run/{name}.pid) && kill -{signal} $pid && {wait}"));
     }
 
-    /// Starts `heddle run`, and waits until it answers.
+    /// Starts `heddle run`, and waits until its API responds.
     pub fn start_heddle(&self) {
         self.spawn("heddle", "heddle run");
         self.retry("heddle show ports");
@@ -72,7 +63,7 @@ impl Machine {
         self.0.spawn_docker().unwrap();
     }
 
-    /// The same, and waits until it has the image `web`.
+    /// Starts Docker Engine, waits for it, and imports the image `web`.
     pub fn start_docker(&self) {
         self.spawn_docker();
         self.retry("docker version");

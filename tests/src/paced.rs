@@ -1,9 +1,9 @@
-//! A UDP flow at a steady pace that runs beside a test and shows every loss and gap.
+//! A background UDP flow at a constant rate, which records every loss and gap.
 //!
 //! The sender limits the datagrams in flight, so no queue overflows while a worker waits for a CPU.
 
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use perf::lab::traffic::Pair;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
-use crate::{PATIENCE, eventually};
+use crate::{Namespace, TIMEOUT, wait_until};
 
 /// How long to wait for missing datagrams after the last one has arrived.
 const REORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Bytes that may wait while the receiver has no core: what does not fit there was not lost on its way.
-const BUFFER: usize = 64 << 20;
+/// Large enough that the socket drops nothing while the receiving thread waits for a CPU.
+const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
 
 /// The maximum of datagrams in flight. The shortest queue, that of a veth with XDP, holds 256.
 const WINDOW: u64 = 48;
@@ -38,32 +38,32 @@ pub struct Paced {
     receiver: JoinHandle<Vec<(u64, Instant)>>,
 }
 
-/// What became of a flow.
+/// The result of a flow.
 #[derive(Clone, Debug)]
 pub struct Arrivals {
     /// Datagrams sent.
     pub sent: u64,
-    /// The number and time of each that arrived, in the order of arrival.
+    /// The sequence number and time of each received datagram, in the order of arrival.
     pub received: Vec<(u64, Instant)>,
 }
 
 impl Paced {
-    /// Starts a datagram every `interval` from client to server.
+    /// Starts to send a datagram from client to server every `interval`.
     pub fn start(pair: &Pair<'_>, interval: Duration) -> Self {
         Self::with_window(pair, interval, WINDOW)
     }
 
-    /// The same without a limit on the datagrams in flight. It is loss-free only on an idle machine.
+    /// Like [`Paced::start`], without a limit on the datagrams in flight. It is loss-free only on an idle machine.
     pub fn open_loop(pair: &Pair<'_>, interval: Duration) -> Self {
         Self::with_window(pair, interval, u64::MAX)
     }
 
     fn with_window(pair: &Pair<'_>, interval: Duration, window: u64) -> Self {
-        let server = pair.server.run(|| UdpSocket::bind((pair.address, 0)).unwrap()).unwrap();
+        let server = pair.server.bind_udp((pair.address, 0));
         server.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
-        set_socket_recv_buffer_size_force(&server, BUFFER).unwrap();
+        set_socket_recv_buffer_size_force(&server, RECEIVE_BUFFER_BYTES).unwrap();
         let address = server.local_addr().unwrap();
-        let client = pair.client.run(|| connected(address)).unwrap();
+        let client = pair.client.connect_udp(address, TIMEOUT);
         let progress = Arc::<Progress>::default();
         let (sending, receiving) = (Arc::clone(&progress), Arc::clone(&progress));
         let sender = thread::spawn(move || send(&client, interval, window, &sending));
@@ -75,9 +75,7 @@ impl Paced {
     pub fn wait_for_arrival(&self) {
         let Progress { sent, delivered, .. } = &*self.progress.0;
         let before = sent.load(SeqCst);
-        eventually("a datagram of the flow arrives", PATIENCE, || {
-            (delivered.load(SeqCst) > before).then_some(())
-        });
+        wait_until("a datagram of the flow arrives", || delivered.load(SeqCst) > before);
     }
 
     /// Sends a last datagram, and waits for those in flight.
@@ -90,15 +88,13 @@ impl Paced {
 
     /// As [`Paced::stop`], once more than `count` datagrams have been sent, however fast the test was.
     pub fn stop_after(self, count: u64) -> Arrivals {
-        eventually("the flow sends enough datagrams", PATIENCE, || {
-            (self.progress.0.sent.load(SeqCst) > count).then_some(())
-        });
+        wait_until("the flow sends enough datagrams", || self.progress.0.sent.load(SeqCst) > count);
         self.stop()
     }
 }
 
 impl Arrivals {
-    /// The numbers of datagrams that never arrived.
+    /// The sequence numbers of the datagrams that never arrived.
     pub fn lost(&self) -> Vec<u64> {
         let mut arrived = vec![false; usize::try_from(self.sent).unwrap()];
         for &(number, _) in &self.received {
@@ -107,7 +103,7 @@ impl Arrivals {
         (0..).zip(arrived).filter(|(_, arrived)| !arrived).map(|(number, _)| number).collect()
     }
 
-    /// The longest time between two arrivals that has a part in this one.
+    /// The longest gap between two arrivals that overlaps the period from `from` to `to`.
     pub fn longest_gap(&self, from: Instant, to: Instant) -> Option<Duration> {
         let gaps = self.received.windows(2).map(|pair| (pair[0].1, pair[1].1));
         let within = gaps.filter(|&(before, after)| before < to && after > from);
@@ -138,7 +134,7 @@ impl Progress {
     }
 }
 
-/// Ends the threads, also when a test has failed meanwhile.
+/// Ends the threads even if the test panics.
 #[derive(Debug)]
 struct StopOnDrop(Arc<Progress>);
 
@@ -148,15 +144,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-fn connected(address: SocketAddr) -> UdpSocket {
-    let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let socket = UdpSocket::bind(any).unwrap();
-    socket.connect(address).unwrap();
-    socket
-}
-
-/// Sends at the pace, catching up after a short delay. What the own kernel refuses counts as sent: it
-/// is a loss that the flow is to show.
+/// Sends at the interval, and catches up after a short delay. A failed `send` counts as a lost datagram.
 fn send(client: &UdpSocket, interval: Duration, window: u64, progress: &Progress) {
     let started = Instant::now();
     let mut due = Duration::ZERO;
@@ -183,7 +171,7 @@ fn receive(server: &UdpSocket, progress: &Progress) -> Vec<(u64, Instant)> {
     let mut quiet_since = Instant::now();
     loop {
         // Decided before the read, so that a delay of this thread cannot count as a loss.
-        let timeout = if progress.in_flight() == 0 { REORDER_TIMEOUT } else { PATIENCE };
+        let timeout = if progress.in_flight() == 0 { REORDER_TIMEOUT } else { TIMEOUT };
         let is_over = progress.has_stopped.load(SeqCst)
             && (received.len() as u64 == progress.sent.load(SeqCst)
                 || quiet_since.elapsed() > timeout);

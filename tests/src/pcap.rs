@@ -1,4 +1,4 @@
-//! Captures as tshark, scapy and `heddle replay` have them.
+//! Reads and writes the pcap files of tshark, scapy and `heddle replay`.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -8,9 +8,6 @@ use std::time::Duration;
 use pcap_file::pcap::{PcapPacket, PcapReader, PcapWriter};
 
 /// Writes Ethernet frames, a microsecond apart.
-///
-/// # Panics
-/// If the file can't be written.
 pub fn write(path: &Path, frames: &[Vec<u8>]) {
     let mut writer = PcapWriter::new(File::create(path).unwrap()).unwrap();
     for (number, frame) in (0..).zip(frames) {
@@ -21,9 +18,6 @@ pub fn write(path: &Path, frames: &[Vec<u8>]) {
 }
 
 /// Reads the frames of a capture.
-///
-/// # Panics
-/// If there is none.
 pub fn read(path: &Path) -> Vec<Vec<u8>> {
     let mut reader = PcapReader::new(File::open(path).unwrap()).unwrap();
     let mut frames = Vec::new();

@@ -1,5 +1,5 @@
-//! A configuration in a few words. Addresses follow from places: the first network is
-//! 10.200.1.0/24 and fd00:200:1::/64 with the gateway at 1, its first port is at 2, and so on.
+//! A builder for the configuration of a single host. Addresses follow from the order of networks and ports: the first
+//! network is 10.200.1.0/24 and fd00:200:1::/64, with the gateway at 1 and its first port at 2.
 
 use std::fmt::Write;
 use std::net::IpAddr;
@@ -37,23 +37,23 @@ struct Port {
     name: String,
     settings: String,
     kind: Kind,
-    /// Whether heddle is to find it an address.
+    /// Whether heddle's IPAM assigns the address.
     automatic: bool,
 }
 
-/// What a port is made of, and how that is driven.
+/// A port's device type and I/O mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Kind {
     /// A TAP.
     Tap,
-    /// A veth by packet sockets, with offload: the default device of containers.
+    /// A veth with AF_PACKET and flow offload: the default device of containers.
     #[default]
     VethPacket,
-    /// A veth by AF_XDP.
+    /// A veth with AF_XDP.
     VethXdp,
-    /// A device that there is, by packet sockets: one end of a veth that the test has made.
+    /// An existing device with AF_PACKET: one end of a veth that the test has created.
     DevicePacket,
-    /// The same by AF_XDP.
+    /// An existing device with AF_XDP.
     DeviceXdp,
 }
 
@@ -62,18 +62,18 @@ impl Kind {
     pub const ALL: [Self; 5] =
         [Self::Tap, Self::VethPacket, Self::VethXdp, Self::DevicePacket, Self::DeviceXdp];
 
-    /// Whether heddle finds the device, and leaves it as it is.
+    /// Whether the test creates the device, and heddle only attaches to it.
     pub const fn is_existing(self) -> bool {
         matches!(self, Self::DevicePacket | Self::DeviceXdp)
     }
 
-    /// Whether it is driven by AF_XDP, for which a container's kernel cuts its super-packets itself.
+    /// Whether the port uses AF_XDP, for which the container's kernel segments its GSO packets.
     pub const fn is_xdp(self) -> bool {
         matches!(self, Self::VethXdp | Self::DeviceXdp)
     }
 
-    /// The `kind` that the configuration calls it.
-    pub const fn word(self) -> &'static str {
+    /// The value of `kind` in the configuration.
+    pub const fn config_name(self) -> &'static str {
         match self {
             Self::Tap => "tap",
             Self::VethPacket | Self::VethXdp => "veth",
@@ -81,7 +81,7 @@ impl Kind {
         }
     }
 
-    /// The `io` that the configuration calls it, where there is a choice.
+    /// The value of `io` in the configuration, if the kind has that key.
     pub const fn io(self) -> Option<&'static str> {
         match self {
             Self::Tap => None,
@@ -90,16 +90,16 @@ impl Kind {
         }
     }
 
-    /// The keys of a port that say what it is made of. `netns` is its container's.
+    /// The configuration keys for a port's device. `netns` is the namespace of its container.
     fn text(self, port: &str, netns: &str) -> String {
-        let mut text = format!("kind = \"{}\"\n", self.word());
+        let mut text = format!("kind = \"{}\"\n", self.config_name());
         // Writing to a string can't fail.
         let _ = match self.io() {
             Some(io) => writeln!(text, "io = \"{io}\""),
             None => Ok(()),
         };
         let _ = if self.is_existing() {
-            write!(text, "device = \"{}\"\nmac = \"{}\"", near_end(port), far_mac(port))
+            write!(text, "device = \"{}\"\nmac = \"{}\"", host_device(port), container_mac(port))
         } else {
             write!(text, "netns = \"{netns}\"\ndevice = \"{DEVICE}\"")
         };
@@ -123,8 +123,17 @@ pub(crate) fn offload_line(host: &str) -> String {
     setting.map(|setting| format!("offload = \"{setting}\"\n")).unwrap_or_default()
 }
 
+/// The start of a configuration, with the state and the API socket in `directory`.
+pub(crate) fn host_table(directory: &Path, own_netns: &str, memory: &str) -> String {
+    let directory = directory.display();
+    format!(
+        "[host]\nname = \"host\"\nmemory = \"{memory}\"\nstate = \"{directory}/state\"\n\
+         api = \"{directory}/api.sock\"\nnetns = \"{own_netns}\"\n"
+    )
+}
+
 impl Plan {
-    /// Nothing yet.
+    /// An empty plan.
     pub fn new() -> Self {
         Self::default()
     }
@@ -134,14 +143,14 @@ impl Plan {
         Self::new().network("web", settings).port("a", "").port("b", "")
     }
 
-    /// Adds settings of the host.
+    /// Sets the lines of the `[host]` table.
     #[must_use]
     pub fn host(mut self, settings: &str) -> Self {
         self.host = settings.to_owned();
         self
     }
 
-    /// Adds a network of this host, or with a parent in its settings one that is plugged in there.
+    /// Adds a bridge network. Its settings may name a parent.
     #[must_use]
     pub fn network(self, name: &str, settings: &str) -> Self {
         self.with(name, Driver::Bridge, settings)
@@ -153,7 +162,7 @@ impl Plan {
         self.with(name, Driver::Vlan, settings)
     }
 
-    /// Adds a network that is several VLANs of a parent. Its ports have no addresses of heddle's.
+    /// Adds a trunk network of several VLANs of a parent. heddle gives its ports no addresses.
     #[must_use]
     pub fn trunk(self, name: &str, settings: &str) -> Self {
         self.with(name, Driver::Trunk, settings)
@@ -175,7 +184,7 @@ impl Plan {
         self
     }
 
-    /// Has heddle find an address for the port that was added last.
+    /// Lets heddle's IPAM assign the address of the port that was added last.
     #[must_use]
     pub fn automatic(mut self) -> Self {
         let network = self.networks.last_mut().expect("a network before its ports");
@@ -191,7 +200,7 @@ impl Plan {
         self
     }
 
-    /// Makes all ports so far of this kind.
+    /// Sets the kind of all ports that were added so far.
     #[must_use]
     pub fn all_of(mut self, kind: Kind) -> Self {
         let ports = self.networks.iter_mut().flat_map(|network| &mut network.ports);
@@ -204,10 +213,7 @@ impl Plan {
         self.networks.iter().flat_map(|network| &network.ports).map(|port| &*port.name)
     }
 
-    /// What a port is made of.
-    ///
-    /// # Panics
-    /// If there is no such port.
+    /// The kind of a port.
     pub fn kind(&self, port: &str) -> Kind {
         let mut ports = self.networks.iter().flat_map(|network| &network.ports);
         let found = ports.find(|other| other.name == port);
@@ -215,49 +221,46 @@ impl Plan {
     }
 
     /// The address of a port, unless it is automatic.
-    ///
-    /// # Panics
-    /// If there is no such port.
     pub fn address(&self, port: &str, family: Family) -> IpAddr {
-        let place = |network: &Network| network.ports.iter().position(|other| other.name == port);
-        let mut places = (1..).zip(&self.networks);
-        let found = places.find_map(|(number, network)| Some((number, place(network)?)));
-        let (number, place) = found.unwrap_or_else(|| panic!("no port is called {port}"));
-        family.pick(addresses(number, u8::try_from(place + 2).expect("fewer than 254 ports")))
+        let position =
+            |network: &Network| network.ports.iter().position(|other| other.name == port);
+        let mut numbered = (1..).zip(&self.networks);
+        let found = numbered.find_map(|(number, network)| Some((number, position(network)?)));
+        let (number, position) = found.unwrap_or_else(|| panic!("no port is called {port}"));
+        Self::address_of(number, u8::try_from(position + 2).expect("fewer than 254 ports"), family)
     }
 
-    /// The address of a host in a network, counted from 1.
+    /// The address with the last part `host` in a network. Networks are numbered from 1.
     pub fn address_of(network: u8, host: u8, family: Family) -> IpAddr {
-        family.pick(addresses(network, host))
+        match family {
+            Family::V4 => [10, 200, network, host].into(),
+            Family::V6 => [0xfd00, 0x200, network.into(), 0, 0, 0, 0, u16::from(host)].into(),
+        }
     }
 
     /// The gateway of a network, counted from 1.
     pub fn gateway(&self, number: u8, family: Family) -> IpAddr {
-        family.pick(addresses(number, 1))
+        Self::address_of(number, 1, family)
     }
 
-    /// The configuration file. `own_netns` is heddle's own namespace; `netns` answers that of a
-    /// port's container.
+    /// Renders the configuration file. `own_netns` is heddle's private namespace, and `netns` returns the namespace of
+    /// a port's container.
     pub(crate) fn text(
         &self,
         directory: &Path,
         own_netns: &str,
         netns: impl Fn(&str) -> String,
     ) -> String {
-        let (directory, host) = (directory.display(), &self.host);
-        let offload = offload_line(host);
-        let mut text = format!(
-            "[host]\nname = \"host\"\nmemory = \"128MiB\"\nstate = \"{directory}/state\"\n\
-             api = \"{directory}/api.sock\"\nnetns = \"{own_netns}\"\n{offload}{host}\n"
-        );
+        let mut text = host_table(directory, own_netns, "128MiB");
+        text.extend([&offload_line(&self.host), &*self.host, "\n"]);
         for (number, Network { name, driver, settings, ports }) in (1_u8..).zip(&self.networks) {
             let keys = driver.keys(number);
             // Writing to a string can't fail.
             let _ = write!(text, "\n[[network]]\nname = \"{name}\"\n{keys}\n{settings}\n");
             for port in ports {
                 let Port { name: port, settings, kind, automatic } = port;
-                let given = !automatic && *driver != Driver::Trunk;
-                let address = if given { self.addressing(port) } else { String::new() };
+                let has_address = !automatic && *driver != Driver::Trunk;
+                let address = if has_address { self.address_key(port) } else { String::new() };
                 let kind = kind.text(port, &netns(port));
                 let _ = write!(
                     text,
@@ -269,10 +272,9 @@ impl Plan {
         text
     }
 
-    /// The key that says a port's addresses.
-    fn addressing(&self, port: &str) -> String {
-        let [four, six] = Family::BOTH.map(|family| self.address(port, family));
-        format!("address = [\"{four}/24\", \"{six}/64\"]")
+    fn address_key(&self, port: &str) -> String {
+        let [ipv4, ipv6] = Family::BOTH.map(|family| self.address(port, family));
+        format!("address = [\"{ipv4}/24\", \"{ipv6}/64\"]")
     }
 }
 
@@ -288,20 +290,14 @@ impl Driver {
     }
 }
 
-/// The end of a veth that a port takes which is made of a device that there is. The other end is in
-/// its container.
-pub fn near_end(port: &str) -> String {
+/// The name of the host's end of the veth for a port of the kind `device`.
+pub fn host_device(port: &str) -> String {
     format!("near-{port}")
 }
 
-/// The address of its other end.
-pub fn far_mac(port: &str) -> MacAddr {
+/// The MAC address of the container's end of the veth for a port of the kind `device`.
+pub fn container_mac(port: &str) -> MacAddr {
     let sum = port.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
     let [a, b, c, d] = sum.to_be_bytes();
     MacAddr([0x02, 0x67, a, b, c, d])
-}
-
-fn addresses(network: u8, host: u8) -> [IpAddr; 2] {
-    let six = [0xfd00, 0x200, u16::from(network), 0, 0, 0, 0, u16::from(host)];
-    [IpAddr::from([10, 200, network, host]), IpAddr::from(six)]
 }

@@ -1,12 +1,13 @@
-//! Stations that speak in whole frames, tags and super-packets included.
+//! Sends and receives Ethernet frames, including VLAN tags and GSO packets.
 
+use std::net::IpAddr;
 use std::thread;
 use std::time::Instant;
 
 use dataplane::counters::PortCounters;
 use dataplane::device::netlink::Netlink;
 use dataplane::device::netns::Netns;
-use dataplane::ids::PortId;
+use dataplane::ids::{MacAddr, PortId};
 use dataplane::memory::{Arena, Geometry, Packet, Pool};
 use dataplane::offload::Offload;
 use dataplane::port::af_packet::Queue;
@@ -14,25 +15,25 @@ use dataplane::port::af_packet::socket::{self, Options, Socket};
 use dataplane::port::{Port, ReceiveStatus};
 use dataplane::time::Nanos;
 use dataplane::wire::vnet::Header;
+use etherparse::{IpHeaders, PacketBuilder, PacketBuilderStep};
 use zerocopy::IntoBytes;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 
-/// An ethertype for experiments (IEEE 802-2014, 9.2.4).
-const EXPERIMENT: u16 = 0x88b5;
+/// The local experimental ethertype (IEEE 802-2014, 9.2.4).
+const EXPERIMENTAL_ETHERTYPE: u16 = 0x88b5;
 
-/// Bytes of contents of such a frame.
-const CONTENTS: usize = 67;
+const PAYLOAD_LEN: usize = 67;
 
 /// The type of customer VLAN tags.
 pub const CUSTOMER: u16 = 0x8100;
 /// The type of service VLAN tags.
 pub const SERVICE: u16 = 0x88a8;
 
-/// A VLAN tag: its type; priority, drop eligible and VLAN.
+/// A VLAN tag: its TPID, and its TCI with priority, drop eligibility and VLAN ID.
 pub type Tag = (u16, u16);
 
-/// A packet socket on a device. What it takes has its tag where it was on the wire.
+/// A packet socket on a device. Received frames have their VLAN tags inline, as on the wire.
 #[derive(Debug)]
 pub struct Raw {
     socket: Socket,
@@ -42,14 +43,14 @@ pub struct Raw {
     counters: PortCounters,
 }
 
-/// A frame, and what its device says about it.
+/// The addresses of the sender or the receiver of a frame.
+pub type MacAndIp = (MacAddr, IpAddr);
+
+/// A frame and its offload metadata.
 pub type Frame = (Vec<u8>, Offload);
 
 impl Raw {
-    /// A socket on this device of a namespace. It takes what comes from then on.
-    ///
-    /// # Panics
-    /// If there is no such device, or no socket to be had.
+    /// Opens a socket on a device of a namespace.
     pub fn open(netns: &Netns, device: &str) -> Self {
         let open = || {
             let link = Netlink::open().unwrap().link(device).unwrap().expect("the device");
@@ -66,71 +67,89 @@ impl Raw {
         }
     }
 
-    /// Sends a frame as the device's own.
-    ///
-    /// # Panics
-    /// If the kernel refuses it.
+    /// Transmits a frame on the device.
     pub fn send(&self, frame: &[u8], offload: Offload) {
         let header = Header::from_offload(offload, frame);
         let bytes = [header.as_bytes(), frame].concat();
         assert_eq!(rustix::io::write(&self.socket, &bytes), Ok(bytes.len()));
     }
 
-    /// Takes what one station has sent until that is enough, or nothing more comes. `from` is how the
-    /// station's address begins.
-    pub fn gather(&mut self, from: &[u8], enough: impl Fn(&[Frame]) -> bool) -> Vec<Frame> {
-        let (mut found, deadline) = (Vec::new(), Instant::now() + PATIENCE);
-        while !enough(&found) && Instant::now() < deadline {
+    /// Collects frames whose source MAC starts with `from`, until `is_complete` accepts them or the timeout expires.
+    pub fn receive_until(
+        &mut self,
+        from: &[u8],
+        is_complete: impl Fn(&[Frame]) -> bool,
+    ) -> Vec<Frame> {
+        let (mut found, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
+        while !is_complete(&found) && Instant::now() < deadline {
             found.extend(self.take(from));
             thread::yield_now();
         }
         found
     }
 
-    /// As many [`experiment`]s of one station as there should be, sorted: several workers have carried
-    /// them. What its kernel says by itself is left out.
+    /// Waits for `count` [`test_frame`]s whose source MAC starts with `from`, and ignores other frames. The result is
+    /// sorted, because several workers may have forwarded them.
     pub fn receive(&mut self, from: &[u8], count: usize) -> Vec<Vec<u8>> {
-        let ours = |(frame, _): &&Frame| is_experiment(frame);
-        let found = self.gather(from, |found| found.iter().filter(ours).count() >= count);
+        let is_test_frame = |(frame, _): &&Frame| has_test_ethertype(frame);
+        let found =
+            self.receive_until(from, |found| found.iter().filter(is_test_frame).count() >= count);
         let frames = found.into_iter().map(|(frame, _)| frame);
-        let mut frames: Vec<_> = frames.filter(|frame| is_experiment(frame)).collect();
+        let mut frames: Vec<_> = frames.filter(|frame| has_test_ethertype(frame)).collect();
         frames.sort();
         frames
     }
 
-    /// Takes what has come of one station.
+    /// Returns the queued frames whose source MAC starts with `from`, without waiting.
     pub fn take(&mut self, from: &[u8]) -> Vec<Frame> {
         let Self { queue, pool, batch, counters, .. } = self;
         let mut found = Vec::new();
         loop {
-            let intake = queue.receive(pool, batch, 67, Nanos(0), counters);
+            let status = queue.receive(pool, batch, 67, Nanos(0), counters);
             for packet in batch.drain(..) {
                 if packet.data().get(6..6 + from.len()) == Some(from) {
                     found.push((packet.data().to_vec(), packet.offload));
                 }
                 pool.give(packet.into_frame());
             }
-            if intake != ReceiveStatus::More {
+            if status != ReceiveStatus::More {
                 return found;
             }
         }
     }
 }
 
-/// A frame of an odd length between two stations, told from others by its case.
-pub fn experiment(addresses: [[u8; 6]; 2], case: usize, tags: &[Tag]) -> Vec<u8> {
-    let contents = [case.to_le_bytes()[0]; CONTENTS];
-    let rest = [EXPERIMENT.to_be_bytes().as_slice(), &contents].concat();
+/// A frame of an odd length with these destination and source MACs, whose payload identifies `case`.
+pub fn test_frame(addresses: [[u8; 6]; 2], case: usize, tags: &[Tag]) -> Vec<u8> {
+    let contents = [case.to_le_bytes()[0]; PAYLOAD_LEN];
+    let rest = [EXPERIMENTAL_ETHERTYPE.to_be_bytes().as_slice(), &contents].concat();
     tagged(addresses.as_flattened(), tags, &rest)
 }
 
-fn is_experiment(frame: &[u8]) -> bool {
-    let kind = frame.len().checked_sub(CONTENTS).and_then(|end| frame[..end].last_chunk());
-    kind == Some(&EXPERIMENT.to_be_bytes())
+fn has_test_ethertype(frame: &[u8]) -> bool {
+    let kind = frame.len().checked_sub(PAYLOAD_LEN).and_then(|end| frame[..end].last_chunk());
+    kind == Some(&EXPERIMENTAL_ETHERTYPE.to_be_bytes())
 }
 
-/// A frame with tags between its addresses and the rest, the outermost first.
+/// Joins MAC addresses, VLAN tags (the outermost first) and the rest of a frame.
 pub fn tagged(addresses: &[u8], tags: &[Tag], rest: &[u8]) -> Vec<u8> {
     let tags = tags.iter().flat_map(|(kind, control)| [kind.to_be_bytes(), control.to_be_bytes()]);
     [addresses, &tags.flatten().collect::<Vec<_>>(), rest].concat()
+}
+
+/// A frame with a UDP datagram. Both IP addresses must be of the same version.
+pub fn udp_frame(from: MacAndIp, to: MacAndIp, ports: [u16; 2], payload: &[u8]) -> Vec<u8> {
+    let mut frame = Vec::new();
+    ip_builder(from, to).udp(ports[0], ports[1]).write(&mut frame, payload).unwrap();
+    frame
+}
+
+/// A packet builder with the Ethernet and IP headers.
+pub fn ip_builder(from: MacAndIp, to: MacAndIp) -> PacketBuilderStep<IpHeaders> {
+    let ethernet = PacketBuilder::ethernet2(from.0.0, to.0.0);
+    match (from.1, to.1) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => ethernet.ipv4(from.octets(), to.octets(), 64),
+        (IpAddr::V6(from), IpAddr::V6(to)) => ethernet.ipv6(from.octets(), to.octets(), 64),
+        mixed => panic!("{mixed:?}"),
+    }
 }

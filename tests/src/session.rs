@@ -1,7 +1,7 @@
-//! A connection that lives on beside whatever heddle does.
+//! A long-lived TCP connection that must lose no segment while heddle starts and stops.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,71 +10,68 @@ use std::thread::{self, JoinHandle};
 
 use dataplane::device::netns::Netns;
 
-use crate::{PATIENCE, eventually};
+use crate::{Namespace, TIMEOUT, wait_until};
 
 /// The minimum number of exchanges in a session.
 const MIN_EXCHANGES: u64 = 101;
 
-/// TCP between a host and another, as SSH has it: a few bytes there and back, all the time.
+/// A connection between two hosts that continuously exchanges small messages, like an SSH session.
 #[derive(Debug)]
 pub struct Session {
-    ends: Arc<AtomicBool>,
-    breaks: Sender<Break>,
+    is_stopping: Arc<AtomicBool>,
+    pauses: Sender<Pause>,
     client: JoinHandle<TcpStream>,
-    /// Of the client and of the server.
+    /// The client's and the server's namespaces.
     namespaces: [Netns; 2],
 }
 
-/// A time without an exchange: from when it is told until nobody can tell of its end any more.
+/// A request to pause. The client confirms on `paused`, and continues when the sender of `resumed` is dropped.
 #[derive(Debug)]
-struct Break {
-    begun: Sender<()>,
-    over: Receiver<()>,
+struct Pause {
+    paused: Sender<()>,
+    resumed: Receiver<()>,
 }
 
 impl Session {
-    /// Connects a namespace with an address of another.
-    ///
-    /// # Panics
-    /// If that can't be had.
+    /// Connects from `client` to `address` in `server`.
     pub fn start(client: &Netns, server: &Netns, address: IpAddr) -> Self {
-        let namespaces = [client, server].map(|netns| Netns::open(netns.path()).unwrap());
-        let server = server.run(|| TcpListener::bind((address, 0)).unwrap()).unwrap();
+        let namespaces = [client, server].map(|netns| netns.reopen());
+        let server = server.listen((address, 0));
         let to = server.local_addr().unwrap();
         thread::spawn(move || echo(server.accept().unwrap().0));
         let client = client.run(|| TcpStream::connect(to).unwrap()).unwrap();
-        client.set_read_timeout(Some(PATIENCE)).unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
         client.set_nodelay(true).unwrap();
-        let ends = Arc::new(AtomicBool::new(false));
-        let (breaks, taken) = mpsc::channel();
-        let end = Arc::clone(&ends);
-        Self { ends, breaks, namespaces, client: thread::spawn(move || talk(client, &taken, &end)) }
+        let is_stopping = Arc::new(AtomicBool::new(false));
+        let (pauses, pause_rx) = mpsc::channel();
+        let stop = Arc::clone(&is_stopping);
+        Self {
+            is_stopping,
+            pauses,
+            namespaces,
+            client: thread::spawn(move || exchange_messages(client, &pause_rx, &stop)),
+        }
     }
 
-    /// Does what would lose a packet by itself, between two exchanges.
-    ///
-    /// # Panics
-    /// If the session is broken.
-    pub fn between<R>(&self, work: impl FnOnce() -> R) -> R {
-        let ((begin, begun), (_end, over)) = (mpsc::channel(), mpsc::channel());
-        self.breaks.send(Break { begun: begin, over }).expect("the session lives");
-        begun.recv_timeout(PATIENCE).expect("an exchange ends");
+    /// Pauses the exchanges during `work`, which would itself cause packet loss.
+    pub fn while_paused<R>(&self, work: impl FnOnce() -> R) -> R {
+        let ((paused_tx, paused), (_resume, resumed)) = (mpsc::channel(), mpsc::channel());
+        self.pauses.send(Pause { paused: paused_tx, resumed }).expect("the session is intact");
+        paused.recv_timeout(TIMEOUT).expect("the session pauses");
         work()
     }
 
-    /// Ends it.
-    ///
-    /// # Panics
-    /// If it was broken, or a data segment was lost in either direction.
+    /// Stops the session. Panics if it broke, or if a data segment was lost in either direction.
     pub fn check(self) {
-        self.ends.store(true, Ordering::Relaxed);
+        self.is_stopping.store(true, Ordering::Relaxed);
         let stream = self.client.join().unwrap();
-        let [near, far] = [stream.local_addr(), stream.peer_addr()].map(|end| end.unwrap().port());
+        let [client_port, server_port] =
+            [stream.local_addr(), stream.peer_addr()].map(|stop| stop.unwrap().port());
         let [client, server] = &self.namespaces;
         // A retransmission after a mere delay is counted at both ends.
-        eventually("every segment of the session has arrived", PATIENCE, || {
-            let [sent, received] = data_segments(client, near, far);
-            (data_segments(server, far, near) == [received, sent]).then_some(())
+        wait_until("every segment of the session has arrived", || {
+            let [sent, received] = data_segments(client, client_port, server_port);
+            data_segments(server, server_port, client_port) == [received, sent]
         });
     }
 }
@@ -82,8 +79,7 @@ impl Session {
 /// The data segments that the socket with these ports has sent and received, with retransmissions.
 fn data_segments(netns: &Netns, local: u16, remote: u16) -> [u64; 2] {
     let filter = format!("sport = :{local} and dport = :{remote}");
-    let output = netns.run(|| Command::new("ss").args(["-tin", &filter]).output());
-    let text = String::from_utf8(output.unwrap().unwrap().stdout).unwrap();
+    let text = netns.stdout(Command::new("ss").args(["-tin", &filter]));
     ["data_segs_out:", "data_segs_in:"].map(|key| {
         let count = text.split_whitespace().find_map(|word| word.strip_prefix(key)?.parse().ok());
         count.unwrap_or_else(|| panic!("no {key} in {text}"))
@@ -95,20 +91,24 @@ fn echo(mut stream: TcpStream) {
     while stream.read_exact(&mut bytes).is_ok() && stream.write_all(&bytes).is_ok() {}
 }
 
-/// Exchanges messages until `ends` is set, and returns the open stream.
-fn talk(mut stream: TcpStream, breaks: &Receiver<Break>, ends: &AtomicBool) -> TcpStream {
+/// Exchanges messages until `is_stopping` is set, and returns the open stream.
+fn exchange_messages(
+    mut stream: TcpStream,
+    pauses: &Receiver<Pause>,
+    is_stopping: &AtomicBool,
+) -> TcpStream {
     let mut exchanges = 0_u64;
-    while exchanges < MIN_EXCHANGES || !ends.load(Ordering::Relaxed) {
-        if let Ok(Break { begun, over }) = breaks.try_recv() {
-            // Whoever asked for it may have failed meanwhile.
-            let _ = begun.send(());
-            let _ = over.recv();
+    while exchanges < MIN_EXCHANGES || !is_stopping.load(Ordering::Relaxed) {
+        if let Ok(Pause { paused, resumed }) = pauses.try_recv() {
+            // The requesting thread may have panicked meanwhile.
+            let _ = paused.send(());
+            let _ = resumed.recv();
         }
         let sent = [exchanges.to_le_bytes()[0]; 67];
-        let mut answer = [0; 67];
+        let mut response = [0; 67];
         stream.write_all(&sent).unwrap();
-        stream.read_exact(&mut answer).expect("the session lives");
-        assert_eq!(answer, sent);
+        stream.read_exact(&mut response).expect("the session is intact");
+        assert_eq!(response, sent);
         exchanges += 1;
     }
     stream

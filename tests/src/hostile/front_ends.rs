@@ -23,11 +23,10 @@ use tokio::task::{LocalSet, spawn_local};
 
 const DIRECTORY: &str = "/run/door";
 const API: &str = "/run/door/heddle.sock";
-/// The daemon leaves the host's stack alone: the name of its device is taken.
+/// The egress device's name is taken, so the daemon does not change the host's network stack.
 const CONFIG: &str = "[host]\nstate = \"/run/door/state\"\napi = \"/run/door/heddle.sock\"\n\
                       memory = \"64MiB\"\noffload = \"off\"\n\
                       [outside]\ndevice = \"lo\"\nsubnets = []\nmasquerade = false\n";
-/// The most requests of a script that are sent.
 const MAX_REQUESTS: usize = 16;
 
 /// The objects that were created through the API.
@@ -39,13 +38,9 @@ struct Objects {
     services: BTreeMap<String, Vec<BackendTarget>>,
 }
 
-/// Sends the requests of a script: each is a line with its [target](FrontEnds::call), and a line of JSON.
-/// Returns their results.
-///
-/// # Panics
-///
-/// If the daemon's state is inconsistent, contradicts a reply, or is another after a restart.
-pub fn knock(script: &str) -> Vec<Result<Effect, String>> {
+/// Sends the requests of a script, each a line with its [target](FrontEnds::call) and a line of JSON. Returns their
+/// results. Panics if the daemon's state is inconsistent, contradicts a reply, or differs after a restart.
+pub fn run_plugin_requests(script: &str) -> Vec<Result<Effect, String>> {
     let lines: Vec<_> = script.lines().collect();
     let run = || {
         hide_host_files();
@@ -79,30 +74,30 @@ fn hide_host_files() {
 
 /// Runs a daemon on another thread during `work`, which can read its objects.
 fn with_daemon<T>(work: impl FnOnce(&dyn Fn() -> Objects) -> T) -> T {
-    let ((ask, asked), (answer, answers)) = (unbounded_channel(), mpsc::channel());
+    let ((request_tx, requests), (reply_tx, replies)) = (unbounded_channel(), mpsc::channel());
     thread::scope(move |scope| {
-        scope.spawn(move || serve(asked, &answer));
+        scope.spawn(move || run_daemon(requests, &reply_tx));
         let objects = || {
-            ask.send(()).unwrap();
-            answers.recv().unwrap()
+            request_tx.send(()).unwrap();
+            replies.recv().unwrap()
         };
-        // The socket exists after the first answer.
+        // The API socket exists after the first reply.
         objects();
         let result = work(&objects);
-        drop(ask);
+        drop(request_tx);
         result
     })
 }
 
-fn serve(mut asked: UnboundedReceiver<()>, answer: &mpsc::Sender<Objects>) {
+fn run_daemon(mut requests: UnboundedReceiver<()>, reply_tx: &mpsc::Sender<Objects>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let daemon = Daemon::start(&Path::new(DIRECTORY).join("heddle.toml")).unwrap();
         let daemon = Rc::new(RefCell::new(daemon));
         let socket = Socket::bind(Path::new(API), None).unwrap();
         spawn_local(Api::new(Rc::clone(&daemon)).serve(socket, Rc::default()));
-        while asked.recv().await.is_some() {
-            answer.send(Objects::of(daemon.borrow().switch().inventory.model())).unwrap();
+        while requests.recv().await.is_some() {
+            reply_tx.send(Objects::of(daemon.borrow().switch().inventory.model())).unwrap();
         }
     });
 }

@@ -1,4 +1,4 @@
-//! A generator of hostile frames: honest ones, spoilt in one or several ways.
+//! A generator of malformed frames, which applies one or more mutations to valid ones.
 #![expect(clippy::ptr_arg, reason = "spoilers share a signature, and some change the length")]
 
 use dataplane::ids::PortId;
@@ -6,136 +6,147 @@ use dataplane::offload::Offload;
 use dataplane::wire::{ipv4, protocol, vnet};
 use zerocopy::FromBytes;
 
-use super::stage::{GREEDY, PORTS, SECRET_VNI, THERE, UNDERLAY, VIDS, VIPS, mac};
-use super::templates::{self, Part, Template, VNIS};
-use super::{Random, Shot};
+use super::switch::{
+    ENCRYPTED_VNI, OVER_LIMIT_CLIENT, PEER_VTEPS, PORTS, UNDERLAY, VIDS, VIPS, mac,
+};
+use super::templates::{self, SegmentKind, Template, VNIS};
+use super::{InputFrame, Random};
 
-/// Makes shots, the same ones for the same seed.
+/// A deterministic generator of [`InputFrame`]s.
 #[derive(Debug, Clone)]
 pub struct Generator {
     random: Random,
     templates: Vec<Template>,
-    /// What an endpoint of a peer sends.
+    /// Valid frames from an endpoint of a peer.
     remote: Vec<Vec<u8>>,
-    /// The sequence number of the last packet that was encrypted.
-    sealed: u32,
-    /// Shots to and from services.
-    served: u16,
+    /// The sequence number of the last ESP packet.
+    esp_sequence: u32,
+    /// The number of frames to and from services so far.
+    service_frames: u16,
 }
 
-/// One way of spoiling a frame.
-type Spoiler = fn(&mut Random, &mut Vec<u8>);
+type Mutation = fn(&mut Random, &mut Vec<u8>);
 
-/// What frames meet, the common ones several times.
-const SPOILERS: &[Spoiler] = &[
-    untouched,
-    untouched,
-    other_sender,
-    other_sender,
-    cut_short,
-    cut_short,
-    flip,
-    flip,
-    flip,
+/// Mutations are chosen uniformly from this list, so repeated entries have more weight.
+const MUTATIONS: &[Mutation] = &[
+    keep_unchanged,
+    keep_unchanged,
+    change_source_mac,
+    change_source_mac,
+    truncate_frame,
+    truncate_frame,
+    flip_bits,
+    flip_bits,
+    flip_bits,
     bad_length,
     bad_length,
     bad_length,
     tag,
     fragment,
     fragment,
-    padded,
+    add_padding,
     random_bytes,
 ];
 
 impl Generator {
-    /// A generator whose shots follow from `seed`.
+    /// The same `seed` gives the same frames.
     pub fn new(seed: u64) -> Self {
         let (templates, remote) = (templates::all(), templates::remote());
-        Self { random: Random::new(seed), templates, remote, sealed: 0, served: 0 }
+        Self { random: Random::new(seed), templates, remote, esp_sequence: 0, service_frames: 0 }
     }
 
-    /// The next shot.
-    pub fn shot(&mut self) -> Shot {
+    /// Generates a frame.
+    pub fn next_frame(&mut self) -> InputFrame {
         if self.random.below(6) == 0 {
             return self.tunneled();
         }
         if self.random.below(16) == 0 {
-            return self.served();
+            return self.service_frame();
         }
         let random = &mut self.random;
         let (template, offload) = &self.templates[random.below(self.templates.len())];
         let (mut frame, offload) = (template.clone(), *offload);
         for _ in 0..1 + random.below(3) {
-            random.choose(SPOILERS)(random, &mut frame);
+            random.choose(MUTATIONS)(random, &mut frame);
         }
         if random.below(2_000) == 0 {
             oversize(random, &mut frame);
         }
         let header = match random.below(8) {
             0 => random_header(random),
-            1 => random_request(random),
+            1 => random_offload_header(random),
             _ => vnet::Header::from_offload(offload, &frame),
         };
-        // Most come from the one whose addresses they carry.
+        // Most frames enter by the port that owns their source addresses.
         let port = if random.below(3) == 0 { random.below(usize::from(PORTS)) } else { 0 };
         let seconds = if random.below(1_000) == 0 { random.byte() } else { 0 };
-        Shot { port: PortId(u16::try_from(port).unwrap_or(0)), seconds, header, frame }
+        InputFrame { port: PortId(u16::try_from(port).unwrap_or(0)), seconds, header, frame }
     }
 }
 
 impl Generator {
-    /// A shot by the underlay: inside and outside honest or spoilt.
-    fn tunneled(&mut self) -> Shot {
+    /// A tunnel packet on the underlay. Its inner frame and its outer headers are mutated independently.
+    fn tunneled(&mut self) -> InputFrame {
         let random = &mut self.random;
         let mut inner = self.remote[random.below(self.remote.len())].clone();
-        random.choose(SPOILERS)(random, &mut inner);
-        let stranger = [192, 0, 2, 99];
-        let from = random.choose(&[THERE[0], THERE[0], THERE[0], THERE[1], stranger]);
-        let vni = random.choose(&[VNIS[0], VNIS[0], VNIS[0], VNIS[0], VNIS[1], SECRET_VNI]);
+        random.choose(MUTATIONS)(random, &mut inner);
+        let unknown_peer = [192, 0, 2, 99];
+        let from = random.choose(&[
+            PEER_VTEPS[0],
+            PEER_VTEPS[0],
+            PEER_VTEPS[0],
+            PEER_VTEPS[1],
+            unknown_peer,
+        ]);
+        let vni = random.choose(&[VNIS[0], VNIS[0], VNIS[0], VNIS[0], VNIS[1], ENCRYPTED_VNI]);
         let mut frame = templates::vxlan(from, vni, &inner);
-        congest(random, &mut frame);
+        set_ecn(random, &mut frame);
         if random.below(3) == 0 {
-            // Now and then the last number again, one that is ahead, or one of long ago.
-            self.sealed = self.sealed.wrapping_add(random.choose(&[0, 1, 1, 1, 1, 67]));
-            let number = if random.below(16) == 0 { self.sealed / 2 } else { self.sealed };
+            // Occasionally repeats the last sequence number, skips ahead, or uses one that is far behind.
+            self.esp_sequence = self.esp_sequence.wrapping_add(random.choose(&[0, 1, 1, 1, 1, 67]));
+            let number =
+                if random.below(16) == 0 { self.esp_sequence / 2 } else { self.esp_sequence };
             frame = templates::seal(number, &frame);
         }
-        random.choose(SPOILERS)(random, &mut frame);
+        random.choose(MUTATIONS)(random, &mut frame);
         let header = vnet::Header::from_offload(Offload::PLAIN, &frame);
-        Shot { port: UNDERLAY, seconds: 0, header, frame }
+        InputFrame { port: UNDERLAY, seconds: 0, header, frame }
     }
 
-    /// A shot to or from a service. Several in a row are of one client, so that it is connected at times.
-    fn served(&mut self) -> Shot {
+    /// A frame to or from a service. Consecutive frames share a client port, so some connections get established.
+    fn service_frame(&mut self) -> InputFrame {
         let random = &mut self.random;
-        let part = random.choose(&[Part::Syn, Part::Request, Part::Answer]);
-        self.served = self.served.wrapping_add(1);
-        let mut frame = templates::served(self.served / 8, random.choose(&VIPS), part);
+        let kind = random.choose(&[SegmentKind::Syn, SegmentKind::Request, SegmentKind::Response]);
+        self.service_frames = self.service_frames.wrapping_add(1);
+        let mut frame =
+            templates::service_segment(self.service_frames / 8, random.choose(&VIPS), kind);
         let variant = random.below(8);
         match variant {
-            // A first fragment, one over it, or one behind it.
+            // A first fragment, an overlapping one, or a later one.
             2 => {
-                let piece = random.choose(&[0x2000_u16, 0x2001, 0x2009]);
-                frame[20..22].copy_from_slice(&piece.to_be_bytes());
+                let fragment_field = random.choose(&[0x2000_u16, 0x2001, 0x2009]);
+                frame[20..22].copy_from_slice(&fragment_field.to_be_bytes());
             }
-            // Of the client that gets no more.
-            3 if !matches!(part, Part::Answer) => frame[26..30].copy_from_slice(&GREEDY),
-            // Its ports cannot be remapped, so two connections to one backend clash.
+            // From the client that has exceeded its connection limit.
+            3 if !matches!(kind, SegmentKind::Response) => {
+                frame[26..30].copy_from_slice(&OVER_LIMIT_CLIENT)
+            }
+            // SCTP ports cannot be remapped, so two connections to one backend clash.
             4 => frame[23] = protocol::SCTP,
             _ => {}
         }
         ipv4::fill_checksum(&mut frame[14..34]);
         if variant < 2 {
-            random.choose(SPOILERS)(random, &mut frame);
+            random.choose(MUTATIONS)(random, &mut frame);
         }
         let header = vnet::Header::from_offload(Offload::PLAIN, &frame);
-        let port = PortId(if matches!(part, Part::Answer) { 1 } else { 0 });
-        Shot { port, seconds: 0, header, frame }
+        let port = PortId(if matches!(kind, SegmentKind::Response) { 1 } else { 0 });
+        InputFrame { port, seconds: 0, header, frame }
     }
 }
 
-/// Marks a packet with some class of traffic, and leaves out or spoils its UDP checksum now and then.
-fn congest(random: &mut Random, frame: &mut [u8]) {
+/// Sets the DSCP and ECN bits of a packet, and sometimes zeroes or corrupts its UDP checksum.
+fn set_ecn(random: &mut Random, frame: &mut [u8]) {
     frame[15] = random.choose(&[0, 0, 1, 2, 3, 0xbb]);
     ipv4::fill_checksum(&mut frame[14..34]);
     match random.below(4) {
@@ -145,31 +156,31 @@ fn congest(random: &mut Random, frame: &mut [u8]) {
     }
 }
 
-fn untouched(_: &mut Random, _: &mut Vec<u8>) {}
+fn keep_unchanged(_: &mut Random, _: &mut Vec<u8>) {}
 
-/// Another source, so that ports that learn have something to learn.
-fn other_sender(random: &mut Random, frame: &mut Vec<u8>) {
+/// Gives learning ports new MAC addresses to learn.
+fn change_source_mac(random: &mut Random, frame: &mut Vec<u8>) {
     if let Some(source) = frame.get_mut(6..12) {
         source.copy_from_slice(&mac(random.byte()).0);
     }
 }
 
-fn cut_short(random: &mut Random, frame: &mut Vec<u8>) {
+fn truncate_frame(random: &mut Random, frame: &mut Vec<u8>) {
     let len = random.below(frame.len() + 1);
     frame.truncate(len);
 }
 
-/// Changes some bytes of the headers.
-fn flip(random: &mut Random, frame: &mut Vec<u8>) {
+/// Flips bits in the first 80 bytes.
+fn flip_bits(random: &mut Random, frame: &mut Vec<u8>) {
     for _ in 0..1 + random.below(4) {
-        let reach = frame.len().min(80);
-        if reach > 0 {
-            frame[random.below(reach)] ^= 1 << random.below(8);
+        let header_len = frame.len().min(80);
+        if header_len > 0 {
+            frame[random.below(header_len)] ^= 1 << random.below(8);
         }
     }
 }
 
-/// Writes an extreme value where lengths, offsets and types are: anywhere in the headers.
+/// Writes a boundary value into a 16-bit header field, which may be a length, an offset or a type.
 fn bad_length(random: &mut Random, frame: &mut Vec<u8>) {
     let value = random.choose(&[0, 1, 7, 8, 19, 20, 0xff, 0x100, 0x4500, 0x7fff, 0x8000, 0xffff]);
     let at = 12 + 2 * random.below(25);
@@ -178,7 +189,7 @@ fn bad_length(random: &mut Random, frame: &mut Vec<u8>) {
     }
 }
 
-/// Nests VLAN tags, of services and of customers.
+/// Inserts up to four 802.1Q or 802.1ad tags.
 fn tag(random: &mut Random, frame: &mut Vec<u8>) {
     for _ in 0..1 + random.below(4) {
         if frame.len() >= 12 {
@@ -189,7 +200,7 @@ fn tag(random: &mut Random, frame: &mut Vec<u8>) {
     }
 }
 
-/// Any VLAN, none, or one that there is.
+/// A random VLAN ID, zero, or a configured one.
 fn vid(random: &mut Random) -> u16 {
     match random.below(8) {
         0 => random.word() & 0xfff,
@@ -198,7 +209,7 @@ fn vid(random: &mut Random) -> u16 {
     }
 }
 
-/// Fragments of IPv4: first, later, last, and with an offset that goes beyond the largest packet.
+/// Makes an IPv4 packet a fragment: first, middle, last, or with an offset beyond the largest packet.
 fn fragment(random: &mut Random, frame: &mut Vec<u8>) {
     if frame.get(12..14) == Some(&[8, 0]) && frame.len() >= 34 {
         let field = random.choose(&[0x2000_u16, 0x2001, 0x0001, 0x1fff, 0x3fff, 0x8000]);
@@ -207,7 +218,7 @@ fn fragment(random: &mut Random, frame: &mut Vec<u8>) {
     }
 }
 
-fn padded(random: &mut Random, frame: &mut Vec<u8>) {
+fn add_padding(random: &mut Random, frame: &mut Vec<u8>) {
     frame.resize(frame.len() + random.below(67), 0);
 }
 
@@ -217,7 +228,7 @@ fn random_bytes(random: &mut Random, frame: &mut Vec<u8>) {
     frame.extend((0..len).map(|_| random.byte()));
 }
 
-/// Longer than anything that a slot holds.
+/// Extends a frame beyond the size of any packet buffer.
 fn oversize(random: &mut Random, frame: &mut Vec<u8>) {
     frame.resize(frame.len().max(60_000) + random.below(12_000), 7);
 }
@@ -227,8 +238,8 @@ fn random_header(random: &mut Random) -> vnet::Header {
     vnet::Header::read_from_bytes(&bytes).unwrap_or_default()
 }
 
-/// A request of a kind that there is, with places and sizes that may not fit the frame.
-fn random_request(random: &mut Random) -> vnet::Header {
+/// A virtio-net header with mostly valid flags and GSO types, but offsets and sizes that may not fit the frame.
+fn random_offload_header(random: &mut Random) -> vnet::Header {
     let size = random.choose(&[0, 1, 2, 7, 8, 67, 536, 1_448, 9_000, 0x7fff, 0xffff]);
     let start = random.choose(&[0, 14, 34, 38, 54, 58, 66, 0xfff0, 0xffff]);
     let offset = random.choose(&[0, 2, 6, 16, 17, 0xffff]);

@@ -1,47 +1,43 @@
-//! Hostile frames: what strangers could send, by a generator or by a fuzzer, and a switch on
-//! in-memory ports that has to bear it.
+//! Malformed input: a frame generator, a switch on in-memory ports that processes its frames, and the entry points of
+//! the fuzz targets.
 
 mod front_ends;
 mod generator;
-mod stage;
+mod switch;
 mod templates;
 
 use std::time::Duration;
 
+use ::switch::adjacency::PeerPaths;
+use ::switch::compile;
 use config::Config;
 use dataplane::ids::PortId;
 use dataplane::wire::vnet;
 use model::{Desired, Inventory};
-use switch::adjacency::PeerPaths;
-use switch::compile;
 use zerocopy::{FromBytes, IntoBytes};
 
-pub use front_ends::knock;
+pub use self::switch::{PORTS, TestSwitch};
+pub use front_ends::run_plugin_requests;
 pub use generator::Generator;
-pub use stage::{PORTS, Stage};
 
-/// One frame that comes in by a port, with what its device says about it.
+/// A frame that enters the switch, with its metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shot {
-    /// The port.
+pub struct InputFrame {
+    /// The ingress port.
     pub port: PortId,
-    /// Seconds since the frame before.
+    /// Seconds since the previous frame.
     pub seconds: u8,
-    /// The virtio-net header in front of it.
+    /// The frame's virtio-net header.
     pub header: vnet::Header,
     /// The frame, from its Ethernet header on.
     pub frame: Vec<u8>,
 }
 
-/// Bytes in front of a frame in a script: port, seconds, length, virtio-net header.
-const HEAD: usize = 4 + vnet::HEADER_LEN;
+/// The bytes before each frame in a script: port, seconds, length and virtio-net header.
+const RECORD_HEADER_LEN: usize = 4 + vnet::HEADER_LEN;
 
-impl Shot {
-    /// Appends the shot to a script, the form that fuzzers change and corpora keep.
-    ///
-    /// # Panics
-    ///
-    /// For a frame of more than 65,535 bytes.
+impl InputFrame {
+    /// Appends the frame to a script, the input format of the fuzz target. Panics above 65,535 bytes.
     pub fn write_to(&self, script: &mut Vec<u8>) {
         let length = u16::try_from(self.frame.len()).expect("scripts hold frames of 16 bits");
         script.extend([self.port.0.to_be_bytes()[1], self.seconds]);
@@ -50,49 +46,39 @@ impl Shot {
         script.extend(&self.frame);
     }
 
-    /// The shots of a script. Every script is one: a port beyond the last is folded back, and the
-    /// last frame is as long as the bytes reach.
+    /// Parses a script. Any input is valid: port numbers wrap around, and the last frame may be truncated.
     pub fn read(mut script: &[u8]) -> Vec<Self> {
-        let mut shots = Vec::new();
-        while let Some((head, rest)) = script.split_at_checked(HEAD) {
+        let mut inputs = Vec::new();
+        while let Some((head, rest)) = script.split_at_checked(RECORD_HEADER_LEN) {
             let length = usize::from(u16::from_be_bytes([head[2], head[3]])).min(rest.len());
             let header = vnet::Header::read_from_bytes(&head[4..]).unwrap_or_default();
             let port = PortId(u16::from(head[0]) % PORTS);
-            shots.push(Self { port, seconds: head[1], header, frame: rest[..length].to_vec() });
+            inputs.push(Self { port, seconds: head[1], header, frame: rest[..length].to_vec() });
             script = &rest[length..];
         }
-        shots
+        inputs
     }
 }
 
-/// What the fuzz target `frame` does with its input: feeds the frames of a script to a switch, and
-/// checks its accounts.
-///
-/// # Panics
-///
-/// When they don't balance.
-pub fn bear(script: &[u8]) {
-    let mut stage = Stage::new();
-    stage.feed(&Shot::read(script));
-    assert_eq!(stage.balance(), Ok(()));
+/// The fuzz target `frame`: injects the frames of a script into a switch, and checks its accounting.
+pub fn run_frames(script: &[u8]) {
+    let mut switch = TestSwitch::new();
+    switch.feed(&InputFrame::read(script));
+    assert_eq!(switch.check_accounting(), Ok(()));
 }
 
-/// What the fuzz target `message` does with its input.
-pub use keys::fuzz::listen;
+/// The fuzz target `message`.
+pub use keys::fuzz::listen as run_key_exchange;
 
-/// What the fuzz target `names` does with its input.
-pub use protocols::dns::fuzz::ask;
+/// The fuzz target `names`.
+pub use protocols::dns::fuzz::ask as run_dns;
 
-/// What the fuzz target `datagram` does with its input.
-pub use cluster::fuzz::{hear, serve};
+/// The fuzz targets `datagram` and `request`.
+pub use cluster::fuzz::{hear as run_gossip, serve as run_cluster_requests};
 
-/// What the fuzz target `config` does with its input: reads it as a configuration and, if it is
-/// one, compiles it as far as tables; if not, puts into words what is wrong.
-///
-/// # Panics
-///
-/// When a message is empty.
-pub fn configure(text: &str) {
+/// The fuzz target `config`: parses a configuration, and compiles a valid one into tables. The error for an invalid one
+/// must name the file.
+pub fn run_config(text: &str) {
     match Config::parse(text, "fuzz.toml") {
         Ok(config) => {
             let (desired, _) = Desired::new(&config, &[]);
@@ -104,12 +90,12 @@ pub fn configure(text: &str) {
     }
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014): any seed will do, and the same one gives the same numbers.
+/// SplitMix64 (Steele, Lea, Flood 2014), a deterministic random number generator that accepts any seed.
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
 impl Random {
-    /// A sequence that follows from `seed`.
+    /// Seeds a generator.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -123,23 +109,23 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number below `limit`, which is not zero.
+    /// A number below `limit`, which must not be zero.
     pub fn below(&mut self, limit: usize) -> usize {
         let wide = u128::from(self.bits()) * limit as u128;
         usize::try_from(wide >> 64).unwrap_or(0)
     }
 
-    /// One of `choices`, of which there is at least one.
+    /// A random element of a non-empty slice.
     pub fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
 
-    /// Eight bits.
+    /// A random byte.
     pub fn byte(&mut self) -> u8 {
         self.bits().to_be_bytes()[0]
     }
 
-    /// Sixteen bits.
+    /// A random 16-bit word.
     pub fn word(&mut self) -> u16 {
         let [a, b, ..] = self.bits().to_be_bytes();
         u16::from_be_bytes([a, b])
@@ -151,20 +137,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_hold_shots() {
+    fn frames_round_trip_through_a_script() {
         let mut generator = Generator::new(67);
-        let shots: Vec<_> = std::iter::from_fn(|| Some(generator.shot()))
-            .filter(|shot| shot.frame.len() <= usize::from(u16::MAX))
+        let inputs: Vec<_> = std::iter::from_fn(|| Some(generator.next_frame()))
+            .filter(|input| input.frame.len() <= usize::from(u16::MAX))
             .take(257)
             .collect();
         let mut script = Vec::new();
-        shots.iter().for_each(|shot| shot.write_to(&mut script));
-        assert_eq!(Shot::read(&script), shots);
-        assert_eq!(Shot::read(&[7; HEAD - 1]), []);
+        inputs.iter().for_each(|input| input.write_to(&mut script));
+        assert_eq!(InputFrame::read(&script), inputs);
+        assert_eq!(InputFrame::read(&[7; RECORD_HEADER_LEN - 1]), []);
     }
 
     #[test]
-    fn random_numbers_reach_their_ends() {
+    fn random_numbers_cover_their_whole_range() {
         let mut random = Random::new(0);
         let mut seen = [false; 67];
         (0..10_000).for_each(|_| seen[random.below(67)] = true);

@@ -1,4 +1,4 @@
-//! Frames as honest senders would make them, to be spoilt afterwards.
+//! Valid frames, which the generator mutates.
 
 use std::net::Ipv6Addr;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use etherparse::{
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use pipelines::nat::published;
 
-use super::stage::{GATEWAY, GROUP, HERE, REMOTES, SERVED, SPI, VNI, mac, v6};
+use super::switch::{GATEWAY, GROUP, LOCAL_VTEP, REMOTES, SERVICE_PORT, SPI, VNI, mac, v6};
 
-/// A frame and what its device says about it.
+/// A frame and its offload metadata.
 pub(super) type Template = (Vec<u8>, Offload);
 
 pub(super) const V4: [u8; 4] = [10, 0, 9, 10];
@@ -24,7 +24,7 @@ pub(super) const V4_PEER: [u8; 4] = [10, 0, 9, 11];
 const V4_GATEWAY: [u8; 4] = [10, 0, 9, 1];
 const OUTSIDE: [u8; 4] = [198, 51, 100, 67];
 
-/// The endpoint of port 0 speaks: to its peer, to the gateway, to all.
+/// Frames from the endpoint of port 0: to another endpoint, to the gateway, and broadcast.
 pub(super) fn all() -> Vec<Template> {
     let mut all = Vec::new();
     for destination in [mac(1).0, GATEWAY.0, [0xff; 6], mac(77).0] {
@@ -32,14 +32,14 @@ pub(super) fn all() -> Vec<Template> {
         all.extend(echoes(destination));
     }
     all.extend(arp());
-    all.extend(neighbours());
-    all.extend(extended());
+    all.extend(neighbour_discovery());
+    all.extend(extension_headers());
     for destination in [mac(1).0, mac(2).0, [0xff; 6]] {
-        all.extend(supers(destination));
+        all.extend(gso_packets(destination));
     }
-    all.extend(others());
-    all.extend(outside());
-    all.extend(groups().into_iter().map(|frame| (frame, Offload::PLAIN)));
+    all.extend(other_ethertypes());
+    all.extend(egress());
+    all.extend(multicast().into_iter().map(|frame| (frame, Offload::PLAIN)));
     all
 }
 
@@ -95,8 +95,8 @@ fn arp() -> Vec<Template> {
     frames
 }
 
-/// Solicitations, advertisements, and what only routers send.
-fn neighbours() -> Vec<Template> {
+/// Neighbour solicitations and advertisements, router advertisements and redirects.
+fn neighbour_discovery() -> Vec<Template> {
     let mut frames = Vec::new();
     for (kind, source, option) in
         [(135, v6(10), 1), (135, [0; 16], 14), (136, v6(10), 2), (134, v6(10), 1), (137, v6(10), 2)]
@@ -112,7 +112,7 @@ fn neighbours() -> Vec<Template> {
 }
 
 /// IPv6 with extension headers: hop by hop, destination options, routing, fragment.
-fn extended() -> Vec<Template> {
+fn extension_headers() -> Vec<Template> {
     let mut frames = Vec::new();
     for kind in [0, 60, 43, 44] {
         let mut frame = Vec::new();
@@ -130,8 +130,8 @@ fn extended() -> Vec<Template> {
     frames
 }
 
-/// Super-packets as kernels hand them over.
-fn supers(destination: [u8; 6]) -> Vec<Template> {
+/// TCP and UDP GSO packets with partial checksums, as the kernel sends them.
+fn gso_packets(destination: [u8; 6]) -> Vec<Template> {
     let mut frames = Vec::new();
     for (gso, len, size) in [
         (Gso::Tcp4, 3_000, 1_448),
@@ -171,8 +171,8 @@ fn supers(destination: [u8; 6]) -> Vec<Template> {
     frames
 }
 
-/// Neither IP nor ARP: control frames of bridges, and ethertypes that nobody knows.
-fn others() -> Vec<Template> {
+/// Frames that are neither IP nor ARP: STP, LLDP and unknown ethertypes.
+fn other_ethertypes() -> Vec<Template> {
     let frame = |destination: [u8; 6], ethertype: u16| {
         let mut frame = [&destination[..], &mac(0).0, &ethertype.to_be_bytes()].concat();
         frame.resize(60, 7);
@@ -187,8 +187,8 @@ fn others() -> Vec<Template> {
     ]
 }
 
-/// To groups: one that has listeners, others, and what listeners and routers say (IGMP, MLD).
-fn groups() -> Vec<Vec<u8>> {
+/// Multicast to a group with members and to one without, and IGMP and MLD reports and queries.
+fn multicast() -> Vec<Vec<u8>> {
     let mut frames = Vec::new();
     let mut v4 = |group: [u8; 4], number: IpNumber, body: &[u8]| {
         let mut frame = Vec::new();
@@ -198,8 +198,8 @@ fn groups() -> Vec<Vec<u8>> {
     };
     v4(GROUP, IpNumber::UDP, &[0; 67]);
     v4([239, 1, 2, 4], IpNumber::UDP, &[0; 67]);
-    let records =
-        [Interest::Wanted, Interest::Left].map(|wish| Record { group: GROUP.into(), wish });
+    let records = [Interest::Wanted, Interest::Left]
+        .map(|interest| Record { group: GROUP.into(), wish: interest });
     v4([224, 0, 0, 22], IpNumber::IGMP, &igmp::report(&records, true));
     v4([224, 0, 0, 1], IpNumber::IGMP, &igmp::query(None, Duration::from_secs(1), 125));
     for (kind, group) in [(143, 0x16), (130, 1)] {
@@ -217,7 +217,7 @@ fn groups() -> Vec<Vec<u8>> {
     frames
 }
 
-/// The endpoint of the first peer speaks: to one of this host, to the other peer's, to all.
+/// Frames from the first peer's endpoint: to a local endpoint, to the other peer's, and broadcast.
 pub(super) fn remote() -> Vec<Vec<u8>> {
     let [one, other] = REMOTES;
     let v4 = [10, 0, 9, one];
@@ -225,12 +225,12 @@ pub(super) fn remote() -> Vec<Vec<u8>> {
     for destination in [mac(1).0, mac(other).0, [0xff; 6]] {
         for len in [0, 67, 1_400] {
             let ethernet = || PacketBuilder::ethernet2(mac(one).0, destination);
-            let (mut four, mut six) = (Vec::new(), Vec::new());
+            let (mut ipv4, mut ipv6) = (Vec::new(), Vec::new());
             let udp = ethernet().ipv4(v4, V4_PEER, 64).udp(67, 257);
-            udp.write(&mut four, &vec![7; len]).expect("a template");
+            udp.write(&mut ipv4, &vec![7; len]).expect("a template");
             let tcp = ethernet().ipv6(v6(one), v6(11), 64).tcp(67, 257, 1, 2);
-            tcp.write(&mut six, &vec![7; len]).expect("a template");
-            frames.extend([four, six]);
+            tcp.write(&mut ipv6, &vec![7; len]).expect("a template");
+            frames.extend([ipv4, ipv6]);
         }
     }
     let (hardware, protocol) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
@@ -240,22 +240,22 @@ pub(super) fn remote() -> Vec<Vec<u8>> {
     let arp = PacketBuilder::ethernet2(mac(one).0, [0xff; 6]).arp(arp.expect("lengths of ARP"));
     arp.write(&mut frame).expect("a template");
     frames.push(frame);
-    // A bridge over there asks, and another heddle speaks for its listeners.
-    frames.extend(groups().into_iter().map(|mut frame| {
+    // IGMP and MLD messages, as the snooper of a remote heddle sends them.
+    frames.extend(multicast().into_iter().map(|mut frame| {
         frame[6..12].copy_from_slice(&SNOOPING_MAC.0);
         frame
     }));
-    // Somebody from outside has come to that host, for a service that is not published.
+    // A packet that the peer relays from an external client, for a port that is not published.
     let ethernet = PacketBuilder::ethernet2(published::RELAY_MAC.0, mac(1).0);
     let mut frame = Vec::new();
-    let tcp = ethernet.ipv4(OUTSIDE, HERE, 64).tcp(67, SERVED, 1, 2);
+    let tcp = ethernet.ipv4(OUTSIDE, LOCAL_VTEP, 64).tcp(67, SERVICE_PORT, 1, 2);
     tcp.write(&mut frame, &[7; 67]).expect("a template");
     frames.push(frame);
     frames
 }
 
-/// What goes outside: an echo, pieces of a datagram, and a complaint about what came from there.
-fn outside() -> Vec<Template> {
+/// Egress traffic: an echo request, two fragments of a datagram, and an ICMP error.
+fn egress() -> Vec<Template> {
     let ip = || ethernet(GATEWAY.0).ipv4(V4, OUTSIDE, 64);
     let mut frames = vec![Vec::new(); 4];
     ip().icmpv4_echo_request(67, 1).write(&mut frames[0], &[7; 67]).expect("a template");
@@ -263,10 +263,10 @@ fn outside() -> Vec<Template> {
         ip().udp(67, 257).write(frame, &[7; 248]).expect("a template");
         frame[20..22].copy_from_slice(&offset.to_be_bytes());
     }
-    let mut came = Vec::new();
-    let answer = PacketBuilder::ipv4(OUTSIDE, V4, 64).udp(257, 67);
-    answer.write(&mut came, &[7; 67]).expect("a template");
-    ip().icmpv4_raw(3, 3, [0; 4]).write(&mut frames[3], &came).expect("a template");
+    let mut quoted = Vec::new();
+    let response = PacketBuilder::ipv4(OUTSIDE, V4, 64).udp(257, 67);
+    response.write(&mut quoted, &[7; 67]).expect("a template");
+    ip().icmpv4_raw(3, 3, [0; 4]).write(&mut frames[3], &quoted).expect("a template");
     frames.into_iter().map(|frame| (frame, Offload::PLAIN)).collect()
 }
 
@@ -274,33 +274,34 @@ fn outside() -> Vec<Template> {
 pub(super) fn vxlan(from: [u8; 4], vni: u32, inner: &[u8]) -> Vec<u8> {
     let payload = [&[8, 0, 0, 0][..], &(vni << 8).to_be_bytes(), inner].concat();
     let mut frame = Vec::new();
-    let udp =
-        PacketBuilder::ethernet2(mac(102).0, mac(101).0).ipv4(from, HERE, 64).udp(50_000, 4789);
+    let udp = PacketBuilder::ethernet2(mac(102).0, mac(101).0)
+        .ipv4(from, LOCAL_VTEP, 64)
+        .udp(50_000, 4789);
     udp.write(&mut frame, &payload).expect("a template");
     frame
 }
 
-/// TCP between the endpoint of port 0 at `port` and a service: a request with SYN or without, or what
-/// the backend at port 1 answers.
-pub(super) fn served(port: u16, vip: [u8; 4], part: Part) -> Vec<u8> {
+/// A TCP segment between the endpoint of port 0, at `port`, and a service whose backend is at port 1.
+pub(super) fn service_segment(port: u16, vip: [u8; 4], kind: SegmentKind) -> Vec<u8> {
     let ethernet = |from: u8, to| PacketBuilder::ethernet2(mac(from).0, to);
-    let request = || ethernet(0, GATEWAY.0).ipv4(V4, vip, 64).tcp(port, SERVED, 1, 2);
-    let tcp = match part {
-        Part::Syn => request().syn(),
-        Part::Request => request().ack(7),
-        Part::Answer => ethernet(1, mac(0).0).ipv4(V4_PEER, V4, 64).tcp(SERVED, port, 1, 2).ack(7),
+    let request = || ethernet(0, GATEWAY.0).ipv4(V4, vip, 64).tcp(port, SERVICE_PORT, 1, 2);
+    let tcp = match kind {
+        SegmentKind::Syn => request().syn(),
+        SegmentKind::Request => request().ack(7),
+        SegmentKind::Response => {
+            ethernet(1, mac(0).0).ipv4(V4_PEER, V4, 64).tcp(SERVICE_PORT, port, 1, 2).ack(7)
+        }
     };
     let mut frame = Vec::new();
     tcp.write(&mut frame, &[7; 67]).expect("a template");
     frame
 }
 
-/// A part of a connection.
 #[derive(Clone, Copy)]
-pub(super) enum Part {
+pub(super) enum SegmentKind {
     Syn,
     Request,
-    Answer,
+    Response,
 }
 
 /// The first peer's key.
@@ -308,8 +309,7 @@ pub(super) fn key() -> Key {
     Key::new(Cipher::Aes128Gcm, &[7; 16], [6, 7, 2, 5]).expect("sixteen bytes")
 }
 
-/// The packet with this sequence number that encrypts what is behind the IP header of `frame` (RFC
-/// 4303, with extended sequence numbers of which the upper half is zero).
+/// Encrypts the IP payload of `frame` as ESP (RFC 4303). The upper half of the extended sequence number is zero.
 pub(super) fn seal(number: u32, frame: &[u8]) -> Vec<u8> {
     let (headers, payload) = frame.split_at(34);
     let mut text = payload.to_vec();
@@ -327,5 +327,5 @@ pub(super) fn seal(number: u32, frame: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// The network that the peers are in, and one that they are not.
+/// The VNI of the peers' network, and an unknown one.
 pub(super) const VNIS: [u32; 2] = [VNI, VNI + 1];

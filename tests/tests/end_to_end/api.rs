@@ -1,99 +1,94 @@
-//! The command line against a running heddle: objects at run time, what is shown, how it ends.
+//! The command line against a running heddle: objects at run time, `show` and `stop`.
 
+use api::show::ports::State;
 use dataplane::device::netlink::Netlink;
-use tests::{DEVICE, End, Family, PATIENCE, Plan, World, eventually};
+use tests::{DEVICE, Exit, Family, Namespace, Plan, TIMEOUT, Testbed, wait_until};
 
 #[test]
-fn objects_made_at_run_time_carry_traffic_and_survive_a_crash() {
-    let mut world = World::start(Plan::pair(""));
-    let late = world.lab().container("late").unwrap();
-    world.call(&["network", "create", "more", "--subnet", "10.201.0.0/24"]).unwrap();
-    let netns = late.netns_name().to_owned();
+fn objects_created_at_run_time_carry_traffic_and_survive_a_crash() {
+    let mut bed = Testbed::start(Plan::pair(""));
+    let container = bed.add_namespace("late");
+    bed.run("network create more --subnet 10.201.0.0/24");
+    let netns = container.netns_name().to_owned();
     let endpoint = ["endpoint", "create", "late", "--network", "web", "--netns", &netns];
-    let made: serde_json::Value = serde_json::from_str(&world.call(&endpoint).unwrap()).unwrap();
-    late.wait_until_running(DEVICE, PATIENCE, world.cancel()).unwrap();
-    let address = made["address"][0].as_str().unwrap_or_else(|| panic!("{made:#}"));
+    let created = bed.json(&endpoint);
+    container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
+    let address = created["address"][0].as_str().unwrap_or_else(|| panic!("{created:#}"));
     let address = address.split('/').next().unwrap().parse().unwrap();
-    let reaches = |world: &World| {
-        let ping = perf::lab::traffic::ping::ping;
-        ping(world.netns("a"), address, 1, 56, world.cancel()).unwrap().lost() == 0
-    };
-    assert!(reaches(&world));
-    world.restart(End::Killed);
-    late.wait_until_running(DEVICE, PATIENCE, world.cancel()).unwrap();
-    eventually("it answers again", PATIENCE, || reaches(&world).then_some(()));
-    let networks = world.show("networks");
+    let is_reachable = |bed: &Testbed| bed.netns("a").can_ping(address);
+    assert!(is_reachable(&bed));
+    bed.restart(Exit::Killed);
+    container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
+    wait_until("the endpoint is reachable again", || is_reachable(&bed));
+    let networks = bed.show("networks");
     let names: Vec<_> = networks["networks"].as_array().unwrap().iter().collect();
     assert!(names.iter().any(|network| network["name"] == "more"), "{networks:#}");
-    world.call(&["endpoint", "rm", "late"]).unwrap();
-    assert_eq!(late.netlink(|netlink| netlink.link(DEVICE)).unwrap(), None);
-    world.call(&["network", "rm", "more"]).unwrap();
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+    bed.run("endpoint rm late");
+    assert_eq!(container.netlink(|netlink| netlink.link(DEVICE)).unwrap(), None);
+    bed.run("network rm more");
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
 }
 
-/// With its first address, the kernel takes the others of the subnet from a device, unless it is told not to.
+/// Without `promote_secondaries`, the kernel deletes a subnet's secondary addresses with its primary one.
 #[test]
-fn an_endpoint_gets_other_addresses() {
-    let world = World::start(Plan::pair(""));
-    let late = world.lab().container("late").unwrap();
-    let setting = "/proc/sys/net/ipv4/conf/all/promote_secondaries";
-    late.netns().run(|| std::fs::write(setting, "0")).unwrap().unwrap();
-    let create = ["endpoint", "create", "late", "--network", "web", "--netns", late.netns_name()];
-    world.call(&create).unwrap();
-    late.wait_until_running(DEVICE, PATIENCE, world.cancel()).unwrap();
+fn an_address_change_keeps_an_endpoint_reachable_and_its_default_route() {
+    let bed = Testbed::start(Plan::pair(""));
+    let container = bed.add_namespace("late");
+    container.set_sysctl("ipv4/conf/all/promote_secondaries", "0");
+    let create =
+        ["endpoint", "create", "late", "--network", "web", "--netns", container.netns_name()];
+    bed.run(&create);
+    container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
     for address in ["10.200.1.101", "10.200.1.102", "10.200.1.103"] {
-        world.call(&["endpoint", "update", "late", "--address", address]).unwrap();
-        let ping = perf::lab::traffic::ping::ping;
+        bed.run(&["endpoint", "update", "late", "--address", address]);
+
         let address = address.parse().unwrap();
-        assert_eq!(ping(world.netns("a"), address, 1, 56, world.cancel()).unwrap().lost(), 0);
-        let gateway = world.plan().gateway(1, Family::V4);
-        let leads = |netlink: &mut Netlink| netlink.route([192, 0, 2, 67].into(), None);
-        assert_eq!(late.netlink(leads).unwrap().unwrap().hops[0].gateway, Some(gateway));
+        assert!(bed.netns("a").can_ping(address));
+        let gateway = bed.plan().gateway(1, Family::V4);
+        let lookup = |netlink: &mut Netlink| netlink.route([192, 0, 2, 67].into(), None);
+        assert_eq!(container.netlink(lookup).unwrap().unwrap().hops[0].gateway, Some(gateway));
     }
 }
 
 #[test]
-fn what_the_file_owns_is_not_removed() {
-    let world = World::start(Plan::pair(""));
-    let refused = world.call(&["endpoint", "rm", "a"]).unwrap_err();
-    assert!(refused.contains('a') && refused.contains("file"), "{refused}");
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+fn an_endpoint_from_the_config_file_cannot_be_removed() {
+    let bed = Testbed::start(Plan::pair(""));
+    let error = bed.error_of("endpoint rm a");
+    assert!(error.contains('a') && error.contains("file"), "{error}");
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
 }
 
 #[test]
-fn a_wrong_file_is_explained() {
-    let mut world = World::start(Plan::pair(""));
-    world.switch().configure("[[network]]\nnmae = \"web\"\n").unwrap();
-    let refused = world.call(&["reload"]).unwrap_err();
-    assert!(refused.contains("nmae") && refused.contains("name"), "{refused}");
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+fn reloading_an_invalid_config_reports_the_unknown_key() {
+    let mut bed = Testbed::start(Plan::pair(""));
+    bed.switch().configure("[[network]]\nnmae = \"web\"\n").unwrap();
+    let error = bed.error_of("reload");
+    assert!(error.contains("nmae") && error.contains("name"), "{error}");
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
 }
 
 #[test]
 fn stopping_with_detach_removes_the_devices() {
-    let world = World::start(Plan::pair(""));
-    world.call(&["stop", "--detach"]).unwrap();
+    let bed = Testbed::start(Plan::pair(""));
+    bed.run("stop --detach");
     for port in ["a", "b"] {
-        let links = world.netlink(port, Netlink::links);
+        let links = bed.netlink(port, Netlink::links);
         assert_eq!(links.len(), 1, "only lo is left in {port}: {links:?}");
     }
-    eventually("the way out goes", PATIENCE, || {
-        let links = world.host().netlink(Netlink::links).unwrap();
-        (links.len() == 1).then_some(())
+    wait_until("the egress device is removed", || {
+        let links = bed.host().netlink(Netlink::links).unwrap();
+        links.len() == 1
     });
 }
 
 #[test]
-fn ports_show_what_they_carried() {
-    let world = World::start(Plan::pair(""));
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    let ports = world.show("ports");
-    for port in ports["ports"].as_array().unwrap() {
-        assert_eq!(port["state"], "serving");
-        if port["name"] == "_outside" || port["name"] == "_host.web" {
-            continue;
+fn show_ports_reports_packet_and_byte_counters() {
+    let bed = Testbed::start(Plan::pair(""));
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    for port in bed.ports() {
+        assert_eq!(port.state, State::Serving);
+        if port.name != "_outside" && port.name != "_host.web" {
+            assert!(port.rx_packets >= 3 && port.tx_bytes >= 3 * (56 + 42), "{port:?}");
         }
-        assert!(port["rx_packets"].as_u64().unwrap() >= 3, "{port}");
-        assert!(port["tx_bytes"].as_u64().unwrap() >= 3 * (56 + 42), "{port}");
     }
 }

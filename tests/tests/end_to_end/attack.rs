@@ -2,129 +2,112 @@
 //!
 //! `heddle perf limits` measures how much throughput the others lose.
 
-use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use dataplane::ids::MacAddr;
-use etherparse::PacketBuilder;
 use perf::lab::traffic::inject::Injector;
-use perf::lab::traffic::ping::ping;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use tests::hostile::Generator;
-use tests::{DEVICE, Family, PATIENCE, Plan, World, eventually};
+use tests::raw::udp_frame;
+use tests::{DEVICE, Family, Namespace, Plan, Testbed, wait_until};
 
-use super::bridge::neighbour_of;
+use super::bridge::arp_entry;
 
-const TIME: Duration = Duration::from_millis(300);
-/// The flooding container's limit in packets per second: low enough for a busy machine to exceed it.
-const LIMIT: f64 = 500.0;
+const MEASUREMENT_TIME: Duration = Duration::from_millis(300);
+/// The rate limit of the flooding container. It is low enough for a busy machine to exceed it.
+const LIMIT_PPS: f64 = 500.0;
 /// Packets that a limit admits at once: the minimum burst, and one more.
 const BURST: f64 = 65.0;
 
-/// Frames that are sent over and over.
 type Frames = Vec<Vec<u8>>;
 
-/// What a flood costs other containers is bounded because frames above the limit are dropped before the pipeline.
+/// A flood has a bounded cost for other containers, because frames above the limit are dropped before the pipeline.
 #[test]
 fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
-    let limits = format!("limits = {{ rate = [\"1Gbps\", \"{LIMIT}pps\"] }}");
-    let world =
-        World::start(Plan::new().network("web", "").port("a", "").port("b", "").port("x", &limits));
-    let injector = Injector::open(world.netns("x"), DEVICE).unwrap();
-    for (name, frames) in attacks(&world) {
+    let limits = format!("limits = {{ rate = [\"1Gbps\", \"{LIMIT_PPS}pps\"] }}");
+    let bed = Testbed::start(Plan::pair("").port("x", &limits));
+    let injector = Injector::open(bed.netns("x"), DEVICE).unwrap();
+    for (name, frames) in floods(&bed) {
         let started = Instant::now();
-        let (admitted, dropped) = (received(&world, "x"), world.drops("over_limit"));
+        let (admitted, dropped) = (bed.port("x").rx_packets, bed.drops("over_limit"));
         let flood = || frames.iter().for_each(|frame| injector.send(frame));
-        beside(flood, || {
-            eventually("the limit drops frames", PATIENCE, || {
-                (world.drops("over_limit") > dropped + 1000).then_some(())
-            });
+        run_during(flood, || {
+            wait_until("the limit drops frames", || bed.drops("over_limit") > dropped + 1000);
             let (amount, direction) = (Amount::BytesPerStream(4 << 20), Direction::ClientSends);
             let plan = Bulk { streams: 1, amount, direction, verify: Some(67) };
-            tcp::bulk(&world.pair("a", "b", Family::V4), &plan, world.cancel()).unwrap();
-            assert_eq!(world.ping("a", "b", Family::V4).lost(), 0, "{name}");
+            tcp::bulk(&bed.pair("a", "b", Family::V4), &plan, bed.cancel()).unwrap();
+            assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0, "{name}");
         });
-        let admitted = (received(&world, "x") - admitted) as f64;
+        let admitted = (bed.port("x").rx_packets - admitted) as f64;
         // The previous flood may have left a burst and 50 ms of frames in the queue.
-        let allowed = LIMIT * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST;
+        let allowed = LIMIT_PPS * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST;
         assert!(admitted <= allowed, "{name}: {admitted} frames admitted, {allowed:.0} allowed");
     }
 }
 
-/// Whoever holds a hundred connections to the API, and talks nonsense, keeps nobody else from it, and no packet from its way.
+/// One client holds a hundred idle connections while another sends invalid requests.
 #[test]
-fn who_abuses_the_api_stops_nobody() {
-    let world = World::start(Plan::pair(""));
-    let api = world.api();
-    let _held: Vec<_> = (0..100).map(|_| UnixStream::connect(&api.0).unwrap()).collect();
-    let before = throughput(&world);
-    let nonsense = serde_json::json!({ "network": [67], "name": "\u{0}" });
-    let talk = || _ = api.create("endpoints", &nonsense).unwrap_err();
-    beside(talk, || {
-        let beside = throughput(&world);
-        println!("figure: TCP beside nonsense for the API: {:.2} of what it was", beside / before);
-        assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-        assert!(world.call(&["show", "ports"]).unwrap().contains('b'));
+fn invalid_api_requests_block_neither_clients_nor_traffic() {
+    let bed = Testbed::start(Plan::pair(""));
+
+    let _held: Vec<_> = (0..100).map(|_| UnixStream::connect(bed.socket()).unwrap()).collect();
+    let before = throughput(&bed);
+    let invalid = serde_json::json!({ "network": [67], "name": "\u{0}" });
+    let send_invalid = || _ = bed.create("endpoints", &invalid).unwrap_err();
+    run_during(send_invalid, || {
+        let run_during = throughput(&bed);
+        println!(
+            "figure: TCP during invalid API requests: {:.2} of the baseline",
+            run_during / before
+        );
+        assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+        assert!(bed.run("show ports").contains('b'));
     });
 }
 
-/// What comes of `work` while something else is done over and over.
-fn beside<T: Send>(again: impl Fn(), work: impl FnOnce() -> T + Send) -> T {
+/// Runs `work`, and repeats `background` until it has finished.
+fn run_during<T: Send>(background: impl Fn(), work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
         let work = scope.spawn(work);
         while !work.is_finished() {
-            again();
+            background();
         }
         work.join().unwrap()
     })
 }
 
-/// What container `x` sends, by what it is after.
-fn attacks(world: &World) -> Vec<(&'static str, Frames)> {
-    let address = |port| world.plan().address(port, Family::V4);
-    let gateway = world.plan().gateway(1, Family::V4);
+/// The frames that container `x` floods, each set with a name.
+fn floods(bed: &Testbed) -> Vec<(&'static str, Frames)> {
+    let address = |port| bed.address(port, Family::V4);
+    let gateway = bed.plan().gateway(1, Family::V4);
     let to = |at| {
-        // Who was never asked for is not known.
-        assert_eq!(ping(world.netns("x"), at, 1, 56, world.cancel()).unwrap().lost(), 0);
-        neighbour_of(world, "x", at)
+        // A ping fills the ARP cache.
+        assert!(bed.netns("x").can_ping(at));
+        arp_entry(bed, "x", at)
     };
-    assert_eq!(world.ping("a", "x", Family::V4).lost(), 0);
-    let own = (neighbour_of(world, "a", address("x")), address("x"));
+    assert_eq!(bed.ping("a", "x", Family::V4).lost(), 0);
+    let sender = (arp_entry(bed, "a", address("x")), address("x"));
     let [victim, router] = [address("b"), gateway].map(|at| (to(at), at));
-    let datagram = |from, to, port: u16, payload: &[u8]| vec![udp(from, to, port, payload)];
-    let question = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
+    let datagram =
+        |from, to, port: u16, payload: &[u8]| vec![udp_frame(from, to, [4000, port], payload)];
+    let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
     let mut generator = Generator::new(67);
-    let everybody = (MacAddr::BROADCAST, "255.255.255.255".parse().unwrap());
+    let broadcast = (MacAddr::BROADCAST, "255.255.255.255".parse().unwrap());
     vec![
-        ("small datagrams", datagram(own, victim, 9, &[0; 18])),
-        ("another's address", datagram(victim, router, 9, &[0; 18])),
-        ("broadcast", datagram(own, everybody, 9, &[0; 18])),
-        ("nonsense", (0..1000).map(|_| generator.shot().frame).collect()),
-        ("questions for names", datagram(own, router, 53, question)),
+        ("small datagrams", datagram(sender, victim, 9, &[0; 18])),
+        ("spoofed source", datagram(victim, router, 9, &[0; 18])),
+        ("broadcast", datagram(sender, broadcast, 9, &[0; 18])),
+        ("malformed frames", (0..1000).map(|_| generator.next_frame().frame).collect()),
+        ("DNS queries", datagram(sender, router, 53, query)),
     ]
 }
 
-fn udp(from: (MacAddr, IpAddr), to: (MacAddr, IpAddr), port: u16, payload: &[u8]) -> Vec<u8> {
-    let (IpAddr::V4(source), IpAddr::V4(destination)) = (from.1, to.1) else { unreachable!() };
-    let builder = PacketBuilder::ethernet2(from.0.0, to.0.0)
-        .ipv4(source.octets(), destination.octets(), 64)
-        .udp(4000, port);
-    let mut frame = Vec::new();
-    builder.write(&mut frame, payload).unwrap();
-    frame
-}
-
-/// Packets that the pipeline has received from a port.
-fn received(world: &World, port: &str) -> u64 {
-    let shown = world.show("ports");
-    let port = shown["ports"].as_array().unwrap().iter().find(|one| one["name"] == port);
-    port.unwrap()["rx_packets"].as_u64().unwrap()
-}
-
-/// By one stream, in bits per second.
-fn throughput(world: &World) -> f64 {
-    let pair = world.pair("a", "b", Family::V4);
-    tcp::bulk(&pair, &Bulk::throughput(1, TIME), world.cancel()).unwrap().bits_per_second()
+/// The throughput of one TCP stream, in bits per second.
+fn throughput(bed: &Testbed) -> f64 {
+    let pair = bed.pair("a", "b", Family::V4);
+    tcp::bulk(&pair, &Bulk::throughput(1, MEASUREMENT_TIME), bed.cancel())
+        .unwrap()
+        .bits_per_second()
 }

@@ -3,20 +3,22 @@
 use std::io::Read;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use perf::lab::overlay::{self, HostKind};
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
-use perf::lab::underlay::{self, Underlay};
+use perf::lab::traffic::tcp::Direction;
+use perf::lab::underlay;
 use rustix::process::{Pid, Signal, kill_process};
-use tests::{DEVICE, End, Family, PATIENCE, Paced, Plan, Sites, World, eventually};
+use tests::{
+    DEVICE, Exit, Family, KillOnDrop, Namespace, Overlay, Paced, Plan, Testbed, eventually,
+    overlay_hosts, transfer, wait_until,
+};
 
-const WHOLE: &[&str] = &["all"];
+const ALL_PORTS: &[&str] = &["all"];
 
-/// A `heddle capture` that goes on.
+/// A running `heddle capture`.
 struct Capture {
-    child: Child,
+    child: KillOnDrop,
     file: PathBuf,
 }
 
@@ -35,45 +37,38 @@ struct Frame {
 }
 
 impl Capture {
-    fn start(world: &World, arguments: &[&str]) -> Self {
-        let file = world.lab().directory().join("capture.pcapng");
-        let mut command = world.command(&["capture"]);
+    fn start(bed: &Testbed, arguments: &[&str]) -> Self {
+        let file = bed.directory().join("capture.pcapng");
+        let mut command = bed.command("capture");
         command.args(arguments).arg("-w").arg(&file).stderr(Stdio::piped());
-        let child = command.spawn().unwrap();
+        let child = KillOnDrop(command.spawn().unwrap());
         let capture = Self { child, file };
-        world.wait_until_watched("capturing", true);
+        bed.wait_for_workers("capturing", true);
         capture
     }
 
     fn signal(&self, signal: Signal) {
-        let pid = Pid::from_child(&self.child);
+        let pid = Pid::from_child(&self.child.0);
         kill_process(pid, signal).unwrap();
     }
 
-    /// Ends it by Ctrl-C; answers what it has said, and the frames that are in the file.
+    /// Stops the capture with SIGINT. Returns its standard error and the frames in its file.
     fn finish(mut self) -> (String, Vec<Frame>) {
         self.signal(Signal::INT);
-        (self.last_words(), read(&self.file))
+        (self.wait_for_exit(), read_with_tshark(&self.file))
     }
 
-    /// Waits for its end; answers what it has said.
-    fn last_words(&mut self) -> String {
-        assert!(self.child.wait().unwrap().success());
-        let mut said = String::new();
-        self.child.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-        said
-    }
-}
-
-impl Drop for Capture {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+    /// Waits for a successful exit, and returns the standard error.
+    fn wait_for_exit(&mut self) -> String {
+        assert!(self.child.0.wait().unwrap().success());
+        let mut printed = String::new();
+        self.child.0.stderr.take().unwrap().read_to_string(&mut printed).unwrap();
+        printed
     }
 }
 
-/// Has tshark read a file, which it must find whole.
-fn read(file: &Path) -> Vec<Frame> {
+/// Panics if tshark finds the file truncated.
+fn read_with_tshark(file: &Path) -> Vec<Frame> {
     const FIELDS: [&str; 9] = [
         "frame.interface_name",
         "frame.packet_flags_direction",
@@ -89,8 +84,8 @@ fn read(file: &Path) -> Vec<Frame> {
     command.arg("-r").arg(file).args(["-n", "-T", "fields", "-E", "separator=|"]);
     command.args(FIELDS.iter().flat_map(|field| ["-e", field]));
     let output = command.output().expect("tshark");
-    let complaints = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && !complaints.contains("cut short"), "{complaints}");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && !errors.contains("cut short"), "{errors}");
     let text = String::from_utf8(output.stdout).unwrap();
     text.lines().map(frame).collect()
 }
@@ -115,7 +110,7 @@ fn frame(line: &str) -> Frame {
     }
 }
 
-/// What was seen at a port in one direction.
+/// The frames that were captured at a port in one direction.
 fn at<'a>(frames: &'a [Frame], port: &str, outbound: bool) -> impl Iterator<Item = &'a Frame> {
     frames.iter().filter(move |frame| frame.port == port && frame.outbound == outbound)
 }
@@ -124,27 +119,23 @@ fn since_epoch() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64()
 }
 
-/// So much over one connection, every byte checked.
-fn transfer(world: &World, bytes: u64) -> Duration {
-    let (amount, direction) = (Amount::BytesPerStream(bytes), Direction::ClientSends);
-    let plan = Bulk { streams: 1, amount, direction, verify: Some(257) };
+fn timed_transfer(bed: &Testbed, bytes: u64) -> Duration {
     let started = Instant::now();
-    let done = tcp::bulk(&world.pair("a", "b", Family::V4), &plan, world.cancel()).unwrap();
-    assert_eq!(done.checksum_errors(), 0);
+    transfer(&bed.pair("a", "b", Family::V4), 1, bytes, Direction::ClientSends);
     started.elapsed()
 }
 
 #[test]
-fn traffic_is_seen_in_both_directions_at_both_ports() {
+fn traffic_is_captured_in_both_directions_at_both_ports() {
     const BYTES: u64 = (1 << 20) + 67;
-    let world = World::start(Plan::pair("").host("workers = [0, 1]"));
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+    let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     let began = since_epoch();
-    let capture = Capture::start(&world, WHOLE);
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    transfer(&world, BYTES);
-    let (said, frames) = capture.finish();
-    assert_eq!(said.trim(), format!("{} frames", frames.len()), "and nothing is missed");
+    let capture = Capture::start(&bed, ALL_PORTS);
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    timed_transfer(&bed, BYTES);
+    let (printed, frames) = capture.finish();
+    assert_eq!(printed.trim(), format!("{} frames", frames.len()), "no frame is missed");
     for (port, outbound, kind) in
         [("a", false, "8"), ("b", true, "8"), ("b", false, "0"), ("a", true, "0")]
     {
@@ -155,7 +146,7 @@ fn traffic_is_seen_in_both_directions_at_both_ports() {
     assert!(payload("a", false) >= BYTES);
     assert_eq!(payload("a", false), payload("b", true));
     let large: Vec<_> = frames.iter().filter(|frame| frame.length > 1514).collect();
-    assert!(!large.is_empty(), "super-packets are seen whole");
+    assert!(!large.is_empty(), "GSO packets are captured unsegmented");
     for frame in large {
         assert!(frame.comment.starts_with("GSO packet with "), "{frame:?}");
     }
@@ -167,28 +158,27 @@ fn traffic_is_seen_in_both_directions_at_both_ports() {
 }
 
 #[test]
-fn a_spoofed_frame_is_seen_with_the_reason_of_its_drop() {
+fn a_spoofed_frame_is_captured_with_its_drop_reason() {
     const PORT: u16 = 6767;
-    let world = World::start(Plan::pair(""));
-    // Afterwards the neighbour is known, and no ARP from the wrong address goes before the frame.
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    let foreign = world.plan().address("b", Family::V4).to_string().replace(".1.3", ".1.67");
-    world.netlink("a", |netlink| {
-        let index = netlink.link(DEVICE)?.expect("the device").index;
+    let bed = Testbed::start(Plan::pair(""));
+    // Resolves the neighbour first, so that no ARP request from the spoofed address precedes the datagram.
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    let foreign = bed.address("b", Family::V4).to_string().replace(".1.3", ".1.67");
+    bed.netns("a").change_link(DEVICE, |netlink, index| {
         netlink.add_address(index, (foreign.parse().unwrap(), 32))
     });
-    let capture = Capture::start(&world, &["all", "udp", "and", "l4", "port", "6767"]);
-    let to = (world.plan().address("b", Family::V4), PORT);
+    let capture = Capture::start(&bed, &["all", "udp", "and", "l4", "port", "6767"]);
+    let to = (bed.address("b", Family::V4), PORT);
     let send = |from: &str| {
         let socket = UdpSocket::bind((from, 0)).unwrap();
         socket.send_to(&[7; 67], to).unwrap();
     };
-    let before = world.drops("spoofed_ip");
-    world.netns("a").run(|| send(&foreign)).unwrap();
-    let own = world.plan().address("a", Family::V4).to_string();
-    world.netns("a").run(|| send(&own)).unwrap();
-    let dropped = || world.drops("spoofed_ip") - before;
-    eventually("the drop", PATIENCE, || (dropped() == 1).then_some(()));
+    let before = bed.drops("spoofed_ip");
+    bed.netns("a").run(|| send(&foreign)).unwrap();
+    let own = bed.address("a", Family::V4).to_string();
+    bed.netns("a").run(|| send(&own)).unwrap();
+    let dropped = || bed.drops("spoofed_ip") - before;
+    wait_until("the drop is counted", || dropped() == 1);
     let (_, frames) = capture.finish();
     let udp: Vec<_> = frames.iter().filter(|f| f.udp_port == PORT.to_string()).collect();
     let seen: Vec<_> = udp.iter().map(|f| (&*f.port, f.outbound)).collect();
@@ -198,112 +188,108 @@ fn a_spoofed_frame_is_seen_with_the_reason_of_its_drop() {
     assert!(!udp[1].comment.contains("dropped"), "{:?}", udp[1]);
 }
 
-/// Each packet is seen as it is inside at the peer's port, and as it is outside at the underlay's.
+/// The peer's port shows the inner frame, and the underlay's port the encapsulated one.
 #[test]
-fn other_hosts_are_captured_inside_and_outside() {
-    const OUTER: u64 = 50;
-    let plan = overlay::Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]);
-    let sites = Sites::start(plan);
-    assert_eq!(sites.lost([0, 1], overlay::Family::V4, 56), 0);
-    let (device, peer) = (underlay::DEVICE, sites.topology().plan().host_name(1));
+fn overlay_packets_are_captured_before_and_after_encapsulation() {
+    const VXLAN_OVERHEAD: u64 = 50;
+    let bed = Testbed::start(overlay_hosts(&[1, 1]));
+    assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
+    let (device, peer) = (underlay::DEVICE, bed.plan().host_name(1));
     for (port, seen) in [(device, 1), (&*peer, 1), ("all", 3)] {
-        let frames = echoes_at(&sites, port, 6 * seen);
+        let frames = capture_ping(&bed, port, 6 * seen);
         let sizes =
             |port| at(&frames, port, true).chain(at(&frames, port, false)).map(|f| f.length);
-        for (name, length) in [(device, 98 + OUTER), (&*peer, 98)] {
-            let wanted = if port == name || port == "all" { vec![length; 6] } else { vec![] };
-            assert_eq!(sizes(name).collect::<Vec<_>>(), wanted, "{name} of {port}: {frames:#?}");
+        for (name, length) in [(device, 98 + VXLAN_OVERHEAD), (&*peer, 98)] {
+            let expected = if port == name || port == "all" { vec![length; 6] } else { vec![] };
+            assert_eq!(sizes(name).collect::<Vec<_>>(), expected, "{name} of {port}: {frames:#?}");
         }
     }
 }
 
-/// What a capture on the first host sees of three echoes to the other one, in so many frames.
-fn echoes_at(sites: &Sites, port: &str, frames: usize) -> Vec<Frame> {
-    let file = sites.topology().api(0).with_file_name("capture.pcapng");
-    let mut command = sites.command(0, &["capture", port, "icmp", "--count", &frames.to_string()]);
+/// Captures `frames` frames at a port of the first host, during three pings to the other host.
+fn capture_ping(bed: &Testbed<Overlay>, port: &str, frames: usize) -> Vec<Frame> {
+    let file = bed.api(0).with_file_name("capture.pcapng");
+    let mut command = bed.on(0).command(&["capture", port, "icmp", "--count", &frames.to_string()]);
     let mut child = command.arg("-w").arg(&file).spawn().unwrap();
-    eventually("capturing", PATIENCE, || {
-        let workers = sites.show(0, "workers");
-        let mut workers = workers["workers"].as_array().unwrap().iter();
-        workers.all(|worker| worker["capturing"] == true).then_some(())
-    });
-    assert_eq!(sites.lost([0, 1], overlay::Family::V4, 56), 0);
-    let ended = eventually("all frames are seen", PATIENCE, || child.try_wait().unwrap());
+    bed.on(0).wait_for_workers("capturing", true);
+    assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
+    let ended = eventually("all frames are captured", || child.try_wait().unwrap());
     assert!(ended.success());
-    read(&file)
+    read_with_tshark(&file)
 }
 
 #[test]
-fn a_reader_that_does_not_read_harms_nobody_but_itself() {
+fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
     const BYTES: u64 = (16 << 20) + 67;
-    let world = World::start(Plan::pair("").host("workers = [0, 1]"));
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    let without = transfer(&world, BYTES);
-    let capture = Capture::start(&world, &["all", "--buffer", "128KiB"]);
+    let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    let without = timed_transfer(&bed, BYTES);
+    let capture = Capture::start(&bed, &["all", "--buffer", "128KiB"]);
     capture.signal(Signal::STOP);
-    let flow = Paced::start(&world.pair("b", "a", Family::V4), Duration::from_millis(1));
-    let with = transfer(&world, BYTES);
+    let flow = Paced::start(&bed.pair("b", "a", Family::V4), Duration::from_millis(1));
+    let with = timed_transfer(&bed, BYTES);
     let arrivals = flow.stop();
     assert_eq!(arrivals.lost(), [0; 0]);
     println!("figure: TCP of 16 MiB in {without:?}, and {with:?} beside a capture that is stuck");
     capture.signal(Signal::CONT);
-    let (said, frames) = capture.finish();
-    let missed = said.split(", ").nth(1).and_then(|rest| rest.split(' ').next());
-    let missed: u64 = missed.and_then(|word| word.parse().ok()).unwrap_or_else(|| panic!("{said}"));
+    let (printed, frames) = capture.finish();
+    let missed = printed.split(", ").nth(1).and_then(|rest| rest.split(' ').next());
+    let missed: u64 =
+        missed.and_then(|word| word.parse().ok()).unwrap_or_else(|| panic!("{printed}"));
     assert!(missed > 0);
     let written = format!("{} frames, {missed} missed", frames.len());
-    assert!(said.starts_with(&written), "{said}");
+    assert!(printed.starts_with(&written), "{printed}");
 }
 
 #[test]
-fn a_client_that_is_killed_ends_its_capture() {
-    let world = World::start(Plan::pair(""));
-    let capture = Capture::start(&world, WHOLE);
-    let refused = world.call(&["capture", "a"]).unwrap_err();
-    assert!(refused.contains("a capture is already running"), "{refused}");
+fn a_capture_stops_when_its_client_is_killed() {
+    let bed = Testbed::start(Plan::pair(""));
+    let capture = Capture::start(&bed, ALL_PORTS);
+    let error = bed.error_of("capture a");
+    assert!(error.contains("a capture is already running"), "{error}");
     capture.signal(Signal::KILL);
-    world.wait_until_watched("capturing", false);
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+    bed.wait_for_workers("capturing", false);
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     drop(capture);
-    // Its file ends with a whole block, whatever was under way.
-    let again = Capture::start(&world, &["a", "icmp"]);
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    let (_, frames) = again.finish();
+    // The killed capture does not block or corrupt the next one.
+    let second = Capture::start(&bed, &["a", "icmp"]);
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    let (_, frames) = second.finish();
     assert_eq!(frames.len(), 6, "{frames:#?}");
     assert!(frames.iter().all(|frame| frame.port == "a"));
 }
 
 #[test]
-fn heddle_ends_a_capture_in_good_order_when_it_stops() {
-    let mut world = World::start(Plan::pair(""));
-    let mut capture = Capture::start(&world, &["a", "icmp"]);
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    world.end(End::Stopped);
-    assert_eq!(capture.last_words().trim(), "6 frames");
-    assert_eq!(read(&capture.file).len(), 6);
+fn a_capture_file_is_complete_after_heddle_stops() {
+    let mut bed = Testbed::start(Plan::pair(""));
+    let mut capture = Capture::start(&bed, &["a", "icmp"]);
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    bed.stop(Exit::Stopped);
+    assert_eq!(capture.wait_for_exit().trim(), "6 frames");
+    assert_eq!(read_with_tshark(&capture.file).len(), 6);
 }
 
 #[test]
-fn people_get_a_line_per_frame_and_programs_a_pipe() {
+fn capture_prints_a_line_per_frame_or_pcapng_to_stdout() {
     // One worker, so that the order is certain.
-    let world = World::start(Plan::pair("").host("workers = [0]"));
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+    let bed = Testbed::start(Plan::pair("").host("workers = [0]"));
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     let run = |arguments: &[&str]| {
-        let mut command = world.command(arguments);
+        let mut command = bed.command(arguments);
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        world.wait_until_watched("capturing", true);
-        assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+        bed.wait_for_workers("capturing", true);
+        assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
         let output = child.wait_with_output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         output.stdout
     };
     let lines = String::from_utf8(run(&["capture", "all", "icmp", "--count", "4"])).unwrap();
-    let [a, b] = ["a", "b"].map(|port| world.plan().address(port, Family::V4));
+    let [a, b] = ["a", "b"].map(|port| bed.address(port, Family::V4));
     let expected = [
-        format!(" a in, 98 bytes: {} ip {a} > {b} icmp type 8 code 0", stations(&world, "a", "b")),
-        format!(" b out, 98 bytes: {} ip {a} > {b} icmp type 8 code 0", stations(&world, "a", "b")),
-        format!(" b in, 98 bytes: {} ip {b} > {a} icmp type 0 code 0", stations(&world, "b", "a")),
-        format!(" a out, 98 bytes: {} ip {b} > {a} icmp type 0 code 0", stations(&world, "b", "a")),
+        format!(" a in, 98 bytes: {} ip {a} > {b} icmp type 8 code 0", mac_pair(&bed, "a", "b")),
+        format!(" b out, 98 bytes: {} ip {a} > {b} icmp type 8 code 0", mac_pair(&bed, "a", "b")),
+        format!(" b in, 98 bytes: {} ip {b} > {a} icmp type 0 code 0", mac_pair(&bed, "b", "a")),
+        format!(" a out, 98 bytes: {} ip {b} > {a} icmp type 0 code 0", mac_pair(&bed, "b", "a")),
     ];
     let found: Vec<&str> = lines.lines().collect();
     assert_eq!(found.len(), 4, "{lines}");
@@ -311,13 +297,14 @@ fn people_get_a_line_per_frame_and_programs_a_pipe() {
         assert!(line.contains(&expected), "{line}\n{expected}");
     }
     let bytes = run(&["capture", "b", "icmp", "--count", "2", "--snaplen", "34", "-w", "-"]);
-    let file = world.lab().directory().join("piped.pcapng");
+    let file = bed.directory().join("piped.pcapng");
     std::fs::write(&file, bytes).unwrap();
-    let sizes: Vec<_> = read(&file).iter().map(|frame| (frame.length, frame.captured)).collect();
+    let sizes: Vec<_> =
+        read_with_tshark(&file).iter().map(|frame| (frame.length, frame.captured)).collect();
     assert_eq!(sizes, [(98, 34); 2]);
 }
 
-fn stations(world: &World, from: &str, to: &str) -> String {
-    let mac = |port| world.link(port).unwrap().mac;
+fn mac_pair(bed: &Testbed, from: &str, to: &str) -> String {
+    let mac = |port| bed.link(port).unwrap().mac;
     format!("{} > {}", mac(from), mac(to))
 }

@@ -2,9 +2,7 @@
 
 use std::process::Output;
 
-use tests::Machine;
-
-use super::tutorial::Site;
+use tests::{Lan, Machine, Testbed};
 
 fn cni(host: &Machine, command: &str, container: &str, keys: &str) -> Output {
     host.try_run(&format!(
@@ -16,8 +14,8 @@ fn cni(host: &Machine, command: &str, container: &str, keys: &str) -> Output {
 
 #[test]
 fn containers_lease_their_addresses_from_the_lan() {
-    let site = Site::boot();
-    let [host, server] = &site.hosts;
+    let bed = Testbed::<Lan<2>>::lan();
+    let [host, server] = &bed.hosts;
     server.run(
         "printf '%s\\n' 'interface eth0' 'start 192.0.2.100' 'end 192.0.2.150' 'lease_file /tmp/leases' \
          'option subnet 255.255.255.0' 'option router 192.0.2.1' > /tmp/dhcp.conf && touch /tmp/leases",
@@ -50,8 +48,8 @@ fn containers_lease_their_addresses_from_the_lan() {
 
 #[test]
 fn containers_are_deleted_on_a_full_disk() {
-    let site = Site::boot();
-    let host = &site.hosts[0];
+    let bed = Testbed::<Lan<2>>::lan();
+    let host = &bed.hosts[0];
     host.run("mkdir /var/lib/heddle && mount -t tmpfs -o size=16m tmpfs /var/lib/heddle");
     host.start_heddle();
     let keys = r#""subnets": ["10.66.0.0/24"]"#;

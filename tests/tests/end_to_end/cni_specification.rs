@@ -1,20 +1,14 @@
-//! What CNI's specification (1.1.0) demands of plug-ins, asked for as `cnitool` does.
+//! Conformance with the CNI specification 1.1.0, with requests as `cnitool` sends them.
 
 use perf::lab::host::Container;
-use perf::lab::overlay::{HostKind, Plan};
-use perf::lab::underlay::Underlay;
 use serde_json::{Value, json};
-use tests::{Cnitool, DEVICE, End, Runtime, Sites};
+use tests::{Cnitool, DEVICE, Exit, Namespace, Overlay, Runtime, Testbed, overlay_hosts};
 
-fn host() -> Sites {
-    Sites::start(Plan::new("", Underlay::default()).host(HostKind::Heddle, 1))
-}
-
-/// heddle as one of a list's plug-ins.
-fn heddle(sites: &Sites) -> Value {
+/// heddle's entry in a configuration list.
+fn heddle(bed: &Testbed<Overlay>) -> Value {
     json!({
         "type": "heddle",
-        "api": sites.topology().api(0),
+        "api": bed.api(0),
         "subnets": ["10.66.0.0/24", "fd00:66::/64"],
         "capabilities": { "ips": true, "mac": true, "portMappings": false },
     })
@@ -24,34 +18,34 @@ fn list(version: &str, plugins: &[Value]) -> Value {
     json!({ "cniVersion": version, "name": "pods", "plugins": plugins })
 }
 
-/// An error result (section 5) with this code, whose message has these words.
-fn refused<T: std::fmt::Debug>(done: Result<T, Value>, code: u64, words: &[&str]) {
-    let said = done.unwrap_err();
-    let message = said["msg"].as_str().unwrap();
-    assert!(said["code"] == code && said["cniVersion"].is_string(), "{said}, not {code}");
-    assert!(words.iter().all(|word| message.contains(word)), "{said} says nothing of {words:?}");
+/// Asserts an error result (section 5) with this code, whose message contains all of `words`.
+fn assert_error<T: std::fmt::Debug>(done: Result<T, Value>, code: u64, words: &[&str]) {
+    let printed = done.unwrap_err();
+    let message = printed["msg"].as_str().unwrap();
+    assert!(printed["code"] == code && printed["cniVersion"].is_string(), "{printed}, not {code}");
+    assert!(words.iter().all(|word| message.contains(word)), "{printed} lacks one of {words:?}");
 }
 
-/// A success result (section 5) for a container's only device.
-fn conforms(result: &Value, version: &str, on: &Container) {
+/// Asserts a success result (section 5) that describes the container's only device.
+fn assert_valid_result(result: &Value, version: &str, container: &Container) {
     assert_eq!(result["cniVersion"], version);
     let [interface] = &result["interfaces"].as_array().unwrap()[..] else { panic!("{result}") };
     assert_eq!(interface["name"], DEVICE);
-    assert_eq!(interface["sandbox"], on.netns().path().to_str().unwrap());
-    let link = on.netlink(|netlink| netlink.link(DEVICE)).unwrap().unwrap();
+    assert_eq!(interface["sandbox"], container.netns().path().to_str().unwrap());
+    let link = container.netlink(|netlink| netlink.link(DEVICE)).unwrap().unwrap();
     assert_eq!(interface["mac"], link.mac.to_string());
-    // Plug-ins that speak older versions pass on no more than those have.
+    // Results have `mtu` only from version 1.1.0.
     assert!(version != "1.1.0" || interface["mtu"] == link.mtu, "{interface}");
-    let addresses = on.netlink(|netlink| netlink.addresses(link.index)).unwrap();
+    let addresses = container.netlink(|netlink| netlink.addresses(link.index)).unwrap();
     for ip in result["ips"].as_array().unwrap() {
         let (address, length) = ip["address"].as_str().unwrap().split_once('/').unwrap();
         let address = (address.parse().unwrap(), length.parse().unwrap());
         assert!(ip["interface"] == 0 && addresses.contains(&address), "{ip}, not {addresses:?}");
         assert!(ip["gateway"].as_str().unwrap().parse::<std::net::IpAddr>().is_ok());
-        // Of what there was before 1.0.0.
+        // Results have `version` only before 1.0.0.
         assert_eq!(ip["version"].is_string(), version.starts_with("0."));
     }
-    let routes = on.netlink(|netlink| netlink.destinations()).unwrap();
+    let routes = container.netlink(|netlink| netlink.destinations()).unwrap();
     for route in result["routes"].as_array().unwrap() {
         let to: ipnet::IpNet = route["dst"].as_str().unwrap().parse().unwrap();
         assert!(routes.contains(&(to.addr(), to.prefix_len())), "{route}, not {routes:?}");
@@ -60,19 +54,19 @@ fn conforms(result: &Value, version: &str, on: &Container) {
 }
 
 #[test]
-fn every_version_that_is_spoken_is_kept_to() {
-    let sites = host();
+fn results_conform_to_every_supported_cni_version() {
+    let bed = Testbed::start(overlay_hosts(&[1]));
     let runtime = Runtime::new();
-    let question = json!({ "cniVersion": "67.0.0", "type": "heddle" });
-    let version = runtime.call(&[("CNI_COMMAND", "VERSION")], &question).unwrap();
+    let request = json!({ "cniVersion": "67.0.0", "type": "heddle" });
+    let version = runtime.call(&[("CNI_COMMAND", "VERSION")], &request).unwrap();
     assert_eq!(version["cniVersion"], "67.0.0");
-    let spoken = version["supportedVersions"].as_array().unwrap();
-    assert!(spoken.len() > 2 && spoken.contains(&json!("1.1.0")), "{version}");
-    for (number, version) in spoken.iter().filter_map(Value::as_str).enumerate() {
-        let mut tool = Cnitool::new(&runtime, list(version, &[heddle(&sites)]));
-        let container = sites.lone_container(&format!("speaks-{number}"));
+    let supported = version["supportedVersions"].as_array().unwrap();
+    assert!(supported.len() > 2 && supported.contains(&json!("1.1.0")), "{version}");
+    for (number, version) in supported.iter().filter_map(Value::as_str).enumerate() {
+        let mut tool = Cnitool::new(&runtime, list(version, &[heddle(&bed)]));
+        let container = bed.add_namespace(&format!("speaks-{number}"));
         let result = tool.add(&container, json!({})).unwrap();
-        conforms(&result, version, &container);
+        assert_valid_result(&result, version, &container);
         tool.check(&container).unwrap();
         for _ in 0..2 {
             tool.del(&container).unwrap();
@@ -82,67 +76,67 @@ fn every_version_that_is_spoken_is_kept_to() {
 }
 
 #[test]
-fn plugins_hear_what_they_have_a_capability_for() {
-    let sites = host();
+fn only_declared_capabilities_are_applied() {
+    let bed = Testbed::start(overlay_hosts(&[1]));
     let runtime = Runtime::new();
     let tuning = json!({ "type": "tuning", "capabilities": { "mac": false }, "sysctl": { "net.core.somaxconn": "67" } });
-    let mut tool = Cnitool::new(&runtime, list("1.0.0", &[heddle(&sites), tuning]));
-    let container = sites.lone_container("one");
-    let wishes = json!({
+    let mut tool = Cnitool::new(&runtime, list("1.0.0", &[heddle(&bed), tuning]));
+    let container = bed.add_namespace("one");
+    let runtime_config = json!({
         "ips": ["10.66.0.77/24"],
         "mac": "02:00:00:00:00:67",
-        // Nobody's to do here: heddle would refuse either.
+        // No plug-in has these capabilities. heddle would reject both values.
         "portMappings": [{ "hostPort": 0, "containerPort": 80, "protocol": "tcp" }],
         "bandwidth": { "ingressRate": 67 },
     });
-    let result = tool.add(&container, wishes).unwrap();
-    conforms(&result, "1.0.0", &container);
+    let result = tool.add(&container, runtime_config).unwrap();
+    assert_valid_result(&result, "1.0.0", &container);
     assert_eq!(result["ips"][0]["address"], "10.66.0.77/24");
     assert_eq!(result["interfaces"][0]["mac"], "02:00:00:00:00:67");
 
     tool.check(&container).unwrap();
-    sites.change(&container, DEVICE, |netlink, index| netlink.remove_default_route(false, index));
-    refused(tool.check(&container), 100, &["route to 0.0.0.0/0"]);
+    container.change_link(DEVICE, |netlink, index| netlink.remove_default_route(false, index));
+    assert_error(tool.check(&container), 100, &["route to 0.0.0.0/0"]);
     tool.del(&container).unwrap();
 }
 
 #[test]
-fn what_a_runtime_no_longer_knows_is_removed() {
-    let mut sites = host();
+fn gc_removes_attachments_that_are_not_listed_as_valid() {
+    let mut bed = Testbed::start(overlay_hosts(&[1]));
     let runtime = Runtime::new();
-    let mut tool = Cnitool::new(&runtime, list("1.1.0", &[heddle(&sites)]));
-    tool.ask("STATUS", None).unwrap();
-    let [one, other] = ["one", "other"].map(|name| sites.lone_container(name));
+    let mut tool = Cnitool::new(&runtime, list("1.1.0", &[heddle(&bed)]));
+    tool.run_for_network("STATUS", None).unwrap();
+    let [one, other] = ["one", "other"].map(|name| bed.add_namespace(name));
     for container in [&one, &other] {
         tool.add(container, json!({})).unwrap();
     }
     let valid = json!([{ "containerID": one.netns_name(), "ifname": DEVICE }]);
-    tool.ask("GC", Some(valid)).unwrap();
+    tool.run_for_network("GC", Some(valid)).unwrap();
     tool.check(&one).unwrap();
-    refused(tool.check(&other), 100, &["heddle has no endpoint"]);
-    // Who says nothing of the rest may not have it removed, but has no rest when he is `cnitool`.
-    refused(tool.ask("GC", None), 7, &["cni.dev/valid-attachments"]);
+    assert_error(tool.check(&other), 100, &["heddle has no endpoint"]);
+    // GC without a list of valid attachments, as `cnitool` sends it, fails while attachments exist.
+    assert_error(tool.run_for_network("GC", None), 7, &["cni.dev/valid-attachments"]);
     tool.check(&one).unwrap();
     for container in [&one, &other] {
         tool.del(container).unwrap();
     }
-    tool.ask("GC", None).unwrap();
-    sites.end(0, End::Stopped);
-    refused(tool.ask("STATUS", None), 50, &["is it running?"]);
+    tool.run_for_network("GC", None).unwrap();
+    bed.stop(0, Exit::Stopped);
+    assert_error(tool.run_for_network("STATUS", None), 50, &["is it running?"]);
 }
 
 #[test]
 fn errors_have_the_codes_of_the_specification() {
-    let sites = host();
+    let bed = Testbed::start(overlay_hosts(&[1]));
     let runtime = Runtime::new();
-    let container = sites.lone_container("one");
-    let good = Cnitool::new(&runtime, list("1.1.0", &[heddle(&sites)]));
+    let container = bed.add_namespace("one");
+    let valid_tool = Cnitool::new(&runtime, list("1.1.0", &[heddle(&bed)]));
     let netns = container.netns().path().to_str().unwrap();
-    let call = |command: &str, id: &str, netns: &str, device: &str, more: Value| {
-        let mut config = heddle(&sites);
+    let call = |command: &str, id: &str, netns: &str, device: &str, extra_keys: Value| {
+        let mut config = heddle(&bed);
         config["cniVersion"] = "1.1.0".into();
         config["name"] = "pods".into();
-        config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        config.as_object_mut().unwrap().extend(extra_keys.as_object().unwrap().clone());
         let variables = [
             ("CNI_COMMAND", command),
             ("CNI_CONTAINERID", id),
@@ -151,33 +145,33 @@ fn errors_have_the_codes_of_the_specification() {
         ];
         runtime.call(&variables, &config)
     };
-    let nothing = || json!({});
+    let no_keys = || json!({});
     for command in ["ADD", "CHECK"] {
         let all = ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"];
-        refused(call(command, "", "", "", nothing()), 4, &all);
+        assert_error(call(command, "", "", "", no_keys()), 4, &all);
     }
-    refused(call("DEL", "", "", "", nothing()), 4, &["CNI_CONTAINERID", "CNI_IFNAME"]);
-    refused(call("", "one", netns, DEVICE, nothing()), 4, &["CNI_COMMAND"]);
-    refused(call("UPDATE", "one", netns, DEVICE, nothing()), 4, &["CNI_COMMAND", "UPDATE"]);
+    assert_error(call("DEL", "", "", "", no_keys()), 4, &["CNI_CONTAINERID", "CNI_IFNAME"]);
+    assert_error(call("", "one", netns, DEVICE, no_keys()), 4, &["CNI_COMMAND"]);
+    assert_error(call("UPDATE", "one", netns, DEVICE, no_keys()), 4, &["CNI_COMMAND", "UPDATE"]);
     for id in ["-one", "o/ne", "o ne"] {
-        refused(call("ADD", id, netns, DEVICE, nothing()), 4, &["CNI_CONTAINERID", id]);
+        assert_error(call("ADD", id, netns, DEVICE, no_keys()), 4, &["CNI_CONTAINERID", id]);
     }
     for device in ["..", "eth/0", "eth 0", "eth:0", "sixteen-letters-"] {
-        refused(call("ADD", "one", netns, device, nothing()), 4, &["CNI_IFNAME", device]);
+        assert_error(call("ADD", "one", netns, device, no_keys()), 4, &["CNI_IFNAME", device]);
     }
-    let add = |more: Value| call("ADD", "one", netns, DEVICE, more);
-    refused(add(json!({ "cniVersion": "2.0.0" })), 1, &["2.0.0"]);
-    refused(add(json!({ "colour": "red" })), 2, &["colour", "red"]);
-    refused(
+    let add = |extra_keys: Value| call("ADD", "one", netns, DEVICE, extra_keys);
+    assert_error(add(json!({ "cniVersion": "2.0.0" })), 1, &["2.0.0"]);
+    assert_error(add(json!({ "colour": "red" })), 2, &["colour", "red"]);
+    assert_error(
         add(json!({ "runtimeConfig": { "infinibandGUID": "67" } })),
         2,
         &["infinibandGUID", "67"],
     );
-    refused(add(json!({ "prevResult": "none" })), 6, &["none", "map"]);
-    refused(add(json!({ "name": "" })), 7, &["name"]);
-    refused(add(json!({ "name": "../pods" })), 7, &["name", "../pods"]);
-    refused(add(json!({ "subnets": ["10.66.0.0/33"] })), 7, &["10.66.0.0/33"]);
-    refused(call("CHECK", "one", netns, DEVICE, nothing()), 7, &["prevResult"]);
+    assert_error(add(json!({ "prevResult": "none" })), 6, &["none", "map"]);
+    assert_error(add(json!({ "name": "" })), 7, &["name"]);
+    assert_error(add(json!({ "name": "../pods" })), 7, &["name", "../pods"]);
+    assert_error(add(json!({ "subnets": ["10.66.0.0/33"] })), 7, &["10.66.0.0/33"]);
+    assert_error(call("CHECK", "one", netns, DEVICE, no_keys()), 7, &["prevResult"]);
     assert_eq!(container.netlink(|netlink| netlink.link(DEVICE)).unwrap(), None);
-    good.ask("STATUS", None).unwrap();
+    valid_tool.run_for_network("STATUS", None).unwrap();
 }

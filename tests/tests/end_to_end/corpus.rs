@@ -5,29 +5,28 @@ use std::ops::Range;
 use std::panic::catch_unwind;
 use std::path::PathBuf;
 
+use tests::env_number;
 use tests::hostile::{self, Random};
 
 /// Values at the limits of common fields.
 const LIMITS: [&str; 9] =
     ["", "0", "-1", "255", "65535", "65536", "4294967295", "18446744073709551615", "null"];
 
-/// The inputs of a target, by the names of their files: so many at least.
-fn corpus(target: &str, least: usize) -> Vec<(PathBuf, Vec<u8>)> {
+/// The files of a fuzz target's corpus, of which there must be at least `minimum`.
+fn corpus(target: &str, minimum: usize) -> Vec<(PathBuf, Vec<u8>)> {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
     let entries = fs::read_dir(&directory).expect("the corpus is part of the repository");
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     files.sort();
-    assert!(files.len() >= least, "only {} inputs in {}", files.len(), directory.display());
+    assert!(files.len() >= minimum, "only {} inputs in {}", files.len(), directory.display());
     files.into_iter().map(|file| (file.clone(), fs::read(file).unwrap())).collect()
 }
 
 /// Runs a target on `count` mutations of its corpus. An input that fails is saved.
 fn fuzz(target: &str, count: u64, run: fn(&[u8])) {
-    let number =
-        |name, default: u64| std::env::var(name).map_or(default, |n| n.parse().expect(name));
-    let mut random = Random::new(number("HEDDLE_SEED", 67));
+    let mut random = Random::new(env_number("HEDDLE_SEED", 67));
     let corpus = corpus(target, 1);
-    for _ in 0..count * number("HEDDLE_MUTATIONS", 1) {
+    for _ in 0..count * env_number("HEDDLE_MUTATIONS", 1) {
         let mut input = corpus[random.below(corpus.len())].1.clone();
         for _ in 0..=random.below(3) {
             let donor = &corpus[random.below(corpus.len())].1;
@@ -68,94 +67,81 @@ fn span(bytes: &[u8], at: usize, matches: fn(&u8) -> bool) -> Range<usize> {
 
 #[test]
 fn mutated_frames_are_handled() {
-    fuzz("frame", 10_000, hostile::bear);
+    fuzz("frame", 10_000, hostile::run_frames);
 }
 
 #[test]
 fn mutated_configurations_are_handled() {
-    fuzz("config", 30_000, |bytes| hostile::configure(&String::from_utf8_lossy(bytes)));
+    fuzz("config", 30_000, |bytes| hostile::run_config(&String::from_utf8_lossy(bytes)));
 }
 
 #[test]
 fn mutated_key_exchange_messages_are_handled() {
-    fuzz("message", 20_000, |bytes| hostile::listen(&String::from_utf8_lossy(bytes)));
+    fuzz("message", 20_000, |bytes| hostile::run_key_exchange(&String::from_utf8_lossy(bytes)));
 }
 
 #[test]
 fn mutated_dns_messages_are_handled() {
-    fuzz("names", 50_000, hostile::ask);
+    fuzz("names", 50_000, hostile::run_dns);
 }
 
 #[test]
 fn mutated_gossip_datagrams_are_handled() {
-    fuzz("datagram", 20_000, hostile::hear);
+    fuzz("datagram", 20_000, hostile::run_gossip);
 }
 
 #[test]
 fn mutated_cluster_requests_are_handled() {
-    fuzz("request", 10_000, |bytes| hostile::serve(&String::from_utf8_lossy(bytes)));
+    fuzz("request", 10_000, |bytes| hostile::run_cluster_requests(&String::from_utf8_lossy(bytes)));
 }
 
 #[test]
 fn mutated_plugin_requests_are_handled() {
-    fuzz("door", 30, |bytes| drop(hostile::knock(&String::from_utf8_lossy(bytes))));
+    fuzz("door", 30, |bytes| drop(hostile::run_plugin_requests(&String::from_utf8_lossy(bytes))));
 }
 
-#[test]
-fn frames_are_borne() {
-    for (file, script) in corpus("frame", 20) {
+fn replay(target: &str, minimum: usize, run: fn(&[u8])) {
+    for (file, input) in corpus(target, minimum) {
         println!("{}", file.display());
-        hostile::bear(&script);
+        run(&input);
     }
 }
 
 #[test]
-fn configurations_are_read_or_refused() {
-    for (file, bytes) in corpus("config", 20) {
-        println!("{}", file.display());
-        if let Ok(text) = std::str::from_utf8(&bytes) {
-            hostile::configure(text);
-        }
-    }
+fn the_frame_corpus_is_handled() {
+    replay("frame", 20, hostile::run_frames);
 }
 
 #[test]
-fn peers_may_say_anything() {
-    for (file, bytes) in corpus("message", 2) {
-        println!("{}", file.display());
-        hostile::listen(std::str::from_utf8(&bytes).unwrap());
-    }
+fn the_configuration_corpus_is_parsed_or_rejected() {
+    replay("config", 20, |bytes| _ = str::from_utf8(bytes).map(hostile::run_config));
 }
 
 #[test]
-fn names_may_be_asked_for_in_any_way() {
-    for (file, bytes) in corpus("names", 6) {
-        println!("{}", file.display());
-        hostile::ask(&bytes);
-    }
+fn the_key_exchange_corpus_is_handled() {
+    replay("message", 2, |bytes| hostile::run_key_exchange(str::from_utf8(bytes).unwrap()));
 }
 
 #[test]
-fn hosts_of_a_cluster_may_say_anything() {
-    for (file, bytes) in corpus("datagram", 4) {
-        println!("{}", file.display());
-        hostile::hear(&bytes);
-    }
+fn the_dns_corpus_is_handled() {
+    replay("names", 6, hostile::run_dns);
 }
 
 #[test]
-fn members_of_a_cluster_may_ask_for_anything() {
-    for (file, bytes) in corpus("request", 4) {
-        println!("{}", file.display());
-        hostile::serve(std::str::from_utf8(&bytes).unwrap());
-    }
+fn the_gossip_corpus_is_handled() {
+    replay("datagram", 4, hostile::run_gossip);
 }
 
 #[test]
-fn engines_and_runtimes_may_ask_for_anything() {
+fn the_cluster_request_corpus_is_handled() {
+    replay("request", 4, |bytes| hostile::run_cluster_requests(str::from_utf8(bytes).unwrap()));
+}
+
+#[test]
+fn the_plugin_request_corpus_is_handled() {
     for (file, bytes) in corpus("door", 8) {
         println!("{}", file.display());
-        let results = hostile::knock(std::str::from_utf8(&bytes).unwrap());
+        let results = hostile::run_plugin_requests(std::str::from_utf8(&bytes).unwrap());
         if file.to_string_lossy().ends_with("-lifecycle") {
             assert!(results.iter().all(Result::is_ok), "{results:?}");
         }

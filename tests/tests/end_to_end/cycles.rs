@@ -1,6 +1,6 @@
-//! Ports of each kind come and go under load: nothing is left of them, and the others lose nothing.
+//! Ports of each kind are added and removed under load. Nothing leaks, and other ports lose no packet.
 //!
-//! `HEDDLE_CYCLES` says how often each comes and goes; the default takes some seconds.
+//! `HEDDLE_CYCLES` sets the number of cycles. The default takes a few seconds.
 
 use std::net::IpAddr;
 use std::thread;
@@ -8,84 +8,83 @@ use std::time::{Duration, Instant};
 
 use model::store::Store;
 use perf::lab::host::Container;
-use perf::lab::traffic::ping::ping;
 use serde_json::{Value, json};
 use tests::{
-    Arrivals, DEVICE, End, Family, Holdings, Kind, Load, Loaded, Memory, PATIENCE, Paced, Plan,
-    World, eventually, far_mac, near_end, plug,
+    Arrivals, BpfObjects, DEVICE, Exit, Family, Kind, Memory, Namespace, Paced, Plan, Resources,
+    TIMEOUT, Testbed, add_port_veth, container_mac, env_number, eventually, host_device, tcp_load,
+    wait_until,
 };
 
-/// Times that a port of each kind comes and goes, unless the environment says otherwise.
 const CYCLES: usize = 10;
 
-/// Before the first look: what is made once is made then.
-const WARM_UP: usize = 2;
+/// Cycles before the baseline is taken, in which one-time allocations happen.
+const WARM_UP_CYCLES: usize = 2;
 
-/// Of heddle's own memory: how much of what is free in it is given back is the allocator's choice.
-const GROWTH: u64 = 2 << 20;
+/// The tolerance for private memory, because the allocator need not return what is freed.
+const MAX_GROWTH_BYTES: u64 = 2 << 20;
 
 #[test]
-fn ports_of_each_kind_come_and_go() {
-    let cycles = std::env::var("HEDDLE_CYCLES")
-        .map_or(CYCLES, |cycles| cycles.parse().expect("HEDDLE_CYCLES is a number"));
-    let mut world = World::start(untouched());
-    let flow = Paced::start(&world.pair("a", "b", Family::V4), Duration::from_millis(1));
-    let load = Load::start(&world, "c", "d");
-    let guests: Vec<Guest> = Kind::ALL
+fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
+    let cycles = env_number("HEDDLE_CYCLES", CYCLES);
+    let mut bed = Testbed::start(background_plan());
+    let flow = Paced::start(&bed.pair("a", "b", Family::V4), Duration::from_millis(1));
+    let load = tcp_load(&bed, "c", "d");
+    let transients: Vec<TransientPort> = Kind::ALL
         .into_iter()
         .zip(101..)
-        .map(|(kind, host)| Guest::new(&world, kind, host))
+        .map(|(kind, host)| TransientPort::new(&bed, kind, host))
         .collect();
-    let mut times = vec![Times::default(); guests.len()];
-    come_and_go(&world, &guests, WARM_UP, &mut times, || {});
-    let containers: Vec<&str> = guests.iter().map(|guest| guest.container.netns_name()).collect();
-    let pid = world.switch().pid();
-    let holds = at_rest(|| Holdings::of(&mut world, &containers));
-    let mut loaded = Loaded::default();
+    let mut times = vec![RequestTimes::default(); transients.len()];
+    add_and_remove(&bed, &transients, WARM_UP_CYCLES, &mut times, || {});
+    let containers: Vec<&str> =
+        transients.iter().map(|transient| transient.container.netns_name()).collect();
+    let pid = bed.switch().pid();
+    let baseline = stable_resources(|| Resources::of(&mut bed, &containers));
+    let mut loaded = BpfObjects::default();
     loaded.record(pid);
     let (programs, maps) = loaded.remaining();
     let memory = Memory::of(pid);
-    times.fill(Times::default());
-    come_and_go(&world, &guests, cycles, &mut times, || loaded.record(pid));
+    times.fill(RequestTimes::default());
+    add_and_remove(&bed, &transients, cycles, &mut times, || loaded.record(pid));
     assert!(loaded.programs.len() > programs && loaded.maps.len() > maps, "{loaded:?}");
-    let grown = Memory::of(pid).anonymous.saturating_sub(memory.anonymous);
-    println!("figure: heddle's own memory grew by {} KiB of {memory:?}", grown >> 10);
-    assert!(grown < GROWTH, "{grown} bytes more than {memory:?}");
-    // The kernel gives sockets and programs back when nobody can be using them any more.
-    settle(&holds, || Holdings::of(&mut world, &containers));
-    eventually("programs and maps end", PATIENCE, || {
+    let growth = Memory::of(pid).anonymous.saturating_sub(memory.anonymous);
+    println!("figure: heddle's own memory grew by {} KiB of {memory:?}", growth >> 10);
+    assert!(growth < MAX_GROWTH_BYTES, "{growth} bytes more than {memory:?}");
+    // The kernel frees sockets and programs only after a grace period.
+    wait_for_baseline(&baseline, || Resources::of(&mut bed, &containers));
+    wait_until("the BPF programs and maps are freed", || {
         let now = loaded.remaining();
-        (now.0 <= programs && now.1 <= maps).then_some(())
+        now.0 <= programs && now.1 <= maps
     });
-    let (arrivals, moved) = (flow.stop(), load.stop());
-    for (guest, times) in guests.iter().zip(&times) {
-        println!("figure: {:?}, {cycles} times: {}", guest.kind, times.spread(&arrivals));
+    let (arrivals, tcp_bytes) = (flow.stop(), load.stop().iter().sum::<u64>());
+    for (transient, times) in transients.iter().zip(&times) {
+        println!("figure: {:?}, {cycles} times: {}", transient.kind, times.summary(&arrivals));
     }
-    println!("figure: {} datagrams passed while {} MB of TCP did", arrivals.sent, moved >> 20);
+    println!("figure: {} datagrams passed while {} MB of TCP did", arrivals.sent, tcp_bytes >> 20);
     assert_eq!(arrivals.lost(), [0; 0], "of {}", arrivals.sent);
-    assert!(moved > 1 << 20);
-    is_forgotten(&mut world);
+    assert!(tcp_bytes > 1 << 20);
+    assert_store_is_clean(&mut bed);
 }
 
 /// `a` and `b` are TAPs, so that workers forward their flow.
-fn untouched() -> Plan {
+fn background_plan() -> Plan {
     Plan::pair("").all_of(Kind::Tap).host("workers = [0, 1]").port("c", "").port("d", "")
 }
 
-/// A port that comes and goes.
-struct Guest {
+/// A port that is added and removed in each cycle.
+struct TransientPort {
     kind: Kind,
     name: String,
     container: Container,
     address: IpAddr,
 }
 
-impl Guest {
-    fn new(world: &World, kind: Kind, host: u8) -> Self {
+impl TransientPort {
+    fn new(bed: &Testbed, kind: Kind, host: u8) -> Self {
         let (name, address) = (format!("guest{host}"), [10, 200, 1, host].into());
-        let container = world.lab().container(&name).unwrap();
+        let container = bed.add_namespace(&name);
         if kind.is_existing() {
-            plug(world.host(), &name, &container, &[address]);
+            add_port_veth(bed.host(), &name, &container, &[address]);
         }
         Self { kind, name, container, address }
     }
@@ -94,15 +93,15 @@ impl Guest {
         let mut body = json!({
             "network": "web",
             "name": self.name,
-            "kind": self.kind.word(),
+            "kind": self.kind.config_name(),
             "address": [format!("{}/24", self.address)],
         });
         if let Some(io) = self.kind.io() {
             body["io"] = io.into();
         }
         if self.kind.is_existing() {
-            body["device"] = near_end(&self.name).into();
-            body["mac"] = far_mac(&self.name).to_string().into();
+            body["device"] = host_device(&self.name).into();
+            body["mac"] = container_mac(&self.name).to_string().into();
         } else {
             body["netns"] = self.container.netns_name().into();
         }
@@ -110,16 +109,16 @@ impl Guest {
     }
 }
 
-/// When requests began and ended.
+/// The start and end of each API request.
 #[derive(Clone, Debug, Default)]
-struct Times {
+struct RequestTimes {
     added: Vec<(Instant, Instant)>,
     removed: Vec<(Instant, Instant)>,
 }
 
-impl Times {
-    /// What requests took, and how long at most the flow beside them stood still while ports went.
-    fn spread(&self, flow: &Arrivals) -> String {
+impl RequestTimes {
+    /// The durations of the requests, and the longest gaps in the background flow during removals.
+    fn summary(&self, flow: &Arrivals) -> String {
         let took =
             |times: &[(Instant, Instant)]| times.iter().map(|(from, to)| *to - *from).collect();
         let gaps = self.removed.iter().filter_map(|&(from, to)| flow.longest_gap(from, to));
@@ -128,54 +127,51 @@ impl Times {
             ("removed in", took(&self.removed)),
             ("longest gap then", gaps.collect()),
         ];
-        let spread = all.map(|(what, mut times)| {
+        let summary = all.map(|(what, mut times)| {
             times.sort_unstable();
-            let (median, most) = (times[times.len() / 2], times[times.len() - 1]);
-            format!("{what} {median:.1?} (p50), {most:.1?} (most)")
+            let (median, maximum) = (times[times.len() / 2], times[times.len() - 1]);
+            format!("{what} {median:.1?} (p50), {maximum:.1?} (max)")
         });
-        spread.join("; ")
+        summary.join("; ")
     }
 }
 
 /// Calls `inspect` whenever a port has been added.
-fn come_and_go(
-    world: &World,
-    guests: &[Guest],
+fn add_and_remove(
+    bed: &Testbed,
+    transients: &[TransientPort],
     cycles: usize,
-    times: &mut [Times],
+    times: &mut [RequestTimes],
     mut inspect: impl FnMut(),
 ) {
-    let api = world.api();
     for cycle in 0..cycles {
-        for (guest, times) in guests.iter().zip(times.iter_mut()) {
+        for (transient, times) in transients.iter().zip(times.iter_mut()) {
             let started = Instant::now();
-            api.create("endpoints", &guest.body()).unwrap();
+            bed.create("endpoints", &transient.body()).unwrap();
             times.added.push((started, Instant::now()));
-            guest.container.wait_until_running(DEVICE, PATIENCE, world.cancel()).unwrap();
-            let trips = ping(world.netns("a"), guest.address, 1, 56, world.cancel()).unwrap();
-            assert_eq!(trips.lost(), 0, "{:?} does not answer in cycle {cycle}", guest.kind);
+            transient.container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
+            let trips = bed.netns("a").ping(transient.address, 1, 56);
+            assert_eq!(trips.lost(), 0, "{:?} does not answer in cycle {cycle}", transient.kind);
             inspect();
             let started = Instant::now();
-            api.remove("endpoints", &guest.name).unwrap();
+            bed.remove("endpoints", &transient.name).unwrap();
             times.removed.push((started, Instant::now()));
         }
     }
 }
 
-/// What heddle holds when two looks in a row find the same: a connection ends some time after its
-/// answer.
-fn at_rest(mut look: impl FnMut() -> Holdings) -> Holdings {
-    let mut before = look();
-    eventually("heddle comes to rest", PATIENCE, || {
+/// Samples until two consecutive snapshots are equal. An API connection closes some time after its response.
+fn stable_resources(mut sample: impl FnMut() -> Resources) -> Resources {
+    let mut before = sample();
+    eventually("heddle becomes idle", || {
         thread::sleep(Duration::from_millis(50));
-        let now = look();
+        let now = sample();
         (std::mem::replace(&mut before, now.clone()) == now).then_some(now)
     })
 }
 
-/// Waits until heddle holds what it held before.
-fn settle(before: &Holdings, mut now: impl FnMut() -> Holdings) {
-    let deadline = Instant::now() + PATIENCE;
+fn wait_for_baseline(before: &Resources, mut now: impl FnMut() -> Resources) {
+    let deadline = Instant::now() + TIMEOUT;
     // The matching sample is the result: a later one can include a periodic check's socket.
     let mut held = now();
     while held != *before && Instant::now() < deadline {
@@ -185,16 +181,16 @@ fn settle(before: &Holdings, mut now: impl FnMut() -> Holdings) {
     assert_eq!(held, *before);
 }
 
-/// The store knows nothing of the guests any more but which addresses they had, since these rest.
-fn is_forgotten(world: &mut World) {
-    world.end(End::Stopped);
-    let state = Store::open(&world.lab().directory().join("state")).unwrap().load().unwrap();
+/// The store keeps nothing of the removed ports except their quarantined addresses.
+fn assert_store_is_clean(bed: &mut Testbed) {
+    bed.stop(Exit::Stopped);
+    let state = Store::open(&bed.directory().join("state")).unwrap().load().unwrap();
     assert!(state.objects.is_empty(), "{:?}", state.objects);
     let mut devices: Vec<&str> = state.sites.iter().map(|site| &*site.alias).collect();
     devices.sort_unstable();
     let ports: Vec<&str> = devices.iter().filter_map(|alias| alias.rsplit(':').next()).collect();
-    let ours = ["_host.web", "_outside"].into_iter().chain(world.plan().ports());
-    assert_eq!(ports, ours.collect::<Vec<_>>(), "with the host's ports");
+    let expected = ["_host.web", "_outside"].into_iter().chain(bed.plan().ports());
+    assert_eq!(ports, expected.collect::<Vec<_>>(), "with the host's ports");
     // The network's host port has no address of its own.
     let held = state.leases.iter().filter_map(|record| record.lease.as_ref());
     let held = held.filter(|lease| lease.rests_until.is_none()).count();

@@ -1,14 +1,11 @@
-//! Devices under a running heddle are set down and up, changed, renamed, deleted and made again: it
-//! notices, serves what is there, and is quiet afterwards.
+//! A port's device is set down, changed, renamed or deleted. heddle detects it, recovers, and is idle afterwards.
 
-use std::fs;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::Duration;
 
+use api::show::ports::State;
 use dataplane::device::ethtool::{self, Queues};
 use dataplane::device::netlink::{self, Link, Netlink};
 use dataplane::device::netns::Netns;
@@ -16,218 +13,207 @@ use dataplane::ids::PortId;
 use dataplane::memory::{Arena, Geometry, Ledger, Pool};
 use dataplane::port::Port;
 use dataplane::port::af_xdp::{AfXdp, Peer, Queue, Settings};
-use perf::lab::Cancel;
 use perf::lab::process::cpu_time;
-use perf::lab::traffic::ping;
-use serde_json::Value;
-use tests::{DEVICE, End, Family, Kind, PATIENCE, Plan, World, eventually, near_end, plug};
+use tests::{
+    DEVICE, Exit, Family, Kind, Namespace, Plan, Repeater, Testbed, add_port_veth, eventually,
+    host_device, wait_until,
+};
 
-/// heddle says this when it serves a device that was gone.
-const THERE: &str = "device is available";
+/// The log message for a device that heddle has reopened.
+const AVAILABLE_MESSAGE: &str = "device is available";
 
 #[test]
-fn links_go_down_and_up() {
+fn traffic_resumes_after_a_link_flap() {
     for kind in Kind::ALL {
-        let mut world = World::start(plan(kind));
-        down_and_up(&world, world.netns("b"), DEVICE);
+        let mut bed = Testbed::start(plan(kind));
+        down_and_up(&bed, bed.netns("b"), DEVICE);
         if kind != Kind::Tap {
-            let (netns, near) = near(&world, kind);
-            down_and_up(&world, &netns, &near.name);
+            let (netns, switch_end) = switch_end(&bed, kind);
+            down_and_up(&bed, &netns, &switch_end.name);
         }
-        is_quiet(&mut world, kind, 0);
+        assert_idle(&mut bed, kind, 0);
     }
 }
 
 #[test]
-fn mtus_change_and_are_compared_with_the_networks() {
-    const NARROW: &str = "its MTU is 1280, its network's is 1500: larger packets are dropped";
+fn a_device_mtu_below_the_network_mtu_is_reported() {
+    const MTU_WARNING: &str = "its MTU is 1280, its network's is 1500: larger packets are dropped";
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
-        let mut world = World::start(plan(kind));
-        for (mtu, reason) in [(9000, None), (1280, Some(NARROW)), (1500, None)] {
-            world.set_mtu("b", mtu);
-            eventually("heddle has compared", PATIENCE, || {
-                (row(&world, "b")["reason"].as_str() == reason).then_some(())
+        let mut bed = Testbed::start(plan(kind));
+        for (mtu, reason) in [(9000, None), (1280, Some(MTU_WARNING)), (1500, None)] {
+            bed.set_mtu("b", mtu);
+            wait_until("the port's reason reflects its MTU", || {
+                bed.port("b").reason.as_deref() == reason
             });
-            assert_eq!(state(&world, "b"), "serving");
-            answers(&world);
+            assert_eq!(bed.port("b").state, State::Serving);
+            wait_for_traffic(&bed);
         }
-        world.set_mtu("b", 1280);
-        eventually("heddle warns again", PATIENCE, || {
-            (log(&world).matches(NARROW).count() == 2).then_some(())
-        });
-        // The network gives way instead.
-        let text = world.call(&["show", "ports"]).unwrap();
-        assert!(text.contains(&format!(", but {NARROW}")), "{text}");
-        world.reload(plan_with(kind, "mtu = 1280"));
-        eventually("the reload is applied", PATIENCE, || {
-            row(&world, "b")["reason"].as_str().is_none().then_some(())
-        });
-        is_quiet(&mut world, kind, 0);
-        // One that is narrow from the start.
-        world.set_mtu("b", 1279);
-        world.restart(End::Stopped);
-        eventually("the port says so", PATIENCE, || {
-            let row = row(&world, "b");
-            row["reason"].as_str()?.starts_with("its MTU is 1279").then_some(())
+        bed.set_mtu("b", 1280);
+        wait_until("heddle warns again", || bed.log().matches(MTU_WARNING).count() == 2);
+        // Lowering the network's MTU also clears the warning.
+        let text = bed.run("show ports");
+        assert!(text.contains(&format!(", but {MTU_WARNING}")), "{text}");
+        bed.reload(plan_with(kind, "mtu = 1280"));
+        wait_until("the reload is applied", || bed.port("b").reason.as_deref().is_none());
+        assert_idle(&mut bed, kind, 0);
+        // An MTU that is too small at the start is reported too.
+        bed.set_mtu("b", 1279);
+        bed.restart(Exit::Stopped);
+        eventually("the port reports its MTU", || {
+            bed.port("b").reason?.starts_with("its MTU is 1279").then_some(())
         });
     }
 }
 
-/// The name counts: a device with another one is not heddle's, whatever it was before.
+/// heddle identifies a device by its name, not by its index.
 #[test]
-fn devices_are_known_by_their_names() {
+fn a_renamed_device_is_released_until_it_has_its_name_again() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
-        let mut world = World::start(plan(kind));
-        let (netns, near) = near(&world, kind);
-        let rename = |name: &str| change(&netns, |netlink| netlink.rename(near.index, name));
+        let mut bed = Testbed::start(plan(kind));
+        let (netns, switch_end) = switch_end(&bed, kind);
+        let rename = |name: &str| change(&netns, |netlink| netlink.rename(switch_end.index, name));
         rename("renamed");
-        eventually("heddle waits", PATIENCE, || (state(&world, "b") == "waiting").then_some(()));
-        let reason = row(&world, "b")["reason"].as_str().unwrap().to_owned();
-        assert_eq!(reason, format!("there is no device `{}` here", near.name));
-        assert!(log(&world).contains("its device was renamed"));
-        let program = netns.run(|| Netlink::open()?.xdp(near.index)).unwrap().unwrap();
-        assert_eq!(program, None, "the host has it back");
-        assert!(!world.answers("b", "a", Family::V4));
-        rename(&near.name);
-        eventually("heddle serves it", PATIENCE, || {
-            (state(&world, "b") == "serving").then_some(())
-        });
-        answers(&world);
-        is_quiet(&mut world, kind, 1);
+        wait_until("the port is waiting", || bed.port("b").state == State::Waiting);
+        let reason = bed.port("b").reason.unwrap();
+        assert_eq!(reason, format!("there is no device `{}` here", switch_end.name));
+        assert!(bed.log().contains("its device was renamed"));
+        let program = netns.run(|| Netlink::open()?.xdp(switch_end.index)).unwrap().unwrap();
+        assert_eq!(program, None, "the device is returned to the host");
+        assert!(!bed.can_ping("a", "b", Family::V4));
+        rename(&switch_end.name);
+        wait_until("the port is serving", || bed.port("b").state == State::Serving);
+        wait_for_traffic(&bed);
+        assert_idle(&mut bed, kind, 1);
     }
 }
 
 #[test]
-fn another_device_may_get_the_name() {
-    let mut world = World::start(plan(Kind::DeviceXdp));
-    let (netns, old) = near(&world, Kind::DeviceXdp);
+fn a_new_device_with_the_same_name_replaces_the_old_one() {
+    let mut bed = Testbed::start(plan(Kind::DeviceXdp));
+    let (netns, old) = switch_end(&bed, Kind::DeviceXdp);
     change(&netns, |netlink| netlink.rename(old.index, "old"));
     change(&netns, |netlink| netlink.add_veth(&old.name, "other", 1, None));
-    eventually("heddle serves the other one", PATIENCE, || {
+    eventually("the new device gets an XDP program", || {
         let new = netns.run(|| Netlink::open()?.link(&old.name)).unwrap().unwrap().unwrap();
         netns.run(|| Netlink::open()?.xdp(new.index)).unwrap().unwrap()
     });
     assert_eq!(netns.run(|| Netlink::open()?.xdp(old.index)).unwrap().unwrap(), None);
-    is_quiet(&mut world, Kind::DeviceXdp, 1);
+    assert_idle(&mut bed, Kind::DeviceXdp, 1);
 }
 
-/// What a dead heddle has left drops what was its own until the next one can go on with it.
+/// After a crash, the pinned XDP program drops the port's frames until the next process can bind the queue.
 #[test]
-fn a_device_whose_queue_is_busy_stays_silent() {
+fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
     let kind = Kind::DeviceXdp;
-    let mut world = World::start(plan(kind));
-    let (netns, near) = near(&world, kind);
-    // Without heddle the host would answer for it.
+    let mut bed = Testbed::start(plan(kind));
+    let (netns, switch_end) = switch_end(&bed, kind);
+    // The host would reply at this address if frames reached its stack.
     let host = Plan::address_of(1, 201, Family::V4);
-    change(&netns, |netlink| netlink.add_address(near.index, (host, 24)));
-    for goes_on in [true, false] {
-        let asks = Asks::start(&world, host);
-        world.end(End::Killed);
-        let busy = Busy::take(&netns, near.index);
-        world.launch();
-        eventually("heddle waits", PATIENCE, || {
-            let row = row(&world, "b");
-            row["reason"].as_str()?.contains("queue 0").then_some(())
+    change(&netns, |netlink| netlink.add_address(switch_end.index, (host, 24)));
+    for is_released in [true, false] {
+        let pings = ping_continuously(&bed, host);
+        bed.stop(Exit::Killed);
+        let busy = QueueHolder::take(&netns, switch_end.index);
+        bed.launch();
+        eventually("the port is waiting", || {
+            bed.port("b").reason?.contains("queue 0").then_some(())
         });
-        let before = asks.lost();
-        eventually("heddle tries some times more", PATIENCE, || {
-            (asks.lost() > before + 6).then_some(())
+        let before = pings.count(|has_reply| !has_reply);
+        wait_until("heddle has had time to retry", || {
+            pings.count(|has_reply| !has_reply) > before + 6
         });
-        assert_eq!(state(&world, "b"), "waiting");
-        if goes_on {
-            busy.give_back();
-            answers(&world);
-            assert_eq!(asks.end(), 0, "the host was silent");
+        assert_eq!(bed.port("b").state, State::Waiting);
+        if is_released {
+            busy.release();
+            wait_for_traffic(&bed);
+            assert!(!pings.stop().contains(&true), "the host has replied");
         } else {
-            assert_eq!(asks.end(), 0, "the host was silent");
-            world.call(&["stop", "--detach"]).unwrap();
-            let asks = Asks::start(&world, host);
-            eventually("the host has it back", PATIENCE, || asks.answered().then_some(()));
-            asks.end();
-            busy.give_back();
-        }
-    }
-}
-
-#[test]
-fn what_a_container_has_renamed_goes_with_its_endpoint() {
-    for kind in [Kind::Tap, Kind::VethPacket, Kind::VethXdp] {
-        let mut world = World::start(plan(kind));
-        let index = world.link("b").expect("heddle's device").index;
-        world.netlink("b", |netlink| netlink.rename(index, "renamed"));
-        answers(&world);
-        let alone = Plan::new().host("workers = [0, 1]").network("web", "").port("a", "");
-        world.reload(alone);
-        eventually("the device goes", PATIENCE, || {
-            world.netlink("b", |netlink| netlink.link("renamed")).is_none().then_some(())
-        });
-    }
-}
-
-#[test]
-fn veths_that_are_deleted_are_made_again() {
-    for kind in [Kind::VethPacket, Kind::VethXdp] {
-        let mut world = World::start(plan(kind));
-        let (netns, near) = near(&world, kind);
-        change(&netns, |netlink| netlink.delete(near.index));
-        is_made_again(&mut world);
-        world.netlink("b", |netlink| {
-            let index = netlink.link(DEVICE)?.expect("heddle's device").index;
-            netlink.delete(index)
-        });
-        is_made_again(&mut world);
-        is_quiet(&mut world, kind, 2);
-    }
-}
-
-#[test]
-fn existing_devices_that_are_deleted_are_waited_for() {
-    for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
-        let mut world = World::start(plan(kind));
-        for _ in 0..2 {
-            let (netns, near) = near(&world, kind);
-            change(&netns, |netlink| netlink.delete(near.index));
-            eventually("heddle waits", PATIENCE, || {
-                (state(&world, "b") == "waiting").then_some(())
+            assert!(!pings.stop().contains(&true), "the host has replied");
+            bed.run("stop --detach");
+            let pings = ping_continuously(&bed, host);
+            wait_until("the device is returned to the host", || {
+                pings.count(|has_reply| *has_reply) > 0
             });
-            let addresses = Family::BOTH.map(|family| world.plan().address("b", family));
-            plug(world.host(), "b", world.container("b"), &addresses);
-            answers(&world);
+            pings.stop();
+            busy.release();
         }
-        is_quiet(&mut world, kind, 2);
     }
 }
 
-/// A device may have more queues than it uses, and use more of them later, also more than there are
-/// workers. The kernel refuses fewer while they have AF_XDP sockets.
 #[test]
-fn queues_that_come_into_use_are_served() {
+fn a_device_renamed_in_its_container_is_removed_with_its_endpoint() {
+    for kind in [Kind::Tap, Kind::VethPacket, Kind::VethXdp] {
+        let mut bed = Testbed::start(plan(kind));
+        let index = bed.link("b").expect("heddle's device").index;
+        bed.netlink("b", |netlink| netlink.rename(index, "renamed"));
+        wait_for_traffic(&bed);
+        let only_a = Plan::new().host("workers = [0, 1]").network("web", "").port("a", "");
+        bed.reload(only_a);
+        wait_until("the device is removed", || {
+            bed.netlink("b", |netlink| netlink.link("renamed")).is_none()
+        });
+    }
+}
+
+#[test]
+fn deleted_veths_are_recreated() {
+    for kind in [Kind::VethPacket, Kind::VethXdp] {
+        let mut bed = Testbed::start(plan(kind));
+        let (netns, switch_end) = switch_end(&bed, kind);
+        change(&netns, |netlink| netlink.delete(switch_end.index));
+        wait_for_new_device(&mut bed);
+        bed.netns("b").change_link(DEVICE, |netlink, index| netlink.delete(index));
+        wait_for_new_device(&mut bed);
+        assert_idle(&mut bed, kind, 2);
+    }
+}
+
+#[test]
+fn a_port_waits_for_its_deleted_device_to_return() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
-        let mut world = World::start(plan(kind));
-        let (netns, near) = near(&world, kind);
-        let mut served = 0;
+        let mut bed = Testbed::start(plan(kind));
+        for _ in 0..2 {
+            let (netns, switch_end) = switch_end(&bed, kind);
+            change(&netns, |netlink| netlink.delete(switch_end.index));
+            wait_until("the port is waiting", || bed.port("b").state == State::Waiting);
+            let addresses = Family::BOTH.map(|family| bed.address("b", family));
+            add_port_veth(bed.host(), "b", bed.container("b"), &addresses);
+            wait_for_traffic(&bed);
+        }
+        assert_idle(&mut bed, kind, 2);
+    }
+}
+
+/// A device can enable more queues later, even more than there are workers. The kernel refuses to disable a queue that
+/// has an AF_XDP socket.
+#[test]
+fn newly_enabled_device_queues_are_served() {
+    for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
+        let mut bed = Testbed::start(plan(kind));
+        let (netns, switch_end) = switch_end(&bed, kind);
+        let mut reopened = 0;
         let counts: &[u32] = if kind == Kind::DeviceXdp { &[2, 3] } else { &[2, 3, 2] };
         for &queues in counts {
-            // What a program is on receives by as many queues as the other end sends by.
-            let both = [(&netns, &*near.name), (world.netns("b"), DEVICE)];
-            let grows = queues_of(&netns, &near.name) < queues;
+            // A veth with XDP needs at least as many receive queues as its peer has transmit queues.
+            let both = [(&netns, &*switch_end.name), (bed.netns("b"), DEVICE)];
+            let grows = queues_of(&netns, &switch_end.name) < queues;
             for (netns, name) in if grows { both } else { [both[1], both[0]] } {
                 let queues = Queues { receive: queues, send: queues };
                 netns.run(|| ethtool::set_queues(name, queues)).unwrap().unwrap();
             }
-            served += usize::from(kind == Kind::DeviceXdp);
-            eventually("heddle serves all queues", PATIENCE, || {
-                (log(&world).matches(THERE).count() == served).then_some(())
+            reopened += usize::from(kind == Kind::DeviceXdp);
+            wait_until("heddle serves all queues", || {
+                bed.log().matches(AVAILABLE_MESSAGE).count() == reopened
             });
-            // Both ends lose their carrier for a moment, and the kernel may lose a question by that.
-            answers(&world);
-            // Of so many flows some use the last queue.
-            let lost = [(); 17].map(|()| world.ping("b", "a", Family::V4).lost());
+            // Both ends briefly lose their carrier, which can drop an ARP request.
+            wait_for_traffic(&bed);
+            // With 17 flows, some use the last queue.
+            let lost = [(); 17].map(|()| bed.ping("b", "a", Family::V4).lost());
             assert_eq!(lost, [0; 17], "{kind:?}, {queues}");
         }
-        is_quiet(&mut world, kind, served);
-        assert_eq!(world.upgrade(&[]).unwrap()["anew"], serde_json::json!([]), "{kind:?}");
-        assert_eq!([(); 17].map(|()| world.ping("b", "a", Family::V4).lost()), [0; 17], "{kind:?}");
+        assert_idle(&mut bed, kind, reopened);
+        assert_eq!(bed.upgrade(&[]).unwrap()["anew"], serde_json::json!([]), "{kind:?}");
+        assert_eq!([(); 17].map(|()| bed.ping("b", "a", Family::V4).lost()), [0; 17], "{kind:?}");
     }
 }
 
@@ -240,150 +226,94 @@ fn plan_with(kind: Kind, settings: &str) -> Plan {
     plan.port("a", "").port("b", "").of(kind)
 }
 
-/// Queue 0 of a device, held by somebody else's AF_XDP socket.
-struct Busy {
+/// Another program's AF_XDP socket on queue 0 of a device.
+struct QueueHolder {
     socket: AfXdp,
     pool: Pool,
 }
 
-impl Busy {
+impl QueueHolder {
     fn take(netns: &Netns, device: u32) -> Self {
         let pool = Arena::create(Geometry { small: 257, runs: 1, owners: 1 }).unwrap().remove(0);
         let ledger = Arc::new(Ledger::new(Arc::clone(pool.arena())));
         let queue = Queue { device, number: 0 };
         let settings = Settings { port: PortId(0), queue, frames: 1, peer: Peer::Wire };
-        // heddle's own is closed some time after its end.
-        let socket = eventually("the queue is free", PATIENCE, || {
+        // The kernel closes heddle's socket some time after the process has exited.
+        let socket = eventually("the queue is free", || {
             netns.run(|| AfXdp::open_native(&ledger, &[settings])).unwrap().ok()
         });
         Self { socket: { socket }.remove(0), pool }
     }
 
-    fn give_back(mut self) {
+    fn release(mut self) {
         let mut frames = Vec::new();
         Box::new(self.socket).close(&mut frames);
         frames.into_iter().for_each(|frame| self.pool.give(frame));
     }
 }
 
-/// Echo requests from a container to the host, one after the other.
-struct Asks {
-    tally: Arc<Tally>,
-    client: JoinHandle<()>,
+/// Pings the host from port `b` continuously. Each result is whether a request got a reply.
+fn ping_continuously(bed: &Testbed, host: IpAddr) -> Repeater<bool> {
+    let netns = bed.netns("b").reopen();
+    Repeater::start(move || netns.can_ping(host))
 }
 
-#[derive(Default)]
-struct Tally {
-    ends: AtomicBool,
-    answered: AtomicU64,
-    lost: AtomicU64,
-}
-
-impl Asks {
-    fn start(world: &World, host: IpAddr) -> Self {
-        let netns = Netns::open(world.netns("b").path()).unwrap();
-        let tally = Arc::<Tally>::default();
-        let shared = Arc::clone(&tally);
-        let client = thread::spawn(move || {
-            while !shared.ends.load(Relaxed) {
-                let lost = ping::ping(&netns, host, 1, 56, &Cancel::new()).unwrap().lost();
-                let counter = if lost == 0 { &shared.answered } else { &shared.lost };
-                counter.fetch_add(1, Relaxed);
-            }
-        });
-        Self { tally, client }
-    }
-
-    fn lost(&self) -> u64 {
-        self.tally.lost.load(Relaxed)
-    }
-
-    fn answered(&self) -> bool {
-        self.tally.answered.load(Relaxed) > 0
-    }
-
-    /// How many were answered.
-    fn end(self) -> u64 {
-        self.tally.ends.store(true, Relaxed);
-        self.client.join().unwrap();
-        self.tally.answered.load(Relaxed)
-    }
-}
-
-/// heddle's end of the device of port `b`, and where it is.
-fn near(world: &World, kind: Kind) -> (Netns, Link) {
-    let place = if kind.is_existing() {
-        world.host().netns_name().to_owned()
+/// The namespace and the link of heddle's end of the device of port `b`.
+fn switch_end(bed: &Testbed, kind: Kind) -> (Netns, Link) {
+    let netns_name = if kind.is_existing() {
+        bed.host().netns_name().to_owned()
     } else {
-        world.host().own_netns()
+        bed.host().own_netns()
     };
-    let netns = Netns::open(place).unwrap();
+    let netns = Netns::open(netns_name).unwrap();
     let links = netns.run(|| Netlink::open()?.links()).unwrap().unwrap();
-    let ours = |link: &Link| {
-        link.name == near_end("b") || link.alias.as_deref().is_some_and(|a| a.ends_with(":b"))
+    let is_switch_end = |link: &Link| {
+        link.name == host_device("b") || link.alias.as_deref().is_some_and(|a| a.ends_with(":b"))
     };
-    (netns, links.into_iter().find(ours).expect("heddle's end"))
+    (netns, links.into_iter().find(is_switch_end).expect("heddle's end"))
 }
 
 fn queues_of(netns: &Netns, name: &str) -> u32 {
-    netns.run(|| ethtool::queues(name)).unwrap().unwrap().expect("a veth can say").receive
+    netns
+        .run(|| ethtool::queues(name))
+        .unwrap()
+        .unwrap()
+        .expect("a veth reports its queues")
+        .receive
 }
 
 fn change(netns: &Netns, work: impl FnOnce(&mut Netlink) -> Result<(), netlink::Error> + Send) {
     netns.run(|| work(&mut Netlink::open()?)).unwrap().unwrap();
 }
 
-fn down_and_up(world: &World, netns: &Netns, name: &str) {
-    change(netns, |netlink| {
-        let index = netlink.link(name)?.expect("the device").index;
-        netlink.set_down(index)
-    });
-    assert!(!world.answers("b", "a", Family::V4));
-    change(netns, |netlink| {
-        let index = netlink.link(name)?.expect("the device").index;
-        netlink.set_up(index)
-    });
-    answers(world);
+fn down_and_up(bed: &Testbed, netns: &Netns, name: &str) {
+    netns.change_link(name, Netlink::set_down);
+    assert!(!bed.can_ping("a", "b", Family::V4));
+    netns.change_link(name, Netlink::set_up);
+    wait_for_traffic(bed);
 }
 
-fn answers(world: &World) {
-    eventually("traffic goes on", PATIENCE, || world.answers("b", "a", Family::V4).then_some(()));
+fn wait_for_traffic(bed: &Testbed) {
+    wait_until("traffic resumes", || bed.can_ping("a", "b", Family::V4));
 }
 
-fn is_made_again(world: &mut World) {
-    eventually("the device is gone and there again", PATIENCE, || {
-        world.link("b").is_some_and(|link| link.running).then_some(())
-    });
-    answers(world);
+fn wait_for_new_device(bed: &mut Testbed) {
+    wait_until("the device is recreated", || bed.link("b").is_some_and(|link| link.running));
+    wait_for_traffic(bed);
 }
 
-fn state(world: &World, port: &str) -> String {
-    row(world, port)["state"].as_str().expect("a word").to_owned()
-}
-
-/// What `show ports` says of a port.
-fn row(world: &World, port: &str) -> Value {
-    let ports = world.show("ports");
-    let found = ports["ports"].as_array().unwrap().iter().find(|row| row["name"] == port);
-    found.expect("the port").clone()
-}
-
-fn log(world: &World) -> String {
-    fs::read_to_string(world.lab().directory().join("host.log")).unwrap()
-}
-
-/// heddle has served a device again as often as that was needed, and has nothing to do now: what it
-/// does to devices itself is no news.
-fn is_quiet(world: &mut World, kind: Kind, served_again: usize) {
+/// Asserts that heddle has reopened the device `reopen_count` times and is now idle: its own changes to devices trigger
+/// no further work.
+fn assert_idle(bed: &mut Testbed, kind: Kind, reopen_count: usize) {
     const WINDOW: Duration = Duration::from_secs(1);
-    let before = eventually("heddle says that it serves it", PATIENCE, || {
-        Some(log(world)).filter(|log| log.matches(THERE).count() >= served_again)
+    let before = eventually("the log reports the reopened device", || {
+        Some(bed.log()).filter(|log| log.matches(AVAILABLE_MESSAGE).count() >= reopen_count)
     });
-    assert_eq!(before.matches(THERE).count(), served_again, "{kind:?}: {before}");
-    let pid = world.switch().pid();
+    assert_eq!(before.matches(AVAILABLE_MESSAGE).count(), reopen_count, "{kind:?}: {before}");
+    let pid = bed.switch().pid();
     let spent = cpu_time(pid).unwrap();
     thread::sleep(WINDOW);
     let spent = cpu_time(pid).unwrap() - spent;
     assert!(spent < WINDOW / 20, "{kind:?}: {spent:?} of {WINDOW:?}");
-    assert_eq!(log(world), before, "{kind:?}");
+    assert_eq!(bed.log(), before, "{kind:?}");
 }

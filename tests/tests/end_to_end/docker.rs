@@ -1,124 +1,118 @@
-//! Docker Engine's containers on heddle's networks, by plain `docker` commands.
+//! Docker Engine's containers on heddle's networks, through plain `docker` commands.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
-use std::thread;
 
 use perf::lab::overlay::{HostKind, Plan};
-use perf::lab::underlay::Underlay;
-use serde_json::{Value, json};
-use tests::greeter::{connect, greeted, read, serve};
-use tests::{End, Engine, PATIENCE, Sites, assign, eventually};
+use serde_json::json;
+use tests::echo::{connect, parse_greeting, read_greeting, serve, tcp_greeting, udp_greeting};
+use tests::{
+    Args, Engine, Exit, Namespace, Overlay, Testbed, assign, concurrently, eventually,
+    overlay_hosts, stdout_of, wait_until,
+};
 
-/// A host of heddle's, with nothing on it.
-fn host() -> Sites {
-    Sites::start(Plan::new("", Underlay::default()).host(HostKind::Heddle, 1))
-}
+use super::cluster::{start_cluster, without_objects};
 
-/// Has a container get a file from another one, by its name.
+/// Downloads a file in `client` from the container named `server`, and compares the checksums.
 fn get(engine: &Engine, client: &str, server: &str) {
     let script = format!("wget -q -O - http://{server}/busybox | sha256sum");
-    let there = engine.run(&["exec", server, "sha256sum", "/bin/busybox"]);
+    let expected_sum = engine.run(&["exec", server, "sha256sum", "/bin/busybox"]);
     let got = engine.run(&["exec", client, "sh", "-c", &script]);
-    assert_eq!(got.split(' ').next(), there.split(' ').next(), "{client} from {server}");
+    assert_eq!(got.split(' ').next(), expected_sum.split(' ').next(), "{client} from {server}");
 }
 
-/// Sends a file to whoever connects.
-const SEND: [&str; 7] = ["nc", "-ll", "-p", "80", "-e", "cat", "/bin/busybox"];
+const FILE_SERVER: [&str; 7] = ["nc", "-ll", "-p", "80", "-e", "cat", "/bin/busybox"];
 const SLEEP: [&str; 2] = ["sleep", "3600"];
 
 #[test]
-fn containers_live_on_a_network_of_heddle() {
-    live("tap");
+fn container_lifecycle_works_with_taps() {
+    check_lifecycle("tap");
 }
 
 #[test]
-fn containers_live_on_it_by_veths() {
-    live("veth");
+fn container_lifecycle_works_with_veths() {
+    check_lifecycle("veth");
 }
 
-/// What becomes of containers with such devices, from the network's beginning to its end.
-fn live(port: &str) {
-    let mut sites = host();
-    let mut engine = Engine::start(&sites, 0);
+/// Tests a network with this device kind, from its creation through restarts to its removal.
+fn check_lifecycle(port: &str) {
+    let mut bed = Testbed::start(overlay_hosts(&[1]));
+    let mut engine = Engine::start(&bed, 0);
     let driver = engine.driver();
     let create = ["network", "create", "--driver", &driver];
     let option = format!("port={port}");
     let words = ["--subnet", "10.66.0.0/24", "--gateway", "10.66.0.254", "--opt", "mtu=1400"];
     engine.run(&[&create[..], &words, &["--opt", &option, "web"]].concat());
-    let unknown = engine.refusal(&[&create[..], &["--opt", "colour=red", "bad"]].concat());
+    let unknown = engine.error_of(&[&create[..], &["--opt", "colour=red", "bad"]].concat());
     assert!(unknown.contains("heddle has no option `colour`"), "{unknown}");
     engine.container("client", "web", &[], &SLEEP);
     engine.server("server", "web", &["--ip", "10.66.0.77"]);
     get(&engine, "client", "server");
-    let ports = sites.show(0, "ports");
-    let of_engine = |shown: &&Value| shown["name"].as_str().unwrap().starts_with("docker-");
-    let of_engine: Vec<_> = ports["ports"].as_array().unwrap().iter().filter(of_engine).collect();
-    assert_eq!(of_engine.len(), 2);
-    assert!(of_engine.iter().all(|shown| shown["io"].is_string() == (port == "veth")), "{ports}");
-    let device = engine.run(&["exec", "client", "ip", "addr", "show", "eth0"]);
+    let mut ports = bed.on(0).ports();
+    ports.retain(|shown| shown.name.starts_with("docker-"));
+    assert_eq!(ports.len(), 2);
+    assert!(ports.iter().all(|shown| shown.io.is_some() == (port == "veth")), "{ports:?}");
+    let device = engine.run("exec client ip addr show eth0");
     assert!(device.contains("mtu 1400") && device.contains("10.66.0."), "{device}");
-    let route = engine.run(&["exec", "client", "ip", "route"]);
+    let route = engine.run("exec client ip route");
     assert!(route.contains("default via 10.66.0.254"), "{route}");
 
-    // An address that was given back can be had again at once.
-    engine.run(&["restart", "--time", "0", "server"]);
+    // A released address can be reused at once.
+    engine.run("restart --time 0 server");
     engine.wait_until_served("server");
     get(&engine, "client", "server");
-    engine.run(&["network", "disconnect", "web", "server"]);
-    engine.run(&["network", "connect", "--ip", "10.66.0.77", "web", "server"]);
+    engine.run("network disconnect web server");
+    engine.run("network connect --ip 10.66.0.77 web server");
     get(&engine, "client", "server");
 
     engine.run(&[&create[..], &["--internal", "--subnet", "10.67.0.0/24", "inside"]].concat());
-    engine.run(&["network", "connect", "inside", "client"]);
-    engine.run(&["network", "connect", "inside", "server"]);
-    let routes = engine.run(&["exec", "client", "ip", "route"]);
+    engine.run("network connect inside client");
+    engine.run("network connect inside server");
+    let routes = engine.run("exec client ip route");
     assert!(routes.contains("10.67.0.0/24") && !routes.contains("via 10.67."), "{routes}");
     for name in ["client", "server"] {
         engine.run(&["network", "disconnect", "inside", name]);
     }
-    engine.run(&["network", "rm", "inside"]);
+    engine.run("network rm inside");
 
-    // The next heddle has their devices, wherever the engine has taken these.
-    assert_eq!(sites.hand_over(0)["anew"], json!([]));
+    // An upgrade keeps the devices, although the engine has moved them into containers.
+    assert_eq!(bed.upgrade(0)["anew"], json!([]));
     get(&engine, "client", "server");
 
-    // Whoever is killed, containers go on.
-    sites.end(0, End::Killed);
-    sites.launch(0);
+    // Containers stay connected across a restart of heddle, the plugin or the engine.
+    bed.restart(0, Exit::Killed);
     get(&engine, "client", "server");
     engine.kill_plugin();
     engine.stop();
-    engine.launch_plugin(&sites);
-    engine.launch(&sites);
+    engine.launch_plugin(&bed);
+    engine.launch(&bed);
     get(&engine, "client", "server");
-    // All of them, in either order.
+    // Restarts heddle and the engine together, in both orders.
     engine.stop();
     engine.kill_plugin();
-    sites.end(0, End::Killed);
-    sites.launch(0);
-    engine.launch_plugin(&sites);
-    engine.launch(&sites);
+    bed.restart(0, Exit::Killed);
+    engine.launch_plugin(&bed);
+    engine.launch(&bed);
     get(&engine, "client", "server");
-    sites.end(0, End::Stopped);
+    bed.stop(0, Exit::Stopped);
     engine.stop();
-    engine.launch(&sites);
-    sites.launch(0);
+    engine.launch(&bed);
+    bed.launch(0);
     get(&engine, "client", "server");
     engine.container("late", "web", &[], &SLEEP);
     get(&engine, "late", "server");
 
-    engine.run(&["rm", "--force", "client", "server", "late"]);
-    engine.run(&["network", "rm", "web"]);
-    eventually("nothing of it is left", PATIENCE, || {
-        let ports = sites.show(0, "ports")["ports"].to_string();
-        let networks = sites.show(0, "networks")["networks"].to_string();
-        (!ports.contains("docker-") && !networks.contains("docker-")).then_some(())
+    engine.run("rm --force client server late");
+    engine.run("network rm web");
+    wait_until("the network's objects are removed", || {
+        let ports = bed.on(0).show("ports")["ports"].to_string();
+        let networks = bed.on(0).show("networks")["networks"].to_string();
+        !ports.contains("docker-") && !networks.contains("docker-")
     });
 }
 
-/// As people write it, but for the driver's name on this host.
+/// An ordinary Compose file. `DRIVER` is replaced by the driver's name on this host.
 const COMPOSE: &str = r#"
 version: "3"
 services:
@@ -146,273 +140,226 @@ networks:
 "#;
 
 #[test]
-fn compose_files_work_as_they_are() {
-    let sites = host();
-    let engine = Engine::start(&sites, 0);
+fn compose_files_work_unmodified() {
+    let bed = Testbed::start(overlay_hosts(&[1]));
+    let engine = Engine::start(&bed, 0);
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("compose.yaml");
     std::fs::write(&file, COMPOSE.replace("DRIVER", &engine.driver())).unwrap();
     let compose = |words: &[&str]| {
-        let mut compose = engine.compose();
-        let output = compose.arg("--file").arg(&file).args(["--project-name", "demo"]).args(words);
-        let output = output.output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        stdout_of(
+            engine.compose().arg("--file").arg(&file).args(["--project-name", "demo"]).args(words),
+        )
     };
     compose(&["up", "--detach"]);
     engine.wait_until_served("server");
     get(&engine, "client", "server");
-    let address = engine.run(&["exec", "client", "ip", "addr", "show", "eth0"]);
-    for said in ["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"] {
-        assert!(address.contains(said), "{address}");
+    let address = engine.run("exec client ip addr show eth0");
+    for printed in ["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"] {
+        assert!(address.contains(printed), "{address}");
     }
     compose(&["down", "--timeout", "0"]);
-    let left = sites.show(0, "networks")["networks"].to_string();
+    let left = bed.on(0).show("networks")["networks"].to_string();
     assert!(!left.contains("docker-"), "{left}");
 }
 
 #[test]
-fn a_published_port_leads_to_a_container() {
-    let mut plan =
-        Plan::new("", Underlay::default()).host(HostKind::Heddle, 1).host(HostKind::Kernel, 1);
-    // The switch itself serves the engine.
+fn a_published_port_forwards_to_its_container() {
+    let mut plan = overlay_hosts(&[1]).host(HostKind::Kernel, 1);
+    // The daemon serves the plugin socket itself.
     plan.settings.host = "docker = \"/run/docker/plugins/heddle-test-0.sock\"\n".to_owned();
-    let sites = Sites::start(plan.clone());
-    let mut engine = Engine::start(&sites, 0);
+    let bed = Testbed::start(plan.clone());
+    let mut engine = Engine::start(&bed, 0);
     engine.run(&["network", "create", "--driver", &engine.driver(), "web"]);
     let ports = ["--publish", "8080:80", "--publish", "8081-8089:80", "--publish", "8053:53/udp"];
     engine.server("server", "web", &ports);
-    let outside = sites.topology().host(1).netns();
+    let outside = bed.host(1).netns();
     serve(&engine.netns("server"), 53, 67);
-    let socket = outside.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    socket.connect((plan.host_address(0), 8053)).unwrap();
+
     let get = |port: u16| {
         let url = format!("http://{}:{port}/busybox", plan.host_address(0));
         let mut get = Command::new("curl");
         get.args(["--silent", "--show-error", "--max-time", "10", &url]);
-        let got = outside.run(|| get.output()).unwrap().unwrap();
+        let got = outside.output(&mut get);
         assert!(got.status.success(), "{}", String::from_utf8_lossy(&got.stderr));
         assert_eq!(got.stdout, std::fs::read("/bin/busybox").unwrap());
     };
     [8080, 8081].into_iter().for_each(get);
-    socket.send(b"who?").unwrap();
-    let mut greeting = [0; 67];
-    let length = socket.recv(&mut greeting).unwrap();
-    assert_eq!(read(&greeting[..length]), (67, plan.host_address(1)));
+    assert_eq!(udp_greeting(outside, (plan.host_address(0), 8053)), (67, plan.host_address(1)));
     let other = ["run", "--detach", "--network", "web", "--publish", "8080:80", "busybox"];
-    let taken = engine.refusal(&[&other[..], &SLEEP].concat());
+    let taken = engine.error_of(&[&other[..], &SLEEP].concat());
     assert!(taken.contains("8080"), "{taken}");
     engine.stop();
-    engine.launch(&sites);
+    engine.launch(&bed);
     get(8080);
-    engine.run(&["rm", "--force", "server"]);
+    engine.run("rm --force server");
     engine.server("next", "web", &ports);
     [8080, 8081].into_iter().for_each(get);
 }
 
-/// What heddle prints for a command on a host.
-fn heddle(sites: &Sites, host: usize, words: &[&str]) -> String {
-    let output = sites.command(host, words).output().unwrap();
-    assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap().trim().to_owned()
-}
-
-/// Two hosts of a cluster with an engine each, and perhaps others, that have an encrypted network in common: its subnet, too.
-fn engines_of_a_cluster(plan: &Plan) -> (Sites, [Engine; 2], String) {
-    let mut sites = Sites::start(plan.clone());
-    for host in 0..2 {
-        // Nothing but how it is reached.
-        let tells = |table: &&str| !table.contains("[[");
-        sites.reconfigure(host, |text| {
-            text.split("\n\n").filter(tells).collect::<Vec<_>>().join("\n\n")
-        });
-    }
-    heddle(&sites, 0, &["cluster", "init"]);
-    let token = heddle(&sites, 0, &["cluster", "token"]);
-    heddle(&sites, 1, &["cluster", "join", &token, &plan.host_address(0).to_string()]);
-    let engines = [0, 1].map(|host| Engine::start(&sites, host));
-    let create = |engine: &Engine, more: &[&str]| {
+/// Starts a cluster of two hosts with an engine each and a shared encrypted network. Also returns the network's subnet.
+fn cluster_with_engines(plan: &Plan) -> (Testbed<Overlay>, [Engine; 2], String) {
+    let bed = start_cluster(plan.clone(), without_objects);
+    let engines = [0, 1].map(|host| Engine::start(&bed, host));
+    let create = |engine: &Engine, extra: &[&str]| {
         let driver = engine.driver();
         let words = ["network", "create", "--driver", &driver, "--ipam-driver", &driver];
-        engine.run(&[&words[..], &["--ipam-opt", "name=web"], more, &["web"]].concat());
+        engine.run(&[&words[..], &["--ipam-opt", "name=web"], extra, &["web"]].concat());
     };
     create(&engines[0], &["--ipam-opt", "encrypted=true"]);
     let subnet = "{{(index .IPAM.Config 0).Subnet}}";
     let subnet = engines[0].run(&["network", "inspect", "--format", subnet, "web"]);
     create(&engines[1], &["--subnet", &subnet]);
-    (sites, engines, subnet)
+    (bed, engines, subnet)
 }
 
 #[test]
 fn engines_on_two_hosts_share_an_encrypted_network() {
-    let plan =
-        Plan::new("", Underlay::default()).host(HostKind::Heddle, 1).host(HostKind::Heddle, 1);
-    let (sites, engines, subnet) = engines_of_a_cluster(&plan);
+    let plan = overlay_hosts(&[1, 1]);
+    let (bed, engines, subnet) = cluster_with_engines(&plan);
     let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
     let addresses = [0, 1].map(|host| {
         let name = format!("server-{host}");
-        engines[host].container(&name, "web", &[], &SEND);
+        engines[host].container(&name, "web", &[], &FILE_SERVER);
         engines[host].run(&["inspect", "--format", format, &name])
     });
     assert_ne!(addresses[0], addresses[1]);
-    let sum = engines[0].run(&["exec", "server-0", "sha256sum", "/bin/busybox"]);
+    let sum = engines[0].run("exec server-0 sha256sum /bin/busybox");
     for (from, to) in [(0, 1), (1, 0)] {
         let script = format!("nc -w 5 {} 80 </dev/null | sha256sum", addresses[to]);
         let get = ["exec", &format!("server-{from}"), "sh", "-c", &script];
-        eventually("they reach each other", PATIENCE, || {
-            (engines[from].run(&get).split(' ').next() == sum.split(' ').next()).then_some(())
+        wait_until("the containers reach each other", || {
+            engines[from].run(&get).split(' ').next() == sum.split(' ').next()
         });
     }
-    assert_ne!(sites.show(0, "sas")["sas"], serde_json::json!([]), "what they say is encrypted");
-    // With an address of its own choice, a container is there again at once.
+    assert_ne!(bed.on(0).show("sas")["sas"], serde_json::json!([]), "the hosts have SAs");
+    // A container with a static address can restart at once.
     let last = ["--ip", &subnet.replace(".0/24", ".200")];
-    engines[1].container("fixed", "web", &last, &SEND);
-    engines[1].run(&["restart", "--time", "0", "fixed"]);
-    let dropped = engines[0].refusal(&[
-        "network",
-        "create",
-        "--driver",
-        &engines[0].driver(),
-        "--ipam-driver",
-        &engines[0].driver(),
-        "--ipam-opt",
-        "name=web",
-        "--opt",
-        "encrypted",
-        "other",
-    ]);
+    engines[1].container("fixed", "web", &last, &FILE_SERVER);
+    engines[1].run("restart --time 0 fixed");
+    let dropped = engines[0].error_of(&format!(
+        "network create --driver {0} --ipam-driver {0} --ipam-opt name=web --opt encrypted other",
+        engines[0].driver()
+    ));
     assert!(dropped.contains("--ipam-opt"), "{dropped}");
-    engines[1].run(&["rm", "--force", "fixed"]);
+    engines[1].run("rm --force fixed");
 
-    // What one has no use for any more stays for the other, who made it.
-    engines[1].run(&["rm", "--force", "server-1"]);
-    engines[1].run(&["network", "rm", "web"]);
-    assert!(heddle(&sites, 1, &["network", "ls"]).contains("web"));
-    engines[0].run(&["rm", "--force", "server-0"]);
-    engines[0].run(&["network", "rm", "web"]);
-    eventually("who made it has removed it", PATIENCE, || {
-        (0..2).all(|host| !heddle(&sites, host, &["network", "ls"]).contains("web")).then_some(())
+    // Removing the network on the second host keeps it for the host that created it.
+    engines[1].run("rm --force server-1");
+    engines[1].run("network rm web");
+    assert!(bed.on(1).run("network ls").contains("web"));
+    engines[0].run("rm --force server-0");
+    engines[0].run("network rm web");
+    wait_until("the network is removed from the cluster", || {
+        (0..2).all(|host| !bed.on(host).run("network ls").contains("web"))
     });
 }
 
 #[test]
-fn a_network_that_heddle_has_is_taken_for_what_it_is() {
-    let sites = host();
-    let engine = Engine::start(&sites, 0);
+fn docker_adopts_an_existing_network_only_with_matching_options() {
+    let bed = Testbed::start(overlay_hosts(&[1]));
+    let engine = Engine::start(&bed, 0);
     let subnets = ["--subnet", "10.66.0.0/24", "--subnet", "fd00:66::/64"];
-    heddle(
-        &sites,
-        0,
-        &[&["network", "create", "both", "--driver", "overlay"][..], &subnets].concat(),
-    );
+    bed.on(0).run(&[&["network", "create", "both", "--driver", "overlay"][..], &subnets].concat());
     let driver = engine.driver();
     let create = ["network", "create", "--driver", &driver, "--ipam-driver", &driver];
     let create = [&create[..], &["--ipam-opt", "name=both", "web"]].concat();
-    let why = engine.refusal(&[&create[..], &["--ipam-opt", "encrypted=true"]].concat());
-    assert!(why.contains("`encrypted` is false, not true"), "{why}");
+    let error = engine.error_of(&[&create[..], &["--ipam-opt", "encrypted=true"]].concat());
+    assert!(error.contains("`encrypted` is false, not true"), "{error}");
 
-    // Without `--ipv6` its containers have no such address, and their names none either.
+    // Without `--ipv6`, containers get no IPv6 address and no AAAA record.
     engine.run(&[&create[..], &["--ipam-opt", "driver=overlay"], &subnets[..2]].concat());
     engine.container("server", "name=web,driver-opt=aliases=db", &["--ip", "10.66.0.67"], &SLEEP);
-    let found = ["A", "AAAA"].map(|kind| {
-        let dig = || Command::new("dig").args(["+short", "@10.66.0.1", "db", kind]).output();
-        String::from_utf8(engine.netns("server").run(dig).unwrap().unwrap().stdout).unwrap()
-    });
+    let found = ["A", "AAAA"]
+        .map(|kind| engine.netns("server").exec(&format!("dig +short @10.66.0.1 db {kind}")));
     assert_eq!(found, ["10.66.0.67\n", ""]);
 }
 
-/// Flags about addresses mean the same, whoever gives them out.
+/// Docker's address flags have the same effect with Docker's IPAM and with heddle's.
 #[test]
-fn containers_have_the_addresses_that_people_have_said() {
-    let sites = host();
-    let engine = Engine::start(&sites, 0);
+fn address_flags_work_with_both_ipam_drivers() {
+    let bed = Testbed::start(overlay_hosts(&[1]));
+    let engine = Engine::start(&bed, 0);
     let driver = engine.driver();
     let flags = "--ipv6 --subnet 10.66.0.0/24 --subnet 10.67.0.0/24 --subnet fd00:66::/64 \
                  --ip-range 10.66.0.64/26 --gateway 10.66.0.65 --aux-address printer=10.66.0.66";
-    let by_heddle = format!("--ipam-driver {driver} --ipam-opt name=own --ipam-opt driver=bridge");
+    let heddle_ipam =
+        format!("--ipam-driver {driver} --ipam-opt name=own --ipam-opt driver=bridge");
     let keys = "--ipam-opt subnets=10.66.0.0/24,10.67.0.0/24,fd00:66::/64 --ipam-opt ip_range=10.66.0.64/26 \
                 --ipam-opt gateway=10.66.0.65 --ipam-opt reserved=printer=10.66.0.66";
-    let create = |more: &str| format!("network create --driver {driver} {flags} {more} web");
+    let create = |extra: &str| format!("network create --driver {driver} {flags} {extra} web");
     for (key, own, other) in
         [("ip_range", ".64/26", ".0/25"), ("gateway", ".65", ".1"), ("reserved", ".0.66", ".0.9")]
     {
         let keys = keys.replace(own, other);
-        let why = engine.refusal(&words(&create(&format!("{by_heddle} {keys}"))));
-        assert!(why.contains(&format!("--ipam-opt {key}=")), "{why}");
+        let error = engine.error_of(&create(&format!("{heddle_ipam} {keys}")));
+        assert!(error.contains(&format!("--ipam-opt {key}=")), "{error}");
     }
-    for ipam in [String::new(), format!("{by_heddle} {keys}")] {
-        engine.run(&words(&create(&ipam)));
+    for ipam in [String::new(), format!("{heddle_ipam} {keys}")] {
+        engine.run(&create(&ipam));
         let fixed = "--ip 10.67.0.77 --ip6 fd00:66::77";
-        engine.server("server", "web", &words(fixed));
-        let device = engine.run(&["exec", "server", "ip", "addr", "show", "eth0"]);
+        engine.server("server", "web", &fixed.words());
+        let device = engine.run("exec server ip addr show eth0");
         for own in ["10.67.0.77/24", "fd00:66::77/64"] {
             assert!(device.contains(own), "{device}");
         }
         engine.container("client", "web", &["--ip", "10.66.0.67"], &SLEEP);
-        let route = engine.run(&["exec", "client", "ip", "route"]);
+        let route = engine.run("exec client ip route");
         assert!(route.contains("default via 10.66.0.65"), "{route}");
         serve(&engine.netns("server"), 81, 67);
         for address in ["10.67.0.77", "fd00:66::77"] {
-            assert_eq!(
-                greeted(&mut connect(&engine.netns("client"), (address, 81)).unwrap()).0,
-                67
-            );
+            assert_eq!(tcp_greeting(&engine.netns("client"), (address, 81)).0, 67);
         }
         engine.container("any", "web", &[], &SLEEP);
         let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
-        let given = engine.run(&["inspect", "--format", format, "any"]);
-        // Either subnet may be the engine's first one.
+        let assigned = engine.run(&["inspect", "--format", format, "any"]);
+        // The engine may allocate from either subnet first.
         let is_free = matches!(
-            given.parse::<Ipv4Addr>().unwrap().octets(),
+            assigned.parse::<Ipv4Addr>().unwrap().octets(),
             [10, 66, 0, 64 | 68..128] | [10, 67, 0, _]
         );
-        assert!(is_free, "{given}");
-        engine.run(&["rm", "--force", "server", "client", "any"]);
-        engine.run(&["network", "rm", "web"]);
+        assert!(is_free, "{assigned}");
+        engine.run("rm --force server client any");
+        engine.run("network rm web");
     }
 }
 
 #[test]
-fn containers_on_a_parent_have_the_router_of_its_lan() {
-    let sites = host();
-    let lan = sites.lone_container("lan");
-    sites.run(0, &format!("ip link add lan0 up type veth peer wire netns {}", lan.netns_name()));
-    sites.change(&lan, "wire", |netlink, index| netlink.set_up(index));
+fn containers_on_a_parent_use_the_lan_router_as_gateway() {
+    let bed = Testbed::start(overlay_hosts(&[1]));
+    let lan = bed.add_namespace("lan");
+    bed.host(0)
+        .exec(&format!("ip link add lan0 up type veth peer wire netns {}", lan.netns_name()));
+    lan.change_link("wire", |netlink, index| netlink.set_up(index));
     let router = "10.66.0.254";
     assign(&lan, "wire", &[router.parse().unwrap()]);
     serve(lan.netns(), 80, 67);
-    let engine = Engine::start(&sites, 0);
+    let engine = Engine::start(&bed, 0);
     let driver = engine.driver();
-    let by_heddle = format!(
+    let heddle_ipam = format!(
         "--ipam-driver {driver} --ipam-opt name=lan --ipam-opt driver=bridge --ipam-opt parent=lan0 \
          --ipam-opt reserved=router={router}"
     );
-    for options in ["--opt parent=lan0", &by_heddle] {
+    for options in ["--opt parent=lan0", &heddle_ipam] {
         let addresses = format!("--subnet 10.66.0.0/24 --gateway {router}");
-        engine.run(&words(&format!("network create --driver {driver} {addresses} {options} lan")));
+        engine.run(&format!("network create --driver {driver} {addresses} {options} lan"));
         engine.container("client", "lan", &[], &SLEEP);
-        let route = engine.run(&["exec", "client", "ip", "route"]);
+        let route = engine.run("exec client ip route");
         assert!(route.contains(&format!("default via {router}")), "{route}");
-        assert_eq!(greeted(&mut connect(&engine.netns("client"), (router, 80)).unwrap()).0, 67);
-        let offloaded = sites.show(0, "flows")["ports"].to_string();
+        assert_eq!(tcp_greeting(&engine.netns("client"), (router, 80)).0, 67);
+        let offloaded = bed.on(0).show("flows")["ports"].to_string();
         assert!(offloaded.contains("lan0"), "{offloaded}");
         let other = "--opt driver=vlan --opt parent=lan0 --opt vlan=10 --opt io=af_xdp other";
-        engine.run(&words(&format!("network create --driver {driver} {other}")));
-        engine.run(&["rm", "--force", "client"]);
-        engine.run(&["network", "rm", "lan", "other"]);
+        engine.run(&format!("network create --driver {driver} {other}"));
+        engine.run("rm --force client");
+        engine.run("network rm lan other");
     }
-}
-
-fn words(text: &str) -> Vec<&str> {
-    text.split_whitespace().collect()
 }
 
 #[test]
 fn names_services_and_published_ports_are_the_same_on_all_hosts() {
-    let plan =
-        Plan::new("", Underlay::default()).host(HostKind::Heddle, 1).host(HostKind::Heddle, 1);
-    let plan = plan.host(HostKind::Kernel, 1);
-    let (sites, engines, subnet) = engines_of_a_cluster(&plan);
+    let plan = overlay_hosts(&[1, 1]).host(HostKind::Kernel, 1);
+    let (bed, engines, subnet) = cluster_with_engines(&plan);
     let gateway = subnet.replace(".0/24", ".1");
     let addresses = [0, 1].map(|host| {
         let name = format!("server-{host}");
@@ -422,85 +369,75 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
         let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
         engines[host].run(&["inspect", "--format", format, &name]).parse::<IpAddr>().unwrap()
     });
-    // Whoever answers says who it is, and whom it takes the client for.
+    // The greeting identifies the server, and the client address that it sees.
     let greeting = |from: usize, server: &str| {
         let script = format!("nc -w 5 {server} 80 </dev/null");
         let get = ["exec", &format!("server-{from}"), "sh", "-c", &script];
-        eventually("there is an answer", PATIENCE, || {
-            let said = engines[from].command(&get).output().unwrap();
-            said.status.success().then(|| read(&said.stdout))
+        eventually("the server responds", || {
+            let printed = engines[from].command(&get).output().unwrap();
+            printed.status.success().then(|| parse_greeting(&printed.stdout))
         })
     };
     for (from, to) in [(0, 1), (1, 0)] {
         assert_eq!(greeting(from, &format!("server-{to}")), (to, addresses[from]));
     }
 
-    // The second host knows of it what the first one is told.
+    // The service is created on the first host and replicated to the second.
     let [one, other] = addresses.map(|address| address.to_string());
     let words = ["service", "create", "front", "--network", "web", "--port", "8080:80"];
-    heddle(&sites, 0, &[&words[..], &["--backend", &one, "--backend", &other]].concat());
-    let outside = sites.topology().host(2).netns();
+    bed.on(0).run(&[&words[..], &["--backend", &one, "--backend", &other]].concat());
+    let outside = bed.host(2).netns();
     for (host, own) in addresses.iter().enumerate() {
         let entry = plan.host_address(host).to_string();
-        let enter = || connect(outside, (&entry, 8080));
-        eventually("the port answers", PATIENCE, || enter().ok());
+        let connect_outside = || connect(outside, (&entry, 8080));
+        eventually("the published port responds", || connect_outside().ok());
         let both = BTreeSet::from([0, 1]);
         let mut by_name = BTreeSet::new();
         let mut from_outside = BTreeSet::new();
-        eventually("both serve", PATIENCE, || {
+        wait_until("both backends serve", || {
             let (server, client) = greeting(host, "front");
             assert!(client == *own || server == host, "{server} sees {client}");
             by_name.insert(server);
-            let (server, client) = greeted(&mut enter().unwrap());
-            assert_eq!(client, plan.host_address(2), "the server sees who asks");
+            let (server, client) = read_greeting(&mut connect_outside().unwrap());
+            assert_eq!(client, plan.host_address(2), "the server sees the client's address");
             from_outside.insert(server);
-            (by_name == both && from_outside == both).then_some(())
+            by_name == both && from_outside == both
         });
     }
 }
 
 #[test]
-fn fifty_containers_start_at_once_and_go_again() {
-    const MANY: usize = 50;
-    let sites = host();
-    let engine = Engine::start_heard(&sites, 0);
+fn fifty_containers_are_started_and_removed_concurrently() {
+    const CONTAINERS: usize = 50;
+    let bed = Testbed::start(overlay_hosts(&[1]));
+    let engine = Engine::start_with_proxy(&bed, 0);
     let subnets = ["--ipv6", "--subnet", "10.66.0.0/24", "--subnet", "fd00:66::/64"];
     let create = ["network", "create", "--driver", &engine.driver(), "web"];
     engine.run(&[&create[..], &subnets].concat());
-    let names: Vec<String> = (0..MANY).map(|number| format!("app-{number}")).collect();
+    let names: Vec<String> = (0..CONTAINERS).map(|number| format!("app-{number}")).collect();
     let all_at_once = |command: &(dyn Fn(&str) -> String + Sync)| {
-        thread::scope(|scope| {
-            for name in &names {
-                scope.spawn(|| engine.run(&words(&command(name))));
-            }
-        });
+        concurrently(&names, |name| engine.run(&command(name)))
     };
     let run = "run --detach --network web --name";
-    engine.calls().answered();
+    engine.proxy().take_completed();
     all_at_once(&|name| format!("{run} {name} busybox sleep 3600"));
-    let mut calls = engine.calls().answered();
+    let mut calls = engine.proxy().take_completed();
     calls.sort();
-    let [median, p99] = [50, 99].map(|percent| calls[calls.len() * percent / 100].took);
-    // The machine's cores are the engine's meanwhile: so also without that.
+    let [median, p99] = [50, 99].map(|percent| calls[calls.len() * percent / 100].duration);
+    // The engine used all cores during that measurement, so a single start is measured too.
     engine.container("late", "web", &[], &SLEEP);
-    let alone = engine.calls().answered().into_iter().max().unwrap();
+    let single = engine.proxy().take_completed().into_iter().max().unwrap();
     println!(
-        "figure: calls of the driver while {MANY} containers start: median {median:.1?}, p99 {p99:.1?}; for one alone at most {:.1?} ({})",
-        alone.took, alone.method,
+        "figure: calls of the driver while {CONTAINERS} containers start: median {median:.1?}, p99 {p99:.1?}; for one alone at most {:.1?} ({})",
+        single.duration, single.method,
     );
-    engine.run(&["rm", "--force", "late"]);
+    engine.run("rm --force late");
     let endpoints = || {
-        let ports = sites.show(0, "ports")["ports"].as_array().unwrap().clone();
-        let begins = |port: &Value, key: &str, text| port[key].as_str().unwrap().starts_with(text);
-        ports.into_iter().filter(move |port| {
-            begins(port, "network", "docker-") && !begins(port, "name", "_host.")
-        })
+        let ports = bed.on(0).ports().into_iter();
+        ports.filter(|port| port.network.starts_with("docker-") && !port.name.starts_with("_host."))
     };
-    let addresses: BTreeSet<String> = endpoints()
-        .flat_map(|port| port["addresses"].as_array().unwrap().clone())
-        .map(|a| a.to_string())
-        .collect();
-    assert_eq!(addresses.len(), 2 * MANY, "one of each version");
+    let addresses: BTreeSet<String> = endpoints().flat_map(|port| port.addresses).collect();
+    assert_eq!(addresses.len(), 2 * CONTAINERS, "one address per container and IP version");
     for version in ["-4", "-6"] {
         engine.run(&["exec", "app-0", "ping", version, "-c", "1", "-w", "10", "app-49"]);
     }
@@ -510,10 +447,10 @@ fn fifty_containers_start_at_once_and_go_again() {
 
 #[test]
 fn short_lived_containers_run_beside_the_engines_own_bridge() {
-    let sites = host();
-    let engine = Engine::start(&sites, 0);
+    let bed = Testbed::start(overlay_hosts(&[1]));
+    let engine = Engine::start(&bed, 0);
     engine.run(&["network", "create", "--driver", &engine.driver(), "ours"]);
-    engine.run(&["network", "create", "--driver", "bridge", "theirs"]);
+    engine.run("network create --driver bridge theirs");
     for network in ["ours", "theirs"].repeat(3) {
         let routes = engine.run(&["run", "--rm", "--network", network, "busybox", "ip", "route"]);
         assert!(routes.contains("default via"), "{network}: {routes}");

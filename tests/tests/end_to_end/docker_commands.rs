@@ -3,27 +3,25 @@
 
 use std::fmt::Write;
 
-use tests::Machine;
-
-use super::tutorial::Site;
+use tests::{Lan, Machine, Testbed};
 
 /// Serves the client's address on port 80.
-const SERVER: &str = "busybox httpd -p 0.0.0.0:80 -h /tmp/image/www";
+const START_SERVER: &str = "busybox httpd -p 0.0.0.0:80 -h /tmp/image/www";
 /// A server in the namespace `lan` at `$1`, on the other end of the host's `eth2`.
-const LAN: &str = "ip netns add lan && ip link add eth2 up type veth peer name eth0 netns lan && \
+const CREATE_LAN: &str = "ip netns add lan && ip link add eth2 up type veth peer name eth0 netns lan && \
                    ip -n lan link set eth0 up && ip -n lan address add 192.168.57.1/24 dev eth0";
-const NAMED: &str = "-o com.docker.network.bridge.name=brnet brnet";
+const NAMED_BRIDGE: &str = "-o com.docker.network.bridge.name=brnet brnet";
 
-fn start() -> Site {
-    let site = Site::boot();
-    let host = &site.hosts[0];
+fn start() -> Testbed<Lan<2>> {
+    let bed = Testbed::<Lan<2>>::lan();
+    let host = &bed.hosts[0];
     host.start_heddle();
     host.start_docker();
-    host.run(&format!("{LAN} && {SERVER} && ip netns exec lan {SERVER}"));
-    site
+    host.run(&format!("{CREATE_LAN} && {START_SERVER} && ip netns exec lan {START_SERVER}"));
+    bed
 }
 
-/// The address and routes of the container `web`, and for each pair of a client and a URL, whom the server sees.
+/// The routes of the container `web`, and the source address that the server sees for each pair of client and URL.
 fn observe(host: &Machine, requests: &[(&str, &str)]) -> String {
     host.retry("docker exec web wget -qO- 127.0.0.1");
     let mut seen = host.run("docker exec web ip route | sed 's/ *$//'");
@@ -37,14 +35,14 @@ fn observe(host: &Machine, requests: &[(&str, &str)]) -> String {
 }
 
 const CONTAINER: &str = "nsenter --net=$(docker inspect -f '{{.NetworkSettings.SandboxKey}}' web)";
-const STATION: &str = "ip netns exec lan";
+const LAN_HOST: &str = "ip netns exec lan";
 
 #[test]
-fn a_named_bridge_is_like_dockers() {
-    let site = start();
-    let host = &site.hosts[0];
+fn a_named_bridge_behaves_like_dockers_bridge() {
+    let bed = start();
+    let host = &bed.hosts[0];
     let [expected, actual] = ["bridge", "heddle"].map(|driver| {
-        host.run(&format!("docker network create -d {driver} {NAMED}"));
+        host.run(&format!("docker network create -d {driver} {NAMED_BRIDGE}"));
         let gateway =
             host.run("docker network inspect -f '{{(index .IPAM.Config 0).Gateway}}' brnet");
         host.run(&format!("ip address show brnet | grep 'inet {gateway}/16'"));
@@ -52,7 +50,7 @@ fn a_named_bridge_is_like_dockers() {
         host.run("docker run --rm --network brnet web ping -c 1 192.0.2.1");
         host.run("docker network rm brnet && ! ip link show brnet");
         let router = "--aux-address DefaultGatewayIPv4=192.168.57.1";
-        [router, ""].map(|router| on_bridge_with_a_station(host, driver, router)).join("\n")
+        [router, ""].map(|router| observe_bridge_with_lan_host(host, driver, router)).join("\n")
     });
     assert!(expected.contains("lan 192.168.57.32: 192.168.57.1\n"), "{expected}");
     assert_eq!(actual, expected);
@@ -61,20 +59,20 @@ fn a_named_bridge_is_like_dockers() {
     assert!(String::from_utf8_lossy(&refused.stderr).contains("did not create"), "{refused:?}");
 }
 
-fn on_bridge_with_a_station(host: &Machine, driver: &str, router: &str) -> String {
+fn observe_bridge_with_lan_host(host: &Machine, driver: &str, router: &str) -> String {
     host.run(&format!(
         "docker network create -d {driver} --subnet=192.168.57.0/24 --ip-range=192.168.57.32/28 \
-         --gateway=192.168.57.11 {router} {NAMED} && brctl addif brnet eth2 && ip -n lan neighbour flush all"
+         --gateway=192.168.57.11 {router} {NAMED_BRIDGE} && brctl addif brnet eth2 && ip -n lan neighbour flush all"
     ));
     host.run("docker run -d --name web --network brnet -p 8080:80 web");
-    host.retry(&format!("{STATION} busybox ping -c 1 -W 1 192.168.57.32"));
+    host.retry(&format!("{LAN_HOST} busybox ping -c 1 -W 1 192.168.57.32"));
     if driver == "heddle" {
         host.signal("heddle", "KILL");
         host.start_heddle();
     }
     let requests = [
-        (STATION, "192.168.57.32"),
-        (STATION, "192.168.57.11"),
+        (LAN_HOST, "192.168.57.32"),
+        (LAN_HOST, "192.168.57.11"),
         (CONTAINER, "192.168.57.1"),
         (CONTAINER, "192.168.57.11"),
         ("", "192.168.57.1"),
@@ -82,22 +80,22 @@ fn on_bridge_with_a_station(host: &Machine, driver: &str, router: &str) -> Strin
     ];
     let seen = observe(host, &requests);
     if router.is_empty() {
-        host.run(&format!("{STATION} timeout 10 busybox wget -qO- 192.168.57.11:8080"));
+        host.run(&format!("{LAN_HOST} timeout 10 busybox wget -qO- 192.168.57.11:8080"));
     }
     host.run("docker rm --force web && docker network rm brnet && ! ip link show brnet");
     seen
 }
 
 #[test]
-fn parents_work_on_the_card_of_the_underlay() {
-    let site = start();
-    let [host, other] = &site.hosts;
+fn macvlan_and_ipvlan_networks_share_the_nic_of_the_underlay() {
+    let bed = start();
+    let [host, other] = &bed.hosts;
     let [expected, actual] = ["macvlan", "heddle"].map(|driver| {
         host.run(&format!(
             "docker network create -d {driver} --subnet=192.168.57.0/24 --gateway=192.168.57.1 -o parent=eth2 lan && \
              ip -n lan neighbour flush all && docker run -d --name web --network lan web"
         ));
-        let seen = observe(host, &[(STATION, "192.168.57.2"), (CONTAINER, "192.168.57.1")]);
+        let seen = observe(host, &[(LAN_HOST, "192.168.57.2"), (CONTAINER, "192.168.57.1")]);
         host.run("docker rm --force web && docker network rm lan");
         seen
     });
@@ -128,7 +126,7 @@ fn parents_work_on_the_card_of_the_underlay() {
         host.run(&format!("docker rename web c{vlan}"));
     }
 
-    // The same card carries an overlay and a published port meanwhile.
+    // The same NIC also carries an overlay and a published port.
     let token = host.run("heddle cluster init && heddle cluster token");
     other.run(&format!("heddle cluster join {token} 192.0.2.11"));
     host.run(

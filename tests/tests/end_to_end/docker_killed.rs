@@ -1,97 +1,103 @@
-//! Docker Engine killed in the middle of whatever it asks of heddle: with the next one everything is there once, or never.
+//! Docker Engine is killed during each plugin call. After its restart, heddle has no duplicate or orphaned object.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use dataplane::device::netlink::Netlink;
-use perf::lab::overlay::{HostKind, Plan};
-use perf::lab::underlay::Underlay;
 use serde_json::Value;
-use tests::{Engine, Moment, PATIENCE, Sites};
+use tests::{Engine, KillPoint, Overlay, TIMEOUT, Testbed, overlay_hosts};
 
-/// What people do, in commands whose words have no spaces. `DRIVER` is heddle.
+/// A sequence of `docker` commands. `DRIVER` is replaced by the name of heddle's driver.
 type Step = [&'static str];
 
-const MAKE: &Step = &[
-    // Without a gateway, an engine that was killed while it removed this one falls at its next start (`reservePools`).
+const CREATE_NETWORKS: &Step = &[
+    // Without `--gateway`, an engine that was killed while removing this network crashes at its next start
+    // (`reservePools`).
     "network create --driver DRIVER --subnet 10.66.0.0/24 --gateway 10.66.0.1 own",
     "network create --driver DRIVER --subnet 10.67.0.0/24 --ipam-driver DRIVER \
      --ipam-opt name=app --ipam-opt driver=bridge app",
 ];
-const REMOVE: &Step = &["network rm own", "network rm app"];
-const RUN: &Step = &[
-    // What the engine has left of one that it was about to run.
+const REMOVE_NETWORKS: &Step = &["network rm own", "network rm app"];
+const RUN_CONTAINER: &Step = &[
+    // Removes a container that a killed engine has left half created.
     "rm --force server",
     "run --detach --name server --network app --ip 10.67.0.67 --publish 8080:80 busybox sleep 3600",
 ];
-const END: &Step = &["rm --force server"];
+const REMOVE_CONTAINER: &Step = &["rm --force server"];
 
-const MOMENTS: [Moment; 3] = [Moment::After, Moment::During, Moment::Before];
+const KILL_POINTS: [KillPoint; 3] = [KillPoint::After, KillPoint::During, KillPoint::Before];
 
-/// How many of the moments each call gets. The short form of `tests/run` gives it one.
+/// How many kill points each call gets. The short form of `tests/run` gives it one.
 fn rounds() -> usize {
-    if std::env::var_os("HEDDLE_FEW_SEEDS").is_some() { 1 } else { MOMENTS.len() }
+    if std::env::var_os("HEDDLE_FEW_SEEDS").is_some() { 1 } else { KILL_POINTS.len() }
 }
 
-/// Does a step as far as the engine lives.
-fn take(engine: &Engine, step: &Step) {
+/// Runs a step's commands until the engine is found dead.
+fn run_step(engine: &Engine, step: &Step) {
     for command in step {
         let command = command.replace("DRIVER", &engine.driver());
-        let output = engine.command(&command.split(' ').collect::<Vec<_>>()).output().unwrap();
-        let why = String::from_utf8_lossy(&output.stderr).into_owned();
-        // As it is to be, whoever has done it.
+        let output = engine.command(&command).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr).into_owned();
+        // The killed engine may already have completed the command.
         let is_done =
-            ["No such", "not found", "already exists"].iter().any(|done| why.contains(done));
-        let is_dead = ["Cannot connect", "EOF"].iter().any(|dead| why.contains(dead));
+            ["No such", "not found", "already exists"].iter().any(|done| error.contains(done));
+        let is_dead = ["Cannot connect", "EOF"].iter().any(|dead| error.contains(dead));
         if is_dead {
             return;
         }
-        assert!(output.status.success() || is_done, "{command}: {why}");
+        assert!(output.status.success() || is_done, "{command}: {error}");
     }
 }
 
-/// What the host has for containers: networks, endpoints, published ports and devices.
-fn holdings(sites: &Sites) -> BTreeSet<String> {
-    let rows = |topic: &str| sites.show(0, topic)[topic].as_array().unwrap().clone();
+/// heddle's networks, endpoints, published ports and devices for Docker.
+fn docker_objects(bed: &Testbed<Overlay>) -> BTreeSet<String> {
+    let rows = |topic: &str| bed.on(0).rows(topic);
     let networks = rows("networks").into_iter().filter(|network| network["origin"] == "api");
     let networks = networks.map(|network| format!("network {}", network["subnets"][0]["prefix"]));
-    let is_engines = |name: &Value| name.as_str().is_some_and(|name| name.starts_with("docker-"));
-    let ports = rows("ports").into_iter().filter(|port| is_engines(&port["name"]));
+    let is_from_docker =
+        |name: &Value| name.as_str().is_some_and(|name| name.starts_with("docker-"));
+    let ports = rows("ports").into_iter().filter(|port| is_from_docker(&port["name"]));
     let ports = ports.map(|port| format!("{} at {}", port["device"], port["addresses"]));
-    let services = rows("services").into_iter().filter(|service| is_engines(&service["service"]));
+    let services =
+        rows("services").into_iter().filter(|service| is_from_docker(&service["service"]));
     let services = services.map(|service| format!("port {}", service["published"]));
-    let links = sites.topology().host(0).netns().run(|| Netlink::open()?.links());
+    let links = bed.host(0).netns().run(|| Netlink::open()?.links());
     let links = links.unwrap().unwrap().into_iter().filter(|link| link.name.starts_with("hd"));
     let links = links.map(|link| format!("device {}", link.name));
     networks.chain(ports).chain(services).chain(links).collect()
 }
 
-/// Kills the engine in the middle of every call that a step leads to, has the next one do the step anew, and takes it back.
-/// Answers how many engines that were.
-fn survive(sites: &Sites, engine: &mut Engine, step: &Step, back: &Step) -> usize {
-    let before = holdings(sites);
-    take(engine, step);
-    let after = holdings(sites);
+/// Kills the engine during each call of a step, repeats the step with a new engine, and undoes it. Returns the number
+/// of kills.
+fn kill_during_each_call(
+    bed: &Testbed<Overlay>,
+    engine: &mut Engine,
+    step: &Step,
+    undo: &Step,
+) -> usize {
+    let before = docker_objects(bed);
+    run_step(engine, step);
+    let after = docker_objects(bed);
     assert_ne!(before, after);
-    take(engine, back);
+    run_step(engine, undo);
     let mut killed = 0;
     for first in 0..rounds() {
         for calls in 0.. {
-            let moment = MOMENTS[(first + calls) % MOMENTS.len()];
-            engine.doom(calls, moment);
-            take(engine, step);
-            let is_spared = engine.calls().spare();
-            let heard = engine.calls().answered().pop().map(|call| call.method);
-            if !is_spared {
-                engine.launch(sites);
-                take(engine, step);
+            let point = KILL_POINTS[(first + calls) % KILL_POINTS.len()];
+            engine.schedule_kill(calls, point);
+            run_step(engine, step);
+            let has_survived = engine.proxy().cancel_kill();
+            let last_call = engine.proxy().take_completed().pop().map(|call| call.method);
+            if !has_survived {
+                engine.launch(bed);
+                run_step(engine, step);
                 killed += 1;
             }
-            let case = format!("{moment:?} what follows {heard:?} of {step:?}");
-            expect(sites, &after, &case);
-            take(engine, back);
-            expect(sites, &before, &format!("{case}, and back"));
-            if is_spared {
+            let case = format!("{point:?} what follows {last_call:?} of {step:?}");
+            wait_for_objects(bed, &after, &case);
+            run_step(engine, undo);
+            wait_for_objects(bed, &before, &format!("{case}, and back"));
+            if has_survived {
                 break;
             }
         }
@@ -99,28 +105,28 @@ fn survive(sites: &Sites, engine: &mut Engine, step: &Step, back: &Step) -> usiz
     killed
 }
 
-fn expect(sites: &Sites, expected: &BTreeSet<String>, case: &str) {
-    let is_so = || (holdings(sites) == *expected).then_some(());
-    let deadline = Instant::now() + PATIENCE;
-    while is_so().is_none() {
-        assert!(Instant::now() < deadline, "{case}: {:#?}, not {expected:#?}", holdings(sites));
+fn wait_for_objects(bed: &Testbed<Overlay>, expected: &BTreeSet<String>, case: &str) {
+    let matches_expected = || (docker_objects(bed) == *expected).then_some(());
+    let deadline = Instant::now() + TIMEOUT;
+    while matches_expected().is_none() {
+        assert!(Instant::now() < deadline, "{case}: {:#?}, not {expected:#?}", docker_objects(bed));
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[test]
-fn an_engine_may_be_killed_in_the_middle_of_anything() {
-    let sites = Sites::start(Plan::new("", Underlay::default()).host(HostKind::Heddle, 1));
-    let mut engine = Engine::start_heard(&sites, 0);
-    let nothing = holdings(&sites);
-    let mut killed = survive(&sites, &mut engine, MAKE, REMOVE);
-    take(&engine, MAKE);
-    killed += survive(&sites, &mut engine, RUN, END);
-    take(&engine, RUN);
-    killed += survive(&sites, &mut engine, END, RUN);
-    take(&engine, END);
-    killed += survive(&sites, &mut engine, REMOVE, MAKE);
-    take(&engine, REMOVE);
-    assert_eq!(holdings(&sites), nothing);
+fn state_stays_consistent_if_docker_is_killed_during_any_plugin_call() {
+    let bed = Testbed::start(overlay_hosts(&[1]));
+    let mut engine = Engine::start_with_proxy(&bed, 0);
+    let initial = docker_objects(&bed);
+    let mut killed = kill_during_each_call(&bed, &mut engine, CREATE_NETWORKS, REMOVE_NETWORKS);
+    run_step(&engine, CREATE_NETWORKS);
+    killed += kill_during_each_call(&bed, &mut engine, RUN_CONTAINER, REMOVE_CONTAINER);
+    run_step(&engine, RUN_CONTAINER);
+    killed += kill_during_each_call(&bed, &mut engine, REMOVE_CONTAINER, RUN_CONTAINER);
+    run_step(&engine, REMOVE_CONTAINER);
+    killed += kill_during_each_call(&bed, &mut engine, REMOVE_NETWORKS, CREATE_NETWORKS);
+    run_step(&engine, REMOVE_NETWORKS);
+    assert_eq!(docker_objects(&bed), initial);
     println!("figure: {killed} engines were killed in the middle of a call");
 }

@@ -1,32 +1,25 @@
 //! The options of Docker's own drivers, with Docker's bridge driver as the reference.
 
-use perf::lab::overlay::{HostKind, Plan};
-use perf::lab::underlay::Underlay;
-use serde_json::Value;
-use tests::greeter::connect;
-use tests::{Engine, PATIENCE, Sites, eventually};
+use tests::echo::connect;
+use tests::{Engine, Namespace, Overlay, Testbed, eventually, overlay_hosts};
 
-const PREFIX: &str = "--opt com.docker.network";
+const OPTION_PREFIX: &str = "--opt com.docker.network";
 const ADDRESSES: &str =
     "--subnet=192.168.57.0/24 --ip-range=192.168.57.32/28 --gateway=192.168.57.11";
 
-fn words(text: &str) -> Vec<&str> {
-    text.split_whitespace().collect()
-}
-
 #[test]
-fn options_mean_what_they_mean_to_dockers_own_drivers() {
-    let sites = Sites::start(Plan::new("", Underlay::default()).host(HostKind::Heddle, 1));
-    sites.run(0, "ip link set lo up");
-    let engine = Engine::start(&sites, 0);
+fn driver_options_behave_as_with_dockers_built_in_drivers() {
+    let bed = Testbed::start(overlay_hosts(&[1]));
+    bed.host(0).exec("ip link set lo up");
+    let engine = Engine::start(&bed, 0);
     let heddle = engine.driver();
-    let [expected, actual] = ["bridge", &heddle].map(|own| observe_container(&sites, &engine, own));
+    let [expected, actual] = ["bridge", &heddle].map(|own| observe_container(&bed, &engine, own));
     assert!(expected.contains("default via 192.168.57.11 dev lan0"), "{expected}");
     assert_eq!(actual, expected);
     let [expected, actual] = ["bridge", &heddle].map(|own| routes_with_a_router(&engine, own));
     assert!(expected.contains("default via 192.168.57.1 dev eth0"), "{expected}");
     assert_eq!(actual, expected);
-    check_drivers_follow_from_options(&sites, &engine);
+    check_drivers_follow_from_options(&bed, &engine);
     check_device_names(&engine);
     check_ignored_default_gateway(&engine);
 }
@@ -40,67 +33,66 @@ fn check_device_names(engine: &Engine) {
     assert!(numbered.contains("dev db0"), "{numbered}");
     // This name depends on the engine's version.
     assert!(other.contains("dev uplink") || other.contains("dev eth0"), "{other}");
-    engine.run(&["network", "rm", "own"]);
+    engine.run("network rm own");
 }
 
 fn check_ignored_default_gateway(engine: &Engine) {
     let driver = engine.driver();
-    engine.run(&words(&format!(
+    engine.run(&format!(
         "network create --driver {driver} --ipam-driver {driver} --subnet 192.168.57.0/24 \
          --ipam-opt name=own --ipam-opt driver=bridge --ipam-opt reserved=other=192.168.57.9 \
          --aux-address DefaultGatewayIPv4=192.168.57.9 own"
-    )));
-    let routes = engine.run(&words("run --rm --network own busybox ip route"));
+    ));
+    let routes = engine.run("run --rm --network own busybox ip route");
     assert!(routes.contains("default via 192.168.57.1 "), "{routes}");
 }
 
 /// The routes, addresses and MTU of a container, and the host addresses of its published port.
-fn observe_container(sites: &Sites, engine: &Engine, driver: &str) -> String {
-    engine.run(&words(&format!(
+fn observe_container(bed: &Testbed<Overlay>, engine: &Engine, driver: &str) -> String {
+    engine.run(&format!(
         "network create --driver {driver} {ADDRESSES} \
-         {PREFIX}.driver.mtu=1400 {PREFIX}.container_iface_prefix=lan \
-         {PREFIX}.bridge.host_binding_ipv4=127.0.0.2 {PREFIX}.bridge.enable_icc=true \
-         {PREFIX}.bridge.enable_ip_masquerade=true own"
-    )));
+         {OPTION_PREFIX}.driver.mtu=1400 {OPTION_PREFIX}.container_iface_prefix=lan \
+         {OPTION_PREFIX}.bridge.host_binding_ipv4=127.0.0.2 {OPTION_PREFIX}.bridge.enable_icc=true \
+         {OPTION_PREFIX}.bridge.enable_ip_masquerade=true own"
+    ));
     engine.server("server", "own", &["--publish", "8080:80"]);
-    let host = sites.topology().host(0).netns();
-    eventually("the port is published", PATIENCE, || connect(host, ("127.0.0.2", 8080)).ok());
+    let host = bed.host(0).netns();
+    eventually("the port is published", || connect(host, ("127.0.0.2", 8080)).ok());
     let elsewhere = connect(host, ("127.0.0.1", 8080)).is_ok();
     let script = "ip route; cat /sys/class/net/lan0/mtu";
     let inside = engine.run(&["exec", "server", "sh", "-c", script]);
-    engine.run(&["rm", "--force", "server"]);
-    engine.run(&["network", "rm", "own"]);
+    engine.run("rm --force server");
+    engine.run("network rm own");
     format!("{inside}\npublished on other addresses: {elsewhere}")
 }
 
 fn routes_with_a_router(engine: &Engine, driver: &str) -> String {
     let router = "--aux-address DefaultGatewayIPv4=192.168.57.1";
-    engine.run(&words(&format!("network create --driver {driver} {ADDRESSES} {router} own")));
-    let routes = engine.run(&words("run --rm --network own busybox ip route"));
-    engine.run(&["network", "rm", "own"]);
+    engine.run(&format!("network create --driver {driver} {ADDRESSES} {router} own"));
+    let routes = engine.run("run --rm --network own busybox ip route");
+    engine.run("network rm own");
     routes
 }
 
-fn check_drivers_follow_from_options(sites: &Sites, engine: &Engine) {
-    sites.run(0, "ip link add lan0 type veth peer wire");
+fn check_drivers_follow_from_options(bed: &Testbed<Overlay>, engine: &Engine) {
+    bed.host(0).exec("ip link add lan0 type veth peer wire");
     let create = |options: &str| {
         format!("network create --driver {} {options} --opt name=own own", engine.driver())
     };
-    let no_icc = format!("{PREFIX}.bridge.enable_icc=false");
+    let no_icc = format!("{OPTION_PREFIX}.bridge.enable_icc=false");
     for (options, expected) in [
         ("--opt parent=lan0.10", [("driver", "\"vlan\""), ("vlan", "10")]),
         ("--opt encrypted", [("driver", "\"overlay\""), ("encrypted", "true")]),
         (&no_icc, [("driver", "\"bridge\""), ("isolated", "true")]),
     ] {
-        engine.run(&words(&create(options)));
-        let shown = sites.command(0, &["network", "inspect", "own"]).output().unwrap().stdout;
-        let shown: Value = serde_json::from_slice(&shown).unwrap();
+        engine.run(&create(options));
+        let shown = bed.on(0).json("network inspect own");
         assert_eq!(
             expected.map(|(key, _)| shown[key].to_string()),
             expected.map(|(_, value)| value)
         );
-        engine.run(&["network", "rm", "own"]);
+        engine.run("network rm own");
     }
-    let why = engine.refusal(&words(&create("--opt driver=bridge --opt encrypted")));
+    let why = engine.error_of(&create("--opt driver=bridge --opt encrypted"));
     assert!(why.contains("set driver = ") && !why.contains("remove"), "{why}");
 }

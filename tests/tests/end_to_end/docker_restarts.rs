@@ -2,18 +2,16 @@
 
 use std::time::Instant;
 
-use perf::lab::Cancel;
-use perf::lab::host::Lab;
-use tests::{Machine, Turn};
+use tests::{Machine, Testbed};
 
-const SET_UP: &str = "
+const CREATE_CONTAINERS: &str = "
     docker network create -d heddle --subnet 10.63.0.0/28 own &&
     docker network create -d heddle --ipam-driver heddle --ipam-opt name=default shared &&
     docker run -d --name own --restart always --network own --ip 10.63.0.10 -p 8080:80 web &&
     docker run -d --name shared --restart always --network shared -p 8081:80 web";
 
 /// Both containers serve their published ports, and heddle has no other endpoint of Docker's.
-const WORKS: &str =
+const HEALTH_CHECK: &str =
     "timeout 2 busybox wget -qO- 127.0.0.1:8080 && timeout 2 busybox wget -qO- 127.0.0.1:8081 &&
     docker ps -q | wc -l | grep -x 2 && heddle show ports | grep -c '^docker-' | grep -x 2";
 
@@ -25,17 +23,16 @@ enum Stop {
     Reboot,
 }
 
-fn survive(cases: &[(Stop, bool)]) {
-    let _turn = Turn::take();
-    let (lab, disk) = (Lab::new(Cancel::new()).unwrap(), tempfile::tempdir().unwrap());
-    let mut namespace = lab.container("boot").unwrap();
+fn check_restarts(cases: &[(Stop, bool)]) {
+    let (bed, disk) = (Testbed::empty(), tempfile::tempdir().unwrap());
+    let mut namespace = bed.add_namespace("boot");
     let mut host = Machine::boot(&namespace, disk.path());
     host.start_heddle();
     host.start_docker();
-    host.run(SET_UP);
-    host.retry(WORKS);
+    host.run(CREATE_CONTAINERS);
+    host.retry(HEALTH_CHECK);
     for (number, &(stop, is_engine_first)) in cases.iter().enumerate() {
-        let begun = Instant::now();
+        let started = Instant::now();
         match stop {
             Stop::EngineFirst => {
                 ["dockerd", "heddle"].iter().for_each(|one| host.signal(one, "TERM"))
@@ -46,7 +43,7 @@ fn survive(cases: &[(Stop, bool)]) {
             Stop::Killed => ["heddle", "dockerd"].iter().for_each(|one| host.signal(one, "KILL")),
             Stop::Reboot => {
                 drop(host);
-                namespace = lab.container(&format!("boot{number}")).unwrap();
+                namespace = bed.add_namespace(&format!("boot{number}"));
                 host = Machine::boot(&namespace, disk.path());
             }
         }
@@ -59,8 +56,8 @@ fn survive(cases: &[(Stop, bool)]) {
             host.start_heddle();
             host.spawn_docker();
         }
-        host.retry(&format!("docker version && {WORKS}"));
-        println!("{stop:?}, engine first: {is_engine_first}: {:?}", begun.elapsed());
+        host.retry(&format!("docker version && {HEALTH_CHECK}"));
+        println!("{stop:?}, engine first: {is_engine_first}: {:?}", started.elapsed());
     }
     host.remove_containers();
 }
@@ -68,21 +65,20 @@ fn survive(cases: &[(Stop, bool)]) {
 #[test]
 fn containers_return_after_a_stop_a_crash_and_a_reboot() {
     let stops = [Stop::EngineFirst, Stop::Killed, Stop::Reboot];
-    survive(&stops.map(|stop| [(stop, false), (stop, true)]).concat());
+    check_restarts(&stops.map(|stop| [(stop, false), (stop, true)]).concat());
 }
 
 #[test]
 #[ignore = "the engine waits for the plug-in: use tests/run docker-slow"]
 fn containers_return_if_heddle_stopped_first() {
-    survive(&[(Stop::HeddleFirst, false), (Stop::HeddleFirst, true)]);
+    check_restarts(&[(Stop::HeddleFirst, false), (Stop::HeddleFirst, true)]);
 }
 
 /// An engine that is killed after it has moved a device has no record of the endpoint.
 #[test]
 fn an_endpoint_that_the_engine_has_forgotten_is_replaced() {
-    let _turn = Turn::take();
-    let (lab, disk) = (Lab::new(Cancel::new()).unwrap(), tempfile::tempdir().unwrap());
-    let namespace = lab.container("host").unwrap();
+    let (bed, disk) = (Testbed::empty(), tempfile::tempdir().unwrap());
+    let namespace = bed.add_namespace("host");
     let host = Machine::boot(&namespace, disk.path());
     host.start_heddle();
     let call = |method: &str, body: &str| {

@@ -1,90 +1,68 @@
-//! `heddle explain` of a running heddle, with what it has learned.
+//! `heddle explain` against a running heddle and its learned state.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::thread;
+use std::net::SocketAddr;
 
-use serde_json::Value;
-use tests::{Family, Plan, World};
+use tests::{Family, Plan, Testbed, echo};
 
 #[test]
-fn what_is_explained_is_what_happens_and_changes_nothing() {
-    let plan = Plan::new()
-        .network("web", "anti_spoof = false")
-        .port("a", "")
-        .port("b", "")
+fn explain_matches_real_forwarding_and_has_no_side_effects() {
+    let plan = Plan::pair("anti_spoof = false")
         .network("alone", "isolated = true")
         .port("c", "")
         .port("d", "");
-    let world = World::start(plan);
-    let [b, d] = ["b", "d"].map(|port| world.plan().address(port, Family::V4));
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    assert!(!world.answers("d", "c", Family::V4));
-    let before = (world.show("drops"), world.show("fdb")["fdb"].as_array().unwrap().len());
+    let bed = Testbed::start(plan);
+    let [b, d] = ["b", "d"].map(|port| bed.address(port, Family::V4));
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    assert!(!bed.can_ping("c", "d", Family::V4));
+    let before = (bed.drops("isolated"), bed.rows("fdb").len());
 
-    let text = world.call(&["explain", "tcp", "a", &format!("{b}:80")]).unwrap();
+    let text = bed.run(&["explain", "tcp", "a", &format!("{b}:80")]);
     assert!(text.contains("  learn    source known") || text.contains("refreshed"), "{text}");
     assert!(text.ends_with("result: forwarded to b\n"), "{text}");
-    let text = world.call(&["explain", "icmp", "c", &d.to_string()]).unwrap();
+    let text = bed.run(&["explain", "icmp", "c", &d.to_string()]);
     assert!(text.contains("result: not delivered\n  to pass: Turn off `isolated` "), "{text}");
-    let json = world.call(&["explain", "--json", "tcp", "c", "d:80"]).unwrap();
-    let json: Value = serde_json::from_str(&json).unwrap();
+    let json = bed.json("explain --json tcp c d:80");
     assert_eq!((&json["passes"], &json["drops"][0]["reason"]), (&false.into(), &"isolated".into()));
-    let refused = world.call(&["explain", "tcp", "a", "nobody:80"]).unwrap_err();
-    assert!(refused.contains("no endpoint or service `nobody`"), "{refused}");
+    let error = bed.error_of("explain tcp a nobody:80");
+    assert!(error.contains("no endpoint or service `nobody`"), "{error}");
 
-    let after = (world.show("drops"), world.show("fdb")["fdb"].as_array().unwrap().len());
-    let isolated = |drops: &Value| {
-        let mut all = drops["drops"].as_array().unwrap().iter();
-        all.find(|drop| drop["reason"] == "isolated").unwrap()["count"].clone()
-    };
-    assert_eq!((isolated(&before.0), before.1), (isolated(&after.0), after.1));
+    let after = (bed.drops("isolated"), bed.rows("fdb").len());
+    assert_eq!(before, after);
 }
 
 #[test]
-fn a_connection_that_is_there_is_known() {
+fn explain_uses_an_existing_conntrack_entry_and_creates_none() {
     let service = "[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"10.200.1.200\"\n\
                    ports = [{ target = 80 }]\nbackends = [{ endpoint = \"b\" }]\n";
-    // Behind all other tables.
-    let world = World::start(
+    // The service's table has to follow all other tables, so it is in the last port's settings.
+    let bed = Testbed::start(
         Plan::new().network("web", "").port("a", "").port("b", &format!("\n{service}")),
     );
-    let listener = world.netns("b").run(|| TcpListener::bind("0.0.0.0:80")).unwrap().unwrap();
-    let serving = thread::spawn(move || {
-        let mut stream = listener.accept().unwrap().0;
-        let mut bytes = [0; 4];
-        while stream.read_exact(&mut bytes).is_ok() && stream.write_all(&bytes).is_ok() {}
-    });
-    let connect = || TcpStream::connect("10.200.1.200:80");
-    let mut client = world.netns("a").run(connect).unwrap().unwrap();
+    echo::serve(bed.netns("b"), 80, 0);
+    let mut client = echo::open(bed.netns("a"), ("10.200.1.200", 80));
     let own = client.local_addr().unwrap();
     let explain = |source: SocketAddr| {
-        let text = world.call(&["explain", "tcp", &source.to_string(), "front:80"]).unwrap();
+        let text = bed.run(&["explain", "tcp", &source.to_string(), "front:80"]);
         assert!(text.contains("  service  10.200.1.200:80 to backend 10.200.1.3:80"), "{text}");
-        world.show("connections")["connections"].as_array().unwrap().len()
+        bed.rows("connections").len()
     };
     assert_eq!((explain(own), explain(SocketAddr::new(own.ip(), 67))), (1, 1));
-    // It is as it was.
-    let mut answer = [0; 4];
-    client.write_all(b"odd!").unwrap();
-    client.read_exact(&mut answer).unwrap();
-    assert_eq!(&answer, b"odd!");
-    drop(client);
-    serving.join().unwrap();
+    // The connection still works.
+    echo::round_trip(&mut client);
 }
 
 #[test]
-fn the_rule_that_decides_is_named() {
+fn explain_names_the_matching_acl_rule() {
     let acl = "acl = [\"deny tcp to b port 25\", \"allow any\"]";
     let plan = Plan::new().network("web", "").port("a", acl).port("b", "").port("c", "acl = []");
-    let world = World::start(plan);
+    let bed = Testbed::start(plan);
     let cases = [
         ("a", "b:25", "  rules    rule 1 of the endpoint denies it", false),
         ("a", "b:80", "  rules    rule 2 of the endpoint allows it", true),
         ("b", "c:80", "  rules    no rule allows it", false),
     ];
     for (from, to, rule, passes) in cases {
-        let text = world.call(&["explain", "tcp", from, to]).unwrap();
+        let text = bed.run(&["explain", "tcp", from, to]);
         assert!(text.contains(rule), "{text}");
         assert_eq!(text.contains("result: not delivered"), !passes, "{text}");
         assert_eq!(text.contains("`heddle show rules`"), !passes, "{text}");

@@ -1,72 +1,68 @@
-//! Millions of hostile frames through the whole data path on in-memory ports: nothing panics, no
-//! buffer is lost, and every frame comes to an end that is counted.
+//! Millions of malformed frames pass through the whole data path on in-memory ports. Nothing may panic, no buffer may
+//! leak, and every frame must be counted.
 //!
-//! `HOSTILE_FRAMES` says how many; the default takes some seconds.
+//! `HOSTILE_FRAMES` sets the number of frames. The default takes a few seconds.
 
 use std::collections::HashSet;
 
-use dataplane::drops as of_the_loop;
+use dataplane::drops as engine_drops;
 use pipelines::drops;
-use tests::hostile::{Generator, Stage};
+use tests::env_number;
+use tests::hostile::{Generator, TestSwitch};
 
-/// Frames, unless the environment says otherwise.
 const FRAMES: usize = 10_000_000;
 
-/// Frames between two looks at the accounts.
-const ROUND: usize = 4_099;
-
-fn frames() -> usize {
-    match std::env::var("HOSTILE_FRAMES") {
-        Ok(text) => text.parse().expect("HOSTILE_FRAMES is a number of frames"),
-        Err(_) => FRAMES,
-    }
-}
+const FRAMES_PER_CHECK: usize = 4_099;
 
 #[test]
-fn the_switch_bears_hostile_frames() {
-    let (mut generator, mut stage) = (Generator::new(67), Stage::new());
-    let (total, mut done) = (frames(), 0);
-    let mut shots = Vec::new();
+fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
+    let (mut generator, mut switch) = (Generator::new(67), TestSwitch::new());
+    let (total, mut done) = (env_number("HOSTILE_FRAMES", FRAMES), 0);
+    let mut inputs = Vec::new();
     while done < total {
-        let round = ROUND.min(total - done);
+        let round = FRAMES_PER_CHECK.min(total - done);
         for _ in 0..round {
-            shots.push(generator.shot());
-            // Batches of every size.
-            if shots.len() > done % 67 {
-                stage.feed(&shots);
-                shots.clear();
+            inputs.push(generator.next_frame());
+            // Varies the batch size.
+            if inputs.len() > done % 67 {
+                switch.feed(&inputs);
+                inputs.clear();
             }
             done += 1;
         }
-        stage.feed(&shots);
-        shots.clear();
-        assert_eq!(stage.balance(), Ok(()), "after {done} frames");
+        switch.feed(&inputs);
+        inputs.clear();
+        assert_eq!(switch.check_accounting(), Ok(()), "after {done} frames");
     }
-    println!("figure: {total} hostile frames in, {} out", stage.delivered());
-    reaches_everything(&stage, total);
+    println!("figure: {total} hostile frames in, {} out", switch.delivered());
+    assert_drop_coverage(&switch, total);
 }
 
-/// A generator that stops at the first check tests nothing behind it: of the frames, some must
-/// have met every end that frames can meet here.
-fn reaches_everything(stage: &Stage, total: usize) {
-    // Other workers, devices that fail or have queues or limits, a host stack behind its ring, and time for 2^32
-    // packets, there are not. Nor is a backend removed, or a reply late.
-    let absent = [
-        of_the_loop::HANDOFF_FULL,
-        of_the_loop::PORT_FAILED,
-        of_the_loop::QUEUE_FULL,
-        of_the_loop::OVER_LIMIT,
+/// Asserts that every reachable drop reason has occurred. Frames that all fail the first check would test nothing after
+/// it.
+fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
+    // This setup has no other workers, failing or limited devices, device queues or host stack. It sends fewer than
+    // 2^32 packets, removes no backend and delays no reply.
+    let unreachable = [
+        engine_drops::HANDOFF_FULL,
+        engine_drops::PORT_FAILED,
+        engine_drops::QUEUE_FULL,
+        engine_drops::OVER_LIMIT,
         drops::UNANSWERABLE,
         drops::BAD_MEMBERSHIP,
         drops::SEQUENCE_EXHAUSTED,
         drops::CONNECTION_ENDED,
     ];
-    let absent = HashSet::from(absent);
+    let unreachable = HashSet::from(unreachable);
     let missed: Vec<_> = drops::explanations()
-        .filter(|known| !absent.contains(&known.reason) && stage.dropped(known.reason) == 0)
+        .filter(|known| !unreachable.contains(&known.reason) && switch.dropped(known.reason) == 0)
         .map(|known| known.symbol)
         .collect();
     assert!(total < 100_000 || missed.is_empty(), "no frame was dropped for {missed:?}");
-    assert!(total < 100_000 || stage.heard() > 1_000, "{} times", stage.heard());
-    assert!(stage.delivered() > total as u64 / 10, "{} of {total} came out", stage.delivered());
+    assert!(
+        total < 100_000 || switch.membership_reports() > 1_000,
+        "{} times",
+        switch.membership_reports()
+    );
+    assert!(switch.delivered() > total as u64 / 10, "{} of {total} came out", switch.delivered());
 }

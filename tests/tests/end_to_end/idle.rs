@@ -1,24 +1,24 @@
-//! A switch without traffic costs next to nothing, and wakes for the next packet.
+//! A switch without traffic uses almost no CPU, and wakes for the next packet.
 
-use std::fs;
 use std::net::UdpSocket;
 use std::thread;
 use std::time::Duration;
 
 use perf::lab::process::cpu_time;
-use tests::{DEVICE, Family, Kind, PATIENCE, Plan, World};
+use tests::{DEVICE, Family, Kind, Namespace, Plan, TIMEOUT, Testbed};
 
 #[test]
-fn an_idle_switch_sleeps() {
-    // The kernel says it in hundredths of a second.
+fn an_idle_switch_uses_almost_no_cpu() {
+    // The window is long because the kernel reports CPU time in units of 10 ms.
     const WINDOW: Duration = Duration::from_secs(9);
     let ports = ["a", "b", "c", "d"];
     let plan = ports.iter().fold(Plan::new().network("web", ""), |plan, port| plan.port(port, ""));
-    let mut world = World::start(plan);
-    let pid = world.switch().pid();
-    let frames = || ports.iter().map(|port| world.device_counters(port).tx_packets).sum::<u64>();
-    // Containers' kernels look for routers and report groups for some seconds: not idle yet.
-    ports.iter().for_each(|port| look_for_no_routers(&world, port));
+    let mut bed = Testbed::start(plan);
+    let pid = bed.switch().pid();
+    let frames = || ports.iter().map(|port| bed.device_counters(port).tx_packets).sum::<u64>();
+    // New containers send router solicitations and MLD reports for a few seconds.
+    let solicitations = format!("ipv6/conf/{DEVICE}/router_solicitations");
+    ports.iter().for_each(|port| bed.netns(port).set_sysctl(&solicitations, "0"));
     let spent = (0..5).find_map(|_| {
         let (frames_before, before) = (frames(), cpu_time(pid).unwrap());
         thread::sleep(WINDOW);
@@ -33,31 +33,23 @@ fn an_idle_switch_sleeps() {
 #[test]
 fn a_sleeping_worker_wakes_for_every_packet() {
     const ROUNDS: usize = 67;
-    const SILENCE: Duration = Duration::from_millis(50);
-    let world = World::start(Plan::pair("").all_of(Kind::Tap));
-    let pair = world.pair("a", "b", Family::V4);
-    let server = pair.server.run(|| UdpSocket::bind((pair.address, 0)).unwrap()).unwrap();
+    const IDLE_TIME: Duration = Duration::from_millis(50);
+    let bed = Testbed::start(Plan::pair("").all_of(Kind::Tap));
+    let pair = bed.pair("a", "b", Family::V4);
+    let server = pair.server.bind_udp((pair.address, 0));
     let address = server.local_addr().unwrap();
-    let client = pair.client.run(|| UdpSocket::bind("0.0.0.0:0").unwrap()).unwrap();
-    client.connect(address).unwrap();
-    for socket in [&client, &server] {
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    }
+    let client = pair.client.connect_udp(address, TIMEOUT);
+    server.set_read_timeout(Some(TIMEOUT)).unwrap();
     thread::scope(|scope| {
         scope.spawn(|| echo(&server, ROUNDS));
         for request in (0..ROUNDS).map(usize::to_be_bytes) {
-            thread::sleep(SILENCE);
+            thread::sleep(IDLE_TIME);
             client.send(&request).unwrap();
             let mut reply = [0; 8];
             client.recv(&mut reply).unwrap();
             assert_eq!(reply, request);
         }
     });
-}
-
-fn look_for_no_routers(world: &World, port: &str) {
-    let setting = format!("/proc/sys/net/ipv6/conf/{DEVICE}/router_solicitations");
-    world.netns(port).run(|| fs::write(setting, "0")).unwrap().unwrap();
 }
 
 fn echo(server: &UdpSocket, requests: usize) {

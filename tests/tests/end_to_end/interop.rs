@@ -1,4 +1,4 @@
-//! ESP of another implementation, scapy's: what it seals heddle opens, and the other way round.
+//! ESP interoperability with scapy, in both directions.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -6,17 +6,19 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use dataplane::ids::MacAddr;
 use serde_json::{Value, json};
-use tests::{heddle, pcap};
+use tests::raw::udp_frame;
+use tests::{heddle, pcap, stdout_of};
 
 const CIPHERS: [(&str, usize); 3] =
     [("aes-128-gcm", 16), ("aes-256-gcm", 32), ("chacha20-poly1305", 32)];
 
-/// An association by which packets go both ways, each a capture in `directory`.
+/// One combination of SA parameters. Its key files and captures are in `directory`.
 struct Case {
     directory: PathBuf,
     cipher: &'static str,
-    /// With its salt.
+    /// The key and its salt, in hex.
     key: String,
     esn: bool,
     tunnel: bool,
@@ -40,19 +42,19 @@ fn cases(directory: &Path) -> Vec<Case> {
 
 impl Case {
     /// This host's address and the peer's.
-    fn ends(&self) -> [&'static str; 2] {
+    fn addresses(&self) -> [&'static str; 2] {
         if self.v6 { ["2001:db8::11", "2001:db8::12"] } else { ["192.0.2.11", "192.0.2.12"] }
     }
 
     fn configuration(&self) -> String {
-        let [own, peer] = self.ends();
+        let [own, peer] = self.addresses();
         let mut text = format!(
             "[host]\nmemory = \"64MiB\"\n\
              [underlay]\ndevice = \"eth0\"\naddress = \"{own}\"\nio = \"af_xdp\"\n\
              [[peer]]\nname = \"b\"\naddress = \"{peer}\"\n"
         );
         for direction in ["in", "out"] {
-            // Two directions of one key would repeat its nonces: each has its own.
+            // Each direction has its own key, because a shared one would repeat nonces.
             let _ = write!(
                 text,
                 "[[sa]]\npeer = \"b\"\ndirection = \"{direction}\"\nspi = \"0x1001\"\nkey_file = \"{}\"\n\
@@ -76,14 +78,13 @@ impl Case {
         self.directory.join(format!("{direction}.sa"))
     }
 
-    /// The key of one direction, since two must not have the same.
     fn key(&self, direction: &str) -> String {
         if direction == "in" { self.key.clone() } else { self.key.chars().rev().collect() }
     }
 
-    /// For scapy, which is the sender of what comes in and the receiver of what goes out.
+    /// The parameters for scapy, which encrypts inbound packets and decrypts outbound ones.
     fn to_json(&self, direction: &str, file: &str, inner: &[String]) -> Value {
-        let [own, peer] = self.ends();
+        let [own, peer] = self.addresses();
         json!({
             "spi": 0x1001,
             "cipher": self.cipher,
@@ -109,21 +110,19 @@ impl Case {
         }
     }
 
-    /// Takes a port's capture through heddle; what leaves is in `out`.
+    /// Replays a capture into a port with `heddle replay`. The output captures are in `out`.
     fn replay(&self, port: &str, file: &str, out: &str) {
         let mut command = Command::new(heddle());
         command.current_dir(&self.directory);
         command.args(["replay", "--config", "heddle.toml", "--in", &format!("{port}={file}")]);
-        let output = command.args(["--out", out]).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{}: {said}", self.configuration());
+        stdout_of(command.args(["--out", out]));
     }
 }
 
-/// Has scapy do something with all cases; answers its lines.
+/// Runs `seal` or `open` of the scapy script on all cases, and returns its parsed output lines.
 fn scapy(work: &str, cases: &[Value]) -> Vec<Vec<String>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scapy/esp.py");
-    // Debian's, which has its package.
+    // Only Debian's Python has the scapy package.
     let mut command = Command::new("/usr/bin/python3");
     command.arg(script).arg(work).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().expect("python3");
@@ -139,12 +138,8 @@ fn scapy(work: &str, cases: &[Value]) -> Vec<Vec<String>> {
 /// Ethernet frames of IPv4 datagrams between the two containers, of several lengths.
 fn frames([from, to]: [u8; 2]) -> Vec<Vec<u8>> {
     let frame = |length: usize| {
-        let (source, destination) = ([2, 0, 0, 0, 9, from], [2, 0, 0, 0, 9, to]);
-        let builder = etherparse::PacketBuilder::ethernet2(source, destination);
-        let builder = builder.ipv4([10, 0, 9, 10 + from], [10, 0, 9, 10 + to], 64).udp(67, 257);
-        let mut frame = Vec::new();
-        builder.write(&mut frame, &vec![0xa5; length]).unwrap();
-        frame
+        let end = |host: u8| (MacAddr([2, 0, 0, 0, 9, host]), [10, 0, 9, 10 + host].into());
+        udp_frame(end(from), end(to), [67, 257], &vec![0xa5; length])
     };
     [18, 19, 20, 21, 257, 1_300].map(frame).to_vec()
 }
@@ -154,28 +149,28 @@ fn hex(frame: &[u8]) -> String {
 }
 
 #[test]
-fn scapy_and_heddle_read_each_other() {
+fn esp_interoperates_with_scapy_in_both_directions() {
     let directory = tempfile::tempdir().unwrap();
     let cases = cases(directory.path());
     cases.iter().for_each(Case::prepare);
 
-    let coming = frames([2, 1]);
-    let inner: Vec<_> = coming.iter().map(|frame| hex(frame)).collect();
+    let inbound = frames([2, 1]);
+    let inner: Vec<_> = inbound.iter().map(|frame| hex(frame)).collect();
     let sealed = cases.iter().map(|case| case.to_json("in", "sealed.pcap", &inner));
     scapy("seal", &sealed.collect::<Vec<_>>());
     for case in &cases {
         case.replay("eth0", "sealed.pcap", "opened");
         let opened = pcap::read(&case.directory.join("opened/w1.pcap"));
-        assert_eq!(opened, coming, "{}", case.configuration());
+        assert_eq!(opened, inbound, "{}", case.configuration());
     }
 
-    let going = frames([1, 2]);
-    let inner: Vec<_> = going.iter().map(|frame| hex(frame)).collect();
+    let outbound = frames([1, 2]);
+    let inner: Vec<_> = outbound.iter().map(|frame| hex(frame)).collect();
     for case in &cases {
-        pcap::write(&case.directory.join("clear.pcap"), &going);
+        pcap::write(&case.directory.join("clear.pcap"), &outbound);
         case.replay("w1", "clear.pcap", "closed");
     }
-    let closed = cases.iter().map(|case| case.to_json("out", "closed/eth0.pcap", &[]));
-    let opened = scapy("open", &closed.collect::<Vec<_>>());
+    let encrypted = cases.iter().map(|case| case.to_json("out", "closed/eth0.pcap", &[]));
+    let opened = scapy("open", &encrypted.collect::<Vec<_>>());
     assert_eq!(opened, vec![inner; cases.len()]);
 }

@@ -1,30 +1,30 @@
-//! Another program's opinion on the same ways.
+//! Traffic from iperf3, as a check that is independent of heddle's own traffic tools.
 
 use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
-use tests::{Family, PATIENCE, Plan, World, eventually};
+use tests::{Family, KillOnDrop, Plan, Testbed, eventually};
 
 #[test]
-fn tcp_moves_everything() {
-    let world = World::start(Plan::pair(""));
+fn iperf3_completes_tcp_transfers() {
+    let bed = Testbed::start(Plan::pair(""));
     for family in Family::BOTH {
-        for further in [&["-P", "1"][..], &["-P", "4", "-R"]] {
-            let report = iperf3(&world, family, &[&["-n", "20M"], further].concat());
+        for options in [&["-P", "1"][..], &["-P", "4", "-R"]] {
+            let report = iperf3(&bed, family, &[&["-n", "20M"], options].concat());
             let [sent, received] = ["sum_sent", "sum_received"]
                 .map(|sum| report["end"][sum]["bytes"].as_u64().unwrap());
-            // It ends with the last byte sent, wherever that is at the moment.
+            // iperf3 stops when it has written the last byte, so the receiver may have counted fewer.
             assert!(
                 sent >= 20_000_000 && received > sent / 2,
-                "{family:?} {further:?}: {received}"
+                "{family:?} {options:?}: {received}"
             );
         }
     }
 }
 
 #[test]
-fn udp_loses_nothing_at_a_modest_rate() {
-    let world = World::start(Plan::pair(""));
+fn iperf3_loses_no_udp_datagram_at_20_mbps() {
+    let bed = Testbed::start(Plan::pair(""));
     // The server's socket holds the whole run, if the kernel allows such a buffer.
     let limit = |name| -> u32 {
         std::fs::read_to_string(format!("/proc/sys/net/core/{name}"))
@@ -36,7 +36,7 @@ fn udp_loses_nothing_at_a_modest_rate() {
     let buffer = limit("rmem_max").min(limit("wmem_max")).min(2 << 20).to_string();
     for family in Family::BOTH {
         let report =
-            iperf3(&world, family, &["-u", "-b", "20M", "-l", "1400", "-k", "1021", "-w", &buffer]);
+            iperf3(&bed, family, &["-u", "-b", "20M", "-l", "1400", "-k", "1021", "-w", &buffer]);
         let sum = &report["end"]["sum"];
         let (packets, lost) = (sum["packets"].as_u64().unwrap(), sum["lost_packets"].as_u64());
         assert!(packets > 1000 && lost == Some(0), "{family:?}: {sum}");
@@ -44,11 +44,11 @@ fn udp_loses_nothing_at_a_modest_rate() {
 }
 
 /// The report of a run from container `a` to a server in `b`.
-fn iperf3(world: &World, family: Family, arguments: &[&str]) -> Value {
-    let address = world.plan().address("b", family).to_string();
-    let mut server = Server(start(world, "b", &["-s", "-1", "-B", &address]));
-    let report = eventually("iperf3's server listens", PATIENCE, || {
-        let client = start(world, "a", &[&["-c", &address, "-J"], arguments].concat());
+fn iperf3(bed: &Testbed, family: Family, arguments: &[&str]) -> Value {
+    let address = bed.address("b", family).to_string();
+    let mut server = KillOnDrop(start(bed, "b", &["-s", "-1", "-B", &address]));
+    let report = eventually("iperf3's server listens", || {
+        let client = start(bed, "a", &[&["-c", &address, "-J"], arguments].concat());
         let Output { stdout, .. } = client.wait_with_output().unwrap();
         let report: Value = serde_json::from_slice(&stdout).unwrap();
         let refused = report["error"].as_str().is_some_and(|e| e.contains("refused"));
@@ -59,19 +59,9 @@ fn iperf3(world: &World, family: Family, arguments: &[&str]) -> Value {
     report
 }
 
-fn start(world: &World, port: &str, arguments: &[&str]) -> Child {
+fn start(bed: &Testbed, port: &str, arguments: &[&str]) -> Child {
     let mut command = Command::new("iperf3");
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
-    let started = world.netns(port).run(|| command.spawn()).unwrap();
+    let started = bed.netns(port).run(|| command.spawn()).unwrap();
     started.unwrap_or_else(|error| panic!("iperf3 is not installed: {error}"))
-}
-
-/// Ends with the test, however that ends.
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }

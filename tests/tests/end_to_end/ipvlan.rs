@@ -1,26 +1,26 @@
 //! ipvlan networks: on the wire, endpoints have the parent's MAC address.
 
-use super::tutorial::Site;
+use tests::{Lan, Testbed};
 
-/// The station drops every frame of the host that has another source address, as a cloud does.
+/// The LAN host drops frames with any source MAC but the parent's, as cloud networks do.
 const FILTER: &str = "nft add table netdev cloud && \
     nft add chain netdev cloud in '{ type filter hook ingress device eth0 priority 0; }' && \
     nft add rule netdev cloud in ether saddr != MAC ether saddr != 02:00:00:00:00:01 drop";
 
 #[test]
 fn endpoints_and_the_host_share_one_mac_address() {
-    let site = Site::boot();
-    let [host, station] = &site.hosts;
+    let bed = Testbed::<Lan<2>>::lan();
+    let [host, lan_host] = &bed.hosts;
     let filter = |mac: &str| {
         host.run(&format!("ip link set eth0 address {mac}"));
-        station.run(&format!(
+        lan_host.run(&format!(
             "nft flush ruleset; ip neighbour flush all; {}",
             FILTER.replace("MAC", mac)
         ));
     };
     filter("02:00:00:00:00:11");
-    station.run("ip address add 2001:db8::12/64 dev eth0 nodad");
-    station.run("head -c 4M /dev/urandom > /tmp/file && busybox httpd -h /tmp");
+    lan_host.run("ip address add 2001:db8::12/64 dev eth0 nodad");
+    lan_host.run("head -c 4M /dev/urandom > /tmp/file && busybox httpd -h /tmp");
     host.run("echo 1 > /proc/sys/net/ipv4/ip_forward");
     host.start_heddle();
     host.run("heddle network create lan --parent eth0 --ipvlan --subnet 192.0.2.0/24 --subnet 2001:db8::/64");
@@ -30,13 +30,13 @@ fn endpoints_and_the_host_share_one_mac_address() {
              --address 192.0.2.{number} --address 2001:db8::{number}"
         ));
     }
-    let sum = station.run("sha256sum < /tmp/file");
+    let sum = lan_host.run("sha256sum < /tmp/file");
     let check = || {
-        // The station asks first, so that the endpoints' advertisements are used too.
+        // The LAN host sends first, so that the endpoints' ARP and ND replies are tested too.
         for address in ["192.0.2.21", "192.0.2.22", "2001:db8::21", "2001:db8::22", "192.0.2.11"] {
-            station.retry(&format!("busybox ping -c 1 -W 1 {address}"));
+            lan_host.retry(&format!("busybox ping -c 1 -W 1 {address}"));
         }
-        station.run("ip neighbour flush all");
+        lan_host.run("ip neighbour flush all");
         for client in ["ip netns exec tap", "ip netns exec veth"] {
             host.run(&format!("{client} ip neighbour flush all"));
             for server in ["192.0.2.12", "[2001:db8::12]"] {

@@ -1,4 +1,4 @@
-//! `heddle lab`, as a user runs it: it works, and leaves nothing behind however it ends.
+//! `heddle lab` passes its scenarios, and cleans up however it exits.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,40 +9,40 @@ use dataplane::device::xdp::{MOUNT_POINT, OURS};
 use perf::lab::process::Identity;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tests::{PATIENCE, Turn, eventually, heddle};
+use tests::{TestLock, eventually, heddle, wait_until};
 
 #[test]
-fn every_row_of_the_lab_passes() {
-    every_row_passes("bridge");
+fn the_bridge_scenario_passes() {
+    assert_scenario_passes("bridge");
 }
 
 #[test]
-fn every_row_of_all_kinds_of_ports_passes() {
-    every_row_passes("ports");
+fn the_ports_scenario_passes() {
+    assert_scenario_passes("ports");
 }
 
 #[test]
-fn every_row_of_an_overlay_passes() {
-    every_row_passes("overlay");
+fn the_overlay_scenario_passes() {
+    assert_scenario_passes("overlay");
 }
 
 #[test]
-fn nobody_on_the_wire_of_a_secure_network_can_do_anything() {
-    every_row_passes("secure");
+fn the_secure_scenario_passes() {
+    assert_scenario_passes("secure");
 }
 
 #[test]
-fn services_lose_nothing_when_backends_drain() {
-    every_row_passes("services");
+fn the_services_scenario_passes() {
+    assert_scenario_passes("services");
 }
 
 #[test]
-fn a_cluster_goes_on_when_hosts_die_and_the_wire_parts() {
-    every_row_passes("cluster");
+fn the_cluster_scenario_passes() {
+    assert_scenario_passes("cluster");
 }
 
-fn every_row_passes(scenario: &str) {
-    let _turn = Turn::take();
+fn assert_scenario_passes(scenario: &str) {
+    let _lock = TestLock::acquire();
     let lab = Lab::start(scenario);
     let prefix = lab.prefix.clone();
     let Output { status, stdout, .. } = lab.child.wait_with_output().unwrap();
@@ -56,8 +56,8 @@ fn every_row_passes(scenario: &str) {
 }
 
 #[test]
-fn an_interrupted_lab_leaves_nothing() {
-    let _turn = Turn::take();
+fn an_interrupted_lab_removes_its_namespaces_and_processes() {
+    let _lock = TestLock::acquire();
     for scenario in ["bridge", "ports", "overlay", "secure", "services", "cluster"] {
         let mut lab = Lab::start(scenario);
         let switch = lab.switch();
@@ -69,16 +69,19 @@ fn an_interrupted_lab_leaves_nothing() {
 }
 
 #[test]
-fn the_next_lab_removes_what_a_killed_one_left() {
-    let _turn = Turn::take();
+fn a_new_lab_removes_the_leftovers_of_a_killed_lab() {
+    let _lock = TestLock::acquire();
     let mut killed = Lab::start("ports");
     let switch = killed.switch();
     killed.signal(Signal::KILL);
     killed.child.wait().unwrap();
-    assert!(!leftovers(&killed.prefix).is_empty() && switch.is_alive(), "it was too fast");
+    assert!(
+        !leftovers(&killed.prefix).is_empty() && switch.is_alive(),
+        "the killed lab has left nothing to remove"
+    );
     let mut next = Lab::start("bridge");
-    eventually("what the killed one left goes", PATIENCE, || {
-        (leftovers(&killed.prefix).is_empty() && !switch.is_alive()).then_some(())
+    wait_until("the leftovers of the killed lab are removed", || {
+        leftovers(&killed.prefix).is_empty() && !switch.is_alive()
     });
     next.signal(Signal::INT);
     next.child.wait().unwrap();
@@ -88,7 +91,7 @@ fn the_next_lab_removes_what_a_killed_one_left() {
 /// A running `heddle lab`.
 struct Lab {
     child: Child,
-    /// How the names of all that it makes begin.
+    /// The prefix of the names of its namespaces and files.
     prefix: String,
 }
 
@@ -101,9 +104,9 @@ impl Lab {
         Self { child, prefix }
     }
 
-    /// Its heddle, once that runs.
+    /// Waits for the lab's heddle process.
     fn switch(&self) -> Identity {
-        eventually("the lab's heddle starts", PATIENCE, || {
+        eventually("the lab's heddle starts", || {
             let directory = named(&std::env::temp_dir(), &self.prefix).pop()?;
             let record = named(&directory, "").into_iter().find(|path| is_record(path))?;
             Identity::of(record.file_stem()?.to_str()?.parse().ok()?)
@@ -121,7 +124,7 @@ fn assert_nothing_is_left(prefix: &str) {
     assert!(found.is_empty(), "{found:?}");
 }
 
-/// Namespaces and files of a lab, and its programs and maps.
+/// A lab's namespaces, files and pinned BPF objects.
 fn leftovers(prefix: &str) -> Vec<PathBuf> {
     let pinned = Path::new(MOUNT_POINT).join(OURS);
     let places = [Path::new(RUN_DIR), &std::env::temp_dir(), &pinned];

@@ -8,7 +8,7 @@ use std::time::Duration;
 use perf::lab::Cancel;
 use perf::lab::traffic::Pair;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
-use tests::{Family, Kind, Plan, World};
+use tests::{Family, Kind, Plan, Testbed};
 
 /// Two ports, of which `a` has these egress and ingress limits, in Mbit/s.
 fn plan(kind: Kind, [egress, ingress]: [u32; 2]) -> Plan {
@@ -18,8 +18,8 @@ fn plan(kind: Kind, [egress, ingress]: [u32; 2]) -> Plan {
     Plan::new().network("web", "").port("a", &limits).of(kind).port("b", "")
 }
 
-/// Transfers and verifies this many megabits by two streams, and returns the time from the first byte to the last.
-fn transfer(pair: &Pair<'_>, direction: Direction, megabits: u32) -> Duration {
+/// Transfers and verifies this many megabits over two streams, and returns the time from the first byte to the last.
+fn timed_transfer(pair: &Pair<'_>, direction: Direction, megabits: u32) -> Duration {
     let amount = Amount::BytesPerStream(u64::from(megabits) * 1_000_000 / 8 / 2);
     let plan = Bulk { streams: 2, amount, direction, verify: Some(67) };
     Duration::from_secs_f64(tcp::bulk(pair, &plan, &Cancel::new()).unwrap().seconds)
@@ -29,31 +29,31 @@ fn transfer(pair: &Pair<'_>, direction: Direction, megabits: u32) -> Duration {
 /// the initial burst.
 #[track_caller]
 pub(super) fn assert_limited(pair: &Pair<'_>, direction: Direction, limit: u32) {
-    let rate = f64::from(2 * limit) / transfer(pair, direction, 2 * limit).as_secs_f64();
+    let rate = f64::from(2 * limit) / timed_transfer(pair, direction, 2 * limit).as_secs_f64();
     println!("{direction:?}: {rate:.1} of {limit} Mbit/s");
     assert!(rate < f64::from(limit) * 1.05, "{rate:.1} Mbit/s of {limit}");
 }
 
 /// Applies another plan. Unlike SIGHUP, the command waits until it is in force.
-fn change(world: &mut World, plan: Plan) {
-    world.reload(plan);
-    world.call(&["reload"]).unwrap();
+fn change(bed: &mut Testbed, plan: Plan) {
+    bed.reload(plan);
+    bed.run("reload");
 }
 
 #[test]
 fn tcp_does_not_exceed_a_limit_and_follows_a_change() {
     for kind in [Kind::Tap, Kind::VethPacket, Kind::VethXdp] {
         println!("{kind:?}");
-        let mut world = World::start(plan(kind, [100, 50]));
-        let check = |world: &World, [egress, ingress]: [u32; 2]| {
-            let pair = world.pair("a", "b", Family::V4);
+        let mut bed = Testbed::start(plan(kind, [100, 50]));
+        let check = |bed: &Testbed, [egress, ingress]: [u32; 2]| {
+            let pair = bed.pair("a", "b", Family::V4);
             assert_limited(&pair, Direction::ClientSends, egress);
             assert_limited(&pair, Direction::ServerSends, ingress);
         };
-        check(&world, [100, 50]);
+        check(&bed, [100, 50]);
         if kind == Kind::Tap {
-            change(&mut world, plan(kind, [20, 200]));
-            check(&world, [20, 200]);
+            change(&mut bed, plan(kind, [20, 200]));
+            check(&bed, [20, 200]);
         }
     }
 }
@@ -61,13 +61,13 @@ fn tcp_does_not_exceed_a_limit_and_follows_a_change() {
 #[test]
 fn a_limit_that_is_raised_or_removed_no_longer_applies() {
     let slow = || plan(Kind::Tap, [1, 1]);
-    let mut world = World::start(slow());
+    let mut bed = Testbed::start(slow());
     for faster in [plan(Kind::Tap, [200, 200]), Plan::pair("")] {
-        change(&mut world, slow());
-        change(&mut world, faster);
+        change(&mut bed, slow());
+        change(&mut bed, faster);
         for direction in [Direction::ClientSends, Direction::ServerSends] {
             // The old limit would need a minute.
-            let took = transfer(&world.pair("a", "b", Family::V4), direction, 60);
+            let took = timed_transfer(&bed.pair("a", "b", Family::V4), direction, 60);
             assert!(took < Duration::from_secs(30), "{direction:?}: {took:?}");
         }
     }

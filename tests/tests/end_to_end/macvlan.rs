@@ -1,147 +1,133 @@
-//! The host's macvlan devices reach the endpoints on the same parent, as they reach the kernel's.
+//! The host's macvlan devices reach heddle's endpoints on the same parent, as they reach other macvlan devices.
 
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::process::Command;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use dataplane::device::netns::Netns;
 use perf::lab::host::Container;
-use tests::greeter::{carry, connect, serve};
-use tests::{End, Family, Kind, NIC, PATIENCE, Plan, World, assign, eventually};
+use tests::echo::{bulk_echo, connect, serve};
+use tests::{
+    DeviceCounters, Exit, Family, Kind, NIC, Namespace, Plan, TIMEOUT, Testbed, assign, eventually,
+    wait_until,
+};
 
 const WIRE: &str = "wire0";
 const SHIM: &str = "shim";
-/// The last parts of the addresses of the host's macvlan device, and of a station on the LAN.
+/// The last address bytes of the host's macvlan device, and of another host on the LAN.
 const HOST: u8 = 201;
-const STATION: u8 = 202;
+const LAN_HOST: u8 = 202;
 const PORT: u16 = 6767;
 
 #[test]
 fn the_host_reaches_offloaded_endpoints() {
-    let world = reach(Kind::VethPacket);
-    let flows = world.call(&["show", "flows"]).unwrap();
+    let bed = check_reachability(Kind::VethPacket);
+    let flows = bed.run("show flows");
     assert!(flows.contains(&format!("\n{NIC} ")) && flows.contains("\na "), "{flows}");
 }
 
 #[test]
 fn the_host_reaches_endpoints_through_workers() {
-    reach(Kind::Tap);
+    check_reachability(Kind::Tap);
 }
 
 #[test]
-fn the_filters_exist_only_with_a_macvlan_device() {
-    let (mut world, _station) = start(Kind::Tap, "af_packet");
-    wait_for_filters(&world, true);
-    run(world.host(), &format!("ip link delete {SHIM}"));
-    wait_for_filters(&world, false);
-    add_shim(&world);
-    wait_for_filters(&world, true);
-    world.end(End::Killed);
-    run(world.host(), &format!("ip link set {SHIM} type macvlan mode private"));
-    world.launch();
-    wait_for_filters(&world, false);
+fn tc_filters_exist_only_while_the_parent_has_a_macvlan_device() {
+    let (mut bed, _lan_host) = start(Kind::Tap, "af_packet");
+    wait_for_filters(&bed, true);
+    bed.host().sh(&format!("ip link delete {SHIM}"));
+    wait_for_filters(&bed, false);
+    add_shim(&bed);
+    wait_for_filters(&bed, true);
+    bed.stop(Exit::Killed);
+    bed.host().sh(&format!("ip link set {SHIM} type macvlan mode private"));
+    bed.launch();
+    wait_for_filters(&bed, false);
 }
 
 #[test]
-fn a_parent_with_af_xdp_says_why_it_has_no_filters() {
-    let (mut world, _station) = start(Kind::Tap, "af_xdp");
-    eventually("the warning", PATIENCE, || {
-        world.switch().log_tail().contains("while the parent uses AF_XDP").then_some(())
-    });
-    wait_for_filters(&world, false);
+fn a_parent_with_af_xdp_warns_that_it_has_no_macvlan_filters() {
+    let (mut bed, _lan_host) = start(Kind::Tap, "af_xdp");
+    wait_until("the warning", || bed.switch().log_tail().contains("while the parent uses AF_XDP"));
+    wait_for_filters(&bed, false);
 }
 
-fn reach(kind: Kind) -> World {
-    let (world, station) = start(kind, "af_packet");
-    wait_for_filters(&world, true);
-    let (host, endpoint) = (world.host().netns(), world.netns("a"));
-    // Otherwise the host gets the LAN's broadcasts from the card too.
-    run(world.host(), &format!("echo 1 > /proc/sys/net/ipv4/conf/{NIC}/rp_filter"));
-    check_broadcasts(&[host, endpoint, station.netns()]);
-    [host, endpoint].iter().for_each(|netns| serve(netns, PORT, 0));
-    let on_wire = || {
-        let counters = run(&station, "cat /proc/thread-self/net/dev");
-        let line = counters.lines().find(|line| line.contains(WIRE)).unwrap();
-        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
-    };
+fn check_reachability(kind: Kind) -> Testbed {
+    let (bed, lan_host) = start(kind, "af_packet");
+    wait_for_filters(&bed, true);
+    let (host, endpoint) = (bed.host().netns(), bed.netns("a"));
+    // Otherwise the host also receives the LAN's broadcasts on the NIC itself.
+    bed.host().sh(&format!("echo 1 > /proc/sys/net/ipv4/conf/{NIC}/rp_filter"));
+    check_broadcasts(&[host, endpoint, lan_host.netns()]);
+    [host, endpoint].into_iter().for_each(|netns| serve(netns, PORT, 0));
+    let on_wire = || DeviceCounters::of(&lan_host, WIRE).rx_bytes;
     let before = on_wire();
     for family in Family::BOTH {
-        let ways = [(host, world.plan().address("a", family)), (endpoint, address(family, HOST))];
-        for (client, server) in ways {
+        let directions = [(host, bed.address("a", family)), (endpoint, address(family, HOST))];
+        for (client, server) in directions {
             // Each side has to resolve the other.
-            for side in [world.host(), world.container("a")] {
-                run(side, "ip neighbour flush all");
+            for side in [bed.host(), bed.container("a")] {
+                side.sh("ip neighbour flush all");
             }
             let server = (&*server.to_string(), PORT);
-            eventually("a first answer", PATIENCE, || connect(client, server).ok());
-            carry(client, server);
+            eventually("a first reply", || connect(client, server).ok());
+            bulk_echo(client, server);
         }
     }
-    assert!(on_wire() - before < 1 << 16, "only multicast leaves the card");
-    world
+    assert!(on_wire() - before < 1 << 16, "only multicast leaves the NIC");
+    bed
 }
 
 /// Each of `members` sends a broadcast, and all receive it once: the sender by its own loopback.
 fn check_broadcasts(members: &[&Netns; 3]) {
-    let sockets = members.map(|netns| netns.run(|| UdpSocket::bind(("0.0.0.0", PORT + 1))));
-    let sockets = sockets.map(|socket| socket.unwrap().unwrap());
+    let sockets = members.map(|netns| netns.bind_udp(("0.0.0.0", PORT + 1)));
     let IpAddr::V4(own) = address(Family::V4, HOST) else { panic!("an IPv4 address") };
-    let everyone = Ipv4Addr::from(own.to_bits() | 0xff);
-    // The kernel drops an IP packet with a local source anyway, unless it is told otherwise.
-    let accept_local = || std::fs::write("/proc/sys/net/ipv4/conf/all/accept_local", "1");
-    members.iter().for_each(|netns| netns.run(accept_local).unwrap().unwrap());
+    let broadcast = Ipv4Addr::from(own.to_bits() | 0xff);
+    // By default the kernel drops IP packets with a local source, which would hide a reflected broadcast.
+    members.iter().for_each(|netns| netns.set_sysctl("ipv4/conf/all/accept_local", "1"));
     for (number, sender) in (0..).zip(&sockets) {
         sender.set_broadcast(true).unwrap();
-        sender.send_to(&[number], (everyone, PORT + 1)).unwrap();
+        sender.send_to(&[number], (broadcast, PORT + 1)).unwrap();
     }
     for (member, socket) in sockets.iter().enumerate() {
-        let next = |patience| {
+        let next = |timeout| {
             let mut number = [0];
-            socket.set_read_timeout(Some(patience)).unwrap();
+            socket.set_read_timeout(Some(timeout)).unwrap();
             socket.recv(&mut number).ok().map(|_| number[0])
         };
-        let mut heard = [PATIENCE; 3].map(next);
-        heard.sort_unstable();
-        assert_eq!(heard, [0, 1, 2].map(Some), "member {member}");
+        let mut received = [TIMEOUT; 3].map(next);
+        received.sort_unstable();
+        assert_eq!(received, [0, 1, 2].map(Some), "member {member}");
         assert_eq!(next(Duration::from_millis(200)), None, "a duplicate for member {member}");
     }
 }
 
-/// A host with an endpoint and a macvlan device on its card, and a station at the other end of the wire.
-fn start(kind: Kind, io: &str) -> (World, Container) {
+/// A host with an endpoint and a macvlan device on its NIC, and another host on the LAN.
+fn start(kind: Kind, io: &str) -> (Testbed, Container) {
     let settings = format!("parent = \"{NIC}\"\nio = \"{io}\"");
-    let mut world = World::prepare(Plan::new().network("lan", &settings).port("a", "").of(kind));
-    let station = world.lab().container("station").unwrap();
-    world.connect(&station, WIRE, 1500);
-    assign(&station, WIRE, &Family::BOTH.map(|family| address(family, STATION)));
-    world.launch();
-    world.wait_until_running();
-    add_shim(&world);
-    (world, station)
+    let mut bed = Testbed::prepare(Plan::new().network("lan", &settings).port("a", "").of(kind));
+    let lan_host = bed.add_namespace("station");
+    bed.connect_nic(&lan_host, WIRE, 1500);
+    assign(&lan_host, WIRE, &Family::BOTH.map(|family| address(family, LAN_HOST)));
+    bed.launch_and_wait();
+    add_shim(&bed);
+    (bed, lan_host)
 }
 
-fn add_shim(world: &World) {
-    run(world.host(), &format!("ip link add {SHIM} link {NIC} up type macvlan mode bridge"));
-    assign(world.host(), SHIM, &Family::BOTH.map(|family| address(family, HOST)));
+fn add_shim(bed: &Testbed) {
+    bed.host().sh(&format!("ip link add {SHIM} link {NIC} up type macvlan mode bridge"));
+    assign(bed.host(), SHIM, &Family::BOTH.map(|family| address(family, HOST)));
 }
 
-fn wait_for_filters(world: &World, are_there: bool) {
-    eventually("the tc filters follow the macvlan device", PATIENCE, || {
+fn wait_for_filters(bed: &Testbed, is_expected: bool) {
+    wait_until("the tc filters follow the macvlan device", || {
         let has = |(hook, name)| {
-            run(world.host(), &format!("tc filter show dev {NIC} {hook}")).contains(name)
+            bed.host().sh(&format!("tc filter show dev {NIC} {hook}")).contains(name)
         };
         let found = [("egress", "heddle_macvlan"), ("ingress", "heddle_no_echo")].map(has);
-        (found == [are_there; 2]).then_some(())
+        found == [is_expected; 2]
     });
 }
 
 fn address(family: Family, number: u8) -> IpAddr {
     Plan::address_of(1, number, family)
-}
-
-fn run(container: &Container, line: &str) -> String {
-    let output = container.netns().run(|| Command::new("sh").args(["-c", line]).output());
-    let output = output.unwrap().unwrap();
-    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
 }

@@ -1,5 +1,4 @@
-//! Multicast reaches those who have asked for it, and nobody else: on one host, across hosts, and
-//! with the kernel's bridge and VXLAN on the other side.
+//! IGMP and MLD snooping: on one host, across hosts, and with a Linux bridge and VXLAN as the peer.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,31 +11,32 @@ use perf::lab::overlay;
 use perf::lab::underlay::{self, Underlay};
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use serde_json::Value;
-use tests::{DEVICE, End, Family, PATIENCE, Plan, Sites, World, eventually};
+use tests::{
+    DEVICE, DeviceCounters, Exit, Family, Namespace, Overlay, Plan, TIMEOUT, Testbed, eventually,
+    overlay_hosts, wait_until,
+};
 
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 67, 67, 67);
-/// Of the site: no group of the link.
+/// A site-local group. Link-local groups are always flooded.
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0x67, 0x67);
-/// Datagrams of one run.
+/// The number of datagrams in one run.
 const DATAGRAMS: u16 = 1031;
-/// Bytes of each. Many may lie in one packet, so that bytes are counted and not packets.
-const LENGTH: usize = 100;
-/// Bytes of all.
-const ALL: u64 = 1031 * 100;
-/// Bytes that a device may see beside them, of neighbour discovery and the like.
-const OTHERS: u64 = 30_000;
-/// How long a datagram may be on its way.
-const ARRIVAL: Duration = Duration::from_millis(500);
+/// The payload size. GRO may merge datagrams, so the tests count bytes and not packets.
+const PAYLOAD_LEN: usize = 100;
+const RUN_BYTES: u64 = 1031 * 100;
+/// The allowance for other traffic on a device, such as neighbour discovery.
+const BACKGROUND_BYTES: u64 = 30_000;
+const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A container as a sender or listener.
 #[derive(Clone, Copy)]
-struct Station<'a> {
+struct Member<'a> {
     netns: &'a Netns,
     device: u32,
     address: IpAddr,
 }
 
-impl<'a> Station<'a> {
+impl<'a> Member<'a> {
     fn new(container: &'a Container, address: IpAddr) -> Self {
         let link = container.netlink(|netlink| netlink.link(DEVICE)).unwrap();
         Self { netns: container.netns(), device: link.expect("the device").index, address }
@@ -58,7 +58,7 @@ impl<'a> Station<'a> {
                 IpAddr::V4(address) => socket.join_multicast_v4(&GROUP_V4, &address)?,
                 IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_V6, self.device)?,
             }
-            socket.set_read_timeout(Some(ARRIVAL))?;
+            socket.set_read_timeout(Some(ARRIVAL_TIMEOUT))?;
             // A whole run fits, so a reader that is not scheduled loses nothing.
             set_socket_recv_buffer_size_force(&socket, 4 << 20)?;
             io::Result::Ok(socket)
@@ -66,20 +66,20 @@ impl<'a> Station<'a> {
         self.netns.run(open).unwrap().unwrap()
     }
 
-    /// A socket that sends to the group, over routers, if there were any.
+    /// Returns a function that sends a numbered datagram to the group.
     fn sender(&self) -> impl Fn(u16) + Send + use<> {
         let group = match self.address {
             IpAddr::V4(_) => SocketAddr::from((GROUP_V4, port(self.address))),
             IpAddr::V6(_) => SocketAddrV6::new(GROUP_V6, port(self.address), 0, self.device).into(),
         };
-        let socket = self.netns.run(|| UdpSocket::bind((self.address, 0))).unwrap().unwrap();
+        let socket = self.netns.bind_udp((self.address, 0));
         move |number| {
-            // A device without carrier is what some of the tests are about.
-            let _ = socket.send_to(&[number.to_be_bytes()[1]; LENGTH], group);
+            // Some tests send while the device has no carrier.
+            let _ = socket.send_to(&[number.to_be_bytes()[1]; PAYLOAD_LEN], group);
         }
     }
 
-    /// Sends one run, which is read meanwhile, so that sockets have room for it.
+    /// Sends one run while `listener` is read concurrently, so that it does not overflow. Returns the number received.
     fn flood(&self, listener: Option<&UdpSocket>) -> u16 {
         let send = self.sender();
         thread::scope(|scope| {
@@ -95,7 +95,7 @@ impl<'a> Station<'a> {
     }
 }
 
-/// One for each family, since a socket of IPv6 is one of both.
+/// Each IP version has its own port, because an IPv6 socket also binds the IPv4 port.
 fn port(address: IpAddr) -> u16 {
     if address.is_ipv4() { 6767 } else { 6768 }
 }
@@ -109,7 +109,7 @@ fn arrivals(listener: &UdpSocket) -> u16 {
     arrived
 }
 
-/// Of the rows of `show groups`, those of a group or, for `None`, of all groups: ports and why.
+/// The port and reason of each row of `show groups` for a group. `None` selects the ports that receive all groups.
 fn listeners(shown: &Value, group: Option<IpAddr>) -> Vec<(String, String)> {
     let rows = shown["groups"].as_array().unwrap().iter();
     let group = group.map(|group| group.to_string());
@@ -119,99 +119,102 @@ fn listeners(shown: &Value, group: Option<IpAddr>) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Waits until it is known what everybody wants.
-fn wait_until_known(what: &str, show: impl Fn() -> Value) {
-    eventually(what, PATIENCE, || listeners(&show(), None).is_empty().then_some(()));
+/// Waits until the initial queries are over, and no port receives all groups any more.
+fn wait_for_snooping(what: &str, show: impl Fn() -> Value) {
+    wait_until(what, || listeners(&show(), None).is_empty());
 }
 
-/// Waits until these listen to a group, and nobody else.
+/// Waits until exactly these ports are members of a group.
 fn wait_for(show: impl Fn() -> Value, group: IpAddr, ports: &[&str]) {
     let expected: Vec<_> = ports.iter().map(|p| ((*p).to_owned(), "member".to_owned())).collect();
-    eventually(&format!("{ports:?} listen to {group}"), PATIENCE, || {
-        (listeners(&show(), Some(group)) == expected).then_some(())
+    wait_until(&format!("{ports:?} listen to {group}"), || {
+        listeners(&show(), Some(group)) == expected
     });
 }
 
-fn station<'a>(world: &'a World, port: &str, family: Family) -> Station<'a> {
-    Station::new(world.container(port), world.plan().address(port, family))
+fn member_at<'a>(bed: &'a Testbed, port: &str, family: Family) -> Member<'a> {
+    Member::new(bed.container(port), bed.address(port, family))
+}
+
+fn overlay_member(bed: &Testbed<Overlay>, container: usize, family: Family) -> Member<'_> {
+    Member::new(bed.container(container), bed.pair(0, container, family).address)
 }
 
 #[test]
-fn groups_reach_their_members_only() {
-    let world = World::start(Plan::pair("").port("c", "").port("d", ""));
-    groups(&world);
-}
-
-fn groups(world: &World) {
-    let show = || world.show("groups");
-    wait_until_known("all have been asked", show);
+fn multicast_reaches_only_group_members() {
+    let bed = &Testbed::start(Plan::pair("").port("c", "").port("d", ""));
+    let show = || bed.show("groups");
+    wait_for_snooping("the initial queries are over", show);
     for family in Family::BOTH {
-        let (a, b) = (station(world, "a", family), station(world, "b", family));
+        let (a, b) = (member_at(bed, "a", family), member_at(bed, "b", family));
         let group = a.group();
         let member = b.join();
         wait_for(show, group, &["b"]);
-        let counted = |port| world.device_counters(port).rx_bytes;
+        let counted = |port| bed.device_counters(port).rx_bytes;
         let before = counted("c");
         assert_eq!(a.flood(Some(&member)), DATAGRAMS, "{family:?}");
-        assert!(counted("c") - before < OTHERS, "{family:?}: {}", counted("c") - before);
-        let second = station(world, "d", family).join();
+        assert!(counted("c") - before < BACKGROUND_BYTES, "{family:?}: {}", counted("c") - before);
+        let second = member_at(bed, "d", family).join();
         wait_for(show, group, &["b", "d"]);
         drop(member);
         wait_for(show, group, &["d"]);
         let before = counted("b");
         assert_eq!(a.flood(Some(&second)), DATAGRAMS, "{family:?}");
-        assert!(counted("b") - before < OTHERS, "{family:?}: {}", counted("b") - before);
+        assert!(counted("b") - before < BACKGROUND_BYTES, "{family:?}: {}", counted("b") - before);
         drop(second);
         wait_for(show, group, &[]);
     }
 }
 
 #[test]
-fn without_snooping_groups_reach_everybody() {
-    let plan = Plan::new().network("web", "multicast_snooping = false").port("a", "").port("b", "");
-    let world = World::start(plan.port("c", ""));
-    assert!(world.show("groups")["groups"].as_array().unwrap().is_empty());
+fn without_snooping_multicast_is_flooded() {
+    let plan = Plan::pair("multicast_snooping = false");
+    let bed = Testbed::start(plan.port("c", ""));
+    assert!(bed.rows("groups").is_empty());
     for family in Family::BOTH {
-        let member = station(&world, "b", family).join();
-        let before = world.device_counters("c").rx_bytes;
-        let arrived = station(&world, "a", family).flood(Some(&member));
+        let member = member_at(&bed, "b", family).join();
+        let before = bed.device_counters("c").rx_bytes;
+        let arrived = member_at(&bed, "a", family).flood(Some(&member));
         assert_eq!(arrived, DATAGRAMS);
-        let counted = world.device_counters("c").rx_bytes - before;
-        assert!(counted >= ALL, "{family:?}: {counted}");
+        let counted = bed.device_counters("c").rx_bytes - before;
+        assert!(counted >= RUN_BYTES, "{family:?}: {counted}");
     }
 }
 
-/// A stream to a group goes on when heddle dies and another one takes its place, which knows of no
-/// member, and still does when that has asked for them.
+/// After a crash, the new process knows no members. The stream must continue while it queries them, and afterwards.
 #[test]
-fn a_stream_goes_on_after_a_crash() {
-    let mut world = World::start(Plan::pair("").port("c", ""));
-    wait_until_known("all have been asked", || world.show("groups"));
+fn a_multicast_stream_resumes_after_a_crash() {
+    let mut bed = Testbed::start(Plan::pair("").port("c", ""));
+    wait_for_snooping("the initial queries are over", || bed.show("groups"));
     let members: Vec<_> =
-        Family::BOTH.iter().map(|family| station(&world, "b", *family).join()).collect();
-    let senders = Family::BOTH.map(|family| station(&world, "a", family).sender());
+        Family::BOTH.iter().map(|family| member_at(&bed, "b", *family).join()).collect();
+    let senders = Family::BOTH.map(|family| member_at(&bed, "a", family).sender());
     let (stop, known) = (AtomicBool::new(false), AtomicBool::new(false));
     thread::scope(|scope| {
         scope.spawn(|| stream(&senders, &stop));
-        let _stops = [Stop(&stop), Stop(&known)];
-        world.restart(End::Killed);
-        world.wait_until_running();
+        let _stops = [StopOnDrop(&stop), StopOnDrop(&known)];
+        bed.restart(Exit::Killed);
+        bed.wait_until_running();
         for member in &members {
-            assert!(arrives_within(member, PATIENCE), "nothing arrives");
+            assert!(arrives_within(member, TIMEOUT), "nothing arrives");
         }
         let is_known = &known;
         let watch = |member| scope.spawn(move || gaps(member, is_known));
         let watching: Vec<_> = members.iter().map(watch).collect();
-        let show = || world.show("groups");
-        wait_until_known("all have been asked again", show);
+        let show = || bed.show("groups");
+        wait_for_snooping("the new process has queried all ports", show);
         for group in [GROUP_V4.into(), GROUP_V6.into()] {
             wait_for(show, group, &["b"]);
         }
         let [before, later] = [Duration::ZERO, Duration::from_millis(500)].map(|wait| {
             thread::sleep(wait);
-            world.device_counters("c").rx_bytes
+            bed.device_counters("c").rx_bytes
         });
-        assert!(later - before < OTHERS, "{} at a port that has not asked", later - before);
+        assert!(
+            later - before < BACKGROUND_BYTES,
+            "{} bytes at a port without members",
+            later - before
+        );
         known.store(true, Ordering::Relaxed);
         for watcher in watching {
             assert_eq!(watcher.join().unwrap(), 0, "gaps in the stream");
@@ -230,21 +233,21 @@ fn stream(senders: &[impl Fn(u16)], stop: &AtomicBool) {
     }
 }
 
-/// Ends a thread, also when the test has failed meanwhile.
-struct Stop<'a>(&'a AtomicBool);
+/// Sets a stop flag even if the test panics.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-fn arrives_within(member: &UdpSocket, patience: Duration) -> bool {
-    // What came before is no news.
+fn arrives_within(member: &UdpSocket, timeout: Duration) -> bool {
+    // Discards the datagrams that arrived earlier.
     member.set_nonblocking(true).unwrap();
     while member.recv(&mut [0; 8]).is_ok() {}
     member.set_nonblocking(false).unwrap();
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
         if member.recv(&mut [0; 8]).is_ok() {
             return true;
@@ -255,7 +258,7 @@ fn arrives_within(member: &UdpSocket, patience: Duration) -> bool {
 
 /// Counts the gaps in the stream's sequence numbers until the members are known.
 fn gaps(member: &UdpSocket, known: &AtomicBool) -> usize {
-    member.set_read_timeout(Some(PATIENCE)).unwrap();
+    member.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut numbers = Vec::new();
     while !known.load(Ordering::Relaxed) {
         let mut number = [0];
@@ -265,85 +268,65 @@ fn gaps(member: &UdpSocket, known: &AtomicBool) -> usize {
     numbers.windows(2).filter(|pair| pair[0].wrapping_add(1) != pair[1]).count()
 }
 
-/// Three hosts with a heddle each: what the third has no member for does not come to it.
+/// Three hosts run heddle, and the third has no member of the group.
 #[test]
-fn hosts_without_members_get_nothing() {
-    let by = overlay::HostKind::Heddle;
-    let plan = overlay::Plan::new("", Underlay::default()).host(by, 1).host(by, 2).host(by, 1);
-    let sites = Sites::start(plan);
+fn hosts_without_group_members_receive_no_multicast() {
+    let bed = Testbed::start(overlay_hosts(&[1, 2, 1]));
     for host in 0..3 {
-        wait_until_known("all have been asked", || sites.show(host, "groups"));
+        wait_for_snooping("the initial queries are over", || bed.on(host).show("groups"));
     }
-    let station = |member: usize, family: Family| {
-        let address = sites.topology().plan().addresses(member)[usize::from(family == Family::V6)];
-        Station::new(sites.container(member), address)
-    };
+    let member_at = |member, family| overlay_member(&bed, member, family);
     for family in Family::BOTH {
-        let (from, to) = (station(0, family), station(1, family));
+        let (from, to) = (member_at(0, family), member_at(1, family));
         let group = from.group();
         let member = to.join();
-        wait_for(|| sites.show(1, "groups"), group, &["web-2"]);
+        wait_for(|| bed.on(1).show("groups"), group, &["web-2"]);
         for host in [0, 2] {
-            wait_for(|| sites.show(host, "groups"), group, &["host-2"]);
+            wait_for(|| bed.on(host).show("groups"), group, &["host-2"]);
         }
-        let before = received(&sites, 2);
+        let before = received(&bed, 2);
         assert_eq!(from.flood(Some(&member)), DATAGRAMS, "{family:?}");
-        assert!(received(&sites, 2) - before < OTHERS, "{family:?}");
-        assert!(device_received(&sites, 2) < ALL, "{family:?}: beside a member");
+        assert!(received(&bed, 2) - before < BACKGROUND_BYTES, "{family:?}");
+        assert!(
+            DeviceCounters::of(bed.container(2), DEVICE).rx_bytes < RUN_BYTES,
+            "{family:?}: a non-member on a member's host"
+        );
         drop(member);
         for host in [0, 1, 2] {
-            wait_for(|| sites.show(host, "groups"), group, &[]);
+            wait_for(|| bed.on(host).show("groups"), group, &[]);
         }
-        let before = received(&sites, 1);
+        let before = received(&bed, 1);
         from.flood(None);
-        eventually("what nobody has asked for goes nowhere", PATIENCE, || {
-            (sites.drops(0, "no_receiver") >= u64::from(DATAGRAMS)).then_some(())
+        wait_until("multicast without members is dropped", || {
+            bed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS)
         });
-        assert!(received(&sites, 1) - before < OTHERS, "{family:?}: nobody is left");
+        assert!(received(&bed, 1) - before < BACKGROUND_BYTES, "{family:?}: no member remains");
     }
 }
 
-/// Bytes that a host's underlay has received.
-fn received(sites: &Sites, host: usize) -> u64 {
-    counted(sites.topology().host(host).netns(), underlay::DEVICE)
+fn received(bed: &Testbed<Overlay>, host: usize) -> u64 {
+    DeviceCounters::of(bed.host(host), underlay::DEVICE).rx_bytes
 }
 
-/// Those of a container's device.
-fn device_received(sites: &Sites, member: usize) -> u64 {
-    counted(sites.container(member).netns(), DEVICE)
-}
-
-fn counted(netns: &Netns, device: &str) -> u64 {
-    let read = || std::fs::read_to_string("/proc/thread-self/net/dev").unwrap();
-    let text = netns.run(read).unwrap();
-    let mut lines = text.lines().filter_map(|line| line.trim().split_once(':'));
-    let (_, values) = lines.find(|(name, _)| *name == device).expect("the device");
-    values.split_whitespace().next().unwrap().parse().unwrap()
-}
-
-/// The kernel's bridge and VXLAN on the other side: its listeners say themselves what they want, and
-/// it hears from heddle what others want.
+/// The kernel peer forwards its members' reports, and receives heddle's proxy reports.
 #[test]
-fn the_kernel_is_the_other_host() {
+fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
     let hosts = [overlay::HostKind::Heddle, overlay::HostKind::Kernel];
-    let sites = Sites::start(overlay::Plan::pair("", Underlay::default(), hosts));
-    let show = || sites.show(0, "groups");
-    // The kernel's bridge may ask as well.
-    eventually("all have been asked", PATIENCE, || {
+    let bed = Testbed::start(overlay::Plan::pair("", Underlay::default(), hosts));
+    let show = || bed.on(0).show("groups");
+    // The Linux bridge may be a querier, which receives all groups.
+    wait_until("the initial queries are over", || {
         let open = listeners(&show(), None);
-        open.iter().all(|(_, why)| why != "not_yet_known").then_some(())
+        open.iter().all(|(_, why)| why != "not_yet_known")
     });
-    let station = |member: usize, family: Family| {
-        let address = sites.topology().plan().addresses(member)[usize::from(family == Family::V6)];
-        Station::new(sites.container(member), address)
-    };
+    let member_at = |member, family| overlay_member(&bed, member, family);
     for family in Family::BOTH {
         for ([from, to], port) in [([0, 1], "host-2"), ([1, 0], "web-1")] {
-            let (from, to) = (station(from, family), station(to, family));
+            let (from, to) = (member_at(from, family), member_at(to, family));
             let member = to.join();
             wait_for(show, from.group(), &[port]);
-            // The other side has heard of it a moment later.
-            eventually("one arrives", PATIENCE, || {
+            // The other host learns of the member slightly later.
+            eventually("a first datagram arrives", || {
                 from.sender()(67);
                 member.recv(&mut [0; 8]).ok()
             });
@@ -352,11 +335,11 @@ fn the_kernel_is_the_other_host() {
             drop(member);
             wait_for(show, from.group(), &[]);
         }
-        let before = received(&sites, 1);
-        station(0, family).flood(None);
-        eventually("what nobody has asked for goes nowhere", PATIENCE, || {
-            (sites.drops(0, "no_receiver") >= u64::from(DATAGRAMS)).then_some(())
+        let before = received(&bed, 1);
+        member_at(0, family).flood(None);
+        wait_until("multicast without members is dropped", || {
+            bed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS)
         });
-        assert!(received(&sites, 1) - before < OTHERS, "{family:?}: nobody is left");
+        assert!(received(&bed, 1) - before < BACKGROUND_BYTES, "{family:?}: no member remains");
     }
 }

@@ -1,15 +1,13 @@
-//! VLANs against Open vSwitch: heddle's parent is plugged into a trunk port of its, and in each VLAN
-//! stations of both sides reach each other, and nobody else.
-
-use std::time::Duration;
+//! VLAN interoperability with Open vSwitch. heddle's parent is connected to an OVS trunk port, and containers of both
+//! switches reach each other only within their VLAN.
 
 use dataplane::offload::Offload;
 use perf::lab::host::Container;
 use perf::lab::ovs::Ovs;
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
-use perf::lab::traffic::{Pair, ping};
-use tests::raw::{CUSTOMER, Raw, Tag, experiment};
-use tests::{DEVICE, Family, Kind, NIC, PATIENCE, Plan, World, assign, eventually};
+use perf::lab::traffic::Pair;
+use perf::lab::traffic::tcp::Direction;
+use tests::raw::{CUSTOMER, Raw, Tag, test_frame};
+use tests::{DEVICE, Family, Kind, NIC, Namespace, Plan, Testbed, assign, transfer, wait_for_tcp};
 
 const WIRE: &str = "wire0";
 
@@ -17,35 +15,35 @@ const WIRE: &str = "wire0";
 const VLANS: [(u16, &str, &str); 3] =
     [(1, "native", "peer1"), (10, "ten", "peer10"), (20, "twenty", "peer20")];
 
-/// The last part of the peers' addresses.
+/// The last address byte of the containers behind Open vSwitch.
 const PEER: u8 = 202;
 
 #[test]
-fn vlans_meet_those_of_open_vswitch_by_packet_sockets() {
+fn vlans_interoperate_with_open_vswitch_over_af_packet() {
     let plan = plan("af_packet", false);
     let keys = format!("parent = \"{NIC}\"\ntrunk = [10, 20]\nnative = 1");
-    let (world, _ovs, peers) = start(plan.trunk("all", &keys).port("trunk", ""));
+    let (bed, _ovs, peers) = start(plan.trunk("all", &keys).port("trunk", ""));
     // During the start, frames can be flooded to a port that is not up yet.
-    let failed_at_start = world.drops("port_failed");
-    let mut stations = stations(&world, &peers);
-    stations.push((Raw::open(world.netns("trunk"), DEVICE), None));
-    check_floods(&mut stations);
-    check_traffic(&world, &peers);
-    assert_eq!(world.drops("port_failed"), failed_at_start);
-    check_silence(&mut stations);
+    let failed_at_start = bed.drops("port_failed");
+    let mut sockets = sockets(&bed, &peers);
+    sockets.push((Raw::open(bed.netns("trunk"), DEVICE), None));
+    check_floods(&mut sockets);
+    check_traffic(&bed, &peers);
+    assert_eq!(bed.drops("port_failed"), failed_at_start);
+    assert_no_more_frames(&mut sockets);
 }
 
 #[test]
-fn vlans_meet_those_of_open_vswitch_by_af_xdp() {
-    // The program must know which stations are heddle's: they can't be any.
-    let (world, _ovs, peers) = start(plan("af_xdp", true));
-    let failed_at_start = world.drops("port_failed");
-    check_traffic(&world, &peers);
-    assert_eq!(world.drops("port_failed"), failed_at_start);
+fn vlans_interoperate_with_open_vswitch_over_af_xdp() {
+    // The XDP program must know heddle's MAC addresses, so anti-spoofing is on.
+    let (bed, _ovs, peers) = start(plan("af_xdp", true));
+    let failed_at_start = bed.drops("port_failed");
+    check_traffic(&bed, &peers);
+    assert_eq!(bed.drops("port_failed"), failed_at_start);
 }
 
 fn plan(io: &str, anti_spoof: bool) -> Plan {
-    // Frames that flood have addresses which tell the test whose they are.
+    // The flood test encodes the sender in forged source MACs, so it needs anti-spoofing off.
     let keys = format!("parent = \"{NIC}\"\nio = \"{io}\"\nanti_spoof = {anti_spoof}");
     let plan = Plan::new().network("house", &keys).port("native", "").of(Kind::VethXdp);
     let plan = plan.vlan("lan10", &format!("{keys}\nvlan = 10")).port("ten", "");
@@ -53,113 +51,105 @@ fn plan(io: &str, anti_spoof: bool) -> Plan {
     plan.port("twenty", "").of(Kind::VethPacket)
 }
 
-/// Bytes of each transfer, with an odd rest. Open vSwitch has room for few super-packets at a time.
+/// The bytes of each transfer, with an odd remainder. Open vSwitch can buffer only a few GSO packets.
 const BYTES: u64 = (512 << 10) + 67;
 
-/// A heddle and an Open vSwitch on one wire, and what is behind this one.
-fn start(plan: Plan) -> (World, Ovs, Vec<Container>) {
-    let mut world = World::prepare(plan);
-    let outside = world.lab().container("outside").unwrap();
-    world.connect(&outside, WIRE, 1500);
-    let ovs = Ovs::start(world.lab(), &outside, &[]).unwrap();
+/// Starts heddle and Open vSwitch on one link. Also returns the containers behind Open vSwitch.
+fn start(plan: Plan) -> (Testbed, Ovs, Vec<Container>) {
+    let mut bed = Testbed::prepare(plan);
+    let outside = bed.add_namespace("outside");
+    bed.connect_nic(&outside, WIRE, 1500);
+    let ovs = Ovs::start(bed.lab(), &outside, &[]).unwrap();
     ovs.plug(WIRE, &["vlan_mode=native-untagged", "tag=1", "trunks=10,20"]).unwrap();
     let numbered = (1..).zip(VLANS);
     let peers = numbered.map(|(network, (vid, _, name))| {
-        let peer = ovs.station(world.lab(), &outside, name, &[&format!("tag={vid}")]).unwrap();
+        let peer = ovs.station(bed.lab(), &outside, name, &[&format!("tag={vid}")]).unwrap();
         assign(&peer, DEVICE, &Family::BOTH.map(|f| Plan::address_of(network, PEER, f)));
         peer
     });
     let peers = peers.collect();
-    world.launch();
-    eventually("the parent is driven", PATIENCE, || world.driven());
-    world.wait_until_running();
-    (world, ovs, peers)
+    bed.launch();
+    bed.wait_for_parent();
+    bed.wait_until_running();
+    (bed, ovs, peers)
 }
 
-/// All stations with the VLAN that each is in.
-fn stations(world: &World, peers: &[Container]) -> Vec<(Raw, Option<u16>)> {
-    let stations = VLANS.iter().zip(peers).flat_map(|((vid, inside, _), peer)| {
-        [world.netns(inside), peer.netns()].map(|netns| (Raw::open(netns, DEVICE), Some(*vid)))
+/// A packet socket in each container, with the container's VLAN.
+fn sockets(bed: &Testbed, peers: &[Container]) -> Vec<(Raw, Option<u16>)> {
+    let sockets = VLANS.iter().zip(peers).flat_map(|((vid, inside, _), peer)| {
+        [bed.netns(inside), peer.netns()].map(|netns| (Raw::open(netns, DEVICE), Some(*vid)))
     });
-    stations.collect()
+    sockets.collect()
 }
 
-/// A frame for all in each VLAN, from each station, gets to all others of the VLAN, tagged where it is
-/// a trunk, and to nobody else.
-fn check_floods(stations: &mut [(Raw, Option<u16>)]) {
-    let mut wanted = vec![Vec::new(); stations.len()];
-    for sender in 0..stations.len() {
-        for (vid, ..) in VLANS.iter().filter(|(vid, ..)| is_in(stations[sender].1, *vid)) {
-            let frame = |to: usize| flood(sender, *vid, stations[to].1);
-            stations[sender].0.send(&frame(sender), Offload::PLAIN);
-            for to in (0..stations.len()).filter(|to| *to != sender && is_in(stations[*to].1, *vid))
+/// A broadcast from each container reaches exactly the others in its VLAN, and is tagged on a trunk.
+fn check_floods(sockets: &mut [(Raw, Option<u16>)]) {
+    let mut expected = vec![Vec::new(); sockets.len()];
+    for sender in 0..sockets.len() {
+        for (vid, ..) in VLANS.iter().filter(|(vid, ..)| is_in_vlan(sockets[sender].1, *vid)) {
+            let frame = |to: usize| flood(sender, *vid, sockets[to].1);
+            sockets[sender].0.send(&frame(sender), Offload::PLAIN);
+            for to in
+                (0..sockets.len()).filter(|to| *to != sender && is_in_vlan(sockets[*to].1, *vid))
             {
-                wanted[to].push(frame(to));
+                expected[to].push(frame(to));
             }
         }
     }
-    for (at, (wanted, (station, _))) in wanted.iter_mut().zip(stations).enumerate() {
-        wanted.sort();
-        assert!(station.receive(&MARK, wanted.len()) == *wanted, "to {at}");
+    for (at, (expected, (socket, _))) in expected.iter_mut().zip(sockets).enumerate() {
+        expected.sort();
+        assert!(socket.receive(&MAC_PREFIX, expected.len()) == *expected, "to {at}");
     }
 }
 
-/// Nothing came later.
-fn check_silence(stations: &mut [(Raw, Option<u16>)]) {
-    for (at, (station, _)) in stations.iter_mut().enumerate() {
-        assert_eq!(station.take(&MARK), [], "to {at}");
+fn assert_no_more_frames(sockets: &mut [(Raw, Option<u16>)]) {
+    for (at, (socket, _)) in sockets.iter_mut().enumerate() {
+        assert_eq!(socket.take(&MAC_PREFIX), [], "to {at}");
     }
 }
 
-fn is_in(station: Option<u16>, vid: u16) -> bool {
-    station.is_none_or(|of| of == vid)
+fn is_in_vlan(socket: Option<u16>, vid: u16) -> bool {
+    socket.is_none_or(|of| of == vid)
 }
 
-/// How the stations' addresses begin that flood.
-const MARK: [u8; 4] = [2, 0x67, 0, 3];
+/// The prefix of the source MACs of the flooded frames.
+const MAC_PREFIX: [u8; 4] = [2, 0x67, 0, 3];
 
-/// The frame of one station in a VLAN, as another sees it.
+/// A sender's broadcast in a VLAN, as a container in the VLAN `to` sees it. `None` is a trunk.
 fn flood(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
     let [case, low] = [sender.to_le_bytes()[0], vid.to_le_bytes()[0]];
-    let [a, b, c, d] = MARK;
+    let [a, b, c, d] = MAC_PREFIX;
     let tag: &[Tag] = if to.is_none() && vid != 1 { &[(CUSTOMER, vid)] } else { &[] };
-    experiment([[0xff; 6], [a, b, c, d, case, low]], sender, tag)
+    test_frame([[0xff; 6], [a, b, c, d, case, low]], sender, tag)
 }
 
-/// In each VLAN containers of both sides reach each other, and none of another VLAN: TCP with checked
-/// contents in super-packets, both ways.
-fn check_traffic(world: &World, peers: &[Container]) {
+/// In each VLAN, checks ping and verified TCP in both directions between the containers of both switches.
+fn check_traffic(bed: &Testbed, peers: &[Container]) {
     for (network, ((_, inside, _), peer)) in (1..).zip(VLANS.iter().zip(peers)) {
         for family in Family::BOTH {
             let outside = Plan::address_of(network, PEER, family);
-            let pair = Pair { client: world.netns(inside), server: peer.netns(), address: outside };
-            eventually("a first answer", PATIENCE, || {
-                tcp::reaches(&pair, Duration::from_secs(1)).ok().filter(|reached| *reached)
-            });
-            let trips = ping::ping(pair.client, outside, 3, 1400, world.cancel()).unwrap();
+            let pair = Pair { client: bed.netns(inside), server: peer.netns(), address: outside };
+            wait_for_tcp(&pair);
+            let trips = pair.client.ping(outside, 3, 1400);
             assert_eq!(trips.lost(), 0, "{inside} to {outside}");
             for direction in [Direction::ClientSends, Direction::ServerSends] {
-                check_tcp(world, inside, &pair, direction);
+                check_tcp(bed, inside, &pair, direction);
             }
         }
     }
     for reason in ["no_memory", "bad_offload", "too_big", "queue_full"] {
-        assert_eq!(world.drops(reason), 0, "{reason}");
+        assert_eq!(bed.drops(reason), 0, "{reason}");
     }
 }
 
-fn check_tcp(world: &World, inside: &str, pair: &Pair<'_>, direction: Direction) {
-    let before = world.device_counters(inside);
-    let plan =
-        Bulk { streams: 1, amount: Amount::BytesPerStream(BYTES), direction, verify: Some(67) };
-    let done = tcp::bulk(pair, &plan, world.cancel());
-    let done = done.unwrap_or_else(|error| panic!("{inside}, {direction:?}: {error}"));
-    assert_eq!((done.bytes, done.checksum_errors()), (BYTES, 0), "{inside}, {direction:?}");
-    let moved = world.device_counters(inside) - before;
+fn check_tcp(bed: &Testbed, inside: &str, pair: &Pair<'_>, direction: Direction) {
+    let before = bed.device_counters(inside);
+    let done = transfer(pair, 1, BYTES, direction);
+    let counters = bed.device_counters(inside) - before;
     println!(
-        "figure: {inside} {direction:?}: {} bytes per packet sent, {} received, {} sent again",
-        moved.tx_bytes / moved.tx_packets,
-        moved.rx_bytes / moved.rx_packets,
+        "figure: {inside} {direction:?}: {} bytes per packet sent, {} received, {} retransmissions",
+        counters.tx_bytes / counters.tx_packets,
+        counters.rx_bytes / counters.rx_packets,
         done.retransmissions()
     );
 }

@@ -1,7 +1,6 @@
 //! Flow offload between containers and the LAN behind a parent.
 
 use std::net::TcpStream;
-use std::process::Command;
 use std::time::Duration;
 
 use dataplane::device::netlink::Netlink;
@@ -11,7 +10,7 @@ use perf::lab::host::Container;
 use perf::lab::traffic::Pair;
 use tests::raw::{CUSTOMER, Raw, SERVICE, Tag, tagged};
 use tests::{
-    DEVICE, End, Family, Kind, NIC, PATIENCE, Paced, Plan, World, assign, eventually, greeter,
+    DEVICE, Exit, Family, Kind, NIC, Namespace, Paced, Plan, Testbed, assign, echo, wait_until,
 };
 
 const WIRE: &str = "wire0";
@@ -25,99 +24,83 @@ fn plan() -> Plan {
     plan.vlan("lan10", &format!("{parent}\nvlan = 10")).port("b", "").all_of(Kind::VethPacket)
 }
 
-fn start() -> (World, Container) {
-    let mut world = World::prepare(plan());
-    let outside = world.lab().container("outside").unwrap();
-    world.connect(&outside, WIRE, 1500);
+fn start() -> (Testbed, Container) {
+    let mut bed = Testbed::prepare(plan());
+    let outside = bed.add_namespace("outside");
+    bed.connect_nic(&outside, WIRE, 1500);
     assign(&outside, WIRE, &Family::BOTH.map(|family| Plan::address_of(1, 100, family)));
-    greeter::serve(outside.netns(), ECHO, 0);
-    world.launch();
-    eventually("the parent is driven", PATIENCE, || world.driven());
-    world.wait_until_running();
-    (world, outside)
+    echo::serve(outside.netns(), ECHO, 0);
+    bed.launch();
+    bed.wait_for_parent();
+    bed.wait_until_running();
+    (bed, outside)
 }
 
-fn total(world: &World, list: &str, key: &str) -> u64 {
-    world.show(list)[list].as_array().unwrap().iter().filter_map(|row| row[key].as_u64()).sum()
+/// The number of packets that workers handle during [`EXCHANGES`] round trips.
+fn worker_packets(bed: &Testbed, stream: &mut TcpStream) -> u64 {
+    let before = bed.total("workers", "packets");
+    (0..EXCHANGES).for_each(|_| echo::round_trip(stream));
+    bed.total("workers", "packets") - before
 }
 
-/// The packets that workers see of some exchanges.
-fn misses(world: &World, stream: &mut TcpStream) -> u64 {
-    let before = total(world, "workers", "packets");
-    (0..EXCHANGES).for_each(|_| greeter::speak(stream));
-    total(world, "workers", "packets") - before
-}
-
-/// A connection from `a` to the LAN, with both directions in the kernel.
-fn offloaded(world: &World, family: Family) -> TcpStream {
+/// Opens a connection from `a` to the LAN, and waits until both directions are offloaded.
+fn offloaded(bed: &Testbed, family: Family) -> TcpStream {
     let server = Plan::address_of(1, 100, family).to_string();
-    let mut stream = greeter::connect(world.netns("a"), (&server, ECHO)).unwrap();
-    greeter::greeted(&mut stream);
-    eventually("the connection is offloaded", PATIENCE, || {
-        (misses(world, &mut stream) < EXCHANGES / 4).then_some(())
-    });
+    let mut stream = echo::open(bed.netns("a"), (&server, ECHO));
+    wait_until("the connection is offloaded", || worker_packets(bed, &mut stream) < EXCHANGES / 4);
     stream
-}
-
-fn on_host(world: &World, script: &str) -> String {
-    let output = world.host().netns().run(|| Command::new("sh").args(["-ec", script]).output());
-    let output = output.unwrap().unwrap();
-    assert!(output.status.success(), "{script}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
 fn the_kernel_forwards_to_and_from_the_lan_and_the_parent_is_restored() {
-    let (mut world, _outside) = start();
+    let (mut bed, _outside) = start();
     for family in Family::BOTH {
-        let mut stream = offloaded(&world, family);
-        let before = total(&world, "ports", "rx_packets");
-        misses(&world, &mut stream);
-        assert!(total(&world, "ports", "rx_packets") - before >= 2 * EXCHANGES);
-        greeter::carry(world.netns("a"), (&Plan::address_of(1, 100, family).to_string(), ECHO));
+        let mut stream = offloaded(&bed, family);
+        let before = bed.total("ports", "rx_packets");
+        worker_packets(&bed, &mut stream);
+        assert!(bed.total("ports", "rx_packets") - before >= 2 * EXCHANGES);
+        echo::bulk_echo(bed.netns("a"), (&Plan::address_of(1, 100, family).to_string(), ECHO));
     }
-    let state = |world: &World| {
-        let shown = on_host(world, &format!("ip link show {NIC}; tc qdisc show dev {NIC}"));
+    let state = |bed: &Testbed| {
+        let shown = bed.host().sh(&format!("ip link show {NIC}; tc qdisc show dev {NIC}"));
         ["PROMISC", "clsact"].map(|word| shown.contains(word))
     };
-    assert_eq!(state(&world), [true; 2]);
-    world.restart(End::Killed);
-    world.reload(Plan::new());
-    eventually("the parent is restored", PATIENCE, || (state(&world) == [false; 2]).then_some(()));
+    assert_eq!(state(&bed), [true; 2]);
+    bed.restart(Exit::Killed);
+    bed.reload(Plan::new());
+    wait_until("the parent is restored", || state(&bed) == [false; 2]);
 }
 
 #[test]
 fn workers_take_over_when_the_tc_program_of_the_parent_is_removed() {
-    let (world, _outside) = start();
-    let mut stream = offloaded(&world, Family::V4);
-    on_host(&world, &format!("tc qdisc delete dev {NIC} clsact"));
-    assert!(misses(&world, &mut stream) >= EXCHANGES);
+    let (bed, _outside) = start();
+    let mut stream = offloaded(&bed, Family::V4);
+    bed.host().sh(&format!("tc qdisc delete dev {NIC} clsact"));
+    assert!(worker_packets(&bed, &mut stream) >= EXCHANGES);
 }
 
 #[test]
-fn flows_of_the_lan_go_on_through_a_crash_and_an_upgrade() {
-    let (mut world, outside) = start();
-    let mut stream = offloaded(&world, Family::V4);
-    world.end(End::Killed);
-    greeter::speak(&mut stream);
-    world.launch();
-    let address = world.plan().address("a", Family::V4);
-    let pair = Pair { client: outside.netns(), server: world.netns("a"), address };
-    offloaded(&world, Family::V4);
+fn offloaded_lan_flows_survive_a_crash_and_an_upgrade() {
+    let (mut bed, outside) = start();
+    let mut stream = offloaded(&bed, Family::V4);
+    bed.stop(Exit::Killed);
+    echo::round_trip(&mut stream);
+    bed.launch();
+    let address = bed.address("a", Family::V4);
+    let pair = Pair { client: outside.netns(), server: bed.netns("a"), address };
+    offloaded(&bed, Family::V4);
     let flow = Paced::start(&pair, Duration::from_millis(2));
-    eventually("the flow is offloaded", PATIENCE, || {
-        world.show("flows").to_string().contains("udp").then_some(())
-    });
-    world.upgrade(&[]).unwrap();
+    wait_until("the flow is offloaded", || bed.show("flows").to_string().contains("udp"));
+    bed.upgrade(&[]).unwrap();
     assert_eq!(flow.stop().lost(), [0; 0]);
-    offloaded(&world, Family::V6);
+    offloaded(&bed, Family::V6);
 }
 
 #[test]
-fn tags_are_removed_and_added_as_workers_do() {
-    let (world, outside) = start();
-    let (own, other) = (world.link("b").unwrap().mac.0, [2, 0, 0, 0, 0, 0x67]);
-    let std::net::IpAddr::V4(address) = world.plan().address("b", Family::V4) else { panic!() };
+fn offloaded_flows_pop_and_push_vlan_tags() {
+    let (bed, outside) = start();
+    let (own, other) = (bed.link("b").unwrap().mac.0, [2, 0, 0, 0, 0, 0x67]);
+    let std::net::IpAddr::V4(address) = bed.address("b", Family::V4) else { panic!() };
     let frame = |is_inbound: bool, tags: &[Tag]| {
         let mut ends = [(own, address.octets()), (other, [192, 0, 2, 67])];
         ends.rotate_left(is_inbound.into());
@@ -127,36 +110,36 @@ fn tags_are_removed_and_added_as_workers_do() {
         frame.resize(if is_inbound { 56 } else { frame.len() }, 0);
         tagged(&frame[..12], tags, &frame[12..])
     };
-    let mut ends = [Raw::open(world.netns("b"), DEVICE), Raw::open(outside.netns(), WIRE)];
+    let mut ends = [Raw::open(bed.netns("b"), DEVICE), Raw::open(outside.netns(), WIRE)];
     let mut check = |is_inbound: bool, sent: &[Tag], received: &[Tag]| {
         let (from, source) = if is_inbound { (1, other) } else { (0, own) };
-        let (expected, before) = (frame(is_inbound, received), total(&world, "flows", "packets"));
-        eventually("the flow is offloaded", PATIENCE, || {
+        let (expected, before) = (frame(is_inbound, received), bed.total("flows", "packets"));
+        wait_until("the flow is offloaded", || {
             ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
-            (total(&world, "flows", "packets") > before).then_some(())
+            bed.total("flows", "packets") > before
         });
         while !ends[1 - from].take(&source).is_empty() {}
         ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
         let is_own = |(frame, _): &(Vec<u8>, _)| frame.windows(6).any(|part| part == b"padded");
-        let got = ends[1 - from].gather(&source, |all| all.iter().any(is_own));
+        let got = ends[1 - from].receive_until(&source, |all| all.iter().any(is_own));
         assert_eq!(got.into_iter().rfind(is_own).map(|(frame, _)| frame), Some(expected));
     };
     check(true, &[(CUSTOMER, 10)], &[]);
     check(true, &[(SERVICE, 0xe00a)], &[]);
     check(false, &[], &[(CUSTOMER, 10)]);
-    // The same flow in another VLAN is not the container's.
+    // The same flow in another VLAN must not match the offloaded one.
     ends[1].send(&frame(true, &[(CUSTOMER, 30)]), Offload::PLAIN);
-    eventually("it is dropped", PATIENCE, || (world.drops("unknown_vlan") == 1).then_some(()));
+    wait_until("the frame is dropped", || bed.drops("unknown_vlan") == 1);
 }
 
 #[test]
-fn stations_that_were_learned_on_a_parent_go_with_its_device() {
-    let (world, outside) = start();
+fn macs_learned_on_a_parent_are_flushed_when_it_is_deleted() {
+    let (bed, outside) = start();
     let find = || Netlink::open().unwrap().link(WIRE).unwrap().unwrap().mac.to_string();
-    let station = outside.netns().run(find).unwrap();
-    let is_learned = || world.show("fdb").to_string().contains(&station);
-    drop(offloaded(&world, Family::V4));
+    let lan_mac = outside.netns().run(find).unwrap();
+    let is_learned = || bed.show("fdb").to_string().contains(&lan_mac);
+    drop(offloaded(&bed, Family::V4));
     assert!(is_learned());
-    on_host(&world, &format!("ip link delete {NIC}"));
-    eventually("the station is forgotten", PATIENCE, || (!is_learned()).then_some(()));
+    bed.host().sh(&format!("ip link delete {NIC}"));
+    wait_until("the MAC is flushed", || !is_learned());
 }

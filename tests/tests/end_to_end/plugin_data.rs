@@ -2,9 +2,7 @@
 
 use std::process::Output;
 
-use tests::Machine;
-
-use super::tutorial::Site;
+use tests::{Lan, Machine, Testbed};
 
 const CURL: &str = "curl --silent --fail-with-body --unix-socket /run/heddle/heddle.sock";
 const TABLE: &str = "http://heddle/v1/networks/web/records/routes";
@@ -22,9 +20,9 @@ fn expect(host: &Machine, records: &[[&str; 3]]) {
 
 #[test]
 fn records_reach_the_hosts_of_a_network_and_leave_with_their_owner() {
-    let site = Site::boot();
-    let [a, b] = &site.hosts;
-    site.hosts.iter().for_each(Machine::start_heddle);
+    let bed = Testbed::<Lan<2>>::lan();
+    let [a, b] = &bed.hosts;
+    bed.hosts.iter().for_each(Machine::start_heddle);
     let token = a.run("heddle cluster init && heddle cluster token");
     b.run(&format!("heddle cluster join {token} 192.0.2.11"));
     a.run(
@@ -43,7 +41,7 @@ fn records_reach_the_hosts_of_a_network_and_leave_with_their_owner() {
         assert!(put(b, &url, value).status.success());
     }
     let (own, other) = (["k", "host-a", "from a"], ["k", "host-b", "from b"]);
-    site.hosts.iter().for_each(|host| expect(host, &[own, other]));
+    bed.hosts.iter().for_each(|host| expect(host, &[own, other]));
     let wait_for_events =
         |count: usize| a.retry(&format!("wc -l < /var/log/watch | grep -x {count}"));
     wait_for_events(3);

@@ -1,4 +1,4 @@
-//! What a running heddle may ask the kernel for, and what others may ask heddle for.
+//! heddle's capabilities and seccomp filters, and access control for its API.
 
 use std::fs;
 use std::os::unix::net::UnixStream;
@@ -10,20 +10,20 @@ use std::time::Instant;
 use perf::lab::Error;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use rustix::thread::{Uid, set_thread_uid};
-use tests::{Family, PATIENCE, Plan, World, eventually, heddle};
+use tests::{Family, Plan, TIMEOUT, Testbed, eventually, heddle};
 
 /// CAP_NET_BIND_SERVICE, CAP_IPC_LOCK and CAP_SYS_NICE (`linux/capability.h`).
-const HARMLESS: u64 = 1 << 10 | 1 << 14 | 1 << 23;
+const CONFINED_CAPS: u64 = 1 << 10 | 1 << 14 | 1 << 23;
 /// `CAP_NET_ADMIN`, `CAP_NET_RAW` and `CAP_IPC_LOCK`.
-const FIREWALL: u64 = 1 << 12 | 1 << 13 | 1 << 14;
-/// CAP_SYS_MODULE, CAP_SYS_RAWIO, CAP_SYS_BOOT, CAP_SETUID and CAP_MKNOD: nothing of heddle needs them.
-const NEVER: u64 = 1 << 16 | 1 << 17 | 1 << 22 | 1 << 7 | 1 << 27;
+const FIREWALL_CAPS: u64 = 1 << 12 | 1 << 13 | 1 << 14;
+/// `CAP_SYS_MODULE`, `CAP_SYS_RAWIO`, `CAP_SYS_BOOT`, `CAP_SETUID` and `CAP_MKNOD`.
+const UNUSED_CAPS: u64 = 1 << 16 | 1 << 17 | 1 << 22 | 1 << 7 | 1 << 27;
 
-/// The user `nobody`, and one that has no name.
+/// The UID of the user `nobody`.
 const NOBODY: u32 = 65_534;
-const STRANGER: u32 = 4_000_067;
+const UNNAMED_USER: u32 = 4_000_067;
 
-/// A thread's name, and the lines of its status.
+/// The name and the `/proc` status text of each thread.
 fn threads(pid: u32) -> Vec<(String, String)> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let status = |path: PathBuf| {
@@ -43,25 +43,25 @@ fn capabilities(status: &str, key: &str) -> u64 {
 }
 
 #[test]
-fn each_thread_has_what_it_needs() {
-    let mut world = World::start(Plan::pair(""));
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    let threads = threads(world.switch().pid());
+fn threads_have_minimal_capabilities_and_seccomp_filters() {
+    let mut bed = Testbed::start(Plan::pair(""));
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    let threads = threads(bed.switch().pid());
     let mut confined = Vec::new();
     for (name, status) in &threads {
         assert_eq!(field(status, "NoNewPrivs"), "1", "{name}");
-        assert_eq!(capabilities(status, "CapBnd") & NEVER, 0, "{name}");
+        assert_eq!(capabilities(status, "CapBnd") & UNUSED_CAPS, 0, "{name}");
         if name == "firewall" {
             // It runs iptables, which would inherit a seccomp filter.
             let all = ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
-            assert_eq!(all.map(|set| set & !FIREWALL), [0; 4], "{name}: {all:x?}");
+            assert_eq!(all.map(|set| set & !FIREWALL_CAPS), [0; 4], "{name}: {all:x?}");
             continue;
         }
         let is_control = ["heddle", "porter", "netns"].contains(&&**name);
         assert_eq!(field(status, "Seccomp"), if is_control { "0" } else { "2" }, "{name}");
         if !is_control {
             let all = ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
-            assert_eq!(all.map(|set| set & !HARMLESS), [0; 4], "{name}: {all:x?}");
+            assert_eq!(all.map(|set| set & !CONFINED_CAPS), [0; 4], "{name}: {all:x?}");
             confined.push(&**name);
         }
     }
@@ -70,26 +70,26 @@ fn each_thread_has_what_it_needs() {
     }
 }
 
-/// The keys of peers and of the cluster are in there.
+/// heddle's memory holds the keys of peers and of the cluster.
 #[test]
-fn its_memory_is_its_own() {
+fn memory_is_locked_and_excluded_from_core_dumps() {
     let limit = getrlimit(Resource::Core);
     setrlimit(Resource::Core, Rlimit { current: limit.maximum, ..limit }).unwrap();
-    let mut world = World::start(Plan::pair(""));
-    let pid = world.switch().pid();
+    let mut bed = Testbed::start(Plan::pair(""));
+    let pid = bed.switch().pid();
     let (_, status) = threads(pid).into_iter().next().unwrap();
-    assert_ne!(field(&status, "VmLck"), "0 kB", "it may come to lie in swap");
+    assert_ne!(field(&status, "VmLck"), "0 kB", "no memory is locked");
     let abort = |pid: u32| {
         let pid = Pid::from_raw(pid.try_into().unwrap()).unwrap();
         kill_process(pid, Signal::ABORT).unwrap();
     };
-    // What another program leaves behind.
-    let mut other = Command::new("sleep").arg("60").current_dir(world.lab().directory()).spawn();
+    // A control: another program does dump core here.
+    let mut other = Command::new("sleep").arg("60").current_dir(bed.directory()).spawn();
     let other = other.as_mut().unwrap();
     abort(other.id());
     assert!(other.wait().unwrap().core_dumped(), "there are no core dumps here at all");
     abort(pid);
-    let status = eventually("it ends", PATIENCE, || match world.switch().check() {
+    let status = eventually("heddle exits", || match bed.switch().check() {
         Err(Error::Ended { status, .. }) => Some(status),
         _ => None,
     });
@@ -97,16 +97,16 @@ fn its_memory_is_its_own() {
 }
 
 #[test]
-fn users_may_look_if_they_are_named() {
-    let world = World::start(Plan::pair("").host("viewers = [\"nobody\"]"));
-    let program = world.lab().directory().join("heddle");
+fn viewers_have_read_only_api_access() {
+    let bed = Testbed::start(Plan::pair("").host("viewers = [\"nobody\"]"));
+    let program = bed.directory().join("heddle");
     fs::copy(heddle(), &program).unwrap();
     let call = |user: u32, words: &str| {
-        let mut command = Command::new(&program);
-        command.arg("--api").arg(world.api().0).args(words.split(' ')).uid(user).gid(user);
+        let mut command = bed.command_of(&program, words);
+        command.uid(user).gid(user);
         let Output { status, stderr, .. } = command.output().unwrap();
-        let said = String::from_utf8(stderr).unwrap();
-        if status.success() { Ok(()) } else { Err(said) }
+        let printed = String::from_utf8(stderr).unwrap();
+        if status.success() { Ok(()) } else { Err(printed) }
     };
     for topic in ["ports", "networks", "counters", "keys", "connections"] {
         call(NOBODY, &format!("show {topic}")).unwrap();
@@ -120,19 +120,19 @@ fn users_may_look_if_they_are_named() {
         "stop",
         "cluster token",
     ] {
-        let said = call(NOBODY, refused).unwrap_err();
-        assert!(said.contains("requires root or the group heddle"), "{refused}: {said}");
+        let printed = call(NOBODY, refused).unwrap_err();
+        assert!(printed.contains("requires root or the group heddle"), "{refused}: {printed}");
     }
-    let said = call(STRANGER, "show ports").unwrap_err();
-    assert!(said.contains("Permission denied") && said.contains("heddle-view"), "{said}");
-    // However many connections they hold, root gets his.
-    let api = world.api();
+    let printed = call(UNNAMED_USER, "show ports").unwrap_err();
+    assert!(printed.contains("Permission denied") && printed.contains("heddle-view"), "{printed}");
+    // Root can connect however many connections viewers hold.
+    let socket = bed.socket().to_owned();
     let hold = move || {
         set_thread_uid(Uid::from_raw(NOBODY)).unwrap();
-        (0..257).map(|_| UnixStream::connect(&api.0).unwrap()).collect::<Vec<_>>()
+        (0..257).map(|_| UnixStream::connect(&socket).unwrap()).collect::<Vec<_>>()
     };
-    let (_held, begun) = (std::thread::spawn(hold).join().unwrap(), Instant::now());
-    world.call(&["show", "ports"]).unwrap();
-    assert!(begun.elapsed() < PATIENCE);
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+    let (_held, started) = (std::thread::spawn(hold).join().unwrap(), Instant::now());
+    bed.run("show ports");
+    assert!(started.elapsed() < TIMEOUT);
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
 }

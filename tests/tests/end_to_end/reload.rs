@@ -1,49 +1,49 @@
-//! Networks and ports that come and go under load cost the others nothing.
+//! Networks and ports are added and removed under load, without loss for the other ports.
 
 use std::time::Duration;
 
-use tests::{Family, Load, Paced, Plan, World};
+use tests::{Family, Paced, Plan, Testbed, tcp_load, wait_until};
 
-/// Times that a network and its ports come, and times that they go.
+/// How often a network and its ports are added and removed.
 const ROUNDS: usize = 25;
 
 #[test]
-fn untouched_ports_lose_nothing() {
-    let mut world = World::start(untouched());
+fn reloads_lose_no_packet_on_unchanged_ports() {
+    let mut bed = Testbed::start(background_plan());
     let flows = Family::BOTH
-        .map(|family| Paced::start(&world.pair("a", "b", family), Duration::from_millis(1)));
-    let load = Load::start(&world, "c", "d");
+        .map(|family| Paced::start(&bed.pair("a", "b", family), Duration::from_millis(1)));
+    let load = tcp_load(&bed, "c", "d");
     for round in 0..ROUNDS {
-        world.reload(untouched().network("more", "").port("x", "").port("y", ""));
+        bed.reload(background_plan().network("more", "").port("x", "").port("y", ""));
         if round % 8 == 0 {
-            assert_eq!(world.ping("x", "y", Family::V4).lost(), 0, "round {round}");
+            assert_eq!(bed.ping("x", "y", Family::V4).lost(), 0, "round {round}");
         }
-        world.reload(untouched());
+        bed.reload(background_plan());
     }
-    let moved = load.stop();
+    let tcp_bytes = load.stop().iter().sum::<u64>();
     for (flow, family) in flows.into_iter().zip(Family::BOTH) {
         let arrivals = flow.stop_after(1000);
         let sent = arrivals.sent;
-        println!("figure: {family:?}: {sent} datagrams passed while {} MB of TCP did", moved >> 20);
+        println!(
+            "figure: {family:?}: {sent} datagrams passed while {} MB of TCP did",
+            tcp_bytes >> 20
+        );
         assert!(arrivals.sent > 1000, "{family:?}: {} sent", arrivals.sent);
         assert_eq!(arrivals.lost(), [0; 0], "{family:?}, of {}", arrivals.sent);
     }
-    assert!(moved > 1 << 20);
+    assert!(tcp_bytes > 1 << 20);
 }
 
-/// A file that is wrong changes nothing.
 #[test]
-fn a_wrong_file_changes_nothing() {
-    let mut world = World::start(untouched());
-    world.switch().configure("[[network]]\nnmae = \"web\"\n").unwrap();
-    world.switch().reload().unwrap();
-    tests::eventually("the log says why", tests::PATIENCE, || {
-        world.switch().log_tail().contains("nmae").then_some(())
-    });
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    world.switch().check().unwrap();
+fn an_invalid_config_file_is_logged_and_not_applied() {
+    let mut bed = Testbed::start(background_plan());
+    bed.switch().configure("[[network]]\nnmae = \"web\"\n").unwrap();
+    bed.switch().reload().unwrap();
+    wait_until("the log names the unknown key", || bed.switch().log_tail().contains("nmae"));
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    bed.switch().check().unwrap();
 }
 
-fn untouched() -> Plan {
-    Plan::new().network("web", "").port("a", "").port("b", "").port("c", "").port("d", "")
+fn background_plan() -> Plan {
+    Plan::pair("").port("c", "").port("d", "")
 }

@@ -1,62 +1,56 @@
-//! Many other hosts with many endpoints: no change loses a packet. The costs are printed.
+//! Changes on a host with many peers and remote endpoints lose no packet. Their durations are printed.
 //!
-//! `HEDDLE_PEERS`, `HEDDLE_REMOTES` and `HEDDLE_CHANGES` say how many there are, and how often each
-//! kind of change is made; the defaults take some seconds.
+//! `HEDDLE_PEERS` and `HEDDLE_REMOTES` set the sizes, and `HEDDLE_CHANGES` the number of changes of each kind. The
+//! defaults take a few seconds.
 
 use std::fmt::Write;
-use std::fs;
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use dataplane::device::netlink::Netlink;
-use perf::lab::Cancel;
 use perf::lab::host::{Container, Lab};
 use perf::lab::switch::Switch;
 use perf::lab::traffic::Pair;
 use serde_json::{Value, json};
-use tests::{Api, Memory, PATIENCE, Paced, Turn, heddle};
+use tests::{Client, Memory, Namespace, Paced, TIMEOUT, Testbed, env_number, heddle};
 
-/// Peers, unless the environment says otherwise.
 const PEERS: usize = 67;
-/// Remotes, unless the environment says otherwise.
 const REMOTES: usize = 5003;
-/// Changes of each kind, unless the environment says otherwise.
 const CHANGES: usize = 31;
 
-/// Between two datagrams of the flow that is to lose none.
-const PACE: Duration = Duration::from_micros(500);
+/// The interval between the datagrams of the background flow.
+const INTERVAL: Duration = Duration::from_micros(500);
 
-/// The device that leads to the peers, and this host's address on it.
+/// The underlay device.
 const WIRE: &str = "wire0";
-const OWN: &str = "172.31.0.1";
-/// The containers that talk meanwhile.
-const TALKERS: [(&str, &str); 2] = [("a", "10.255.0.2"), ("b", "10.255.0.3")];
+const HOST_ADDRESS: &str = "172.31.0.1";
+/// The names and addresses of the containers of the background flow.
+const CONTAINERS: [(&str, &str); 2] = [("a", "10.255.0.2"), ("b", "10.255.0.3")];
 
 #[test]
-fn one_change_among_many_loses_nothing() {
-    let count = |name: &str, usual| {
-        std::env::var(name).map_or(usual, |count| count.parse().expect("a number"))
-    };
-    let (peers, remotes) = (count("HEDDLE_PEERS", PEERS), count("HEDDLE_REMOTES", REMOTES));
-    let site = Site::start(peers, remotes);
-    let (api, changes) = (site.api(), count("HEDDLE_CHANGES", CHANGES));
-    let flow = Paced::start(&site.pair(), PACE);
-    for (what, times) in every_kind(&api, peers, changes) {
-        let [middle, late, most] = [50, 99, 100].map(|part| times[(times.len() - 1) * part / 100]);
+fn changes_with_thousands_of_remotes_lose_no_packet() {
+    let (peers, remotes) =
+        (env_number("HEDDLE_PEERS", PEERS), env_number("HEDDLE_REMOTES", REMOTES));
+    let large = LargeHost::start(peers, remotes);
+    let (api, changes) = (large.client(), env_number("HEDDLE_CHANGES", CHANGES));
+    let flow = Paced::start(&large.pair(), INTERVAL);
+    for (what, times) in time_changes(&api, peers, changes) {
+        let [p50, p99, max] = [50, 99, 100].map(|part| times[(times.len() - 1) * part / 100]);
         let of = times.len();
-        println!(
-            "figure: {what}: {middle:.2?} in the middle, 99 % by {late:.2?}, all by {most:.2?} ({of})"
-        );
+        println!("figure: {what}: p50 {p50:.2?}, p99 {p99:.2?}, max {max:.2?} ({of})");
     }
-    let reload = site.reload_with_one_moved();
+    let reload = large.reload_with_one_moved();
     let arrivals = flow.stop();
     println!("figure: one remote moved by a reload of the whole file: {reload:.1?}");
-    println!("figure: {} datagrams, {PACE:?} apart, {} lost", arrivals.sent, arrivals.lost().len());
+    println!(
+        "figure: {} datagrams, {INTERVAL:?} apart, {} lost",
+        arrivals.sent,
+        arrivals.lost().len()
+    );
     assert_eq!(arrivals.lost(), [0; 0], "of {}", arrivals.sent);
 }
 
-/// The times that changes of each kind take, in order.
-fn every_kind(api: &Api, peers: usize, changes: usize) -> Vec<(&'static str, Vec<Duration>)> {
+/// Makes each kind of change `changes` times, and returns the sorted durations.
+fn time_changes(api: &Client, peers: usize, changes: usize) -> Vec<(&'static str, Vec<Duration>)> {
     let numbers = || 0..changes;
     let peer = |number: usize| format!("host-{}", number % peers);
     let remote = |n: usize| {
@@ -71,30 +65,30 @@ fn every_kind(api: &Api, peers: usize, changes: usize) -> Vec<(&'static str, Vec
         |objects: &str, name: String, keys| drop(api.update(objects, &name, &keys).unwrap());
     let remove = |objects: &str, name: String| api.remove(objects, &name).unwrap();
     vec![
-        ("a peer comes", timed(numbers(), |n| create("peers", host(n)))),
+        ("peer added", timed(numbers(), |n| create("peers", host(n)))),
         (
-            "a peer's new address",
+            "peer address changed",
             timed(numbers(), |n| {
                 update("peers", format!("new-{n}"), json!({ "address": address(&[172, 29], n) }));
             }),
         ),
-        ("a remote comes", timed(numbers(), |n| create("remotes", remote(n)))),
+        ("remote added", timed(numbers(), |n| create("remotes", remote(n)))),
         (
-            "a remote moves",
+            "remote moved",
             timed(numbers(), |n| {
                 update("remotes", format!("r{n}"), json!({ "peer": peer(n + 1) }));
             }),
         ),
         (
-            "a remote moves where none was",
+            "remote moved to a new peer",
             timed(numbers(), |n| {
                 update("remotes", format!("r{n}"), json!({ "peer": format!("new-{n}") }));
             }),
         ),
-        ("an endpoint comes", timed(numbers(), |n| create("endpoints", endpoint(n)))),
-        ("an endpoint goes", timed(numbers(), |n| remove("endpoints", format!("e{n}")))),
-        ("a remote goes", timed(numbers(), |n| remove("remotes", format!("r{n}")))),
-        ("a peer goes", timed(numbers(), |n| remove("peers", format!("new-{n}")))),
+        ("endpoint added", timed(numbers(), |n| create("endpoints", endpoint(n)))),
+        ("endpoint removed", timed(numbers(), |n| remove("endpoints", format!("e{n}")))),
+        ("remote removed", timed(numbers(), |n| remove("remotes", format!("r{n}")))),
+        ("peer removed", timed(numbers(), |n| remove("peers", format!("new-{n}")))),
     ]
 }
 
@@ -109,35 +103,34 @@ fn timed(numbers: impl Iterator<Item = usize>, mut change: impl FnMut(usize)) ->
     times
 }
 
-/// The address with this number, counted from 2, of those that begin so.
+/// The address with this index in the range that starts with the two given bytes.
 fn address([a, b]: &[u8; 2], number: usize) -> String {
     let number = number + 2;
     let (first, second) = (number / 250 % 250, 2 + number % 250);
     format!("{a}.{}.{first}.{second}", usize::from(*b) + number / 62_500)
 }
 
-/// A host with two containers and the configured peers, of which none is there.
-struct Site {
+/// A host with two containers, and configured peers that do not exist.
+struct LargeHost {
     switch: Switch,
     containers: Vec<Container>,
-    lab: Lab,
+    bed: Testbed<()>,
     text: String,
-    _turn: Turn,
 }
 
-impl Site {
+impl LargeHost {
     fn start(peers: usize, remotes: usize) -> Self {
-        let turn = Turn::take();
-        let lab = Lab::new(Cancel::new()).unwrap();
+        let bed = Testbed::empty();
+        let lab = bed.lab();
         let containers = ["host", "a", "b", "outside"].map(|name| lab.container(name).unwrap());
         let [host, _, _, outside] = &containers;
         connect(host, outside);
-        let text = configuration(&lab, &containers, peers, remotes);
+        let text = configuration(lab, &containers, peers, remotes);
         let started = Instant::now();
-        let switch = Switch::start(&lab, host, &heddle(), &text).unwrap();
+        let switch = Switch::start(lab, host, &heddle(), &text).unwrap();
         let start = started.elapsed();
         for container in &containers[1..3] {
-            container.wait_until_running("eth0", PATIENCE, lab.cancel()).unwrap();
+            container.wait_until_running("eth0", TIMEOUT, lab.cancel()).unwrap();
         }
         let memory = Memory::of(switch.pid());
         println!(
@@ -146,16 +139,16 @@ impl Site {
             text.len() >> 10,
             memory.anonymous >> 10
         );
-        Self { switch, containers: containers.into(), lab, text, _turn: turn }
+        Self { switch, containers: containers.into(), bed, text }
     }
 
-    fn api(&self) -> Api {
-        Api(self.lab.directory().join("api.sock"))
+    fn client(&self) -> Client {
+        Client::new(self.bed.directory().join("api.sock"))
     }
 
     fn pair(&self) -> Pair<'_> {
         let [client, server] = [1, 2].map(|number| self.containers[number].netns());
-        Pair { client, server, address: TALKERS[1].1.parse().unwrap() }
+        Pair { client, server, address: CONTAINERS[1].1.parse().unwrap() }
     }
 
     fn reload_with_one_moved(&self) -> Duration {
@@ -163,32 +156,22 @@ impl Site {
             self.text.replacen("peer = \"host-0\"\naddress", "peer = \"host-1\"\naddress", 1);
         self.switch.configure(&moved).unwrap();
         let started = Instant::now();
-        let reloaded = self.api().reload().unwrap();
+        let reloaded = self.client().request("POST", "/v1/reload", "").unwrap();
         let time = started.elapsed();
         assert!(reloaded["changed"].as_u64() >= Some(1), "{reloaded}");
         time
     }
 }
 
-/// A wire on which nobody answers.
+/// Creates the underlay link, on which nothing replies.
 fn connect(host: &Container, outside: &Container) {
-    let make = |netlink: &mut Netlink| {
-        netlink.add_veth(WIRE, WIRE, 1, Some(outside.netns()))?;
-        let index = netlink.link(WIRE)?.expect("it was made").index;
+    host.netlink(|netlink| netlink.add_veth(WIRE, WIRE, 1, Some(outside.netns()))).unwrap();
+    host.change_link(WIRE, |netlink, index| {
         netlink.set_up(index)?;
-        netlink.add_address(index, (OWN.parse::<IpAddr>().unwrap(), 12))
-    };
-    host.netlink(make).unwrap();
-    let set_up = |netlink: &mut Netlink| {
-        let index = netlink.link(WIRE)?.expect("it was made").index;
-        netlink.set_up(index)
-    };
-    outside
-        .netns()
-        .run(|| fs::write("/proc/sys/net/ipv6/conf/wire0/disable_ipv6", "1"))
-        .unwrap()
-        .unwrap();
-    outside.netlink(set_up).unwrap();
+        netlink.add_address(index, (HOST_ADDRESS.parse().unwrap(), 12))
+    });
+    outside.set_sysctl(&format!("ipv6/conf/{WIRE}/disable_ipv6"), "1");
+    outside.change_link(WIRE, Netlink::set_up);
 }
 
 fn configuration(lab: &Lab, containers: &[Container], peers: usize, remotes: usize) -> String {
@@ -196,11 +179,11 @@ fn configuration(lab: &Lab, containers: &[Container], peers: usize, remotes: usi
     let mut text = format!(
         "[host]\nname = \"host\"\nmemory = \"256MiB\"\nstate = \"{directory}/state\"\n\
          api = \"{directory}/api.sock\"\nnetns = \"{own}\"\n\
-         [underlay]\ndevice = \"{WIRE}\"\naddress = \"{OWN}\"\nio = \"udp\"\n\
+         [underlay]\ndevice = \"{WIRE}\"\naddress = \"{HOST_ADDRESS}\"\nio = \"udp\"\n\
          [[network]]\nname = \"web\"\ndriver = \"overlay\"\nsubnets = [\"10.0.0.0/8\"]\n"
     );
     // Writing to a string can't fail.
-    for (number, (name, address)) in (1..).zip(TALKERS) {
+    for (number, (name, address)) in (1..).zip(CONTAINERS) {
         let netns = containers[number].netns_name();
         let _ = write!(
             text,

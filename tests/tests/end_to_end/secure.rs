@@ -1,78 +1,73 @@
-//! Encrypted overlay networks: what is on the wire, who can read it, and what ends at a host.
+//! Encrypted overlay networks: key exchange, rekeying, NAT traversal, and the traffic on the wire.
 
 use std::collections::BTreeSet;
-use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use perf::lab::overlay::{Encryption, Family, HostKind, Plan};
+use perf::lab::overlay::{Encryption, Plan};
 use perf::lab::traffic::listen::Listener;
 use perf::lab::tunnelled::Tunnelled;
 use perf::lab::underlay::Underlay;
 use serde_json::json;
-use tests::{End, PATIENCE, Paced, Sites, eventually, pcap};
+use tests::{
+    Exit, Family, Lan, Namespace, Overlay, Paced, TIMEOUT, Testbed, env_number, eventually,
+    overlay_hosts, overlay_pair, pcap, stdout_of, wait_until,
+};
 
 const ENCRYPTED: &str = "encrypted = true\n";
 
-/// Two hosts whose network is encrypted, by keys that are renewed so often.
-fn start_rotating(family: Family, io: &str, time: &str) -> Sites {
-    let underlay = Underlay { family, ..Underlay::default() };
-    let encryption = Some(Encryption::Agreed);
-    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [HostKind::Heddle; 2]) };
-    plan.settings.underlay = format!("io = \"{io}\"\n");
+/// Two hosts with an encrypted network, whose negotiated keys rotate every `time`.
+fn start_rotating(family: Family, io: &str, time: &str) -> Testbed<Overlay> {
+    let mut plan = Plan { encryption: Some(Encryption::Agreed), ..overlay_pair(family, io) };
     plan.settings.more = format!("\n[encryption]\nrotate = {{ time = \"{time}\" }}\n");
-    let sites = Sites::start(plan);
-    wait_for_keys(&sites);
-    sites
+    let bed = Testbed::start(plan);
+    wait_for_keys(&bed);
+    bed
 }
 
-fn wait_for_keys(sites: &Sites) {
-    for host in [0, 1] {
-        eventually("there are keys", PATIENCE, || keys(sites, host).0);
-    }
+fn wait_for_keys(bed: &Testbed<Overlay>) {
+    bed.wait_for_keys();
     for ends in [[0, 1], [1, 0]] {
-        assert_eq!(sites.lost(ends, Family::V4, 56), 0, "{ends:?}");
+        assert_eq!(bed.pings_lost(ends, Family::V4, 56), 0, "{ends:?}");
     }
 }
 
-/// Who has keys since when, and how many associations there are at a host.
-fn keys(sites: &Sites, host: usize) -> (Option<u64>, usize) {
-    let keys = sites.show(host, "keys");
-    let sas = sites.show(host, "sas");
+/// The age of a host's keys for its peer, and the number of its SAs.
+fn keys(bed: &Testbed<Overlay>, host: usize) -> (Option<u64>, usize) {
+    let keys = bed.on(host).show("keys");
+    let sas = bed.on(host).show("sas");
     (keys["peers"][0]["age"].as_u64(), sas["sas"].as_array().unwrap().len())
 }
 
 #[test]
-fn hosts_that_know_each_other_agree_on_keys() {
+fn peers_with_fingerprints_negotiate_keys() {
     for (family, io) in [(Family::V4, "udp"), (Family::V6, "udp")] {
-        let sites = start_rotating(family, io, "12h");
-        let listener = Listener::open(sites.topology().host(1).netns()).unwrap();
-        exchange(&sites, 0);
+        let bed = start_rotating(family, io, "12h");
+        let listener = Listener::open(bed.host(1).netns()).unwrap();
+        exchange(&bed, 0);
         let frames = listener.frames().unwrap();
         let clear = frames.iter().filter(|frame| Tunnelled::parse(frame).is_some()).count();
         assert!(frames.len() > 5 && clear == 0, "{clear} of {} in clear", frames.len());
     }
 }
 
-/// Each second, with up to 10,000 packets a second both ways.
+/// Keys rotate every second, under up to 10,000 packets per second in each direction.
 #[test]
-fn nothing_is_lost_when_keys_are_renewed() {
-    let seconds = std::env::var("HEDDLE_REKEY_SECONDS")
-        .map_or(60, |seconds| seconds.parse().expect("HEDDLE_REKEY_SECONDS is a number"));
+fn rekeying_loses_and_reorders_no_packet() {
+    let seconds = env_number("HEDDLE_REKEY_SECONDS", 60);
     for (io, seconds, interval) in [("udp", seconds, 100), ("af_xdp", 10, 500)] {
-        let sites = start_rotating(Family::V4, io, "1s");
+        let bed = start_rotating(Family::V4, io, "1s");
         let flows = [[0, 1], [1, 0]].map(|[from, to]| {
-            let pair = sites.topology().pair(from, to, Family::V4);
+            let pair = bed.pair(from, to, Family::V4);
             Paced::start(&pair, Duration::from_micros(interval))
         });
         let mut epochs = BTreeSet::new();
-        let deadline = Instant::now() + PATIENCE + Duration::from_secs(4 * seconds as u64);
+        let deadline = Instant::now() + TIMEOUT + Duration::from_secs(4 * seconds as u64);
         while epochs.len() <= seconds {
             assert!(Instant::now() < deadline, "{io}: only {epochs:?}");
-            let sas = sites.show(0, "sas");
-            let sas = sas["sas"].as_array().unwrap();
+            let sas = bed.on(0).rows("sas");
             let sending = sas.iter().filter(|sa| sa["direction"] == "out");
             epochs.extend(sending.filter_map(|sa| sa["spi"].as_str().map(ToOwned::to_owned)));
             std::thread::sleep(Duration::from_millis(200));
@@ -81,52 +76,49 @@ fn nothing_is_lost_when_keys_are_renewed() {
             let arrivals = flow.stop();
             let lost = arrivals.lost();
             assert!(lost.is_empty(), "{io}: {} of {}", lost.len(), arrivals.sent);
-            assert!(arrivals.received.is_sorted_by_key(|(number, _)| *number), "{io}: the order");
+            assert!(
+                arrivals.received.is_sorted_by_key(|(number, _)| *number),
+                "{io}: datagrams are reordered"
+            );
         }
     }
 }
 
-/// Routers that let only TCP and UDP through, as some clouds have them.
+/// The routers drop ESP, as some cloud networks do.
 #[test]
-fn esp_that_is_filtered_goes_over_to_udp() {
+fn filtered_esp_falls_back_to_udp_encapsulation() {
     let underlay = Underlay { routed: true, ..Underlay::default() };
     let encryption = Some(Encryption::Agreed);
-    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [HostKind::Heddle; 2]) };
-    plan.settings.underlay = "io = \"af_xdp\"\n".to_owned();
-    let mut sites = Sites::start(plan);
-    wait_for_keys(&sites);
-    let in_udp = |sites: &Sites| {
-        let sas = sites.show(0, "sas");
-        let out =
-            sas["sas"].as_array().unwrap().iter().find(|sa| sa["direction"] == "out").cloned();
+    let plan = Plan { encryption, underlay, ..overlay_pair(Family::V4, "af_xdp") };
+    let mut bed = Testbed::start(plan);
+    wait_for_keys(&bed);
+    let in_udp = |bed: &Testbed<Overlay>| {
+        let out = bed.on(0).rows("sas").into_iter().find(|sa| sa["direction"] == "out");
         out.and_then(|sa| sa["udp_encap"].as_bool())
     };
-    assert_eq!(in_udp(&sites), Some(false));
+    assert_eq!(in_udp(&bed), Some(false));
     let rules = "add table inet filter; add chain inet filter f { type filter hook forward priority 0; }; \
                  add rule inet filter f meta l4proto esp drop";
-    let router = sites.topology().wire().router(0).unwrap().netns();
-    let output = router.run(|| Command::new("nft").arg(rules).output()).unwrap().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    // Of a host that has been heard there is no doubt.
+    bed.wire().router(0).unwrap().nft(rules);
+    // A peer from which ESP has already arrived is not probed again, so both hosts restart.
     for host in [0, 1] {
-        sites.end(host, End::Stopped);
-        sites.launch(host);
+        bed.restart(host, Exit::Stopped);
     }
-    let flow = Paced::start(&sites.topology().pair(0, 1, Family::V4), Duration::from_millis(5));
-    eventually("packets get through", PATIENCE, || (in_udp(&sites) == Some(true)).then_some(()));
-    eventually("all do", PATIENCE, || (sites.lost([0, 1], Family::V4, 56) == 0).then_some(()));
+    let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(5));
+    wait_until("traffic passes", || in_udp(&bed) == Some(true));
+    bed.wait_for_ping([0, 1]);
     flow.stop();
 }
 
-/// It needs sockets on another UDP port, beside those that are in use.
+/// The first encrypted network opens sockets on UDP port 4500, in addition to those for VXLAN.
 #[test]
-fn nothing_is_lost_when_the_first_encrypted_network_comes() {
+fn adding_the_first_encrypted_network_loses_no_packet() {
     const PORT_IN_HEX: &str = ":1194 ";
-    let mut sites = Sites::start(Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]));
-    assert_eq!(sites.lost([0, 1], Family::V4, 56), 0);
-    let fingerprints = [0, 1].map(|host| sites.show(host, "keys")["fingerprint"].clone());
+    let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
+    assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
+    let fingerprints = [0, 1].map(|host| bed.on(host).show("keys")["fingerprint"].clone());
     let flows = [[0, 1], [1, 0]].map(|[from, to]| {
-        let pair = sites.topology().pair(from, to, Family::V4);
+        let pair = bed.pair(from, to, Family::V4);
         Paced::start(&pair, Duration::from_micros(100))
     });
     for host in [0, 1] {
@@ -135,20 +127,16 @@ fn nothing_is_lost_when_the_first_encrypted_network_comes() {
              subnets = [\"10.67.0.0/24\"]\n{ENCRYPTED}\n[[peer]]\nfingerprint = {}\n",
             fingerprints[1 - host]
         );
-        let is_open = |sites: &Sites| {
-            let sockets = || std::fs::read_to_string("/proc/thread-self/net/udp").unwrap();
-            sites.topology().host(host).netns().run(sockets).unwrap().contains(PORT_IN_HEX)
-        };
-        assert!(!is_open(&sites));
-        sites.reconfigure(host, |text| text.replace("\n[[peer]]\n", &tables));
-        eventually("there are sockets", PATIENCE, || is_open(&sites).then_some(()));
+        let is_open = |bed: &Testbed<Overlay>| bed.host(host).proc_net("udp").contains(PORT_IN_HEX);
+        assert!(!is_open(&bed));
+        bed.reconfigure(host, |text| text.replace("\n[[peer]]\n", &tables));
+        wait_until("UDP port 4500 is bound", || is_open(&bed));
     }
-    // What comes there is looked at.
-    let stranger = sites.topology().host(1).netns().run(|| UdpSocket::bind("0.0.0.0:0"));
-    let (socket, address) = (stranger.unwrap().unwrap(), sites.topology().plan().host_address(0));
-    eventually("what a stranger sends is refused", PATIENCE, || {
+    // heddle reads the new sockets: it counts a packet with an unknown SPI.
+    let (socket, address) = (bed.host(1).bind_udp("0.0.0.0:0"), bed.plan().host_address(0));
+    wait_until("a packet with an unknown SPI is dropped", || {
         socket.send_to(&[1; 67], (address, 4500)).unwrap();
-        (sites.drops(0, "unknown_spi") > 0).then_some(())
+        bed.on(0).drops("unknown_spi") > 0
     });
     for flow in flows {
         let arrivals = flow.stop();
@@ -156,137 +144,125 @@ fn nothing_is_lost_when_the_first_encrypted_network_comes() {
     }
 }
 
-/// As between sites whose routers give hosts other addresses.
+/// A router translates the first host's source address.
 #[test]
-fn hosts_are_known_by_their_keys_behind_a_translator() {
-    const OTHER: [u8; 4] = [198, 51, 100, 7];
+fn peers_behind_nat_are_identified_by_their_keys() {
+    const NAT_ADDRESS: [u8; 4] = [198, 51, 100, 7];
     let underlay = Underlay { routed: true, ..Underlay::default() };
     let encryption = Some(Encryption::Agreed);
-    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [HostKind::Heddle; 2]) };
-    plan.settings.underlay = "io = \"udp\"\n".to_owned();
+    let plan = Plan { encryption, underlay, ..overlay_pair(Family::V4, "udp") };
     let first = plan.host_address(0);
-    let mut sites = Sites::start(plan);
-    let other = std::net::Ipv4Addr::from(OTHER);
+    let mut bed = Testbed::start(plan);
+    let other = std::net::Ipv4Addr::from(NAT_ADDRESS);
     let rules = format!(
         "add table ip nat; add chain ip nat p {{ type nat hook postrouting priority 100; }}; \
          add rule ip nat p ip saddr {first} udp dport 4500 snat to {other}"
     );
-    let router = sites.topology().wire().router(0).unwrap().netns();
-    let output = router.run(|| Command::new("nft").arg(rules).output()).unwrap().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    // Flows that there are keep their addresses.
-    sites.end(0, End::Stopped);
-    sites.launch(0);
-    wait_for_keys(&sites);
-    let listener = Listener::open(sites.topology().host(1).netns()).unwrap();
-    sites.transfer(Family::V4);
+    bed.wire().router(0).unwrap().nft(&rules);
+    // NAT applies only to new conntrack entries, so the host restarts.
+    bed.restart(0, Exit::Stopped);
+    wait_for_keys(&bed);
+    let listener = Listener::open(bed.host(1).netns()).unwrap();
+    bed.transfer(Family::V4);
     let translated =
-        |frame: &Vec<u8>| frame.get(26..30) == Some(&OTHER) && frame[36..38] == [0x11, 0x94];
+        |frame: &Vec<u8>| frame.get(26..30) == Some(&NAT_ADDRESS) && frame[36..38] == [0x11, 0x94];
     let count = listener.frames().unwrap().iter().filter(|frame| translated(frame)).count();
     assert!(count > 5, "{count}");
 }
 
 #[test]
-fn a_host_that_starts_anew_is_encrypted_with_at_once() {
-    let mut sites = start_rotating(Family::V4, "udp", "12h");
-    for (host, end) in [(0, End::Killed), (1, End::Stopped)] {
-        let flow = Paced::start(&sites.topology().pair(0, 1, Family::V4), Duration::from_millis(1));
-        sites.end(host, end);
-        let begun = Instant::now();
-        sites.launch(host);
-        let ready = begun.elapsed();
-        wait_for_keys(&sites);
-        eventually("packets get through", PATIENCE, || {
-            (sites.lost([0, 1], Family::V4, 56) == 0).then_some(())
-        });
-        let took = flow.stop().first_after(begun + Duration::from_millis(5)).unwrap();
+fn encrypted_traffic_resumes_promptly_after_a_peer_restarts() {
+    let mut bed = start_rotating(Family::V4, "udp", "12h");
+    for (host, end) in [(0, Exit::Killed), (1, Exit::Stopped)] {
+        let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(1));
+        bed.stop(host, end);
+        let started = Instant::now();
+        bed.launch(host);
+        let ready = started.elapsed();
+        wait_for_keys(&bed);
+        bed.wait_for_ping([0, 1]);
+        let took = flow.stop().first_after(started + Duration::from_millis(5)).unwrap();
         println!(
             "figure: host {host} {end:?}: ready after {ready:?}, encrypted traffic after {took:?}"
         );
         assert!(took < Duration::from_secs(5), "{took:?}");
         for host in [0, 1] {
-            assert!(keys(&sites, host).0.is_some_and(|age| age < 10));
+            assert!(keys(&bed, host).0.is_some_and(|age| age < 10));
         }
     }
 }
 
-/// Nobody has keys for whom there is nothing to encrypt.
 #[test]
-fn keys_go_with_the_last_endpoint() {
-    let mut sites = start_rotating(Family::V4, "udp", "12h");
-    assert!(keys(&sites, 0).1 > 0);
-    let plan = sites.topology().plan().clone();
-    sites.replan(Plan { places: vec![0, 0], ..plan });
-    let left = |sites: &Sites| {
-        let keys = sites.show(0, "keys");
-        (keys["peers"].as_array().unwrap().len(), sites.show(0, "sas")["sas"] == json!([]))
+fn sas_are_removed_with_the_peers_last_endpoint() {
+    let mut bed = start_rotating(Family::V4, "udp", "12h");
+    assert!(keys(&bed, 0).1 > 0);
+    let plan = bed.plan().clone();
+    bed.reload(Plan { places: vec![0, 0], ..plan });
+    let left = |bed: &Testbed<Overlay>| {
+        let keys = bed.on(0).show("keys");
+        (keys["peers"].as_array().unwrap().len(), bed.on(0).show("sas")["sas"] == json!([]))
     };
-    eventually("they are gone", PATIENCE, || (left(&sites) == (0, true)).then_some(()));
+    wait_until("the keys and SAs are removed", || left(&bed) == (0, true));
 }
 
-/// Two hosts whose network is encrypted by keys in files.
-fn start(family: Family, io: &str) -> Sites {
-    let underlay = Underlay { family, ..Underlay::default() };
-    let encryption = Some(Encryption::Given);
-    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [HostKind::Heddle; 2]) };
-    plan.settings.underlay = format!("io = \"{io}\"\n");
-    Sites::start(plan)
+/// Two hosts with an encrypted network and static keys.
+fn start(family: Family, io: &str) -> Testbed<Overlay> {
+    Testbed::start(Plan { encryption: Some(Encryption::Given), ..overlay_pair(family, io) })
 }
 
 #[test]
-fn only_who_has_the_keys_reads_the_wire_over_v4() {
-    read_the_wire(&start_rotating(Family::V4, "udp", "12h"));
+fn captured_esp_is_readable_only_with_the_keys_over_ipv4() {
+    check_decryption_needs_keys(&start_rotating(Family::V4, "udp", "12h"));
 }
 
 #[test]
-fn only_who_has_the_keys_reads_the_wire_over_v6() {
-    read_the_wire(&start(Family::V6, "udp"));
+fn captured_esp_is_readable_only_with_the_keys_over_ipv6() {
+    check_decryption_needs_keys(&start(Family::V6, "udp"));
 }
 
-/// Without UDP around ESP, which comes to the queue of either worker.
+/// Plain ESP has no UDP header, and may arrive on either worker's queue.
 #[test]
-fn nothing_is_refused_by_af_xdp() {
+fn plain_esp_over_af_xdp_has_no_drops() {
     for family in Family::BOTH {
         exchange(&start(family, "af_xdp"), 4);
     }
 }
 
-fn read_the_wire(sites: &Sites) {
-    let listener = Listener::open(sites.topology().host(1).netns()).unwrap();
+fn check_decryption_needs_keys(bed: &Testbed<Overlay>) {
+    let listener = Listener::open(bed.host(1).netns()).unwrap();
     for family in Family::BOTH {
-        assert_eq!(sites.lost([0, 1], family, 56), 0, "{family:?}");
+        assert_eq!(bed.pings_lost([0, 1], family, 56), 0, "{family:?}");
     }
     let frames = listener.frames().unwrap();
     assert!(!frames.iter().any(|frame| Tunnelled::parse(frame).is_some()), "VXLAN in clear");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("wire.pcap");
     pcap::write(&file, &frames);
-    assert_eq!(echoes(sites, &file, directory.path()), 0);
+    assert_eq!(decrypted_echoes(bed, &file, directory.path()), 0);
     let keys = directory.path().join("esp_sa");
     let capture = ["capture", "all", "--count", "1", "--keys", keys.to_str().unwrap()];
-    let mut capture = sites.command(0, &capture).stderr(Stdio::null()).spawn().unwrap();
-    eventually("there is a frame to be captured", PATIENCE, || {
-        sites.lost([0, 1], Family::V4, 56);
+    let mut capture = bed.on(0).command(&capture).stderr(Stdio::null()).spawn().unwrap();
+    eventually("a frame is captured", || {
+        bed.pings_lost([0, 1], Family::V4, 56);
         capture.try_wait().unwrap()
     });
     assert_eq!(std::fs::metadata(&keys).unwrap().permissions().mode() & 0o777, 0o600);
-    // Three questions of each family, and their answers.
-    assert_eq!(echoes(sites, &file, directory.path()), 12);
-    exchange(sites, 0);
+    // Three echo requests and three replies for each IP version.
+    assert_eq!(decrypted_echoes(bed, &file, directory.path()), 12);
+    exchange(bed, 0);
 }
 
-/// Much goes both ways, all of it sealed by so many associations or more, and none of it ends on its way.
-fn exchange(sites: &Sites, associations: usize) {
+/// Transfers TCP both ways. Asserts that each host has at least `associations` SAs that carried it, and no ESP drops.
+fn exchange(bed: &Testbed<Overlay>, associations: usize) {
     let reasons = ["bad_icv", "replayed", "too_old", "unknown_spi", "no_sa", "cleartext"];
-    let drops = || [0, 1].map(|host| reasons.map(|reason| sites.drops(host, reason)));
+    let drops = || [0, 1].map(|host| reasons.map(|reason| bed.on(host).drops(reason)));
     let before = drops();
     for family in Family::BOTH {
-        sites.transfer(family);
+        bed.transfer(family);
     }
     assert_eq!(drops(), before, "{reasons:?} at each host");
     for host in [0, 1] {
-        let sas = sites.show(host, "sas");
-        let sas = sas["sas"].as_array().unwrap();
+        let sas = bed.on(host).rows("sas");
         let packets = |direction: &str| -> u64 {
             let own = sas.iter().filter(|sa| sa["direction"] == direction);
             own.filter_map(|sa| sa["packets"].as_u64()).sum()
@@ -297,39 +273,37 @@ fn exchange(sites: &Sites, associations: usize) {
 
 /// The number of the first container's echo messages that tshark finds with the keys in its
 /// configuration directory. The hosts' own path MTU probes are echo messages too.
-fn echoes(sites: &Sites, file: &Path, configuration: &Path) -> usize {
-    let [four, six] = sites.topology().plan().addresses(0);
+fn decrypted_echoes(bed: &Testbed<Overlay>, file: &Path, configuration: &Path) -> usize {
+    let [ipv4, ipv6] = bed.plan().addresses(0);
     let filter = format!(
-        "(icmp.type in {{0, 8}} && ip.addr == {four}) \
-         || (icmpv6.type in {{128, 129}} && ipv6.addr == {six})"
+        "(icmp.type in {{0, 8}} && ip.addr == {ipv4}) \
+         || (icmpv6.type in {{128, 129}} && ipv6.addr == {ipv6})"
     );
     let mut command = Command::new("tshark");
     command.env("WIRESHARK_CONFIG_DIR", configuration);
     command.arg("-r").arg(file).args(["-T", "fields", "-e", "icmp.type", "-e", "icmpv6.type"]);
     command.args(["-Y", &filter]);
     command.args(["-o", "esp.enable_encryption_decode:TRUE"]);
-    let output = command.output().expect("tshark");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).lines().count()
+    stdout_of(&mut command).lines().count()
 }
 
 #[test]
-fn what_is_in_clear_ends_at_the_host() {
-    let mut sites = start(Family::V4, "udp");
-    assert_eq!(sites.lost([0, 1], Family::V4, 56), 0);
-    sites.reconfigure(1, |text| text.replace(ENCRYPTED, ""));
-    let lost = || sites.lost([1, 0], Family::V4, 56);
-    eventually("nothing arrives", PATIENCE, || (lost() == 3).then_some(()));
-    assert!(sites.drops(0, "cleartext") >= 3);
-    sites.reconfigure(1, |text| text);
-    let lost = || sites.lost([1, 0], Family::V4, 56);
-    eventually("everything arrives", PATIENCE, || (lost() == 0).then_some(()));
+fn cleartext_for_an_encrypted_network_is_dropped() {
+    let mut bed = start(Family::V4, "udp");
+    assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
+    bed.reconfigure(1, |text| text.replace(ENCRYPTED, ""));
+    let lost = || bed.pings_lost([1, 0], Family::V4, 56);
+    wait_until("nothing arrives", || lost() == 3);
+    assert!(bed.on(0).drops("cleartext") >= 3);
+    bed.reconfigure(1, |text| text);
+    let lost = || bed.pings_lost([1, 0], Family::V4, 56);
+    wait_until("everything arrives", || lost() == 0);
 }
 
 #[test]
-fn a_setting_selects_aws_lc() {
-    let site = super::tutorial::Site::boot();
-    let host = &site.hosts[0];
+fn the_crypto_setting_selects_aws_lc() {
+    let bed = Testbed::<Lan<2>>::lan();
+    let host = &bed.hosts[0];
     host.run(
         r#"mkdir /etc/heddle && printf '[host]\ncrypto = "aws-lc"\n' > /etc/heddle/heddle.toml"#,
     );
@@ -339,17 +313,17 @@ fn a_setting_selects_aws_lc() {
 
 #[test]
 fn static_keys_use_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
-    let mut sites = start(Family::V4, "udp");
+    let mut bed = start(Family::V4, "udp");
     for host in [0, 1] {
         let tunnel = |text: String| text.replace("[[sa]]\n", "[[sa]]\nmode = \"tunnel\"\n");
-        sites.configure(host, tunnel);
-        sites.hand_over(host);
-        let shown = sites.show(host, "networks");
+        bed.configure(host, tunnel);
+        bed.upgrade(host);
+        let shown = bed.on(host).show("networks");
         let web = shown["networks"].as_array().unwrap().iter().find(|one| one["name"] == "web");
         assert_eq!(web.unwrap()["mtu"], 1_388, "{shown}");
     }
-    let listener = Listener::open(sites.topology().host(1).netns()).unwrap();
-    assert_eq!(sites.lost([0, 1], Family::V4, 1_360), 0);
+    let listener = Listener::open(bed.host(1).netns()).unwrap();
+    assert_eq!(bed.pings_lost([0, 1], Family::V4, 1_360), 0);
     let frames = listener.frames().unwrap();
     let is_esp = |frame: &&Vec<u8>| frame.get(36..38) == Some(&[0x11, 0x94]) && frame[23] == 17;
     let sources: Vec<_> = frames.iter().filter(is_esp).map(|frame| &frame[34..36]).collect();

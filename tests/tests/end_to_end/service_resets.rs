@@ -1,4 +1,4 @@
-//! How connections to a service end: removed backends drain, and ends that only wait get a reset.
+//! How connections to a service end: removed backends drain, and then both idle ends get a reset.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use perf::lab::host::Container;
 use perf::lab::overlay::{HostKind, Plan};
-use perf::lab::underlay::Underlay;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle};
-use tests::greeter::connect;
-use tests::{PATIENCE, Sites, eventually};
+use tests::echo::connect;
+use tests::{Namespace, Overlay, TIMEOUT, Testbed, eventually, overlay_hosts, wait_until};
 
 const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
 const PUBLISHED: u16 = 8080;
@@ -17,48 +16,47 @@ const PUBLISHED: u16 = 8080;
 const OUTSIDE: usize = 2;
 
 /// A client and a backend on the first host, and a backend on the second.
-struct Scene {
-    sites: Sites,
+struct ServiceSetup {
+    bed: Testbed<Overlay>,
     plan: Plan,
     backend: usize,
     settings: &'static str,
     listener: TcpListener,
 }
 
-impl Scene {
+impl ServiceSetup {
     fn start(backend: usize, underlay: &str, settings: &'static str) -> Self {
-        let plan = Plan::new("", Underlay::default()).host(HostKind::Heddle, 2);
-        let mut plan = plan.host(HostKind::Heddle, 1).host(HostKind::Kernel, 0);
+        let mut plan = overlay_hosts(&[2, 1]).host(HostKind::Kernel, 0);
         plan.settings.underlay = underlay.to_owned();
         plan.settings.more = service(&backends(&plan, backend), settings);
-        let sites = Sites::start(plan.clone());
-        let listener = sites.container(backend).netns().run(|| TcpListener::bind(("::", 80)));
-        Self { sites, plan, backend, settings, listener: listener.unwrap().unwrap() }
+        let bed = Testbed::start(plan.clone());
+        let listener = bed.container(backend).listen(("::", 80));
+        Self { bed, plan, backend, settings, listener }
     }
 
-    /// Both ends of connections by each way: to the VIPs, from the backend itself, and to each host's port.
+    /// Opens a connection on each path: to the VIPs, from the backend itself, and to each host's published port.
+    /// Returns both ends.
     fn connect(&self) -> Vec<(String, [TcpStream; 2])> {
         let inside = [(0, VIPS[0]), (0, VIPS[1]), (self.backend, VIPS[0])];
-        let inside = inside.map(|(member, vip)| (self.sites.container(member), vip.to_owned(), 80));
-        let outside = self.sites.topology().host(OUTSIDE);
+        let inside = inside.map(|(member, vip)| (self.bed.container(member), vip.to_owned(), 80));
+        let outside = self.bed.host(OUTSIDE);
         let outside =
             [0, 1].map(|host| (outside, self.plan.host_address(host).to_string(), PUBLISHED));
         let open = |(number, (client, address, port)): (usize, (&Container, String, u16))| {
-            let way = format!("way {number} to {address}, backend {}", self.backend);
-            let client =
-                eventually(&way, PATIENCE, || connect(client.netns(), (&address, port)).ok());
+            let path = format!("path {number} to {address}, backend {}", self.backend);
+            let client = eventually(&path, || connect(client.netns(), (&address, port)).ok());
             let mut ends = [client, self.listener.accept().unwrap().0];
-            ends.iter().for_each(|end| end.set_read_timeout(Some(PATIENCE)).unwrap());
+            ends.iter().for_each(|end| end.set_read_timeout(Some(TIMEOUT)).unwrap());
             exchange(&mut ends);
-            (way, ends)
+            (path, ends)
         };
         inside.into_iter().chain(outside).enumerate().map(open).collect()
     }
 
-    /// Puts this text in the service's place on both hosts.
+    /// Replaces the service's table by `text` in the configuration of both hosts.
     fn replace(&mut self, text: &str) {
         let old = service(&backends(&self.plan, self.backend), self.settings);
-        (0..2).for_each(|host| self.sites.reconfigure(host, |all| all.replace(&old, text)));
+        (0..2).for_each(|host| self.bed.reconfigure(host, |all| all.replace(&old, text)));
     }
 }
 
@@ -80,13 +78,13 @@ fn exchange(ends: &mut [TcpStream; 2]) {
     }
 }
 
-/// Neither end sends anything meanwhile.
+/// Asserts that both ends of each connection get a reset without sending anything.
 fn expect_resets(connections: Vec<(String, [TcpStream; 2])>) {
-    for (way, ends) in connections {
+    for (path, ends) in connections {
         for (name, mut end) in ["client", "backend"].into_iter().zip(ends) {
-            end.set_read_timeout(Some(PATIENCE + Duration::from_secs(10))).unwrap();
+            end.set_read_timeout(Some(TIMEOUT + Duration::from_secs(10))).unwrap();
             let read = end.read(&mut [0]).map_err(|error| error.kind());
-            assert_eq!(read, Err(ErrorKind::ConnectionReset), "the {name} of {way}");
+            assert_eq!(read, Err(ErrorKind::ConnectionReset), "the {name} of {path}");
         }
     }
 }
@@ -94,18 +92,23 @@ fn expect_resets(connections: Vec<(String, [TcpStream; 2])>) {
 #[test]
 fn a_removed_backend_drains_and_then_both_ends_are_reset() {
     for (backend, underlay) in [(1, ""), (2, ""), (2, "io = \"af_xdp\"\n")] {
-        let mut scene = Scene::start(backend, underlay, "");
-        let mut connections = scene.connect();
-        scene.replace(&service("", "drain = \"1h\""));
+        let mut setup = ServiceSetup::start(backend, underlay, "");
+        let mut connections = setup.connect();
+        setup.replace(&service("", "drain = \"1h\""));
         for host in [0, 1] {
-            let state =
-                || scene.sites.show(host, "services")["services"][0]["backends"][0]["state"].take();
-            eventually("it drains", PATIENCE, || (state() == "draining").then_some(()));
+            let state = || {
+                setup.bed.on(host).show("services")["services"][0]["backends"][0]["state"].take()
+            };
+            wait_until("the backend is draining", || state() == "draining");
         }
         connections.iter_mut().for_each(|(_, ends)| exchange(ends));
-        let refused = connect(scene.sites.container(0).netns(), (VIPS[0], 80)).unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "it takes no new ones");
-        scene.replace(&service("", "drain = \"4s\""));
+        let refused = connect(setup.bed.container(0).netns(), (VIPS[0], 80)).unwrap_err();
+        assert_eq!(
+            refused.kind(),
+            ErrorKind::ConnectionRefused,
+            "a draining backend gets no new connection"
+        );
+        setup.replace(&service("", "drain = \"4s\""));
         expect_resets(connections);
     }
 }
@@ -113,9 +116,9 @@ fn a_removed_backend_drains_and_then_both_ends_are_reset() {
 #[test]
 fn both_ends_are_reset_when_a_service_is_removed() {
     for backend in [1, 2] {
-        let mut scene = Scene::start(backend, "", "");
-        let connections = scene.connect();
-        scene.replace("");
+        let mut setup = ServiceSetup::start(backend, "", "");
+        let connections = setup.connect();
+        setup.replace("");
         expect_resets(connections);
     }
 }
@@ -123,21 +126,21 @@ fn both_ends_are_reset_when_a_service_is_removed() {
 /// Linux answers one invalid segment of a connection per half second, and a keepalive is such a segment.
 #[test]
 fn a_client_that_ignores_the_first_probe_is_reset() {
-    let mut scene = Scene::start(1, "", "");
-    let connections = scene.connect();
+    let mut setup = ServiceSetup::start(1, "", "");
+    let connections = setup.connect();
     for (_, [_, backend]) in &connections {
         set_socket_keepalive(backend, true).unwrap();
         set_tcp_keepidle(backend, Duration::from_secs(1)).unwrap();
     }
-    let keepalives = || scene.sites.container(1).netns().run(keepalives_sent).unwrap();
-    eventually("the backend sends keepalives", PATIENCE, || (keepalives() > 0).then_some(()));
-    scene.replace("");
+    let keepalives = || keepalives_sent(setup.bed.container(1));
+    wait_until("the backend sends keepalives", || keepalives() > 0);
+    setup.replace("");
     expect_resets(connections);
 }
 
-/// `TcpExtTCPKeepAlive` of this thread's namespace.
-fn keepalives_sent() -> u64 {
-    let text = std::fs::read_to_string("/proc/thread-self/net/netstat").unwrap();
+/// The counter `TcpExtTCPKeepAlive` of a container.
+fn keepalives_sent(container: &Container) -> u64 {
+    let text = container.proc_net("netstat");
     let mut lines = text.lines().map(str::split_whitespace);
     let mut columns = lines.next().unwrap().zip(lines.next().unwrap());
     columns.find(|(name, _)| *name == "TCPKeepAlive").unwrap().1.parse().unwrap()
@@ -147,7 +150,7 @@ fn keepalives_sent() -> u64 {
 fn both_ends_of_an_idle_connection_are_reset() {
     let masqueraded = "idle = { tcp = \"4s\" }\nmasquerade = true";
     for (backend, settings) in [(1, masqueraded), (2, "idle = { tcp = \"4s\" }")] {
-        let scene = Scene::start(backend, "", settings);
-        expect_resets(scene.connect());
+        let setup = ServiceSetup::start(backend, "", settings);
+        expect_resets(setup.connect());
     }
 }

@@ -1,71 +1,70 @@
-//! A NIC that heddle shares with the host: a veth whose other end is in a namespace that stands for
-//! the world. The host keeps its own traffic on it whatever heddle does, while containers talk to
-//! the world on the same wire.
+//! A NIC that heddle shares with the host, modelled by a veth to an outside namespace. The host's own traffic continues
+//! across heddle's starts and stops, while containers use the same link.
 
 use std::net::{IpAddr, UdpSocket};
-use std::process::Command;
-use std::time::Duration;
 
 use perf::lab::host::Container;
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
-use perf::lab::traffic::{Pair, ping};
-use tests::{End, Family, Kind, NIC, PATIENCE, Plan, Session, World, assign, eventually};
+use perf::lab::traffic::Pair;
+use perf::lab::traffic::tcp::Direction;
+use tests::{
+    Exit, Family, Kind, NIC, Namespace, Plan, Session, TIMEOUT, Testbed, assign, eventually,
+    transfer, wait_for_tcp, wait_until,
+};
 
-/// The world's device.
+/// The device of the outside namespace.
 const WIRE: &str = "wire0";
 
-/// The last parts of the host's and the world's addresses.
+/// The last address bytes of the host and of the outside namespace.
 const HOST: u8 = 201;
 const OUTSIDE: u8 = 202;
-/// Those that each finds anew now and then. What is found anew may lose a packet, so that the
-/// session is between the others.
-const ANEW: [u8; 2] = [203, 204];
+/// Further addresses, whose neighbour entries the test flushes. A flush can lose a packet, so the session uses the
+/// other addresses.
+const RESOLVED: [u8; 2] = [203, 204];
 
 #[test]
-fn the_host_keeps_its_network_beside_packet_sockets() {
-    share(Kind::Tap, "af_packet", "af_packet");
+fn the_host_keeps_its_connectivity_on_a_nic_shared_by_af_packet() {
+    check_shared_nic(Kind::Tap, "af_packet", "af_packet");
 }
 
 #[test]
-fn the_host_keeps_its_network_beside_af_xdp() {
-    share(Kind::default(), "af_xdp", "af_xdp, driver mode, copy");
+fn the_host_keeps_its_connectivity_on_a_nic_shared_by_af_xdp() {
+    check_shared_nic(Kind::default(), "af_xdp", "af_xdp, driver mode, copy");
 }
 
 #[test]
-fn a_parent_is_driven_by_what_suits_it() {
-    share(
+fn auto_selects_af_packet_for_a_veth_parent() {
+    check_shared_nic(
         Kind::default(),
         "auto",
         "af_packet (auto: only sockets receive GSO packets from a veth unsegmented)",
     );
 }
 
-/// What is heddle's and what is the host's is counted where the program tells them apart.
+/// The XDP program counts the frames that it redirects to heddle (`taken`) and those that it passes to the host.
 #[test]
-fn what_is_taken_and_what_is_passed_is_counted() {
+fn xdp_counts_redirected_and_passed_frames() {
     const TRIPS: u16 = 67;
     let settings = format!("parent = \"{NIC}\"\nio = \"af_xdp\"");
-    let mut world = World::prepare(Plan::new().network("lan", &settings).port("a", ""));
-    let outside = wire(&world);
-    world.launch();
-    world.wait_until_running();
-    check_host(&world, &outside);
-    let reach = |to| ping::ping(outside.netns(), to, TRIPS, 56, world.cancel()).unwrap();
+    let mut bed = Testbed::prepare(Plan::new().network("lan", &settings).port("a", ""));
+    let outside = connect_lan(&bed);
+    bed.launch_and_wait();
+    check_host(&bed, &outside);
+    let reach = |to| outside.ping(to, TRIPS, 56);
     let count = |to| {
-        let before = taken_and_passed(&world);
+        let before = taken_and_passed(&bed);
         assert_eq!(reach(to).lost(), 0, "{to}");
-        let now = taken_and_passed(&world);
+        let now = taken_and_passed(&bed);
         [now[0] - before[0], now[1] - before[1]]
     };
-    let inside = world.plan().address("a", Family::V4);
-    eventually("a first answer", PATIENCE, || (reach(inside).lost() == 0).then_some(()));
-    // Neighbours that are asked for on the way are a few frames more.
+    let inside = bed.address("a", Family::V4);
+    wait_until("a first reply", || reach(inside).lost() == 0);
+    // ARP adds a few frames to the counts.
     let trips = u64::from(TRIPS);
     let [taken, passed] = count(address(Family::V4, HOST));
     assert!(passed >= trips && taken < trips / 2, "the host's: {taken} taken, {passed} passed");
     let [taken, passed] = count(inside);
     assert!(taken >= trips && passed < trips / 2, "heddle's: {taken} taken, {passed} passed");
-    let text = world.call(&["show", "counters"]).unwrap();
+    let text = bed.run("show counters");
     for line in [
         format!("port.{NIC}.xdp.taken "),
         format!("port.{NIC}.xdp.passed "),
@@ -74,64 +73,64 @@ fn what_is_taken_and_what_is_passed_is_counted() {
         assert!(text.contains(&line), "{text}");
     }
     for defect in ["tx_invalid", "foreign", "quarantined"] {
-        assert_eq!(world.show("counters")["ports"][NIC]["af_xdp"][defect], 0, "{defect}");
+        assert_eq!(bed.show("counters")["ports"][NIC]["af_xdp"][defect], 0, "{defect}");
     }
 }
 
-/// What the parent's program says.
-fn taken_and_passed(world: &World) -> [u64; 2] {
-    let counters = world.show("counters");
+/// The counters of the parent's XDP program.
+fn taken_and_passed(bed: &Testbed) -> [u64; 2] {
+    let counters = bed.show("counters");
     let program = &counters["ports"][NIC]["xdp"];
     ["taken", "passed"].map(|name| program[name].as_u64().unwrap_or_else(|| panic!("{counters:#}")))
 }
 
-fn share(kind: Kind, io: &str, shown: &str) {
+fn check_shared_nic(kind: Kind, io: &str, shown: &str) {
     let lan = |ports: &[&str]| {
         let settings = format!("parent = \"{NIC}\"\nio = \"{io}\"");
         ports
             .iter()
             .fold(Plan::new().network("lan", &settings), |plan, port| plan.port(port, "").of(kind))
     };
-    let mut world = World::prepare(lan(&["a", "b"]));
-    let outside = wire(&world);
-    let session =
-        Session::start(world.host().netns(), outside.netns(), address(Family::V4, OUTSIDE));
+    let mut bed = Testbed::prepare(lan(&["a", "b"]));
+    let outside = connect_lan(&bed);
+    let session = Session::start(bed.host().netns(), outside.netns(), address(Family::V4, OUTSIDE));
     let mut launch = || {
-        world.launch();
-        eventually("the parent is driven", PATIENCE, || world.driven().filter(|io| io == shown));
-        world.wait_until_running();
+        bed.launch();
+        eventually("the parent uses the expected I/O mode", || {
+            bed.port_of_kind("uplink")?.io.filter(|io| io == shown)
+        });
+        bed.wait_until_running();
     };
     // For offload the parent gets a `clsact` qdisc, and the kernel drops what it sends meanwhile.
     if kind == Kind::VethPacket && shown.starts_with("af_packet") {
-        session.between(launch);
+        session.while_paused(launch);
     } else {
         launch();
     }
-    check_containers(&world, &outside);
-    check_host(&world, &outside);
+    check_containers(&bed, &outside);
+    check_host(&bed, &outside);
 
-    world.reload(lan(&["a", "b", "c"]));
-    check_containers(&world, &outside);
-    check_host(&world, &outside);
+    bed.reload(lan(&["a", "b", "c"]));
+    check_containers(&bed, &outside);
+    check_host(&bed, &outside);
 
-    world.end(End::Killed);
-    check_host(&world, &outside);
-    let plan = world.plan().clone();
-    world.launch_with(plan);
-    world.wait_until_running();
-    check_containers(&world, &outside);
-    check_host(&world, &outside);
+    bed.stop(Exit::Killed);
+    check_host(&bed, &outside);
+    bed.launch();
+    bed.wait_until_running();
+    check_containers(&bed, &outside);
+    check_host(&bed, &outside);
 
-    world.end(End::Stopped);
-    check_host(&world, &outside);
+    bed.stop(Exit::Stopped);
+    check_host(&bed, &outside);
     session.check();
 }
 
-/// Connects the host with the world, and gives both ends addresses of the network.
-fn wire(world: &World) -> Container {
-    let outside = world.lab().container("outside").unwrap();
-    world.connect(&outside, WIRE, 1500);
-    let ends = [(world.host(), NIC, [HOST, ANEW[0]]), (&outside, WIRE, [OUTSIDE, ANEW[1]])];
+/// Connects the host to the outside namespace, and gives both ends addresses in the network's subnets.
+fn connect_lan(bed: &Testbed) -> Container {
+    let outside = bed.add_namespace("outside");
+    bed.connect_nic(&outside, WIRE, 1500);
+    let ends = [(bed.host(), NIC, [HOST, RESOLVED[0]]), (&outside, WIRE, [OUTSIDE, RESOLVED[1]])];
     for (container, device, numbers) in ends {
         let both = numbers
             .into_iter()
@@ -145,43 +144,35 @@ fn address(family: Family, number: u8) -> IpAddr {
     Plan::address_of(1, number, family)
 }
 
-/// Containers and the world reach each other: TCP with checked contents, both ways.
-fn check_containers(world: &World, outside: &Container) {
+/// Checks verified TCP between a container and the outside in both directions, and between two containers.
+fn check_containers(bed: &Testbed, outside: &Container) {
     for family in Family::BOTH {
-        let inside = world.plan().address("a", family);
+        let inside = bed.address("a", family);
         let pairs = [
-            (world.netns("a"), outside.netns(), address(family, OUTSIDE)),
-            (outside.netns(), world.netns("a"), inside),
-            (world.netns("a"), world.netns("b"), world.plan().address("b", family)),
+            (bed.netns("a"), outside.netns(), address(family, OUTSIDE)),
+            (outside.netns(), bed.netns("a"), inside),
+            (bed.netns("a"), bed.netns("b"), bed.address("b", family)),
         ];
         for (client, server, address) in pairs {
             let pair = Pair { client, server, address };
-            eventually("a first answer", PATIENCE, || {
-                tcp::reaches(&pair, Duration::from_secs(1)).ok().filter(|reached| *reached)
-            });
-            let (amount, direction) = (Amount::BytesPerStream(1 << 20), Direction::ClientSends);
-            let plan = Bulk { streams: 2, amount, direction, verify: Some(67) };
-            let done = tcp::bulk(&pair, &plan, world.cancel());
-            let done = done.unwrap_or_else(|error| panic!("{family:?} to {address}: {error}"));
-            assert_eq!((done.bytes, done.checksum_errors()), (2 << 20, 0), "{address}");
+            wait_for_tcp(&pair);
+            transfer(&pair, 2, 1 << 20, Direction::ClientSends);
         }
     }
 }
 
-/// The host and the world find each other anew, and the host hears broadcasts, as DHCP needs.
-fn check_host(world: &World, outside: &Container) {
+/// Checks that the host and the outside resolve each other again, and that the host receives broadcasts, as DHCP needs.
+fn check_host(bed: &Testbed, outside: &Container) {
     for family in Family::BOTH {
-        let [host, world_end] = ANEW.map(|number| address(family, number));
-        for (container, to) in [(world.host(), world_end), (outside, host)] {
-            let forget = || Command::new("ip").args(["neigh", "flush", &to.to_string()]).status();
-            assert!(container.netns().run(forget).unwrap().unwrap().success());
-            let trips = ping::ping(container.netns(), to, 3, 67, world.cancel()).unwrap();
+        let [host, lan_end] = RESOLVED.map(|number| address(family, number));
+        for (container, to) in [(bed.host(), lan_end), (outside, host)] {
+            container.exec(&format!("ip neigh flush {to}"));
+            let trips = container.ping(to, 3, 67);
             assert_eq!(trips.lost(), 0, "{to}");
         }
     }
-    let listen = || UdpSocket::bind(("0.0.0.0", 68)).unwrap();
-    let client = world.host().netns().run(listen).unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    let client = bed.host().bind_udp(("0.0.0.0", 68));
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     let broadcast = || {
         let server = UdpSocket::bind((address(Family::V4, OUTSIDE), 67)).unwrap();
         server.set_broadcast(true).unwrap();
@@ -189,6 +180,6 @@ fn check_host(world: &World, outside: &Container) {
     };
     outside.netns().run(broadcast).unwrap();
     let mut offer = [0; 67];
-    let (length, from) = client.recv_from(&mut offer).expect("the host hears broadcasts");
+    let (length, from) = client.recv_from(&mut offer).expect("the host receives broadcasts");
     assert_eq!((&offer[..length], from.ip()), (&b"DHCPOFFER"[..], address(Family::V4, OUTSIDE)));
 }

@@ -1,6 +1,5 @@
-//! Three hosts that share a subnet on one wire, each with its own part of it: containers of all reach
-//! each other, the hosts, and by a router that is none of heddle's what is behind it; and each
-//! address has one answer.
+//! Three hosts share a subnet on one LAN, each with its own address range. Their containers reach each other, the
+//! hosts, and a network behind an external router. Each address gets exactly one ARP reply.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,117 +8,116 @@ use dataplane::device::netlink::Netlink;
 use dataplane::offload::Offload;
 use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, PacketBuilder};
 use perf::lab::host::Container;
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
-use perf::lab::traffic::{Pair, ping};
+use perf::lab::traffic::Pair;
+use perf::lab::traffic::tcp::Direction;
 use tests::raw::{Frame, Raw};
-use tests::{DEVICE, Family, Kind, NIC, PATIENCE, Plan, World, assign, bridge, eventually};
+use tests::{
+    DEVICE, Family, Kind, NIC, Namespace, Plan, Testbed, assign, bridge, transfer, wait_until,
+};
 
-/// Ports of the wire's bridge: the hosts', and what else is on it.
+/// The names of the ports of the LAN's bridge.
 const HOSTS: [&str; 3] = ["host0", "host1", "host2"];
 const ROUTER: &str = "router";
-const ASKER: &str = "asker";
+const ARP_CLIENT: &str = "asker";
 
-/// What only the router leads to.
-const BEHIND: [&str; 2] = ["198.51.100.67", "2001:db8::67"];
+/// Addresses that are reachable only through the router.
+const BEHIND_ROUTER: [&str; 2] = ["198.51.100.67", "2001:db8::67"];
 
-/// The gateway that the last heddle is asked to be, and the last part of an address of nobody's.
+/// The last address byte of the gateway that the third heddle provides, and of an unused address.
 const GATEWAY: u8 = 3;
-const NOBODY: u8 = 250;
+const UNUSED: u8 = 250;
 
 #[test]
 fn three_hosts_share_a_subnet_by_packet_sockets() {
-    share("af_packet");
+    check_shared_subnet("af_packet");
 }
 
 #[test]
 fn three_hosts_share_a_subnet_by_af_xdp() {
-    share("af_xdp");
+    check_shared_subnet("af_xdp");
 }
 
 const MTU: u32 = 9000;
 
-fn share(io: &str) {
-    let first = World::prepare(plan(io, 0));
-    let others = [1, 2].map(|number| first.prepare_beside(plan(io, number)));
-    let mut worlds: Vec<_> = [first].into_iter().chain(others).collect();
-    let lan = worlds[0].lab().container("lan").unwrap();
-    let [router, asker] = [ROUTER, ASKER].map(|name| plug(&worlds[0], &lan, name));
-    lead_behind(&router);
-    for ((number, world), port) in (0..).zip(&mut worlds).zip(HOSTS) {
-        world.connect(&lan, port, MTU);
-        assign(world.host(), NIC, &Family::BOTH.map(|family| host(number, family)));
+fn check_shared_subnet(io: &str) {
+    let first = Testbed::prepare(plan(io, 0));
+    let others = [1, 2].map(|number| first.prepare_another(plan(io, number)));
+    let mut beds: Vec<_> = [first].into_iter().chain(others).collect();
+    let lan = beds[0].add_namespace("lan");
+    let [router, arp_client] = [ROUTER, ARP_CLIENT].map(|name| add_lan_host(&beds[0], &lan, name));
+    configure_router(&router);
+    for ((number, bed), port) in (0..).zip(&mut beds).zip(HOSTS) {
+        bed.connect_nic(&lan, port, MTU);
+        assign(bed.host(), NIC, &Family::BOTH.map(|family| host(number, family)));
     }
-    bridge(&lan, &[HOSTS.as_slice(), &[ROUTER, ASKER]].concat(), MTU);
-    for world in &mut worlds {
-        world.launch();
-        eventually("the parent is driven", PATIENCE, || world.driven());
-        world.wait_until_running();
+    bridge(&lan, &[HOSTS.as_slice(), &[ROUTER, ARP_CLIENT]].concat(), MTU);
+    for bed in &mut beds {
+        bed.launch();
+        bed.wait_for_parent();
+        bed.wait_until_running();
     }
-    let stations = stations(&worlds);
-    check_reach(&worlds, &router, &stations);
-    check_tcp(&worlds, &stations);
-    check_answers(&worlds, &router, &asker, &stations);
+    let endpoints = endpoints(&beds);
+    check_reach(&beds, &router, &endpoints);
+    check_tcp(&beds, &endpoints);
+    check_arp_replies(&beds, &router, &arp_client, &endpoints);
 }
 
-/// A heddle with a part of the subnet.
+/// The plan of one host, with its own range of the subnet.
 fn plan(io: &str, number: u8) -> Plan {
-    let (range, six) = (64 + 32 * number, number + 1);
+    let (range, ipv6) = (64 + 32 * number, number + 1);
     let gateway =
         if number == 2 { format!("gateway = \"10.200.1.{GATEWAY}\"\n") } else { String::new() };
     let keys = format!(
         "parent = \"{NIC}\"\nio = \"{io}\"\nmtu = {MTU}\n{gateway}\
-         ip_range = [\"10.200.1.{range}/27\", \"fd00:200:1::{six}:0/112\"]\n\
+         ip_range = [\"10.200.1.{range}/27\", \"fd00:200:1::{ipv6}:0/112\"]\n\
          reserved = {{ router = \"10.200.1.1\", router6 = \"fd00:200:1::1\" }}"
     );
     let plan = Plan::new().network("lan", &keys).port("tap", "").automatic();
     plan.port("veth", "").of(Kind::VethXdp).automatic()
 }
 
-/// One more on the wire.
-fn plug(world: &World, lan: &Container, name: &str) -> Container {
-    let container = world.lab().container(name).unwrap();
+/// Creates a namespace with a veth to the LAN.
+fn add_lan_host(bed: &Testbed, lan: &Container, name: &str) -> Container {
+    let container = bed.add_namespace(name);
     let add = |netlink: &mut Netlink| netlink.add_veth(name, DEVICE, 1, Some(container.netns()));
     lan.netlink(add).unwrap();
-    let set_up = |netlink: &mut Netlink, device| {
-        let index = netlink.link(device)?.expect("the veth").index;
-        netlink.set_mtu(index, MTU)?;
-        netlink.set_up(index)
-    };
-    lan.netlink(|netlink| set_up(netlink, name)).unwrap();
-    container.netlink(|netlink| set_up(netlink, DEVICE)).unwrap();
+    for (namespace, device) in [(lan, name), (&container, DEVICE)] {
+        namespace.change_link(device, |netlink, index| {
+            netlink.set_mtu(index, MTU)?;
+            netlink.set_up(index)
+        });
+    }
     container
 }
 
-/// Gives the router its addresses, and what is behind it.
-fn lead_behind(router: &Container) {
+/// Gives the router its LAN addresses, and puts [`BEHIND_ROUTER`] on its loopback device.
+fn configure_router(router: &Container) {
     assign(router, DEVICE, &Family::BOTH.map(|family| Plan::address_of(1, 1, family)));
-    let add = |netlink: &mut Netlink| {
-        let lo = netlink.link("lo")?.expect("every namespace has one").index;
+    router.change_link("lo", |netlink, lo| {
         netlink.set_up(lo)?;
-        BEHIND.into_iter().zip([32, 128]).try_for_each(|(address, length)| {
+        BEHIND_ROUTER.into_iter().zip([32, 128]).try_for_each(|(address, length)| {
             netlink.add_address(lo, (address.parse().unwrap(), length))
         })
-    };
-    router.netlink(add).unwrap();
+    });
 }
 
 fn host(number: u8, family: Family) -> IpAddr {
     Plan::address_of(1, 201 + number, family)
 }
 
-/// A container with the address that its heddle has found.
-struct Station {
-    world: usize,
+/// A container, with the addresses that its heddle has allocated.
+struct Endpoint {
+    bed: usize,
     port: &'static str,
     addresses: [IpAddr; 2],
 }
 
-fn stations(worlds: &[World]) -> Vec<Station> {
-    let mut stations = Vec::new();
-    for (world, at) in worlds.iter().zip(0..) {
+fn endpoints(beds: &[Testbed]) -> Vec<Endpoint> {
+    let mut endpoints = Vec::new();
+    for (bed, at) in beds.iter().zip(0..) {
         for port in ["tap", "veth"] {
-            let index = world.link(port).unwrap().index;
-            let found = world.netlink(port, |netlink| netlink.addresses(index));
+            let index = bed.link(port).unwrap().index;
+            let found = bed.netlink(port, |netlink| netlink.addresses(index));
             let of = |v6| {
                 found
                     .iter()
@@ -127,108 +125,109 @@ fn stations(worlds: &[World]) -> Vec<Station> {
                     .find(|a| is_global(*a) && a.is_ipv6() == v6)
             };
             let addresses = [false, true].map(|v6| of(v6).expect("an address"));
-            stations.push(Station { world: at, port, addresses });
+            endpoints.push(Endpoint { bed: at, port, addresses });
         }
     }
-    let distinct: BTreeSet<_> = stations.iter().flat_map(|station| station.addresses).collect();
-    assert_eq!(distinct.len(), 2 * stations.len(), "{distinct:?}");
-    stations
+    let distinct: BTreeSet<_> = endpoints.iter().flat_map(|endpoint| endpoint.addresses).collect();
+    assert_eq!(distinct.len(), 2 * endpoints.len(), "{distinct:?}");
+    endpoints
 }
 
 fn is_global(address: IpAddr) -> bool {
     !matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
-/// Every container reaches every other, the router and what is behind it, and the other hosts; every
-/// host reaches the others and the router.
-fn check_reach(worlds: &[World], router: &Container, stations: &[Station]) {
+/// Every container reaches all others, the router, the addresses behind it and the other hosts. Every host reaches the
+/// other hosts and the router.
+fn check_reach(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
     for (at, family) in Family::BOTH.into_iter().enumerate() {
-        let outside = [Plan::address_of(1, 1, family), BEHIND[at].parse().unwrap()];
-        for from in stations {
-            let others = stations.iter().map(|station| station.addresses[at]);
-            let hosts = (0..3).filter(|number| usize::from(*number) != from.world);
+        let outside = [Plan::address_of(1, 1, family), BEHIND_ROUTER[at].parse().unwrap()];
+        for from in endpoints {
+            let others = endpoints.iter().map(|endpoint| endpoint.addresses[at]);
+            let hosts = (0..3).filter(|number| usize::from(*number) != from.bed);
             let hosts = hosts.map(|number| host(number, family));
             for to in others.chain(hosts).chain(outside) {
-                reaches(&worlds[0], worlds[from.world].container(from.port), to);
+                reaches(beds[from.bed].container(from.port), to);
             }
         }
-        for (number, world) in (0..).zip(worlds) {
+        for (number, bed) in (0..).zip(beds) {
             let hosts = (0..3).filter(|other| *other != number).map(|number| host(number, family));
             for to in hosts.chain([outside[0]]) {
-                reaches(&worlds[0], world.host(), to);
+                reaches(bed.host(), to);
             }
-            reaches(&worlds[0], router, host(number, family));
+            reaches(router, host(number, family));
         }
     }
-    // What heddle sends by the wire doesn't come back to the host that it is on.
-    let (own, to) = (&stations[0], host(0, Family::V4));
-    let container = worlds[own.world].container(own.port);
-    assert_eq!(ping::ping(container.netns(), to, 1, 67, worlds[0].cancel()).unwrap().lost(), 1);
+    // A container cannot reach its own host: frames that heddle sends on the NIC do not return to the host's stack.
+    let (own, to) = (&endpoints[0], host(0, Family::V4));
+    let container = beds[own.bed].container(own.port);
+    assert_eq!(container.ping(to, 1, 67).lost(), 1);
 }
 
-fn reaches(world: &World, from: &Container, to: IpAddr) {
-    eventually(&format!("{} reaches {to}", from.name()), PATIENCE, || {
-        let trips = ping::ping(from.netns(), to, 1, 8000, world.cancel()).unwrap();
-        (trips.lost() == 0).then_some(())
+fn reaches(from: &Container, to: IpAddr) {
+    wait_until(&format!("{} reaches {to}", from.name()), || {
+        let trips = from.ping(to, 1, 8000);
+        trips.lost() == 0
     });
 }
 
-/// TCP with checked contents between containers of each two hosts.
-fn check_tcp(worlds: &[World], stations: &[Station]) {
+/// Checks verified TCP between the containers of each pair of hosts.
+fn check_tcp(beds: &[Testbed], endpoints: &[Endpoint]) {
     for (one, other) in [(0, 3), (2, 5), (4, 1)] {
-        let [one, other] = [one, other].map(|at: usize| &stations[at]);
+        let [one, other] = [one, other].map(|at: usize| &endpoints[at]);
         for address in other.addresses {
-            let client = worlds[one.world].netns(one.port);
-            let pair = Pair { client, server: worlds[other.world].netns(other.port), address };
-            let (amount, direction) = (Amount::BytesPerStream(1 << 20), Direction::ClientSends);
-            let plan = Bulk { streams: 2, amount, direction, verify: Some(67) };
-            let done = tcp::bulk(&pair, &plan, worlds[0].cancel()).unwrap();
-            assert_eq!((done.bytes, done.checksum_errors()), (2 << 20, 0), "{address}");
+            let client = beds[one.bed].netns(one.port);
+            let pair = Pair { client, server: beds[other.bed].netns(other.port), address };
+            transfer(&pair, 2, 1 << 20, Direction::ClientSends);
         }
     }
 }
 
-/// An address of IPv4 and who has it.
-type Answer = ([u8; 4], [u8; 6]);
+/// The IPv4 address and the MAC address in an ARP reply.
+type ArpReply = ([u8; 4], [u8; 6]);
 
-/// For each address one station answers, which has it, and for one of nobody's nobody does; heddle
-/// answers where it was told to be the gateway, and nowhere else.
-fn check_answers(worlds: &[World], router: &Container, asker: &Container, stations: &[Station]) {
+/// Each used address gets one ARP reply, from its owner, and an unused one gets none. heddle replies as the gateway
+/// only where that is configured.
+fn check_arp_replies(
+    beds: &[Testbed],
+    router: &Container,
+    arp_client: &Container,
+    endpoints: &[Endpoint],
+) {
     let mac = |container: &Container, device| {
         container.netlink(|netlink| netlink.link(device)).unwrap().expect("its device").mac.0
     };
-    let mut wanted =
+    let mut expected =
         BTreeSet::from([(v4(Plan::address_of(1, 1, Family::V4)), mac(router, DEVICE))]);
-    for station in stations {
-        let container = worlds[station.world].container(station.port);
-        wanted.insert((v4(station.addresses[0]), mac(container, DEVICE)));
+    for endpoint in endpoints {
+        let container = beds[endpoint.bed].container(endpoint.port);
+        expected.insert((v4(endpoint.addresses[0]), mac(container, DEVICE)));
     }
-    for (number, world) in (0..).zip(worlds) {
-        wanted.insert((v4(host(number, Family::V4)), mac(world.host(), NIC)));
+    for (number, bed) in (0..).zip(beds) {
+        expected.insert((v4(host(number, Family::V4)), mac(bed.host(), NIC)));
     }
     let heddle = [2, 0x42, 10, 200, 1, GATEWAY];
-    wanted.insert(([10, 200, 1, GATEWAY], heddle));
-    let mut raw = Raw::open(asker.netns(), DEVICE);
-    let own = mac(asker, DEVICE);
-    // Answers to the later ones show that there is none to the first.
-    let others = [[10, 200, 1, 2], [10, 200, 1, NOBODY]];
-    for address in others.into_iter().chain(wanted.iter().map(|(address, _)| *address)) {
-        raw.send(&question(own, address), Offload::PLAIN);
+    expected.insert(([10, 200, 1, GATEWAY], heddle));
+    let mut raw = Raw::open(arp_client.netns(), DEVICE);
+    let own = mac(arp_client, DEVICE);
+    // The unused addresses are requested first, so the later replies show that they got none.
+    let others = [[10, 200, 1, 2], [10, 200, 1, UNUSED]];
+    for address in others.into_iter().chain(expected.iter().map(|(address, _)| *address)) {
+        raw.send(&arp_request(own, address), Offload::PLAIN);
     }
-    let found = raw.gather(&[], |found| answers(found, own).len() >= wanted.len());
-    let mut found = answers(&found, own);
-    // Whoever would answer as well has done so by the time that this is answered again.
-    for (address, _) in &wanted {
-        raw.send(&question(own, *address), Offload::PLAIN);
+    let found = raw.receive_until(&[], |found| arp_replies(found, own).len() >= expected.len());
+    let mut found = arp_replies(&found, own);
+    // A duplicate reply would have arrived by the end of this second round.
+    for (address, _) in &expected {
+        raw.send(&arp_request(own, *address), Offload::PLAIN);
     }
-    let again = raw.gather(&[], |found| answers(found, own).len() >= wanted.len());
-    found.extend(answers(&again, own));
-    assert_eq!(found.len(), 2 * wanted.len(), "{found:02x?}");
-    assert_eq!(found.into_iter().collect::<BTreeSet<_>>(), wanted);
+    let again = raw.receive_until(&[], |found| arp_replies(found, own).len() >= expected.len());
+    found.extend(arp_replies(&again, own));
+    assert_eq!(found.len(), 2 * expected.len(), "{found:02x?}");
+    assert_eq!(found.into_iter().collect::<BTreeSet<_>>(), expected);
 }
 
-/// Who has an address?
-fn question(own: [u8; 6], address: [u8; 4]) -> Vec<u8> {
+fn arp_request(own: [u8; 6], address: [u8; 4]) -> Vec<u8> {
     let (hardware, protocol) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
     let sender = [10, 200, 1, 240];
     let arp =
@@ -239,8 +238,8 @@ fn question(own: [u8; 6], address: [u8; 4]) -> Vec<u8> {
     frame
 }
 
-/// The answers among frames.
-fn answers(frames: &[Frame], own: [u8; 6]) -> Vec<Answer> {
+/// The ARP replies to the MAC address `own`.
+fn arp_replies(frames: &[Frame], own: [u8; 6]) -> Vec<ArpReply> {
     let frames = frames.iter().map(|(frame, _)| frame);
     let replies = frames.filter(|frame| {
         frame.starts_with(&own)
@@ -255,6 +254,6 @@ fn answers(frames: &[Frame], own: [u8; 6]) -> Vec<Answer> {
 fn v4(address: IpAddr) -> [u8; 4] {
     match address {
         IpAddr::V4(address) => address.octets(),
-        IpAddr::V6(address) => panic!("{address} is of IPv6"),
+        IpAddr::V6(address) => panic!("{address} is an IPv6 address"),
     }
 }

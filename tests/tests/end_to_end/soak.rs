@@ -1,39 +1,34 @@
-//! Everything at once, for as long as one likes: containers come and go, services, rules and configurations change, keys
-//! are renewed all the time, packets are captured and traced, and others talk meanwhile and lose nothing. Memory stays as
-//! it is, and what was counted adds up.
+//! A soak test. Endpoints, services and ACLs change, keys rotate, and captures and traces run, while background flows
+//! must lose nothing. Memory must not grow, and the counters must add up.
 //!
-//! `HEDDLE_SOAK` says for how many seconds; the default is for CI.
+//! `HEDDLE_SOAK` sets the duration in seconds. The default is for CI.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::process::Command;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netns::Netns;
+use api::show::drops;
 use dataplane::ids::MacAddr;
 use perf::lab::host::Container;
-use perf::lab::overlay::{Encryption, Family, HostKind, Plan};
-use perf::lab::traffic::ping::ping;
-use perf::lab::underlay::Underlay;
+use perf::lab::overlay::{Encryption, Plan};
 use serde_json::json;
-use tests::greeter::{connect, greeted, serve};
+use tests::echo::serve;
 use tests::raw::Raw;
-use tests::{Api, DEVICE, DeviceCounters, Memory, PATIENCE, Paced, Sites, eventually};
+use tests::{
+    DEVICE, DeviceCounters, Family, Memory, Namespace, Overlay, Paced, Repeater, TIMEOUT, Testbed,
+    echo, env_number, eventually, overlay_hosts, wait_until,
+};
 
-/// Seconds, unless the environment says otherwise.
 const SECONDS: u64 = 20;
-/// From one datagram of a flow to the next.
-const PACE: Duration = Duration::from_millis(2);
-/// From one connection to a service to the next.
-const VISITS: Duration = Duration::from_millis(10);
-/// Of heddle's own memory, from the end of the first quarter on: how much of what is free in it is given back is the
-/// allocator's choice.
-const GROWTH: u64 = 2 << 20;
-/// Rounds from one reload, and from one capture, to the next.
-const RELOAD: usize = 8;
+/// The interval between the datagrams of a flow.
+const INTERVAL: Duration = Duration::from_millis(2);
+const CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
+/// The tolerance for private memory after the first quarter of the run, because the allocator need not return what is
+/// freed.
+const MAX_GROWTH_BYTES: u64 = 2 << 20;
+/// The number of rounds between two reloads, and between two captures.
+const RELOAD_PERIOD: usize = 8;
 
 const VIP: &str = "10.200.1.200";
 const PORT: u16 = 80;
@@ -41,83 +36,85 @@ const GUEST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 101));
 const GUEST_MAC: MacAddr = MacAddr([0x02, 0x42, 10, 200, 1, 101]);
 
 #[test]
-fn everything_at_once_for_long() {
-    let seconds = std::env::var("HEDDLE_SOAK")
-        .map_or(SECONDS, |seconds| seconds.parse().expect("HEDDLE_SOAK is a number of seconds"));
-    let long = Duration::from_secs(seconds);
-    let mut sites = Sites::start(plan(long));
+fn continuous_changes_lose_no_packet_and_leak_no_memory() {
+    let duration = Duration::from_secs(env_number("HEDDLE_SOAK", SECONDS));
+    let mut bed = Testbed::start(plan(duration));
     for member in [1, 2] {
-        serve(sites.container(member).netns(), PORT, member);
+        serve(bed.container(member).netns(), PORT, member);
     }
-    sites.wait_for_keys();
-    // Until then, what kernels say to everybody in the network does not leave.
-    let early = [0, 1].map(|host| dropped(&sites, host));
+    bed.wait_for_keys();
+    // Before there were keys, the containers' multicast to the peer was dropped.
+    let initial_drops = [0, 1].map(|host| dropped(&bed, host));
     let pairs = [[0, 2], [2, 0], [1, 0]];
     for [from, to] in pairs {
-        assert_eq!(sites.lost([from, to], Family::V4, 56), 0);
+        assert_eq!(bed.pings_lost([from, to], Family::V4, 56), 0);
     }
-    let before: Vec<_> = (0..3).map(|member| Counted::of(&sites, member)).collect();
-    let flows =
-        pairs.map(|[from, to]| Paced::start(&sites.topology().pair(from, to, Family::V4), PACE));
-    let visitor = Visitor::start(sites.container(0).netns());
-    let guest = sites.lone_container("guest");
-    let peer = sites.topology().plan().host_name(0);
+    let before: Vec<_> = (0..3).map(|member| FrameCounts::of(&bed, member)).collect();
+    let flows = pairs.map(|[from, to]| Paced::start(&bed.pair(from, to, Family::V4), INTERVAL));
+    let client = bed.container(0).reopen();
+    let service_client = Repeater::start(move || {
+        echo::open(&client, (VIP, PORT));
+        thread::sleep(CONNECTION_INTERVAL);
+    });
+    let guest = bed.add_namespace("guest");
+    let peer = bed.plan().host_name(0);
     let remote = json!({ "network": "web", "name": "guest", "peer": peer, "address": GUEST });
-    Api(sites.topology().api(1).to_owned()).create("remotes", &remote).unwrap();
+    bed.on(1).create("remotes", &remote).unwrap();
 
     let (started, mut rounds) = (Instant::now(), 0);
     let mut memory: Vec<[u64; 2]> = Vec::new();
     let mut keys = BTreeMap::new();
-    let mut probes = Probes::watch(&sites);
-    while started.elapsed() < long {
-        round(&mut sites, &guest, rounds);
+    let mut probes = ArpProbes::watch(&bed);
+    while started.elapsed() < duration {
+        round(&mut bed, &guest, rounds);
         rounds += 1;
-        memory.push([0, 1].map(|host| anonymous(&mut sites, host)));
-        let spi = sites.show(0, "sas")["sas"][0]["spi"].to_string();
+        memory.push([0, 1].map(|host| anonymous(&mut bed, host)));
+        let spi = bed.on(0).show("sas")["sas"][0]["spi"].to_string();
         keys.entry(spi).or_insert(rounds);
         probes.count();
     }
 
-    let visits = visitor.stop();
+    let connections = service_client.stop().len();
     let arrivals = flows.map(Paced::stop);
     let sent: u64 = arrivals.iter().map(|flow| flow.sent).sum();
     let lost: usize = arrivals.iter().map(|flow| flow.lost().len()).sum();
-    let grown = [0, 1].map(|host| grown(&memory, host));
+    let growth = [0, 1].map(|host| memory_growth(&memory, host));
     println!(
-        "figure: {:?}, {rounds} rounds, keys {} times: {lost} of {sent} datagrams lost, {visits} visits of a service, \
-         memory grew by {grown:?} KiB to {:?}",
+        "figure: {:?}, {rounds} rounds, keys {} times: {lost} of {sent} datagrams lost, {connections} connections to a service, \
+         memory grew by {growth:?} KiB to {:?}",
         started.elapsed(),
         keys.len(),
         memory.last().map(|both| both.map(|bytes| bytes >> 10)),
     );
     assert_eq!(lost, 0, "of {sent}");
-    assert!(visits > rounds && rounds > 5, "{visits} visits, {rounds} rounds");
+    assert!(connections > rounds && rounds > 5, "{connections} connections, {rounds} rounds");
     assert!(keys.len() > 2, "{keys:?}");
-    assert!(grown.into_iter().all(|grown| grown < GROWTH >> 10), "{memory:?}");
+    assert!(growth.into_iter().all(|kib| kib < MAX_GROWTH_BYTES >> 10), "{memory:?}");
     for (member, before) in before.iter().enumerate() {
-        // What the kernels of containers say by themselves goes on.
-        eventually("what was counted adds up", PATIENCE, || {
-            Counted::of(&sites, member).agrees_since(before).then_some(())
+        // The containers' kernels keep sending packets of their own, so the comparison is retried.
+        wait_until("heddle's counters agree with the kernel's", || {
+            FrameCounts::of(&bed, member).agrees_since(before)
         });
     }
     println!("figure: {} probes for the guest while it was away", probes.count());
-    Probes::provoke(&sites);
-    eventually("the other host has dropped the probes, and no more", PATIENCE, || {
+    ArpProbes::trigger(&bed);
+    wait_until("the other host has dropped the probes, and no more", || {
         let count = probes.count();
-        (count > 0 && count == sites.drops(1, "hairpin")).then_some(())
+        count > 0 && count == bed.on(1).drops("hairpin")
     });
-    for (host, (early, more)) in early.iter().zip([None, Some("hairpin")]).enumerate() {
-        are_expected(early, &dropped(&sites, host), more);
+    for (host, (initial_drops, more)) in
+        initial_drops.iter().zip([None, Some("hairpin")]).enumerate()
+    {
+        assert_expected_drops(initial_drops, &dropped(&bed, host), more);
     }
 }
 
-/// Two containers on the one host and one on the other, whose network is encrypted by keys that last for a minute, or
-/// for less in a short run.
-fn plan(long: Duration) -> Plan {
-    let plan =
-        Plan::new("", Underlay::default()).host(HostKind::Heddle, 2).host(HostKind::Heddle, 1);
+/// Two containers on one host and one on the other, in an encrypted network. Keys rotate every minute, or faster in a
+/// short run.
+fn plan(duration: Duration) -> Plan {
+    let plan = overlay_hosts(&[2, 1]);
     let mut plan = Plan { encryption: Some(Encryption::Agreed), ..plan };
-    let age = (long / 5).clamp(Duration::from_secs(2), Duration::from_secs(60)).as_secs();
+    let age = (duration / 5).clamp(Duration::from_secs(2), Duration::from_secs(60)).as_secs();
     let backends = [1, 2].map(|member| {
         let [address, _] = plan.addresses(member);
         format!("{{ address = \"{address}:{PORT}\" }}")
@@ -132,36 +129,36 @@ fn plan(long: Duration) -> Plan {
     plan
 }
 
-/// Others each time, which let everybody talk that does.
+/// An ACL that differs for each number, and allows all traffic of the test.
 fn rules(number: usize) -> String {
     format!("acl = [\"deny tcp to any port {}\", \"allow any\"]\n", 1000 + number)
 }
 
-/// A container comes and goes, and so does a service that it is behind; now and then more.
-fn round(sites: &mut Sites, guest: &Container, number: usize) {
-    let api = Api(sites.topology().api(0).to_owned());
+/// Adds and removes an endpoint and a service. Some rounds also reload, capture or trace.
+fn round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
+    let api = bed.on(0);
     let kind = ["tap", "veth"][number % 2];
     let endpoint = json!({
         "network": "web", "name": "guest", "netns": guest.netns_name(), "address": GUEST,
         "kind": kind, "limits": { "rate": "1Gbps" }, "dscp": "af41",
     });
     api.create("endpoints", &endpoint).unwrap();
-    guest.wait_until_running(DEVICE, PATIENCE, sites.cancel()).unwrap();
+    guest.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
     let service = json!({
         "name": "short", "network": "web", "vip": "10.200.1.201", "ports": [{ "target": 81 }],
         "backends": [{ "endpoint": "guest" }],
     });
     api.create("services", &service).unwrap();
-    let client = sites.container(0).netns();
-    assert_eq!(ping(client, GUEST, 1, 56, sites.cancel()).unwrap().lost(), 0, "round {number}");
+    let client = bed.container(0).netns();
+    assert!(client.can_ping(GUEST), "round {number}");
     let vip = "10.200.1.201".parse().unwrap();
-    assert_eq!(ping(client, vip, 1, 56, sites.cancel()).unwrap().lost(), 0, "round {number}");
-    match number % RELOAD {
+    assert!(client.can_ping(vip), "round {number}");
+    match number % RELOAD_PERIOD {
         0 => {
             let (old, new) = (rules(0), rules(number + 1));
-            (0..2).for_each(|host| sites.reconfigure(host, |text| text.replace(&old, &new)));
+            (0..2).for_each(|host| bed.reconfigure(host, |text| text.replace(&old, &new)));
         }
-        4 => watch(sites),
+        4 => watch(bed),
         _ => {}
     }
     api.remove("services", "short").unwrap();
@@ -169,20 +166,19 @@ fn round(sites: &mut Sites, guest: &Container, number: usize) {
 }
 
 /// Captures packets on one host, and traces them on the other.
-fn watch(sites: &Sites) {
+fn watch(bed: &Testbed<Overlay>) {
     let capture = &["capture", "all", "--count", "100", "-w", "/dev/null"];
     for (host, arguments) in [(0, &capture[..]), (1, &["trace", "--count", "10", "--json"])] {
-        let output = sites.command(host, arguments).output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        bed.on(host).run(arguments);
     }
 }
 
-fn anonymous(sites: &mut Sites, host: usize) -> u64 {
-    Memory::of(sites.pid(host)).anonymous
+fn anonymous(bed: &mut Testbed<Overlay>, host: usize) -> u64 {
+    Memory::of(bed.switch(host).pid()).anonymous
 }
 
-/// By how many KiB the median of the last quarter is more than that of the second.
-fn grown(memory: &[[u64; 2]], host: usize) -> u64 {
+/// The growth in KiB from the median of the second quarter to that of the last.
+fn memory_growth(memory: &[[u64; 2]], host: usize) -> u64 {
     let quarter = memory.len() / 4;
     let median = |from: usize| {
         let mut some: Vec<u64> =
@@ -193,31 +189,28 @@ fn grown(memory: &[[u64; 2]], host: usize) -> u64 {
     median(memory.len() - quarter).saturating_sub(median(quarter)) >> 10
 }
 
-/// Frames at a container's device: what its kernel has counted, and what heddle has.
+/// The frames of a container's device, as counted by its kernel and by heddle.
 #[derive(Debug)]
-struct Counted {
+struct FrameCounts {
     kernel: DeviceCounters,
     received: u64,
     sent: u64,
 }
 
-impl Counted {
-    fn of(sites: &Sites, member: usize) -> Self {
-        let container = sites.container(member);
-        eventually("the container is silent for a moment", PATIENCE, || {
-            let kernel = DeviceCounters::of(container.netns());
-            let ports = sites.show(sites.topology().plan().places[member], "ports");
-            let mut rows = ports["ports"].as_array().unwrap().iter();
-            let row = rows.find(|row| row["name"] == container.name()).unwrap();
-            let [received, sent] =
-                ["rx_packets", "tx_packets"].map(|key| row[key].as_u64().unwrap());
-            let since = DeviceCounters::of(container.netns()) - kernel;
+impl FrameCounts {
+    fn of(bed: &Testbed<Overlay>, member: usize) -> Self {
+        let container = bed.container(member);
+        eventually("the container's counters are stable", || {
+            let kernel = DeviceCounters::of(container, DEVICE);
+            let port = bed.on(bed.plan().places[member]).port(container.name());
+            let (received, sent) = (port.rx_packets, port.tx_packets);
+            let since = DeviceCounters::of(container, DEVICE) - kernel;
             (since.tx_packets + since.rx_packets == 0).then_some(Self { kernel, received, sent })
         })
     }
 
-    /// Whether heddle has had all that the container has sent since then, and the container all that heddle has: what is
-    /// written as one super-packet is one to its kernel.
+    /// Whether heddle has received every packet that the container has sent since `before`, and the container has lost
+    /// none of heddle's. The kernel counts a GRO batch as one packet.
     fn agrees_since(&self, before: &Self) -> bool {
         let kernel = self.kernel - before.kernel;
         let [received, sent] = [self.received - before.received, self.sent - before.sent];
@@ -225,56 +218,27 @@ impl Counted {
     }
 }
 
-/// A client that connects to the service time and again.
-struct Visitor {
-    stop: Arc<AtomicBool>,
-    thread: JoinHandle<usize>,
-}
-
-impl Visitor {
-    fn start(netns: &Netns) -> Self {
-        let (stop, client) = (Arc::new(AtomicBool::new(false)), Netns::open(netns.path()).unwrap());
-        let stopped = Arc::clone(&stop);
-        let visit = move || {
-            let mut visits = 0;
-            while !stopped.load(Ordering::Relaxed) {
-                greeted(&mut connect(&client, (VIP, PORT)).unwrap());
-                visits += 1;
-                thread::sleep(VISITS);
-            }
-            visits
-        };
-        Self { stop, thread: thread::spawn(visit) }
-    }
-
-    /// Ends it. Answers how often it was served.
-    fn stop(self) -> usize {
-        self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().unwrap()
-    }
-}
-
-/// A kernel asks its neighbours now and then whether they are still there, by ARP to their own MAC addresses (RFC 1122,
-/// 2.3.2.1). While the guest is away that is flooded: to the client's neighbour, where it is counted, and to the other
-/// host, whose remote says that the guest is where the frame comes from.
-struct Probes {
+/// Counts the unicast ARP probes (RFC 1122, 2.3.2.1) that the client's kernel sends to the guest. While the guest is
+/// removed, they are flooded: to the client's neighbour, where they are counted, and to the other host, which drops
+/// them as `hairpin`.
+struct ArpProbes {
     neighbor: Raw,
     count: u64,
 }
 
-impl Probes {
-    fn watch(sites: &Sites) -> Self {
-        Self { neighbor: Raw::open(sites.container(1).netns(), DEVICE), count: 0 }
+impl ArpProbes {
+    fn watch(bed: &Testbed<Overlay>) -> Self {
+        Self { neighbor: Raw::open(bed.container(1).netns(), DEVICE), count: 0 }
     }
 
-    /// Has the client's kernel ask now: in a short run it does not by itself.
-    fn provoke(sites: &Sites) {
-        let words = format!("neighbour replace {GUEST} lladdr {GUEST_MAC} dev {DEVICE} nud probe");
-        let ip = || Command::new("ip").args(words.split(' ')).status();
-        assert!(sites.container(0).netns().run(ip).unwrap().unwrap().success());
+    /// Makes the client's kernel send probes now, because it does not in a short run.
+    fn trigger(bed: &Testbed<Overlay>) {
+        bed.container(0).exec(&format!(
+            "ip neighbour replace {GUEST} lladdr {GUEST_MAC} dev {DEVICE} nud probe"
+        ));
     }
 
-    /// How many there were so far.
+    /// The number of probes so far.
     fn count(&mut self) -> u64 {
         for (frame, _) in self.neighbor.take(&[]) {
             if frame.starts_with(&GUEST_MAC.0) {
@@ -287,29 +251,28 @@ impl Probes {
 }
 
 /// How many packets a host has dropped, by reason.
-fn dropped(sites: &Sites, host: usize) -> BTreeMap<String, u64> {
-    let shown = sites.show(host, "drops");
-    let drops = shown["drops"].as_array().unwrap().iter();
-    drops
-        .map(|d| (d["reason"].as_str().unwrap().to_owned(), d["count"].as_u64().unwrap()))
-        .collect()
+fn dropped(bed: &Testbed<Overlay>, host: usize) -> BTreeMap<String, u64> {
+    let view: drops::View = bed.on(host).view("drops");
+    view.drops.into_iter().map(|row| (row.reason, row.count)).collect()
 }
 
-/// Every drop since then has a reason that this test gives, or the one whose drops are `counted` one by one.
-fn are_expected(
+/// Asserts that every new drop has a reason in [`EXPECTED_DROPS`], or the reason `counted`, which the caller checks.
+fn assert_expected_drops(
     before: &BTreeMap<String, u64>,
     dropped: &BTreeMap<String, u64>,
     counted: Option<&str>,
 ) {
     let earlier = |reason| before.get(reason).copied().unwrap_or_default();
-    let met = dropped.iter().map(|(reason, count)| (reason.as_str(), count - earlier(reason)));
-    let met: BTreeMap<_, _> = met.filter(|(_, count)| *count > 0).collect();
-    println!("figure: dropped: {met:?}");
-    let unexpected =
-        met.keys().find(|&&reason| !EXPECTED.contains(&reason) && Some(reason) != counted);
-    assert_eq!(unexpected, None, "{met:?}");
+    let new_drops =
+        dropped.iter().map(|(reason, count)| (reason.as_str(), count - earlier(reason)));
+    let new_drops: BTreeMap<_, _> = new_drops.filter(|(_, count)| *count > 0).collect();
+    println!("figure: dropped: {new_drops:?}");
+    let unexpected = new_drops
+        .keys()
+        .find(|&&reason| !EXPECTED_DROPS.contains(&reason) && Some(reason) != counted);
+    assert_eq!(unexpected, None, "{new_drops:?}");
 }
 
-/// Kernels speak as soon as a device comes, before its port is in a network and to multicast groups that nobody else is in;
-/// and they look after the addresses of services that are gone.
-const EXPECTED: [&str; 3] = ["no_network", "no_receiver", "no_route"];
+/// A kernel sends on a new device before its port is in a network, sends to groups without other members, and probes
+/// the VIPs of removed services.
+const EXPECTED_DROPS: [&str; 3] = ["no_network", "no_receiver", "no_route"];

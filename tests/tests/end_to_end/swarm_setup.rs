@@ -8,33 +8,33 @@ use std::thread;
 use std::time::Duration;
 
 use dataplane::device::netns::Netns;
-use tests::greeter::connect;
-use tests::{Machine, eventually};
+use tests::echo::connect;
+use tests::{Lan, Machine, Testbed, within};
 
-use super::tutorial::{Site, section};
+use super::tutorial::{run_section, section};
 
 const HOSTS: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
-const SETTLED: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const HEADING: &str = "With Docker";
 /// A task counts as running once it listens.
 const HEALTH: &str = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s";
 
 #[test]
 fn the_tutorials_service_is_balanced_and_published_by_heddle() {
-    let site = Site::boot();
-    let [manager, worker] = &site.hosts;
-    for host in &site.hosts {
+    let bed = Testbed::<Lan<2>>::lan();
+    let [manager, worker] = &bed.hosts;
+    for host in &bed.hosts {
         host.start_docker();
         host.run("docker tag web nginx");
     }
     imitate_ingress(worker);
-    let commands = site.follow(HEADING)[0];
+    let commands = run_section(&bed.hosts, HEADING)[0];
     assert!(section(HEADING).contains(&format!("{commands} commands")), "{commands}");
 
-    let router = site.router.netns();
+    let router = bed.router.netns();
     for host in HOSTS {
         let mut tasks = BTreeSet::new();
-        eventually("every task serves the published port", SETTLED, || {
+        within("every task serves the published port", CONVERGENCE_TIMEOUT, || {
             let (task, client) = fetch(router, host).ok()?;
             assert_eq!(client, "192.0.2.1");
             tasks.insert(task);
@@ -60,7 +60,7 @@ fn the_tutorials_service_is_balanced_and_published_by_heddle() {
     manager.run(&format!("docker service update --detach {HEALTH} {at_once} frontend"));
     manager.retry("docker service inspect frontend | grep '\"completed\"'");
     wait_for_tasks(manager, 3);
-    check_changes_refuse_nothing(manager, router);
+    assert_updates_refuse_no_connection(manager, router);
 
     worker.run("! grep 'removed kind=network' /var/log/heddle");
     fetch(router, HOSTS[1]).unwrap();
@@ -68,19 +68,19 @@ fn the_tutorials_service_is_balanced_and_published_by_heddle() {
     assert_eq!(errors, "", "no task has failed");
 
     manager.run("docker service rm frontend other");
-    for host in &site.hosts {
+    for host in &bed.hosts {
         host.retry("! heddle show services | grep frontend");
         host.remove_containers();
     }
 }
 
-/// What the engine does for a published port where the kernel has IPVS.
+/// Adds the listener and the DNAT rule that the engine creates for a published port if the kernel has IPVS.
 fn imitate_ingress(host: &Machine) {
     host.spawn("ingress", "busybox httpd -f -p 8080");
     host.run("iptables -t nat -I PREROUTING -p tcp --dport 8080 -j DNAT --to 172.18.255.254");
 }
 
-/// Waits until so many healthy tasks, and no others, are backends, and no update is in progress.
+/// Waits until exactly `count` healthy tasks are backends, and no update is in progress.
 fn wait_for_tasks(manager: &Machine, count: usize) {
     manager.retry(&format!(
         "! docker service inspect frontend | grep '\"updating\"' && \
@@ -90,7 +90,7 @@ fn wait_for_tasks(manager: &Machine, count: usize) {
     ));
 }
 
-fn check_changes_refuse_nothing(manager: &Machine, router: &Netns) {
+fn assert_updates_refuse_no_connection(manager: &Machine, router: &Netns) {
     let is_done = AtomicBool::new(false);
     let load = |host| {
         let mut results = Vec::new();
@@ -134,7 +134,7 @@ fn check_changes_refuse_nothing(manager: &Machine, router: &Netns) {
 /// The task that serves a request to a host's published port, and the client address that it sees.
 fn fetch(client: &Netns, host: &str) -> io::Result<(String, String)> {
     let (mut stream, mut response) = (connect(client, (host, 8080))?, String::new());
-    stream.set_read_timeout(Some(SETTLED))?;
+    stream.set_read_timeout(Some(CONVERGENCE_TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     stream.read_to_string(&mut response)?;
     let both = response.lines().last().and_then(|line| line.split_once(' '));

@@ -3,13 +3,13 @@
 use std::process::Stdio;
 
 use serde_json::{Value, json};
-use tests::{Family, Plan, World};
+use tests::{Family, Plan, Testbed};
 
 #[test]
-fn the_walk_of_a_frame_is_told_step_by_step() {
-    let world = World::start(Plan::pair(""));
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    let packets = trace(&world, &["icmp", "--json", "--count", "2"]);
+fn trace_lists_the_pipeline_steps_of_a_frame() {
+    let bed = Testbed::start(Plan::pair(""));
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
+    let packets = trace(&bed, &["icmp", "--json", "--count", "2"]);
     let packets: Vec<Value> =
         packets.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(packets.len(), 2, "{packets:#?}");
@@ -25,30 +25,30 @@ fn the_walk_of_a_frame_is_told_step_by_step() {
         ];
         assert_eq!(steps[1..], rest);
     }
-    let text = trace(&world, &["icmp", "port", "b", "--count", "1"]);
+    let text = trace(&bed, &["icmp", "port", "b", "--count", "1"]);
     let last = text.lines().last().unwrap();
     assert_eq!(last, "  emit     on a", "{text}");
 }
 
 #[test]
-fn a_client_that_is_killed_ends_its_trace() {
-    let world = World::start(Plan::pair(""));
-    let mut child = world.command(&["trace"]).stdout(Stdio::null()).spawn().unwrap();
-    world.wait_until_watched("tracing", true);
+fn a_trace_stops_when_its_client_is_killed() {
+    let bed = Testbed::start(Plan::pair(""));
+    let mut child = bed.command("trace").stdout(Stdio::null()).spawn().unwrap();
+    bed.wait_for_workers("tracing", true);
     child.kill().unwrap();
     child.wait().unwrap();
-    // A worker notices with its next batch.
-    while world.show("workers")["workers"][0]["tracing"] == true {
-        assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+    // A worker stops tracing only at its next batch.
+    while bed.show("workers")["workers"][0]["tracing"] == true {
+        assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     }
 }
 
-/// Follows what is asked for while one port pings another; answers what was told.
-fn trace(world: &World, arguments: &[&str]) -> String {
-    let mut command = world.command(&["trace"]);
+/// Runs `heddle trace` while `a` pings `b`, and returns its output.
+fn trace(bed: &Testbed, arguments: &[&str]) -> String {
+    let mut command = bed.command("trace");
     let child = command.args(arguments).stdout(Stdio::piped()).spawn().unwrap();
-    world.wait_until_watched("tracing", true);
-    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+    bed.wait_for_workers("tracing", true);
+    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success());
     String::from_utf8(output.stdout).unwrap()

@@ -4,74 +4,74 @@ use std::net::UdpSocket;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use perf::lab::traffic::pattern::Pattern;
-use perf::lab::traffic::ping::ping;
-use tests::{Family, PATIENCE, Plan, World};
+use tests::{Family, Namespace, Plan, TIMEOUT, Testbed};
 
 const MTU: usize = 1500;
-const HEADER: usize = 8;
+const UDP_HEADER_LEN: usize = 8;
 
 #[test]
-fn datagrams_around_the_mtu_come_back() {
-    let world = World::start(Plan::pair(""));
+fn datagrams_around_the_mtu_arrive_intact() {
+    let bed = Testbed::start(Plan::pair(""));
     for offloads in [true, false] {
-        set_offloads(&world, offloads);
+        set_offloads(&bed, offloads);
         for family in Family::BOTH {
-            let most = MTU - family.header() - HEADER;
-            // Beyond `most`, and far beyond it, there are fragments.
-            for payload in [67, most - 1, most, most + 1, 8000, 65_000] {
+            let ip_header = if family == Family::V4 { 20 } else { 40 };
+            let max_payload = MTU - ip_header - UDP_HEADER_LEN;
+            // Payloads above `max_payload` are fragmented.
+            for payload in [67, max_payload - 1, max_payload, max_payload + 1, 8000, 65_000] {
                 let case = format!("{family:?}, {payload} bytes, offloads {offloads}");
-                check_round_trips(&world, family, payload, &case);
+                check_round_trips(&bed, family, payload, &case);
             }
         }
     }
 }
 
 #[test]
-fn fragmented_echo_requests_come_back() {
-    let world = World::start(Plan::pair(""));
+fn fragmented_echo_requests_get_replies() {
+    let bed = Testbed::start(Plan::pair(""));
     for family in Family::BOTH {
-        let address = world.plan().address("b", family);
-        let trips = ping(world.netns("a"), address, 5, 8000, world.cancel()).unwrap();
+        let address = bed.address("b", family);
+        let trips = bed.netns("a").ping(address, 5, 8000);
         assert_eq!(trips.lost(), 0, "{family:?}");
     }
 }
 
 #[test]
-fn datagrams_cut_by_the_kernel_arrive_whole() {
-    let world = World::start(Plan::pair(""));
-    // After the first answer nothing is lost any more to a device that is only coming up.
-    assert_eq!(world.ping("a", "b", Family::V6).lost(), 0);
-    let before = world.device_counters("a");
+fn udp_gso_segments_arrive_intact() {
+    let bed = Testbed::start(Plan::pair(""));
+    // After the first reply the devices are up, so no further packet may be lost.
+    assert_eq!(bed.ping("a", "b", Family::V6).lost(), 0);
+    let before = bed.device_counters("a");
     for offloads in [true, false] {
-        set_offloads(&world, offloads);
+        set_offloads(&bed, offloads);
         for family in Family::BOTH {
             // The last segment is shorter; 44 of 1,400 bytes are near the 64 KiB limit.
             for (count, last) in [(2, 1), (7, 1399), (44, 67)] {
                 let case = format!("{family:?}, {count} segments, offloads {offloads}");
-                check_segments(&world, family, count, last, &case);
+                check_segments(&bed, family, count, last, &case);
             }
         }
     }
-    let sent = world.device_counters("a") - before;
-    assert!(sent.tx_bytes / sent.tx_packets > 1500, "no super-packet was sent: {sent:?}");
+    let sent = bed.device_counters("a") - before;
+    assert!(sent.tx_bytes / sent.tx_packets > 1500, "no GSO packet was sent: {sent:?}");
     assert_eq!(sent.tx_lost, 0);
 }
 
 /// A socket in `a` and one in `b`, connected to each other.
-fn sockets(world: &World, family: Family) -> [UdpSocket; 2] {
+fn sockets(bed: &Testbed, family: Family) -> [UdpSocket; 2] {
     let [client, server] = ["a", "b"].map(|port| {
-        let address = world.plan().address(port, family);
-        world.netns(port).run(|| UdpSocket::bind((address, 0))).unwrap().unwrap()
+        let address = bed.address(port, family);
+        bed.netns(port).bind_udp((address, 0))
     });
     for (socket, peer) in [(&client, &server), (&server, &client)] {
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.connect(peer.local_addr().unwrap()).unwrap();
     }
     [client, server]
 }
 
-fn check_round_trips(world: &World, family: Family, payload: usize, case: &str) {
-    let [client, server] = sockets(world, family);
+fn check_round_trips(bed: &Testbed, family: Family, payload: usize, case: &str) {
+    let [client, server] = sockets(bed, family);
     let (mut contents, mut buffer) = (vec![0; payload], vec![0; payload + 1]);
     for trip in 0..67 {
         Pattern::new(trip).fill(0, &mut contents);
@@ -83,9 +83,9 @@ fn check_round_trips(world: &World, family: Family, payload: usize, case: &str) 
     }
 }
 
-fn check_segments(world: &World, family: Family, count: usize, last: usize, case: &str) {
+fn check_segments(bed: &Testbed, family: Family, count: usize, last: usize, case: &str) {
     const SEGMENT: usize = 1400;
-    let [client, server] = sockets(world, family);
+    let [client, server] = sockets(bed, family);
     setsockopt(&client, sockopt::UdpGsoSegment, &1400).unwrap();
     let mut contents = vec![0; (count - 1) * SEGMENT + last];
     Pattern::new(7).fill(0, &mut contents);
@@ -97,6 +97,6 @@ fn check_segments(world: &World, family: Family, count: usize, last: usize, case
     }
 }
 
-fn set_offloads(world: &World, on: bool) {
-    ["a", "b"].iter().for_each(|port| world.set_offloads(port, on));
+fn set_offloads(bed: &Testbed, on: bool) {
+    ["a", "b"].iter().for_each(|port| bed.set_offloads(port, on));
 }

@@ -1,181 +1,167 @@
-//! The underlay's device as the host has it: it may come late, lose its address and get it back, and
-//! change its MTU.
+//! heddle follows the underlay device: it may appear late, lose and regain its address, or change its MTU.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
-use perf::lab::overlay::{DEVICE as INSIDE, Family, HostKind, Plan};
-use perf::lab::underlay::{DEVICE, Underlay};
-use serde_json::Value;
-use tests::{End, PATIENCE, Paced, Sites, eventually};
+use api::show::ports::{Port, State};
+use perf::lab::overlay::DEVICE as CONTAINER_DEVICE;
+use perf::lab::underlay::DEVICE;
+use tests::{Exit, Family, Namespace, Overlay, Paced, Testbed, overlay_pair, wait_until};
 
 #[test]
-fn a_late_device_is_waited_for_with_sockets() {
-    late("udp", Family::V4);
+fn the_underlay_waits_for_its_device_with_udp_sockets() {
+    check_late_device("udp", Family::V4);
 }
 
 #[test]
-fn a_late_device_is_waited_for_with_af_xdp() {
-    late("af_xdp", Family::V4);
+fn the_underlay_waits_for_its_device_with_af_xdp() {
+    check_late_device("af_xdp", Family::V4);
 }
 
 #[test]
-fn a_late_device_is_waited_for_over_v6() {
-    late("udp", Family::V6);
+fn the_underlay_waits_for_its_device_over_ipv6() {
+    check_late_device("udp", Family::V6);
 }
 
-fn late(io: &str, family: Family) {
-    let mut sites = start(io, family, true);
-    sites.end(0, End::Stopped);
-    ip(&sites, &format!("link set {DEVICE} down"));
-    ip(&sites, &format!("link set {DEVICE} name away"));
-    ip(&sites, "address flush dev away");
-    sites.launch(0);
+fn check_late_device(io: &str, family: Family) {
+    let mut bed = start(io, family, true);
+    bed.stop(0, Exit::Stopped);
+    ip(&bed, &format!("link set {DEVICE} down"));
+    ip(&bed, &format!("link set {DEVICE} name away"));
+    ip(&bed, "address flush dev away");
+    bed.launch(0);
     for (topic, of) in [("ports", "underlay"), ("peers", "peer")] {
-        let reason = reason(&sites, topic);
+        let reason = reason(&bed, topic);
         assert!(reason.contains("there is no device"), "{of}: {reason}");
     }
-    ip(&sites, &format!("link set away name {DEVICE}"));
-    ip(&sites, &format!("link set {DEVICE} up"));
-    eventually("it waits for an address", PATIENCE, || {
-        reason(&sites, "ports").contains("has no address yet").then_some(())
+    ip(&bed, &format!("link set away name {DEVICE}"));
+    ip(&bed, &format!("link set {DEVICE} up"));
+    wait_until("the underlay waits for an address", || {
+        reason(&bed, "ports").contains("has no address yet")
     });
-    assert!(reason(&sites, "peers").contains("underlay not ready: its device has no address"));
-    give_address(&sites, 0);
-    eventually("containers reach each other", PATIENCE, || {
-        (sites.lost([0, 1], Family::V4, 56) == 0).then_some(())
-    });
-    let port = underlay(&sites);
-    assert_eq!(port["state"], "serving", "{port}");
-    assert_eq!(port["addresses"][0], sites.topology().plan().underlay.address(0).to_string());
+    assert!(reason(&bed, "peers").contains("underlay not ready: its device has no address"));
+    add_address(&bed, 0);
+    bed.wait_for_ping([0, 1]);
+    let port = underlay(&bed);
+    assert_eq!(port.state, State::Serving, "{port:?}");
+    assert_eq!(port.addresses[0], bed.plan().underlay.address(0).to_string());
 }
 
 #[test]
-fn an_address_goes_and_comes_with_sockets() {
-    renewed("udp", Family::V4, true);
+fn traffic_resumes_after_an_address_renewal_with_udp_sockets() {
+    check_address_renewal("udp", Family::V4, true);
 }
 
 #[test]
-fn an_address_goes_and_comes_with_af_xdp() {
-    renewed("af_xdp", Family::V4, true);
+fn traffic_resumes_after_an_address_renewal_with_af_xdp() {
+    check_address_renewal("af_xdp", Family::V4, true);
 }
 
 #[test]
-fn an_address_that_is_named_goes_and_comes() {
-    renewed("udp", Family::V4, false);
-    renewed("af_xdp", Family::V6, false);
+fn traffic_resumes_after_renewal_of_a_configured_address() {
+    check_address_renewal("udp", Family::V4, false);
+    check_address_renewal("af_xdp", Family::V6, false);
 }
 
-/// As when a lease ends and is renewed: at once, and after heddle has noticed.
-fn renewed(io: &str, family: Family, finds: bool) {
-    let sites = start(io, family, finds);
-    for notices in [false, true] {
-        let flow = Paced::start(&sites.topology().pair(0, 1, Family::V4), Duration::from_millis(1));
-        ip(&sites, &format!("address flush dev {DEVICE}"));
-        if notices {
-            let words = format!("no address {}", sites.topology().plan().underlay.address(0));
-            eventually("the address is missed", PATIENCE, || {
-                reason(&sites, "ports").contains(&words).then_some(())
+/// Removes and restores the address, as a DHCP renewal can: first at once, and then after heddle has detected the loss.
+fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
+    let bed = start(io, family, finds_address);
+    for waits_for_loss in [false, true] {
+        let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(1));
+        ip(&bed, &format!("address flush dev {DEVICE}"));
+        if waits_for_loss {
+            let words = format!("no address {}", bed.plan().underlay.address(0));
+            wait_until("the loss of the address is detected", || {
+                reason(&bed, "ports").contains(&words)
             });
         }
-        give_address(&sites, 0);
-        eventually("traffic goes on", PATIENCE, || {
-            (sites.lost([0, 1], Family::V4, 56) == 0).then_some(())
-        });
+        add_address(&bed, 0);
+        bed.wait_for_ping([0, 1]);
         flow.wait_for_arrival();
     }
 }
 
-/// One that comes back with another address is known by that: peers say so, and it is taken up.
+/// The device gets a different address, which heddle adopts and the peer is configured with.
 #[test]
-fn another_address_is_taken_up() {
+fn the_underlay_adopts_a_new_device_address() {
     for io in ["udp", "af_xdp"] {
-        let mut sites = start(io, Family::V4, true);
-        ip(&sites, &format!("address flush dev {DEVICE}"));
-        give_address(&sites, 6);
-        eventually("it has another address", PATIENCE, || {
-            (underlay(&sites)["addresses"][0] == other(&sites).to_string()).then_some(())
+        let mut bed = start(io, Family::V4, true);
+        ip(&bed, &format!("address flush dev {DEVICE}"));
+        add_address(&bed, 6);
+        wait_until("the underlay has the new address", || {
+            underlay(&bed).addresses[0] == new_address(&bed).to_string()
         });
-        // The other host is told so by its control plane.
-        let addresses = [sites.topology().plan().underlay.address(0), other(&sites)];
+        // The other host learns the new address from its configuration.
+        let addresses = [bed.plan().underlay.address(0), new_address(&bed)];
         let [before, now] = addresses.map(|address| format!("\"{address}\""));
-        sites.reconfigure(1, |text| text.replace(&before, &now));
-        eventually("containers reach each other", PATIENCE, || {
-            (sites.lost([0, 1], Family::V4, 56) == 0).then_some(())
-        });
+        bed.reconfigure(1, |text| text.replace(&before, &now));
+        bed.wait_for_ping([0, 1]);
     }
 }
 
 #[test]
-fn an_mtu_is_followed_with_sockets() {
-    resized("udp");
+fn the_peer_mtu_follows_the_device_mtu_with_udp_sockets() {
+    check_mtu_change("udp");
 }
 
 #[test]
-fn an_mtu_is_followed_with_af_xdp() {
-    resized("af_xdp");
+fn the_peer_mtu_follows_the_device_mtu_with_af_xdp() {
+    check_mtu_change("af_xdp");
 }
 
-/// The device's MTU falls: containers keep theirs, and are told what does not fit. It rises: so does
-/// what goes to peers.
-fn resized(io: &str) {
-    let sites = start(io, Family::V4, true);
-    let peer = |key: &str| sites.show(0, "peers")["peers"][0][key].as_u64().unwrap_or_default();
-    eventually("the path is known", PATIENCE, || (peer("mtu") == 1450).then_some(()));
+/// When the device's MTU drops, the MTU towards peers follows, and containers keep theirs. When it rises again, so does
+/// the peers'.
+fn check_mtu_change(io: &str) {
+    let bed = start(io, Family::V4, true);
+    let peer = |key: &str| bed.on(0).show("peers")["peers"][0][key].as_u64().unwrap_or_default();
+    wait_until("the path MTU is known", || peer("mtu") == 1450);
     for (mtu, fits) in [(1400, 1350), (1500, 1450)] {
-        ip(&sites, &format!("link set {DEVICE} mtu {mtu}"));
-        eventually("peers are sent so much", PATIENCE, || (peer("mtu") == fits).then_some(()));
-        let container = sites.container(0);
-        let link = container.netlink(|netlink| netlink.link(INSIDE)).unwrap().unwrap();
-        assert_eq!(link.mtu, 1450, "containers keep what they have");
+        ip(&bed, &format!("link set {DEVICE} mtu {mtu}"));
+        wait_until("the peer's MTU follows the device's", || peer("mtu") == fits);
+        let container = bed.container(0);
+        let link = container.netlink(|netlink| netlink.link(CONTAINER_DEVICE)).unwrap().unwrap();
+        assert_eq!(link.mtu, 1450, "containers keep their MTU");
         let echo = usize::try_from(fits - 28).unwrap();
-        eventually("what fits passes", PATIENCE, || {
-            (sites.lost([0, 1], Family::V4, echo) == 0).then_some(())
-        });
-        eventually("what is too small is said", PATIENCE, || {
-            let said = underlay(&sites)["reason"].as_str().unwrap_or_default().to_owned();
-            let narrow = said.contains("its MTU is 1400") && said.contains("need 1500");
-            (narrow == (mtu == 1400)).then_some(())
+        wait_until("packets of the new MTU pass", || bed.pings_lost([0, 1], Family::V4, echo) == 0);
+        wait_until("a too small MTU is reported", || {
+            let printed = reason(&bed, "ports");
+            let warns = printed.contains("its MTU is 1400") && printed.contains("need 1500");
+            warns == (mtu == 1400)
         });
     }
-    assert_eq!(sites.drops(0, "oversized"), 0);
+    assert_eq!(bed.on(0).drops("oversized"), 0);
 }
 
-fn start(io: &str, family: Family, finds_address: bool) -> Sites {
-    let underlay = Underlay { family, ..Underlay::default() };
-    let mut plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
-    plan.settings.underlay = format!("io = \"{io}\"\n");
+fn start(io: &str, family: Family, finds_address: bool) -> Testbed<Overlay> {
+    let mut plan = overlay_pair(family, io);
     plan.settings.finds_address = finds_address;
-    Sites::start(plan)
+    Testbed::start(plan)
 }
 
-/// Gives the first host's device the address of a host.
-fn give_address(sites: &Sites, host: usize) {
-    let address = sites.topology().plan().underlay.address(host);
+/// Gives the first host's device the underlay address with the index `host`.
+fn add_address(bed: &Testbed<Overlay>, host: usize) {
+    let address = bed.plan().underlay.address(host);
     let prefix = if address.is_ipv4() { "24" } else { "64 nodad" };
-    ip(sites, &format!("address add {address}/{prefix} dev {DEVICE}"));
+    ip(bed, &format!("address add {address}/{prefix} dev {DEVICE}"));
 }
 
-fn other(sites: &Sites) -> IpAddr {
-    sites.topology().plan().underlay.address(6)
+fn new_address(bed: &Testbed<Overlay>) -> IpAddr {
+    bed.plan().underlay.address(6)
 }
 
-fn underlay(sites: &Sites) -> Value {
-    let ports = sites.show(0, "ports");
-    let mut ports = ports["ports"].as_array().unwrap().iter();
-    ports.find(|port| port["kind"] == "underlay").expect("the underlay").clone()
+fn underlay(bed: &Testbed<Overlay>) -> Port {
+    bed.on(0).port_of_kind("underlay").unwrap()
 }
 
-/// Why the underlay waits, or why a peer is not reached.
-fn reason(sites: &Sites, topic: &str) -> String {
-    let shown = match topic {
-        "ports" => underlay(sites),
-        _ => sites.show(0, topic)[topic][0].clone(),
-    };
-    shown["reason"].as_str().unwrap_or_default().to_owned()
+/// The reason that `show ports` gives for the underlay, or `show peers` for the peer.
+fn reason(bed: &Testbed<Overlay>, topic: &str) -> String {
+    match topic {
+        "ports" => underlay(bed).reason.unwrap_or_default(),
+        _ => bed.on(0).rows(topic)[0]["reason"].as_str().unwrap_or_default().to_owned(),
+    }
 }
 
 /// Runs `ip` on the first host.
-fn ip(sites: &Sites, arguments: &str) {
-    sites.run(0, &format!("ip {arguments}"));
+fn ip(bed: &Testbed<Overlay>, arguments: &str) {
+    bed.host(0).exec(&format!("ip {arguments}"));
 }

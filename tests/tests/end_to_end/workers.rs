@@ -1,49 +1,50 @@
 //! Several workers, each with a queue of every device.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use dataplane::device::netlink::Netlink;
 use dataplane::port::tap::device;
 use perf::lab::Cancel;
-use perf::lab::host::{Container, Lab};
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
+use perf::lab::host::Container;
 use perf::lab::traffic::udp;
-use tests::{End, Family, Kind, Plan, Turn, World, eventually};
+use tests::{
+    Exit, Family, Kind, Namespace, Plan, TIMEOUT, Testbed, assign, transfer_both_ways, wait_until,
+};
 
 #[test]
 fn tcp_is_intact_over_two_queues() {
     for kind in Kind::ALL {
-        let world =
-            World::start(plan_of(kind, "[0, 1]").host("workers = [0, 1]\noffload = \"off\""));
-        transfer(&world);
+        let bed =
+            Testbed::start(plan_of(kind, "[0, 1]").host("workers = [0, 1]\noffload = \"off\""));
+        check_tcp(&bed);
         if kind.is_existing() && kind.is_xdp() {
-            // It has one queue, which one worker serves: the other hands over what it has to send.
+            // This device has one queue, which one worker serves. The other worker hands its packets off.
             continue;
         }
-        let workers = world.show("workers");
+        let workers = bed.show("workers");
         for worker in workers["workers"].as_array().unwrap() {
             assert!(worker["packets"].as_u64().unwrap() > 257, "{kind:?}: {workers:#}");
         }
-        assert_eq!(world.drops("handoff_full"), 0, "{kind:?}: every queue has its own worker");
+        assert_eq!(bed.drops("handoff_full"), 0, "{kind:?}: every queue has its own worker");
     }
 }
 
-/// Whatever queues a flow's datagrams come and leave by, none overtakes another.
+/// A flow's datagrams are not reordered, whichever queues they use.
 #[test]
 fn flows_keep_their_order_over_two_queues() {
     let (interval, time) = (Duration::from_micros(20), Duration::from_millis(300));
     let flow = udp::Flow { interval, payload: 67, time };
     for kind in Kind::ALL {
-        let world = World::start(plan_of(kind, "[0, 1]"));
+        let bed = Testbed::start(plan_of(kind, "[0, 1]"));
         for (from, to) in [("a", "b"), ("b", "a"), ("a", "b"), ("b", "a")] {
             for family in Family::BOTH {
-                // What waits for a neighbour's answer is overtaken by what comes after it.
-                assert!(world.answers(to, from, family), "{kind:?}, {family:?}");
-                let pair = world.pair(from, to, family);
-                let arrivals = udp::flow(&pair, &flow, world.cancel()).unwrap();
+                // Resolves the neighbour first, because packets that wait for ARP or ND would be reordered.
+                assert!(bed.can_ping(from, to, family), "{kind:?}, {family:?}");
+                let pair = bed.pair(from, to, family);
+                let arrivals = udp::flow(&pair, &flow, bed.cancel()).unwrap();
                 assert!(arrivals.received > 257, "{kind:?}, {family:?}: {arrivals:?}");
                 assert_eq!(arrivals.out_of_order, 0, "{kind:?}, {family:?}: {arrivals:?}");
             }
@@ -53,37 +54,37 @@ fn flows_keep_their_order_over_two_queues() {
 
 /// A device keeps its name, address and connections whatever number of queues it had before.
 #[test]
-fn queues_change_with_the_workers() {
-    let mut world = World::start(plan("[0]"));
-    let before = world.link("a").unwrap();
-    for (workers, end) in [("[0, 1]", End::Stopped), ("[1]", End::Killed), ("[0, 1]", End::Killed)]
+fn a_device_is_kept_when_the_number_of_workers_changes() {
+    let mut bed = Testbed::start(plan("[0]"));
+    let before = bed.link("a").unwrap();
+    for (workers, end) in
+        [("[0, 1]", Exit::Stopped), ("[1]", Exit::Killed), ("[0, 1]", Exit::Killed)]
     {
-        world.end(end);
-        world.launch_with(plan(workers));
-        world.wait_until_running();
-        let after = world.link("a").unwrap();
+        bed.stop(end);
+        bed.launch_with(plan(workers));
+        bed.wait_until_running();
+        let after = bed.link("a").unwrap();
         assert_eq!((after.index, after.mac), (before.index, before.mac), "{workers}");
-        transfer(&world);
+        check_tcp(&bed);
     }
 }
 
-/// The kernel gives every frame of a flow to the same queue, and that of the way back as well.
+/// The kernel steers all frames of a flow to one TAP queue, and the reverse flow to the same one.
 #[test]
 fn flows_stick_to_a_queue_in_both_directions() {
     const QUEUES: usize = 3;
     const FLOWS: u16 = 67;
-    let _turn = Turn::take();
-    let lab = Lab::new(Cancel::new()).unwrap();
-    let [there, back] = ["there", "back"].map(|name| lab.container(name).unwrap());
+    let bed = Testbed::empty();
+    let [forward, reverse_side] = ["there", "back"].map(|name| bed.add_namespace(name));
     for version in ["4", "6"] {
-        let [near, far]: [IpAddr; 2] = match version {
+        let [local, remote]: [IpAddr; 2] = match version {
             "4" => ["10.67.0.1", "10.67.0.2"].map(|text| text.parse().unwrap()),
             _ => ["fd00:67::1", "fd00:67::2"].map(|text| text.parse().unwrap()),
         };
         let name = format!("tap{version}");
         let [mut one, mut other] = [
-            Side::open(&there, &name, near, far, QUEUES),
-            Side::open(&back, &name, far, near, QUEUES),
+            TapSide::open(&forward, &name, local, remote, QUEUES),
+            TapSide::open(&reverse_side, &name, remote, local, QUEUES),
         ];
         for flow in 0..FLOWS {
             // Twice each: a flow must not jump to the queue that wrote it last.
@@ -92,14 +93,15 @@ fn flows_stick_to_a_queue_in_both_directions() {
                 other.send(2000, 1000 + flow);
             }
         }
-        let (there, back) = (one.queues(usize::from(FLOWS)), other.queues(usize::from(FLOWS)));
+        let (forward, reverse_side) =
+            (one.queues(usize::from(FLOWS)), other.queues(usize::from(FLOWS)));
         for flow in 0..FLOWS {
             let (port, reverse) = ((1000 + flow, 2000), (2000, 1000 + flow));
-            assert_eq!(there[&port].len(), 1, "v{version}, flow {flow}");
-            assert_eq!(there[&port], back[&reverse], "v{version}, flow {flow}");
+            assert_eq!(forward[&port].len(), 1, "v{version}, flow {flow}");
+            assert_eq!(forward[&port], reverse_side[&reverse], "v{version}, flow {flow}");
         }
         for queue in 0..QUEUES {
-            let flows = there.values().filter(|queues| queues[0] == queue).count();
+            let flows = forward.values().filter(|queues| queues[0] == queue).count();
             assert!(flows > usize::from(FLOWS) / QUEUES / 3, "v{version}: {flows} on {queue}");
         }
     }
@@ -114,26 +116,21 @@ fn plan_of(kind: Kind, workers: &str) -> Plan {
     plan.port("a", "").of(kind).port("b", "").of(kind)
 }
 
-fn transfer(world: &World) {
+fn check_tcp(bed: &Testbed) {
     for family in Family::BOTH {
-        for direction in [Direction::ClientSends, Direction::ServerSends] {
-            let amount = Amount::BytesPerStream((1 << 20) + 67);
-            let plan = Bulk { streams: 8, amount, direction, verify: Some(257) };
-            let done = tcp::bulk(&world.pair("a", "b", family), &plan, world.cancel()).unwrap();
-            assert_eq!(done.checksum_errors(), 0, "{family:?}, {direction:?}");
-        }
+        transfer_both_ways(&bed.pair("a", "b", family), 8, (1 << 20) + 67);
     }
 }
 
-/// A TAP whose queues are read here, and a kernel that sends into it.
-struct Side<'a> {
+/// A TAP whose queues the test reads, in a namespace whose kernel sends into it.
+struct TapSide<'a> {
     container: &'a Container,
     queues: Vec<OwnedFd>,
     own: IpAddr,
     peer: IpAddr,
 }
 
-impl<'a> Side<'a> {
+impl<'a> TapSide<'a> {
     fn open(
         container: &'a Container,
         name: &str,
@@ -143,38 +140,22 @@ impl<'a> Side<'a> {
     ) -> Self {
         let queues = container.netns().run(|| device::open(name, queues)).unwrap().unwrap();
         device::set_carrier(queues[0].as_fd(), true).unwrap();
-        let length = if own.is_ipv4() { 24 } else { 64 };
-        let prepare = |netlink: &mut Netlink| {
-            let index = netlink.link(name)?.expect("the device").index;
-            netlink.add_address(index, (own, length))?;
-            netlink.set_up(index)
-        };
-        container.netlink(prepare).unwrap();
-        container.wait_until_running(name, tests::PATIENCE, &Cancel::new()).unwrap();
-        let side = Self { container, queues, own, peer };
-        side.ip(&["neigh", "add", &peer.to_string(), "lladdr", "02:00:00:00:00:67", "dev", name]);
-        side
-    }
-
-    fn ip(&self, arguments: &[&str]) {
-        let mut command = std::process::Command::new("ip");
-        let status = self.container.netns().run(|| command.args(arguments).status()).unwrap();
-        assert!(status.unwrap().success(), "ip {arguments:?}");
+        assign(container, name, &[own]);
+        container.change_link(name, Netlink::set_up);
+        container.wait_until_running(name, TIMEOUT, &Cancel::new()).unwrap();
+        container.exec(&format!("ip neigh add {peer} lladdr 02:00:00:00:00:67 dev {name}"));
+        Self { container, queues, own, peer }
     }
 
     fn send(&mut self, from: u16, to: u16) {
-        let send = || {
-            let socket = UdpSocket::bind((self.own, from)).unwrap();
-            socket.send_to(b"67", (self.peer, to)).unwrap();
-        };
-        self.container.netns().run(send).unwrap();
+        self.container.bind_udp((self.own, from)).send_to(b"67", (self.peer, to)).unwrap();
     }
 
-    /// The queues on which the frames of each flow, named by its ports, came.
+    /// The queues on which each flow's frames arrived. A flow is identified by its UDP ports.
     fn queues(&self, flows: usize) -> HashMap<(u16, u16), Vec<usize>> {
         let mut found: HashMap<(u16, u16), Vec<usize>> = HashMap::new();
         let mut frames = 0;
-        eventually("all frames come", tests::PATIENCE, || {
+        wait_until("all frames arrive", || {
             for (number, queue) in self.queues.iter().enumerate() {
                 let mut frame = [0; 2048];
                 while let Ok(length) = rustix::io::read(queue, &mut frame) {
@@ -186,7 +167,7 @@ impl<'a> Side<'a> {
                     }
                 }
             }
-            (frames == 2 * flows).then_some(())
+            frames == 2 * flows
         });
         found
     }

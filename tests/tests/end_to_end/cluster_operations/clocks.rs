@@ -1,9 +1,10 @@
 //! Wrong clocks and expired certificates. libfaketime changes the wall clock of heddle alone.
 
-use tests::{Machine, eventually};
+use tests::{Machine, within};
 
 use super::{
-    SETTLED, create_network, refusal, serve, start, subnet, wait_for_backends, wait_for_log,
+    CONVERGENCE_TIMEOUT, create_network, deploy_service, error_of, start, subnet,
+    wait_for_backends, wait_for_log,
 };
 
 /// Restarts heddle on these hosts together, with the clock at an offset such as `-2h`.
@@ -23,9 +24,9 @@ pub(super) fn shift_clock(hosts: &[&Machine], offset: &str) {
 #[test]
 #[ignore = "it restarts the hosts several times"]
 fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
-    let site = start::<3>();
-    let [a, b, c] = &site.hosts;
-    serve(&site, &["worker"]);
+    let bed = start::<3>();
+    let [a, b, c] = &bed.hosts;
+    deploy_service(&bed, &["worker"]);
     let works = |network| {
         assert_eq!(create_network(b, network), subnet(a, network));
         [a, b].iter().for_each(|host| wait_for_backends(host, 2));
@@ -34,8 +35,8 @@ fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
     wait_for_log(b, "s behind the leader's");
     works("behind");
     let join = format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token"));
-    let why = refusal(c, &join);
-    assert!(why.contains("in the future: one of the two clocks is wrong"), "{why}");
+    let error = error_of(c, &join);
+    assert!(error.contains("in the future: one of the two clocks is wrong"), "{error}");
 
     let issued = |host: &Machine| {
         host.run("grep -o '\"admitted\":{\"secs\":[0-9]*' /var/lib/heddle/cluster.json | grep -o '[0-9]*$'")
@@ -44,7 +45,7 @@ fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
     shift_clock(&[a, b], "+200d");
     works("expired");
     for host in [a, b] {
-        eventually("the certificate is renewed", SETTLED, || {
+        within("the certificate is renewed", CONVERGENCE_TIMEOUT, || {
             (issued(host).parse::<u64>().unwrap() > before + 199 * 86_400).then_some(())
         });
     }

@@ -2,11 +2,11 @@
 
 use std::process::Command;
 
-use tests::{Machine, eventually};
+use tests::{Machine, stdout_of, within};
 
 use super::{
-    SETTLED, STATE, create_network, refusal, serve, start, status, subnet, wait_for_backends,
-    wait_for_log,
+    CONVERGENCE_TIMEOUT, STATE, create_network, deploy_service, error_of, start, status, subnet,
+    wait_for_backends, wait_for_log,
 };
 
 const ROLLED_BACK: &str = "its state directory was rolled back";
@@ -32,9 +32,9 @@ fn create_networks(host: &Machine, prefix: &str) -> Vec<String> {
 
 #[test]
 fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
-    let site = start::<2>();
-    let [a, b] = &site.hosts;
-    serve(&site, &["worker"]);
+    let bed = start::<2>();
+    let [a, b] = &bed.hosts;
+    deploy_service(&bed, &["worker"]);
     let later = roll_back(&[a], || {
         let later = create_networks(b, "later");
         // The creator lists a network before it has the managers' view of it.
@@ -54,13 +54,13 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
 #[test]
 #[ignore = "it takes several elections"]
 fn a_rolled_back_leader_or_follower_catches_up() {
-    let site = start::<3>();
-    serve(&site, &["manager", "manager"]);
-    let with_role = |leads| status(&site.hosts[0]).members.iter().position(|it| it.leads == leads);
+    let bed = start::<3>();
+    deploy_service(&bed, &["manager", "manager"]);
+    let with_role = |leads| status(&bed.hosts[0]).members.iter().position(|it| it.leads == leads);
     let mut subnets = Vec::new();
     for (leads, prefix) in [(true, "first"), (false, "second")] {
         let number = with_role(leads).unwrap();
-        let (host, other) = (&site.hosts[number], &site.hosts[(number + 1) % 3]);
+        let (host, other) = (&bed.hosts[number], &bed.hosts[(number + 1) % 3]);
         let later = roll_back(&[host], || {
             let later = create_networks(other, prefix);
             assert_eq!(subnet(host, &format!("{prefix}-2")), later[2]);
@@ -75,22 +75,22 @@ fn a_rolled_back_leader_or_follower_catches_up() {
         other.start_heddle();
         subnet(other, &format!("last-{prefix}"));
     }
-    site.hosts.iter().for_each(|host| wait_for_backends(host, 3));
+    bed.hosts.iter().for_each(|host| wait_for_backends(host, 3));
 }
 
 #[test]
 #[ignore = "it takes several elections"]
-fn a_worker_reveals_that_all_managers_were_rolled_back() {
-    let site = start::<4>();
-    let [a, b, c, worker] = &site.hosts;
-    serve(&site, &["manager", "manager", "worker"]);
+fn a_rollback_of_all_managers_is_detected_through_a_worker() {
+    let bed = start::<4>();
+    let [a, b, c, worker] = &bed.hosts;
+    deploy_service(&bed, &["manager", "manager", "worker"]);
     let later = roll_back(&[a, b, c], || {
         let later: Vec<_> =
             (0..5).flat_map(|n| create_networks(worker, &format!("n{n}"))).collect();
         worker.retry(&format!("grep n4-2 {STATE}/cluster.json"));
         later
     });
-    eventually("two leaders have stopped", SETTLED, || {
+    within("two leaders have stopped", CONVERGENCE_TIMEOUT, || {
         let has_stopped = |host: &&&Machine| host.run("cat /var/log/heddle").contains(ROLLED_BACK);
         ([a, b, c].iter().filter(has_stopped).count() >= 2).then_some(())
     });
@@ -100,32 +100,32 @@ fn a_worker_reveals_that_all_managers_were_rolled_back() {
     let after = roll_back(&[worker], || create_network(b, "after"));
     assert!(!later.contains(&after));
     assert_eq!(subnet(worker, "after"), after);
-    site.hosts.iter().for_each(|host| wait_for_backends(host, 4));
+    bed.hosts.iter().for_each(|host| wait_for_backends(host, 4));
 }
 
 #[test]
 #[ignore = "it restarts the hosts several times"]
-fn a_clone_leaves_the_cluster_to_its_original() {
-    let site = start::<3>();
-    let [a, b, clone] = &site.hosts;
-    serve(&site, &["worker"]);
+fn a_cloned_state_directory_does_not_displace_the_running_member() {
+    let bed = start::<3>();
+    let [a, b, clone] = &bed.hosts;
+    deploy_service(&bed, &["worker"]);
     let registered = || status(a).members[1].address.ip().to_string();
     let copy = || {
         clone.signal("heddle", "TERM");
         clone.run(&format!("rm -r {STATE}"));
         let mut copy = Command::new("cp");
-        copy.arg("-a").arg(site.disk(1).join("lib/heddle")).arg(site.disk(2).join("lib"));
-        assert!(copy.status().unwrap().success());
+        copy.arg("-a").arg(bed.disk(1).join("lib/heddle")).arg(bed.disk(2).join("lib"));
+        stdout_of(&mut copy);
     };
     copy();
     clone.start_heddle();
     wait_for_log(clone, "is a copy of that of the host at 192.0.2.12");
     let join = format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token"));
-    assert!(refusal(clone, &join).contains("is a copy"));
+    assert!(error_of(clone, &join).contains("is a copy"));
     assert_eq!(registered(), "192.0.2.12");
     wait_for_backends(a, 2);
 
-    // While the original is off, a copy is a host that has moved. The one that comes second yields.
+    // While the original is off, a copy looks like a host that has moved. The host that starts later is rejected.
     b.signal("heddle", "TERM");
     copy();
     clone.start_heddle();

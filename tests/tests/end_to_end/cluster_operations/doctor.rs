@@ -1,4 +1,4 @@
-//! What `heddle doctor` says of a host's disk, its Docker Engine and its cluster.
+//! The checks of `heddle doctor` for a host's disk, Docker Engine and cluster.
 
 use tests::Machine;
 
@@ -6,7 +6,7 @@ use super::clocks::shift_clock;
 use super::page::PAGE;
 use super::{STATE, start, wait_for_voters};
 
-/// Waits for a line of the report that has a status and a name, and contains a text.
+/// Waits for a line of the report with this status and name that contains `text`.
 fn expect(host: &Machine, status: &str, name: &str, text: &str) {
     host.retry(&format!(
         "{{ heddle doctor; true; }} | grep '^{status} *{name} ' | grep -F '{text}'"
@@ -20,8 +20,8 @@ fn join(host: &Machine, manager: &Machine, role: &str) {
 
 #[test]
 fn voters_clocks_certificates_and_the_disk_are_checked() {
-    let site = start::<2>();
-    let [a, b] = &site.hosts;
+    let bed = start::<2>();
+    let [a, b] = &bed.hosts;
     a.run("heddle cluster init");
     join(b, a, "worker");
     let names = ["disk", "quorum", "nat", "clock", "certificate"].join("|");
@@ -44,9 +44,9 @@ fn voters_clocks_certificates_and_the_disk_are_checked() {
 }
 
 #[test]
-fn a_host_behind_nat_is_named_until_it_advertises_and_then_serves_published_ports() {
-    let site = start::<2>();
-    let [a, b] = &site.hosts;
+fn a_host_behind_nat_is_reported_until_it_advertises_its_public_address() {
+    let bed = start::<2>();
+    let [a, b] = &bed.hosts;
     // To the other host, the second one is 198.51.100.12.
     a.run("ip route add 198.51.100.12 via 192.0.2.12");
     b.run(
@@ -64,18 +64,18 @@ fn a_host_behind_nat_is_named_until_it_advertises_and_then_serves_published_port
     a.retry("heddle cluster status | grep 'alive.* 198.51.100.12'");
 
     a.run("heddle network create web --driver overlay --subnet 10.0.9.0/24");
-    super::plug(a, "web-0", "web");
-    super::plug(b, "web-1", "web");
+    super::add_web_server(a, "web-0", "web");
+    super::add_web_server(b, "web-1", "web");
     a.run("heddle service create frontend --network web --port 8080:80 --backend web-0 --backend web-1");
     [a, b].iter().for_each(|host| super::wait_for_backends(host, 2));
 }
 
 #[test]
 #[ignore = "it starts two Docker Engines"]
-fn a_missing_plugin_and_a_swarm_node_that_is_not_enrolled_are_named() {
-    let site = start::<2>();
-    let [a, b] = &site.hosts;
-    site.hosts.iter().for_each(Machine::start_docker);
+fn a_missing_plugin_and_an_unenrolled_swarm_node_are_reported() {
+    let bed = start::<2>();
+    let [a, b] = &bed.hosts;
+    bed.hosts.iter().for_each(Machine::start_docker);
     expect(b, "ok", "plugin heddle:swarm", "enabled");
     a.run(
         "nft 'table f { chain in { type filter hook input priority 0; tcp dport 7951 drop; }; }'",
@@ -95,5 +95,5 @@ fn a_missing_plugin_and_a_swarm_node_that_is_not_enrolled_are_named() {
     expect(b, "FAILED", "plugin heddle:swarm", "missing in Docker");
     b.run("rm /run/docker/plugins/heddle.sock");
     expect(b, "FAILED", "plugin heddle", "is missing");
-    site.hosts.iter().for_each(Machine::remove_containers);
+    bed.hosts.iter().for_each(Machine::remove_containers);
 }

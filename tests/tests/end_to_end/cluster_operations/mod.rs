@@ -10,28 +10,26 @@ mod rotation;
 use std::time::Duration;
 
 use api::show::cluster::View;
-use tests::{Machine, eventually};
+use tests::{Lan, Machine, Testbed, within};
 
-use super::tutorial::Site;
-
-/// For an election, or for a change to reach all hosts.
-const SETTLED: Duration = Duration::from_secs(60);
+/// The time for an election, or for a change to reach all hosts.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const STATE: &str = "/var/lib/heddle";
 
 /// Hosts with heddle running and in no cluster.
-fn start<const N: usize>() -> Site<N> {
-    let site = Site::boot_all();
-    for host in &site.hosts {
+fn start<const N: usize>() -> Testbed<Lan<N>> {
+    let bed = Testbed::lan();
+    for host in &bed.hosts {
         host.run("heddle setup");
         host.start_heddle();
     }
-    site
+    bed
 }
 
 /// Forms a cluster of the first hosts, with these roles after the first manager. Each has a web
 /// server in the encrypted network `web`, behind a service of the last one.
-fn serve<const N: usize>(site: &Site<N>, roles: &[&str]) {
-    let hosts = &site.hosts[..=roles.len()];
+fn deploy_service<const N: usize>(bed: &Testbed<Lan<N>>, roles: &[&str]) {
+    let hosts = &bed.hosts[..=roles.len()];
     hosts[0].run("heddle cluster init");
     for (host, role) in hosts[1..].iter().zip(roles) {
         let token = hosts[0].run(&format!("heddle cluster token {role}"));
@@ -41,7 +39,7 @@ fn serve<const N: usize>(site: &Site<N>, roles: &[&str]) {
     hosts[0].run("heddle network create web --driver overlay --subnet 10.0.9.0/24 --encrypted");
     let mut service = "heddle service create frontend --network web --port 8080:80".to_owned();
     for (number, host) in hosts.iter().enumerate() {
-        plug(host, &format!("web-{number}"), "web");
+        add_web_server(host, &format!("web-{number}"), "web");
         service += &format!(" --backend web-{number}");
     }
     hosts[roles.len()].run(&service);
@@ -49,7 +47,7 @@ fn serve<const N: usize>(site: &Site<N>, roles: &[&str]) {
 }
 
 /// Starts a web server that replies with its name. Returns its address.
-fn plug(host: &Machine, name: &str, network: &str) -> String {
+fn add_web_server(host: &Machine, name: &str, network: &str) -> String {
     host.retry(&format!("heddle network inspect {network}"));
     host.run(&format!(
         "ip netns add {name} && mkdir /tmp/{name} && echo {name} > /tmp/{name}/index.html && \
@@ -59,7 +57,7 @@ fn plug(host: &Machine, name: &str, network: &str) -> String {
     host.run(&format!("ip -n {name} -4 -br address show eth0 | grep -o '[0-9.]*/' | tr -d /"))
 }
 
-/// Waits until 24 requests in a row succeed at a host's published port, with so many backends.
+/// Waits until 24 consecutive requests to a host's published port succeed and reach `count` backends.
 fn wait_for_backends(host: &Machine, count: usize) {
     host.retry(&format!(
         "for i in $(seq 24); do timeout 1 busybox wget -qO- 127.0.0.1:8080 || exit; done | \
@@ -67,8 +65,8 @@ fn wait_for_backends(host: &Machine, count: usize) {
     ));
 }
 
-/// Waits until one web server's namespace reaches another's address.
-fn reach(host: &Machine, from: &str, address: &str) -> String {
+/// Waits until one web server's namespace reaches spoofed source.
+fn wait_for_fetch(host: &Machine, from: &str, address: &str) -> String {
     host.retry(&format!("ip netns exec {from} timeout 1 busybox wget -qO- {address}"))
 }
 
@@ -82,7 +80,7 @@ fn voters(host: &Machine) -> Vec<String> {
 }
 
 fn wait_for_voters(host: &Machine, names: &[&str]) {
-    eventually("the voters are known", SETTLED, || (voters(host) == names).then_some(()));
+    within("the voters are known", CONVERGENCE_TIMEOUT, || (voters(host) == names).then_some(()));
 }
 
 /// Creates an overlay, and returns its subnet.
@@ -96,7 +94,7 @@ fn subnet(host: &Machine, network: &str) -> String {
 }
 
 /// The error message of a command that fails.
-fn refusal(host: &Machine, line: &str) -> String {
+fn error_of(host: &Machine, line: &str) -> String {
     let output = host.try_run(line);
     assert!(!output.status.success(), "{line}: {output:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
@@ -106,7 +104,7 @@ fn wait_for_log(host: &Machine, text: &str) {
     host.retry(&format!("grep -F \"{text}\" /var/log/heddle"));
 }
 
-/// Stops the program `ping`. Only its last echo, which may be under way, may lack a reply.
+/// Stops the background `ping`. Only its last request, which may be in flight, may lack a reply.
 fn stop_ping_without_loss(host: &Machine) {
     host.signal("ping", "INT");
     let summary = host.run("grep transmitted /var/log/ping");

@@ -2,15 +2,16 @@
 
 use std::fs;
 
-use super::{create_network, serve, start, status, subnet, wait_for_voters};
+use super::{create_network, deploy_service, start, status, subnet, wait_for_voters};
+use crate::tutorial::run_blocks;
 
 pub(super) const PAGE: &str = include_str!("../../../../docs/cluster-operations.md");
 const BACKUP: &str = "lib/heddle-cluster.backup";
 
 #[test]
-fn the_commands_work() {
-    let site = start::<4>();
-    let [a, b, c, d] = &site.hosts;
+fn documented_cluster_commands_work() {
+    let bed = start::<4>();
+    let [a, b, c, d] = &bed.hosts;
     let mut blocks = PAGE.match_indices("```console").map(|(start, _)| {
         let (block, _) = PAGE[start..].split_once("\n```\n").unwrap();
         block
@@ -18,9 +19,9 @@ fn the_commands_work() {
     let mut run_next = |expected: &str| {
         let block = blocks.next().unwrap();
         assert!(block.contains(expected), "{block}");
-        site.run_blocks(block);
+        run_blocks(&bed.hosts, block);
     };
-    serve(&site, &["manager", "manager"]);
+    deploy_service(&bed, &["manager", "manager"]);
     run_next("cluster join");
     wait_for_voters(d, &["host-a", "host-b", "host-d"]);
     c.retry("heddle cluster status | grep 'not in a cluster'");
@@ -36,7 +37,7 @@ fn the_commands_work() {
     b.retry("grep later /var/lib/heddle/cluster.json");
 
     d.signal("heddle", "KILL");
-    fs::copy(site.disk(0).join(BACKUP), site.disk(2).join(BACKUP)).unwrap();
+    fs::copy(bed.disk(0).join(BACKUP), bed.disk(2).join(BACKUP)).unwrap();
     run_next("cluster recover --from");
     wait_for_voters(b, &["host-c"]);
     assert_eq!([subnet(c, "web"), subnet(c, "later")], ["10.0.9.0/24", &later]);

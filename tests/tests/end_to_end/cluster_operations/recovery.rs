@@ -4,19 +4,20 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use super::{
-    create_network, plug, reach, refusal, serve, start, status, stop_ping_without_loss, subnet,
-    wait_for_backends, wait_for_log, wait_for_voters,
+    add_web_server, create_network, deploy_service, error_of, start, status,
+    stop_ping_without_loss, subnet, wait_for_backends, wait_for_fetch, wait_for_log,
+    wait_for_voters,
 };
 
 #[test]
 #[ignore = "it takes several elections"]
 fn a_surviving_manager_keeps_everything_and_fences_off_the_others() {
-    let site = start::<3>();
-    let [a, b, c] = &site.hosts;
-    serve(&site, &["manager", "manager"]);
+    let bed = start::<3>();
+    let [a, b, c] = &bed.hosts;
+    deploy_service(&bed, &["manager", "manager"]);
     let spare = create_network(a, "spare");
     assert_eq!(subnet(c, "spare"), spare);
-    assert!(refusal(c, "heddle cluster recover").contains("needs no recovery"));
+    assert!(error_of(c, "heddle cluster recover").contains("needs no recovery"));
 
     [a, b].iter().for_each(|host| host.signal("heddle", "KILL"));
     let report = c.run("heddle cluster recover");
@@ -26,7 +27,7 @@ fn a_surviving_manager_keeps_everything_and_fences_off_the_others() {
     assert_ne!(after, spare);
     wait_for_backends(c, 1);
 
-    // Together they have a quorum of the old epoch.
+    // The two old managers together have a quorum of the old epoch.
     [a, b].iter().for_each(|host| host.start_heddle());
     for host in [a, b] {
         wait_for_log(host, "follows the new epoch");
@@ -42,29 +43,29 @@ fn a_surviving_manager_keeps_everything_and_fences_off_the_others() {
 
 #[test]
 #[ignore = "`page` has a short form"]
-fn a_new_host_recovers_from_an_old_backup_with_what_the_members_know() {
-    let site = start::<4>();
-    let [a, b, c, d] = &site.hosts;
-    serve(&site, &["worker"]);
+fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
+    let bed = start::<4>();
+    let [a, b, c, d] = &bed.hosts;
+    deploy_service(&bed, &["worker"]);
     create_network(a, "removed");
-    assert!(refusal(b, "heddle cluster backup /tmp/backup").contains("only managers"));
+    assert!(error_of(b, "heddle cluster backup /tmp/backup").contains("only managers"));
     a.run("heddle cluster backup /var/lib/backup");
     assert_eq!(a.run("stat -c %a /var/lib/backup"), "600");
 
-    // The backup has none of this.
+    // The following changes are newer than the backup.
     let token = a.run("heddle cluster token");
     c.run(&format!("heddle cluster join {token} 192.0.2.11"));
     let later = [create_network(a, "later"), create_network(a, "unused")];
     a.run("heddle network rm removed");
-    let used = [plug(b, "later-b", "later"), plug(c, "later-c", "later")];
-    reach(b, "later-b", &used[1]);
+    let used = [add_web_server(b, "later-b", "later"), add_web_server(c, "later-c", "later")];
+    wait_for_fetch(b, "later-b", &used[1]);
     b.retry("! heddle network ls | grep removed");
     a.signal("heddle", "KILL");
 
-    assert!(refusal(b, "heddle cluster recover").contains("has no Raft log"));
-    fs::copy(site.disk(0).join("lib/backup"), site.disk(3).join("lib/backup")).unwrap();
+    assert!(error_of(b, "heddle cluster recover").contains("has no Raft log"));
+    fs::copy(bed.disk(0).join("lib/backup"), bed.disk(3).join("lib/backup")).unwrap();
     d.run("head -c 200 /var/lib/backup > /tmp/cut");
-    assert!(refusal(d, "heddle cluster recover --from /tmp/cut").contains("not a backup"));
+    assert!(error_of(d, "heddle cluster recover --from /tmp/cut").contains("not a backup"));
     b.spawn("ping", &format!("ip netns exec later-b busybox ping -i 0.02 {}", used[1]));
     let report = d.run("heddle cluster recover --from /var/lib/backup");
     assert!(report.contains("not reachable: host-a;"), "{report}");
@@ -72,9 +73,9 @@ fn a_new_host_recovers_from_an_old_backup_with_what_the_members_know() {
     assert_eq!(status(d).members.len(), 4);
     assert_eq!([subnet(d, "later"), subnet(d, "unused")], later);
     d.run("! heddle network ls | grep removed");
-    let new = plug(d, "later-d", "later");
+    let new = add_web_server(d, "later-d", "later");
     assert_eq!(BTreeSet::from([&used[0], &used[1], &new]).len(), 3);
-    assert_eq!(reach(d, "later-d", &used[0]), "later-b");
+    assert_eq!(wait_for_fetch(d, "later-d", &used[0]), "later-b");
     for (host, name) in [(b, "of-b"), (c, "of-c")] {
         wait_for_voters(host, &["host-d"]);
         assert!(!later.contains(&create_network(host, name)));
@@ -86,9 +87,9 @@ fn a_new_host_recovers_from_an_old_backup_with_what_the_members_know() {
 #[test]
 #[ignore = "it waits for requests to time out"]
 fn an_error_says_whether_the_request_may_still_be_applied() {
-    let site = start::<3>();
-    let [a, b, c] = &site.hosts;
-    serve(&site, &["manager"]);
+    let bed = start::<3>();
+    let [a, b, c] = &bed.hosts;
+    deploy_service(&bed, &["manager"]);
     let token = a.run("heddle cluster token");
     b.signal("heddle", "KILL");
     let join = format!("heddle cluster join {token} 192.0.2.12");
@@ -100,8 +101,8 @@ fn an_error_says_whether_the_request_may_still_be_applied() {
     std::thread::scope(|scope| {
         for (host, line, may_apply) in requests {
             scope.spawn(move || {
-                let why = refusal(host, line);
-                assert_eq!(why.contains("may still be applied"), may_apply, "{line}: {why}");
+                let error = error_of(host, line);
+                assert_eq!(error.contains("may still be applied"), may_apply, "{line}: {error}");
             });
         }
     });

@@ -1,47 +1,47 @@
 //! Rotation of the cluster's CA.
 
 use super::{
-    create_network, plug, reach, refusal, serve, start, stop_ping_without_loss, subnet, voters,
-    wait_for_backends, wait_for_log, wait_for_voters,
+    add_web_server, create_network, deploy_service, error_of, start, stop_ping_without_loss,
+    subnet, voters, wait_for_backends, wait_for_fetch, wait_for_log, wait_for_voters,
 };
 
 #[test]
 #[ignore = "it waits for a stopped host"]
 fn a_new_ca_loses_no_traffic_and_locks_out_a_removed_manager() {
-    let site = start::<4>();
-    let [a, b, away, removed] = &site.hosts;
-    serve(&site, &["manager", "worker"]);
+    let bed = start::<4>();
+    let [a, b, offline, removed] = &bed.hosts;
+    deploy_service(&bed, &["manager", "worker"]);
     let join = format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token manager"));
     removed.run(&format!("{join} && heddle cluster backup /var/lib/backup"));
     a.run("heddle cluster rm host-d");
     removed.retry("heddle cluster status | grep 'not in a cluster'");
-    assert!(refusal(away, "heddle cluster rotate-ca").contains("only managers"));
-    away.signal("heddle", "TERM");
+    assert!(error_of(offline, "heddle cluster rotate-ca").contains("only managers"));
+    offline.signal("heddle", "TERM");
 
-    let address = plug(b, "other", "web");
-    reach(a, "web-0", &address);
+    let address = add_web_server(b, "other", "web");
+    wait_for_fetch(a, "web-0", &address);
     a.spawn("ping", &format!("ip netns exec web-0 busybox ping -i 0.02 {address}"));
     let report = b.run("heddle cluster rotate-ca");
     assert!(report.ends_with("reach a manager: host-c"), "{report}");
     stop_ping_without_loss(a);
-    away.start_heddle();
-    wait_for_log(away, "switched to the new cluster CA");
-    assert_eq!(create_network(away, "after"), subnet(a, "after"));
-    [a, b, away].iter().for_each(|host| wait_for_backends(host, 3));
+    offline.start_heddle();
+    wait_for_log(offline, "switched to the new cluster CA");
+    assert_eq!(create_network(offline, "after"), subnet(a, "after"));
+    [a, b, offline].iter().for_each(|host| wait_for_backends(host, 3));
 
-    assert!(refusal(removed, &join).contains("older than the last CA rotation"));
-    // With the old CA's key, it is a manager of a newer epoch, and announces that to the members.
+    assert!(error_of(removed, &join).contains("older than the last CA rotation"));
+    // With the old CA's key, the removed host becomes the manager of a newer epoch and announces that to the members.
     let report = removed.run("heddle cluster recover --from /var/lib/backup");
     assert!(report.contains("not reachable: host-a, host-b, host-c"), "{report}");
     let refused = "was not issued by the cluster's current CA";
     let members = "curl -s --unix-socket /run/heddle/heddle.sock http://heddle/v1/cluster/health";
     removed.retry(&format!("{members} | grep -F \"{refused}\""));
     create_network(a, "last");
-    assert_eq!(voters(away), ["host-a", "host-b"]);
+    assert_eq!(voters(offline), ["host-a", "host-b"]);
     a.run("! grep 'new epoch' /var/log/heddle");
 
     removed.run("heddle cluster leave --force");
     removed
         .run(&format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token manager")));
-    wait_for_voters(away, &["host-a", "host-b", "host-d"]);
+    wait_for_voters(offline, &["host-a", "host-b", "host-d"]);
 }

@@ -3,43 +3,43 @@
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 
-use tests::{Family, Plan, World};
+use tests::{Family, Plan, Testbed};
 
 use super::{LOOPBACK, connect, resolve_tcp, wait_until_served};
 
 /// Each of `count` containers opens 37 connections and leaves an incomplete query on each. An older
 /// connection of another container and a new one must both work.
-fn others_are_served(count: usize, server: impl Fn(&World) -> SocketAddr) {
+fn assert_others_are_served(count: usize, server: impl Fn(&Testbed) -> SocketAddr) {
     let names: Vec<String> = (0..count).map(|number| format!("c{number}")).collect();
     let plan = Plan::new().network("web", "").port("a", "");
-    let world = World::start(names.iter().fold(plan, |plan, name| plan.port(name, "")));
-    wait_until_served(&world, count + 1);
-    let server = server(&world);
-    let expected = Some(world.plan().address("a", Family::V4).to_string());
+    let bed = Testbed::start(names.iter().fold(plan, |plan, name| plan.port(name, "")));
+    wait_until_served(&bed, count + 1);
+    let server = server(&bed);
+    let expected = Some(bed.address("a", Family::V4).to_string());
     let hold = |name: &String| {
-        let mut stream = connect(world.netns(name), server);
+        let mut stream = connect(bed.netns(name), server);
         assert_eq!(resolve_tcp(&mut stream, "a.").unwrap(), expected);
         stream.write_all(&[0, 67, 1]).unwrap();
         stream
     };
-    let mut older = connect(world.netns("a"), server);
+    let mut older = connect(bed.netns("a"), server);
     let mut held: Vec<TcpStream> = Vec::new();
     for name in &names {
         // Keeps the connection from timing out on a slow machine.
         assert_eq!(resolve_tcp(&mut older, "a.").unwrap(), expected);
         held.extend((0..37).map(|_| hold(name)));
     }
-    assert_eq!(resolve_tcp(&mut connect(world.netns("a"), server), "a.").unwrap(), expected);
+    assert_eq!(resolve_tcp(&mut connect(bed.netns("a"), server), "a.").unwrap(), expected);
     assert_eq!(resolve_tcp(&mut older, "a.").unwrap(), expected);
 }
 
 #[test]
-fn at_the_gateway() {
-    others_are_served(1, |world| SocketAddr::new(world.plan().gateway(1, Family::V4), 53));
+fn held_tcp_connections_do_not_block_dns_at_the_gateway() {
+    assert_others_are_served(1, |bed| SocketAddr::new(bed.plan().gateway(1, Family::V4), 53));
 }
 
 /// 17 containers exceed the limit that all containers share.
 #[test]
-fn at_127_0_0_11() {
-    others_are_served(17, |_| LOOPBACK);
+fn held_tcp_connections_do_not_block_dns_at_127_0_0_11() {
+    assert_others_are_served(17, |_| LOOPBACK);
 }

@@ -15,20 +15,20 @@ use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use protocols::dns::framed;
 use serde_json::json;
-use tests::{PATIENCE, World, eventually};
+use tests::{Testbed, wait_until};
 
 const LOOPBACK: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
-/// Longer than heddle waits for upstreams.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer than heddle's timeout for upstreams.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn wait_until_served(world: &World, containers: usize) {
-    eventually(&format!("{containers} containers are served"), PATIENCE, || {
-        (world.show("dns")["containers"] == json!(containers)).then_some(())
+pub(super) fn wait_until_served(bed: &Testbed, containers: usize) {
+    wait_until(&format!("{containers} containers are served"), || {
+        bed.show("dns")["containers"] == json!(containers)
     });
 }
 
-fn query(name: &str) -> Vec<u8> {
+pub(super) fn query(name: &str) -> Vec<u8> {
     let mut query = Message::query();
     query.metadata.recursion_desired = true;
     query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
@@ -58,7 +58,7 @@ fn address_in(response: &[u8]) -> Option<String> {
 /// Looks a name up with a connected socket, which accepts responses only from `server`.
 fn resolve_udp(netns: &Netns, server: SocketAddr, name: &str) -> io::Result<Option<String>> {
     let socket = netns.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap()?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
     socket.connect(server)?;
     socket.send(&query(name))?;
     let mut bytes = [0; 512];
@@ -67,8 +67,8 @@ fn resolve_udp(netns: &Netns, server: SocketAddr, name: &str) -> io::Result<Opti
 }
 
 fn connect(netns: &Netns, server: SocketAddr) -> TcpStream {
-    let stream = netns.run(|| TcpStream::connect_timeout(&server, TIMEOUT)).unwrap().unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let stream = netns.run(|| TcpStream::connect_timeout(&server, QUERY_TIMEOUT)).unwrap().unwrap();
+    stream.set_read_timeout(Some(QUERY_TIMEOUT)).unwrap();
     stream
 }
 

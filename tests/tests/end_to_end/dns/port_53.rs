@@ -6,24 +6,25 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use dataplane::device::sk_lookup::Redirect;
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
-use tests::{End, Family, PATIENCE, Plan, World, eventually};
+use tests::{Exit, Family, Namespace, Plan, Testbed, eventually};
 
-use super::{LOOPBACK, TIMEOUT, connect, query, resolve_tcp, resolve_udp, wait_until_served};
+use super::{LOOPBACK, QUERY_TIMEOUT, connect, query, resolve_tcp, resolve_udp, wait_until_served};
 
 /// The sockets of a DNS server on all addresses of container `a`.
 struct Server(UdpSocket, TcpListener);
 
 impl Server {
-    fn bind(world: &World, address: &str, reuse: bool) -> Self {
+    fn bind(bed: &Testbed, address: &str, reuse: bool) -> Self {
         let address: SocketAddr = address.parse().unwrap();
         let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let bind = |kind| -> OwnedFd {
             let open = || net::socket_with(family, kind, net::SocketFlags::CLOEXEC, None);
-            let socket = world.netns("a").run(open).unwrap().unwrap();
+            let socket = bed.netns("a").run(open).unwrap().unwrap();
             sockopt::set_socket_reuseaddr(&socket, reuse).unwrap();
-            sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(TIMEOUT)).unwrap();
+            sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(QUERY_TIMEOUT))
+                .unwrap();
             // Without `reuse`, heddle must first have closed its end of the last query's connection.
-            eventually("the port is free", PATIENCE, || net::bind(&socket, &address).ok());
+            eventually("the port is free", || net::bind(&socket, &address).ok());
             socket
         };
         let listener = bind(SocketType::STREAM);
@@ -32,9 +33,9 @@ impl Server {
     }
 
     /// Checks that the next datagram and connection that arrive are those from `client` to `ip`.
-    fn assert_reached(&self, world: &World, client: &str, ip: std::net::IpAddr) {
-        let (netns, address) = (world.netns(client), SocketAddr::new(ip, 53));
-        let socket = netns.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+    fn assert_reached(&self, bed: &Testbed, client: &str, ip: std::net::IpAddr) {
+        let (netns, address) = (bed.netns(client), SocketAddr::new(ip, 53));
+        let socket = netns.bind_udp("0.0.0.0:0");
         socket.send_to(client.as_bytes(), address).unwrap();
         let mut bytes = [0; 512];
         let length = self.0.recv(&mut bytes).unwrap();
@@ -46,95 +47,90 @@ impl Server {
         sockopt::set_socket_linger(&accepted, Some(std::time::Duration::ZERO)).unwrap();
     }
 
-    fn assert_coexists(&self, world: &World) {
-        assert_resolves(world);
-        self.assert_reached(world, "a", Ipv4Addr::LOCALHOST.into());
-        self.assert_reached(world, "b", world.plan().address("a", Family::V4));
+    fn assert_coexists(&self, bed: &Testbed) {
+        assert_resolves(bed);
+        self.assert_reached(bed, "a", Ipv4Addr::LOCALHOST.into());
+        self.assert_reached(bed, "b", bed.address("a", Family::V4));
     }
 }
 
-fn assert_resolves(world: &World) {
-    wait_until_served(world, 2);
-    let expected = Some(world.plan().address("b", Family::V4).to_string());
-    assert_eq!(resolve_udp(world.netns("a"), LOOPBACK, "b.").unwrap(), expected);
-    assert_eq!(resolve_tcp(&mut connect(world.netns("a"), LOOPBACK), "b.").unwrap(), expected);
-}
-
-fn launch(world: &mut World) {
-    world.launch();
-    world.wait_until_running();
+fn assert_resolves(bed: &Testbed) {
+    wait_until_served(bed, 2);
+    let expected = Some(bed.address("b", Family::V4).to_string());
+    assert_eq!(resolve_udp(bed.netns("a"), LOOPBACK, "b.").unwrap(), expected);
+    assert_eq!(resolve_tcp(&mut connect(bed.netns("a"), LOOPBACK), "b.").unwrap(), expected);
 }
 
 #[test]
-fn a_server_binds_all_addresses() {
-    let world = World::start(Plan::pair(""));
-    wait_until_served(&world, 2);
+fn a_container_can_bind_port_53_on_all_addresses() {
+    let bed = Testbed::start(Plan::pair(""));
+    wait_until_served(&bed, 2);
     // heddle closes this connection first, which must not leave the port in use.
-    let mut stream = connect(world.netns("a"), LOOPBACK);
+    let mut stream = connect(bed.netns("a"), LOOPBACK);
     stream.write_all(&[0, 1, 0]).unwrap();
     assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     for (address, reuse) in
         [("0.0.0.0:53", false), ("[::]:53", false), ("0.0.0.0:53", true), ("[::]:53", true)]
     {
-        Server::bind(&world, address, reuse).assert_coexists(&world);
+        Server::bind(&bed, address, reuse).assert_coexists(&bed);
     }
 }
 
 #[test]
-fn both_work_after_restarts_and_upgrades() {
-    let mut world = World::prepare(Plan::pair(""));
-    let server = Server::bind(&world, "[::]:53", false);
-    launch(&mut world);
-    server.assert_coexists(&world);
-    for end in [End::Killed, End::Stopped] {
-        world.restart(end);
-        world.wait_until_running();
-        server.assert_coexists(&world);
+fn embedded_dns_and_a_container_server_coexist_across_restarts() {
+    let mut bed = Testbed::prepare(Plan::pair(""));
+    let server = Server::bind(&bed, "[::]:53", false);
+    bed.launch_and_wait();
+    server.assert_coexists(&bed);
+    for end in [Exit::Killed, Exit::Stopped] {
+        bed.restart(end);
+        bed.wait_until_running();
+        server.assert_coexists(&bed);
     }
-    world.upgrade(&[]).unwrap();
-    server.assert_coexists(&world);
+    bed.upgrade(&[]).unwrap();
+    server.assert_coexists(&bed);
 }
 
-/// Earlier releases bind 127.0.0.11:53, and still have it while their successor starts.
+/// Earlier releases bind 127.0.0.11:53, and still hold it while the new process starts.
 #[test]
 fn the_sockets_of_a_previous_process_are_overridden() {
-    let mut world = World::prepare(Plan::pair(""));
-    let _previous = Server::bind(&world, "127.0.0.11:53", false);
-    launch(&mut world);
-    assert_resolves(&world);
+    let mut bed = Testbed::prepare(Plan::pair(""));
+    let _previous = Server::bind(&bed, "127.0.0.11:53", false);
+    bed.launch_and_wait();
+    assert_resolves(&bed);
 }
 
 #[test]
 fn the_redirect_is_removed_with_the_endpoint() {
-    let mut world = World::start(Plan::new().network("web", "").port("b", "").port("a", ""));
-    let server = Server::bind(&world, "0.0.0.0:53", false);
-    server.assert_coexists(&world);
-    let socket = world.netns("a").run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
-    world.reload(Plan::new().network("web", "").port("b", ""));
-    wait_until_served(&world, 1);
+    let mut bed = Testbed::start(Plan::new().network("web", "").port("b", "").port("a", ""));
+    let server = Server::bind(&bed, "0.0.0.0:53", false);
+    server.assert_coexists(&bed);
+    let socket = bed.netns("a").bind_udp("0.0.0.0:0");
+    bed.reload(Plan::new().network("web", "").port("b", ""));
+    wait_until_served(&bed, 1);
     socket.send_to(&query("b."), LOOPBACK).unwrap();
     server.0.recv(&mut [0; 512]).unwrap();
 }
 
 /// The kernel refuses a 65th program in a namespace, which stands in for a kernel without support.
 #[test]
-fn without_sk_lookup_the_port_is_bound() {
-    let mut world = World::prepare(Plan::pair(""));
-    let other = Server::bind(&world, "127.0.0.1:5300", false);
+fn without_sk_lookup_heddle_binds_port_53() {
+    let mut bed = Testbed::prepare(Plan::pair(""));
+    let other = Server::bind(&bed, "127.0.0.1:5300", false);
     let address = "127.0.0.1:5301".parse().unwrap();
-    let attach = |_| Redirect::attach(world.netns("a"), address, other.0.as_fd(), other.1.as_fd());
+    let attach = |_| Redirect::attach(bed.netns("a"), address, other.0.as_fd(), other.1.as_fd());
     let _programs: Vec<Redirect> = (0..64).map(attach).map(Result::unwrap).collect();
-    launch(&mut world);
-    assert_resolves(&world);
-    let bound = world.netns("a").run(|| UdpSocket::bind("0.0.0.0:53")).unwrap();
+    bed.launch_and_wait();
+    assert_resolves(&bed);
+    let bound = bed.netns("a").run(|| UdpSocket::bind("0.0.0.0:53")).unwrap();
     assert_eq!(bound.unwrap_err().kind(), ErrorKind::AddrInUse);
-    eventually("a warning", PATIENCE, || world.switch().log_tail().find("sk_lookup"));
+    eventually("a warning", || bed.switch().log_tail().find("sk_lookup"));
 }
 
 #[test]
-fn the_loopback_device_is_set_up() {
-    let mut world = World::prepare(Plan::pair(""));
-    world.container("a").netlink(|netlink| netlink.set_down(1)).unwrap();
-    launch(&mut world);
-    assert_resolves(&world);
+fn heddle_brings_the_loopback_device_up_for_dns() {
+    let mut bed = Testbed::prepare(Plan::pair(""));
+    bed.container("a").netlink(|netlink| netlink.set_down(1)).unwrap();
+    bed.launch_and_wait();
+    assert_resolves(&bed);
 }

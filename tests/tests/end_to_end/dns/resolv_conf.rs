@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
-use tests::{PATIENCE, Plan, World, eventually, heddle};
+use tests::{Namespace, Plan, Testbed, eventually, heddle, write_script};
 
 use super::{LOOPBACK, resolve_udp, response, wait_until_served};
 
@@ -21,7 +20,7 @@ const PUBLIC: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
 
 /// A host whose heddle has a private `/etc/resolv.conf`.
 pub(super) struct Host {
-    pub(super) world: World,
+    pub(super) bed: Testbed,
     file: PathBuf,
 }
 
@@ -31,23 +30,20 @@ impl Host {
     }
 
     pub(super) fn start_with(plan: Plan, resolv_conf: &str) -> Self {
-        let mut world = World::prepare(plan);
-        let [file, script] =
-            ["resolv.conf", "heddle.sh"].map(|name| world.lab().directory().join(name));
+        let mut bed = Testbed::prepare(plan);
+        let [file, script] = ["resolv.conf", "heddle.sh"].map(|name| bed.directory().join(name));
         fs::write(&file, resolv_conf).unwrap();
         let text = format!(
-            "#!/bin/sh\nexec unshare --mount --propagation slave sh -c '{WITH_FILE}' {file:?} {:?} \"$@\"\n",
+            "exec unshare --mount --propagation slave sh -c '{WITH_FILE}' {file:?} {:?} \"$@\"",
             heddle()
         );
-        fs::write(&script, text).unwrap();
-        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-        world.launch_program(&script);
-        wait_until_served(&world, world.plan().ports().count());
-        Self { world, file }
+        bed.launch_program(&write_script(&script, &text));
+        wait_until_served(&bed, bed.plan().ports().count());
+        Self { bed, file }
     }
 
     fn run(&self, command: &mut Command) -> String {
-        let output = self.world.host().netns().run(|| command.output()).unwrap().unwrap();
+        let output = self.bed.host().output(command);
         assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{command:?}");
         String::from_utf8(output.stdout).unwrap()
     }
@@ -73,12 +69,12 @@ impl Host {
     }
 
     pub(super) fn bind(&self, address: &str) -> UdpSocket {
-        let bind = || self.world.host().netns().run(|| UdpSocket::bind(address)).unwrap().ok();
-        eventually(&format!("{address} can be bound"), PATIENCE, bind)
+        let bind = || self.bed.host().netns().run(|| UdpSocket::bind(address)).unwrap().ok();
+        eventually(&format!("{address} can be bound"), bind)
     }
 
     fn container_result(&self) -> Option<String> {
-        resolve_udp(self.world.netns("a"), LOOPBACK, NAME).unwrap()
+        resolve_udp(self.bed.netns("a"), LOOPBACK, NAME).unwrap()
     }
 
     fn glibc_result(&self) -> Option<String> {
@@ -146,7 +142,7 @@ fn a_link_local_server_is_used_once_its_interface_exists() {
                   && ip link set lan1 up && ip address add fe80::53/64 dev lan0 nodad";
     host.run(Command::new("sh").args(["-c", script]));
     host.serve("[fe80::53%67]:53", Duration::ZERO, Ok(PRIVATE));
-    eventually("the zone is found", PATIENCE, || host.container_result());
+    eventually("the zone is found", || host.container_result());
     host.assert_both_find(Some(PRIVATE));
 }
 
@@ -159,10 +155,10 @@ fn unusable_lines_are_logged_once_and_the_default_applies() {
     host.assert_both_find(Some(PRIVATE));
 
     fs::write(&host.file, format!("{unusable}nameserver 127.0.0.2\n")).unwrap();
-    eventually("the file is read again", PATIENCE, || {
+    eventually("the file is read again", || {
         host.container_result().filter(|address| *address == PUBLIC.to_string())
     });
-    let log = host.world.switch().log_tail();
+    let log = host.bed.switch().log_tail();
     assert_eq!(log.matches("ignoring a name server").count(), 3, "{log}");
     assert!(log.contains(r#"line 2, "nameserver 127.0.0.2\r""#), "{log}");
 }

@@ -2,11 +2,13 @@
 
 use std::fmt::Write;
 
+use tests::env_number;
 use tests::hostile::Random;
 
 use super::hosts::Client::{Container, Host, Outside};
 use super::hosts::{
-    Addresses, CONTAINERS, Flow, GATEWAY, HOST, Hosts, OUTSIDE, PORTS, PUBLISHED, SUBNET, flows,
+    Addresses, CONTAINERS, DriverComparison, Flow, GATEWAY, HOST, OUTSIDE, PORTS, PUBLISHED,
+    SUBNET, flows,
 };
 
 /// Stands for the network's device, whose name differs between hosts.
@@ -25,10 +27,8 @@ fn firewall_rules_allow_the_same_connections_with_a_named_bridge() {
 }
 
 fn compare_rule_sets(options: &str) {
-    let number =
-        |name, default: u64| std::env::var(name).map_or(default, |n| n.parse().expect(name));
-    let (seed, count) = (number("HEDDLE_SEED", 67), 24 * number("HEDDLE_MUTATIONS", 1));
-    let mut hosts = Hosts::start();
+    let (seed, count) = (env_number("HEDDLE_SEED", 67), 24 * env_number("HEDDLE_MUTATIONS", 1_u64));
+    let mut hosts = DriverComparison::start();
     hosts.connect(options);
     hosts.all.iter().for_each(super::hosts::Host::serve_at_gateway);
     let devices: Vec<_> = hosts.all.iter().map(super::hosts::Host::device).collect();
@@ -54,7 +54,7 @@ fn compare_rule_sets(options: &str) {
     assert!((total / 20..total * 19 / 20).contains(&blocked));
 }
 
-/// Everything from and to the outside and the host.
+/// All flows between the containers and the outside or the host.
 fn traffic() -> Vec<Flow> {
     let of_container = |number: usize| {
         let port = PORTS[number];
@@ -84,7 +84,7 @@ enum Hook {
 struct Rule {
     hook: Hook,
     protocol: &'static str,
-    /// Each with whether it is negated.
+    /// Each condition with a flag that negates it.
     conditions: Vec<(bool, Condition)>,
     verdict: &'static str,
 }

@@ -3,15 +3,15 @@
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use dataplane::device::netns::Netns;
 use perf::lab::host::Container;
-use perf::lab::overlay::{HostKind, Plan};
-use perf::lab::underlay::Underlay;
-use tests::{End, Engine, PATIENCE, Sites};
+use perf::lab::overlay::HostKind;
+use tests::{
+    Engine, Exit, Namespace, Overlay, TIMEOUT, Testbed, concurrently, eventually, overlay_hosts,
+};
 
 /// An IPv4 and an IPv6 address.
 pub(super) type Addresses = [&'static str; 2];
@@ -28,16 +28,16 @@ pub(super) const PORTS: [u16; 2] = [80, 443];
 /// Container `n` publishes `PORTS[n]` at `PUBLISHED[n]`.
 pub(super) const PUBLISHED: [u16; 2] = [8080, 8443];
 
-const NAMES: [&str; 3] = ["Docker's bridge", "heddle", "heddle without offload"];
+const DRIVER_NAMES: [&str; 3] = ["Docker's bridge", "heddle", "heddle without offload"];
 const NETWORK: &str = "own";
 /// How long a first attempt waits for each reply.
-const TIMEOUT: Duration = Duration::from_millis(300);
-/// Enough for the later ones to be offloaded.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
+/// Round trips per connection: enough for the later ones to be offloaded.
 const EXCHANGES: usize = 4;
 
-pub(super) struct Hosts {
+pub(super) struct DriverComparison {
     pub(super) all: Vec<Host>,
-    sites: Sites,
+    bed: Testbed<Overlay>,
 }
 
 pub(super) struct Host {
@@ -55,7 +55,7 @@ pub(super) enum Client {
     Container(usize),
 }
 
-/// One connection.
+/// A connection to attempt.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Flow {
     client: Client,
@@ -73,16 +73,16 @@ pub(super) fn flows(client: Client, server: Addresses, port: u16) -> Vec<Flow> {
     servers.into_iter().flat_map(both).collect()
 }
 
-impl Hosts {
+impl DriverComparison {
     pub(super) fn start() -> Self {
-        let plan = Plan::new("", Underlay::default()).host(HostKind::Kernel, 0);
-        let mut sites = Sites::start(plan.host(HostKind::Heddle, 0).host(HostKind::Heddle, 0));
-        let mut plan = sites.topology().plan().clone();
+        let plan = overlay_hosts(&[]).host(HostKind::Kernel, 0);
+        let mut bed = Testbed::start(plan.host(HostKind::Heddle, 0).host(HostKind::Heddle, 0));
+        let mut plan = bed.plan().clone();
         plan.settings.host = "offload = \"off\"\n".to_owned();
-        sites.end(2, End::Stopped);
-        sites.launch_with(2, plan);
-        let all = concurrently(0..NAMES.len(), |number| Host::start(&sites, number));
-        Self { all, sites }
+        bed.stop(2, Exit::Stopped);
+        bed.launch_with(2, plan);
+        let all = concurrently(0..DRIVER_NAMES.len(), |number| Host::start(&bed, number));
+        Self { all, bed }
     }
 
     /// Creates the network and its containers on each host, in place of the earlier ones.
@@ -95,14 +95,14 @@ impl Hosts {
     #[track_caller]
     pub(super) fn compare(&self, flows: &[Flow], situation: &str) -> Vec<Outcome> {
         let outcomes = concurrently(flows, |flow| {
-            let first = concurrently(&self.all, |host| host.attempt(flow, TIMEOUT).ok());
+            let first = concurrently(&self.all, |host| host.attempt(flow, REPLY_TIMEOUT).ok());
             let passes = first.iter().any(Option::is_some);
-            let again = |(host, first): (&Host, Outcome)| first.or_else(|| host.insist(flow));
+            let again = |(host, first): (&Host, Outcome)| first.or_else(|| host.retry(flow));
             if passes { concurrently(self.all.iter().zip(first), again) } else { first }
         });
         let differing = flows.iter().zip(&outcomes).filter(|(_, all)| all[1..] != [all[0]; 2]);
         let describe = |(flow, all): (_, &Vec<Outcome>)| {
-            format!("{flow:?}: {:?}\n", NAMES.iter().zip(all).collect::<Vec<_>>())
+            format!("{flow:?}: {:?}\n", DRIVER_NAMES.iter().zip(all).collect::<Vec<_>>())
         };
         let differences: String = differing.map(describe).collect();
         assert!(differences.is_empty(), "{situation}\n{differences}");
@@ -112,8 +112,8 @@ impl Hosts {
     /// Waits until flows pass on all hosts.
     #[track_caller]
     pub(super) fn wait_for(&self, flows: &[Flow]) {
-        for (host, name) in self.all.iter().zip(NAMES) {
-            for (flow, outcome) in flows.iter().zip(concurrently(flows, |flow| host.insist(flow))) {
+        for (host, name) in self.all.iter().zip(DRIVER_NAMES) {
+            for (flow, outcome) in flows.iter().zip(concurrently(flows, |flow| host.retry(flow))) {
                 assert!(outcome.is_some(), "{name}: {flow:?}");
             }
         }
@@ -121,58 +121,57 @@ impl Hosts {
 
     /// How many flows the kernel forwards for the heddle of a host.
     pub(super) fn offloaded(&self, host: usize) -> usize {
-        self.sites.show(host, "flows")["flows"].as_array().map_or(0, Vec::len)
+        self.bed.on(host).show("flows")["flows"].as_array().map_or(0, Vec::len)
     }
 }
 
 impl Host {
-    fn start(sites: &Sites, number: usize) -> Self {
-        let netns = Netns::open(sites.topology().host(number).netns().path()).unwrap();
-        let outside = sites.lone_container(&format!("outside-{number}"));
+    fn start(bed: &Testbed<Overlay>, number: usize) -> Self {
+        let netns = bed.host(number).reopen();
+        let outside = bed.add_namespace(&format!("outside-{number}"));
         let peer = outside.netns_name();
-        sh(
-            &netns,
+        netns.sh(
             "for scope in default lo; do echo 0 >/proc/sys/net/ipv6/conf/$scope/disable_ipv6; done",
         );
-        sh(&netns, &format!("ip link set lo up; ip link add wan type veth peer wan netns {peer}"));
+        netns.sh(&format!("ip link set lo up; ip link add wan type veth peer wan netns {peer}"));
         for (netns, own, router) in
             [(&netns, &[HOST, SECOND_HOST][..], OUTSIDE), (outside.netns(), &[OUTSIDE], HOST)]
         {
-            sh(netns, "echo 0 >/proc/sys/net/ipv6/conf/wan/accept_dad; ip link set wan up");
-            for [four, six] in own {
-                let lifetime = if [*four, *six] == SECOND_HOST { "0" } else { "forever" };
+            netns.sh("echo 0 >/proc/sys/net/ipv6/conf/wan/accept_dad; ip link set wan up");
+            for [ipv4, ipv6] in own {
+                let lifetime = if [*ipv4, *ipv6] == SECOND_HOST { "0" } else { "forever" };
                 let script = format!(
-                    "ip address add {four}/24 dev wan
-                     ip address add {six}/64 dev wan nodad preferred_lft {lifetime}"
+                    "ip address add {ipv4}/24 dev wan
+                     ip address add {ipv6}/64 dev wan nodad preferred_lft {lifetime}"
                 );
-                sh(netns, &script);
+                netns.sh(&script);
             }
             for router in router {
-                sh(netns, &format!("ip route replace default via {router}"));
+                netns.sh(&format!("ip route replace default via {router}"));
             }
         }
         serve(outside.netns(), OUTSIDE);
         serve(&netns, HOST);
-        let engine = Engine::start(sites, number);
+        let engine = Engine::start(bed, number);
         let driver = if number == 0 { "bridge".to_owned() } else { engine.driver() };
         Self { engine, driver, netns, outside, containers: Vec::new() }
     }
 
     fn connect(&mut self, options: &str) {
-        let run = |command: &str| self.engine.run(&command.split_whitespace().collect::<Vec<_>>());
+        let run = |command: &str| self.engine.run(command);
         if !std::mem::take(&mut self.containers).is_empty() {
             run("rm --force container-0 container-1");
             run(&format!("network rm {NETWORK}"));
         }
-        let ([four, six], driver) = (SUBNET, &self.driver);
+        let ([ipv4, ipv6], driver) = (SUBNET, &self.driver);
         run(&format!(
-            "network create --driver {driver} --ipv6 --subnet {four} --subnet {six} {options} {NETWORK}"
+            "network create --driver {driver} --ipv6 --subnet {ipv4} --subnet {ipv6} {options} {NETWORK}"
         ));
-        for (number, own @ [four, six]) in CONTAINERS.into_iter().enumerate() {
+        for (number, own @ [ipv4, ipv6]) in CONTAINERS.into_iter().enumerate() {
             let ports = format!("{}:{}", PUBLISHED[number], PORTS[number]);
             let name = format!("container-{number}");
             run(&format!(
-                "run --detach --name {name} --network {NETWORK} --ip {four} --ip6 {six} \
+                "run --detach --name {name} --network {NETWORK} --ip {ipv4} --ip6 {ipv6} \
                  --publish {ports}/tcp --publish {ports}/udp busybox sleep 3600"
             ));
             let netns = self.engine.netns(&name);
@@ -184,7 +183,7 @@ impl Host {
     /// Runs a script on the host.
     #[track_caller]
     pub(super) fn sh(&self, script: &str) -> String {
-        sh(&self.netns, script)
+        self.netns.sh(script)
     }
 
     /// Starts the host's servers at the gateway's addresses.
@@ -198,10 +197,10 @@ impl Host {
         line.split(' ').next().unwrap().to_owned()
     }
 
-    fn insist(&self, flow: &Flow) -> Outcome {
-        let deadline = Instant::now() + PATIENCE;
+    fn retry(&self, flow: &Flow) -> Outcome {
+        let deadline = Instant::now() + TIMEOUT;
         let attempts = std::iter::repeat_with(|| {
-            self.attempt(flow, TIMEOUT * 4).inspect_err(|_| thread::sleep(TIMEOUT / 4))
+            self.attempt(flow, REPLY_TIMEOUT * 4).inspect_err(|_| thread::sleep(REPLY_TIMEOUT / 4))
         });
         attempts.take_while(|_| Instant::now() < deadline).find_map(Result::ok)
     }
@@ -218,7 +217,7 @@ impl Host {
 
 impl Flow {
     fn exchange(&self, timeout: Duration) -> io::Result<IpAddr> {
-        let mut reply = [0; REPLY];
+        let mut reply = [0; REPLY_LEN];
         if self.is_tcp {
             let mut stream = TcpStream::connect_timeout(&self.server, timeout)?;
             stream.set_read_timeout(Some(timeout))?;
@@ -240,15 +239,14 @@ impl Flow {
     }
 }
 
-/// The length of a server's reply: its client's address, padded.
-const REPLY: usize = 40;
+/// The length of a server's reply, which is the client's address with padding.
+const REPLY_LEN: usize = 40;
 
 fn serve(netns: &Netns, addresses: Addresses) {
-    let reply = |client: SocketAddr| format!("{:REPLY$}", client.ip().to_string());
+    let reply = |client: SocketAddr| format!("{:REPLY_LEN$}", client.ip().to_string());
     for at in addresses.into_iter().flat_map(|address| PORTS.map(|port| (address, port))) {
         let bind = || netns.run(|| TcpListener::bind(at).ok().zip(UdpSocket::bind(at).ok()));
-        let (listener, socket) =
-            tests::eventually("the address is usable", PATIENCE, || bind().ok()?);
+        let (listener, socket) = eventually("the address is usable", || bind().ok()?);
         thread::spawn(move || {
             while let Ok((mut stream, client)) = listener.accept() {
                 thread::spawn(move || {
@@ -260,27 +258,9 @@ fn serve(netns: &Netns, addresses: Addresses) {
         });
         thread::spawn(move || {
             while let Ok((_, client)) = socket.recv_from(&mut [0]) {
-                // The host's firewall may refuse it.
+                // The host's firewall may reject the reply.
                 _ = socket.send_to(reply(client).as_bytes(), client);
             }
         });
     }
-}
-
-#[track_caller]
-fn sh(netns: &Netns, script: &str) -> String {
-    let output = netns.run(|| Command::new("sh").args(["-ec", script]).output()).unwrap().unwrap();
-    assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
-}
-
-fn concurrently<T: Send, R: Send>(
-    items: impl IntoIterator<Item = T>,
-    work: impl Fn(T) -> R + Sync,
-) -> Vec<R> {
-    let work = &work;
-    thread::scope(|scope| {
-        let threads: Vec<_> = items.into_iter().map(|one| scope.spawn(move || work(one))).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
-    })
 }

@@ -1,4 +1,4 @@
-//! heddle's driver beside Docker's bridge driver, which gives the expected values.
+//! Compares heddle's driver with Docker's bridge driver, which gives the expected values.
 
 mod firewall;
 mod hosts;

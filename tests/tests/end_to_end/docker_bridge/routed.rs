@@ -1,12 +1,14 @@
 //! The options that decide what is reachable, and with which source address.
 
 use super::hosts::Client::{Container, Host, Outside};
-use super::hosts::{CONTAINERS, HOST, Hosts, OUTSIDE, PORTS, PUBLISHED, SECOND_HOST, flows};
+use super::hosts::{
+    CONTAINERS, DriverComparison, HOST, OUTSIDE, PORTS, PUBLISHED, SECOND_HOST, flows,
+};
 
 #[test]
 fn gateway_modes_masquerading_and_isolation_have_the_same_effect() {
-    let ([four, six], [own, _]) = (SECOND_HOST, CONTAINERS);
-    let mut hosts = Hosts::start();
+    let ([ipv4, ipv6], [own, _]) = (SECOND_HOST, CONTAINERS);
+    let mut hosts = DriverComparison::start();
     let egress = flows(Container(0), OUTSIDE, PORTS[0]);
     let inbound = [
         flows(Outside, HOST, PUBLISHED[0]),
@@ -31,14 +33,14 @@ fn gateway_modes_masquerading_and_isolation_have_the_same_effect() {
              bridge.gateway_mode_ipv6=nat-unprotected",
             own,
         ),
-        (&format!("host_ipv4={four} host_ipv6={six}"), SECOND_HOST),
+        (&format!("host_ipv4={ipv4} host_ipv6={ipv6}"), SECOND_HOST),
     ] {
         let words = options.split(' ').map(|option| format!("--opt com.docker.network.{option} "));
         println!("{options}");
         hosts.connect(&words.collect::<String>());
         hosts.wait_for(&egress);
-        let [four, six] = source.map(|address| address.parse().ok());
-        assert_eq!(hosts.compare(&egress, options), [four, four, six, six], "{options}");
+        let [ipv4, ipv6] = source.map(|address| address.parse().ok());
+        assert_eq!(hosts.compare(&egress, options), [ipv4, ipv4, ipv6, ipv6], "{options}");
         hosts.compare(&inbound.concat(), options);
     }
 }

@@ -6,19 +6,19 @@ use tests::Plan;
 
 use super::probe::Source::Address;
 use super::probe::probe;
-use super::site::{HOST, OUTSIDE, PORT, Site, address, on_link, plan};
+use super::setup::{HOST, HostSetup, OUTSIDE, PORT, address, on_link, plan};
 
 #[test]
 fn an_administrators_snat_rule_wins() {
-    let mut site = Site::start(plan());
-    let second @ [four, six] = on_link(1, 11);
+    let mut setup = HostSetup::start(plan());
+    let second @ [ipv4, ipv6] = on_link(1, 11);
     let script = format!(
-        "ip address add {four}/24 dev wan; ip address add {six}/64 dev wan nodad preferred_lft 0
-         iptables -w -t nat -A POSTROUTING -s 10.200.1.0/24 -o wan -j SNAT --to-source {four}
-         ip6tables -w -t nat -A POSTROUTING -s fd00:200:1::/64 -o wan -j SNAT --to-source {six}"
+        "ip address add {ipv4}/24 dev wan; ip address add {ipv6}/64 dev wan nodad preferred_lft 0
+         iptables -w -t nat -A POSTROUTING -s 10.200.1.0/24 -o wan -j SNAT --to-source {ipv4}
+         ip6tables -w -t nat -A POSTROUTING -s fd00:200:1::/64 -o wan -j SNAT --to-source {ipv6}"
     );
-    site.run("host", &script);
-    site.check(&[
+    setup.run("host", &script);
+    setup.check(&[
         probe("a", OUTSIDE, PORT).reaches("outside", Address(second)),
         probe("c", OUTSIDE, PORT).reaches("outside", Address(HOST)),
     ]);
@@ -28,7 +28,7 @@ fn an_administrators_snat_rule_wins() {
 #[test]
 fn dnat_between_containers_keeps_the_clients_address() {
     for kind in [tests::Kind::Tap, tests::Kind::VethPacket] {
-        let mut site = Site::start(Plan::pair("").all_of(kind));
+        let mut setup = HostSetup::start(Plan::pair("").all_of(kind));
         let (service, [a, b]) = (on_link(9, 1), [address(1, 2), address(1, 3)]);
         for ((program, from), to) in ["iptables", "ip6tables"].into_iter().zip(service).zip(b) {
             let to = SocketAddr::new(to, PORT);
@@ -38,14 +38,14 @@ fn dnat_between_containers_keeps_the_clients_address() {
                      -j DNAT --to-destination {to}\n"
                 )
             };
-            site.run("host", &["tcp", "udp"].map(rule).concat());
+            setup.run("host", &["tcp", "udp"].map(rule).concat());
         }
-        // The same source port leads to the backend both ways at once.
+        // The same source port reaches the backend both through DNAT and directly.
         let [translated, direct] = [probe("a", service, 80), probe("a", b, PORT)]
             .map(|probe| probe.source_port(40_067).reaches("b", Address(a)));
-        site.check(&[translated]);
-        site.check(&[direct]);
+        setup.check(&[translated]);
+        setup.check(&[direct]);
         let probes = [probe("a", service, 80), probe("a", b, PORT)];
-        site.check(&probes.map(|probe| probe.reaches("b", Address(a))));
+        setup.check(&probes.map(|probe| probe.reaches("b", Address(a))));
     }
 }

@@ -3,39 +3,40 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use dataplane::device::netlink::Netlink;
-use tests::{DEVICE, PATIENCE, Plan, eventually};
+use tests::{DEVICE, Plan, TIMEOUT, eventually};
 
 use super::probe::Source::Address;
 use super::probe::Transport::Tcp;
 use super::probe::probe;
-use super::site::{
-    Addresses, HOST, OUTSIDE, PORT, Site, address, compare, compare_with, gateway, on_link,
+use super::setup::{
+    Addresses, HOST, HostSetup, OUTSIDE, PORT, address, compare_plan_with_bridges,
+    compare_with_bridges, gateway, on_link,
 };
 
 #[test]
 fn the_host_follows_a_floating_address_and_routes_through_a_container() {
-    compare_with(&|| super::site::plan_with("anti_spoof = false"), |site| {
-        let (floating @ [four, six], behind) = (address(1, 100), on_link(7, 1));
+    compare_plan_with_bridges(&|| super::setup::plan_with("anti_spoof = false"), |setup| {
+        let (floating @ [ipv4, ipv6], behind) = (address(1, 100), on_link(7, 1));
         for owner in ["a", "b"] {
             let script = format!(
                 "echo 1 >/proc/sys/net/ipv6/conf/{DEVICE}/ndisc_notify
-                 ip address add {four}/24 dev {DEVICE}; ip address add {six}/64 dev {DEVICE}
-                 busybox arping -U -c 1 -I {DEVICE} {four} || true"
+                 ip address add {ipv4}/24 dev {DEVICE}; ip address add {ipv6}/64 dev {DEVICE}
+                 busybox arping -U -c 1 -I {DEVICE} {ipv4} || true"
             );
-            site.run(owner, &script);
-            site.check(&[probe("host", floating, PORT)
+            setup.run(owner, &script);
+            setup.check(&[probe("host", floating, PORT)
                 .by(Tcp)
                 .reaches(owner, Address(gateway(1)))]);
             let script = format!(
-                "ip address del {four}/24 dev {DEVICE}; ip address del {six}/64 dev {DEVICE}"
+                "ip address del {ipv4}/24 dev {DEVICE}; ip address del {ipv6}/64 dev {DEVICE}"
             );
-            site.run(owner, &script);
+            setup.run(owner, &script);
         }
         for (destination, router) in behind.into_iter().zip(address(1, 2)) {
-            site.run("a", &format!("ip address add {destination} dev lo"));
-            site.run("host", &format!("ip route add {destination} via {router}"));
+            setup.run("a", &format!("ip address add {destination} dev lo"));
+            setup.run("host", &format!("ip route add {destination} via {router}"));
         }
-        site.check(&[probe("host", behind, PORT).by(Tcp).reaches("a", Address(gateway(1)))]);
+        setup.check(&[probe("host", behind, PORT).by(Tcp).reaches("a", Address(gateway(1)))]);
     });
 }
 
@@ -45,13 +46,13 @@ fn multicast_passes_between_the_host_and_a_container() {
         IpAddr::V4(Ipv4Addr::new(224, 0, 0, 251)),
         IpAddr::V6(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb)),
     ];
-    compare(|site| {
-        site.check(&[probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1)))]);
+    compare_with_bridges(|setup| {
+        setup.check(&[probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1)))]);
         for group in GROUPS {
-            let host = join(site, "host", (&site.device(1), gateway(1)), group);
-            let container = join(site, "a", (DEVICE, address(1, 2)), group);
+            let host = join(setup, "host", (&setup.device(1), gateway(1)), group);
+            let container = join(setup, "a", (DEVICE, address(1, 2)), group);
             for ((from, to), (receiver, _)) in [(&host, &container), (&container, &host)] {
-                eventually(&format!("a datagram to {group} arrives"), PATIENCE, || {
+                eventually(&format!("a datagram to {group} arrives"), || {
                     from.send_to(b"?", to).unwrap();
                     receiver.recv(&mut [0]).ok()
                 });
@@ -62,7 +63,7 @@ fn multicast_passes_between_the_host_and_a_container() {
 
 /// A member of an mDNS group that does not receive its own datagrams, and the group's socket address.
 fn join(
-    site: &Site,
+    setup: &HostSetup,
     namespace: &str,
     (device, [own, _]): (&str, Addresses),
     group: IpAddr,
@@ -74,7 +75,7 @@ fn join(
             at.set_scope_id(index);
         }
         let socket = UdpSocket::bind(at)?;
-        socket.set_read_timeout(Some(PATIENCE / 50))?;
+        socket.set_read_timeout(Some(TIMEOUT / 50))?;
         match (group, own) {
             (IpAddr::V4(group), IpAddr::V4(own)) => {
                 socket.join_multicast_v4(&group, &own)?;
@@ -89,27 +90,27 @@ fn join(
         }
         std::io::Result::Ok((socket, at))
     };
-    site.netns(namespace).run(open).unwrap().unwrap()
+    setup.netns(namespace).run(open).unwrap().unwrap()
 }
 
 /// OpenVPN adds two halves of the default route, and wg-quick a table with a rule that suppresses only the default.
 #[test]
 fn the_longest_prefix_wins_beside_the_routes_of_a_vpn() {
-    let mut site = Site::prepare(Plan::pair(""));
-    let [four, six] = OUTSIDE;
+    let mut setup = HostSetup::prepare(Plan::pair(""));
+    let [ipv4, ipv6] = OUTSIDE;
     let script = format!(
-        "for wide in 0.0.0.0/1 128.0.0.0/1 10.0.0.0/8; do ip route add $wide via {four}; done
-         for wide in ::/1 8000::/1 fd00::/8; do ip route add $wide via {six}; done
-         ip route add default via {four} table 67; ip route add default via {six} table 67
+        "for wide in 0.0.0.0/1 128.0.0.0/1 10.0.0.0/8; do ip route add $wide via {ipv4}; done
+         for wide in ::/1 8000::/1 fd00::/8; do ip route add $wide via {ipv6}; done
+         ip route add default via {ipv4} table 67; ip route add default via {ipv6} table 67
          for version in -4 -6; do
              ip $version rule add not fwmark 67 table 67
              ip $version rule add table main suppress_prefixlength 0
          done"
     );
-    site.run("host", &script);
-    site.launch();
-    site.publish("a", None, 8080);
-    site.check(&[
+    setup.run("host", &script);
+    setup.launch();
+    setup.publish("a", None, 8080);
+    setup.check(&[
         probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1))),
         probe("a", gateway(1), PORT).reaches("host", Address(address(1, 2))),
         probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),

@@ -1,7 +1,7 @@
 //! heddle and its host's network stack: reachability, egress, published ports and IP forwarding.
 //!
-//! Tests that call [`site::compare`] run one situation on Linux bridges with the kernel's NAT and on
-//! heddle. Both have to give the stated outcome. The other tests cover what only heddle does.
+//! Tests that call [`setup::compare_with_bridges`] run one scenario on Linux bridges with the kernel's NAT and on
+//! heddle. Both must give the stated outcome. The other tests cover features that only heddle has.
 
 mod bridges;
 mod conntrack;
@@ -15,4 +15,4 @@ mod probe;
 mod published;
 mod repair;
 mod server;
-mod site;
+mod setup;

@@ -4,26 +4,28 @@ use std::net::UdpSocket;
 
 use rustix::net::{AddressFamily, SocketType, ipproto};
 use serde_json::{Value, json};
-use tests::{Family, PATIENCE, Plan, greeter};
+use tests::{Family, Plan, TIMEOUT, echo};
 
 use super::probe::Source::{Address, Host};
 use super::probe::Transport::{Tcp, Udp};
 use super::probe::probe;
-use super::site::{HOST, LOOPBACK, OUTSIDE, PORT, Site, address, compare, gateway, plan};
+use super::setup::{
+    HOST, HostSetup, LOOPBACK, OUTSIDE, PORT, address, compare_with_bridges, gateway, plan,
+};
 
 #[test]
 fn invalid_and_untracked_packets_from_outside_do_not_enter_a_network() {
     const FIN: u8 = 1;
     const SYN: u8 = 2;
-    compare(|site| {
-        site.nft(
+    compare_with_bridges(|setup| {
+        setup.nft(
             "table inet own { chain raw { type filter hook prerouting priority raw; \
              tcp dport 23 notrack; }; }",
         );
         let open = |namespace| {
             let open =
                 || rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::TCP));
-            UdpSocket::from(site.netns(namespace).run(open).unwrap().unwrap())
+            UdpSocket::from(setup.netns(namespace).run(open).unwrap().unwrap())
         };
         let [outside, host, container] = ["outside", "host", "a"].map(open);
         let send = |from: &UdpSocket, port: u8, flags: u8| {
@@ -31,13 +33,13 @@ fn invalid_and_untracked_packets_from_outside_do_not_enter_a_network() {
             (segment[1], segment[3], segment[12], segment[13]) = (99, port, 0x50, flags);
             from.send_to(&segment, (address(1, 2)[0], 0)).unwrap();
         };
-        // Both neighbours are resolved after this, so the host forwards a packet before its sender continues.
-        site.check(&[probe("a", OUTSIDE, PORT).by(Udp).reaches("outside", Address(HOST))]);
+        // This probe resolves both neighbours, so the host then forwards each packet before its sender continues.
+        setup.check(&[probe("a", OUTSIDE, PORT).by(Udp).reaches("outside", Address(HOST))]);
         send(&outside, 22, FIN);
         send(&outside, 23, SYN);
         send(&host, 24, FIN);
         let mut packet = [0; 40];
-        container.set_read_timeout(Some(PATIENCE)).unwrap();
+        container.set_read_timeout(Some(TIMEOUT)).unwrap();
         container.recv(&mut packet).unwrap();
         assert_eq!(packet[23], 24, "the first segment is the host's");
     });
@@ -45,12 +47,12 @@ fn invalid_and_untracked_packets_from_outside_do_not_enter_a_network() {
 
 #[test]
 fn the_host_is_a_member_of_each_network_and_networks_are_isolated() {
-    compare(|site| {
+    compare_with_bridges(|setup| {
         let [a, b, c, d] = [address(1, 2), address(1, 3), address(2, 2), address(3, 2)];
         // heddle gives an internal network no default route, but a container can add one.
-        site.add_default_routes("d", gateway(3));
-        site.publish("a", None, 8080);
-        site.check(&[
+        setup.add_default_routes("d", gateway(3));
+        setup.publish("a", None, 8080);
+        setup.check(&[
             probe("host", a, PORT).reaches("a", Address(gateway(1))),
             probe("host", c, PORT).reaches("c", Address(gateway(2))),
             probe("host", d, PORT).reaches("d", Address(gateway(3))),
@@ -77,9 +79,9 @@ fn the_host_is_a_member_of_each_network_and_networks_are_isolated() {
 /// A Linux bridge differs here: its containers reach every address of the host.
 #[test]
 fn an_internal_network_reaches_the_host_only_at_its_gateway() {
-    let mut site = Site::start(plan());
-    site.add_default_routes("d", gateway(3));
-    site.check(&[
+    let mut setup = HostSetup::start(plan());
+    setup.add_default_routes("d", gateway(3));
+    setup.check(&[
         probe("d", gateway(3), PORT).reaches("host", Address(address(3, 2))),
         probe("a", HOST, PORT).by(Tcp).reaches("host", Address(address(1, 2))),
         probe("d", HOST, PORT).is_blocked(),
@@ -89,13 +91,13 @@ fn an_internal_network_reaches_the_host_only_at_its_gateway() {
 
 #[test]
 fn the_proxy_serves_the_ip_version_that_a_backend_lacks_except_to_internal_networks() {
-    let mut site = Site::start(plan());
+    let mut setup = HostSetup::start(plan());
     let ports = ["tcp", "udp"]
         .map(|protocol| json!({ "target": PORT, "protocol": protocol, "published": 8080 }));
     let backends = json!([{ "address": address(1, 2)[0] }]);
     let service = json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
-    site.world.api().create("services", &service).unwrap();
-    site.check(&[
+    setup.bed.create("services", &service).unwrap();
+    setup.check(&[
         probe("outside", HOST, 8080).over(Family::V4).reaches("a", Address(OUTSIDE)),
         probe("outside", HOST, 8080).over(Family::V6).reaches("a", Host),
         probe("c", gateway(2), 8080).reaches("a", Host),
@@ -105,14 +107,14 @@ fn the_proxy_serves_the_ip_version_that_a_backend_lacks_except_to_internal_netwo
 
 #[test]
 fn acls_apply_to_and_from_the_host() {
-    let [four, six] = gateway(1);
+    let [ipv4, ipv6] = gateway(1);
     let by_protocol =
         format!(r#"acl = ["allow tcp from any port {PORT}", "allow udp to any port {PORT}"]"#);
     let by_source =
-        format!(r#"acl = ["deny any from {four}", "deny any from {six}", "allow any"]"#);
+        format!(r#"acl = ["deny any from {ipv4}", "deny any from {ipv6}", "allow any"]"#);
     let plan = Plan::new().network("web", "").port("a", &by_protocol).port("b", &by_source);
     let [a, b] = [address(1, 2), address(1, 3)];
-    Site::start(plan).check(&[
+    HostSetup::start(plan).check(&[
         probe("host", a, PORT).by(Tcp).reaches("a", Address(gateway(1))),
         probe("host", a, PORT).by(Udp).is_blocked(),
         probe("a", gateway(1), PORT).by(Udp).reaches("host", Address(a)),
@@ -125,39 +127,39 @@ fn acls_apply_to_and_from_the_host() {
 
 #[test]
 fn the_older_of_two_overlapping_networks_keeps_the_hosts_route() {
-    let mut site = Site::start(Plan::pair(""));
+    let mut setup = HostSetup::start(Plan::pair(""));
     let a = address(1, 2);
     let probes = [
         probe("host", a, PORT).reaches("a", Address(gateway(1))),
         probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
     ];
-    site.check(&probes);
-    let mut streams = site.open_streams(&[("host", "a", a), ("a", "outside", OUTSIDE)]);
+    setup.check(&probes);
+    let mut streams = setup.open_streams(&[("host", "a", a), ("a", "outside", OUTSIDE)]);
 
-    // Its name sorts before `web`, and its container has the addresses of `a`.
-    site.add_network("newer", "twin", &a);
-    site.check(&[probe("twin", OUTSIDE, PORT).reaches("outside", Address(HOST))]);
-    site.check(&probes);
-    streams.iter_mut().for_each(greeter::speak);
-    let cause = host_route(&site, "newer");
+    // The new network's name sorts before `web`, and its container has the addresses of `a`.
+    setup.add_network("newer", "twin", &a);
+    setup.check(&[probe("twin", OUTSIDE, PORT).reaches("outside", Address(HOST))]);
+    setup.check(&probes);
+    streams.iter_mut().for_each(echo::round_trip);
+    let cause = host_route(&setup, "newer");
     assert!(cause.contains("web"), "{cause}");
 }
 
 #[test]
-fn a_network_leaves_a_route_of_the_host_with_its_prefix_alone() {
-    let mut site = Site::prepare(Plan::new());
+fn a_network_does_not_replace_a_host_route_with_the_same_prefix() {
+    let mut setup = HostSetup::prepare(Plan::new());
     let (shared, routes) = (address(7, 2), ["10.200.7.0/24", "fd00:200:7::/64"]);
     for ((route, next_hop), address) in routes.iter().zip(OUTSIDE).zip(shared) {
-        site.run("host", &format!("ip route add {route} via {next_hop}"));
-        site.run("outside", &format!("ip address add {address} dev lo"));
+        setup.run("host", &format!("ip route add {route} via {next_hop}"));
+        setup.run("outside", &format!("ip address add {address} dev lo"));
     }
-    site.launch();
-    site.add_network("web", "a", &shared);
-    site.check(&[
+    setup.launch();
+    setup.add_network("web", "a", &shared);
+    setup.check(&[
         probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
         probe("host", shared, PORT).by(Tcp).reaches("outside", Address(HOST)),
     ]);
-    let cause = host_route(&site, "web");
+    let cause = host_route(&setup, "web");
     assert!(routes.iter().any(|route| cause.contains(route)), "{cause}");
 }
 
@@ -175,11 +177,11 @@ fn a_host_without_ipv4_addresses_runs_ipv6_networks() {
 }
 
 fn check_single_stack(family: Family, remove_other_family: &str) {
-    let mut site = Site::prepare(Plan::new());
-    site.run("host", remove_other_family);
-    site.launch();
-    site.add_network("web", "a", &[Plan::address_of(1, 2, family)]);
-    site.publish("a", None, 8080);
+    let mut setup = HostSetup::prepare(Plan::new());
+    setup.run("host", remove_other_family);
+    setup.launch();
+    setup.add_network("web", "a", &[Plan::address_of(1, 2, family)]);
+    setup.publish("a", None, 8080);
     let probes = [
         probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1))),
         probe("a", gateway(1), PORT).reaches("host", Address(address(1, 2))),
@@ -187,13 +189,12 @@ fn check_single_stack(family: Family, remove_other_family: &str) {
         probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE)),
         probe("host", LOOPBACK, 8080).reaches("a", Host),
     ];
-    site.check(&probes.map(|probe| probe.over(family)));
+    setup.check(&probes.map(|probe| probe.over(family)));
 }
 
 /// The `host_route` texts of a network and of its subnets in `show networks`.
-fn host_route(site: &Site, name: &str) -> String {
-    let shown = site.world.show("networks");
-    let networks = shown["networks"].as_array().unwrap();
+fn host_route(setup: &HostSetup, name: &str) -> String {
+    let networks = setup.bed.rows("networks");
     let network = networks.iter().find(|network| network["name"] == name).unwrap();
     let objects = network["subnets"].as_array().unwrap().iter().chain([network]);
     let texts = objects.filter_map(|object| object.get("host_route").and_then(Value::as_str));

@@ -1,16 +1,15 @@
 //! Flow offload between containers, through a service, and to and from the host.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, TcpStream};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use dataplane::offload::{Checksum, Offload};
-use etherparse::PacketBuilder;
-use serde_json::{Value, json};
-use tests::raw::Raw;
-use tests::{DEVICE, End, Family, Kind, PATIENCE, Paced, Plan, World, eventually, greeter};
+use serde_json::json;
+use tests::raw::{Raw, ip_builder};
+use tests::{DEVICE, Exit, Family, Kind, Paced, Plan, Testbed, echo, wait_until};
 
-use super::site::{HOST, OUTSIDE, Site, address};
+use super::setup::{HOST, HostSetup, OUTSIDE, address};
 
 const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
 const ECHO: u16 = 7001;
@@ -25,10 +24,10 @@ fn plan(of_b: &str) -> Plan {
     Plan::new().network("web", "").port("a", "").port("b", &service).all_of(Kind::VethPacket)
 }
 
-fn start(plan: Plan) -> Site {
-    let site = Site::start(plan);
-    ["b", "outside"].into_iter().for_each(|name| greeter::serve(site.netns(name), ECHO, 0));
-    site
+fn start(plan: Plan) -> HostSetup {
+    let setup = HostSetup::start(plan);
+    ["b", "outside"].into_iter().for_each(|name| echo::serve(setup.netns(name), ECHO, 0));
+    setup
 }
 
 /// The client, address and port of each path, over both IP versions.
@@ -41,112 +40,101 @@ fn paths() -> Vec<(&'static str, String, u16)> {
     rows.chain(VIPS.map(|vip| ("a", vip.to_owned(), ECHO))).collect()
 }
 
-fn connect(site: &Site, (client, address, port): &(&str, String, u16)) -> TcpStream {
-    let mut stream = greeter::connect(site.netns(client), (address, *port)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    greeter::greeted(&mut stream);
-    stream
+fn connect(setup: &HostSetup, (client, address, port): &(&str, String, u16)) -> TcpStream {
+    echo::open(setup.netns(client), (address, *port))
 }
 
-/// One connection on each path, with both of its directions in the kernel.
-fn offloaded_streams(site: &Site) -> Vec<TcpStream> {
-    let mut streams: Vec<_> = paths().iter().map(|path| connect(site, path)).collect();
-    eventually("all connections are offloaded", PATIENCE, || {
-        streams.iter_mut().for_each(greeter::speak);
-        let shown = site.world.show("flows");
-        let flows = shown["flows"].as_array().unwrap();
+/// Opens a connection on each path, and waits until both of its directions are offloaded.
+fn offloaded_streams(setup: &HostSetup) -> Vec<TcpStream> {
+    let mut streams: Vec<_> = paths().iter().map(|path| connect(setup, path)).collect();
+    wait_until("all connections are offloaded", || {
+        streams.iter_mut().for_each(echo::round_trip);
+        let flows = setup.bed.rows("flows");
         let used = flows.iter().filter(|flow| flow["packets"].as_u64() > Some(0));
-        (used.count() >= 2 * streams.len()).then_some(())
+        used.count() >= 2 * streams.len()
     });
     streams
 }
 
 /// Returns when heddle has acknowledged the change.
-fn reload(site: &mut Site, plan: Plan) {
-    site.world.reload(plan);
-    site.world.call(&["reload"]).unwrap();
-}
-
-fn total(shown: &Value, list: &str, key: &str) -> u64 {
-    shown[list].as_array().unwrap().iter().filter_map(|row| row[key].as_u64()).sum()
+fn reload(setup: &mut HostSetup, plan: Plan) {
+    setup.bed.reload(plan);
+    setup.bed.run("reload");
 }
 
 #[test]
 fn the_kernel_forwards_on_every_local_path_and_ports_count_it() {
     const EXCHANGES: u64 = 500;
-    let site = start(plan(""));
-    let by_workers = || total(&site.world.show("workers"), "workers", "packets");
-    let received = || total(&site.world.show("ports"), "ports", "rx_packets");
+    let setup = start(plan(""));
+    let by_workers = || setup.bed.total("workers", "packets");
+    let received = || setup.bed.total("ports", "rx_packets");
     for path @ (client, address, port) in &paths() {
-        greeter::carry(site.netns(client), (address, *port));
-        let mut stream = connect(&site, path);
+        echo::bulk_echo(setup.netns(client), (address, *port));
+        let mut stream = connect(&setup, path);
         let before = (by_workers(), received());
-        (0..EXCHANGES).for_each(|_| greeter::speak(&mut stream));
-        assert!(by_workers() - before.0 < EXCHANGES, "{path:?}: {}", site.world.show("flows"));
+        (0..EXCHANGES).for_each(|_| echo::round_trip(&mut stream));
+        assert!(by_workers() - before.0 < EXCHANGES, "{path:?}: {}", setup.bed.show("flows"));
         assert!(received() - before.1 >= 2 * EXCHANGES, "{path:?}");
     }
-    let _streams = offloaded_streams(&site);
-    assert!(site.world.call(&["show", "flows"]).unwrap().contains(&format!("{}:{ECHO}", VIPS[0])));
+    let _streams = offloaded_streams(&setup);
+    assert!(setup.bed.run("show flows").contains(&format!("{}:{ECHO}", VIPS[0])));
 }
 
 #[test]
 fn big_tcp_crosses_every_path_with_and_without_offload() {
     for setting in ["auto", "off"] {
-        let site = start(plan("").host(&format!("big_tcp = true\noffload = \"{setting}\"")));
-        assert!(site.run("a", "ip -details link show").contains("gso_max_size 196608"));
+        let setup = start(plan("").host(&format!("big_tcp = true\noffload = \"{setting}\"")));
+        assert!(setup.run("a", "ip -details link show").contains("gso_max_size 196608"));
         for (client, address, port) in &paths() {
-            greeter::carry(site.netns(client), (address, *port));
+            echo::bulk_echo(setup.netns(client), (address, *port));
         }
-        assert_eq!(["oversized", "bad_offload"].map(|reason| site.world.drops(reason)), [0, 0]);
+        assert_eq!(["oversized", "bad_offload"].map(|reason| setup.bed.drops(reason)), [0, 0]);
     }
 }
 
 #[test]
 fn explain_says_whether_a_flow_is_offloaded() {
-    let mut site = start(plan(""));
-    let explain =
-        |site: &Site, protocol, to| site.world.call(&["explain", protocol, "a", to]).unwrap();
-    assert!(explain(&site, "tcp", "b:80").contains("offload  yes"));
-    assert!(explain(&site, "icmp", "b").contains("offload  no: it is not a whole"));
-    reload(&mut site, plan("limits = { egress = { rate = \"100Mbps\" } }"));
-    assert!(explain(&site, "tcp", "b:80").contains("offload  no: b is rate-limited"));
+    let mut setup = start(plan(""));
+    let explain = |setup: &HostSetup, protocol, to| setup.bed.run(&["explain", protocol, "a", to]);
+    assert!(explain(&setup, "tcp", "b:80").contains("offload  yes"));
+    assert!(explain(&setup, "icmp", "b").contains("offload  no: it is not a whole"));
+    reload(&mut setup, plan("limits = { egress = { rate = \"100Mbps\" } }"));
+    assert!(explain(&setup, "tcp", "b:80").contains("offload  no: b is rate-limited"));
 }
 
 #[test]
 fn workers_forward_everything_with_offload_off() {
-    let mut site = start(plan(""));
-    let mut streams = offloaded_streams(&site);
-    site.world.end(End::Killed);
-    site.world.launch_with(plan("").host("offload = \"off\""));
-    streams.iter_mut().for_each(greeter::speak);
-    let shown = site.world.show("flows");
+    let mut setup = start(plan(""));
+    let mut streams = offloaded_streams(&setup);
+    setup.bed.stop(Exit::Killed);
+    setup.bed.launch_with(plan("").host("offload = \"off\""));
+    streams.iter_mut().for_each(echo::round_trip);
+    let shown = setup.bed.show("flows");
     assert_eq!((&shown["total"], shown["unavailable"].is_string()), (&json!(0), true));
-    assert_eq!(site.run("host", "ip -brief link show type veth").lines().count(), 1, "only `wan`");
+    assert_eq!(setup.run("host", "ip -brief link show type veth").lines().count(), 1, "only `wan`");
 }
 
 #[test]
-fn offloaded_connections_go_on_while_heddle_is_down_and_after_it_starts() {
-    let mut site = start(plan(""));
-    let mut streams = offloaded_streams(&site);
-    site.world.end(End::Killed);
-    streams.iter_mut().for_each(greeter::speak);
-    site.world.launch();
-    streams.iter_mut().for_each(greeter::speak);
-    assert_eq!(site.world.upgrade(&[]).unwrap()["anew"], json!([]));
-    streams.iter_mut().for_each(greeter::speak);
-    offloaded_streams(&site);
+fn offloaded_connections_continue_while_heddle_is_down_and_after_it_starts() {
+    let mut setup = start(plan(""));
+    let mut streams = offloaded_streams(&setup);
+    setup.bed.stop(Exit::Killed);
+    streams.iter_mut().for_each(echo::round_trip);
+    setup.bed.launch();
+    streams.iter_mut().for_each(echo::round_trip);
+    assert_eq!(setup.bed.upgrade(&[]).unwrap()["anew"], json!([]));
+    streams.iter_mut().for_each(echo::round_trip);
+    offloaded_streams(&setup);
 }
 
 #[test]
 fn an_offloaded_flow_is_neither_lost_nor_reordered_by_restarts() {
-    let mut site = start(Plan::pair("").all_of(Kind::VethPacket));
-    let flow = Paced::start(&site.world.pair("a", "b", Family::V4), Duration::from_micros(500));
-    eventually("the flow is offloaded", PATIENCE, || {
-        (total(&site.world.show("flows"), "flows", "packets") > 0).then_some(())
-    });
-    site.world.restart(End::Killed);
-    site.world.upgrade(&[]).unwrap();
-    site.world.restart(End::Stopped);
+    let mut setup = start(Plan::pair("").all_of(Kind::VethPacket));
+    let flow = Paced::start(&setup.bed.pair("a", "b", Family::V4), Duration::from_micros(500));
+    wait_until("the flow is offloaded", || setup.bed.total("flows", "packets") > 0);
+    setup.bed.restart(Exit::Killed);
+    setup.bed.upgrade(&[]).unwrap();
+    setup.bed.restart(Exit::Stopped);
     let arrivals = flow.stop();
     assert_eq!(arrivals.lost(), [0; 0]);
     assert!(arrivals.received.is_sorted_by(|one, next| one.0 < next.0));
@@ -154,12 +142,12 @@ fn an_offloaded_flow_is_neither_lost_nor_reordered_by_restarts() {
 
 #[test]
 fn a_new_acl_is_in_force_when_it_is_acknowledged() {
-    let mut site = start(plan(""));
-    let mut streams = offloaded_streams(&site);
-    reload(&mut site, plan("acl = [\"deny any\"]"));
+    let mut setup = start(plan(""));
+    let mut streams = offloaded_streams(&setup);
+    reload(&mut setup, plan("acl = [\"deny any\"]"));
     for (stream, path) in streams.iter_mut().zip(paths()) {
         if OUTSIDE.iter().any(|outside| outside.to_string() == path.1) {
-            greeter::speak(stream);
+            echo::round_trip(stream);
         } else {
             stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
             stream.write_all(b"still there?").unwrap();
@@ -171,33 +159,27 @@ fn a_new_acl_is_in_force_when_it_is_acknowledged() {
 #[test]
 fn flows_that_an_acl_allows_are_offloaded_on_every_path() {
     const EXCHANGES: u64 = 200;
-    let site = start(plan("acl = [\"allow any\"]"));
-    let by_workers = || total(&site.world.show("workers"), "workers", "packets");
+    let setup = start(plan("acl = [\"allow any\"]"));
+    let by_workers = || setup.bed.total("workers", "packets");
     for path in paths().into_iter().chain(OUTSIDE.map(|to| ("b", to.to_string(), ECHO))) {
-        let (mut stream, before) = (connect(&site, &path), by_workers());
-        (0..EXCHANGES).for_each(|_| greeter::speak(&mut stream));
+        let (mut stream, before) = (connect(&setup, &path), by_workers());
+        (0..EXCHANGES).for_each(|_| echo::round_trip(&mut stream));
         assert!(by_workers() - before < EXCHANGES, "{path:?}");
     }
 }
 
 #[test]
 fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
-    let world = World::start(Plan::pair("").all_of(Kind::VethPacket));
-    let [a, b] = ["a", "b"].map(|port| world.link(port).unwrap().mac.0);
-    let sender = Raw::open(world.netns("a"), DEVICE);
-    let hits = || total(&world.show("flows"), "flows", "packets");
+    let bed = Testbed::start(Plan::pair("").all_of(Kind::VethPacket));
+    let [a, b] = ["a", "b"].map(|port| bed.link(port).unwrap().mac);
+    let sender = Raw::open(bed.netns("a"), DEVICE);
+    let hits = || bed.total("flows", "packets");
     for (family, is_tcp) in Family::BOTH.into_iter().flat_map(|own| [(own, true), (own, false)]) {
-        let (ethernet, mut frame) = (PacketBuilder::ethernet2(a, b), Vec::new());
-        // Nobody has the destination address, so nobody answers.
-        let (ip, transport) = match [2, 99].map(|member| Plan::address_of(1, member, family)) {
-            [IpAddr::V4(from), IpAddr::V4(to)] => {
-                (ethernet.ipv4(from.octets(), to.octets(), 64), 34)
-            }
-            [IpAddr::V6(from), IpAddr::V6(to)] => {
-                (ethernet.ipv6(from.octets(), to.octets(), 64), 54)
-            }
-            _ => unreachable!(),
-        };
+        let mut frame = Vec::new();
+        // No endpoint has the destination address, so nothing replies.
+        let ip =
+            ip_builder((a, Plan::address_of(1, 2, family)), (b, Plan::address_of(1, 99, family)));
+        let transport = if family == Family::V4 { 34 } else { 54 };
         let field = if is_tcp {
             ip.tcp(67, 80, 1, 2).ack(1).write(&mut frame, &[7; 67]).map(|()| 16).unwrap()
         } else {
@@ -211,41 +193,39 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
         };
         for valid in [partial(0, field), Offload::PLAIN] {
             let before = hits();
-            eventually("the flow is offloaded", PATIENCE, || {
+            wait_until("the flow is offloaded", || {
                 sender.send(&frame, valid);
-                (hits() > before).then_some(())
+                hits() > before
             });
         }
-        let before = world.drops("bad_offload");
+        let before = bed.drops("bad_offload");
         [partial(0, 2), partial(2, field)].into_iter().for_each(|bad| sender.send(&frame, bad));
-        eventually("both are dropped", PATIENCE, || {
-            (world.drops("bad_offload") == before + 2).then_some(())
-        });
+        wait_until("both are dropped", || bed.drops("bad_offload") == before + 2);
     }
 }
 
 #[test]
-fn a_limited_or_mirrored_port_stays_with_the_workers() {
-    let mut site = start(plan(""));
+fn a_rate_limited_or_mirrored_port_is_not_offloaded() {
+    let mut setup = start(plan(""));
     for settings in ["limits = { egress = { rate = \"100Mbps\" } }", "mirror_to = { port = \"a\" }"]
     {
-        let mut streams = offloaded_streams(&site);
-        reload(&mut site, plan(settings));
-        streams.iter_mut().for_each(greeter::speak);
-        let shown = site.world.show("flows");
+        let mut streams = offloaded_streams(&setup);
+        reload(&mut setup, plan(settings));
+        streams.iter_mut().for_each(echo::round_trip);
+        let shown = setup.bed.show("flows");
         assert!(!shown.to_string().contains("\"b\""), "{settings}: {shown}");
-        reload(&mut site, plan(""));
+        reload(&mut setup, plan(""));
     }
 }
 
 #[test]
-fn a_deleted_transit_veth_is_made_again() {
-    let site = start(plan(""));
-    let mut streams = offloaded_streams(&site);
-    site.run(
+fn a_deleted_transit_veth_is_recreated() {
+    let setup = start(plan(""));
+    let mut streams = offloaded_streams(&setup);
+    setup.run(
         "host",
         "ip link delete $(ip -brief link show type veth | grep -o '^heddle-[0-9a-f]*')",
     );
-    streams.iter_mut().for_each(greeter::speak);
-    offloaded_streams(&site);
+    streams.iter_mut().for_each(echo::round_trip);
+    offloaded_streams(&setup);
 }

@@ -1,4 +1,4 @@
-//! Clients that find out which server a destination leads to, and which source that server sees.
+//! Probes that check which server a destination reaches, and which source address that server sees.
 
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
-use tests::{Family, PATIENCE};
+use tests::{Family, TIMEOUT, concurrently};
 
 use super::server;
-use super::site::{Addresses, Site};
+use super::setup::{Addresses, HostSetup};
 
 /// Traffic from a namespace to a destination, with its expected outcome. By default it is sent by
 /// TCP and UDP over both IP versions, and has to be blocked.
@@ -25,7 +25,7 @@ pub(super) struct Probe {
     source_port: u16,
     family: Option<Family>,
     transport: Option<Transport>,
-    /// The server that replies, and what it sees.
+    /// The server that must reply, and the source that it must see.
     expected: Option<(&'static str, Source)>,
 }
 
@@ -63,17 +63,15 @@ pub(super) fn probe(client: &'static str, destination: Addresses, port: u16) -> 
 
 /// Runs the probes that have to succeed, concurrently and each until it does. Then runs those that
 /// have to be blocked, concurrently and once, so that they find a network that is known to work.
-pub(super) fn run(site: &Site, probes: &[Probe]) -> Vec<Report> {
+pub(super) fn run(setup: &HostSetup, probes: &[Probe]) -> Vec<Report> {
     let flows = probes.iter().flat_map(Probe::flows);
     let (allowed, blocked): (Vec<_>, Vec<_>) =
         flows.partition(|flow| flow.probe.expected.is_some());
-    let concurrently = |flows: Vec<Flow>| {
-        thread::scope(|scope| {
-            let threads: Vec<_> = flows.iter().map(|flow| scope.spawn(|| flow.run(site))).collect();
-            threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
-        })
-    };
-    [allowed, blocked].into_iter().flat_map(concurrently).collect()
+
+    [allowed, blocked]
+        .into_iter()
+        .flat_map(|flows| concurrently(flows, |flow| flow.run(setup)))
+        .collect()
 }
 
 impl Probe {
@@ -115,13 +113,13 @@ struct Flow {
 }
 
 impl Flow {
-    fn run(&self, site: &Site) -> Report {
+    fn run(&self, setup: &HostSetup) -> Report {
         let Probe { client, source_port, .. } = self.probe;
-        let (expected, deadline) = (self.expected(), Instant::now() + PATIENCE);
-        let mut outcome = self.attempt(site);
+        let (expected, deadline) = (self.expected(), Instant::now() + TIMEOUT);
+        let mut outcome = self.attempt(setup);
         while outcome != expected && expected != BLOCKED && Instant::now() < deadline {
             thread::sleep(RETRY_INTERVAL);
-            outcome = self.attempt(site);
+            outcome = self.attempt(setup);
         }
         let (transport, destination) = (self.transport, self.destination());
         let description = format!("{transport:?} from {client}:{source_port} to {destination}");
@@ -139,30 +137,30 @@ impl Flow {
         }
     }
 
-    fn attempt(&self, site: &Site) -> String {
+    fn attempt(&self, setup: &HostSetup) -> String {
         static NUMBER: AtomicUsize = AtomicUsize::new(0);
         let request = server::request(NUMBER.fetch_add(1, Ordering::Relaxed));
         let exchange = || match self.transport {
             Transport::Tcp => self.connect(),
             _ => self.send(&request),
         };
-        match site.netns(self.probe.client).run(exchange).unwrap() {
-            Ok(reply) => self.describe(site, &reply),
-            Err(_) => match site.servers.receiver_of(&request) {
+        match setup.netns(self.probe.client).run(exchange).unwrap() {
+            Ok(reply) => self.describe(setup, &reply),
+            Err(_) => match setup.servers.receiver_of(&request) {
                 Some(server) => format!("{server} receives the request, but no reply returns"),
                 None => BLOCKED.to_owned(),
             },
         }
     }
 
-    /// A reply in as much detail as the expected outcome has.
-    fn describe(&self, site: &Site, reply: &str) -> String {
+    /// Formats a reply with as much detail as the expected outcome has.
+    fn describe(&self, setup: &HostSetup, reply: &str) -> String {
         let Some((server, address, port)) = server::parse_reply(reply) else {
             return format!("connected, with the reply {reply:?}");
         };
         let is_of_host = || {
             let can_bind = || UdpSocket::bind((address, 0)).is_ok();
-            !address.is_loopback() && site.netns("host").run(can_bind).unwrap()
+            !address.is_loopback() && setup.netns("host").run(can_bind).unwrap()
         };
         match self.probe.expected {
             Some((_, Source::Host)) if is_of_host() => format!("{server} sees the host"),
@@ -215,7 +213,7 @@ impl Flow {
     }
 
     fn timeout(&self) -> Duration {
-        if self.probe.expected.is_some() { REPLY_TIMEOUT } else { SILENCE }
+        if self.probe.expected.is_some() { REPLY_TIMEOUT } else { BLOCKED_TIMEOUT }
     }
 
     fn destination(&self) -> SocketAddr {
@@ -236,5 +234,5 @@ const BLOCKED: &str = "blocked";
 /// How long one attempt waits for a reply that is expected.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a probe waits for a reply that must not come. A busy machine cannot make that fail.
-const SILENCE: Duration = Duration::from_millis(400);
+const BLOCKED_TIMEOUT: Duration = Duration::from_millis(400);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

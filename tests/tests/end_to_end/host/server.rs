@@ -1,27 +1,26 @@
 //! Servers that reply with their name and the client's address, and record what they receive.
 
 use std::io::Write;
-use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
 use dataplane::device::netns::Netns;
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
+use tests::Namespace;
 
-/// The servers of one site. They run until the process ends.
+/// The servers of one test. They run until the process ends.
 #[derive(Default)]
 pub(super) struct Servers {
-    /// Each UDP datagram that a server has received, after the server's name.
+    /// The server's name and the payload of each received UDP datagram.
     received: Arc<Mutex<Vec<(String, String)>>>,
 }
 
 impl Servers {
     /// Serves TCP and UDP over both IP versions.
     pub(super) fn start(&self, netns: &Netns, port: u16, name: &str) {
-        let bind = || (TcpListener::bind(("::", port)), UdpSocket::bind(("::", port)));
-        let (listener, socket) = netns.run(bind).unwrap();
-        let (listener, socket) = (listener.unwrap(), socket.unwrap());
+        let (listener, socket) = (netns.listen(("::", port)), netns.bind_udp(("::", port)));
         let (own, received) = (name.to_owned(), Arc::clone(&self.received));
         thread::spawn(move || {
             while let Ok((mut stream, client)) = listener.accept() {
@@ -57,8 +56,8 @@ impl Servers {
 
 /// Replies to each request from a new port, as a TFTP server does (RFC 1350, 4).
 pub(super) fn start_tftp(netns: &Netns, name: &'static str) {
-    let netns = Netns::open(netns.path()).unwrap();
-    let socket = netns.run(|| UdpSocket::bind(("::", TFTP_PORT))).unwrap().unwrap();
+    let netns = netns.reopen();
+    let socket = netns.bind_udp(("::", TFTP_PORT));
     thread::spawn(move || {
         netns.enter().unwrap();
         while let Ok((_, client)) = receive(&socket, false) {

@@ -1,64 +1,63 @@
-//! Hostile frames over real devices: a packet socket writes them into the kernel's end, with offload
-//! requests, and the accounts must balance with the kernel's own counters.
+//! Malformed frames over real devices. A packet socket writes them with offload requests at the kernel's end, and
+//! heddle's counters must agree with the kernel's.
 //!
-//! They need root; everything happens in a network namespace that ends with its thread.
-//! `HEDDLE_HOSTILE_FRAMES` says how many frames; the default takes some seconds.
+//! Each test runs in a network namespace that ends with its thread. `HEDDLE_HOSTILE_FRAMES` sets the number of frames.
+//! The default takes a few seconds.
 #![allow(unsafe_code)]
 
-mod bench;
-mod ends;
+mod backends;
+mod harness;
 #[path = "../../../../dataplane/tests/wire_end/mod.rs"]
 mod wire_end;
 
-use bench::Bench;
+use backends::{Backend, Tap, VethPacket, VethXdp};
 use dataplane::drops;
-use ends::{End, Tap, VethPacket, VethXdp};
+use harness::Harness;
 use wire_end::in_a_namespace;
 
-/// Frames that are written into the kernel's end, and as many to another port: once whole, and once
-/// with super-packets.
+/// Frames per direction in each of two passes: one without GSO, and one with it.
 const FRAMES: usize = 20_011;
 
 #[test]
-fn a_tap_bears_hostile_frames() {
-    bears::<Tap>(|bench| {
-        assert!(bench.dropped(drops::PORT_FAILED) > 0, "the kernel refuses some");
+fn malformed_frames_on_a_tap_are_all_accounted_for() {
+    check_backend::<Tap>(|harness| {
+        assert!(harness.dropped(drops::PORT_FAILED) > 0, "the kernel rejects some frames");
     });
 }
 
 #[test]
-fn a_veth_by_packet_sockets_bears_hostile_frames() {
-    bears::<VethPacket>(|bench| {
-        assert!(bench.dropped(drops::QUEUE_FULL) > 0, "bursts are longer than the queue");
-        assert!(bench.dropped(drops::BAD_OFFLOAD) > 0, "the kernel asks for what can't be");
+fn malformed_frames_on_af_packet_are_all_accounted_for() {
+    check_backend::<VethPacket>(|harness| {
+        assert!(harness.dropped(drops::QUEUE_FULL) > 0, "bursts are longer than the queue");
+        assert!(harness.dropped(drops::BAD_OFFLOAD) > 0, "some offload requests are invalid");
     });
 }
 
 #[test]
-fn a_veth_by_af_xdp_bears_hostile_frames() {
-    bears::<VethXdp>(|bench| {
-        assert!(bench.lost_behind() > 0, "bursts are longer than the ring");
+fn malformed_frames_on_af_xdp_are_all_accounted_for() {
+    check_backend::<VethXdp>(|harness| {
+        assert!(harness.dropped_late() > 0, "bursts are longer than the ring");
     });
 }
 
-fn bears<E: End>(has_met: impl FnOnce(&Bench<E>) + Send + 'static) {
-    let more = std::env::var("HEDDLE_HOSTILE_FRAMES").ok();
-    let frames = more.map_or(FRAMES, |frames| frames.parse().expect("a number of frames"));
+fn check_backend<E: Backend>(check_coverage: impl FnOnce(&Harness<E>) + Send + 'static) {
+    let frames = tests::env_number("HEDDLE_HOSTILE_FRAMES", FRAMES);
     in_a_namespace(move || {
-        let mut bench = Bench::<E>::new();
-        // The kernel cuts a super-packet that it thinks the device can't take, so that only whole
-        // frames can be counted one by one.
-        let whole = bench.write(frames, |header| header.gso_type = 0);
-        bench.has_all_of(whole.sent);
-        let all = bench.write(frames, |_| ());
-        let (kernel, lost) = (bench.balance(whole.sent + all.sent), bench.lost_behind());
-        assert!(kernel.had - lost > 10_000, "{kernel:?}, {lost} lost behind it");
+        let mut harness = Harness::<E>::new();
+        // The kernel segments a GSO packet that the device does not support, so only non-GSO frames can be counted
+        // exactly.
+        let without_gso = harness.write(frames, |header| header.gso_type = 0);
+        harness.assert_all_counted(without_gso.sent);
+        let all = harness.write(frames, |_| ());
+        let (kernel, dropped_early) =
+            (harness.check_accounting(without_gso.sent + all.sent), harness.dropped_late());
+        assert!(kernel.queued - dropped_early > 10_000, "{kernel:?}, {dropped_early} dropped late");
         println!(
-            "figure: hostile frames over a {}: {whole:?} whole, {all:?} with super-packets; \
-             {kernel:?}, {lost} more behind it",
+            "figure: hostile frames over a {}: {without_gso:?} without GSO, {all:?} with GSO; \
+             {kernel:?}, {dropped_early} dropped late",
             E::NAME
         );
-        assert!(whole.refused > 0 && whole.sent > 1_000 && all.sent > 1_000);
-        has_met(&bench);
+        assert!(without_gso.refused > 0 && without_gso.sent > 1_000 && all.sent > 1_000);
+        check_coverage(&harness);
     });
 }

@@ -7,7 +7,8 @@ use super::outcome::Outcome;
 use super::process::{Client, Files, Server};
 use super::program::Program;
 use super::topology::{Driver, Path, Topology};
-use super::workload::{self, Case, IDLE_TIME, Pool, Workload};
+use super::workload::{Case, IDLE_TIME, Pool, Workload};
+use tests::concurrently;
 
 /// Panics with every case whose outcome on heddle differs from the kernel's.
 pub(super) fn compare(path: Path, cases: &[Case]) {
@@ -49,12 +50,12 @@ fn run(topology: &mut Topology, files: &Files, cases: &[Case]) -> BTreeMap<Case,
     let (pooled, others): (BTreeSet<Case>, _) =
         cases.iter().partition(|case| case.workload == Workload::Pool);
     // The pools idle at the same time.
-    let pools = workload::concurrently(pooled, |case| (case, Pool::open(client(case))));
+    let pools = concurrently(pooled, |case| (case, Pool::open(client(case))));
     if !pools.is_empty() {
         thread::sleep(IDLE_TIME);
         topology.restart_in_every_way();
     }
-    let mut exchanges = workload::concurrently(pools, |(case, pool)| (case, pool.resume()));
+    let mut exchanges = concurrently(pools, |(case, pool)| (case, pool.resume()));
     exchanges.extend(others.into_iter().map(|case| (case, case.workload.run(client(case)))));
     exchanges.into_iter().map(|(case, exchanges)| (case, exchanges.into())).collect()
 }

@@ -9,11 +9,13 @@
 //! `lan` has no route to the containers, so it exchanges packets with them only through NAT.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::process::Command;
 
 use perf::lab::host::Container;
 use perf::lab::process;
-use tests::{DEVICE, Family, Kind, NIC, PATIENCE, Plan, World, assign, near_end, plug};
+use tests::{
+    DEVICE, Family, Kind, NIC, Namespace, Plan, TIMEOUT, Testbed, add_port_veth, assign,
+    host_device,
+};
 
 use super::program::Program;
 use super::topology::{Driver, Path, Route};
@@ -27,7 +29,7 @@ const HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 1, 1));
 const LAN: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 1, 2));
 
 pub(super) struct LocalHost {
-    pub(super) world: World,
+    pub(super) bed: Testbed,
     lan: Container,
     backends: &'static [&'static str],
 }
@@ -37,31 +39,30 @@ impl LocalHost {
         let backends: &[&str] = if path == Path::BalancedVip { &["a", "b", "c"] } else { &["a"] };
         let plan = Plan::new().host(driver.settings()).network("web", "").port("client", "");
         let plan = backends.iter().fold(plan, |plan, name| plan.port(name, ""));
-        let world = World::prepare(plan.all_of(Kind::VethPacket));
-        let lan = world.lab().container("lan").unwrap();
-        world.connect(&lan, DEVICE, 1500);
-        assign(world.host(), NIC, &[HOST]);
+        let bed = Testbed::prepare(plan.all_of(Kind::VethPacket));
+        let lan = bed.add_namespace("lan");
+        bed.connect_nic(&lan, DEVICE, 1500);
+        assign(bed.host(), NIC, &[HOST]);
         assign(&lan, DEVICE, &[LAN]);
-        let mut host = Self { world, lan, backends };
+        let mut host = Self { bed, lan, backends };
         if driver == Driver::Kernel {
             host.create_bridge();
             host.add_dnat(path);
         } else {
-            host.world.launch();
-            host.world.wait_until_running();
+            host.bed.launch_and_wait();
             host.create_service(path);
         }
         host
     }
 
     pub(super) fn route(&self, path: Path) -> Route {
-        let backend = |name: &&str| (self.world.container(name), self.address(name));
+        let backend = |name: &&str| (self.bed.container(name), self.address(name));
         let backends: Vec<_> = self.backends.iter().map(backend).collect();
-        let client = self.world.container("client");
+        let client = self.bed.container("client");
         match path {
             Path::Vip | Path::BalancedVip => Route::new(client, VIP, &backends),
             Path::PublishedFromHost => {
-                Route::new(self.world.host(), Ipv4Addr::LOCALHOST.into(), &backends)
+                Route::new(self.bed.host(), Ipv4Addr::LOCALHOST.into(), &backends)
             }
             Path::PublishedFromLan => Route::new(&self.lan, HOST, &backends),
             Path::Egress => Route::new(client, LAN, &[(&self.lan, LAN)]),
@@ -75,7 +76,7 @@ impl LocalHost {
             Path::PublishedFromHost | Path::PublishedFromLan => true,
             _ => return,
         };
-        let mut command = self.world.command(&["service", "create", "programs", "--network=web"]);
+        let mut command = self.bed.command("service create programs --network=web");
         command.arg(format!("--vip={VIP}"));
         command.args(self.backends.iter().map(|name| format!("--backend={name}")));
         for (protocol, port) in listeners() {
@@ -87,7 +88,7 @@ impl LocalHost {
 
     /// Connects the containers as Docker Engine does.
     fn create_bridge(&self) {
-        let host = self.world.host();
+        let host = self.bed.host();
         let script = format!(
             "ip link add net1 up type bridge
              ip address add {GATEWAY}/24 dev net1
@@ -95,14 +96,14 @@ impl LocalHost {
              echo 1 | tee ipv4/ip_forward ipv4/conf/net1/route_localnet
              [ ! -d bridge ] || echo 0 >bridge/bridge-nf-call-iptables"
         );
-        shell(host, &script);
-        nft(host, include_str!("../host/bridges.nft"));
-        for name in self.world.plan().ports() {
-            let container = self.world.container(name);
-            plug(host, name, container, &[self.address(name)]);
-            host.wait_until_running(&near_end(name), PATIENCE, self.world.cancel()).unwrap();
-            shell(host, &format!("ip link set {} master net1", near_end(name)));
-            shell(container, &format!("ip route add default via {GATEWAY}"));
+        host.sh(&script);
+        host.nft(include_str!("../host/bridges.nft"));
+        for name in self.bed.plan().ports() {
+            let container = self.bed.container(name);
+            add_port_veth(host, name, container, &[self.address(name)]);
+            host.wait_until_running(&host_device(name), TIMEOUT, self.bed.cancel()).unwrap();
+            host.sh(&format!("ip link set {} master net1", host_device(name)));
+            container.sh(&format!("ip route add default via {GATEWAY}"));
         }
     }
 
@@ -124,17 +125,17 @@ impl LocalHost {
                      add chain inet vip output {{ type nat hook output priority -100; }}
                      add rule inet vip output ip daddr {VIP} {dnat}"
                 );
-                nft(self.world.container("client"), &rules);
+                self.bed.container("client").nft(&rules);
             }
             Path::PublishedFromHost | Path::PublishedFromLan => {
-                nft(self.world.host(), &format!("add rule inet engine published {dnat}"));
+                self.bed.host().nft(&format!("add rule inet engine published {dnat}"));
             }
             _ => {}
         }
     }
 
     fn address(&self, container: &str) -> IpAddr {
-        self.world.plan().address(container, Family::V4)
+        self.bed.address(container, Family::V4)
     }
 }
 
@@ -142,13 +143,4 @@ impl LocalHost {
 fn listeners() -> impl Iterator<Item = (&'static str, u16)> {
     let ranges = Program::ALL.into_iter().map(Program::listeners);
     ranges.flat_map(|(protocol, ports)| ports.map(move |port| (protocol, port)))
-}
-
-fn nft(container: &Container, rules: &str) {
-    shell(container, &format!("nft -f - <<'END'\n{rules}\nEND"));
-}
-
-fn shell(container: &Container, script: &str) {
-    let run = || process::run(Command::new("sh").args(["-ec", script]));
-    container.netns().run(run).unwrap().unwrap();
 }

@@ -40,14 +40,14 @@ macro_rules! paths {
 }
 
 paths! {
-    direct: Direct [Redis Short, MariaDb Greeting, Nginx Bulk, Dnsmasq ManyServers];
-    vip_with_one_backend: Vip [MariaDb Greeting, Redis Short, OpenSsh Bulk];
-    vip_with_three_backends: BalancedVip [
+    programs_work_between_two_containers: Direct [Redis Short, MariaDb Greeting, Nginx Bulk, Dnsmasq ManyServers];
+    programs_work_through_a_vip_with_one_backend: Vip [MariaDb Greeting, Redis Short, OpenSsh Bulk];
+    programs_work_through_a_vip_with_three_backends: BalancedVip [
         Nginx Short, Nginx Pool, MariaDb Pool, Redis Pool, Dnsmasq Pool, Dnsmasq ManyServers
     ];
-    published_port_from_the_host: PublishedFromHost [PostgreSql Short, PostgreSql Bulk, Redis Bulk];
-    published_port_from_the_lan: PublishedFromLan [Redis Pool, MariaDb Short, MariaDb Bulk, Dnsmasq Short];
-    egress: Egress [Nginx Short, OpenSsh Greeting, OpenSsh Bulk, Dnsmasq ManyServers];
-    overlay: Overlay [MariaDb Short, OpenSsh Pool, PostgreSql Pool, Nginx Bulk];
-    encrypted_overlay: EncryptedOverlay [Redis Short, MariaDb Greeting, OpenSsh Bulk, Dnsmasq Short];
+    programs_work_through_a_published_port_from_the_host: PublishedFromHost [PostgreSql Short, PostgreSql Bulk, Redis Bulk];
+    programs_work_through_a_published_port_from_the_lan: PublishedFromLan [Redis Pool, MariaDb Short, MariaDb Bulk, Dnsmasq Short];
+    programs_work_through_egress_nat: Egress [Nginx Short, OpenSsh Greeting, OpenSsh Bulk, Dnsmasq ManyServers];
+    programs_work_over_an_overlay: Overlay [MariaDb Short, OpenSsh Pool, PostgreSql Pool, Nginx Bulk];
+    programs_work_over_an_encrypted_overlay: EncryptedOverlay [Redis Short, MariaDb Greeting, OpenSsh Bulk, Dnsmasq Short];
 }

@@ -22,7 +22,7 @@ use dataplane::device::netns::Netns;
 use perf::lab::host::Lab;
 use perf::lab::{Cancel, process};
 use tempfile::TempDir;
-use tests::PATIENCE;
+use tests::TIMEOUT;
 
 use super::program::{Program, Reply};
 
@@ -30,7 +30,7 @@ use super::program::{Program, Reply};
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(90);
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const FORWARDER_PORT: u16 = 5401;
-/// Of 16 bytes each: about 4 MiB.
+/// Each word has 16 bytes, so the payload is about 4 MiB.
 const PAYLOAD_WORDS: u32 = (1 << 18) + 257;
 
 /// The files that all runs of a test share.
@@ -177,7 +177,7 @@ impl<'a> Client<'a> {
             ("ADDRESS", self.destination.ip().to_string()),
             ("PORT", self.destination.port().to_string()),
             ("LAST_PORT", self.program.listeners().1.end().to_string()),
-            ("TIMEOUT", PATIENCE.as_secs().to_string()),
+            ("TIMEOUT", TIMEOUT.as_secs().to_string()),
         ]);
         command
     }

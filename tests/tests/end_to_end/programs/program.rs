@@ -36,7 +36,7 @@ pub(super) struct Spec {
 /// A connection as its server sees it. All servers report it in the format of Redis's `CLIENT INFO`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Reply {
-    /// dnsmasq cannot report it.
+    /// `None` for dnsmasq, which cannot report it.
     pub(super) client: Option<SocketAddr>,
     pub(super) server: SocketAddr,
 }

@@ -7,19 +7,19 @@ use std::net::IpAddr;
 use api::show::{drops, flows};
 use dataplane::device::netns::Netns;
 use perf::lab::host::Container;
-use perf::lab::overlay::{Encryption, Family, HostKind, Kind, Plan};
+use perf::lab::overlay::{Encryption, HostKind, Kind, Plan};
 use perf::lab::underlay::Underlay;
 use serde::de::DeserializeOwned;
-use tests::{End, PATIENCE, Sites, eventually};
+use tests::{Exit, Overlay, Testbed, wait_until};
 
 use super::local::LocalHost;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Path {
     Direct,
-    /// With one backend.
+    /// A VIP with one backend.
     Vip,
-    /// With three backends.
+    /// A VIP with three backends.
     BalancedVip,
     PublishedFromHost,
     PublishedFromLan,
@@ -29,7 +29,7 @@ pub(super) enum Path {
     EncryptedOverlay,
 }
 
-/// What connects the containers.
+/// The data path that connects the containers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Driver {
     /// A Linux bridge with nftables or VXLAN.
@@ -48,14 +48,14 @@ pub(super) struct Topology {
 
 enum Hosts {
     Local(Box<LocalHost>),
-    Overlay(Box<Sites>),
+    Overlay(Box<Testbed<Overlay>>),
 }
 
 /// The ends of a path. It does not borrow the topology, so heddle can restart under a workload.
 pub(super) struct Route {
     pub(super) client: Netns,
     pub(super) destination: IpAddr,
-    /// Each with its own address.
+    /// Each server's namespace and its own address.
     pub(super) servers: Vec<(Netns, IpAddr)>,
 }
 
@@ -70,9 +70,9 @@ impl Topology {
         let topology = Self { path, driver, hosts };
         if driver != Driver::Kernel {
             let has_offload = driver == Driver::Default && path != Path::EncryptedOverlay;
-            eventually(&format!("offload is in use: {has_offload}"), PATIENCE, || {
+            wait_until(&format!("offload is in use: {has_offload}"), || {
                 let views: Vec<flows::View> = topology.show("flows");
-                views.iter().all(|view| view.ports.is_empty() != has_offload).then_some(())
+                views.iter().all(|view| view.ports.is_empty() != has_offload)
             });
         }
         topology
@@ -81,29 +81,28 @@ impl Topology {
     pub(super) fn route(&self) -> Route {
         match &self.hosts {
             Hosts::Local(host) => host.route(self.path),
-            Hosts::Overlay(sites) => {
-                let [address, _] = sites.topology().plan().addresses(1);
-                Route::new(sites.container(0), address, &[(sites.container(1), address)])
+            Hosts::Overlay(bed) => {
+                let [address, _] = bed.plan().addresses(1);
+                Route::new(bed.container(0), address, &[(bed.container(1), address)])
             }
         }
     }
 
     /// Stops, kills and upgrades each heddle.
     pub(super) fn restart_in_every_way(&mut self) {
-        let ends = [End::Stopped, End::Killed];
+        let ends = [Exit::Stopped, Exit::Killed];
         match &mut self.hosts {
             _ if self.driver == Driver::Kernel => {}
             Hosts::Local(host) => {
-                ends.into_iter().for_each(|end| host.world.restart(end));
-                host.world.upgrade(&[]).unwrap();
+                ends.into_iter().for_each(|end| host.bed.restart(end));
+                host.bed.upgrade(&[]).unwrap();
             }
-            Hosts::Overlay(sites) => {
+            Hosts::Overlay(bed) => {
                 for (host, end) in ends.into_iter().enumerate() {
-                    sites.end(host, end);
-                    sites.launch(host);
-                    sites.hand_over(host);
+                    bed.restart(host, end);
+                    bed.upgrade(host);
                 }
-                wait_for_overlay(sites, self.path == Path::EncryptedOverlay);
+                wait_for_overlay(bed, self.path == Path::EncryptedOverlay);
             }
         }
     }
@@ -121,8 +120,8 @@ impl Topology {
     /// `heddle show` of each host.
     fn show<V: DeserializeOwned>(&self, topic: &str) -> Vec<V> {
         let views = match &self.hosts {
-            Hosts::Local(host) => vec![host.world.show(topic)],
-            Hosts::Overlay(sites) => vec![sites.show(0, topic), sites.show(1, topic)],
+            Hosts::Local(host) => vec![host.bed.show(topic)],
+            Hosts::Overlay(bed) => vec![bed.on(0).show(topic), bed.on(1).show(topic)],
         };
         views.into_iter().map(|view| serde_json::from_value(view).unwrap()).collect()
     }
@@ -148,23 +147,21 @@ impl Route {
 }
 
 /// Two hosts with one container each, which has the device that it would get from Docker.
-fn start_overlay(path: Path, driver: Driver) -> Sites {
+fn start_overlay(path: Path, driver: Driver) -> Testbed<Overlay> {
     let host = if driver == Driver::Kernel { HostKind::Kernel } else { HostKind::Heddle };
     let is_encrypted = path == Path::EncryptedOverlay && host == HostKind::Heddle;
     let mut plan = Plan::pair("", Underlay::default(), [host; 2]);
     plan.kind = if is_encrypted { Kind::Tap } else { Kind::VethByPacketSockets };
     plan.encryption = is_encrypted.then_some(Encryption::Agreed);
     plan.settings.host += driver.settings();
-    let sites = Sites::start(plan);
-    wait_for_overlay(&sites, is_encrypted);
-    sites
+    let bed = Testbed::start(plan);
+    wait_for_overlay(&bed, is_encrypted);
+    bed
 }
 
-fn wait_for_overlay(sites: &Sites, is_encrypted: bool) {
+fn wait_for_overlay(bed: &Testbed<Overlay>, is_encrypted: bool) {
     if is_encrypted {
-        sites.wait_for_keys();
+        bed.wait_for_keys();
     }
-    eventually("the overlay forwards", PATIENCE, || {
-        (sites.lost([0, 1], Family::V4, 56) == 0).then_some(())
-    });
+    bed.wait_for_ping([0, 1]);
 }

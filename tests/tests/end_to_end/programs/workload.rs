@@ -1,11 +1,11 @@
-//! What the clients do.
+//! The traffic patterns of the clients.
 
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use tests::PATIENCE;
+use tests::{TIMEOUT, concurrently};
 
 use super::local::HOST_ALIASES;
 use super::outcome::Exchange;
@@ -16,7 +16,7 @@ const NO_GREETING: &str = "connected, but no greeting arrived";
 
 /// The probability that so many connections miss one of three backends is 3 × (2/3)^47, or 2e-8.
 const CONNECTIONS: u16 = 47;
-/// From the start of one connection to that of the next.
+/// The time between the starts of two connections.
 const INTERVAL: Duration = Duration::from_millis(25);
 const POOL_SIZE: u16 = 5;
 /// Longer than the 3 s after which the flows of an idle connection leave the kernel.
@@ -79,17 +79,6 @@ impl Workload {
     }
 }
 
-/// Maps each item on a thread of its own.
-pub(super) fn concurrently<T: Send, R: Send>(
-    items: impl IntoIterator<Item = T>,
-    work: impl Fn(T) -> R + Sync,
-) -> Vec<R> {
-    thread::scope(|scope| {
-        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
-    })
-}
-
 /// Starts each exchange on schedule, even if earlier ones have not ended.
 fn at_steady_rate(count: u16, exchange: impl Fn(u16) -> Exchange + Sync) -> Vec<Exchange> {
     let start = Instant::now();
@@ -149,9 +138,9 @@ fn short_connection(client: Client<'_>, number: u16) -> Exchange {
 
 /// Uses a plain socket, because ssh does not wait for the greeting before it sends its own.
 fn read_greeting(client: Client<'_>) -> Exchange {
-    let connect = || TcpStream::connect_timeout(&client.destination, PATIENCE);
+    let connect = || TcpStream::connect_timeout(&client.destination, TIMEOUT);
     let mut stream = client.netns.run(connect).unwrap().map_err(|error| error.to_string())?;
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut start = [0; 32];
     stream.read_exact(&mut start).map_err(|error| match error.kind() {
         ErrorKind::WouldBlock => NO_GREETING.to_owned(),

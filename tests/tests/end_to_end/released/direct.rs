@@ -3,19 +3,14 @@
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
-use std::process::Command;
 
 use dataplane::device::netns::Netns;
-use perf::lab::Cancel;
-use perf::lab::host::Lab;
-use perf::lab::overlay::{HostKind, Plan, Topology};
-use perf::lab::underlay::{DEVICE, Family, Underlay};
+use perf::lab::overlay::{HostKind, Plan};
+use perf::lab::underlay::{DEVICE, Underlay};
 use pipelines::tables::conntrack::snat::SNAT_PORTS;
-use serde_json::Value;
-use tests::greeter::connect;
-use tests::{PATIENCE, Turn, eventually, heddle};
+use tests::echo::connect;
+use tests::{Family, Namespace, TIMEOUT, Testbed, eventually, published_service};
 
-use super::interface::output;
 use super::release::Release;
 
 const PORT: u16 = 6767;
@@ -35,40 +30,31 @@ fn connections_by_af_xdp_survive_the_upgrade(release: &Release) {
 }
 
 fn upgrade(released: &Path, family: Family, is_routed: bool) {
-    let _turn = Turn::take();
-    let lab = Lab::new(Cancel::new()).unwrap();
     let plan = plan(family);
-    let mut topology = Topology::start(&lab, released, plan.clone()).unwrap();
-    let open = |netns: &Netns| Netns::open(netns.path()).unwrap();
-    let [inside, outside] = [topology.container(0), topology.host(1)].map(|one| open(one.netns()));
+    let mut bed = Testbed::start_binary(released, plan.clone());
+    let [inside, outside] = [bed.container(0), bed.host(1)].map(Namespace::reopen);
     let [host, server] = [0, 1].map(|host| plan.host_address(host));
     if !is_routed {
         // A more specific route of the host takes the subnet's away, so heddle's own SNAT is needed.
         let subnet = if family == Family::V4 { "10.200.1.252/30" } else { "fd00:200:1::ff00/120" };
-        let route = ["-n", topology.host(0).netns_name(), "route", "add", subnet, "dev", DEVICE];
-        output(Command::new("ip").args(route));
+        bed.host(0).exec(&format!("ip route add {subnet} dev {DEVICE}"));
     }
-    let listen = |netns: &Netns| netns.run(|| TcpListener::bind(("::", PORT))).unwrap().unwrap();
+    let listen = |netns: &Netns| netns.listen(("::", PORT));
     let (backend, remote) = (listen(&inside), listen(&outside));
     let published = || stream(&outside, (host, PUBLISHED), &backend);
     let egress = || stream(&inside, (server, PORT), &remote);
     let direct = || {
-        eventually("direct egress", PATIENCE, || {
+        eventually("direct egress", || {
             egress().filter(|[_, end]| SNAT_PORTS.contains(&end.peer_addr().unwrap().port()))
         })
     };
-    // One of each pair speaks first from each end.
+    // For each kind of connection, the client sends first on one and the server on the other.
     let mut streams = vec![direct(), direct()];
-    streams.extend([(); 2].map(|()| eventually("the published port", PATIENCE, published)));
+    streams.extend([(); 2].map(|()| eventually("the published port", published)));
     streams.iter_mut().step_by(2).for_each(|ends| ends.reverse());
     let datagrams = flow(&inside, &outside, server);
 
-    let arguments = ["upgrade", "--json", "--binary"];
-    let mut command = Command::new(released);
-    command.arg("--api").arg(topology.api(0)).args(arguments).arg(heddle());
-    let report: Value = serde_json::from_str(&output(&mut command)).unwrap();
-    let pid = report["pid"].as_u64().unwrap().try_into().unwrap();
-    topology.switch(0).unwrap().follow(&lab, pid).unwrap();
+    bed.upgrade_from(0, released);
 
     streams.extend([egress().unwrap(), published().unwrap()]);
     for [first, second] in &mut streams {
@@ -77,7 +63,7 @@ fn upgrade(released: &Path, family: Family, is_routed: bool) {
     }
     for (from, to) in [(1, 0), (0, 1)] {
         // The XDP program takes the ports of direct egress until the old process has exited.
-        eventually("a datagram", PATIENCE, || {
+        eventually("a datagram", || {
             datagrams[from].send(b"!").unwrap();
             datagrams[to].recv(&mut [0]).ok()
         });
@@ -90,11 +76,7 @@ fn plan(family: Family) -> Plan {
     let mut plan = plan.host(HostKind::Heddle, 1).host(HostKind::Kernel, 0);
     let backend = plan.addresses(0)[usize::from(family == Family::V6)];
     plan.settings.underlay = "io = \"af_xdp\"\nmasquerade = true\n".to_owned();
-    plan.settings.more = format!(
-        "[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"10.200.1.200\"\n\
-         ports = [{{ target = {PORT}, published = {PUBLISHED} }}]\n\
-         backends = [{{ address = \"{backend}\" }}]\n"
-    );
+    plan.settings.more = published_service(backend, PORT, PUBLISHED);
     plan
 }
 
@@ -104,12 +86,12 @@ fn stream(client: &Netns, to: (IpAddr, u16), server: &TcpListener) -> Option<[Tc
     Some([client, server.accept().unwrap().0])
 }
 
-/// The same of a UDP flow. Each socket is connected, so it accepts no other port.
+/// Both ends of a new UDP flow. Each socket is connected, so it accepts no other port.
 fn flow(inside: &Netns, outside: &Netns, server: IpAddr) -> [UdpSocket; 2] {
     let any = if server.is_ipv4() { "0.0.0.0" } else { "::" };
-    let bind = |netns: &Netns| netns.run(|| UdpSocket::bind((any, PORT))).unwrap().unwrap();
+    let bind = |netns: &Netns| netns.bind_udp((any, PORT));
     let ends = [inside, outside].map(bind);
-    ends.iter().for_each(|end| end.set_read_timeout(Some(PATIENCE / 10)).unwrap());
+    ends.iter().for_each(|end| end.set_read_timeout(Some(TIMEOUT / 10)).unwrap());
     ends[0].connect(SocketAddr::new(server, PORT)).unwrap();
     ends[0].send(b"?").unwrap();
     let (_, client) = ends[1].recv_from(&mut [0]).unwrap();
@@ -118,12 +100,12 @@ fn flow(inside: &Netns, outside: &Netns, server: IpAddr) -> [UdpSocket; 2] {
     ends
 }
 
-/// More than a window of either end.
+/// Sends and verifies more data than fits in either end's TCP window.
 fn send(from: &mut TcpStream, to: &mut TcpStream) {
     let sent = vec![67; (1 << 20) + 257];
     let mut received = vec![0; sent.len()];
-    from.set_write_timeout(Some(PATIENCE)).unwrap();
-    to.set_read_timeout(Some(PATIENCE)).unwrap();
+    from.set_write_timeout(Some(TIMEOUT)).unwrap();
+    to.set_read_timeout(Some(TIMEOUT)).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| from.write_all(&sent).unwrap());
         to.read_exact(&mut received).unwrap_or_else(|error| panic!("{to:?}: {error}"));

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
+use tests::stdout_of;
 
 pub(crate) type Names = BTreeSet<String>;
 
@@ -13,19 +14,12 @@ pub(crate) type Names = BTreeSet<String>;
 const FIXED_LABELS: [&str; 7] =
     ["direction", "kind", "outcome", "pool", "protocol", "role", "state"];
 
-/// Runs a command and returns its standard output. Panics if it fails.
-pub(crate) fn output(command: &mut Command) -> String {
-    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
-}
-
 /// Every command and alias, with its flags, its arguments and their fixed values.
 pub(crate) fn commands(binary: &Path) -> Names {
     let mut names = Names::new();
     let mut pending = vec!["heddle".to_owned()];
     while let Some(command) = pending.pop() {
-        let help = output(Command::new(binary).args(command.split(' ').skip(1)).arg("-h"));
+        let help = stdout_of(Command::new(binary).args(command.split(' ').skip(1)).arg("-h"));
         let mut arguments = 0;
         for entry in help_entries(&help) {
             let (syntax, text) = entry.split_once("  ").unwrap_or((&entry, ""));

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use tests::greeter::speak;
+use tests::echo::round_trip;
 use tests::heddle;
 
-use super::differing;
+use super::check_objects;
+use super::hosts::{FIRST_ADDRESS, Host, HostPair, SECOND_ADDRESS, retry};
 use super::release::Release;
-use super::site::{FIRST_ADDRESS, Host, SECOND_ADDRESS, Site, retry};
 
 test_each_release! {
     #[ignore = "it needs the released binary: tests/run released"]
@@ -28,9 +28,9 @@ fn the_worker_is_upgraded_first(release: &Release) {
 
 fn each_version_joins_a_cluster_of_the_other(release: &Release) {
     for (manager, worker) in [(release.binary(), heddle()), (heddle(), release.binary())] {
-        let site = Site::new(release);
-        let hosts = cluster(&site, &manager, &worker);
-        speak(&mut site.attach_client(&hosts[1]));
+        let pair = HostPair::new(release);
+        let hosts = cluster(&pair, &manager, &worker);
+        round_trip(&mut pair.attach_client(&hosts[1]));
         hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
     }
 }
@@ -38,10 +38,10 @@ fn each_version_joins_a_cluster_of_the_other(release: &Release) {
 /// Objects, membership and open TCP connections survive each upgrade: over the encrypted overlay,
 /// through published ports, and to the outside.
 fn upgrade_in_order(release: &Release, order: [usize; 2]) {
-    let site = Site::new(release);
-    let mut hosts = cluster(&site, &release.binary(), &release.binary());
-    let mut stream = site.attach_client(&hosts[1]);
-    let mut through_hosts = site.connect_through_hosts();
+    let pair = HostPair::new(release);
+    let mut hosts = cluster(&pair, &release.binary(), &release.binary());
+    let mut stream = pair.attach_client(&hosts[1]);
+    let mut through_hosts = pair.connect_through_hosts();
     for upgraded in order {
         let before = hosts[0].objects().unwrap();
         let restarted = hosts[upgraded].upgrade(&heddle());
@@ -50,10 +50,10 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
         let reopened =
             |name| format!("port `{name}` (af_packet) is reopened: packets are lost meanwhile");
         assert_eq!(restarted, Vec::from_iter(bridges.filter(|_| upgraded == 0).map(reopened)));
-        speak(&mut stream);
-        speak(&mut site.connect());
-        through_hosts.iter_mut().chain(&mut site.connect_through_hosts()).for_each(speak);
-        retry("the objects", || differing(&before, &hosts[0].objects()?));
+        round_trip(&mut stream);
+        round_trip(&mut pair.connect());
+        through_hosts.iter_mut().chain(&mut pair.connect_through_hosts()).for_each(round_trip);
+        retry("the objects", || check_objects(&before, &hosts[0].objects()?));
         hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
         if upgraded == order[0] {
             replicate(&hosts);
@@ -67,8 +67,8 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
         listed.contains("\"host\": \"*\"").then_some(()).ok_or(listed)
     });
     hosts[1].run("service update front --drain 43s");
-    speak(&mut stream);
-    through_hosts.iter_mut().for_each(speak);
+    round_trip(&mut stream);
+    through_hosts.iter_mut().for_each(round_trip);
 }
 
 /// Makes both hosts managers. Each change then needs both versions to accept it into the Raft log.
@@ -83,8 +83,8 @@ fn replicate(hosts: &[Host<'_>; 2]) {
     }
 }
 
-fn cluster<'s>(site: &'s Site, manager: &Path, worker: &Path) -> [Host<'s>; 2] {
-    let hosts = [site.start_first(manager), site.start_second("host-b", SECOND_ADDRESS, worker)];
+fn cluster<'s>(pair: &'s HostPair, manager: &Path, worker: &Path) -> [Host<'s>; 2] {
+    let hosts = [pair.start_first(manager), pair.start_second("host-b", SECOND_ADDRESS, worker)];
     hosts[1].join(&hosts[0].init(), FIRST_ADDRESS);
     hosts[0].create_objects();
     hosts

@@ -21,20 +21,20 @@ macro_rules! test_each_release {
 }
 
 mod direct;
+mod hosts;
 mod interface;
 mod mixed;
 mod release;
 mod shared_link;
-mod site;
 mod state;
 
 use std::fs;
 use std::process::Command;
 
 use serde_json::Value;
-use tests::heddle;
+use tests::{heddle, stdout_of};
 
-use interface::{Names, output};
+use interface::Names;
 use release::Release;
 
 test_each_release! {
@@ -45,16 +45,17 @@ test_each_release! {
 }
 
 fn every_command_and_flag_is_offered(release: &Release) {
-    lacking(&names(release, "commands.txt"), &interface::commands(&heddle())).unwrap_or_else(fail);
+    check_names(&names(release, "commands.txt"), &interface::commands(&heddle()))
+        .unwrap_or_else(fail);
 }
 
-/// clap rejects a wrong word before it reaches `--help`.
+/// clap rejects an unknown word before it reaches `--help`.
 #[test]
-fn words_that_the_help_does_not_list_are_accepted() {
-    // The released binary starts its successor with this flag.
-    output(Command::new(heddle()).args(["run", "--take-over", "1", "--help"]));
+fn hidden_flags_and_lab_scenarios_are_accepted() {
+    // The released binary passes this flag to the new process during an upgrade.
+    stdout_of(Command::new(heddle()).args(["run", "--take-over", "1", "--help"]));
     for scenario in ["bridge", "ports", "overlay", "secure", "services", "cluster"] {
-        output(Command::new(heddle()).args(["lab", scenario, "--help"]));
+        stdout_of(Command::new(heddle()).args(["lab", scenario, "--help"]));
     }
 }
 
@@ -72,27 +73,27 @@ fn every_api_route_field_and_value_is_in_the_schema(release: &Release) {
 
 fn compare_schema(release: &Release, name: &str) {
     let [released, today] = [
-        output(
+        stdout_of(
             Command::new("gzip").arg("-dc").arg(release.fixture(&format!("schema-{name}.json.gz"))),
         ),
-        output(Command::new(heddle()).args(["schema", name])),
+        stdout_of(Command::new(heddle()).args(["schema", name])),
     ]
     .map(|text| interface::schema(&serde_json::from_str(&text).unwrap()));
-    lacking(&released, &today).unwrap_or_else(fail);
+    check_names(&released, &today).unwrap_or_else(fail);
 }
 
 fn names(release: &Release, name: &str) -> Names {
     fs::read_to_string(release.fixture(name)).unwrap().lines().map(str::to_owned).collect()
 }
 
-/// Fails with the released names that today's lack.
-fn lacking(released: &Names, today: &Names) -> Result<(), String> {
+/// Fails with the released names that are missing from the current binary.
+fn check_names(released: &Names, today: &Names) -> Result<(), String> {
     assert!(!released.is_empty());
     report(released.difference(today).map(|name| format!("{name} is gone")).collect())
 }
 
 /// Fails with the places where today's responses differ from the released ones.
-fn differing(released: &site::Objects, today: &site::Objects) -> Result<(), String> {
+fn check_objects(released: &hosts::Objects, today: &hosts::Objects) -> Result<(), String> {
     report(
         released.iter().flat_map(|(route, old)| differences(old, &today[route], route)).collect(),
     )
@@ -126,7 +127,7 @@ fn differences(released: &Value, today: &Value, path: &str) -> Vec<String> {
 
 fn is_object(path: &str) -> bool {
     let route = path.split('.').next();
-    site::REPORTS.iter().all(|(report, _)| route != Some(report))
+    hosts::REPORTS.iter().all(|(report, _)| route != Some(report))
 }
 
 fn report(breaks: Vec<String>) -> Result<(), String> {

@@ -8,8 +8,7 @@ use std::process::Command;
 
 use serde::Deserialize;
 use serde_json::Value;
-
-use super::interface::output;
+use tests::stdout_of;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released");
 const BINARIES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/released");
@@ -59,7 +58,7 @@ impl Release {
         let file = directory.path().join("heddle.toml");
         fs::write(&file, text.replace("/etc/heddle/host-c.key", key.path().to_str().unwrap()))
             .unwrap();
-        output(Command::new(binary).arg("check").arg("--config").arg(file));
+        stdout_of(Command::new(binary).arg("check").arg("--config").arg(file));
     }
 
     pub(crate) fn binary(&self) -> PathBuf {

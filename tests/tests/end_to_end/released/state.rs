@@ -12,12 +12,12 @@ use redb::{
     TableHandle,
 };
 use serde_json::{Value, json};
-use tests::heddle;
+use tests::{heddle, stdout_of};
 
-use super::interface::{self, Names, output};
+use super::hosts::{Host, HostPair, Objects, retry};
+use super::interface::{self, Names};
 use super::release::Release;
-use super::site::{Host, Objects, Site, retry};
-use super::{differing, fail, lacking, names};
+use super::{check_names, check_objects, fail, names};
 
 /// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name
 /// is taken for a released one that was renamed.
@@ -32,14 +32,14 @@ test_each_release! {
 }
 
 fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
-    let site = Site::new(release);
-    let before = unpack(release, "standalone", &site);
-    let host = start(release, "standalone", &site);
+    let pair = HostPair::new(release);
+    let before = unpack(release, "standalone", &pair);
+    let host = start(release, "standalone", &pair);
     host.remove_objects();
     host.stop();
 
     // Rows stay behind in a table that today's binary does not know.
-    let after = Contents::of(&site.state());
+    let after = Contents::of(&pair.state());
     after.assert_nothing_renamed(&before);
     for (table, rows) in &before.tables {
         assert!(*rows > 0, "the fixture has no row in {table}");
@@ -48,34 +48,34 @@ fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
 }
 
 fn a_manager_keeps_its_cluster_and_exports_every_metric(release: &Release) {
-    let site = Site::new(release);
-    let before = unpack(release, "manager", &site);
-    let host = start(release, "manager", &site);
+    let pair = HostPair::new(release);
+    let before = unpack(release, "manager", &pair);
+    let host = start(release, "manager", &pair);
     let token = fs::read_to_string(release.fixture("manager-token.txt")).unwrap();
     assert_eq!(host.token(), token.trim());
     let metrics = names(release, "metrics.txt");
-    site.metrics_in_use(&host, token.trim(), |today| lacking(&metrics, today));
+    pair.metrics_in_use(&host, token.trim(), |today| check_names(&metrics, today));
     // Rewrites docker.json. The cluster's files were rewritten when the second host joined.
     host.docker("NetworkDriver.CreateNetwork", &json!({ "NetworkID": "fedcba9876543210" }));
     host.stop();
 
-    let after = Contents::of(&site.state());
+    let after = Contents::of(&pair.state());
     after.assert_nothing_renamed(&before);
-    lacking(&before.keys, &after.keys).unwrap_or_else(fail);
+    check_names(&before.keys, &after.keys).unwrap_or_else(fail);
 }
 
 /// A manager that has no snapshot replays its log and takes one, which shows today's keys.
 fn a_raft_snapshot_keeps_its_keys(release: &Release) {
-    let site = Site::new(release);
-    unpack(release, "manager", &site);
-    let released = take_snapshot(&site).unwrap();
+    let pair = HostPair::new(release);
+    unpack(release, "manager", &pair);
+    let released = take_snapshot(&pair).unwrap();
     let today = retry("a new snapshot", || {
-        let host = site.start_first(&heddle());
+        let host = pair.start_first(&heddle());
         host.token();
-        // The manager looks once a second whether it has one, and the file is locked while it runs.
+        // The manager checks once a second whether it has a snapshot, and locks the database while it runs.
         sleep(Duration::from_millis(1200));
         host.stop();
-        take_snapshot(&site).ok_or_else(|| "there is none".to_owned())
+        take_snapshot(&pair).ok_or_else(|| "there is none".to_owned())
     });
     // These depend on the last request of each host, and on what is in quarantine.
     let is_lasting = |key: &String| !key.contains(".answers.") && !key.contains(".rests_until.");
@@ -83,12 +83,12 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
         let keys = interface::keys(&snapshot, "snapshot").into_iter().filter(is_lasting);
         keys.map(|key| key.replace(|c: char| c.is_ascii_digit(), "")).collect()
     });
-    lacking(&released, &today).unwrap_or_else(fail);
+    check_names(&released, &today).unwrap_or_else(fail);
 }
 
 /// Removes the Raft snapshot from the manager's database and returns it.
-fn take_snapshot(site: &Site) -> Option<Value> {
-    let database = Database::open(site.state().join("managers.redb")).unwrap();
+fn take_snapshot(pair: &HostPair) -> Option<Value> {
+    let database = Database::open(pair.state().join("managers.redb")).unwrap();
     let write = database.begin_write().unwrap();
     let mut table = write.open_table(TableDefinition::<&str, &[u8]>::new("rest")).unwrap();
     let row = table.remove("snapshot").unwrap();
@@ -98,23 +98,23 @@ fn take_snapshot(site: &Site) -> Option<Value> {
     snapshot
 }
 
-fn unpack(release: &Release, name: &str, site: &Site) -> Contents {
-    fs::create_dir(site.state()).unwrap();
+fn unpack(release: &Release, name: &str, pair: &HostPair) -> Contents {
+    fs::create_dir(pair.state()).unwrap();
     let archive = release.fixture(&format!("{name}.tar.gz"));
-    output(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(site.state()));
-    Contents::of(&site.state())
+    stdout_of(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(pair.state()));
+    Contents::of(&pair.state())
 }
 
 /// Starts today's binary and waits until it returns the objects as the released one did.
-fn start<'s>(release: &Release, name: &str, site: &'s Site) -> Host<'s> {
+fn start<'s>(release: &Release, name: &str, pair: &'s HostPair) -> Host<'s> {
     let released = fs::read_to_string(release.fixture(&format!("{name}.json"))).unwrap();
     let released: Objects = serde_json::from_str(&released).unwrap();
-    let host = site.start_first(&heddle());
-    retry("the objects", || differing(&released, &host.objects()?));
+    let host = pair.start_first(&heddle());
+    retry("the objects", || check_objects(&released, &host.objects()?));
     host
 }
 
-/// What a state directory holds.
+/// The files, tables and keys of a state directory.
 #[derive(Default)]
 struct Contents {
     files: Names,
@@ -151,7 +151,7 @@ impl Contents {
         let all = |of: &Self| of.files.iter().chain(of.tables.keys()).cloned().collect::<Names>();
         let mut expected = all(released);
         expected.extend(ADDED.map(str::to_owned));
-        lacking(&all(released), &all(self)).unwrap_or_else(fail);
+        check_names(&all(released), &all(self)).unwrap_or_else(fail);
         let new: Vec<_> = all(self).difference(&expected).cloned().collect();
         assert!(new.is_empty(), "renamed, or missing from ADDED: {new:?}");
     }

@@ -8,14 +8,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dataplane::device::netns::Netns;
-use tests::eventually;
+use tests::{Namespace, within};
 
 use super::swarm::{HOSTS, address};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// So many requests in a row show that a node works.
-const STREAK: usize = 20;
+/// The number of consecutive successful requests that show that a node works.
+const REQUIRED_SUCCESSES: usize = 20;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The start of each request, and the task that served it.
@@ -27,7 +27,7 @@ pub(super) struct Clients([Arc<Log>; 3]);
 impl Clients {
     pub(super) fn start(router: &Netns) -> Self {
         Self(HOSTS.map(|host| {
-            let (log, netns) = (Arc::default(), Netns::open(router.path()).unwrap());
+            let (log, netns) = (Arc::default(), router.reopen());
             let server = format!("{}:8080", address(host)).parse().unwrap();
             let own = Arc::downgrade(&log);
             thread::spawn(move || netns.run(|| run(server, &own)).unwrap());
@@ -37,15 +37,17 @@ impl Clients {
 
     /// Waits until new requests to each of the hosts succeed, and reach exactly these tasks.
     pub(super) fn wait_for(&self, hosts: &[usize], tasks: impl Fn() -> Option<BTreeSet<String>>) {
-        let begun = Instant::now();
-        eventually("every node serves all tasks", RECOVERY_TIMEOUT, || {
+        let started = Instant::now();
+        within("every node serves all tasks", RECOVERY_TIMEOUT, || {
             thread::sleep(5 * INTERVAL);
             let tasks = tasks()?;
             let serves = |host: &usize| {
                 let log = self.0[*host].lock().unwrap();
-                let recent = log.iter().rev().take(STREAK).filter(|(time, _)| *time > begun);
+                let recent =
+                    log.iter().rev().take(REQUIRED_SUCCESSES).filter(|(time, _)| *time > started);
                 let served: Vec<_> = recent.filter_map(|(_, task)| task.as_ref().ok()).collect();
-                served.len() == STREAK && BTreeSet::from_iter(served).into_iter().eq(&tasks)
+                served.len() == REQUIRED_SUCCESSES
+                    && BTreeSet::from_iter(served).into_iter().eq(&tasks)
             };
             hosts.iter().all(serves).then_some(())
         });

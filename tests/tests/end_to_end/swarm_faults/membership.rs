@@ -13,7 +13,7 @@ fn roles_and_members_follow_the_swarm() {
     let swarm = &scenario.swarm;
     let [first, second, third] = HOSTS.map(|host| swarm.host(host));
 
-    // The only manager hands over at once.
+    // The only manager is replaced by a worker.
     first.run("docker node promote host-1");
     second.retry("docker node demote host-0");
     second.retry("heddle cluster status | grep 'host-0 *worker  '");
@@ -27,7 +27,7 @@ fn roles_and_members_follow_the_swarm() {
     second.retry("heddle service inspect rotating | grep '\"address\"'");
     assert_eq!(allocated(), before, "the task's address is the swarm's");
 
-    // The node still runs its engine and heddle.
+    // The removed node still runs its engine and heddle.
     second.run("heddle show sas | grep host-2");
     let token = second.run("heddle cluster token");
     second.run("docker node rm --force host-2");
@@ -80,9 +80,9 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     let survivor = scenario.swarm.host(0);
     survivor.retry("heddle cluster status | grep -c dead | grep 2");
     survivor.run("docker swarm init --force-new-cluster");
-    let begun = Instant::now();
+    let started = Instant::now();
     survivor.retry("heddle cluster status --json | grep -c '\"decides\": true' | grep 1");
-    println!("figure: the cluster follows --force-new-cluster after {:.1?}", begun.elapsed());
+    println!("figure: the cluster follows --force-new-cluster after {:.1?}", started.elapsed());
     // At times, Engine 28 refuses all swarm networks after that command, until it is restarted.
     survivor.signal("dockerd", "TERM");
     survivor.start_docker();

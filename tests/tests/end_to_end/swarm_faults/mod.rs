@@ -13,6 +13,7 @@ use tests::hostile::Random;
 
 use clients::Clients;
 use swarm::{HOSTS, Swarm, name};
+use tests::env_number;
 
 /// A task is healthy once it listens, and finishes its requests when it is stopped. Its host name is
 /// its ID.
@@ -60,7 +61,7 @@ fn a_service_survives_every_fault_in_random_order() {
 }
 
 fn random() -> Random {
-    let seed = std::env::var("HEDDLE_SEED").map_or(67, |seed| seed.parse().expect("a number"));
+    let seed = env_number("HEDDLE_SEED", 67);
     println!("HEDDLE_SEED={seed}");
     Random::new(seed)
 }
@@ -84,7 +85,7 @@ impl Scenario {
 
     /// Causes a fault during a rolling update, and then repairs it.
     fn inject(&mut self, fault: Fault, host: usize) {
-        let begun = Instant::now();
+        let started = Instant::now();
         println!("{fault:?} of host {host}");
         match fault {
             Fault::RoleChange => self.change_role(host),
@@ -113,14 +114,14 @@ impl Scenario {
             .retry("docker node ls | grep Ready | grep -c 'Leader\\|Reachable' | grep 3");
         self.wait_for_service(&HOSTS);
         if matches!(fault, Fault::RoleChange) {
-            assert_eq!(self.clients.failures(&HOSTS, begun), []);
+            assert_eq!(self.clients.failures(&HOSTS, started), []);
         }
-        println!("figure: {fault:?} and its repair take {:.0?}", begun.elapsed());
+        println!("figure: {fault:?} and its repair take {:.0?}", started.elapsed());
     }
 
     /// A host fails during an update. The others must recover, and fail no request in the next update.
     fn fail(&mut self, fault: Fault, host: usize) {
-        let begun = Instant::now();
+        let started = Instant::now();
         self.update(others(host)[0]);
         match fault {
             Fault::Partition => self.swarm.set_connected(host, false),
@@ -134,15 +135,15 @@ impl Scenario {
             _ => self.swarm.power_off(host),
         }
         self.wait_for_service(&others(host));
-        let failures = self.clients.failures(&others(host), begun);
+        let failures = self.clients.failures(&others(host), started);
         let last = failures.iter().map(|(after, _)| *after).max().unwrap_or_default();
         println!("figure: {fault:?}: {} requests fail, the last after {last:.1?}", failures.len());
 
-        let (begun, manager) = (Instant::now(), others(host)[0]);
+        let (started, manager) = (Instant::now(), others(host)[0]);
         self.update(manager);
         self.swarm.host(manager).retry("docker service inspect frontend | grep '\"completed\"'");
         self.wait_for_service(&others(host));
-        assert_eq!(self.clients.failures(&others(host), begun), []);
+        assert_eq!(self.clients.failures(&others(host), started), []);
     }
 
     fn change_role(&self, host: usize) {
@@ -155,7 +156,7 @@ impl Scenario {
     }
 
     fn remove_and_join(&self, host: usize) {
-        let (begun, [manager, _], node) = (Instant::now(), others(host), name(host));
+        let (started, [manager, _], node) = (Instant::now(), others(host), name(host));
         let machine = self.swarm.host(manager);
         self.update(manager);
         machine.retry(&format!("docker node update --availability drain {node}"));
@@ -166,7 +167,7 @@ impl Scenario {
         self.wait_for_service(&others(host));
         self.swarm.join(host, "manager", manager);
         self.swarm.wait_for_cluster(manager, 3, 3);
-        assert_eq!(self.clients.failures(&others(host), begun), []);
+        assert_eq!(self.clients.failures(&others(host), started), []);
     }
 
     /// Starts to replace every task.

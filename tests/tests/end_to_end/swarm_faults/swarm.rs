@@ -1,13 +1,11 @@
 //! Three hosts with heddle and Docker Engine in one swarm, whose power and links a test controls.
 
-use std::process::Command;
 use std::thread;
 
 use dataplane::device::netns::Netns;
-use perf::lab::Cancel;
-use perf::lab::host::{Container, Lab};
+use perf::lab::host::Container;
 use tempfile::TempDir;
-use tests::{Machine, Turn};
+use tests::{Machine, Namespace, Testbed, concurrently};
 
 pub(super) const HOSTS: [usize; 3] = [0, 1, 2];
 
@@ -16,8 +14,7 @@ pub(super) struct Swarm {
     hosts: [Option<(Machine, Container)>; 3],
     pub(super) router: Container,
     disks: TempDir,
-    lab: Lab,
-    _turn: Turn,
+    bed: Testbed<()>,
 }
 
 pub(super) fn name(host: usize) -> String {
@@ -31,10 +28,9 @@ pub(super) fn address(host: usize) -> String {
 impl Swarm {
     /// Installs heddle and Docker on all hosts. None is in a swarm yet.
     pub(super) fn install() -> Self {
-        let turn = Turn::take();
-        let (lab, disks) = (Lab::new(Cancel::new()).unwrap(), tempfile::tempdir().unwrap());
-        let router = lab.container("router").unwrap();
-        let mut swarm = Self { hosts: Default::default(), router, disks, lab, _turn: turn };
+        let (bed, disks) = (Testbed::empty(), tempfile::tempdir().unwrap());
+        let router = bed.add_namespace("router");
+        let mut swarm = Self { hosts: Default::default(), router, disks, bed };
         swarm.ip("link add lan address 02:00:00:00:02:01 up type bridge");
         swarm.ip("address add 192.0.2.1/24 dev lan");
         HOSTS.into_iter().for_each(|host| swarm.boot(host));
@@ -47,7 +43,7 @@ impl Swarm {
         swarm
     }
 
-    /// The same, with the other hosts in the swarm of the first, in a role.
+    /// Like [`Swarm::install`], and then joins the other hosts to the swarm of the first, with this role.
     pub(super) fn start(role: &str) -> Self {
         let swarm = Self::install();
         swarm.host(0).run("docker swarm init --dispatcher-heartbeat 2s");
@@ -65,7 +61,7 @@ impl Swarm {
         self.host(host).run(&format!("docker swarm join --token {token} {}", address(manager)));
     }
 
-    /// Waits until heddle's cluster has so many live members and voters, and no other members.
+    /// Waits until heddle's cluster has exactly `members` members, all alive, and `voters` voters.
     pub(super) fn wait_for_cluster(&self, host: usize, members: usize, voters: usize) {
         let counts =
             [("\"fingerprint\"", members), ("\"alive\"", members), ("\"decides\": true", voters)];
@@ -96,7 +92,7 @@ impl Swarm {
     }
 
     fn boot(&mut self, host: usize) {
-        let (name, container) = (name(host), self.lab.container(&name(host)).unwrap());
+        let (name, container) = (name(host), self.bed.add_namespace(&name(host)));
         let peer = format!("eth0 address 02:00:00:00:02:1{host} netns {}", container.netns_name());
         self.ip(&format!("link add {name} up master lan type veth peer name {peer}"));
         let machine = Machine::boot(&container, &self.disks.path().join(name));
@@ -108,18 +104,12 @@ impl Swarm {
     }
 
     fn on_each(&self, hosts: &[usize], work: impl Fn(&Machine) + Sync) {
-        thread::scope(|scope| {
-            for machine in hosts.iter().map(|host| self.host(*host)) {
-                scope.spawn(|| work(machine));
-            }
-        });
+        concurrently(hosts.iter().map(|host| self.host(*host)), work);
     }
 
     /// Runs `ip` on the router.
     fn ip(&self, words: &str) {
-        let run = || Command::new("ip").args(words.split(' ')).output();
-        let output = self.router.netns().run(run).unwrap().unwrap();
-        assert!(output.status.success(), "ip {words}: {output:?}");
+        self.router.exec(&format!("ip {words}"));
     }
 }
 

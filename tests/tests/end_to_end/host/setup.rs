@@ -12,13 +12,12 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::ops::RangeInclusive;
-use std::process::Command;
 
 use dataplane::device::netns::Netns;
 use ipnet::IpNet;
 use perf::lab::host::Container;
 use serde_json::{Value, json};
-use tests::{DEVICE, Family, Kind, PATIENCE, Plan, World, greeter};
+use tests::{DEVICE, Family, Kind, Namespace, Plan, TIMEOUT, Testbed, echo};
 
 use super::bridges;
 use super::probe::{self, Probe};
@@ -27,7 +26,7 @@ use super::server::Servers;
 /// An IPv4 and an IPv6 address of one device.
 pub(super) type Addresses = [IpAddr; 2];
 
-/// What connects the containers.
+/// The data path that connects the containers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Driver {
     Bridges,
@@ -35,18 +34,18 @@ enum Driver {
 }
 
 /// The namespaces of one test. Methods take them by name, and panic if they fail.
-pub(super) struct Site {
-    pub(super) world: World,
+pub(super) struct HostSetup {
+    pub(super) bed: Testbed,
     pub(super) servers: Servers,
     driver: Driver,
-    /// The namespaces that are not in the world's plan.
+    /// The namespaces that are not in the testbed's plan.
     others: BTreeMap<String, Container>,
     /// The description and the outcome of each probe so far.
     outcomes: Vec<(String, String)>,
     services: usize,
 }
 
-/// TCP and UDP ports of the host that lead to a container.
+/// TCP and UDP ports of the host that are forwarded to a container.
 pub(super) struct Publication {
     pub(super) backend: &'static str,
     /// `None` is every address of both IP versions.
@@ -56,24 +55,24 @@ pub(super) struct Publication {
     pub(super) target: u16,
 }
 
-/// Runs a situation on Linux bridges, on heddle's workers and with flow offload, and compares the
-/// outcomes of its probes.
-pub(super) fn compare(situation: fn(&mut Site)) {
-    compare_with(&plan, situation);
+/// Runs a scenario on Linux bridges, on heddle's workers and with flow offload, and compares the outcomes of its
+/// probes.
+pub(super) fn compare_with_bridges(scenario: fn(&mut HostSetup)) {
+    compare_plan_with_bridges(&plan, scenario);
 }
 
-/// The same with other settings of the networks.
-pub(super) fn compare_with(plan: &dyn Fn() -> Plan, situation: fn(&mut Site)) {
+/// Like [`compare_with_bridges`], with another plan.
+pub(super) fn compare_plan_with_bridges(plan: &dyn Fn() -> Plan, scenario: fn(&mut HostSetup)) {
     let runs = [
         (Driver::Bridges, Kind::Tap),
         (Driver::Heddle, Kind::Tap),
         (Driver::Heddle, Kind::VethPacket),
     ];
     let [kernel, workers, offloaded] = runs.map(|(driver, kind)| {
-        let mut site = Site { driver, ..Site::prepare(plan().all_of(kind)) };
-        site.launch();
-        situation(&mut site);
-        site.outcomes
+        let mut setup = HostSetup { driver, ..HostSetup::prepare(plan().all_of(kind)) };
+        setup.launch();
+        scenario(&mut setup);
+        setup.outcomes
     });
     assert!(!kernel.is_empty());
     assert_eq!(kernel, workers);
@@ -85,7 +84,7 @@ pub(super) fn plan() -> Plan {
     plan_with("")
 }
 
-/// The same with settings of `web`.
+/// Like [`plan`], with settings for the network `web`.
 pub(super) fn plan_with(web: &str) -> Plan {
     let plan = Plan::new().network("web", web).port("a", "").port("b", "");
     plan.network("other", "").port("c", "").network("db", "internal = true").port("d", "")
@@ -102,36 +101,36 @@ pub(super) fn gateway(network: u8) -> Addresses {
 
 /// The addresses of a member of one of the host's links. The host is member 1.
 pub(super) const fn on_link(link: u8, member: u8) -> Addresses {
-    let six = Ipv6Addr::new(0x2001, 0xdb8, link as u16, 0, 0, 0, 0, member as u16);
-    [IpAddr::V4(Ipv4Addr::new(198, 18, link, member)), IpAddr::V6(six)]
+    let ipv6 = Ipv6Addr::new(0x2001, 0xdb8, link as u16, 0, 0, 0, 0, member as u16);
+    [IpAddr::V4(Ipv4Addr::new(198, 18, link, member)), IpAddr::V6(ipv6)]
 }
 
-impl Site {
+impl HostSetup {
     /// A running heddle with the networks of `plan`.
     pub(super) fn start(plan: Plan) -> Self {
-        let mut site = Self::prepare(plan);
-        site.launch();
-        site
+        let mut setup = Self::prepare(plan);
+        setup.launch();
+        setup
     }
 
     /// The namespaces and the link between host and neighbour. IP forwarding is off everywhere.
     pub(super) fn prepare(plan: Plan) -> Self {
-        let mut site = Self {
-            world: World::prepare(plan),
+        let mut setup = Self {
+            bed: Testbed::prepare(plan),
             servers: Servers::default(),
             driver: Driver::Heddle,
             others: BTreeMap::new(),
             outcomes: Vec::new(),
             services: 0,
         };
-        site.world.plan().ports().chain(["host"]).for_each(|name| site.initialise(name));
-        site.add_namespace("outside");
-        site.add_veth("wan", "outside", DEVICE);
-        site.assign("host", "wan", HOST);
-        site.assign("outside", DEVICE, OUTSIDE);
-        site.add_default_routes("host", OUTSIDE);
-        site.add_default_routes("outside", HOST);
-        site
+        setup.bed.plan().ports().chain(["host"]).for_each(|name| setup.initialise(name));
+        setup.add_namespace("outside");
+        setup.add_veth("wan", "outside", DEVICE);
+        setup.assign("host", "wan", HOST);
+        setup.assign("outside", DEVICE, OUTSIDE);
+        setup.add_default_routes("host", OUTSIDE);
+        setup.add_default_routes("outside", HOST);
+        setup
     }
 
     /// Connects the containers.
@@ -139,8 +138,7 @@ impl Site {
         match self.driver {
             Driver::Bridges => bridges::connect(self),
             Driver::Heddle => {
-                self.world.launch();
-                self.world.wait_until_running();
+                self.bed.launch_and_wait();
             }
         }
     }
@@ -159,18 +157,14 @@ impl Site {
         assert!(faults.is_empty(), "{:?}:\n{}\n{}", self.driver, faults.join("\n"), self.state());
     }
 
-    /// Opens connections for [`greeter::speak`] over both IP versions. Each row has the client, the
+    /// Opens connections for [`echo::round_trip`] over both IP versions. Each row has the client, the
     /// server and the server's addresses.
     pub(super) fn open_streams(&self, rows: &[(&str, &str, Addresses)]) -> Vec<TcpStream> {
         let mut streams = Vec::new();
         for (client, server, addresses) in rows {
-            greeter::serve(self.netns(server), ECHO_PORT, 0);
+            echo::serve(self.netns(server), ECHO_PORT, 0);
             for address in addresses.map(|address| address.to_string()) {
-                let mut stream =
-                    greeter::connect(self.netns(client), (&address, ECHO_PORT)).unwrap();
-                stream.set_read_timeout(Some(PATIENCE)).unwrap();
-                greeter::greeted(&mut stream);
-                streams.push(stream);
+                streams.push(echo::open(self.netns(client), (&address, ECHO_PORT)));
             }
         }
         streams
@@ -187,7 +181,7 @@ impl Site {
             Driver::Heddle => {
                 self.services += 1;
                 let service = publication.service(&format!("service-{}", self.services));
-                self.world.api().create("services", &service).unwrap();
+                self.bed.create("services", &service).unwrap();
             }
         }
     }
@@ -197,7 +191,7 @@ impl Site {
         let subnets = addresses.iter().map(|address| with_prefix(*address).trunc().to_string());
         let subnets: Vec<String> = subnets.collect();
         let network = json!({ "name": name, "driver": "bridge", "subnets": subnets });
-        self.world.api().create("networks", &network).unwrap();
+        self.bed.create("networks", &network).unwrap();
         self.add_endpoint(name, container, addresses);
     }
 
@@ -208,14 +202,14 @@ impl Site {
             "network": network, "name": container, "kind": "tap", "device": DEVICE, "reuse": true,
             "netns": self.container(container).netns_name(), "address": addresses,
         });
-        self.world.api().create("endpoints", &endpoint).unwrap();
-        let cancel = self.world.cancel();
-        self.container(container).wait_until_running(DEVICE, PATIENCE, cancel).unwrap();
+        self.bed.create("endpoints", &endpoint).unwrap();
+        let cancel = self.bed.cancel();
+        self.container(container).wait_until_running(DEVICE, TIMEOUT, cancel).unwrap();
     }
 
     /// Creates a namespace with a server and no device.
     pub(super) fn add_namespace(&mut self, name: &str) {
-        self.others.insert(name.to_owned(), self.world.lab().container(name).unwrap());
+        self.others.insert(name.to_owned(), self.bed.add_namespace(name));
         self.initialise(name);
     }
 
@@ -227,19 +221,19 @@ impl Site {
 
     /// Sets a device up with these addresses and a link-local one. None of them is tentative.
     pub(super) fn assign(&self, namespace: &str, device: &str, addresses: Addresses) {
-        let ([four, six], member) = (addresses.map(with_prefix), member_of(addresses));
+        let ([ipv4, ipv6], member) = (addresses.map(with_prefix), member_of(addresses));
         let script = format!(
             "ip link set {device} addrgenmode none; ip link set {device} up
-             ip address add {four} dev {device}
-             ip address add {six} dev {device} nodad
+             ip address add {ipv4} dev {device}
+             ip address add {ipv6} dev {device} nodad
              ip address add fe80::{member}/64 dev {device} nodad"
         );
         self.run(namespace, &script);
     }
 
-    pub(super) fn add_default_routes(&self, namespace: &str, [four, six]: Addresses) {
+    pub(super) fn add_default_routes(&self, namespace: &str, [ipv4, ipv6]: Addresses) {
         let script =
-            format!("ip route replace default via {four}; ip route replace ::/0 via {six}");
+            format!("ip route replace default via {ipv4}; ip route replace ::/0 via {ipv6}");
         self.run(namespace, &script);
     }
 
@@ -261,17 +255,13 @@ impl Site {
 
     /// Loads nftables rules on the host.
     pub(super) fn nft(&self, rules: &str) {
-        self.run("host", &format!("nft -f - <<'END'\n{rules}\nEND"));
+        self.netns("host").nft(rules);
     }
 
     /// Returns the output of a shell script, and panics if one of its commands fails.
     #[track_caller]
     pub(super) fn run(&self, namespace: &str, script: &str) -> String {
-        let shell = || Command::new("sh").args(["-ec", script]).output();
-        let output = self.netns(namespace).run(shell).unwrap().unwrap();
-        let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{namespace}: {script}\n{errors}");
-        String::from_utf8(output.stdout).unwrap()
+        self.netns(namespace).sh(script)
     }
 
     pub(super) fn netns(&self, name: &str) -> &Netns {
@@ -281,8 +271,8 @@ impl Site {
     pub(super) fn container(&self, name: &str) -> &Container {
         match self.others.get(name) {
             Some(container) => container,
-            None if name == "host" => self.world.host(),
-            None => self.world.container(name),
+            None if name == "host" => self.bed.host(),
+            None => self.bed.container(name),
         }
     }
 
@@ -295,7 +285,7 @@ impl Site {
 
     /// The host's configuration and the end of heddle's log, for a failure message.
     fn state(&self) -> String {
-        let log = self.world.lab().directory().join("host.log");
+        let log = self.bed.directory().join("host.log");
         let log = log.display();
         let script = "ip -brief address; ip route; ip -6 route; nft list ruleset | head -n 150";
         self.run("host", &format!("set +e; {script}; tail -n 30 '{log}'; true"))
@@ -336,9 +326,9 @@ fn with_prefix(address: IpAddr) -> IpNet {
 }
 
 /// The last byte of the IPv4 address.
-fn member_of([four, _]: Addresses) -> u8 {
-    let IpAddr::V4(four) = four else { panic!("{four} is not an IPv4 address") };
-    four.octets()[3]
+fn member_of([ipv4, _]: Addresses) -> u8 {
+    let IpAddr::V4(ipv4) = ipv4 else { panic!("{ipv4} is not an IPv4 address") };
+    ipv4.octets()[3]
 }
 
 /// The port of every namespace's server.

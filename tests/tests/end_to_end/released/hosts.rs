@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{Read, Write};
-use std::net::{TcpStream, UdpSocket};
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,28 +10,27 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use dataplane::device::netns::Netns;
-use perf::lab::Cancel;
-use perf::lab::host::{Container, Lab};
+use perf::lab::host::Container;
 use perf::lab::switch::Switch;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tests::{Turn, greeter};
+use tests::{Namespace, Testbed, echo, http, stdout_of};
 
-use super::interface::{self, Names, output};
+use super::interface::{self, Names};
 use super::release::Release;
 
 /// Long enough for a Raft election with an unoptimised binary on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// The state names these namespaces, so they cannot have a lab's unique prefix.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The stored state refers to these namespaces by name, so they cannot have a lab's unique prefix.
 const STORED_NAMESPACES: [&str; 2] = ["heddle-released-web", "heddle-released-db"];
 pub(crate) const FIRST_ADDRESS: &str = "192.0.2.11";
 pub(crate) const SECOND_ADDRESS: &str = "192.0.2.12";
 /// The service `front`.
-const FRONT: (&str, u16) = ("10.66.0.201", 80);
+const FRONT_SERVICE: (&str, u16) = ("10.66.0.201", 80);
 const DOCKER_NETWORK: &str = "0123456789abcdef";
 
-/// The commands that create one object of every kind. The objects named `first` are removed again, so that
-/// allocating anew would give the others different addresses, VNIs and ports.
+/// The commands that create one object of every kind. The objects named `first` are removed again, so that a new
+/// allocation would give the others different addresses, VNIs and ports.
 const OBJECTS: &str = "\
 network create first --driver overlay --subnet 10.65.0.0/24
 network create secure --driver overlay --encrypted --subnet 10.66.0.0/24 --ip-range 10.66.0.0/25
@@ -60,7 +58,7 @@ service rm first
 endpoint rm first
 network rm first";
 
-/// Where the API returns those objects. Each comes before the objects that it depends on.
+/// The API routes of the objects. Each comes before the objects that it depends on.
 const OBJECT_ROUTES: [&str; 13] = [
     "/v1/services/front",
     "/v1/services/back",
@@ -90,32 +88,31 @@ pub(crate) const REPORTS: [(&str, &[&str]); 5] = [
 pub(crate) type Objects = BTreeMap<String, Value>;
 
 /// The namespaces of two hosts and their containers. Dropping it removes them.
-pub(crate) struct Site {
+pub(crate) struct HostPair {
     /// The container of the endpoint `web` on the first host.
     pub(crate) web: Netns,
     db: Netns,
-    /// The container of the endpoint that [`Site::attach_client`] creates on the second host.
+    /// The container of the endpoint that [`HostPair::attach_client`] creates on the second host.
     pub(crate) client: Container,
     hosts: [Container; 2],
-    lab: Lab,
+    bed: Testbed<()>,
     /// Selects the objects that the hosts create.
     release: Release,
     _stored_namespaces: File,
-    _turn: Turn,
 }
 
-impl Site {
+impl HostPair {
     pub(crate) fn new(release: &Release) -> Self {
-        let turn = Turn::take();
+        let bed = Testbed::empty();
         let lock = File::create(std::env::temp_dir().join("heddle-released.lock")).unwrap();
         lock.lock().unwrap();
         let [web, db] = STORED_NAMESPACES.map(|name| {
-            // A test that was killed has left it behind.
+            // A killed test may have left the namespace behind.
             let _ = Netns::remove(name);
             Netns::create(name).unwrap()
         });
-        let lab = Lab::new(Cancel::new()).unwrap();
-        let hosts = ["first", "second"].map(|name| lab.container(name).unwrap());
+
+        let hosts = ["first", "second"].map(|name| bed.add_namespace(name));
         let [first, second] = hosts.each_ref().map(Container::netns_name);
         for command in [
             format!("-n {first} link add eth0 type veth peer name eth0 netns {second}"),
@@ -128,24 +125,15 @@ impl Site {
             format!("-n {first} link set lo up"),
             format!("-n {second} link set lo up"),
         ] {
-            output(Command::new("ip").args(command.split(' ')));
+            stdout_of(Command::new("ip").args(command.split(' ')));
         }
-        let client = lab.container("client").unwrap();
-        Self {
-            web,
-            db,
-            client,
-            hosts,
-            lab,
-            release: release.clone(),
-            _stored_namespaces: lock,
-            _turn: turn,
-        }
+        let client = bed.add_namespace("client");
+        Self { web, db, client, hosts, bed, release: release.clone(), _stored_namespaces: lock }
     }
 
     /// The state directory of `host-a`, which is the first host.
     pub(crate) fn state(&self) -> PathBuf {
-        self.lab.directory().join("host-a")
+        self.bed.directory().join("host-a")
     }
 
     pub(crate) fn start_first(&self, binary: &Path) -> Host<'_> {
@@ -157,26 +145,32 @@ impl Site {
         self.start(&self.hosts[1], name, address, binary)
     }
 
-    fn start<'s>(&'s self, host: &'s Container, name: &str, at: &str, binary: &Path) -> Host<'s> {
-        let prefix = format!("{at}/24");
+    fn start<'s>(
+        &'s self,
+        host: &'s Container,
+        name: &str,
+        address: &str,
+        binary: &Path,
+    ) -> Host<'s> {
+        let prefix = format!("{address}/24");
         let assign = ["-n", host.netns_name(), "address", "replace", &prefix, "dev", "eth0"];
-        output(Command::new("ip").args(assign));
-        let state = self.lab.directory().join(name);
+        stdout_of(Command::new("ip").args(assign));
+        let state = self.bed.directory().join(name);
         let configuration = format!(
             "[host]\nname = \"{name}\"\nmemory = \"128MiB\"\nnetns = \"{own}\"\nstate = \"{path}\"\n\
              api = \"{path}.api\"\ndocker = \"{path}.docker\"\n[underlay]\ndevice = \"eth0\"\n",
             own = host.own_netns(),
             path = state.display(),
         );
-        let switch = Switch::start(&self.lab, host, binary, &configuration);
+        let switch = Switch::start(self.bed.lab(), host, binary, &configuration);
         let switch = switch.unwrap_or_else(|error| panic!("{name}: {error}"));
-        Host { switch, site: self, netns: host.netns(), state, client: binary.to_owned() }
+        Host { switch, pair: self, netns: host.netns(), state, client: binary.to_owned() }
     }
 
     /// Creates an endpoint on the second host, and connects from it to the service `front` over the encrypted overlay.
     pub(crate) fn attach_client(&self, second: &Host<'_>) -> TcpStream {
-        greeter::serve(&self.web, 80, 1);
-        greeter::serve(second.netns, 7000, 2);
+        echo::serve(&self.web, 80, 1);
+        echo::serve(second.netns, 7000, 2);
         let netns = self.client.netns_name();
         second.run_until_accepted(&format!(
             "endpoint create client --network secure --netns {netns}"
@@ -184,17 +178,17 @@ impl Site {
         self.connect()
     }
 
-    /// Opens another such connection.
+    /// Opens another connection from the client to the service `front`.
     pub(crate) fn connect(&self) -> TcpStream {
-        let connect = || greeter::connect(self.client.netns(), FRONT);
+        let connect = || echo::connect(self.client.netns(), FRONT_SERVICE);
         let mut stream =
             retry("a connection to the service", || connect().map_err(|e| e.to_string()));
-        greeter::greeted(&mut stream);
+        echo::read_greeting(&mut stream);
         stream
     }
 
     /// Opens connections through the hosts themselves: from each to the other's published port, and
-    /// from `web` to a server on the second. [`Site::attach_client`] comes first.
+    /// from `web` to a server on the second. [`HostPair::attach_client`] comes first.
     pub(crate) fn connect_through_hosts(&self) -> [TcpStream; 3] {
         let [first, second] = self.hosts.each_ref().map(Container::netns);
         let ends = [
@@ -203,15 +197,15 @@ impl Site {
             (&self.web, SECOND_ADDRESS, 7000),
         ];
         ends.map(|(client, address, port)| {
-            let connect = || greeter::connect(client, (address, port)).map_err(|e| e.to_string());
+            let connect = || echo::connect(client, (address, port)).map_err(|e| e.to_string());
             let mut stream = retry(&format!("a connection to {address}:{port}"), connect);
-            greeter::greeted(&mut stream);
+            echo::read_greeting(&mut stream);
             stream
         })
     }
 
-    /// Has a second host join with a token and sends traffic, so that the first host has a sample of every metric.
-    /// Returns the first host's metrics as soon as `missing` accepts them.
+    /// Joins a second host with a token and sends traffic, so that the first host has a sample of every metric. Returns
+    /// the first host's metrics as soon as `missing` accepts them.
     pub(crate) fn metrics_in_use(
         &self,
         first: &Host<'_>,
@@ -222,14 +216,14 @@ impl Site {
         second.join(token, FIRST_ADDRESS);
         let _inbound = self.attach_client(&second);
         let _local = retry("a connection on the first host", || {
-            greeter::connect(&self.web, FRONT).map_err(|error| error.to_string())
+            echo::connect(&self.web, FRONT_SERVICE).map_err(|error| error.to_string())
         });
         let probes = [
             (&self.db, "10.68.0.1:25"),              // dropped at a port, by its ACL
             (&self.db, "10.68.0.1:9"),               // dropped by the host stack
             (self.client.netns(), "10.66.0.200:25"), // dropped at a peer, by the ACL of `web`
         ]
-        .map(|(netns, to)| (netns.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap(), to));
+        .map(|(netns, to)| (netns.bind_udp("0.0.0.0:0"), to));
         retry("the metrics", || {
             for (socket, destination) in &probes {
                 let _ = socket.send_to(b"probe", destination);
@@ -240,7 +234,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for HostPair {
     fn drop(&mut self) {
         STORED_NAMESPACES.iter().for_each(|name| _ = Netns::remove(name));
     }
@@ -249,7 +243,7 @@ impl Drop for Site {
 /// A running heddle.
 pub(crate) struct Host<'s> {
     switch: Switch,
-    site: &'s Site,
+    pair: &'s HostPair,
     netns: &'s Netns,
     state: PathBuf,
     /// The command line stays at the version that the host was started with.
@@ -258,9 +252,10 @@ pub(crate) struct Host<'s> {
 
 /// What `heddle upgrade --json` prints.
 #[derive(Deserialize)]
-struct Upgraded {
+struct UpgradeReport {
     pid: u32,
-    anew: Vec<String>,
+    #[serde(rename = "anew")]
+    reopened: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -278,27 +273,27 @@ impl Host<'_> {
     /// Creates one object of every kind.
     pub(crate) fn create_objects(&self) {
         OBJECTS.lines().for_each(|command| _ = self.run(command));
-        for object in &self.site.release.objects {
+        for object in &self.pair.release.objects {
             let (collection, name) = object.route.rsplit_once('/').unwrap();
             let mut body = object.body.clone();
             body["name"] = name.into();
             self.api("POST", collection, &body).unwrap();
         }
-        for table in &self.site.release.record_tables {
+        for table in &self.pair.release.record_tables {
             self.api("PUT", &format!("{table}/first"), &json!({ "value": "67" })).unwrap();
         }
         let network = json!({
             "NetworkID": DOCKER_NETWORK,
-            "Options": { "com.docker.network.generic": self.site.release.docker_options },
+            "Options": { "com.docker.network.generic": self.pair.release.docker_options },
             "IPv4Data": [{ "Pool": "10.70.0.0/24", "Gateway": "10.70.0.1/24" }],
         });
         self.docker("NetworkDriver.CreateNetwork", &network);
     }
 
-    /// What the API returns of them.
+    /// The API's responses for the objects of [`Host::create_objects`].
     pub(crate) fn objects(&self) -> Result<Objects, String> {
         let mut objects = Objects::new();
-        let tables = self.site.release.record_tables.iter().map(String::as_str);
+        let tables = self.pair.release.record_tables.iter().map(String::as_str);
         for route in tables.chain(self.object_routes()) {
             objects.insert(route.to_owned(), self.api("GET", route, &Value::Null)?);
         }
@@ -312,7 +307,7 @@ impl Host<'_> {
 
     pub(crate) fn remove_objects(&self) {
         self.docker("NetworkDriver.DeleteNetwork", &json!({ "NetworkID": DOCKER_NETWORK }));
-        for table in &self.site.release.record_tables {
+        for table in &self.pair.release.record_tables {
             self.api("DELETE", &format!("{table}/first"), &Value::Null).unwrap();
         }
         for route in self.object_routes() {
@@ -322,11 +317,11 @@ impl Host<'_> {
 
     /// Each route comes before those of the objects that it depends on.
     fn object_routes(&self) -> impl Iterator<Item = &str> {
-        let added = self.site.release.objects.iter().rev().map(|object| object.route.as_str());
+        let added = self.pair.release.objects.iter().rev().map(|object| object.route.as_str());
         added.chain(OBJECT_ROUTES)
     }
 
-    /// Founds a cluster and returns its token for workers.
+    /// Creates a cluster and returns its join token for workers.
     pub(crate) fn init(&self) -> String {
         self.run("cluster init");
         self.token()
@@ -353,9 +348,9 @@ impl Host<'_> {
     /// Runs `heddle upgrade`. Returns what the new process could not take over.
     pub(crate) fn upgrade(&mut self, binary: &Path) -> Vec<String> {
         let report = self.run(&format!("upgrade --json --binary {}", binary.display()));
-        let Upgraded { pid, anew } = serde_json::from_str(&report).unwrap();
-        self.switch.follow(&self.site.lab, pid).unwrap();
-        anew
+        let UpgradeReport { pid, reopened } = serde_json::from_str(&report).unwrap();
+        self.switch.follow(self.pair.bed.lab(), pid).unwrap();
+        reopened
     }
 
     pub(crate) fn stop(self) {
@@ -367,7 +362,8 @@ impl Host<'_> {
         self.try_run(words).unwrap_or_else(|error| panic!("{error}\n{}", self.switch.log_tail()))
     }
 
-    /// The same for a command that fails until the cluster has a leader, or until an update has arrived.
+    /// Like [`Host::run`], but retries: the command may fail until the cluster has a leader, or until an update has
+    /// arrived.
     pub(crate) fn run_until_accepted(&self, words: &str) -> String {
         retry("a command", || self.try_run(words))
     }
@@ -400,33 +396,15 @@ impl Host<'_> {
         body: &Value,
     ) -> Result<Value, String> {
         let stream = UnixStream::connect(self.state.with_extension(socket)).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(RETRY_TIMEOUT)).unwrap();
         let body = if body.is_null() { String::new() } else { body.to_string() };
         http(stream, method, route, &body).map(|body| serde_json::from_str(&body).unwrap())
     }
 
     fn metrics(&self) -> Names {
         let stream = self.netns.run(|| TcpStream::connect("127.0.0.1:9477")).unwrap().unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(RETRY_TIMEOUT)).unwrap();
         interface::metrics(&http(stream, "GET", "/metrics", "").unwrap())
-    }
-}
-
-/// Sends one request. Returns the body of a successful response, or else the whole response.
-fn http(
-    mut stream: impl Read + Write,
-    method: &str,
-    route: &str,
-    body: &str,
-) -> Result<String, String> {
-    let head = format!("{method} {route} HTTP/1.1\r\nhost: heddle\r\nconnection: close");
-    let request = format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    stream.write_all(request.as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    match response.split_once("\r\n\r\n") {
-        Some((head, body)) if head.starts_with("HTTP/1.1 2") => Ok(body.to_owned()),
-        _ => Err(format!("{method} {route}: {response}")),
     }
 }
 
@@ -442,13 +420,15 @@ fn retain(value: &mut Value, keys: &[&str]) {
     }
 }
 
-/// Repeats an attempt until it succeeds. After [`TIMEOUT`], panics with the last error.
+/// Repeats an attempt until it succeeds. After [`RETRY_TIMEOUT`], panics with the last error.
 pub(crate) fn retry<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         match attempt() {
             Ok(result) => return result,
-            Err(error) => assert!(Instant::now() < deadline, "{what}, after {TIMEOUT:?}: {error}"),
+            Err(error) => {
+                assert!(Instant::now() < deadline, "{what}, after {RETRY_TIMEOUT:?}: {error}")
+            }
         }
         sleep(Duration::from_millis(50));
     }

@@ -1,4 +1,4 @@
-//! What a heddle holds of the system, so that a test can see whether it grows.
+//! The system resources of a heddle process, for detecting leaks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,51 +10,49 @@ use dataplane::device::netlink::Netlink;
 use dataplane::device::netns::Netns;
 use dataplane::device::xdp;
 
-use crate::World;
+use crate::Testbed;
 
-/// Everything but memory, counted: two that are equal say that nothing was kept in between.
+/// A snapshot of all resources except memory. Two equal snapshots mean that nothing leaked between them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Holdings {
-    /// Open files, by what they are.
+pub struct Resources {
+    /// The number of open file descriptors of each type.
     pub files: BTreeMap<String, usize>,
-    /// Threads.
+    /// The number of threads.
     pub threads: usize,
-    /// Devices by namespace: the host's, heddle's own, and all containers'.
+    /// The devices in the host's namespace, heddle's private one and the containers'.
     pub devices: BTreeSet<String>,
-    /// Directories of what outlives it on the BPF file system.
+    /// heddle's directories on the BPF file system.
     pub pins: BTreeSet<String>,
 }
 
 /// BPF objects, by their ids.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Loaded {
-    /// Programs.
+pub struct BpfObjects {
+    /// Program IDs.
     pub programs: BTreeSet<u32>,
-    /// Maps.
+    /// Map IDs.
     pub maps: BTreeSet<u32>,
 }
 
 /// Memory of a process, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Memory {
-    /// Its own, in use (`RssAnon`).
+    /// Private resident memory (`RssAnon`).
     pub anonymous: u64,
-    /// What it shares with the kernel or others, and has touched (`RssShmem`): packets and learned
-    /// addresses.
+    /// Shared resident memory (`RssShmem`): packet buffers and the MAC table.
     pub shared: u64,
 }
 
-impl Holdings {
-    /// What the running heddle of a world holds, and what there is in its namespaces and those of
-    /// `more`, by their names.
-    pub fn of(world: &mut World, more: &[&str]) -> Self {
-        let pid = world.switch().pid();
-        let own = world.host().own_netns();
-        let ports = world.plan().ports().map(|port| world.container(port).netns_name().to_owned());
+impl Resources {
+    /// Takes a snapshot of a testbed's heddle, which includes the devices of `other_namespaces`.
+    pub fn of(bed: &mut Testbed, other_namespaces: &[&str]) -> Self {
+        let pid = bed.switch().pid();
+        let own = bed.host().own_netns();
+        let ports = bed.plan().ports().map(|port| bed.container(port).netns_name().to_owned());
         let mut names: Vec<String> = ports.collect();
-        names.push(world.host().netns_name().to_owned());
-        names.extend(more.iter().map(|&name| name.to_owned()));
-        // heddle makes its own when it needs it.
+        names.push(bed.host().netns_name().to_owned());
+        names.extend(other_namespaces.iter().map(|&name| name.to_owned()));
+        // heddle creates its private namespace on demand.
         names.extend(Netns::open(&own).is_ok().then(|| own.clone()));
         Self {
             files: files(pid),
@@ -65,7 +63,7 @@ impl Holdings {
     }
 }
 
-impl Loaded {
+impl BpfObjects {
     /// Adds the objects to which a process has a descriptor or a link, and the maps of those programs.
     pub fn record(&mut self, pid: u32) {
         for file in fs::read_dir(format!("/proc/{pid}/fdinfo")).expect("the process").flatten() {
@@ -90,26 +88,23 @@ impl Loaded {
 }
 
 impl Memory {
-    /// What a process has now.
-    ///
-    /// # Panics
-    /// If there is none with this pid.
+    /// Reads the current usage of a process.
     pub fn of(pid: u32) -> Self {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process");
         let bytes = |name: &str| -> u64 {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
-            let value = line.expect("every kernel says so").trim().trim_end_matches(" kB");
+            let value = line.expect("a field of /proc/PID/status").trim().trim_end_matches(" kB");
             value.parse::<u64>().expect("a number") << 10
         };
         Self { anonymous: bytes("RssAnon:"), shared: bytes("RssShmem:") }
     }
 }
 
-/// Open files of a process, without the numbers that tell those of one kind apart.
+/// Counts the open file descriptors of a process by their target, without inode numbers.
 fn files(pid: u32) -> BTreeMap<String, usize> {
     let mut found = BTreeMap::new();
     for file in fs::read_dir(format!("/proc/{pid}/fd")).expect("the process").flatten() {
-        // One that was closed meanwhile has no target.
+        // A descriptor that was closed meanwhile has no target.
         let Ok(target) = fs::read_link(file.path()) else { continue };
         let target = target.to_string_lossy();
         let kind = target.split_once(":[").map_or(&*target, |(kind, _)| kind);

@@ -1,4 +1,4 @@
-//! heddle's ends of devices, and what the kernel counts there.
+//! The port backends under test, and the kernel's counters for their devices.
 
 use std::cell::Cell;
 use std::fs;
@@ -14,59 +14,55 @@ use dataplane::port::af_packet::{self, socket};
 use dataplane::port::af_xdp::{AfXdp, Meter, Peer, Queue, Settings, Umem};
 use dataplane::port::tap::{self, device};
 use rustix::net::SendFlags;
-use tests::hostile::Stage;
+use tests::hostile::TestSwitch;
 
-use super::bench::PORT;
+use super::harness::PORT;
 
-/// heddle's end.
-const NEAR: &str = "hostile0";
+const SWITCH_DEVICE: &str = "hostile0";
 
-/// The kernel's end of a veth.
-const FAR: &str = "hostile1";
+/// The peer of the veth, at which frames are injected.
+const KERNEL_DEVICE: &str = "hostile1";
 
-/// What the kernel has counted.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Counted {
-    /// Frames that heddle wrote and the kernel took.
-    pub(crate) took: u64,
-    /// Frames that the kernel had for heddle.
-    pub(crate) had: u64,
-    /// Frames that the kernel dropped on their way there.
-    pub(crate) lost: u64,
+pub(crate) struct KernelCounters {
+    /// Frames from heddle that the kernel accepted.
+    pub(crate) accepted: u64,
+    /// Frames that the kernel queued for heddle.
+    pub(crate) queued: u64,
+    /// Frames for heddle that the kernel dropped before queueing them.
+    pub(crate) dropped_early: u64,
 }
 
-/// A kind of port, by its device.
-pub(crate) trait End: Sized {
-    /// What it is called.
+/// A device type with an I/O mode.
+pub(crate) trait Backend: Sized {
     const NAME: &str;
     /// The device that frames are written into.
-    const FAR: &str;
-    /// Frames that are written at once, at most.
+    const KERNEL_DEVICE: &str;
+    /// The maximum number of frames that are written at once.
     const BURST: usize;
 
-    /// Whether the kernel cuts super-packets of heddle's that the device can't take.
-    const CUTS: bool = false;
+    /// Whether the kernel segments GSO packets from heddle that the device does not support.
+    const SEGMENTS_GSO: bool = false;
 
-    /// Makes the device, and a port on it.
-    fn open(stage: &mut Stage) -> (Self, Box<dyn Port>);
+    /// Creates the device, and a port on it.
+    fn open(switch: &mut TestSwitch) -> (Self, Box<dyn Port>);
 
-    /// What the kernel has counted so far.
-    fn counted(&self) -> Counted;
+    fn kernel_counters(&self) -> KernelCounters;
 
-    /// Frames that the kernel had for heddle and then lost, where a device's own count has them.
-    fn lost_behind(&self) -> u64 {
+    /// Frames that the kernel dropped after the device had counted them as received.
+    fn dropped_late(&self) -> u64 {
         0
     }
 
-    /// Whether the kernel drops a frame that it had for heddle, and counts that nowhere.
-    fn is_dropped_in_silence(_frame: &[u8]) -> bool {
+    /// Whether the kernel drops this frame without counting it anywhere.
+    fn is_dropped_uncounted(_frame: &[u8]) -> bool {
         false
     }
 
-    /// Has the port find out about losses that it asks for only now and then.
+    /// Makes the port read the kernel's drop counter, which it does only periodically.
     fn flush(&self, _socket: &OwnedFd) {}
 
-    /// Frames that were written for that.
+    /// The number of frames that `flush` has written.
     fn flushed(&self) -> u64 {
         0
     }
@@ -75,65 +71,65 @@ pub(crate) trait End: Sized {
 /// A TAP, whose other end is the kernel itself.
 pub(crate) struct Tap;
 
-/// A veth by a packet socket.
+/// A veth with AF_PACKET.
 pub(crate) struct VethPacket {
     flushed: Cell<u64>,
 }
 
-/// A veth by an AF_XDP socket.
+/// A veth with AF_XDP.
 pub(crate) struct VethXdp {
     meter: Arc<Meter>,
-    // In the order in which they must go.
+    // Fields are dropped in this order.
     _program: Program,
     _umem: Umem,
     pins: PathBuf,
 }
 
-impl End for Tap {
+impl Backend for Tap {
     const NAME: &str = "TAP";
-    const FAR: &str = NEAR;
+    const KERNEL_DEVICE: &str = SWITCH_DEVICE;
     const BURST: usize = 1;
 
-    fn open(_: &mut Stage) -> (Self, Box<dyn Port>) {
-        let queue = device::open(NEAR, 1).unwrap().remove(0);
-        set_up(NEAR, 1500);
+    fn open(_: &mut TestSwitch) -> (Self, Box<dyn Port>) {
+        let queue = device::open(SWITCH_DEVICE, 1).unwrap().remove(0);
+        set_up(SWITCH_DEVICE, 1500);
         device::set_carrier(queue.as_fd(), true).unwrap();
         (Self, Box::new(tap::Tap::new(PORT, queue)))
     }
 
-    fn counted(&self) -> Counted {
-        let [received, sent, lost] = counters(NEAR);
-        Counted { took: received, had: sent, lost }
+    fn kernel_counters(&self) -> KernelCounters {
+        let [received, sent, dropped_early] = counters(SWITCH_DEVICE);
+        KernelCounters { accepted: received, queued: sent, dropped_early }
     }
 }
 
-impl End for VethPacket {
+impl Backend for VethPacket {
     const NAME: &str = "veth by packet sockets";
-    const FAR: &str = FAR;
+    const KERNEL_DEVICE: &str = KERNEL_DEVICE;
     const BURST: usize = 257;
-    const CUTS: bool = true;
+    const SEGMENTS_GSO: bool = true;
 
-    fn open(_: &mut Stage) -> (Self, Box<dyn Port>) {
+    fn open(_: &mut TestSwitch) -> (Self, Box<dyn Port>) {
         let index = veth();
         let options = socket::Options { receive_bytes: 64 << 10, ..Default::default() };
         let socket = socket::open(index, &options).unwrap().remove(0);
         (Self { flushed: Cell::new(0) }, Box::new(af_packet::Queue::new(PORT, socket)))
     }
 
-    fn counted(&self) -> Counted {
-        counted_by_a_veth()
+    fn kernel_counters(&self) -> KernelCounters {
+        veth_counters()
     }
 
-    /// The kernel takes the tag out of a frame before it looks who is to have it, and of a frame
-    /// without a type behind its tag nobody hears again (`skb_vlan_untag`).
-    fn is_dropped_in_silence(frame: &[u8]) -> bool {
+    /// The kernel removes the VLAN tag before delivery, and silently drops a frame that is too short for that
+    /// (`skb_vlan_untag`).
+    fn is_dropped_uncounted(frame: &[u8]) -> bool {
         let tagged = matches!(frame.get(12..14), Some([0x81, 0x00] | [0x88, 0xa8]));
         tagged && frame.len() < 20
     }
 
-    /// It asks once per some received frames.
+    /// The port reads the counter once per several received frames.
     fn flush(&self, socket: &OwnedFd) {
-        // A virtio-net header that asks for nothing, and a frame for nobody.
+        // An empty virtio-net header, and a frame of zeros.
         let frame = [0; 10 + 60];
         rustix::net::send(socket, &frame, SendFlags::DONTWAIT).unwrap();
         self.flushed.set(self.flushed.get() + 1);
@@ -144,14 +140,14 @@ impl End for VethPacket {
     }
 }
 
-impl End for VethXdp {
+impl Backend for VethXdp {
     const NAME: &str = "veth by AF_XDP";
-    const FAR: &str = FAR;
+    const KERNEL_DEVICE: &str = KERNEL_DEVICE;
     const BURST: usize = 97;
 
-    fn open(stage: &mut Stage) -> (Self, Box<dyn Port>) {
+    fn open(switch: &mut TestSwitch) -> (Self, Box<dyn Port>) {
         let index = veth();
-        let ledger = Arc::new(Ledger::new(Arc::clone(stage.arena())));
+        let ledger = Arc::new(Ledger::new(Arc::clone(switch.arena())));
         let umem = Umem::register(ledger).unwrap();
         let pins = std::env::temp_dir().join(format!("heddle-hostile-{}", std::process::id()));
         let mut program = Program::load(&Pins::open(&pins, "hostile").unwrap(), index).unwrap();
@@ -164,11 +160,11 @@ impl End for VethXdp {
         (Self { meter, _program: program, _umem: umem, pins }, Box::new(port))
     }
 
-    fn counted(&self) -> Counted {
-        counted_by_a_veth()
+    fn kernel_counters(&self) -> KernelCounters {
+        veth_counters()
     }
 
-    fn lost_behind(&self) -> u64 {
+    fn dropped_late(&self) -> u64 {
         self.meter.read().lost()
     }
 }
@@ -180,11 +176,11 @@ impl Drop for VethXdp {
     }
 }
 
-/// A veth that is up, on which the kernel itself says nothing, and that takes jumbo frames. Answers
-/// the index of heddle's end.
+/// Creates a veth that is up, with jumbo frames and without IPv6, so the kernel sends nothing on it. Returns the index
+/// of heddle's end.
 fn veth() -> u32 {
-    Netlink::open().unwrap().add_veth(NEAR, FAR, 1, None).unwrap();
-    [NEAR, FAR].map(|name| set_up(name, 9000))[0]
+    Netlink::open().unwrap().add_veth(SWITCH_DEVICE, KERNEL_DEVICE, 1, None).unwrap();
+    [SWITCH_DEVICE, KERNEL_DEVICE].map(|name| set_up(name, 9000))[0]
 }
 
 fn set_up(name: &str, mtu: u32) -> u32 {
@@ -196,14 +192,14 @@ fn set_up(name: &str, mtu: u32) -> u32 {
     index
 }
 
-/// What one end sends the other receives, or the sender counts it as dropped.
-fn counted_by_a_veth() -> Counted {
-    let ([had, took, _], [_, _, lost]) = (counters(NEAR), counters(FAR));
-    Counted { took, had, lost }
+/// A veth's peer receives each frame, or else the sender counts it as dropped.
+fn veth_counters() -> KernelCounters {
+    let ([queued, accepted, _], [_, _, dropped_early]) =
+        (counters(SWITCH_DEVICE), counters(KERNEL_DEVICE));
+    KernelCounters { accepted, queued, dropped_early }
 }
 
-/// Of a device's line in the table of the thread's namespace: packets received, sent, and dropped
-/// instead of sent.
+/// A device's received, transmitted and transmit-dropped packets, from `/proc/net/dev` of this thread's namespace.
 fn counters(device: &str) -> [u64; 3] {
     let table = fs::read_to_string("/proc/thread-self/net/dev").unwrap();
     let mut lines = table.lines().filter_map(|line| line.trim().split_once(':'));

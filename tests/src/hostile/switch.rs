@@ -1,4 +1,4 @@
-//! The switch that bears hostile frames, and the accounts that must balance.
+//! The switch that processes malformed frames, and the check of its buffer and packet accounting.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -36,43 +36,39 @@ use pipelines::tables::{self, Bars, Identity, Port, Role, Segment, Tables, Unkno
 use rtrb::{Consumer, RingBuffer};
 
 use super::templates::{V4, V4_PEER};
-use super::{Shot, templates};
+use super::{InputFrame, templates};
 
-/// Ports that frames come in by: their numbers are below.
+/// The number of ingress ports.
 pub const PORTS: u16 = 11;
 
-/// Of these, endpoints.
+/// How many of the ports are endpoints.
 const ENDPOINTS: u16 = 7;
 
-/// The port that tunnels lead through.
 pub(super) const UNDERLAY: PortId = PortId(10);
 
-/// The ports of two peers, to the second of which there is no way.
+/// The tunnel ports of two peers. The second peer has no next hop.
 const TUNNELS: [PortId; 2] = [PortId(20), PortId(21)];
 
-/// This host's address in the underlay, and the peers'.
-pub(super) const HERE: [u8; 4] = [192, 0, 2, 11];
-pub(super) const THERE: [[u8; 4]; 2] = [[192, 0, 2, 12], [192, 0, 2, 13]];
+pub(super) const LOCAL_VTEP: [u8; 4] = [192, 0, 2, 11];
+pub(super) const PEER_VTEPS: [[u8; 4]; 2] = [[192, 0, 2, 12], [192, 0, 2, 13]];
 
-/// The number of the first network, which the peers are in, and an endpoint of each there.
+/// The VNI of the first network, and the last address byte of one remote endpoint per peer.
 pub(super) const VNI: u32 = 4097;
 pub(super) const REMOTES: [u8; 2] = [70, 71];
 
-/// The number of the second network, which is encrypted.
-pub(super) const SECRET_VNI: u32 = 4100;
-const SECRET: SegmentId = SegmentId(2);
+pub(super) const ENCRYPTED_VNI: u32 = 4100;
+const ENCRYPTED_SEGMENT: SegmentId = SegmentId(2);
 
-/// By what packets of the first peer are decrypted.
+/// The SPI of the inbound SA from the first peer.
 pub(super) const SPI: Spi = match Spi::new(0x6865_6464) {
     Some(spi) => spi,
     None => unreachable!(),
 };
 
-/// A group of the first network that has listeners.
+/// A multicast group that has members in the first network.
 pub(super) const GROUP: [u8; 4] = [239, 1, 2, 3];
 
-/// Virtual addresses of the first network. What is sent to the first two goes to the endpoint of port 1,
-/// and the third is answered by that of port 0.
+/// VIPs in the first network. The first has the endpoint of port 0 as its backend, and the others that of port 1.
 pub(super) const VIPS: [[u8; 4]; 6] = [
     [10, 0, 9, 200],
     [10, 0, 9, 201],
@@ -82,54 +78,50 @@ pub(super) const VIPS: [[u8; 4]; 6] = [
     [10, 0, 9, 205],
 ];
 
-/// Another address of the first network's first endpoint, which has too many connections.
-pub(super) const GREEDY: [u8; 4] = [10, 0, 9, 99];
+/// A second address of the endpoint of port 0, which has exceeded its connection limit.
+pub(super) const OVER_LIMIT_CLIENT: [u8; 4] = [10, 0, 9, 99];
 
-/// The port of the services and of their backends.
-pub(super) const SERVED: u16 = 80;
+pub(super) const SERVICE_PORT: u16 = 80;
 
 /// VLANs of the trunks.
 pub(super) const VIDS: [u16; 3] = [5, 67, 257];
 
-/// Small, so that hostile frames also meet its end.
+/// The pool is small, so that some frames exhaust it.
 const MEMORY: Geometry = Geometry { owners: 1, small: 500, runs: 16 };
 
-/// Packets that wait at a port's far end: less than a flooded super-packet comes to.
-const DEPTH: usize = 300;
+/// The ring size of each port. The segments of a flooded GSO packet overflow it.
+const RING_DEPTH: usize = 300;
 
-/// A switch of three networks on in-memory ports: one with identities, one that learns, and one
-/// that isolates its endpoints. One port is in no network, and one network names a port of another
-/// one and a port that is not there, as tables may for a moment. Two ports are trunks of the first two
-/// networks, one of them with a native VLAN. The first network is an overlay whose multicast is snooped,
-/// it has services, its gateway leads outside by the second one, and one port leads to its peers, of which the first may encrypt what it sends. The second network is
-/// encrypted, and there is no key to send by.
-pub struct Stage {
+/// A switch with three networks on in-memory ports: one with anti-spoofing, one that learns, and one that isolates its
+/// endpoints.
+///
+/// One port is in no network. One network lists a port of another network and a port that does not exist, as tables may
+/// during a change. Two ports are trunks of the first two networks, one with a native VLAN.
+///
+/// The first network is an overlay with multicast snooping, services, and egress through the second network. Its first
+/// peer may send ESP. The second network is encrypted, and has no outbound SA.
+pub struct TestSwitch {
     engine: Engine<Switch>,
     tables: Publication<Tables>,
     sweeper: Sweeper,
     ports: Vec<(FarEnd, Capabilities, Arc<PortCounters>)>,
-    /// What is counted for peers beside the port that leads to them.
+    /// The counters of the tunnel ports, which are separate from the underlay's.
     tunnels: [Arc<PortCounters>; 2],
     host: Consumer<Punted>,
     now: Nanos,
     batch: Vec<Packet>,
-    /// The port that a device was given, whose far end is not ours.
+    /// The port that has a real device in place of an in-memory ring.
     device: Option<PortId>,
-    /// Frames that were fed.
-    fed: u64,
-    /// Frames that came out at a far end of ours.
+    injected: u64,
+    /// Frames that were read from the in-memory ports.
     delivered: u64,
     punted: u64,
-    /// Of what was punted, what says something of listeners to multicast.
-    heard: u64,
+    /// IGMP and MLD messages among the punted frames.
+    membership_reports: u64,
 }
 
-impl Stage {
-    /// The switch, before the first frame.
-    ///
-    /// # Panics
-    ///
-    /// When the system gives no memory.
+impl TestSwitch {
+    /// Builds the switch and its tables.
     pub fn new() -> Self {
         let pool = Arena::create(MEMORY).expect("packet memory").remove(0);
         let lines = SharedLines::create("hostile-fdb", fdb::LAYOUT, 16).expect("learned table");
@@ -138,11 +130,11 @@ impl Stage {
         let subscriber = tables.subscribe(pool.owner()).expect("the first of one");
         let switch = Switch::new(WorkerState::new(Arc::clone(&fdb)), subscriber);
         let (host_ring, host) = RingBuffer::new(3);
-        let way = RingSender::new(host_ring, None);
-        // The one worker has a place for itself.
-        let (to, host_way) = (vec![None], Some(way));
-        let neighbours = Rings { to, host: host_way, ..Rings::default() };
-        let mut engine = Engine::new(switch, pool, neighbours);
+
+        // The only worker needs no handoff ring.
+        let host_sender = Some(RingSender::new(host_ring, None));
+        let rings = Rings { to: vec![None], host: host_sender, ..Rings::default() };
+        let mut engine = Engine::new(switch, pool, rings);
         let ports = (0..PORTS).map(|number| attach(&mut engine, PortId(number))).collect();
         let tunnels = TUNNELS.map(|tunnel| {
             let counters = Arc::new(PortCounters::default());
@@ -151,7 +143,7 @@ impl Stage {
         });
         let sweeper = Sweeper::new(fdb);
         let (now, batch) = (Nanos(Nanos::SECOND.0), Vec::new());
-        let (device, fed, delivered, punted, heard) = (None, 0, 0, 0, 0);
+        let (device, injected, delivered, punted, membership_reports) = (None, 0, 0, 0, 0);
         Self {
             engine,
             tables,
@@ -162,56 +154,56 @@ impl Stage {
             now,
             batch,
             device,
-            fed,
+            injected,
             delivered,
             punted,
-            heard,
+            membership_reports,
         }
     }
 
-    /// Gives a port a device in place of its in-memory far end. Only one port can have one.
-    pub fn plug(&mut self, port: PortId, device: Box<dyn dataplane::port::Port>) {
-        self.unplug();
+    /// Replaces a port's in-memory ring by a real device. At most one port can have one.
+    pub fn attach_device(&mut self, port: PortId, device: Box<dyn dataplane::port::Port>) {
+        self.detach_device();
         let counters = Arc::clone(&self.ports[port.index()].2);
         self.engine.close(port);
         self.engine.attach(port, Placement::Here(device), counters);
         self.device = Some(port);
     }
 
-    /// Closes the device, which gives back the buffers that it holds.
-    pub fn unplug(&mut self) {
+    /// Closes the device, which returns its buffers to the pool.
+    pub fn detach_device(&mut self) {
         if let Some(port) = self.device {
             self.engine.close(port);
         }
     }
 
-    /// The packet memory, for a device that is to know it.
+    /// The packet memory, for registration as a UMEM.
     pub fn arena(&mut self) -> &Arc<Arena> {
         self.engine.pool().arena()
     }
 
-    /// How often something was said of listeners to multicast.
-    pub fn heard(&self) -> u64 {
-        self.heard
+    /// The number of IGMP and MLD messages that were punted.
+    pub fn membership_reports(&self) -> u64 {
+        self.membership_reports
     }
 
-    /// What a port has counted.
+    /// A port's counters.
     pub fn counters(&self, port: PortId) -> &PortCounters {
         &self.ports[port.index()].2
     }
 
-    /// Lets frames come in, and takes out what comes of them.
-    pub fn feed(&mut self, shots: &[Shot]) {
-        for shots in shots.chunks(BATCH) {
-            shots.iter().for_each(|shot| self.load(shot));
+    /// Injects frames, processes them, and drains the output.
+    pub fn feed(&mut self, inputs: &[InputFrame]) {
+        for inputs in inputs.chunks(BATCH) {
+            inputs.iter().for_each(|input| self.load(input));
             self.poll();
         }
     }
 
-    /// Takes in what waits at the ports, at most a batch from each, and takes out what comes of it.
+    /// Processes at most one batch from each port, and drains the output.
     pub fn poll(&mut self) {
-        self.serve();
-        // What waits for something comes in again.
+        self.process_ports();
+        // Advances the clock until the engine holds no more packets.
         while let Some(due) = self.engine.held_until() {
             self.now = self.now.max(due);
             self.engine.run_errands(&mut self.batch, self.now);
@@ -220,12 +212,9 @@ impl Stage {
         self.drain();
     }
 
-    /// Checks the accounts: no buffer is lost, and every frame has come to an end that is counted.
-    ///
-    /// # Errors
-    ///
-    /// A sentence about what does not balance.
-    pub fn balance(&mut self) -> Result<(), String> {
+    /// Checks that no buffer has leaked, and that every frame was counted as sent, punted or dropped. The error
+    /// describes the mismatch.
+    pub fn check_accounting(&mut self) -> Result<(), String> {
         let free = self.engine.pool().free();
         if free != (MEMORY.small, MEMORY.runs) {
             return Err(format!("free slots are {free:?} of {MEMORY:?}"));
@@ -233,26 +222,27 @@ impl Stage {
         let sum = |of: fn(&PortCounters) -> u64| -> u64 {
             self.ports.iter().map(|(_, _, counters)| of(counters)).sum()
         };
-        let of_the_device = |of: fn(&PortCounters) -> u64| {
+        let device_count = |of: fn(&PortCounters) -> u64| {
             self.device.map_or(0, |port| of(&self.ports[port.index()].2))
         };
         let received = sum(|port| port.rx_packets.read());
-        let fed = self.fed + of_the_device(|port| port.rx_packets.read());
-        let delivered = self.delivered + of_the_device(|port| port.tx_packets.read());
-        let made = sum(|port| port.copies.read() + port.segments.read());
+        let injected = self.injected + device_count(|port| port.rx_packets.read());
+        let delivered = self.delivered + device_count(|port| port.tx_packets.read());
+        let generated = sum(|port| port.copies.read() + port.segments.read());
         let (sent, punted) = (sum(|port| port.tx_packets.read()), sum(|port| port.punted.read()));
-        // What has come in by a tunnel is dropped there, and so is what a flood has made of it.
-        let inside = |of: fn(&PortCounters) -> u64| -> u64 {
+        // Decapsulated frames and their flooded copies are counted at the tunnel port.
+        let sum_of_tunnels = |of: fn(&PortCounters) -> u64| -> u64 {
             self.tunnels.iter().map(|counters| of(counters)).sum()
         };
-        let made = made + inside(|port| port.copies.read() + port.segments.read());
-        let punted = punted + inside(|port| port.punted.read());
-        let dropped = sum(|port| port.drops.total()) + inside(|port| port.drops.total());
+        let generated =
+            generated + sum_of_tunnels(|port| port.copies.read() + port.segments.read());
+        let punted = punted + sum_of_tunnels(|port| port.punted.read());
+        let dropped = sum(|port| port.drops.total()) + sum_of_tunnels(|port| port.drops.total());
         let counted = [
-            ("fed", fed, received),
+            ("fed", injected, received),
             ("delivered", delivered, sent),
             ("punted", self.punted, punted),
-            ("received and made", received + made, sent + punted + dropped),
+            ("received and made", received + generated, sent + punted + dropped),
         ];
         for (what, one, other) in counted {
             if one != other {
@@ -268,34 +258,34 @@ impl Stage {
         ports.chain(&self.tunnels).map(|counters| counters.drops.of(reason).read()).sum()
     }
 
-    /// Frames that came out at a far end.
+    /// The number of frames that were read from the in-memory ports.
     pub fn delivered(&self) -> u64 {
         self.delivered
     }
 
-    /// Puts a frame where its port will receive it, as a device would.
-    fn load(&mut self, shot: &Shot) {
-        self.fed += 1;
-        self.pass(shot.seconds);
-        let (far, _, counters) = &mut self.ports[shot.port.index()];
-        let refuse = |reason| {
+    /// Queues a frame for reception at its port, as a device would.
+    fn load(&mut self, input: &InputFrame) {
+        self.injected += 1;
+        self.advance_time(input.seconds);
+        let (far, _, counters) = &mut self.ports[input.port.index()];
+        let count_drop = |reason| {
             counters.rx_packets.add(1);
             counters.drops.of(reason).add(1);
         };
-        let Ok(offload) = shot.header.to_offload(shot.frame.len()) else {
-            return refuse(drops::BAD_OFFLOAD);
+        let Ok(offload) = input.header.to_offload(input.frame.len()) else {
+            return count_drop(drops::BAD_OFFLOAD);
         };
-        match Packet::holding(self.engine.pool(), shot.port, &shot.frame) {
+        match Packet::holding(self.engine.pool(), input.port, &input.frame) {
             Ok(mut packet) => {
                 packet.offload = offload;
                 let pushed = far.tx.push(packet);
                 assert!(pushed.is_ok(), "a batch fits into the ring");
             }
-            Err(reason) => refuse(reason),
+            Err(reason) => count_drop(reason),
         }
     }
 
-    fn serve(&mut self) {
+    fn process_ports(&mut self) {
         for port in (0..PORTS).map(PortId) {
             self.engine.receive(port, &mut self.batch, BATCH, self.now);
             self.engine.process(port, &mut self.batch, self.now);
@@ -303,27 +293,27 @@ impl Stage {
         }
     }
 
-    /// Takes out everything that was sent, looking at it as a device would.
+    /// Reads all transmitted frames, and validates them as a device would.
     fn drain(&mut self) {
-        for (number, (far, takes, _)) in (0..).map(PortId).zip(&mut self.ports) {
+        for (number, (far, capabilities, _)) in (0..).map(PortId).zip(&mut self.ports) {
             let mut sent: Vec<Packet> = std::iter::from_fn(|| far.rx.pop().ok()).collect();
             self.delivered += sent.len() as u64;
             for packet in &sent {
-                check(packet, *takes, mtu(number));
+                check_output(packet, *capabilities, mtu(number));
             }
             coalesce(&mut sent);
-            give(self.engine.pool(), sent);
+            free(self.engine.pool(), sent);
         }
         let punted: Vec<Packet> =
             std::iter::from_fn(|| self.host.pop().ok()).map(|p| p.packet).collect();
         self.punted += punted.len() as u64;
         let messages = punted.iter().filter_map(|packet| membership::parse(packet.data()));
-        self.heard += messages.count() as u64;
-        give(self.engine.pool(), punted);
+        self.membership_reports += messages.count() as u64;
+        free(self.engine.pool(), punted);
     }
 
-    /// Lets time pass, and sweeps old addresses out as control does.
-    fn pass(&mut self, seconds: u8) {
+    /// Advances the clock, and ages out MAC addresses as the control thread does.
+    fn advance_time(&mut self, seconds: u8) {
         if seconds == 0 {
             return;
         }
@@ -337,41 +327,44 @@ impl Stage {
     }
 }
 
-impl Default for Stage {
+impl Default for TestSwitch {
     fn default() -> Self {
         Self::new()
     }
 }
 
-fn give(pool: &mut Pool, packets: Vec<Packet>) {
+fn free(pool: &mut Pool, packets: Vec<Packet>) {
     packets.into_iter().for_each(|packet| pool.give(packet.into_frame()));
 }
 
 fn attach(engine: &mut Engine<Switch>, port: PortId) -> (FarEnd, Capabilities, Arc<PortCounters>) {
-    let takes = match port.0 {
+    let capabilities = match port.0 {
         1 | 4 | 9 => Capabilities::VNET,
         2 => Capabilities { checksum: true, ..Capabilities::default() },
         5 => Capabilities { udp_gso: false, ..Capabilities::VNET },
         _ => Capabilities::default(),
     };
-    let (memory, far) = Memory::pair(port, DEPTH, takes);
+    let (memory, far) = Memory::pair(port, RING_DEPTH, capabilities);
     let counters = Arc::new(PortCounters::default());
     engine.attach(port, Placement::Here(Box::new(memory)), Arc::clone(&counters));
-    (far, takes, counters)
+    (far, capabilities, counters)
 }
 
-/// A device that settles nothing must not be given anything to settle, nor more than its MTU.
-fn check(packet: &Packet, takes: Capabilities, mtu: Mtu) {
-    assert!(takes.takes(packet.offload), "{:?} for {takes:?}", packet.offload);
-    // A trunk's tag and two more are not counted, nor is what is behind a super-packet's headers.
-    let longest = usize::from(mtu.bytes()) + ethernet::HEADER_LEN + 3 * ethernet::TAG_LEN;
-    assert!(packet.offload.is_super() || packet.len() <= longest, "{} bytes", packet.len());
+/// A packet must not request an offload that the device lacks, or exceed its MTU.
+fn check_output(packet: &Packet, capabilities: Capabilities, mtu: Mtu) {
+    assert!(capabilities.takes(packet.offload), "{:?} for {capabilities:?}", packet.offload);
+    // The MTU excludes up to three VLAN tags, and does not apply to GSO packets.
+    let max_len = usize::from(mtu.bytes()) + ethernet::HEADER_LEN + 3 * ethernet::TAG_LEN;
+    assert!(packet.offload.is_super() || packet.len() <= max_len, "{} bytes", packet.len());
     let Offload { checksum, csum_start, csum_offset, .. } = packet.offload;
     let field = usize::from(csum_start) + usize::from(csum_offset) + 2;
-    assert!(checksum != Checksum::Partial || field <= packet.len(), "a checksum outside");
+    assert!(
+        checksum != Checksum::Partial || field <= packet.len(),
+        "the checksum field is outside the packet"
+    );
 }
 
-/// Coalesces what follows each other, as a TAP does when it sends.
+/// Runs GRO over consecutive packets, as a TAP port does when it transmits.
 fn coalesce(packets: &mut [Packet]) {
     let mut waiting = packets;
     while let Some((head, rest)) = std::mem::take(&mut waiting).split_first_mut() {
@@ -398,12 +391,12 @@ fn mtu(port: PortId) -> Mtu {
     Mtu::new(bytes).unwrap_or(Mtu::ETHERNET)
 }
 
-/// The station address of a port's endpoint.
+/// The MAC address of a port's endpoint.
 pub(super) const fn mac(port: u8) -> MacAddr {
     MacAddr([2, 0, 0, 0, 9, port])
 }
 
-/// The station address of every gateway.
+/// The MAC address of every gateway.
 pub(super) const GATEWAY: MacAddr = MacAddr([2, 0x42, 10, 0, 9, 1]);
 
 fn tables() -> Tables {
@@ -441,16 +434,17 @@ fn tables() -> Tables {
             ..Segment::default()
         };
     }
-    join_hosts(&mut tables);
-    lead_out(&mut tables);
-    let greedy = Neighbor { segment: SegmentId(1), address: IpAddr::from(GREEDY).into() };
-    tables.crowding = Arc::new(vec![greedy]);
+    add_overlay(&mut tables);
+    add_egress(&mut tables);
+    let over_limit =
+        Neighbor { segment: SegmentId(1), address: IpAddr::from(OVER_LIMIT_CLIENT).into() };
+    tables.crowding = Arc::new(vec![over_limit]);
     let any =
         Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
     let low =
         Rule { allows: false, protocol: Some(protocol::UDP), ports: Some(0..=1023), ..any.clone() };
     let rules = Some(Arc::new(Rules::new(vec![low, any])));
-    // An endpoint, and one that gets VLANs.
+    // Applies the ACL to an endpoint and to a trunk.
     for port in [1, 9] {
         let policy = Policy { rules: rules.clone(), marking: None };
         tables.ports.row_mut(port).policy = Some(Arc::new(policy));
@@ -458,8 +452,8 @@ fn tables() -> Tables {
     tables
 }
 
-/// Makes routers of the gateways of the first two networks, and has the second one lead outside: also to itself.
-fn lead_out(tables: &mut Tables) {
+/// Enables routing in the first two networks, with egress through the second one, also for its own traffic.
+fn add_egress(tables: &mut Tables) {
     for segment in [1, 2] {
         let routes = Routes { subnets: Vec::new(), lead_out: true };
         tables.segments.row_mut(segment).routes = Some(Arc::new(routes));
@@ -480,17 +474,18 @@ fn lead_out(tables: &mut Tables) {
 }
 
 /// Makes the first network an overlay of this host and two others.
-fn join_hosts(tables: &mut Tables) {
+fn add_overlay(tables: &mut Tables) {
     let (segment, vni) = (SegmentId(1), Vni::new(VNI).expect("24 bits"));
-    let secret = Vni::new(SECRET_VNI).expect("24 bits");
-    let underlay = Underlay { id: UNDERLAY, address: HERE.into(), port: 4789, checksum: true };
+    let encrypted_vni = Vni::new(ENCRYPTED_VNI).expect("24 bits");
+    let underlay =
+        Underlay { id: UNDERLAY, address: LOCAL_VTEP.into(), port: 4789, checksum: true };
     let underlay = Arc::new(underlay);
     *tables.ports.row_mut(UNDERLAY.index()) =
         Port { role: Role::Underlay(Arc::clone(&underlay)), ..Port::default() };
     tables.vnis.insert(Some(vni), segment);
     let macs = (mac(101), mac(102));
-    for ((port, there), remote) in TUNNELS.into_iter().zip(THERE).zip(REMOTES) {
-        let (source, destination) = (HERE.into(), there.into());
+    for ((port, vtep), remote) in TUNNELS.into_iter().zip(PEER_VTEPS).zip(REMOTES) {
+        let (source, destination) = (LOCAL_VTEP.into(), vtep.into());
         let template = Template::new(&Ends { macs, source, destination, port: 4789 });
         let hops = template.into_iter().filter(|_| port == TUNNELS[0]).collect();
         let underlay = Arc::clone(&underlay);
@@ -498,7 +493,7 @@ fn join_hosts(tables: &mut Tables) {
             underlay,
             networks: vec![
                 Network { segment, vni, sealed: false },
-                Network { segment: SECRET, vni: secret, sealed: true },
+                Network { segment: ENCRYPTED_SEGMENT, vni: encrypted_vni, sealed: true },
             ],
             hops,
             sealing: None,
@@ -507,7 +502,7 @@ fn join_hosts(tables: &mut Tables) {
         let (role, mtu) = (Role::Tunnel(tunnel), Mtu::new(1450).unwrap_or(Mtu::ETHERNET));
         *tables.ports.row_mut(port.index()) =
             Port { role, mtu, bars: Bars::PEER, ..Port::default() };
-        tables.peers.insert(IpAddr::from(there).into(), port);
+        tables.peers.insert(IpAddr::from(vtep).into(), port);
         let station = Key::new(segment, mac(remote)).expect("a station");
         tables.stations.insert(station, port);
         for address in [IpAddr::from([10, 0, 9, remote]), v6(remote).into()] {
@@ -515,24 +510,28 @@ fn join_hosts(tables: &mut Tables) {
         }
     }
     tables.inbound.insert(Arc::new(Inbound::new(SPI, templates::key(), TUNNELS[0])));
-    let row = tables.segments.row_mut(SECRET.index());
+    let row = tables.segments.row_mut(ENCRYPTED_SEGMENT.index());
     Arc::make_mut(&mut row.members).push(TUNNELS[0]);
-    tables.vnis.insert(Some(secret), SECRET);
+    tables.vnis.insert(Some(encrypted_vni), ENCRYPTED_SEGMENT);
     let row = tables.segments.row_mut(segment.index());
     (row.guarded, row.unknown_neighbor) = (true, Some(Unknown::Drop));
     let open = vec![PortId(2), TUNNELS[1]];
     row.snooping = Some(Arc::new(Snooping { host: PortId(PORTS), open }));
     row.services = Some(Arc::new(services()));
     let group = Neighbor { segment, address: IpAddr::from(GROUP).into() };
-    assert!(tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[0]]), "there is room");
+    assert!(
+        tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[0]]),
+        "the group table has room"
+    );
     for port in [PortId(0), PortId(1), TUNNELS[0]] {
         tables.ports.row_mut(port.index()).messages = Some(Arc::new(RateLimiter::new(67)));
     }
 }
 
 fn services() -> Services {
-    let socket = |address: [u8; 4]| Socket { address: IpAddr::from(address).into(), port: SERVED };
-    // One is answered by who asks, the others by one and the same.
+    let socket =
+        |address: [u8; 4]| Socket { address: IpAddr::from(address).into(), port: SERVICE_PORT };
+    // The first VIP hairpins to the client itself. The others share one backend.
     let backends = std::iter::once((V4, 0)).chain(std::iter::repeat((V4_PEER, 1)));
     let services = VIPS.into_iter().zip(backends).flat_map(|(vip, (address, port))| {
         let backend = Backend { socket: socket(address), station: mac(port), weight: 1 };
@@ -558,15 +557,16 @@ fn trunk(segments: [(u16, Tagging); 2]) -> Role {
 fn port_row(port: PortId, segment: SegmentId) -> Port {
     let host = u8::try_from(port.0 + 10).unwrap_or(0);
     let addresses = [[10, 0, 9, host].into(), [0xfd00, 9, 0, 0, 0, 0, 0, host.into()].into()];
-    let greedy = (port.0 == 0).then_some(GREEDY.into());
-    let identity = Identity::new(mac(port.0.to_be_bytes()[1]), addresses.into_iter().chain(greedy));
-    let honest = matches!(port.0, 0 | 1 | 5);
+    let over_limit = (port.0 == 0).then_some(OVER_LIMIT_CLIENT.into());
+    let identity =
+        Identity::new(mac(port.0.to_be_bytes()[1]), addresses.into_iter().chain(over_limit));
+    let has_identity = matches!(port.0, 0 | 1 | 5);
     Port {
         role: Role::Endpoint(segment),
         mtu: mtu(port),
         vlan: Vid::new(VIDS[usize::from(port.0 % 3)]),
-        identity: honest.then(|| Arc::new(identity)),
-        learns: !honest,
+        identity: has_identity.then(|| Arc::new(identity)),
+        learns: !has_identity,
         bars: if segment.0 == 3 { Bars::ISOLATED } else { Bars::NONE },
         mac_limit: 7,
         storm: (port.0 == 2).then(|| Arc::new(RateLimiter::new(20))),

@@ -1,0 +1,190 @@
+//! A client of a running heddle, through its command line or directly through its API.
+
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use api::show::{drops, ports};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::{TIMEOUT, heddle, stdout_of, wait_until};
+
+/// The arguments of a command: a list, or one string that is split at white space.
+pub trait Args {
+    /// The separate arguments.
+    fn words(&self) -> Vec<&str>;
+}
+
+impl Args for str {
+    fn words(&self) -> Vec<&str> {
+        self.split_whitespace().collect()
+    }
+}
+
+impl Args for String {
+    fn words(&self) -> Vec<&str> {
+        self.as_str().words()
+    }
+}
+
+impl Args for [&str] {
+    fn words(&self) -> Vec<&str> {
+        self.to_vec()
+    }
+}
+
+impl<const N: usize> Args for [&str; N] {
+    fn words(&self) -> Vec<&str> {
+        self.to_vec()
+    }
+}
+
+impl Args for Vec<&str> {
+    fn words(&self) -> Vec<&str> {
+        self.clone()
+    }
+}
+
+/// A client of one heddle. The API methods return the whole HTTP response as their error.
+#[derive(Clone, Debug)]
+pub struct Client {
+    socket: PathBuf,
+}
+
+impl Client {
+    /// A client of the heddle whose API listens at `socket`.
+    pub fn new(socket: impl Into<PathBuf>) -> Self {
+        Self { socket: socket.into() }
+    }
+
+    /// The path of the API socket.
+    pub fn socket(&self) -> &Path {
+        &self.socket
+    }
+
+    /// A `heddle` command that has not been started.
+    pub fn command(&self, arguments: &(impl Args + ?Sized)) -> Command {
+        self.command_of(&heddle(), arguments)
+    }
+
+    /// Like [`Client::command`], with another build of heddle.
+    pub fn command_of(&self, binary: &Path, arguments: &(impl Args + ?Sized)) -> Command {
+        let mut command = Command::new(binary);
+        command.arg("--api").arg(&self.socket).args(arguments.words());
+        command
+    }
+
+    /// Runs a command. Returns its standard output, or its standard error if it fails.
+    pub fn try_run(&self, arguments: &(impl Args + ?Sized)) -> Result<String, String> {
+        let Output { status, stdout, stderr } = self.command(arguments).output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        if status.success() { Ok(text(stdout)) } else { Err(text(stderr)) }
+    }
+
+    /// Runs a command that must succeed. Returns its standard output.
+    #[track_caller]
+    pub fn run(&self, arguments: &(impl Args + ?Sized)) -> String {
+        stdout_of(&mut self.command(arguments))
+    }
+
+    /// Runs a command that must fail. Returns its standard error.
+    #[track_caller]
+    pub fn error_of(&self, arguments: &(impl Args + ?Sized)) -> String {
+        self.try_run(arguments).expect_err(&arguments.words().join(" "))
+    }
+
+    /// Runs a command that must succeed, and parses the JSON that it prints.
+    #[track_caller]
+    pub fn json(&self, arguments: &(impl Args + ?Sized)) -> Value {
+        serde_json::from_str(&self.run(arguments)).unwrap()
+    }
+
+    /// The output of `heddle show TOPIC --json`.
+    pub fn show(&self, topic: &str) -> Value {
+        self.json(&["show", topic, "--json"])
+    }
+
+    /// The output of `heddle show TOPIC`, as the API's type for that topic.
+    pub fn view<V: DeserializeOwned>(&self, topic: &str) -> V {
+        serde_json::from_value(self.show(topic)).unwrap()
+    }
+
+    /// The rows of a topic's table.
+    pub fn rows(&self, topic: &str) -> Vec<Value> {
+        serde_json::from_value(self.show(topic)[topic].take()).unwrap()
+    }
+
+    /// The sum of a column of a topic's table.
+    pub fn total(&self, topic: &str, column: &str) -> u64 {
+        self.rows(topic).iter().filter_map(|row| row[column].as_u64()).sum()
+    }
+
+    /// The rows of `heddle show ports`.
+    pub fn ports(&self) -> Vec<ports::Port> {
+        self.view::<ports::View>("ports").ports
+    }
+
+    /// The row of `heddle show ports` with this name.
+    pub fn port(&self, name: &str) -> ports::Port {
+        self.ports().into_iter().find(|port| port.name == name).expect(name)
+    }
+
+    /// The first row of `heddle show ports` of a kind, such as `uplink` or `underlay`.
+    pub fn port_of_kind(&self, kind: &str) -> Option<ports::Port> {
+        self.ports().into_iter().find(|port| port.kind == kind)
+    }
+
+    /// The number of frames that were dropped for a reason.
+    pub fn drops(&self, reason: &str) -> u64 {
+        let mut rows = self.view::<drops::View>("drops").drops.into_iter();
+        rows.find(|row| row.reason == reason).expect(reason).count
+    }
+
+    /// Waits until a flag of `heddle show workers`, such as `tracing`, has a value for every worker.
+    pub fn wait_for_workers(&self, flag: &str, value: bool) {
+        let is_set = || self.rows("workers").iter().all(|worker| worker[flag] == value);
+        wait_until(&format!("{flag} becomes {value}"), is_set);
+    }
+
+    /// Creates an object in a collection such as `endpoints`. Returns the stored object.
+    pub fn create(&self, collection: &str, body: &Value) -> Result<Value, String> {
+        self.request("POST", &format!("/v1/{collection}"), &body.to_string())
+    }
+
+    /// Changes keys of an object. Returns the stored object.
+    pub fn update(&self, collection: &str, name: &str, patch: &Value) -> Result<Value, String> {
+        self.request("PATCH", &format!("/v1/{collection}/{name}"), &patch.to_string())
+    }
+
+    /// Removes an object.
+    pub fn remove(&self, collection: &str, name: &str) -> Result<(), String> {
+        self.request("DELETE", &format!("/v1/{collection}/{name}"), "").map(drop)
+    }
+
+    /// Sends one request on a new connection. The body may be invalid.
+    pub fn request(&self, method: &str, path: &str, body: &str) -> Result<Value, String> {
+        let socket = UnixStream::connect(&self.socket).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        http(socket, method, path, body).map(|body| serde_json::from_str(&body).unwrap_or_default())
+    }
+}
+
+/// Sends one HTTP/1.1 request (RFC 9112). Returns the body of a successful response, or else the whole response.
+pub fn http(
+    mut stream: impl Read + Write,
+    method: &str,
+    route: &str,
+    body: &str,
+) -> Result<String, String> {
+    let head = format!("{method} {route} HTTP/1.1\r\nhost: heddle\r\nconnection: close");
+    let request = format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    match response.split_once("\r\n\r\n") {
+        Some((head, body)) if head.starts_with("HTTP/1.1 2") => Ok(body.to_owned()),
+        _ => Err(format!("{method} {route}: {response}")),
+    }
+}

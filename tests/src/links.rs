@@ -1,0 +1,114 @@
+//! Devices that a test creates itself, and the kernel's counters of a device.
+
+use std::net::IpAddr;
+use std::ops::Sub;
+
+use dataplane::device::ethtool;
+use dataplane::device::netlink::Netlink;
+use perf::lab::host::Container;
+
+use crate::{DEVICE, Namespace, container_mac, host_device};
+
+/// The host's device that is the parent of its networks.
+pub const NIC: &str = "nic0";
+
+const BRIDGE: &str = "br0";
+
+/// A device's line in `/proc/net/dev`. A GSO packet counts as one packet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DeviceCounters {
+    /// Bytes received.
+    pub rx_bytes: u64,
+    /// Packets received.
+    pub rx_packets: u64,
+    /// Bytes sent.
+    pub tx_bytes: u64,
+    /// Packets sent.
+    pub tx_packets: u64,
+    /// Receive errors and drops.
+    pub rx_lost: u64,
+    /// Transmit errors and drops.
+    pub tx_lost: u64,
+}
+
+impl DeviceCounters {
+    /// Reads the counters of a device.
+    pub fn of(namespace: &impl Namespace, device: &str) -> Self {
+        let text = namespace.proc_net("dev");
+        let mut lines = text.lines().filter_map(|line| line.trim().split_once(':'));
+        let (_, values) = lines.find(|(name, _)| *name == device).expect(device);
+        let values: Vec<u64> = values.split_whitespace().map(|v| v.parse().unwrap()).collect();
+        // Each direction has eight columns, which start with bytes, packets, errs and drop.
+        Self {
+            rx_bytes: values[0],
+            rx_packets: values[1],
+            tx_bytes: values[8],
+            tx_packets: values[9],
+            rx_lost: values[2] + values[3],
+            tx_lost: values[10] + values[11],
+        }
+    }
+}
+
+impl Sub for DeviceCounters {
+    type Output = Self;
+
+    fn sub(self, earlier: Self) -> Self {
+        Self {
+            rx_bytes: self.rx_bytes - earlier.rx_bytes,
+            rx_packets: self.rx_packets - earlier.rx_packets,
+            tx_bytes: self.tx_bytes - earlier.tx_bytes,
+            tx_packets: self.tx_packets - earlier.tx_packets,
+            rx_lost: self.rx_lost - earlier.rx_lost,
+            tx_lost: self.tx_lost - earlier.tx_lost,
+        }
+    }
+}
+
+/// Adds addresses to a device, with a prefix of /24 or /64.
+pub fn assign(container: &Container, device: &str, addresses: &[IpAddr]) {
+    for &address in addresses {
+        let prefix = (address, if address.is_ipv4() { 24 } else { 64 });
+        container.change_link(device, |netlink, index| netlink.add_address(index, prefix));
+    }
+}
+
+/// Creates a Linux bridge with these ports. It has IPv6 disabled, so it sends nothing by itself.
+pub fn bridge(container: &Container, ports: &[&str], mtu: u32) {
+    container.netlink(|netlink| netlink.add_bridge(BRIDGE)).unwrap();
+    container.set_sysctl(&format!("ipv6/conf/{BRIDGE}/disable_ipv6"), "1");
+    container.change_link(BRIDGE, |netlink, bridge| {
+        for port in ports {
+            let index = netlink.link(port)?.expect(port).index;
+            netlink.set_master(index, Some(bridge))?;
+            netlink.set_up(index)?;
+        }
+        netlink.set_mtu(bridge, mtu)?;
+        netlink.set_up(bridge)
+    });
+}
+
+/// Creates the veth for a port of the kind `device`, and gives the container the addresses. The host's
+/// end has IPv6 disabled. Like a veth with the kernel's defaults, it has more queues than it uses.
+pub fn add_port_veth(host: &Container, port: &str, container: &Container, addresses: &[IpAddr]) {
+    const ALLOCATED_QUEUES: u32 = 3;
+    const ACTIVE_QUEUES: ethtool::Queues = ethtool::Queues { receive: 1, send: 1 };
+    let name = host_device(port);
+    let create = |netlink: &mut Netlink| {
+        // The kernel removes the veth of a deleted namespace only after a delay.
+        if let Some(previous) = netlink.link(&name)? {
+            netlink.delete(previous.index)?;
+        }
+        netlink.add_veth(&name, DEVICE, ALLOCATED_QUEUES, Some(container.netns()))
+    };
+    host.netlink(create).unwrap();
+    host.set_sysctl(&format!("ipv6/conf/{name}/disable_ipv6"), "1");
+    container.change_link(DEVICE, |netlink, index| netlink.set_mac(index, container_mac(port)));
+    for (namespace, device) in [(host, &*name), (container, DEVICE)] {
+        namespace.change_link(device, |netlink, index| {
+            ethtool::set_queues(device, ACTIVE_QUEUES).unwrap();
+            netlink.set_up(index)
+        });
+    }
+    assign(container, DEVICE, addresses);
+}

@@ -1,0 +1,162 @@
+//! A proxy between Docker Engine and its plugin. It times each call, and can kill the engine during one.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use std::{fs, mem, thread};
+
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+
+/// The proxy. Dropping it removes the socket that the engine connects to.
+#[derive(Debug)]
+pub struct PluginProxy {
+    socket: PathBuf,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    completed: Vec<Call>,
+    pending_kill: Option<PendingKill>,
+}
+
+/// A completed call.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Call {
+    /// The plugin's response time.
+    pub duration: Duration,
+    /// The method, such as `NetworkDriver.Join`.
+    pub method: String,
+}
+
+/// The point of a call at which the engine is killed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KillPoint {
+    /// Before the plugin receives the request.
+    Before,
+    /// While the plugin handles the request.
+    During,
+    /// After the plugin has responded, and before the engine receives the response.
+    After,
+}
+
+#[derive(Debug)]
+struct PendingKill {
+    engine: Pid,
+    /// The number of calls that complete before the kill.
+    calls: usize,
+    point: KillPoint,
+}
+
+const READ_ONLY_METHOD: &str = "NetworkDriver.EndpointOperInfo";
+
+impl PluginProxy {
+    /// Listens at the socket `engine`, and relays each connection to the socket `plugin`.
+    pub fn start(engine: &Path, plugin: &Path) -> Self {
+        fs::create_dir_all(engine.parent().unwrap()).unwrap();
+        _ = fs::remove_file(engine);
+        let listener = UnixListener::bind(engine).unwrap();
+        let state = Arc::<Mutex<State>>::default();
+        let proxy = Self { socket: engine.to_owned(), state: Arc::clone(&state) };
+        let plugin = plugin.to_owned();
+        thread::spawn(move || {
+            for engine in listener.incoming() {
+                let (state, plugin) = (Arc::clone(&state), UnixStream::connect(&plugin));
+                // Either side may have exited.
+                thread::spawn(move || relay(engine?, plugin?, &state));
+            }
+        });
+        proxy
+    }
+
+    /// Kills the engine during a call, once `calls` others have completed. Read-only calls do not count.
+    pub fn schedule_kill(&self, engine: Pid, calls: usize, point: KillPoint) {
+        self.state.lock().unwrap().pending_kill = Some(PendingKill { engine, calls, point });
+    }
+
+    /// Cancels a scheduled kill. Returns false if it has already happened.
+    pub fn cancel_kill(&self) -> bool {
+        self.state.lock().unwrap().pending_kill.take().is_some()
+    }
+
+    /// Returns the calls that have completed since this was last called.
+    pub fn take_completed(&self) -> Vec<Call> {
+        mem::take(&mut self.state.lock().unwrap().completed)
+    }
+}
+
+impl Drop for PluginProxy {
+    fn drop(&mut self) {
+        _ = fs::remove_file(&self.socket);
+    }
+}
+
+impl State {
+    /// Counts a call. Returns the process and the kill point if the kill is due in this call.
+    fn kill_for(&mut self, method: &str) -> Option<(Pid, KillPoint)> {
+        let pending_kill = self.pending_kill.as_mut().filter(|_| method != READ_ONLY_METHOD)?;
+        if let Some(left) = pending_kill.calls.checked_sub(1) {
+            pending_kill.calls = left;
+            return None;
+        }
+        self.pending_kill.take().map(|pending_kill| (pending_kill.engine, pending_kill.point))
+    }
+}
+
+/// Relays requests and responses until either side disconnects.
+fn relay(mut engine: UnixStream, mut plugin: UnixStream, state: &Mutex<State>) -> io::Result<()> {
+    loop {
+        let request = read_message(&mut engine)?;
+        let head = String::from_utf8_lossy(&request);
+        let method = head.split([' ', '/']).nth(2).unwrap_or_default().to_owned();
+        let kill_for = state.lock().unwrap().kill_for(&method);
+        let is_due = |now| kill_for.filter(|(_, point)| *point == now);
+        if let Some((engine, _)) = is_due(KillPoint::Before) {
+            return kill(engine);
+        }
+        let started = Instant::now();
+        plugin.write_all(&request)?;
+        if let Some((engine, _)) = is_due(KillPoint::During) {
+            return kill(engine);
+        }
+        let response = read_message(&mut plugin)?;
+        if let Some((engine, _)) = is_due(KillPoint::After) {
+            return kill(engine);
+        }
+        let duration = started.elapsed();
+        engine.write_all(&response)?;
+        state.lock().unwrap().completed.push(Call { duration, method });
+    }
+}
+
+/// Kills a child process and waits for its exit, but leaves it for its owner to reap.
+fn kill(process: Pid) -> io::Result<()> {
+    kill_process(process, Signal::KILL)?;
+    waitid(WaitId::Pid(process), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
+    Ok(())
+}
+
+/// Reads one HTTP/1.1 message that has a `Content-Length`.
+fn read_message(from: &mut UnixStream) -> io::Result<Vec<u8>> {
+    let mut message = Vec::new();
+    let mut length = None;
+    while length.is_none_or(|length| message.len() < length) {
+        let mut bytes = [0; 65_536];
+        let count = from.read(&mut bytes)?;
+        if count == 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        message.extend_from_slice(&bytes[..count]);
+        let end = message.windows(4).position(|window| window == b"\r\n\r\n");
+        length = end.map(|end| end + 4 + content_length(&message[..end]));
+    }
+    Ok(message)
+}
+
+fn content_length(head: &[u8]) -> usize {
+    let head = String::from_utf8_lossy(head).to_lowercase();
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
+    length.map_or(0, |length| length.trim().parse().unwrap())
+}

@@ -1,0 +1,67 @@
+//! A testbed of [`Machine`]s on one LAN.
+
+use std::array::from_fn;
+use std::ops::Deref;
+use std::path::PathBuf;
+
+use perf::lab::host::Container;
+use tempfile::TempDir;
+
+use super::Testbed;
+use crate::{Machine, Namespace, assign};
+
+/// Up to five machines and their router. heddle and Docker are not started.
+#[derive(Debug)]
+pub struct Lan<const N: usize> {
+    /// `host-a` at 192.0.2.11, `host-b` at 192.0.2.12, and so on.
+    pub hosts: [Machine; N],
+    /// The default router of the hosts, at 192.0.2.1.
+    pub router: Container,
+    namespaces: [Container; N],
+    disks: TempDir,
+}
+
+impl<const N: usize> Testbed<Lan<N>> {
+    /// Boots the machines.
+    pub fn lan() -> Self {
+        let (empty, disks) = (Testbed::empty(), tempfile::tempdir().unwrap());
+        let router = empty.add_namespace("router");
+        router.netlink(|netlink| netlink.add_bridge("lan")).unwrap();
+        assign(&router, "lan", &[[192, 0, 2, 1].into()]);
+        let bridge =
+            router.change_link("lan", |netlink, index| netlink.set_up(index).map(|()| index));
+        let namespaces: [_; N] =
+            from_fn(|host| empty.add_namespace(&format!("host-{}", &"abcde"[host..=host])));
+        let hosts = from_fn(|number| {
+            let (name, netns) = (namespaces[number].name(), namespaces[number].netns());
+            router.netlink(|netlink| netlink.add_veth(name, "eth0", 1, Some(netns))).unwrap();
+            router.change_link(name, |netlink, index| {
+                netlink.set_master(index, Some(bridge))?;
+                netlink.set_up(index)
+            });
+            let host = Machine::boot(&namespaces[number], &disks.path().join(name));
+            host.run(&format!(
+                "ip link set eth0 up && ip address add 192.0.2.{}/24 dev eth0 && \
+                 ip route add default via 192.0.2.1",
+                11 + number
+            ));
+            host
+        });
+        empty.with_topology(Lan { hosts, router, namespaces, disks })
+    }
+}
+
+impl<const N: usize> Deref for Testbed<Lan<N>> {
+    type Target = Lan<N>;
+
+    fn deref(&self) -> &Lan<N> {
+        &self.topology
+    }
+}
+
+impl<const N: usize> Lan<N> {
+    /// The directory with a host's `etc`, `lib` and `log`.
+    pub fn disk(&self, host: usize) -> PathBuf {
+        self.disks.path().join(self.namespaces[host].name())
+    }
+}

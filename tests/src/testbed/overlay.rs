@@ -1,0 +1,178 @@
+//! A testbed with several hosts. Its methods take the indices of hosts and containers.
+
+use std::net::IpAddr;
+use std::ops::Deref;
+use std::path::Path;
+
+use perf::lab::overlay::{HostKind, Kind, Plan};
+use perf::lab::switch::Switch;
+use perf::lab::underlay::Underlay;
+use serde_json::Value;
+
+use super::{Exit, Testbed, TopologyPlan, track_upgrade};
+use crate::plan::{defaults_to_taps, offload_line, offload_setting};
+use crate::{
+    Client, Family, Namespace, eventually, heddle, stdout_of, transfer_both_ways, wait_until,
+};
+
+pub use perf::lab::overlay::Topology as Overlay;
+
+/// The plan of hosts with heddle on the default underlay, each with this number of containers.
+pub fn overlay_hosts(containers: &[usize]) -> Plan {
+    let empty = Plan::new("", Underlay::default());
+    containers.iter().fold(empty, |plan, count| plan.host(HostKind::Heddle, *count))
+}
+
+/// The plan of two hosts with heddle and one container each. `family` and `io` are the underlay's.
+pub fn overlay_pair(family: Family, io: &str) -> Plan {
+    let mut plan = overlay_hosts(&[1, 1]);
+    plan.underlay.family = family;
+    plan.settings.underlay = format!("io = \"{io}\"\n");
+    plan
+}
+
+/// The table of the service `front`, which publishes the port `target` of one backend.
+pub fn published_service(backend: IpAddr, target: u16, published: u16) -> String {
+    format!(
+        "\n[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"10.200.1.200\"\n\
+         ports = [{{ target = {target}, published = {published} }}]\n\
+         backends = [{{ address = \"{backend}\" }}]\n"
+    )
+}
+
+/// In place of the plan's TAPs, containers get the device that a container engine would give them: a
+/// veth, unless the network is encrypted. With `HEDDLE_OFFLOAD` it is always a veth.
+impl TopologyPlan for Plan {
+    type Topology = Overlay;
+
+    fn build(self, empty: Testbed<()>) -> Testbed<Overlay> {
+        let has_veths =
+            (self.encryption.is_none() || offload_setting().is_some()) && !defaults_to_taps();
+        let kind = if has_veths { Kind::VethByPacketSockets } else { Kind::Tap };
+        let overlay = Overlay::start(&empty.lab, &heddle(), with_defaults(self, kind)).unwrap();
+        empty.with_topology(overlay)
+    }
+}
+
+impl Deref for Testbed<Overlay> {
+    type Target = Overlay;
+
+    fn deref(&self) -> &Overlay {
+        &self.topology
+    }
+}
+
+impl Testbed<Overlay> {
+    /// Like [`Testbed::start`], with any build of heddle and with exactly the plan's devices.
+    pub fn start_binary(binary: &Path, plan: Plan) -> Self {
+        let empty = Testbed::empty();
+        let overlay = Overlay::start(&empty.lab, binary, plan).unwrap();
+        empty.with_topology(overlay)
+    }
+
+    /// A client of a host's heddle.
+    pub fn on(&self, host: usize) -> Client {
+        Client::new(self.api(host))
+    }
+
+    /// Ends a host's heddle.
+    pub fn stop(&mut self, host: usize, exit: Exit) {
+        exit.apply(self.topology.take(host));
+    }
+
+    /// Starts a host's heddle after [`Self::stop`].
+    pub fn launch(&mut self, host: usize) {
+        self.launch_program(host, &heddle());
+    }
+
+    /// Starts a host's heddle with another plan, which the running heddles do not get.
+    pub fn launch_with(&mut self, host: usize, plan: Plan) {
+        self.topology.set_plan(plan);
+        self.launch(host);
+    }
+
+    /// Starts another build of heddle on a host.
+    pub fn launch_program(&mut self, host: usize, program: &Path) {
+        self.topology.launch(&self.lab, program, host).unwrap();
+    }
+
+    /// Ends a host's heddle and starts it again.
+    pub fn restart(&mut self, host: usize, exit: Exit) {
+        self.stop(host, exit);
+        self.launch(host);
+    }
+
+    /// Runs `heddle upgrade` on a host. Returns its report.
+    pub fn upgrade(&mut self, host: usize) -> Value {
+        let report = self.on(host).run("upgrade --json");
+        track_upgrade(&self.lab, self.topology.switch(host), &report)
+    }
+
+    /// Upgrades a host from another build to the binary under test, with that build's command line.
+    pub fn upgrade_from(&mut self, host: usize, binary: &Path) {
+        let mut upgrade = self.on(host).command_of(binary, "upgrade --json --binary");
+        track_upgrade(&self.lab, self.topology.switch(host), &stdout_of(upgrade.arg(heddle())));
+    }
+
+    /// Reloads every heddle with another plan.
+    pub fn reload(&mut self, plan: Plan) {
+        self.topology.replan(with_defaults(plan, self.plan().kind)).unwrap();
+    }
+
+    /// Removes a container, and creates it again on another host.
+    pub fn relocate(&mut self, container: usize, host: usize) {
+        self.topology.relocate(&self.lab, container, host).unwrap();
+    }
+
+    /// A host's running heddle process.
+    pub fn switch(&mut self, host: usize) -> &mut Switch {
+        self.topology.switch(host).expect("heddle is running")
+    }
+
+    /// Replaces a host's configuration file by an edited copy of the plan's, without a reload.
+    pub fn configure(&mut self, host: usize, edit: impl FnOnce(String) -> String) {
+        let text = edit(self.configuration(host));
+        self.switch(host).configure(&text).unwrap();
+    }
+
+    /// Like [`Self::configure`], followed by a reload.
+    pub fn reconfigure(&mut self, host: usize, edit: impl FnOnce(String) -> String) {
+        self.configure(host, edit);
+        self.switch(host).reload().unwrap();
+    }
+
+    /// Waits until the first two hosts have negotiated keys.
+    pub fn wait_for_keys(&self) {
+        for host in [0, 1] {
+            let age = || self.on(host).show("keys")["peers"][0]["age"].as_u64();
+            eventually("the hosts have negotiated keys", age);
+        }
+    }
+
+    /// How many of three echo requests from one container to another get no reply.
+    pub fn pings_lost(&self, [from, to]: [usize; 2], family: Family, payload: usize) -> u64 {
+        let pair = self.pair(from, to, family);
+        pair.client.ping(pair.address, 3, payload).lost()
+    }
+
+    /// Waits until three IPv4 echo requests from one container to another all get replies.
+    #[track_caller]
+    pub fn wait_for_ping(&self, containers: [usize; 2]) {
+        let what = format!("the containers {containers:?} reach each other");
+        wait_until(&what, || self.pings_lost(containers, Family::V4, 56) == 0);
+    }
+
+    /// Sends eight verified TCP streams each way between the first two containers.
+    pub fn transfer(&self, family: Family) {
+        transfer_both_ways(&self.pair(0, 1, family), 8, (1 << 20) + 257);
+    }
+}
+
+/// Replaces the plan's default device, and applies `HEDDLE_OFFLOAD` as [`crate::Plan`] does.
+fn with_defaults(mut plan: Plan, default_kind: Kind) -> Plan {
+    if plan.kind == Kind::Tap {
+        plan.kind = default_kind;
+        plan.settings.host += &offload_line(&plan.settings.host);
+    }
+    plan
+}

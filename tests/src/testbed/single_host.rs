@@ -1,0 +1,271 @@
+//! A testbed with one host. Its methods take the name of a port, which is also that of its container.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::Deref;
+use std::path::Path;
+
+use dataplane::device::ethtool;
+use dataplane::device::netlink::{self, Link, Netlink};
+use dataplane::device::netns::Netns;
+use perf::lab::host::Container;
+use perf::lab::switch::Switch;
+use perf::lab::traffic::{Pair, RoundTrips};
+use serde_json::Value;
+
+use super::{Exit, Testbed, TopologyPlan, track_upgrade};
+use crate::raw::MacAndIp;
+use crate::{
+    Client, DEVICE, DeviceCounters, Family, NIC, Namespace, Plan, TIMEOUT, add_port_veth,
+    eventually, heddle, host_device, wait_until,
+};
+
+/// One host with heddle, and a container for each port of a [`Plan`].
+#[derive(Debug)]
+pub struct SingleHost {
+    // Fields are dropped in this order.
+    switch: Option<Switch>,
+    containers: BTreeMap<String, Container>,
+    host: Container,
+    plan: Plan,
+    client: Client,
+}
+
+impl TopologyPlan for Plan {
+    type Topology = SingleHost;
+
+    fn build(self, empty: Testbed<()>) -> Testbed {
+        let mut bed = Testbed::with_plan(empty, self);
+        bed.launch_and_wait();
+        bed
+    }
+}
+
+impl Deref for Testbed {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.topology.client
+    }
+}
+
+impl Testbed {
+    /// Creates the host and the containers, but does not start heddle.
+    pub fn prepare(plan: Plan) -> Self {
+        Self::with_plan(Testbed::empty(), plan)
+    }
+
+    /// Like [`Testbed::prepare`], for a further host of the same test.
+    pub fn prepare_another(&self, plan: Plan) -> Self {
+        Self::with_plan(Testbed::with_lock(None), plan)
+    }
+
+    fn with_plan(empty: Testbed<()>, plan: Plan) -> Self {
+        let (host, containers) = (empty.add_namespace("host"), BTreeMap::new());
+        let client = empty.client();
+        let mut bed =
+            empty.with_topology(SingleHost { switch: None, containers, host, plan, client });
+        bed.create_containers();
+        bed
+    }
+
+    /// The current plan.
+    pub fn plan(&self) -> &Plan {
+        &self.topology.plan
+    }
+
+    /// The namespace that heddle runs in.
+    pub fn host(&self) -> &Container {
+        &self.topology.host
+    }
+
+    /// A port's container.
+    pub fn container(&self, port: &str) -> &Container {
+        self.topology.containers.get(port).expect(port)
+    }
+
+    /// The namespace of a port's container.
+    pub fn netns(&self, port: &str) -> &Netns {
+        self.container(port).netns()
+    }
+
+    /// A port's address.
+    pub fn address(&self, port: &str, family: Family) -> IpAddr {
+        self.plan().address(port, family)
+    }
+
+    /// A port's MAC address and IP address.
+    pub fn mac_and_ip(&self, port: &str, family: Family) -> MacAndIp {
+        (self.link(port).expect(port).mac, self.address(port, family))
+    }
+
+    /// The running heddle process.
+    pub fn switch(&mut self) -> &mut Switch {
+        self.topology.switch.as_mut().expect("heddle is running")
+    }
+
+    /// heddle's whole log, across restarts.
+    pub fn log(&self) -> String {
+        self.log_of(self.host())
+    }
+
+    /// The endpoints of traffic between two ports.
+    pub fn pair(&self, client: &str, server: &str, family: Family) -> Pair<'_> {
+        let address = self.address(server, family);
+        Pair { client: self.netns(client), server: self.netns(server), address }
+    }
+
+    /// Sends three echo requests from one port to another.
+    pub fn ping(&self, from: &str, to: &str, family: Family) -> RoundTrips {
+        self.netns(from).ping(self.address(to, family), 3, 56)
+    }
+
+    /// Whether a single echo request from one port to another gets a reply.
+    pub fn can_ping(&self, from: &str, to: &str, family: Family) -> bool {
+        self.netns(from).can_ping(self.address(to, family))
+    }
+
+    /// Starts heddle.
+    pub fn launch(&mut self) {
+        self.launch_program(&heddle());
+    }
+
+    /// Starts heddle, and waits until the device of every container is up.
+    pub fn launch_and_wait(&mut self) {
+        self.launch();
+        self.wait_until_running();
+    }
+
+    /// Starts heddle with another plan.
+    pub fn launch_with(&mut self, plan: Plan) {
+        self.topology.plan = plan;
+        self.create_containers();
+        self.launch();
+    }
+
+    /// Starts another build of heddle, or a script that executes heddle.
+    pub fn launch_program(&mut self, program: &Path) {
+        let switch = Switch::start(&self.lab, self.host(), program, &self.configuration());
+        self.topology.switch = Some(switch.unwrap());
+    }
+
+    /// Ends heddle.
+    pub fn stop(&mut self, exit: Exit) {
+        exit.apply(self.topology.switch.take());
+    }
+
+    /// Ends heddle and starts it again.
+    pub fn restart(&mut self, exit: Exit) {
+        self.stop(exit);
+        self.launch();
+    }
+
+    /// Runs `heddle upgrade`. Returns its report, or its error message if the old process continues.
+    pub fn upgrade(&mut self, arguments: &[&str]) -> Result<Value, String> {
+        let report = self.try_run(&[&["upgrade", "--json"], arguments].concat())?;
+        Ok(track_upgrade(&self.lab, self.topology.switch.as_mut(), &report))
+    }
+
+    /// Reloads heddle with another plan. Waits until the devices of new ports are up, and those of
+    /// removed ports are gone.
+    pub fn reload(&mut self, plan: Plan) {
+        let previous = std::mem::replace(&mut self.topology.plan, plan);
+        self.create_containers();
+        let text = self.configuration();
+        self.switch().configure(&text).unwrap();
+        self.switch().reload().unwrap();
+        self.wait_until_running();
+        for port in previous.ports().filter(|old| !self.plan().ports().any(|port| port == *old)) {
+            wait_until(&format!("the device of {port} is removed"), || self.link(port).is_none());
+        }
+    }
+
+    /// Waits until the device of every container is up and has a carrier.
+    pub fn wait_until_running(&self) {
+        for port in self.plan().ports() {
+            let running = self.container(port).wait_until_running(DEVICE, TIMEOUT, self.cancel());
+            running.unwrap_or_else(|error| panic!("{port}: {error}\n{}", self.log()));
+        }
+    }
+
+    /// Waits until heddle has opened the parent. Returns its I/O mode.
+    pub fn wait_for_parent(&self) -> String {
+        eventually("the parent is open", || self.port_of_kind("uplink")?.io)
+    }
+
+    /// Deletes a port's container.
+    pub fn remove_container(&mut self, port: &str) {
+        let container = self.topology.containers.remove(port).expect(port);
+        Netns::remove(container.netns_name()).unwrap();
+    }
+
+    /// Creates the missing containers, and the devices that heddle does not create itself.
+    pub fn create_containers(&mut self) {
+        let SingleHost { plan, containers, host, .. } = &mut self.topology;
+        for port in plan.ports() {
+            if !containers.contains_key(port) {
+                let container = self.lab.container(port).unwrap();
+                if plan.kind(port).is_existing() {
+                    let addresses = Family::BOTH.map(|family| plan.address(port, family));
+                    add_port_veth(host, port, &container, &addresses);
+                }
+                containers.insert(port.to_owned(), container);
+            }
+        }
+    }
+
+    /// Connects the host's [`NIC`] by a veth to `device` in another namespace, and waits until it is up.
+    pub fn connect_nic(&self, other: &Container, device: &str, mtu: u32) {
+        let add = |netlink: &mut Netlink| netlink.add_veth(NIC, device, 1, Some(other.netns()));
+        self.host().netlink(add).unwrap();
+        for (container, device) in [(self.host(), NIC), (other, device)] {
+            container.change_link(device, |netlink, index| {
+                netlink.set_mtu(index, mtu)?;
+                netlink.set_up(index)
+            });
+        }
+        other.wait_until_running(device, TIMEOUT, self.cancel()).unwrap();
+    }
+
+    /// Sets the MTU at both ends of the veth of a port of the kind `device`.
+    pub fn set_mtu(&self, port: &str, mtu: u32) {
+        self.host().change_link(&host_device(port), |netlink, index| netlink.set_mtu(index, mtu));
+        self.netns(port).change_link(DEVICE, |netlink, index| netlink.set_mtu(index, mtu));
+    }
+
+    /// The device in a port's container.
+    pub fn link(&self, port: &str) -> Option<Link> {
+        self.netlink(port, |netlink| netlink.link(DEVICE))
+    }
+
+    /// Calls `work` with an rtnetlink socket in a port's container.
+    pub fn netlink<R: Send>(
+        &self,
+        port: &str,
+        work: impl FnOnce(&mut Netlink) -> Result<R, netlink::Error> + Send,
+    ) -> R {
+        self.container(port).netlink(work).unwrap()
+    }
+
+    /// Enables or disables checksum and segmentation offload in a port's container.
+    pub fn set_offloads(&self, port: &str, on: bool) {
+        let set = || ethtool::set_offloads(DEVICE, on).and_then(|_| ethtool::features(DEVICE));
+        let features = self.netns(port).run(set).unwrap().unwrap();
+        for name in ["tx-checksum-ip-generic", "tx-tcp-segmentation", "tx-udp-segmentation"] {
+            let found = features.iter().find(|feature| feature.name == name);
+            assert_eq!(found.map(|feature| feature.active), Some(on), "{name} of {port}");
+        }
+    }
+
+    /// The kernel's counters of the device in a port's container.
+    pub fn device_counters(&self, port: &str) -> DeviceCounters {
+        DeviceCounters::of(self.netns(port), DEVICE)
+    }
+
+    fn configuration(&self) -> String {
+        // A container may be missing. Its name has the same prefix as the lab's directory.
+        let prefix = self.directory().file_name().unwrap().display();
+        let private_netns = self.host().own_netns();
+        self.plan().text(self.directory(), &private_netns, |port| format!("{prefix}-{port}"))
+    }
+}

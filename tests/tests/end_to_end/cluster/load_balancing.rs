@@ -1,0 +1,158 @@
+//! Services and published ports that span a cluster.
+
+use std::collections::BTreeSet;
+
+use perf::lab::overlay::HostKind;
+use serde_json::{Value, json};
+use tests::echo::{bulk_echo, connect, read_greeting, round_trip, serve, tcp_greeting};
+use tests::{Namespace, Overlay, Testbed, eventually, overlay_hosts, wait_until};
+
+use super::{
+    add_endpoint, form_cluster, resolve, start_cluster, wait_for_network, without_objects,
+    without_peers,
+};
+
+const GATEWAY: &str = "10.200.1.1";
+
+#[test]
+fn a_service_created_on_one_host_works_on_all_hosts() {
+    let plan = overlay_hosts(&[2, 2]);
+    // The third host is an external client.
+    let plan = plan.host(HostKind::Kernel, 0);
+    let mut bed = Testbed::start(plan.clone());
+    for host in [0, 1] {
+        // Each host allocates from its own range.
+        let range = format!("ip_range = \"10.200.1.{}/26\"\n[[port]]\n", 64 * (host + 1));
+        bed.reconfigure(host, |text| without_peers(&text).replacen("\n[[port]]\n", &range, 1));
+    }
+    form_cluster(&bed);
+    bed.wait_for_ping([0, 2]);
+    // The first container of each host is a client, and the second a backend.
+    let (clients, replicas) = ([0, 2], [1, 3]);
+    let [first, second] = replicas.map(|member| {
+        let mut ports = bed.on(usize::from(member == 3)).ports().into_iter();
+        ports.find(|port| port.mac == plan.mac(member).to_string()).unwrap().name
+    });
+    replicas.into_iter().for_each(|member| serve(bed.container(member).netns(), 80, member));
+    bed.on(0).run(&format!(
+        "service create frontend --network web --port 8080:80 --backend {first} --backend {second} \
+         --health tcp,interval=1s,timeout=1s,rise=1,fall=2"
+    ));
+    let vip = eventually("the service's name resolves on the other host", || {
+        resolve(&bed, 2, GATEWAY, "frontend").pop_first()
+    });
+    assert_eq!(resolve(&bed, 0, GATEWAY, "frontend"), BTreeSet::from([vip.clone()]));
+    let tasks = replicas.map(|member| plan.addresses(member)[0].to_string()).into();
+    for client in clients {
+        wait_until("the name resolves to both backends", || {
+            resolve(&bed, client, GATEWAY, "tasks.frontend") == tasks
+        });
+        assert_eq!(resolve(&bed, client, GATEWAY, "_80._tcp.frontend SRV").len(), 1);
+        assert_eq!(backends_reached(&bed, client, &vip), replicas.into());
+        bulk_echo(bed.container(client).netns(), (&vip, 80));
+    }
+    let listed = bed.on(1).run("service ls");
+    assert!(listed.contains(" cluster ") && !listed.contains("host-1"), "{listed}");
+    bed.on(1).run("service update frontend --drain 47s");
+    wait_until("the creator has the other host's change", || {
+        bed.on(0).run("service inspect frontend").contains("\"47s\"")
+    });
+
+    let outside = bed.host(2).netns();
+    for host in [0, 1] {
+        let host_address = plan.host_address(host).to_string();
+        eventually("the published port answers", || connect(outside, (&host_address, 8080)).ok());
+        let next = |_| tcp_greeting(outside, (&host_address, 8080)).0;
+        assert_eq!((0..20).map(next).collect::<BTreeSet<_>>(), replicas.into(), "by host {host}");
+    }
+
+    // The second host's backend fails. That host detects it, and the first learns it from the cluster.
+    bed.container(3).exec("ip link set eth0 down");
+    let sees_failure = |host: usize| {
+        let shown = bed.on(host).show("services");
+        let backends = shown["services"][0]["backends"].as_array().unwrap().clone();
+        backends.iter().any(|backend| backend["health"]["is_up"] == false)
+    };
+    wait_until("the backend's host marks it down", || sees_failure(1));
+    wait_until("the other host marks the backend down", || sees_failure(0));
+    for client in clients {
+        assert_eq!(backends_reached(&bed, client, &vip), BTreeSet::from([1]));
+    }
+
+    bed.on(0).run("service rm frontend");
+    wait_until("the service is removed on both hosts", || {
+        let is_gone = |host| bed.on(host).show("services")["services"] == serde_json::json!([]);
+        let is_named = |client| !resolve(&bed, client, GATEWAY, "frontend").is_empty();
+        is_gone(0) && is_gone(1) && !clients.into_iter().any(is_named)
+    });
+}
+
+#[test]
+fn a_published_service_is_reachable_through_every_host() {
+    let plan = overlay_hosts(&[1, 1, 1]).host(HostKind::Kernel, 0);
+    let mut bed = start_cluster(plan.clone(), without_objects);
+    bed.on(0).run("network create app --driver overlay");
+    for host in [0, 1] {
+        wait_for_network(&bed, host, "app");
+        add_endpoint(&bed, host, host, "app");
+        serve(bed.container(host).netns(), 80, host);
+    }
+    let backends = ["--backend", "app-0", "--backend", "app-1"];
+    let words = ["service", "create", "web", "--network", "app", "--port", "auto:80"];
+    let created = bed.on(0).run(&[&words[..], &backends[..]].concat());
+    let created: Value = serde_json::from_str(&created).unwrap();
+    let port = u16::try_from(created["ports"][0]["published"].as_u64().unwrap()).unwrap();
+    // The third host has no endpoint in the network, and the client is external.
+    let outside = bed.host(3).reopen();
+    let host_address = plan.host_address(2).to_string();
+    let next = || {
+        connect(&outside, (&host_address, port)).ok().map(|mut stream| read_greeting(&mut stream).0)
+    };
+    // The third host learns each backend separately, from the backend's host.
+    for backend in [0, 1] {
+        eventually("the published port reaches the backend", || {
+            next().filter(|backends_reached| *backends_reached == backend)
+        });
+    }
+    let backends_reached: BTreeSet<_> = (0..20).filter_map(|_| next()).collect();
+    assert_eq!(backends_reached, BTreeSet::from([0, 1]));
+    // A hot restart keeps the published port, although this host knows the service only from other hosts.
+    let mut streams: Vec<_> =
+        (0..7).map(|_| connect(&outside, (&host_address, port)).unwrap()).collect();
+    streams.iter_mut().for_each(|stream| _ = read_greeting(stream));
+    for _ in 0..2 {
+        assert_eq!(bed.upgrade(2)["anew"], json!([]));
+        streams.iter_mut().for_each(round_trip);
+        assert!(next().is_some());
+    }
+    let same_port = format!("{port}:80");
+    let words = ["service", "create", "db", "--network", "app", "--port", &same_port];
+    let taken = bed.on(1).error_of(&[&words[..], &backends[..]].concat());
+    assert!(taken.contains("published for the service `web`"), "{taken}");
+
+    // This range includes the ports that the managers would assign next.
+    let create = |name, port| {
+        [&["service", "create", name, "--network", "app", "--port", port], &backends[..]].concat()
+    };
+    let (first, last) = (port + 1, port + 2000);
+    let range = format!("{first}-{last}:10001-12000");
+    bed.on(0).run(&create("rtp", &range));
+    [0, 1].into_iter().for_each(|host| serve(bed.container(host).netns(), 12_000, 7));
+    for host_address in (0..3).map(|host| plan.host_address(host).to_string()) {
+        let mut stream =
+            eventually("the range answers", || connect(&outside, (&host_address, last)).ok());
+        assert_eq!(read_greeting(&mut stream).0, 7);
+    }
+    let inside = format!("{}:80", first + 67);
+    let taken = bed.on(1).error_of(&create("db", &inside));
+    assert!(taken.contains("`rtp`"), "{taken}");
+    let created: Value = bed.on(1).json(&create("db", "auto:80"));
+    assert_eq!(created["ports"][0]["published"], last + 1);
+}
+
+/// The backends that serve a client's next 20 connections to a VIP.
+fn backends_reached(bed: &Testbed<Overlay>, client: usize, vip: &str) -> BTreeSet<usize> {
+    let netns = bed.container(client).netns();
+    let next = |_| tcp_greeting(netns, (vip, 80)).0;
+    (0..20).map(next).collect()
+}

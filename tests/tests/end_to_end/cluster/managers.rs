@@ -1,0 +1,122 @@
+//! Managers that fail: leader elections, and a full disk.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Instant;
+
+use tests::{Exit, Overlay, Testbed, eventually, overlay_hosts, stdout_of, wait_until, within};
+
+use super::{
+    ELECTION_TIMEOUT, member_state, start_cluster, status, wait_for_network, without_objects,
+    without_peers,
+};
+
+#[test]
+fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
+    let bed = three_managers();
+    bed.wire().part(&[2]).unwrap();
+    wait_until("the follower is marked dead", || member_state(&bed, 0, 2) == "dead");
+    bed.wire().part(&[]).unwrap();
+    bed.on(2).run("network create before --driver overlay");
+    (0..3).for_each(|host| wait_for_network(&bed, host, "before"));
+    assert_eq!([0, 1, 2].map(|host| leader(&bed, host)), [Some(0); 3]);
+
+    bed.wire().part(&[0]).unwrap();
+    let started = Instant::now();
+    bed.on(1).run("network create after --driver overlay");
+    println!("figure: a network is created {:.1?} after the leader was cut off", started.elapsed());
+    eventually("the leader is known", || leader(&bed, 1).filter(|host| *host != 0));
+}
+
+#[test]
+fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
+    let mut bed = Testbed::start(overlay_hosts(&[1]));
+    let file: toml::Table = bed.configuration(0).parse().unwrap();
+    let state = PathBuf::from(file["host"]["state"].as_str().unwrap());
+    bed.stop(0, Exit::Stopped);
+    let disk = Disk::mount(state);
+    bed.launch(0);
+    bed.reconfigure(0, |text| without_objects(&text));
+    bed.on(0).run("cluster init");
+    let create = |bed: &Testbed<Overlay>, name: &str, driver: &str| {
+        let words = ["network", "create", name, "--driver", driver];
+        let subnet = ["--subnet", "10.9.0.0/24"];
+        let subnet = if driver == "bridge" { &subnet[..] } else { &[] };
+        bed.on(0).command(&[&words, subnet].concat()).output().unwrap()
+    };
+    disk.fill();
+    let mut created = Vec::new();
+    // Fills the host's database and then the cluster's. Both files have some free space at first.
+    for (driver, reason) in [("bridge", "heddle.redb"), ("overlay", "has no quorum")] {
+        let refused = loop {
+            let name = format!("{driver}-{}", created.len());
+            let output = create(&bed, &name, driver);
+            if !output.status.success() {
+                break output;
+            }
+            created.push(name);
+            assert!(created.len() < 1_000, "no request fails on the full disk");
+        };
+        let error = String::from_utf8_lossy(&refused.stderr).into_owned();
+        assert!(error.contains(reason), "{error}");
+    }
+    disk.clear();
+    for driver in ["bridge", "overlay"] {
+        within("requests succeed again", ELECTION_TIMEOUT, || {
+            create(&bed, driver, driver).status.success().then_some(())
+        });
+        created.push(driver.to_owned());
+    }
+    bed.restart(0, Exit::Killed);
+    within("all acknowledged networks are listed", ELECTION_TIMEOUT, || {
+        let listed = bed.on(0).run("network ls --json");
+        created.iter().all(|name| listed.contains(&format!("\"{name}\""))).then_some(())
+    });
+}
+
+pub(super) fn three_managers() -> Testbed<Overlay> {
+    let bed = start_cluster(overlay_hosts(&[1, 1, 1]), without_peers);
+    for name in ["host-2", "host-3"] {
+        bed.on(0).run(&["cluster", "promote", name]);
+    }
+    within("all three are voters", ELECTION_TIMEOUT, || {
+        status(&bed, 0).members.iter().all(|member| member.decides).then_some(())
+    });
+    bed
+}
+
+/// The index of the leader, as `host` knows it.
+fn leader(bed: &Testbed<Overlay>, host: usize) -> Option<usize> {
+    status(bed, host).members.iter().position(|member| member.leads)
+}
+
+/// A small tmpfs that is mounted over a directory until it is dropped.
+struct Disk(PathBuf);
+
+impl Disk {
+    fn mount(directory: PathBuf) -> Self {
+        stdout_of(
+            Command::new("mount")
+                .args(["-t", "tmpfs", "-o", "size=8m", "heddle-test"])
+                .arg(&directory),
+        );
+        Self(directory)
+    }
+
+    fn fill(&self) {
+        let mut file = File::create(self.0.join("ballast")).unwrap();
+        while file.write_all(&[1; 512]).is_ok() {}
+    }
+
+    fn clear(&self) {
+        std::fs::remove_file(self.0.join("ballast")).unwrap();
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}

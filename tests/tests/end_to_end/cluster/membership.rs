@@ -1,0 +1,156 @@
+//! Hosts that join a cluster, restart, change their address and leave.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use perf::lab::overlay::{HostKind, Plan};
+use perf::lab::underlay::{DEVICE, Underlay};
+use serde_json::Value;
+use tests::{Exit, Family, Namespace, Overlay, Testbed, overlay_hosts, wait_until};
+
+use super::{
+    form_cluster, join, member_count, member_state, start_cluster, status, without_objects,
+    without_peers,
+};
+
+#[test]
+fn joined_hosts_encrypt_their_overlay_traffic() {
+    for family in Family::BOTH {
+        let underlay = Underlay { family, ..Underlay::default() };
+        let plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
+        let mut bed = Testbed::start(plan.clone());
+        for host in [0, 1] {
+            let encrypted = "driver = \"overlay\"\nencrypted = true\n";
+            bed.reconfigure(host, |text| {
+                without_peers(&text).replacen("driver = \"overlay\"\n", encrypted, 1)
+            });
+        }
+        wait_until("the hosts have no peers", || bed.pings_lost([0, 1], Family::V4, 56) == 3);
+        form_cluster(&bed);
+        // The hosts learn each other's endpoints and keys from the cluster.
+        bed.wait_for_ping([0, 1]);
+        assert!(!bed.on(0).rows("sas").is_empty());
+        Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
+        assert!(bed.on(1).error_of("cluster init").contains("belongs to a cluster already"));
+        bed.on(1).run("cluster leave");
+        wait_until("the host has left the cluster", || {
+            let has_left = member_count(&bed, 0) == 1 && member_count(&bed, 1) == 0;
+            has_left && bed.pings_lost([0, 1], Family::V4, 56) == 3
+        });
+    }
+}
+
+#[test]
+fn a_host_restarts_while_the_manager_is_down() {
+    let mut bed = start_cluster(overlay_hosts(&[1, 1, 1]), without_peers);
+    bed.wait_for_ping([1, 2]);
+    wait_until("the server responds", || member_state(&bed, 1, 0) == "alive");
+    bed.stop(0, Exit::Killed);
+    wait_until("the manager is marked dead", || member_state(&bed, 1, 0) == "dead");
+    assert_eq!(bed.pings_lost([1, 2], Family::V4, 56), 0, "forwarding needs no manager");
+    bed.stop(2, Exit::Killed);
+    for host in [2, 0] {
+        // The host starts with the plan's whole file, including its peers.
+        bed.launch(host);
+        bed.reconfigure(host, |text| without_peers(&text));
+        bed.wait_for_ping([1, host]);
+        // Traffic also reaches a host that is still only suspect.
+        wait_until("the host is marked alive", || member_state(&bed, 1, host) == "alive");
+    }
+    bed.on(0).run("cluster rm host-3");
+    wait_until("the removed host leaves the cluster", || member_count(&bed, 2) == 0);
+}
+
+/// Before the join, both hosts have allocated the same addresses.
+#[test]
+fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
+    let plan = overlay_hosts(&[2, 2]);
+    let mut bed = Testbed::start(plan.clone());
+    for host in [0, 1] {
+        let own = [2 * host, 2 * host + 1].map(|member| {
+            let netns = bed.container(member).netns_name();
+            format!("[[port]]\nname = \"app-{member}\"\nkind = \"tap\"\nnetns = \"{netns}\"\nnetwork = \"app\"\n")
+        });
+        let network = "name = \"app\"\ndriver = \"overlay\"\nsubnets = [\"10.50.0.0/24\"]\n";
+        bed.reconfigure(host, |text| {
+            format!("{}\n[[network]]\n{network}{}", without_objects(&text), own.concat())
+        });
+    }
+    let address = |bed: &Testbed<Overlay>, member: usize| {
+        let words = ["endpoint", "inspect", &format!("app-{member}")];
+        let shown: Value = bed.on(member / 2).json(&words);
+        shown["address"][0].as_str().unwrap().split('/').next().unwrap().to_owned()
+    };
+    assert_eq!(address(&bed, 0), address(&bed, 2));
+    form_cluster(&bed);
+    for _ in 0..2 {
+        let (started, mut seen) = (Instant::now(), [2, 3].map(|_| BTreeSet::new()));
+        while started.elapsed() < Duration::from_secs(5) {
+            let now = [2, 3].map(|member| address(&bed, member));
+            seen.iter_mut().zip(now).for_each(|(seen, now)| _ = seen.insert(now));
+        }
+        assert!(seen.iter().all(|seen| seen.len() <= 2), "{seen:?}");
+        for ends in [[0, 2], [2, 0], [1, 3], [3, 1]] {
+            let to = address(&bed, ends[1]).parse().unwrap();
+            assert_eq!(bed.container(ends[0]).ping(to, 3, 56).lost(), 0, "{ends:?}");
+        }
+        bed.on(1).run("cluster leave");
+        join(&bed, 1);
+    }
+}
+
+#[test]
+fn acknowledged_changes_are_visible_to_the_next_command() {
+    let plan = overlay_hosts(&[1, 1]);
+    let mut bed = Testbed::start(plan.clone());
+    (0..2).for_each(|host| bed.reconfigure(host, |text| without_objects(&text)));
+    bed.on(0).run("cluster init");
+    assert_eq!(member_count(&bed, 0), 1);
+    join(&bed, 1);
+    assert_eq!(member_count(&bed, 1), 2);
+
+    bed.on(0).run("network create app --driver overlay --encrypted");
+    let listed = bed.on(0).run("network ls");
+    let row = listed.lines().find(|row| row.starts_with("app ")).expect(&listed);
+    assert!(row.contains(" 1408 ") && row.contains("encrypted"), "{listed}");
+
+    bed.on(1).run("cluster leave");
+    assert_eq!(member_count(&bed, 1), 0);
+}
+
+#[test]
+fn hosts_stay_in_the_cluster_after_an_address_change() {
+    let mut plan = overlay_hosts(&[1, 1, 1]);
+    plan.settings.finds_address = true;
+    let mut bed = Testbed::start(plan.clone());
+    bed.reconfigure(0, |text| without_peers(&text));
+    bed.on(0).run("cluster init");
+    let token = bed.on(0).run("cluster token");
+    let join = ["cluster", "join", token.trim()];
+    let error = bed.on(1).error_of(&join);
+    assert!(error.contains("no manager given"), "{error}");
+    // The only manager changes its address last. The others find it through their configured seeds.
+    let others = [8, 7, 6].map(|number| plan.underlay.address(number));
+    let seeds = format!("join = [\"{}\", \"{}\"]", plan.host_address(0), others[2]);
+    for host in [1, 2] {
+        bed.reconfigure(host, |text| format!("{}\n\n[cluster]\n{seeds}\n", without_peers(&text)));
+        bed.on(host).run(&join);
+    }
+    (0..3).for_each(|host| bed.wait_for_ping([host, (host + 1) % 3]));
+    for (renumbered, address) in [2, 1, 0].into_iter().zip(others) {
+        let started = Instant::now();
+        bed.host(renumbered).exec(&format!("ip address flush dev {DEVICE}"));
+        bed.host(renumbered).exec(&format!("ip address add {address}/24 dev {DEVICE}"));
+        for host in 0..3 {
+            wait_until("the host has the member's new address", || {
+                status(&bed, host).members[renumbered].address == (address, 7946).into()
+            });
+        }
+        println!(
+            "figure: host {renumbered} is known to have moved after {:.1?}",
+            started.elapsed()
+        );
+        (0..3).for_each(|host| bed.wait_for_ping([host, (host + 1) % 3]));
+        println!("figure: traffic goes on after {:.1?}", started.elapsed());
+    }
+}

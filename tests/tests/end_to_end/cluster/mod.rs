@@ -1,0 +1,105 @@
+//! Clusters, whose hosts discover and authenticate each other without configured peers.
+
+mod load_balancing;
+mod managers;
+mod membership;
+mod networks;
+mod upgrades;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use api::show::cluster::View;
+use perf::lab::overlay::{HostKind, Plan};
+use tests::{Namespace, Overlay, Testbed, wait_until};
+
+/// The time for the managers to elect a leader and apply a request.
+pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A host's configuration without its peers and remote endpoints.
+pub(super) fn without_peers(text: &str) -> String {
+    without_tables(text, &["[[peer]]", "[[remote]]"])
+}
+
+/// A host's configuration with only its host and underlay settings.
+pub(super) fn without_objects(text: &str) -> String {
+    without_tables(text, &["[[peer]]", "[[remote]]", "[[network]]", "[[port]]"])
+}
+
+fn without_tables(text: &str, headers: &[&str]) -> String {
+    let is_kept = |table: &&str| !headers.iter().any(|header| table.contains(header));
+    text.split("\n\n").filter(is_kept).collect::<Vec<_>>().join("\n\n")
+}
+
+/// Starts the hosts, applies `edit` to their configurations, and forms a cluster.
+pub(super) fn start_cluster(plan: Plan, edit: fn(&str) -> String) -> Testbed<Overlay> {
+    let mut bed = Testbed::start(plan);
+    (0..heddle_hosts(&bed)).for_each(|host| bed.reconfigure(host, |text| edit(&text)));
+    form_cluster(&bed);
+    bed
+}
+
+/// Makes the first host the manager and the others workers. Waits until each lists all members.
+pub(super) fn form_cluster(bed: &Testbed<Overlay>) {
+    let hosts = heddle_hosts(bed);
+    bed.on(0).run("cluster init");
+    (1..hosts).for_each(|host| join(bed, host));
+    for host in 0..hosts {
+        wait_until("the host lists all members", || member_count(bed, host) == hosts);
+    }
+}
+
+/// The number of hosts with heddle, which come first in a plan.
+fn heddle_hosts(bed: &Testbed<Overlay>) -> usize {
+    bed.plan().hosts.iter().take_while(|kind| **kind == HostKind::Heddle).count()
+}
+
+fn join(bed: &Testbed<Overlay>, host: usize) {
+    let (token, manager) = (bed.on(0).run("cluster token"), bed.plan().host_address(0));
+    bed.on(host).run(&format!("cluster join {token} {manager}"));
+}
+
+fn status(bed: &Testbed<Overlay>, host: usize) -> View {
+    serde_json::from_value(bed.on(host).json("cluster status --json")).unwrap()
+}
+
+fn member_count(bed: &Testbed<Overlay>, host: usize) -> usize {
+    status(bed, host).members.len()
+}
+
+/// The state of `member` in the failure detector of `host`.
+pub(super) fn member_state(bed: &Testbed<Overlay>, host: usize, member: usize) -> String {
+    let status = bed.on(host).json("cluster status --json");
+    status["members"][member]["state"].as_str().unwrap().to_owned()
+}
+
+/// Creates the endpoint `app-N` for container N, with the alias `all`. Returns its address.
+pub(super) fn add_endpoint(
+    bed: &Testbed<Overlay>,
+    host: usize,
+    container: usize,
+    network: &str,
+) -> IpAddr {
+    let netns = bed.container(container).netns_name();
+    let options = format!("--network {network} --netns {netns} --alias all");
+    let created = bed.on(host).json(&format!("endpoint create app-{container} {options}"));
+    created["address"][0].as_str().unwrap().split_once('/').unwrap().0.parse().unwrap()
+}
+
+pub(super) fn wait_for_network(bed: &Testbed<Overlay>, host: usize, name: &str) {
+    wait_until("the host lists the network", || bed.on(host).run("network ls").contains(name));
+}
+
+/// The records that a DNS server returns to a container. They are empty if the query fails.
+pub(super) fn resolve(
+    bed: &Testbed<Overlay>,
+    container: usize,
+    server: &str,
+    query: &str,
+) -> BTreeSet<String> {
+    let records = bed
+        .container(container)
+        .sh(&format!("dig @{server} +short +tries=1 +time=5 {query} || true"));
+    records.lines().map(str::to_owned).collect()
+}

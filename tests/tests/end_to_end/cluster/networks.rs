@@ -1,0 +1,118 @@
+//! Networks that span a cluster.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use dataplane::device::netns::Netns;
+use perf::lab::overlay::{HostKind, Plan};
+use perf::lab::underlay::Underlay;
+use tests::{Exit, Namespace, overlay_hosts, wait_until, within};
+
+use super::{
+    ELECTION_TIMEOUT, add_endpoint, resolve, start_cluster, wait_for_network, without_objects,
+};
+
+#[test]
+fn a_network_created_on_one_host_works_on_all_hosts() {
+    let plan = overlay_hosts(&[2, 2, 2]);
+    let mut bed = start_cluster(plan.clone(), without_objects);
+    let created = bed.on(1).run("network create app --driver overlay");
+    assert!(created.contains("\"10.0.0.0/24\""), "{created}");
+    (0..3).for_each(|host| wait_for_network(&bed, host, "app"));
+    let addresses: Vec<_> = (0..3).map(|host| add_endpoint(&bed, host, 2 * host, "app")).collect();
+    for (from, to) in [(0, 1), (1, 2), (2, 0)] {
+        wait_until("traffic passes", || {
+            bed.container(2 * from).ping(addresses[to], 3, 56).lost() == 0
+        });
+    }
+    let all: BTreeSet<_> = addresses.iter().map(ToString::to_string).collect();
+    wait_until("the shared alias resolves to all endpoints", || {
+        resolve(&bed, 0, "127.0.0.11", "all") == all
+    });
+    let taken = addresses[0].to_string();
+    let netns = bed.container(3).netns_name();
+    let again =
+        ["endpoint", "create", "again", "--network", "app", "--netns", netns, "--address", &taken];
+    let taken = bed.on(1).error_of(&again);
+    assert!(taken.contains("is allocated to `host-1`"), "{taken}");
+    let in_use = bed.on(0).error_of("network rm app");
+    assert!(in_use.contains("(app-0)"), "{in_use}");
+
+    bed.on(0).run("endpoint rm app-0");
+    let in_use = bed.on(0).error_of("network rm app");
+    assert!(in_use.contains("`host-2`, `host-3`"), "{in_use}");
+    bed.stop(0, Exit::Killed);
+    let new = add_endpoint(&bed, 2, 5, "app");
+    assert_eq!(bed.container(4).ping(new, 3, 56).lost(), 0, "a new endpoint needs no manager");
+    wait_until("another host reaches the new endpoint", || {
+        bed.container(2).ping(new, 3, 56).lost() == 0
+    });
+    bed.launch(0);
+    bed.reconfigure(0, |text| without_objects(&text));
+    for (host, name) in [(1, "app-2"), (2, "app-4"), (2, "app-5")] {
+        bed.on(host).run(&["endpoint", "rm", name]);
+    }
+    bed.on(2).run("network rm app");
+    wait_until("the network is removed", || !bed.on(0).run("network ls").contains("app"));
+}
+
+#[test]
+fn convergence_time_of_a_new_endpoint_is_measured() {
+    const BLOCKED: Duration = Duration::from_millis(700);
+    for kind in [&[][..], &["--encrypted"]] {
+        let plan = Plan::new("", Underlay { routed: true, ..Underlay::default() });
+        let plan = plan.host(HostKind::Heddle, 1).host(HostKind::Heddle, 4);
+        let bed = start_cluster(plan.clone(), without_objects);
+        bed.on(0).run(&[&["network", "create", "app", "--driver", "overlay"], kind].concat());
+        add_endpoint(&bed, 0, 0, "app");
+        wait_for_network(&bed, 1, "app");
+        let shown = |host, key: &str| {
+            bed.on(host).json("cluster status --json")["convergence"][key].as_u64().unwrap()
+        };
+        let router = bed.wire().router(0).unwrap().netns();
+        // The first endpoint waits for peers and keys, and the third for the router to unblock.
+        for member in 1..=3 {
+            let (started, is_blocked) = (Instant::now(), member == 3);
+            is_blocked.then(|| block_tunnels(router, true));
+            let address = add_endpoint(&bed, 1, member, "app");
+            if is_blocked {
+                std::thread::sleep(BLOCKED);
+                assert_eq!(shown(0, "changes"), 2, "the blocked endpoint has not converged");
+                block_tunnels(router, false);
+            }
+            wait_until("the convergence is measured", || shown(0, "changes") == member as u64);
+            let took = started.elapsed();
+            assert_eq!(
+                bed.container(0).ping(address, 3, 56).lost(),
+                0,
+                "the container is reachable after convergence"
+            );
+            let [median, slowest] =
+                ["median_us", "slowest_us"].map(|key| Duration::from_micros(shown(0, key)));
+            println!(
+                "figure: {kind:?}, {member} endpoints: median {median:.1?}, slowest {slowest:.1?}"
+            );
+            assert!(median > Duration::ZERO && (!is_blocked || (BLOCKED..took).contains(&slowest)));
+        }
+        assert_eq!(shown(1, "changes"), 0, "the first container was there before this host");
+        assert_eq!(
+            [0, 1].map(|host| (shown(host, "unreached"), bed.on(host).drops("spoofed_remote"))),
+            [(0, 0); 2]
+        );
+        if kind.is_empty() {
+            block_tunnels(router, true);
+            add_endpoint(&bed, 1, 4, "app");
+            within("a blocked endpoint is counted as unreached", ELECTION_TIMEOUT, || {
+                (shown(0, "unreached") == 1).then_some(())
+            });
+        }
+    }
+}
+
+/// Makes a router drop VXLAN and ESP, or stops that. Cluster traffic still passes.
+fn block_tunnels(router: &Netns, drops: bool) {
+    let rules = "add table inet filter; add chain inet filter f { type filter hook forward priority 0; }; \
+                 add rule inet filter f udp dport { 4789, 4500 } drop; add rule inet filter f meta l4proto esp drop";
+    let rules = if drops { rules } else { "delete table inet filter" };
+    router.nft(rules);
+}

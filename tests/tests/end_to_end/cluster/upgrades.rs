@@ -1,0 +1,75 @@
+//! Upgrades of the hosts of a cluster.
+
+use std::time::Duration;
+
+use perf::lab::overlay::Plan;
+use tests::{
+    Exit, Family, Namespace, Overlay, Paced, Testbed, next_heddle, overlay_hosts, wait_until,
+    within,
+};
+
+use super::managers::three_managers;
+use super::{
+    ELECTION_TIMEOUT, member_state, start_cluster, status, wait_for_network, without_peers,
+};
+
+#[test]
+#[ignore = "it needs `heddle-next`, which tests/next-version builds"]
+fn hosts_are_upgraded_one_by_one() {
+    let mut bed = three_managers();
+    for (host, expected) in [[3, 2, 2], [3, 3, 2], [3, 3, 3]].into_iter().enumerate() {
+        bed.stop(host, Exit::Stopped);
+        if host == 2 {
+            // The other two elect a leader, which must reject a request that the third host cannot parse.
+            let error_text = "`host-3` runs an older heddle";
+            within("the request is rejected because of the old host", ELECTION_TIMEOUT, || {
+                bed.on(0).error_of("cluster rotate-keys").contains(error_text).then_some(())
+            });
+            bed.launch(host);
+            bed.reconfigure(host, |text| without_peers(&text));
+            bed.wait_for_ping([2, 0]);
+            bed.stop(host, Exit::Stopped);
+        }
+        bed.launch_program(host, &next_heddle());
+        bed.reconfigure(host, |text| without_peers(&text));
+        for other in 0..3 {
+            within("the host has the new protocol versions", ELECTION_TIMEOUT, || {
+                (versions(&bed, other) == expected).then_some(())
+            });
+        }
+        let network = format!("made-by-{host}");
+        bed.on(host).run(&["network", "create", &network, "--driver", "overlay"]);
+        for (from, to) in [(0, 1), (1, 2), (2, 0)] {
+            bed.wait_for_ping([from, to]);
+            wait_for_network(&bed, from, &network);
+        }
+    }
+    bed.on(1).run("cluster rotate-keys");
+    bed.transfer(Family::V4);
+}
+
+/// The new process learns the cluster's networks one at a time.
+#[test]
+fn a_hot_restart_loses_no_packet_in_any_cluster_network() {
+    let plan = Plan { has_open: true, ..overlay_hosts(&[1, 1]) };
+    let mut bed = start_cluster(plan.clone(), without_peers);
+    let pairs = [Overlay::pair, Overlay::open_pair].map(|pair| pair(&bed, 0, 1, Family::V4));
+    for pair in &pairs {
+        let lost = || pair.client.ping(pair.address, 3, 56).lost();
+        wait_until("traffic passes", || lost() == 0);
+    }
+    let flows = pairs.map(|pair| Paced::start(&pair, Duration::from_millis(1)));
+    for host in [0, 1, 0] {
+        bed.upgrade(host);
+        wait_until("the other host is marked alive", || {
+            member_state(&bed, host, 1 - host) == "alive"
+        });
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    assert_eq!(flows.map(|flow| flow.stop().lost().len()), [0, 0]);
+}
+
+/// The protocol version of each member, as `host` knows it.
+fn versions(bed: &Testbed<Overlay>, host: usize) -> Vec<u64> {
+    status(bed, host).members.iter().map(|member| member.version.into()).collect()
+}

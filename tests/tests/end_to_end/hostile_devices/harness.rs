@@ -1,0 +1,148 @@
+//! Injects frames at the kernel's end of a device, and compares the counters of both ends.
+
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use dataplane::drops::{self, Reason};
+use dataplane::ids::PortId;
+use dataplane::wire::vnet::Header;
+use rustix::io::Errno;
+use rustix::net::SendFlags;
+use tests::hostile::{Generator, InputFrame, TestSwitch};
+use zerocopy::IntoBytes;
+
+use super::backends::{Backend, KernelCounters};
+use super::wire_end::packet_socket;
+
+/// The port whose addresses most generated frames have as their source.
+pub(crate) const PORT: PortId = PortId(0);
+
+/// How long the kernel may take to deliver the injected frames.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The outcome of writing frames at the kernel's end.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Written {
+    /// Frames that the kernel accepted, or dropped and counted.
+    pub(crate) sent: u64,
+    /// Frames for which `send` failed.
+    pub(crate) refused: u64,
+    /// Sent frames that the kernel dropped without counting them.
+    pub(crate) uncounted: u64,
+}
+
+/// A device, the switch at one end of it, and a frame generator at the other.
+pub(crate) struct Harness<E> {
+    socket: OwnedFd,
+    backend: E,
+    switch: TestSwitch,
+    generator: Generator,
+    uncounted: u64,
+}
+
+impl<E: Backend> Harness<E> {
+    pub(crate) fn new() -> Self {
+        let (mut switch, generator) = (TestSwitch::new(), Generator::new(257));
+        let (backend, port) = E::open(&mut switch);
+        let socket = packet_socket(E::KERNEL_DEVICE).unwrap();
+        switch.attach_device(PORT, port);
+        Self { socket, backend, switch, generator, uncounted: 0 }
+    }
+
+    /// Writes frames at the kernel's end, in bursts of every length. Injects as many at another port, addressed to the
+    /// device.
+    pub(crate) fn write(&mut self, frames: usize, change: impl Fn(&mut Header)) -> Written {
+        let mut written = Written::default();
+        let mut left = frames;
+        while left > 0 {
+            let burst = left.min(1 + left % E::BURST);
+            for _ in 0..burst {
+                let mut input = self.generator.next_frame();
+                change(&mut input.header);
+                let bytes = [input.header.as_bytes(), &input.frame].concat();
+                match rustix::net::send(&self.socket, &bytes, SendFlags::DONTWAIT) {
+                    Ok(_) | Err(Errno::NOBUFS) => {
+                        written.sent += 1;
+                        written.uncounted += u64::from(E::is_dropped_uncounted(&input.frame));
+                    }
+                    Err(_) => written.refused += 1,
+                }
+            }
+            self.switch.poll();
+            for _ in 0..burst {
+                self.switch.feed(&[addressed_to_device(self.generator.next_frame())]);
+            }
+            left -= burst;
+        }
+        self.uncounted += written.uncounted;
+        self.read_all();
+        written
+    }
+
+    /// Polls until heddle has read every frame that the kernel queued for it.
+    fn read_all(&mut self) {
+        let deadline = Instant::now() + DELIVERY_TIMEOUT;
+        while self.kernel().queued != self.read() + self.backend.dropped_late() + self.uncounted {
+            assert!(Instant::now() < deadline, "{:?}, {} read", self.kernel(), self.read());
+            self.backend.flush(&self.socket);
+            self.switch.poll();
+        }
+    }
+
+    /// Asserts that the kernel has counted each of `written` non-GSO frames as queued or dropped.
+    pub(crate) fn assert_all_counted(&self, written: u64) {
+        let kernel = self.kernel();
+        assert_eq!(
+            kernel.queued + kernel.dropped_early,
+            written + self.backend.flushed(),
+            "{kernel:?}"
+        );
+    }
+
+    /// Closes the device and checks all counters.
+    pub(crate) fn check_accounting(&mut self, written: u64) -> KernelCounters {
+        self.read_all();
+        let kernel = self.kernel();
+        self.switch.detach_device();
+        assert_eq!(self.switch.check_accounting(), Ok(()));
+        let transmitted = self.switch.counters(PORT).tx_packets.read();
+        assert!(kernel.queued + kernel.dropped_early >= written, "{kernel:?} of {written}");
+        // The port merges packets of one flow by GRO, so the kernel counts fewer.
+        assert!(
+            kernel.accepted <= transmitted || E::SEGMENTS_GSO,
+            "{kernel:?}, {transmitted} transmitted"
+        );
+        assert!(transmitted > 1_000, "{transmitted}");
+        kernel
+    }
+
+    /// The number of frames from the device that were dropped for `reason`.
+    pub(crate) fn dropped(&self, reason: Reason) -> u64 {
+        self.switch.counters(PORT).drops.of(reason).read()
+    }
+
+    /// Frames that the kernel dropped after it had counted them as queued.
+    pub(crate) fn dropped_late(&self) -> u64 {
+        self.backend.dropped_late()
+    }
+
+    fn kernel(&self) -> KernelCounters {
+        self.backend.kernel_counters()
+    }
+
+    /// Frames that the port has read, without the ring overflows that it also counts as received.
+    fn read(&self) -> u64 {
+        let counters = self.switch.counters(PORT);
+        let overflows =
+            counters.drops.of(drops::QUEUE_FULL).read().min(self.backend.dropped_late());
+        counters.rx_packets.read() - overflows
+    }
+}
+
+/// Makes a frame enter by a port without anti-spoofing, addressed to the endpoint of the device.
+fn addressed_to_device(mut input: InputFrame) -> InputFrame {
+    if let Some(destination) = input.frame.get_mut(..6) {
+        destination.copy_from_slice(&[2, 0, 0, 0, 9, 0]);
+    }
+    InputFrame { port: PortId(2), ..input }
+}
