@@ -1,4 +1,4 @@
-//! `heddle top` and `heddle show --watch` on a real terminal, which is tmux's.
+//! `heddle top` and `heddle show --watch` in a tmux terminal.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a client observed in one exchange with a server, or its error message.
+/// The observation of a client in one exchange with a server, or its error message.
 pub(super) type Exchange = Result<String, String>;
 
 #[derive(PartialEq, Eq, Default, Debug)]

@@ -14,7 +14,7 @@ use super::program::{DNS_PORTS, Program, Reply};
 
 const NO_GREETING: &str = "connected, but no greeting arrived";
 
-/// The probability that so many connections miss one of three backends is 3 × (2/3)^47, or 2e-8.
+/// The probability that 47 connections miss one of three backends is 3 × (2/3)^47, or 2e-8.
 const CONNECTIONS: u16 = 47;
 /// The time between the starts of two connections.
 const INTERVAL: Duration = Duration::from_millis(25);

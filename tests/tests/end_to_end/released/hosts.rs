@@ -250,7 +250,7 @@ pub(crate) struct Host<'s> {
     client: PathBuf,
 }
 
-/// What `heddle upgrade --json` prints.
+/// The output of `heddle upgrade --json`.
 #[derive(Deserialize)]
 struct UpgradeReport {
     pid: u32,

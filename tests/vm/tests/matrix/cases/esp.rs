@@ -52,7 +52,7 @@ struct Cipher {
 
 /// One direction's SA.
 struct Sa {
-    /// As heddle sees it.
+    /// The direction from the view of heddle: `in` or `out`.
     direction: &'static str,
     spi: u8,
     source: IpAddr,

@@ -5,7 +5,7 @@ use toml::{Table, Value};
 use super::esp::add_esp_in_udp;
 use crate::rig::{Guest, HANDSHAKES, Heddle, Lan, Nic};
 
-/// That of `heddle setup`.
+/// The VXLAN port that `heddle setup` configures.
 const VXLAN_PORT: u16 = 4790;
 
 const CLOSE_PUBLISHED_PORT: &str = "nft 'table inet own { chain closed { \

@@ -66,7 +66,7 @@ pub(crate) fn af_xdp_refused(guest: &Guest) {
     run_without_af_xdp(&Lan { direct_return: true, ..Lan::new(guest) }.up());
 }
 
-/// The same for frames larger than a page before Linux 6.6.
+/// Before Linux 6.6, AF_XDP cannot receive frames larger than a page, so it must not be selected.
 pub(crate) fn jumbo_af_xdp_refused(guest: &Guest) {
     run_without_af_xdp(&Lan { mtu: 9000, direct_return: true, ..Lan::new(guest) }.up());
 }

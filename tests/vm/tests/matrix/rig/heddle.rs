@@ -81,7 +81,7 @@ impl<'a> Heddle<'a> {
         assert!(!links.contains("xdp"), "an XDP program is still attached:\n{links}");
     }
 
-    /// What `heddle show ports` says about the underlay or the parent. All ports must be serving.
+    /// The I/O mode of the underlay or the parent in `heddle show ports`. All ports must be serving.
     pub(crate) fn mode(&self) -> Result<String, String> {
         let ports: Vec<Port> = self.show("ports");
         if ports.iter().any(|port| port.state != "serving") {

@@ -59,7 +59,7 @@ impl<'a> Lan<'a> {
         }
     }
 
-    /// The same with a peer inside the guest, which has the features of the guest's kernel.
+    /// Like [`Lan::new`], with a peer inside the guest, which has the features of the guest's kernel.
     pub(crate) fn with_peer_in_guest(guest: &'a Guest) -> Self {
         guest.host().run("ip netns add peer; ip link set eth2 netns peer up");
         let peer = guest.namespace("peer");
@@ -67,7 +67,7 @@ impl<'a> Lan<'a> {
         Self { peer, peer_device: "eth2", ..Self::new(guest) }
     }
 
-    /// The same with `io = "af_xdp"`, and with `direct_return` so that AF_XDP takes published ports too.
+    /// Sets `io = "af_xdp"`, and `direct_return` so that AF_XDP takes published ports too.
     pub(crate) fn with_af_xdp(self) -> Self {
         Self { io: Some("af_xdp"), direct_return: true, ..self }
     }
@@ -166,7 +166,7 @@ impl<'a> Lan<'a> {
         self.check_between(self.on_overlay(CONTAINER), self.on_overlay(PEER), self.overlay_mtu());
     }
 
-    /// Checks the overlay, and that workers see few of its packets besides so many of handshakes.
+    /// Checks the overlay, and that workers see few of its packets besides `handshakes` handshake packets.
     #[track_caller]
     pub(crate) fn check_offloaded_overlay(&self, heddle: &Heddle, handshakes: u64) {
         eventually(|| {

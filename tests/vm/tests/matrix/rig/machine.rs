@@ -1,6 +1,6 @@
 //! The kernels and the emulated hardware.
 
-/// What a guest is made of.
+/// A guest's kernel and hardware.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Machine {
     pub(crate) kernel: Kernel,
