@@ -65,7 +65,8 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     let mut memory: Vec<[u64; 2]> = Vec::new();
     let mut keys = BTreeMap::new();
     let mut probes = ArpProbes::watch(&bed);
-    while started.elapsed() < duration {
+    // The first capture allocates its buffers, so it must precede the memory baseline on a slow machine too.
+    while started.elapsed() < duration || rounds < 2 * RELOAD_PERIOD {
         round(&mut bed, &guest, rounds);
         rounds += 1;
         memory.push([0, 1].map(|host| anonymous(&mut bed, host)));
