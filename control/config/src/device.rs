@@ -5,51 +5,49 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use crate::document::Node;
-use crate::document::fields::Fields;
-use crate::document::values::{self, Mismatch};
+use crate::document::key::keywords;
 
-/// What frames of a port come from and go to.
+/// The device through which a port sends and receives frames.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Device {
-    /// A TAP device that heddle makes and moves.
+    /// A TAP device that heddle creates and moves into a namespace.
     Tap {
-        /// Where the device is moved to.
+        /// The destination namespace.
         netns: Netns,
-        /// The device's name there.
+        /// The device's name in that namespace.
         name: String,
     },
-    /// A device that heddle makes in its own namespace, and that a container engine moves, names and addresses: a TAP, or
-    /// one of a pair whose other one stays with heddle.
+    /// A TAP device or veth end that heddle creates in its own namespace, for a container engine to
+    /// move, rename and configure.
     Handover {
-        /// The device's name until then.
+        /// The device's name before the engine moves it.
         name: String,
-        /// Where the engine moves it, if that is known: an endpoint keeps its device when it becomes so.
+        /// The destination namespace, if known. Setting it later does not recreate the device.
         netns: Option<Netns>,
-        /// How the other one of a pair is driven; a TAP has none.
+        /// The I/O backend of heddle's end of the veth pair; `None` for a TAP device.
         io: Option<Io>,
     },
-    /// A pair of connected devices that heddle makes: one moves, the other stays with heddle.
+    /// A veth pair that heddle creates. One end moves into a namespace, and heddle keeps the other.
     Veth {
-        /// Where the one is moved to.
+        /// The destination namespace.
         netns: Netns,
-        /// Its name there.
+        /// The name of the moved end.
         name: String,
-        /// How the other is driven.
+        /// The I/O backend of heddle's end.
         io: Io,
     },
-    /// A device that there is already. It stays as it is.
+    /// An existing device, which heddle leaves unchanged.
     Existing {
-        /// Where it is; `None` is heddle's own namespace.
+        /// The device's namespace; `None` is heddle's own.
         netns: Option<Netns>,
-        /// Its name there.
+        /// The device's name in that namespace.
         name: String,
-        /// How it is driven.
+        /// The I/O backend.
         io: Io,
     },
-    /// Frames in memory, for tests and measurements.
+    /// In-memory queues, for tests and benchmarks.
     Memory,
-    /// A capture, for `replay`.
+    /// A capture file, for `heddle replay`.
     Pcap,
 }
 
@@ -58,85 +56,43 @@ pub enum Device {
 pub enum Netns {
     /// A name under `/run/netns`.
     Name(String),
-    /// A file that is a namespace, such as `/proc/1234/ns/net`.
+    /// A namespace file, such as `/proc/1234/ns/net`.
     Path(PathBuf),
 }
 
-/// How frames are taken from a device and given to it.
+/// The I/O backend of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Io {
-    /// heddle chooses by what the device can do.
+    /// Selected by the device's capabilities.
     #[default]
     Auto,
-    /// Rings shared with the kernel's driver.
+    /// AF_XDP sockets.
     AfXdp,
-    /// A socket on the device, super-packets whole.
+    /// An AF_PACKET socket, which passes GSO packets unsegmented.
     AfPacket,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Tap,
-    Handover,
-    Veth,
-    Existing,
-    Memory,
-    Pcap,
-}
+keywords!(Io { "auto" => Auto, "af_xdp" => AfXdp, "af_packet" => AfPacket });
 
 impl Device {
-    /// Reads the keys of a port that say what it is made of; what is wrong with them becomes
-    /// problems.
-    pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
-        let kinds = &[
-            ("tap", Kind::Tap),
-            ("handover", Kind::Handover),
-            ("veth", Kind::Veth),
-            ("device", Kind::Existing),
-            ("memory", Kind::Memory),
-            ("pcap", Kind::Pcap),
-        ];
-        let expected = "kind = \"tap\", \"handover\", \"veth\", \"device\", \"memory\" or \"pcap\"";
-        match fields.required("kind", expected, values::choice(kinds))? {
-            Kind::Tap => tap(fields),
-            Kind::Handover => handover(fields),
-            Kind::Veth => veth(fields),
-            Kind::Existing => existing(fields),
-            Kind::Memory => without_device(fields, Self::Memory),
-            Kind::Pcap => without_device(fields, Self::Pcap),
-        }
-    }
-
-    /// The `kind` that the configuration calls it.
-    pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Tap { .. } => "tap",
-            Self::Handover { .. } => "handover",
-            Self::Veth { .. } => "veth",
-            Self::Existing { .. } => "device",
-            Self::Memory => "memory",
-            Self::Pcap => "pcap",
-        }
-    }
-
-    /// Whether it is for a container engine, which gives out addresses, too.
+    /// Whether a container engine manages the device, and so assigns its addresses too.
     pub fn is_an_engines(&self) -> bool {
         matches!(self, Self::Handover { .. })
     }
 
-    /// Whether one that was made for `self` will do for the other.
+    /// Whether a device that was created for `self` can be reused for `other`.
     pub fn is_as_good_as(&self, other: &Self) -> bool {
         match (self, other) {
             (
                 Self::Handover { name, io, .. },
-                Self::Handover { name: wanted, io: wanted_io, .. },
-            ) => (name, io) == (wanted, wanted_io),
+                Self::Handover { name: other_name, io: other_io, .. },
+            ) => (name, io) == (other_name, other_io),
             _ => self == other,
         }
     }
 
-    /// The name of the kernel's device, if it has one.
+    /// The kernel device's name, if there is a kernel device.
     pub fn name(&self) -> Option<&str> {
         match self {
             Self::Tap { name, .. }
@@ -147,7 +103,7 @@ impl Device {
         }
     }
 
-    /// The namespace that the kernel's device is in, if that is not heddle's own.
+    /// The kernel device's namespace, unless it is heddle's own.
     pub fn netns(&self) -> Option<&Netns> {
         match self {
             Self::Tap { netns, .. } | Self::Veth { netns, .. } => Some(netns),
@@ -156,31 +112,13 @@ impl Device {
         }
     }
 
-    /// How the device is driven, where there is a choice.
+    /// The I/O backend, for the kinds of device that have a choice.
     pub fn io(&self) -> Option<Io> {
         match self {
             Self::Veth { io, .. } | Self::Existing { io, .. } => Some(*io),
             Self::Handover { io, .. } => *io,
             Self::Tap { .. } | Self::Memory | Self::Pcap => None,
         }
-    }
-}
-
-impl Io {
-    /// Reads how a device is driven.
-    pub(crate) fn read(node: &Node) -> Result<Self, Mismatch> {
-        let words = &[("auto", Self::Auto), ("af_xdp", Self::AfXdp), ("af_packet", Self::AfPacket)];
-        values::choice(words)(node)
-    }
-}
-
-impl fmt::Display for Io {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Auto => "auto",
-            Self::AfXdp => "af_xdp",
-            Self::AfPacket => "af_packet",
-        })
     }
 }
 
@@ -191,66 +129,4 @@ impl fmt::Display for Netns {
             Self::Path(path) => path.display().fmt(f),
         }
     }
-}
-
-fn tap(fields: &mut Fields<'_>) -> Option<Device> {
-    refuse_io(fields, "tap");
-    let expected = "a namespace's name or path, since a tap is moved into one";
-    let (name, netns) = (device_or_eth0(fields), fields.required("netns", expected, netns));
-    Some(Device::Tap { netns: netns?, name })
-}
-
-fn handover(fields: &mut Fields<'_>) -> Option<Device> {
-    let expected = "the device's name before the container engine moves it";
-    let name = fields.required("device", expected, values::device);
-    let (netns, io) = (fields.optional("netns", netns), fields.optional("io", Io::read));
-    Some(Device::Handover { name: name?, netns, io })
-}
-
-fn veth(fields: &mut Fields<'_>) -> Option<Device> {
-    let expected = "a namespace's name or path, since one end of a veth is moved into one";
-    let (name, netns) = (device_or_eth0(fields), fields.required("netns", expected, netns));
-    let io = fields.optional("io", Io::read).unwrap_or_default();
-    Some(Device::Veth { netns: netns?, name, io })
-}
-
-fn existing(fields: &mut Fields<'_>) -> Option<Device> {
-    let name = fields.required("device", "the name of an existing device", values::device);
-    let netns = fields.optional("netns", netns);
-    let io = fields.optional("io", Io::read).unwrap_or_default();
-    Some(Device::Existing { netns, name: name?, io })
-}
-
-/// Refuses what only a kernel's device has.
-fn without_device(fields: &mut Fields<'_>, device: Device) -> Option<Device> {
-    let beside = format!("with kind = \"{}\"", device.kind());
-    for key in ["netns", "device"].into_iter().filter(|key| fields.has(key)).collect::<Vec<_>>() {
-        fields.refuse(key, &beside, "for kind = \"tap\", \"veth\" or \"device\"");
-    }
-    refuse_io(fields, device.kind());
-    Some(device)
-}
-
-fn refuse_io(fields: &mut Fields<'_>, kind: &str) {
-    if fields.has("io") {
-        let beside = format!("with kind = \"{kind}\"");
-        fields.refuse("io", &beside, "for kind = \"veth\" or \"device\"");
-    }
-}
-
-fn device_or_eth0(fields: &mut Fields<'_>) -> String {
-    fields.optional("device", values::device).unwrap_or_else(|| "eth0".to_owned())
-}
-
-/// A name under `/run/netns`, or anything with a slash as a path.
-fn netns(node: &Node) -> Result<Netns, Mismatch> {
-    let text: String = values::parsed("a namespace's name or its absolute path")(node)?;
-    if text.contains('/') {
-        return values::path(node).map(Netns::Path);
-    }
-    let bad = text.len() > 255 || text.contains(|c: char| c.is_control() || c.is_whitespace());
-    if bad || ["", ".", ".."].contains(&&*text) {
-        return Err(Mismatch::value("a namespace's name or its absolute path", ""));
-    }
-    Ok(Netns::Name(text))
 }

@@ -9,21 +9,24 @@ use toml::Spanned;
 use toml::de::DeTable;
 
 use crate::document::fields::Fields;
+use crate::document::key::{Key, Table, keys, table, tables};
 use crate::document::report::{Kind, MAX_PROBLEMS, Problem, Report};
 use crate::document::{Node, Path, Value};
-use crate::host::Host;
-use crate::host::cluster::Cluster;
-use crate::host::outside::Outside;
+use crate::host::cluster::{CLUSTER, Cluster};
+use crate::host::outside::{OUTSIDE_TABLE, Outside};
+use crate::host::{HOST, Host};
 use crate::network::Network;
+use crate::network::keys::NETWORK;
 use crate::network::routing::{Routing, Routings};
 use crate::port::Port;
-use crate::port::remote::Remote;
-use crate::schema;
+use crate::port::keys::PORT;
+use crate::port::remote::{REMOTE, Remote};
 use crate::service::Service;
-use crate::underlay::Underlay;
-use crate::underlay::encryption::Encryption;
-use crate::underlay::peer::Peer;
-use crate::underlay::sa::Sa;
+use crate::service::keys::SERVICE;
+use crate::underlay::encryption::{ENCRYPTION, Encryption};
+use crate::underlay::peer::{PEER, Peer};
+use crate::underlay::sa::{SA, Sa};
+use crate::underlay::{UNDERLAY, Underlay};
 use crate::validator::ObjectValidator;
 
 /// Maximum size of a configuration file.
@@ -35,10 +38,10 @@ const SETTLE_TIME: Duration = Duration::from_millis(20);
 /// How many times a file that keeps changing is read.
 const MAX_READ_ATTEMPTS: usize = 8;
 
-/// A checked configuration: every reference resolves and every default is filled in.
+/// A validated configuration: every reference resolves and every default is filled in.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Config {
-    /// The process's own settings.
+    /// Process-wide settings.
     pub host: Host,
     /// How other hosts reach this one.
     pub underlay: Option<Underlay>,
@@ -48,18 +51,47 @@ pub struct Config {
     pub encryption: Encryption,
     /// The cluster listen address and manager addresses.
     pub cluster: Cluster,
-    /// In the order of the file.
+    /// Static peers, in file order.
     pub peers: Vec<Peer>,
-    /// In the order of the file.
+    /// Static SAs, in file order.
     pub sas: Vec<Sa>,
-    /// In the order of the file.
+    /// Networks, in file order.
     pub networks: Vec<Network>,
-    /// In the order of the file.
+    /// Services, in file order.
     pub services: Vec<Arc<Service>>,
-    /// In the order of the file.
+    /// Local endpoints, in file order.
     pub ports: Vec<Port>,
-    /// In the order of the file. There may be many, and plans share them.
+    /// Static remotes, in file order. There may be many, so plans share them.
     pub remotes: Vec<Arc<Remote>>,
+}
+
+keys! {
+    pub(crate) const ROOT: "the top level", reserving: &["dns"];
+    struct RootKeys for config: Config;
+
+    /// Settings of the heddle process.
+    host: Table = table(&HOST);
+    /// The device and address through which other hosts reach this one. Required for overlay
+    /// networks.
+    underlay: Table = table(&UNDERLAY);
+    /// Egress NAT: how endpoints of non-internal networks reach external hosts.
+    outside: Table = table(&OUTSIDE_TABLE);
+    /// Statically configured hosts, for use without a cluster.
+    peer: Table = tables(&PEER);
+    /// Bridge, VLAN and overlay networks.
+    network: Table = tables(&NETWORK);
+    /// Endpoints on this host.
+    port: Table = tables(&PORT);
+    /// Statically configured overlay endpoints on other hosts, for use without a cluster.
+    remote: Table = tables(&REMOTE);
+    /// Load-balanced services, reached at a virtual IP address or by name.
+    service: Table = tables(&SERVICE);
+    /// Static IPsec security associations (SAs), for peers that do not negotiate keys.
+    sa: Table = tables(&SA);
+    /// Key exchange and rekeying for encrypted networks.
+    encryption: Table = table(&ENCRYPTION);
+    /// Cluster listen address and manager addresses.
+    cluster: Table = table(&CLUSTER);
 }
 
 impl Config {
@@ -67,12 +99,13 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Everything that is wrong with it, or why it can't be read.
+    /// All errors in the file, or the reason why it can't be read.
     pub fn load(path: &FilePath) -> Result<Self, Report> {
         Self::load_with_routing(path).map(|(config, _)| config)
     }
 
-    /// The same, with the keys of its networks that a [`Network`] has no field for.
+    /// Like [`Config::load`], and also returns the routing keys, for which [`Network`] has no
+    /// fields.
     ///
     /// # Errors
     ///
@@ -87,11 +120,11 @@ impl Config {
         Self::parse_with_routing(&text, &name)
     }
 
-    /// Reads a configuration from its text; `file_name` is what messages call it.
+    /// Parses a configuration. `file_name` is used in error messages.
     ///
     /// # Errors
     ///
-    /// Everything that is wrong with it.
+    /// All errors in the text.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
         Self::parse_with_routing(text, file_name).map(|(config, _)| config)
     }
@@ -112,30 +145,32 @@ impl Config {
         let mut problems = Vec::new();
         let config = read(&root, &mut problems);
         if problems.is_empty() {
-            let networks = objects(&root, "network", &mut problems).into_iter();
-            let routings = networks.map(|(_, node)| (name_of(node).to_owned(), Routing::of(node)));
-            return Ok((config, routings.filter(|(_, own)| *own != Routing::DEFAULT).collect()));
+            let networks = table_list(&root, "network", &mut problems).iter();
+            let routings =
+                networks.map(|node| (name_of(node).to_owned(), Routing::from_node(node)));
+            let routings = routings.filter(|(_, routing)| *routing != Routing::DEFAULT);
+            return Ok((config, routings.collect()));
         }
         Err(Report::new(file_name, text, &root, problems))
     }
 }
 
-/// Reads a file once it has been unmodified for `quiet`, or after `MAX_READ_ATTEMPTS`. Editors often
+/// Reads a file once it has been unmodified for `settle_time`, or after `MAX_READ_ATTEMPTS`. Editors often
 /// truncate a file before writing it, and a partial file must not be applied.
-pub(crate) fn read_text(path: &FilePath, quiet: Duration) -> std::io::Result<String> {
+pub(crate) fn read_text(path: &FilePath, settle_time: Duration) -> std::io::Result<String> {
     let mut bytes = Vec::new();
     for _ in 0..MAX_READ_ATTEMPTS {
         bytes.clear();
         let file = std::fs::File::open(path)?;
-        // One byte more than is allowed, to see that it is too long.
+        // One extra byte shows that the file is too long.
         let limit = u64::try_from(MAX_FILE_BYTES + 1).unwrap_or(u64::MAX);
         (&file).take(limit).read_to_end(&mut bytes)?;
         let metadata = file.metadata()?;
         // Don't wait if the modification time is missing or in the future, or for a pipe.
-        let written = metadata.modified().ok().filter(|_| metadata.is_file());
-        let written = written.and_then(|time| time.elapsed().ok());
-        match written.and_then(|ago| quiet.checked_sub(ago)) {
-            Some(rest) => std::thread::sleep(rest),
+        let modified = metadata.modified().ok().filter(|_| metadata.is_file());
+        let modified = modified.and_then(|time| time.elapsed().ok());
+        match modified.and_then(|age| settle_time.checked_sub(age)) {
+            Some(remaining) => std::thread::sleep(remaining),
             None => break,
         }
     }
@@ -147,22 +182,22 @@ pub(crate) fn read_text(path: &FilePath, quiet: Duration) -> std::io::Result<Str
         return Err(Error::new(ErrorKind::UnexpectedEof, text));
     }
     String::from_utf8(bytes).map_err(|error| {
-        let at = error.utf8_error().valid_up_to();
-        Error::new(ErrorKind::InvalidData, format!("a byte that is not UTF-8 at offset {at}"))
+        let offset = error.utf8_error().valid_up_to();
+        Error::new(ErrorKind::InvalidData, format!("a byte that is not UTF-8 at offset {offset}"))
     })
 }
 
-/// The document, or its syntax errors up to `ERROR_WINDOW` bytes behind the first. The parser's cost grows
-/// with the errors that it collects, and with the text that it splits into tokens.
+/// Parses the document, or returns its syntax errors up to `ERROR_WINDOW` bytes after the first.
+/// The parser's cost grows with the number of errors and with the length of the text.
 fn parse_toml(text: &str) -> Result<Spanned<DeTable<'_>>, Vec<toml::de::Error>> {
     let errors_until = |end: usize| {
         let start = &text[..text.floor_char_boundary(end)];
         let mut errors = DeTable::parse_recoverable(start).1;
-        // The cut causes errors of its own.
-        let is_real = |error: &toml::de::Error| {
+        // Truncating the text causes spurious errors near its end.
+        let is_before_cut = |error: &toml::de::Error| {
             error.span().is_some_and(|span| span.end + 1024 < start.len())
         };
-        errors.retain(|error| start.len() == text.len() || is_real(error));
+        errors.retain(|error| start.len() == text.len() || is_before_cut(error));
         errors
     };
     if text.len() > ERROR_WINDOW {
@@ -183,130 +218,92 @@ fn syntax_problem(error: &toml::de::Error) -> (std::ops::Range<usize>, Problem) 
     (error.span().unwrap_or(0..0), problem)
 }
 
-/// Reads the whole tree; the result counts only if there is no problem.
+/// Reads the whole tree. The result is valid only if no problem was added.
 pub(crate) fn read(root: &Node, problems: &mut Vec<Problem>) -> Config {
-    // Checks the root's keys; what they hold is read below.
-    Fields::open(root, Path::default(), &schema::ROOT, problems);
-    let mut config = Config::default();
-    if let Some(host) = member(root, "host") {
-        config.host = Host::read(host, Path::default().key("host"), problems);
-    }
-    if let Some(outside) = member(root, "outside") {
-        config.outside = Outside::read(outside, Path::default().key("outside"), problems);
-    }
-    if let Some(cluster) = member(root, "cluster") {
-        config.cluster = Cluster::read(cluster, Path::default().key("cluster"), problems);
-    }
-    let mut validator = ObjectValidator::default();
-    // Later objects refer to earlier ones.
-    read_tunnels(root, &mut config, &mut validator, problems);
-    if let Some(encryption) = member(root, "encryption") {
-        let (path, underlay) = (Path::default().key("encryption"), config.underlay.as_ref());
-        config.encryption = Encryption::read(encryption, path, underlay, problems);
-    }
-    read_each(root, "network", problems, |node, path, problems| {
-        if let Some(network) = Network::read(node, path.clone(), problems) {
-            extend(problems, &path, validator.add_network(&network));
-            config.networks.push(network);
-        }
-        // An invalid network must not cause more errors for its ports.
-        validator.refuse_network(name_of(node));
-    });
-    // Before ports, which may not have their addresses.
-    read_each(root, "service", problems, |node, path, problems| {
-        if let Some(service) = Service::read(node, path.clone(), problems) {
-            extend(problems, &path, validator.add_service(&service));
-            config.services.push(Arc::new(service));
+    let settings = Fields::read(root, Path::default(), &ROOT, problems, |fields| {
+        let underlay = fields.table(RootKeys::underlay, Underlay::read).flatten();
+        let encryption = |fields: &mut Fields<'_>| Encryption::read(fields, underlay.as_ref());
+        Config {
+            host: fields.table(RootKeys::host, Host::read).unwrap_or_default(),
+            outside: fields.table(RootKeys::outside, Outside::read).unwrap_or_default(),
+            cluster: fields.table(RootKeys::cluster, Cluster::read).unwrap_or_default(),
+            encryption: fields.table(RootKeys::encryption, encryption).unwrap_or_default(),
+            underlay,
+            ..Config::default()
         }
     });
-    read_each(root, "port", problems, |node, path, problems| {
-        if let Some(port) = Port::read(node, path.clone(), problems) {
-            extend(problems, &path, validator.add_port(&port));
-            config.ports.push(port);
-        }
-    });
-    read_each(root, "remote", problems, |node, path, problems| {
-        if let Some(remote) = Remote::read(node, path.clone(), problems) {
-            extend(problems, &path, validator.add_remote(&remote));
-            config.remotes.push(Arc::new(remote));
-        }
-    });
+    let mut config = settings.unwrap_or_default();
+    let mut reader = ObjectReader { root, problems, validator: ObjectValidator::default() };
+    match &config.underlay {
+        Some(underlay) => reader.validator.set_underlay(underlay),
+        None if root.get("underlay").is_some() => reader.validator.mark_underlay_invalid(),
+        None => {}
+    }
+    // Later objects refer to earlier ones. Services precede ports, which must not use their VIPs.
+    config.peers = reader.read_all(RootKeys::peer, Peer::read, ObjectValidator::add_peer);
+    reader.names(RootKeys::peer).for_each(|name| reader.validator.declare_peer(name));
+    config.sas = reader.read_all(RootKeys::sa, Sa::read, ObjectValidator::add_sa);
+    config.networks =
+        reader.read_all(RootKeys::network, Network::read, ObjectValidator::add_network);
+    reader.names(RootKeys::network).for_each(|name| reader.validator.declare_network(name));
+    config.services =
+        reader.read_all(RootKeys::service, Service::read, ObjectValidator::add_service);
+    config.ports = reader.read_all(RootKeys::port, Port::read, ObjectValidator::add_port);
+    config.remotes = reader.read_all(RootKeys::remote, Remote::read, ObjectValidator::add_remote);
     config
 }
 
-/// Reads the underlay, peers and static SAs.
-fn read_tunnels(
-    root: &Node,
-    config: &mut Config,
-    validator: &mut ObjectValidator,
-    problems: &mut Vec<Problem>,
-) {
-    if let Some(node) = member(root, "underlay") {
-        config.underlay = Underlay::read(node, Path::default().key("underlay"), problems);
-        match &config.underlay {
-            Some(underlay) => validator.set_underlay(underlay),
-            None => validator.refuse_underlay(),
+/// Reads the file's lists of objects, and validates each object against the earlier ones.
+struct ObjectReader<'a> {
+    root: &'a Node,
+    problems: &'a mut Vec<Problem>,
+    validator: ObjectValidator,
+}
+
+impl<'a> ObjectReader<'a> {
+    /// Reads the tables under `[[key]]`, and stops after `MAX_PROBLEMS` errors.
+    fn read_all<T, Stored: From<T>>(
+        &mut self,
+        key: Key<Table>,
+        read: fn(&mut Fields<'_>) -> Option<T>,
+        validate: fn(&mut ObjectValidator, &T) -> Result<(), Vec<Problem>>,
+    ) -> Vec<Stored> {
+        let mut objects = Vec::new();
+        let Some(schema) = key.spec.shape.table() else { return objects };
+        for (index, node) in table_list(self.root, key.spec.name, self.problems).iter().enumerate()
+        {
+            if self.problems.len() >= MAX_PROBLEMS {
+                break;
+            }
+            let path = Path::default().key(key.spec.name).index(index);
+            let object = Fields::read(node, path.clone(), schema, self.problems, read);
+            let Some(object) = object.flatten() else { continue };
+            let conflicts = validate(&mut self.validator, &object).err().unwrap_or_default();
+            self.problems.extend(conflicts.into_iter().map(|problem| problem.under(&path)));
+            objects.push(object.into());
         }
+        objects
     }
-    read_each(root, "peer", problems, |node, path, problems| {
-        if let Some(peer) = Peer::read(node, path.clone(), problems) {
-            extend(problems, &path, validator.add_peer(&peer));
-            config.peers.push(peer);
-        }
-        // An invalid peer must not cause more errors for its remotes.
-        validator.refuse_peer(name_of(node));
-    });
-    read_each(root, "sa", problems, |node, path, problems| {
-        if let Some(sa) = Sa::read(node, path.clone(), problems) {
-            extend(problems, &path, validator.add_sa(&sa));
-            config.sas.push(sa);
-        }
-    });
-}
 
-/// Reads the tables under `[[key]]`, for as long as there are not too many problems.
-fn read_each(
-    root: &Node,
-    key: &str,
-    problems: &mut Vec<Problem>,
-    mut read: impl FnMut(&Node, Path, &mut Vec<Problem>),
-) {
-    for (path, node) in objects(root, key, problems) {
-        if problems.len() >= MAX_PROBLEMS {
-            return;
-        }
-        read(node, path, problems);
+    /// The names of all tables under `[[key]]`, including the invalid ones.
+    fn names(&self, key: Key<Table>) -> impl Iterator<Item = &'a str> + use<'a> {
+        table_list(self.root, key.spec.name, &mut Vec::new()).iter().map(name_of)
     }
-}
-
-fn extend(problems: &mut Vec<Problem>, path: &Path, fits: Result<(), Vec<Problem>>) {
-    let more = fits.err().unwrap_or_default();
-    problems.extend(more.into_iter().map(|problem| problem.under(path)));
-}
-
-fn member<'n>(node: &'n Node, key: &str) -> Option<&'n Node> {
-    let Value::Table(entries) = &node.value else { return None };
-    entries.iter().find(|entry| entry.key == key).map(|entry| &entry.node)
 }
 
 /// A table's `name`, even if it is invalid.
 fn name_of(node: &Node) -> &str {
-    match member(node, "name").map(|node| &node.value) {
-        Some(Value::Text(name)) => name,
-        _ => "",
-    }
+    node.get("name").and_then(Node::as_str).unwrap_or_default()
 }
 
 /// The tables under `[[key]]`.
-fn objects<'n>(root: &'n Node, key: &str, problems: &mut Vec<Problem>) -> Vec<(Path, &'n Node)> {
-    let path = Path::default().key(key);
-    let Some(node) = member(root, key) else { return Vec::new() };
-    match &node.value {
-        Value::List(items) => items.iter().enumerate().map(|(i, n)| (path.index(i), n)).collect(),
-        _ => {
-            let (expected, advice) = ("a list of tables", format!("write [[{key}]]"));
-            problems.push(Problem::new(Kind::WrongType, path, node.kind(), expected, advice));
-            Vec::new()
-        }
-    }
+fn table_list<'n>(root: &'n Node, key: &str, problems: &mut Vec<Problem>) -> &'n [Node] {
+    let Some(node) = root.get(key) else { return &[] };
+    let Value::List(items) = &node.value else {
+        let (path, advice) = (Path::default().key(key), format!("write [[{key}]]"));
+        let found = node.type_name();
+        problems.push(Problem::new(Kind::WrongType, path, found, "a list of tables", advice));
+        return &[];
+    };
+    items
 }

@@ -15,89 +15,89 @@ use dataplane::wire::protocol;
 use pipelines::observe::filter::Filter;
 use thiserror::Error;
 
-/// Why words are no filter.
+/// An error in a packet filter.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FilterError {
-    /// A word that begins no condition.
-    #[error("unknown filter condition `{0}`: expected {ALLOWED}")]
+    /// An unknown condition keyword.
+    #[error("unknown filter condition `{0}`: expected {CONDITIONS}")]
     Unknown(String),
     /// A condition without its value.
     #[error("`{word}` needs a value: expected {expected}")]
     Missing {
         /// The condition.
         word: String,
-        /// What it takes.
+        /// The expected kind of value.
         expected: &'static str,
     },
-    /// A value that is not what its condition takes.
+    /// A condition with an invalid value.
     #[error("`{word} {found}`: expected {expected}")]
     Value {
         /// The condition.
         word: String,
         /// The value.
         found: String,
-        /// What it takes.
+        /// The expected kind of value.
         expected: &'static str,
     },
-    /// A port that there is not.
+    /// A port that does not exist.
     #[error("there is no port `{0}`: `heddle show ports` lists them")]
     NoPort(String),
-    /// Two conditions that no packet meets, or one that says what another one has said.
+    /// A condition that repeats or contradicts an earlier one.
     #[error("`{0}` conflicts with an earlier condition: all conditions must match")]
     Contradiction(String),
 }
 
-const ALLOWED: &str = "`port NAME`, `mac MAC`, `host ADDRESS`, `l4 port NUMBER`, `arp`, `ip`, \
+const CONDITIONS: &str = "`port NAME`, `mac MAC`, `host ADDRESS`, `l4 port NUMBER`, `arp`, `ip`, \
                        `ip6`, `tcp`, `udp`, `icmp` or `icmp6`";
 
-/// Reads a filter: all its conditions must hold. No words let everything through.
+/// Parses a filter, whose conditions must all match. An empty filter matches every packet.
 ///
 /// # Errors
 ///
-/// [`FilterError`] for the first word that is wrong.
+/// [`FilterError`] for the first invalid word.
 pub fn parse_filter<S: AsRef<str>>(
     words: &[S],
-    port: &dyn Fn(&str) -> Option<PortId>,
+    find_port: &dyn Fn(&str) -> Option<PortId>,
 ) -> Result<Filter, FilterError> {
     let words: Vec<&str> = words.iter().flat_map(|part| part.as_ref().split_whitespace()).collect();
-    let mut reader = Reader { words: words.into_iter(), port, filter: Filter::default() };
+    let mut parser = Parser { words: words.into_iter(), find_port, filter: Filter::default() };
     let mut first = true;
-    while let Some(word) = reader.words.next() {
+    while let Some(word) = parser.words.next() {
         match word {
             "and" if !first => {
-                let missing = || FilterError::Missing { word: word.into(), expected: ALLOWED };
-                let next = reader.words.next().ok_or_else(missing)?;
-                reader.condition(next)?;
+                let missing = || FilterError::Missing { word: word.into(), expected: CONDITIONS };
+                let next = parser.words.next().ok_or_else(missing)?;
+                parser.condition(next)?;
             }
-            _ => reader.condition(word)?,
+            _ => parser.condition(word)?,
         }
         first = false;
     }
-    Ok(reader.filter)
+    Ok(parser.filter)
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     words: std::vec::IntoIter<&'a str>,
-    port: &'a dyn Fn(&str) -> Option<PortId>,
+    find_port: &'a dyn Fn(&str) -> Option<PortId>,
     filter: Filter,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> Parser<'a> {
     fn condition(&mut self, word: &'a str) -> Result<(), FilterError> {
         match word {
             "port" => {
                 let name = self.text(word, "the name of a port")?;
-                let port = (self.port)(name);
+                let port = (self.find_port)(name);
                 let port = port.ok_or_else(|| FilterError::NoPort(name.to_owned()))?;
-                set(&mut self.filter.port, port, word)
+                set_once(&mut self.filter.port, port, word)
             }
             "mac" => {
                 let mac = self.value(word, "a MAC address like 02:42:0a:00:09:41")?;
-                set(&mut self.filter.mac, mac, word)
+                set_once(&mut self.filter.mac, mac, word)
             }
             "host" => {
                 let host = self.value(word, "an IPv4 or IPv6 address")?;
-                set(&mut self.filter.host, host, word)
+                set_once(&mut self.filter.host, host, word)
             }
             "l4" => self.l4_port(),
             "arp" => self.kind(Kind::Arp, word),
@@ -116,24 +116,24 @@ impl<'a> Reader<'a> {
         match self.text("l4", EXPECTED)? {
             "port" => {
                 let port = self.value("l4 port", EXPECTED)?;
-                set(&mut self.filter.l4_port, port, "l4 port")
+                set_once(&mut self.filter.l4_port, port, "l4 port")
             }
-            found => Err(wrong("l4", found, EXPECTED)),
+            found => Err(invalid_value("l4", found, EXPECTED)),
         }
     }
 
     fn kind(&mut self, kind: Kind, word: &str) -> Result<(), FilterError> {
-        set(&mut self.filter.kind, kind, word)?;
-        self.agree(word)
+        set_once(&mut self.filter.kind, kind, word)?;
+        self.check_consistency(word)
     }
 
     fn protocol(&mut self, protocol: u8, word: &str) -> Result<(), FilterError> {
-        set(&mut self.filter.protocol, protocol, word)?;
-        self.agree(word)
+        set_once(&mut self.filter.protocol, protocol, word)?;
+        self.check_consistency(word)
     }
 
-    /// ARP carries no IP protocol, and each ICMP belongs to one IP.
-    fn agree(&self, word: &str) -> Result<(), FilterError> {
+    /// Rejects ARP with an IP protocol, and ICMP with the wrong IP version.
+    fn check_consistency(&self, word: &str) -> Result<(), FilterError> {
         match (self.filter.kind, self.filter.protocol) {
             (Some(Kind::Arp), Some(_))
             | (Some(Kind::Ipv4), Some(protocol::ICMPV6))
@@ -150,25 +150,24 @@ impl<'a> Reader<'a> {
 
     fn value<T: FromStr>(&mut self, word: &str, expected: &'static str) -> Result<T, FilterError> {
         let found = self.text(word, expected)?;
-        found.parse().map_err(|_| wrong(word, found, expected))
+        found.parse().map_err(|_| invalid_value(word, found, expected))
     }
 }
 
-/// Sets a condition, once.
-fn set<T>(condition: &mut Option<T>, value: T, word: impl Display) -> Result<(), FilterError> {
+/// Sets a condition, and fails if it is already set.
+fn set_once<T>(condition: &mut Option<T>, value: T, word: impl Display) -> Result<(), FilterError> {
     match condition.replace(value) {
         None => Ok(()),
         Some(_) => Err(FilterError::Contradiction(word.to_string())),
     }
 }
 
-fn wrong(word: &str, found: &str, expected: &'static str) -> FilterError {
+fn invalid_value(word: &str, found: &str, expected: &'static str) -> FilterError {
     FilterError::Value { word: word.to_owned(), found: found.to_owned(), expected }
 }
 
 #[cfg(test)]
 mod tests {
-
     use dataplane::ids::MacAddr;
 
     use super::*;
@@ -184,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_read() {
+    fn parses_each_condition() {
         let any = Filter::default();
         let port = WEB_1;
         for (text, filter) in [
@@ -208,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_say_what_is_allowed() {
+    fn errors_name_the_expected_syntax() {
         for (text, message) in [
             ("web-1", "unknown filter condition `web-1`: expected `port NAME`, `mac MAC`,"),
             ("and tcp", "unknown filter condition `and`: expected `port NAME`"),

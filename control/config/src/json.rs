@@ -1,13 +1,17 @@
 //! Reads single objects from JSON: API bodies, stored objects and records of other hosts.
 
+use crate::document::fields::Fields;
 use crate::document::report::Problem;
 use crate::document::{Node, Path};
 use crate::network::Network;
+use crate::network::keys::NETWORK;
 use crate::port::Port;
-use crate::port::remote::Remote;
-use crate::schema;
+use crate::port::keys::PORT;
+use crate::port::remote::{REMOTE, Remote};
+use crate::schema::Schema;
 use crate::service::Service;
-use crate::underlay::peer::Peer;
+use crate::service::keys::SERVICE;
+use crate::underlay::peer::{PEER, Peer};
 
 impl Network {
     /// Reads a network from an API body: JSON with the keys of `[[network]]`.
@@ -16,7 +20,7 @@ impl Network {
     ///
     /// All errors in the object itself. Conflicts with other objects are not checked.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
-        object(json, Self::read)
+        read_object(json, &NETWORK, Self::read)
     }
 }
 
@@ -27,7 +31,7 @@ impl Port {
     ///
     /// All errors in the object itself. Conflicts with other objects are not checked.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
-        object(json, Self::read)
+        read_object(json, &PORT, Self::read)
     }
 }
 
@@ -38,19 +42,18 @@ impl Peer {
     ///
     /// All errors in the object itself. Conflicts with other objects are not checked.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
-        object(json, Self::read)
+        read_object(json, &PEER, Self::read)
     }
 }
 
 impl Remote {
-    /// Reads a remote from an API body: JSON with the keys of `[[remote]]`, of which `name` is
-    /// needed.
+    /// Reads a remote from an API body: JSON with the keys of `[[remote]]`. `name` is required.
     ///
     /// # Errors
     ///
     /// All errors in the object itself. Conflicts with other objects are not checked.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
-        object(json, Self::read_named)
+        read_object(json, &REMOTE, Self::read_named)
     }
 }
 
@@ -61,7 +64,7 @@ impl Service {
     ///
     /// All errors in the object itself. Conflicts with other objects are not checked.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
-        object(json, Self::read)
+        read_object(json, &SERVICE, Self::read)
     }
 
     /// Reads a service from the store, where another host's service also has the key `host`.
@@ -81,19 +84,17 @@ impl Service {
     ///
     /// As [`Service::from_json`].
     pub fn from_other(mut json: serde_json::Value) -> Result<Self, Vec<Problem>> {
-        schema::SERVICE.leave_known(&mut json);
-        for (key, schema) in schema::IN_SERVICE {
-            json.get_mut(key).into_iter().for_each(|inner| schema.leave_known(inner));
-        }
+        SERVICE.remove_unknown_keys(&mut json);
         Self::from_json(json)
     }
 }
 
-fn object<T>(
+fn read_object<T>(
     json: serde_json::Value,
-    read: impl Fn(&Node, Path, &mut Vec<Problem>) -> Option<T>,
+    schema: &'static Schema,
+    read: fn(&mut Fields<'_>) -> Option<T>,
 ) -> Result<T, Vec<Problem>> {
     let mut problems = Vec::new();
-    let object = read(&Node::from_json(json), Path::default(), &mut problems);
-    object.ok_or(problems)
+    let object = Fields::read(&Node::from_json(json), Path::default(), schema, &mut problems, read);
+    object.flatten().ok_or(problems)
 }

@@ -9,22 +9,21 @@
 //! | module | contents |
 //! |---|---|
 //! | [`units`], `filter`, `text` | values with a unit, packet filters, serialization as strings |
-//! | `schema` | every key with its type, default and description; the JSON schema and man page |
-//! | `document` | the tree, readers for its tables and values, and error reports |
-//! | `device`, `network`, `port`, [`service`], `underlay`, `host` | the typed objects |
+//! | `schema` | the untyped description of tables and keys |
+//! | `document` | the tree, the `keys!` macro, readers for tables and values, and error reports |
+//! | `device`, `network`, `port`, [`service`], `underlay`, `host` | the typed objects and their keys |
 //! | `validator` | validation across objects |
-//! | `file`, `json` | the entry points: [`Config::load`] and each object's `from_json` |
+//! | `file`, `json`, `mistakes` | the entry points: [`Config::load`] and each object's `from_json` |
+//! | `reference` | the JSON schema and the man page |
 //!
-//! # What is derived
+//! # Keys
 //!
-//! An object's `to_json` is both its stored format and its API body. Services and remotes derive it.
-//! Networks, ports, peers and a few nested tables build it by hand, because their keys don't match
-//! their fields (one list of subnets becomes four keys) and a derive would need a second struct.
+//! Each key is declared once, in a `keys!` table beside its object. Its parser, default, JSON,
+//! schema, man page entry, row in `docs/configuration.md` and need for a restart follow from that.
+//! An object's `read` function only puts the values into fields and checks keys against each other.
 //!
-//! The readers and the schema are not derived: `Deserialize` stops at the first error, whereas the
-//! readers report all errors with their positions and suggestions. A derived schema would describe
-//! the resolved structs instead of the keys that a user writes, so every table would need a second
-//! struct that repeats the same types, defaults and descriptions.
+//! Serde's derives are not used for this: `Deserialize` stops at the first error and has no
+//! positions, and keys don't match fields (one list of subnets is four keys).
 #![forbid(unsafe_code)]
 
 mod device;
@@ -36,6 +35,7 @@ mod json;
 mod mistakes;
 mod network;
 mod port;
+mod reference;
 mod schema;
 pub mod service;
 #[cfg(test)]
@@ -59,6 +59,7 @@ pub use mistakes::{malformed_addresses, nft_identifier};
 pub use network::acl::{BadRule, Rule, RuleTarget};
 pub use network::dns::Dns;
 pub use network::driver::Driver;
+pub use network::keys::NETWORK;
 pub use network::mac::{default_mac, derive_mac, gateway_mac, mac_seed};
 pub use network::overlay::{Overlay, UnknownNeighbor, overlay_mtu};
 pub use network::parent::{Lan, Parent, ParentKind, Trunk};
@@ -66,17 +67,19 @@ pub use network::routing::{GatewayMode, Routing, Routings};
 pub use network::subnet::{Family, Subnet};
 pub use network::{Network, Reserved};
 pub use port::dscp::Dscp;
+pub use port::keys::PORT;
 pub use port::limits::{Limits, Rates};
 pub use port::mirror::Mirror;
-pub use port::remote::Remote;
+pub use port::remote::{REMOTE, Remote};
 pub use port::{Address, BadAddress, Port};
-pub use schema::reference::{json_schema, manual_page};
-pub use schema::{NETWORK, PEER, PORT, REMOTE, SERVICE, Schema};
+pub use reference::{json_schema, manual_page};
+pub use schema::Schema;
 pub use service::Service;
 pub use service::balancing::{Affinity, Balance, BalancingPolicy, Idle};
 pub use service::health::{Check, Health};
+pub use service::keys::SERVICE;
 pub use underlay::encryption::{Encryption, KEY_EXCHANGE_PORT, KeyPolicy};
-pub use underlay::peer::{BadFingerprint, Fingerprint, Peer};
+pub use underlay::peer::{BadFingerprint, Fingerprint, PEER, Peer};
 pub use underlay::sa::{Direction, FIRST_FOREIGN_SPI, Sa};
 pub use underlay::{Transport, Underlay};
 pub use validator::ObjectValidator;

@@ -6,10 +6,10 @@ use crate::document::report::{Kind, Problem};
 use crate::{Config, Rule};
 
 impl Config {
-    /// One sentence for each mistake.
+    /// Returns one warning for each such mistake in the configuration.
     pub fn mistakes(&self) -> Vec<String> {
-        let networks = self.networks.iter().map(|one| ("network", &one.name, &one.acl));
-        let ports = self.ports.iter().map(|one| ("port", &one.name, &one.acl));
+        let networks = self.networks.iter().map(|object| ("network", &object.name, &object.acl));
+        let ports = self.ports.iter().map(|object| ("port", &object.name, &object.acl));
         let rules = networks.chain(ports).flat_map(|(kind, name, acl)| {
             let problems = malformed_addresses(acl.as_deref());
             problems.into_iter().map(move |problem| format!("{kind} `{name}`: {}", problem.advice))
@@ -26,7 +26,7 @@ impl Config {
     }
 }
 
-/// The names in access rules that are mistyped IPv4 addresses.
+/// Reports the names in access rules that look like mistyped IPv4 addresses.
 pub fn malformed_addresses(acl: Option<&[Rule]>) -> Vec<Problem> {
     let is_mistyped = |name: &&str| {
         name.contains('.') && name.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit())

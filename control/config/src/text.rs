@@ -1,23 +1,25 @@
-//! `serialize_with` functions that write values as strings, in their `Display` form.
+//! Conversions of values to the strings that represent them in JSON.
 
 use std::fmt::Display;
 
 use serde::Serializer;
 
-pub(crate) fn one<S: Serializer>(value: &impl Display, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_str(value)
-}
-
-pub(crate) fn optional<S: Serializer>(
-    value: &Option<impl Display>,
-    to: S,
+pub(crate) fn serialize<S: Serializer>(
+    value: &impl Display,
+    serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    match value {
-        Some(value) => to.collect_str(value),
-        None => to.serialize_none(),
-    }
+    serializer.collect_str(value)
 }
 
-pub(crate) fn each<S: Serializer>(values: &[impl Display], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(values.iter().map(ToString::to_string))
+pub(crate) fn optional(value: Option<impl Display>) -> Option<String> {
+    value.map(|value| value.to_string())
+}
+
+pub(crate) fn list(values: impl IntoIterator<Item: Display>) -> Vec<String> {
+    values.into_iter().map(|value| value.to_string()).collect()
+}
+
+/// Like [`list`], but `None` for an empty list, which omits the key.
+pub(crate) fn non_empty_list(values: impl IntoIterator<Item: Display>) -> Option<Vec<String>> {
+    Some(list(values)).filter(|list| !list.is_empty())
 }

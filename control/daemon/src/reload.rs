@@ -1,7 +1,7 @@
 //! Reloading the configuration file, with notifications to systemd.
 
 use base::systemd::tell_systemd;
-use config::{Config, Host};
+use config::Config;
 use model::Change;
 use model::check::unresolved_references;
 use sd_notify::NotifyState;
@@ -62,7 +62,7 @@ impl Daemon {
             self.plan_around(&config, objects, |object| self.is_unplaced(object))?;
         let reloaded = Reloaded {
             left_out: skipped.iter().map(ToString::to_string).collect(),
-            needs_restart: differences(&self.host, &config.host),
+            needs_restart: self.host.keys_needing_restart(&config.host),
             ..count_changes(&plan.changes)
         };
         let before = std::mem::replace(&mut self.switch.manual, manual);
@@ -122,25 +122,4 @@ fn count_changes(changes: &[Change]) -> Reloaded {
         }
     }
     reloaded
-}
-
-/// The keys whose values differ.
-fn differences(old: &Host, new: &Host) -> Vec<String> {
-    let keys = [
-        ("host.name", old.name != new.name),
-        ("host.workers", old.workers != new.workers),
-        ("host.state", old.state != new.state),
-        ("host.api", old.api != new.api),
-        ("host.viewers", old.viewers != new.viewers),
-        ("host.metrics", old.metrics != new.metrics),
-        ("host.memory", old.memory != new.memory),
-        ("host.netns", old.netns != new.netns),
-        ("host.docker", old.docker != new.docker),
-        ("host.swarm", old.swarm != new.swarm),
-        ("host.swarm_setup", old.swarm_setup != new.swarm_setup),
-        ("host.crypto", old.requires_aws_lc != new.requires_aws_lc),
-        ("host.offload", old.offload != new.offload),
-        ("host.big_tcp", old.big_tcp != new.big_tcp),
-    ];
-    keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| (*key).to_owned()).collect()
 }

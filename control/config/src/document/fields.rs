@@ -1,245 +1,239 @@
 //! Reads the keys of one table and collects every error instead of stopping at the first.
 
+use std::slice;
+
+use super::key::{Key, Table};
 use super::report::{Kind, MAX_PROBLEMS, Problem};
 use super::values::Mismatch;
 use super::{Entry, Node, Path, Value};
 use crate::schema::Schema;
 
-/// A table that is being read. What is missing or wrong becomes a problem, and reading goes on.
+/// A table that is being read. A missing or invalid key is recorded as a [`Problem`], and reading
+/// continues.
 #[derive(Debug)]
 pub(crate) struct Fields<'a> {
     path: Path,
     schema: &'static Schema,
     entries: &'a [Entry],
     problems: &'a mut Vec<Problem>,
+    /// The length of `problems` before the first value was read.
+    earlier_problems: usize,
 }
 
 impl<'a> Fields<'a> {
-    /// The members of `node`, of which keys outside `schema` are problems. `None` if it is no
-    /// table, which is one too.
-    pub(crate) fn open(
-        node: &'a Node,
+    /// Reports the unknown keys of the table `node`, and calls `read` on it. Reports an error and
+    /// returns `None` if `node` is not a table.
+    pub(crate) fn read<T>(
+        node: &Node,
         path: Path,
         schema: &'static Schema,
-        problems: &'a mut Vec<Problem>,
-    ) -> Option<Self> {
+        problems: &mut Vec<Problem>,
+        read: impl FnOnce(&mut Fields<'_>) -> T,
+    ) -> Option<T> {
         let Value::Table(entries) = &node.value else {
-            problems.push(not_a_table(node, path, schema));
+            let expected = format!("a table with the keys {}", schema.comma_separated_names());
+            problems.push(Problem::new(Kind::WrongType, path, node.type_name(), expected, ""));
             return None;
         };
-        let mut fields = Self { path, schema, entries, problems };
-        fields.refuse_unknown();
-        Some(fields)
-    }
-
-    fn refuse_unknown(&mut self) {
-        let strangers = self.entries.iter().filter(|e| !self.schema.has(&e.key));
-        for entry in strangers {
-            let path = self.path.key(&entry.key);
-            self.problem(unknown_key(self.schema, path, &entry.key));
+        let mut fields = Fields { path, schema, entries, problems, earlier_problems: 0 };
+        for entry in entries.iter().filter(|entry| !schema.has(&entry.key)) {
+            fields.report(unknown_key(schema, fields.path(&entry.key), &entry.key));
         }
+        fields.earlier_problems = fields.problems.len();
+        Some(read(&mut fields))
     }
 
-    /// The member `key`, where `read` understands it.
-    pub(crate) fn optional<T>(
-        &mut self,
-        key: &'static str,
-        read: impl Fn(&Node) -> Result<T, Mismatch>,
-    ) -> Option<T> {
-        let node = self.node(key)?;
-        match read(node) {
-            Ok(value) => Some(value),
-            Err(mismatch) => {
-                self.problem(mismatch.at(self.path.key(key), node));
-                None
-            }
-        }
+    /// Calls `read` on an empty table, so that every key has its default.
+    pub(crate) fn defaults<T>(schema: &'static Schema, read: fn(&mut Fields<'_>) -> T) -> T {
+        let (path, problems) = (Path::default(), &mut Vec::new());
+        read(&mut Fields { path, schema, entries: &[], problems, earlier_problems: 0 })
     }
 
-    /// The member `key`, whose absence is a problem too.
-    pub(crate) fn required<T>(
-        &mut self,
-        key: &'static str,
-        expected: &'static str,
-        read: impl Fn(&Node) -> Result<T, Mismatch>,
-    ) -> Option<T> {
-        if self.node(key).is_none() {
-            self.missing(key, expected);
-        }
-        self.optional(key, read)
+    /// The key's value, or its default if it is absent or invalid.
+    pub(crate) fn get<T>(&mut self, key: Key<T>) -> T {
+        self.parse(&key).unwrap_or_else(|| key.default())
     }
 
-    /// The member `key`, one value or a list of them. Elements that `read` does not understand
-    /// are problems and left out.
-    pub(crate) fn list<T>(
-        &mut self,
-        key: &'static str,
-        read: impl Fn(&Node) -> Result<T, Mismatch>,
-    ) -> Vec<(Path, T)> {
-        let path = self.path.key(key);
-        let Some(node) = self.node(key) else { return Vec::new() };
-        let items: Vec<(Path, &Node)> = match &node.value {
-            Value::List(items) => {
-                items.iter().enumerate().map(|(i, n)| (path.index(i), n)).collect()
-            }
-            _ => vec![(path, node)],
+    /// The key's value, if it is present and valid. The absence of a required key is an error.
+    pub(crate) fn explicit<T>(&mut self, key: Key<T>) -> Option<T> {
+        self.parse(&key)
+    }
+
+    /// The value of a key that is required only in combination with other keys.
+    pub(crate) fn require<T>(&mut self, mut key: Key<T>, expected: &'static str) -> Option<T> {
+        key.spec.required = Some(expected);
+        self.parse(&key)
+    }
+
+    /// The valid elements of a key that takes one value or a list, or those of its default.
+    pub(crate) fn list<T>(&mut self, key: Key<T>) -> Vec<T> {
+        self.list_with_paths(key).into_iter().map(|(_, value)| value).collect()
+    }
+
+    /// Like [`Self::list`], with each element's path for later errors.
+    pub(crate) fn list_with_paths<T>(&mut self, key: Key<T>) -> Vec<(Path, T)> {
+        let default = key.default_node();
+        let Some(node) = self.look_up(&key).or(default.as_ref()) else { return Vec::new() };
+        let (items, is_list) = match &node.value {
+            Value::List(items) => (&items[..], true),
+            _ => (slice::from_ref(node), false),
         };
-        self.each(items, read)
+        let mut values = Vec::with_capacity(items.len());
+        for (index, item) in items.iter().enumerate() {
+            let path = self.path(key.spec.name);
+            let path = if is_list { path.index(index) } else { path };
+            match (key.parse)(item) {
+                Ok(value) => values.push((path, value)),
+                Err(mismatch) => self.report(mismatch.at(path, item)),
+            }
+        }
+        values
     }
 
-    /// The members of the table `key`, whose keys are free. Those whose value `read` does not
-    /// understand are problems and left out.
-    pub(crate) fn members<T>(
-        &mut self,
-        key: &'static str,
-        example: &'static str,
-        read: impl Fn(&Node) -> Result<T, Mismatch>,
-    ) -> Vec<(Path, T, &'a str)> {
-        let path = self.path.key(key);
-        let Some(node) = self.node(key) else { return Vec::new() };
+    /// The path, name and value of each valid entry of a table with arbitrary keys.
+    pub(crate) fn map<T>(&mut self, key: Key<T>, example: &str) -> Vec<(Path, &'a str, T)> {
+        let Some(node) = self.look_up(&key) else { return Vec::new() };
+        let path = self.path(key.spec.name);
         let Value::Table(entries) = &node.value else {
-            let mismatch = Mismatch::kind(format!("a table such as {example}"));
-            self.problem(mismatch.at(path, node));
+            self.report(Mismatch::wrong_type(format!("a table such as {example}")).at(path, node));
             return Vec::new();
         };
         let mut values = Vec::new();
-        for entry in entries {
-            let items = vec![(path.key(&entry.key), &entry.node)];
-            let read = self.each(items, &read);
-            values.extend(read.into_iter().map(|(path, value)| (path, value, &*entry.key)));
-        }
-        values
-    }
-
-    fn each<T>(
-        &mut self,
-        items: Vec<(Path, &Node)>,
-        read: impl Fn(&Node) -> Result<T, Mismatch>,
-    ) -> Vec<(Path, T)> {
-        let mut values = Vec::with_capacity(items.len());
-        for (path, node) in items {
-            match read(node) {
-                Ok(value) => values.push((path, value)),
-                Err(mismatch) => self.problem(mismatch.at(path, node)),
+        for Entry { key: name, node, .. } in entries {
+            match (key.parse)(node) {
+                Ok(value) => values.push((path.key(name), name.as_str(), value)),
+                Err(mismatch) => self.report(mismatch.at(path.key(name), node)),
             }
         }
         values
     }
 
-    /// The tables in the list `key`, each of one schema: those of which `read` makes something.
-    pub(crate) fn tables<T>(
+    /// Calls `read` on a nested table, if it is present.
+    pub(crate) fn table<K, T>(
         &mut self,
-        key: &'static str,
-        schema: &'static Schema,
-        read: impl FnMut(&mut Fields<'_>) -> Option<T>,
-    ) -> Vec<T> {
-        self.tables_or_short(key, schema, |_| None, read)
+        key: Key<K>,
+        read: impl FnOnce(&mut Fields<'_>) -> T,
+    ) -> Option<T> {
+        let (node, schema) = (self.look_up(&key)?, key.spec.shape.table()?);
+        Fields::read(node, self.path(key.spec.name), schema, self.problems, read)
     }
 
-    /// The same, where `expand` turns the short form of an element into its table.
-    pub(crate) fn tables_or_short<T>(
+    /// Calls `read` on each table of a list, and returns the valid results. `expand` turns the short
+    /// form of an element into its table.
+    pub(crate) fn tables<T>(
         &mut self,
-        key: &'static str,
-        schema: &'static Schema,
-        expand: impl Fn(&Node) -> Option<Result<Node, Mismatch>>,
-        mut read: impl FnMut(&mut Fields<'_>) -> Option<T>,
+        key: Key<Table>,
+        expand: fn(&Node) -> Result<Option<Node>, Mismatch>,
+        read: fn(&mut Fields<'_>) -> Option<T>,
     ) -> Vec<T> {
-        let path = self.path.key(key);
-        let Some(node) = self.node(key) else { return Vec::new() };
+        let Some((node, schema)) = self.look_up(&key).zip(key.spec.shape.table()) else {
+            return Vec::new();
+        };
+        let path = self.path(key.spec.name);
         let Value::List(items) = &node.value else {
-            let mismatch =
-                Mismatch::kind(format!("a list of tables with the keys of {}", schema.title));
-            self.problem(mismatch.at(path, node));
+            let expected = format!("a list of tables with the keys of {}", schema.title);
+            self.report(Mismatch::wrong_type(expected).at(path, node));
             return Vec::new();
         };
         let mut tables = Vec::new();
         for (index, item) in items.iter().enumerate() {
-            let table = match expand(item).transpose() {
-                Ok(table) => table,
-                Err(mismatch) => {
-                    self.problem(mismatch.at(path.index(index), item));
-                    continue;
+            let path = path.index(index);
+            match expand(item) {
+                Ok(expanded) => {
+                    let table = expanded.as_ref().unwrap_or(item);
+                    tables.extend(Fields::read(table, path, schema, self.problems, read).flatten());
                 }
-            };
-            let fields = Fields::open(
-                table.as_ref().unwrap_or(item),
-                path.index(index),
-                schema,
-                self.problems,
-            );
-            tables.extend(fields.and_then(|mut fields| read(&mut fields)));
+                Err(mismatch) => self.report(mismatch.at(path, item)),
+            }
         }
         tables
     }
 
-    /// The table `key` of its own schema.
-    pub(crate) fn table(
-        &mut self,
-        key: &'static str,
-        schema: &'static Schema,
-    ) -> Option<Fields<'_>> {
-        let path = self.path.key(key);
-        let node = self.node(key)?;
-        Fields::open(node, path, schema, self.problems)
+    pub(crate) fn node(&self, key: &str) -> Option<&'a Node> {
+        debug_assert!(self.schema.has(key), "`{key}` is not a key of {}", self.schema.title);
+        self.entries.iter().find(|entry| entry.key == key).map(|entry| &entry.node)
     }
 
-    /// Whether the member is there at all.
     pub(crate) fn has(&self, key: &str) -> bool {
         self.node(key).is_some()
     }
 
-    /// The way to the member `key`.
     pub(crate) fn path(&self, key: &str) -> Path {
         self.path.key(key)
     }
 
-    /// Notes that `key` is not there.
-    pub(crate) fn missing(&mut self, key: &'static str, expected: &'static str) {
+    /// Whether all values that were read so far are valid. Unknown keys of this table are ignored.
+    pub(crate) fn values_are_valid(&self) -> bool {
+        self.problems.len() == self.earlier_problems
+    }
+
+    /// Whether the values are valid and there are no unknown keys.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.values_are_valid() && self.entries.iter().all(|entry| self.schema.has(&entry.key))
+    }
+
+    pub(crate) fn report_missing(&mut self, key: &str, expected: &str) {
         let advice = format!("add `{key}` to {}", self.schema.title);
-        let path = self.path.key(key);
-        self.problem(Problem::new(Kind::MissingKey, path, "nothing", expected, advice));
+        self.report(Problem::new(Kind::MissingKey, self.path(key), "nothing", expected, advice));
     }
 
-    /// Notes that `key` is there, `beside` something with which it makes no sense, since it is
-    /// only `whereto`.
-    pub(crate) fn refuse(&mut self, key: &'static str, beside: &str, whereto: &str) {
-        let found = format!("`{key}` {beside}");
-        let (expected, advice) = (format!("`{key}` only {whereto}"), format!("remove `{key}`"));
-        let path = self.path.key(key);
-        self.problem(Problem::new(Kind::Conflict, path, found, expected, advice).of_key());
+    /// Reports that the value of `key` conflicts with another key.
+    pub(crate) fn conflict(&mut self, key: &str, found: impl ToString, expected: &str) {
+        self.conflict_at(self.path(key), found, expected);
     }
 
-    /// Notes that `key` is only for the `wanted` driver. Removing it would change what was meant.
-    pub(crate) fn require_driver(&mut self, key: &'static str, found: &str, wanted: &str) {
-        let found = format!("`{key}` with driver = \"{found}\"");
-        let expected = format!("`{key}` only for driver = \"{wanted}\"");
-        let (path, advice) = (self.path.key(key), format!("set driver = \"{wanted}\""));
-        self.problem(Problem::new(Kind::Conflict, path, found, expected, advice).of_key());
+    pub(crate) fn conflict_at(&mut self, path: Path, found: impl ToString, expected: &str) {
+        self.report(Problem::new(Kind::Conflict, path, found.to_string(), expected, ""));
     }
 
-    /// Notes a problem found while the values were put together.
-    pub(crate) fn problem(&mut self, problem: Problem) {
+    /// Reports each of `keys` that is present: it is not allowed in `context`, only where `allowed`.
+    pub(crate) fn forbid(&mut self, keys: &[&str], context: &str, allowed: &str) {
+        for key in keys {
+            self.reject_key(key, context, allowed, &format!("remove `{key}`"));
+        }
+    }
+
+    /// Reports each of `keys` that is present as valid only for the `required` driver. The advice is
+    /// to change the driver, because removing the key would change what the user meant.
+    pub(crate) fn require_driver(&mut self, keys: &[&str], found: &str, required: &str) {
+        for key in keys.iter().filter(|key| self.has(key)).collect::<Vec<_>>() {
+            let [context, allowed, advice] =
+                [("with", found), ("for", required), ("set", required)]
+                    .map(|(word, driver)| format!("{word} driver = \"{driver}\""));
+            self.reject_key(key, &context, &allowed, &advice);
+        }
+    }
+
+    pub(crate) fn report(&mut self, problem: Problem) {
         if self.problems.len() < MAX_PROBLEMS {
             self.problems.push(problem);
         }
     }
 
-    /// How many problems there are so far, of this and earlier tables.
-    pub(crate) fn problems(&self) -> usize {
-        self.problems.len()
+    fn reject_key(&mut self, key: &str, context: &str, allowed: &str, advice: &str) {
+        if self.has(key) {
+            let (found, expected) =
+                (format!("`{key}` {context}"), format!("`{key}` only {allowed}"));
+            let problem = Problem::new(Kind::Conflict, self.path(key), found, expected, advice);
+            self.report(problem.pointing_at_key());
+        }
     }
 
-    fn node(&self, key: &str) -> Option<&'a Node> {
-        self.entries.iter().find(|entry| entry.key == key).map(|entry| &entry.node)
+    fn look_up<T>(&mut self, key: &Key<T>) -> Option<&'a Node> {
+        let node = self.node(key.spec.name);
+        if let (None, Some(expected)) = (node, key.spec.required) {
+            self.report_missing(key.spec.name, expected);
+        }
+        node
+    }
+
+    fn parse<T>(&mut self, key: &Key<T>) -> Option<T> {
+        let node = self.look_up(key)?;
+        let report = |mismatch: Mismatch| self.report(mismatch.at(self.path(key.spec.name), node));
+        (key.parse)(node).map_err(report).ok()
     }
 }
 
-fn not_a_table(node: &Node, path: Path, schema: &Schema) -> Problem {
-    let expected = format!("a table with the keys {}", schema.listed());
-    Problem::new(Kind::WrongType, path, node.kind(), expected, "")
-}
-
-/// The problem with a key that is not one of this version's.
 fn unknown_key(schema: &'static Schema, path: Path, key: &str) -> Problem {
     let title = schema.title;
     let found: String = key.chars().take(60).collect();
@@ -247,11 +241,11 @@ fn unknown_key(schema: &'static Schema, path: Path, key: &str) -> Problem {
         let advice = format!("remove `{found}`, or use a version of heddle that supports it");
         let expected = format!("only keys that this version supports in {title}");
         return Problem::new(Kind::NotSupported, path, format!("`{found}`"), expected, advice)
-            .of_key();
+            .pointing_at_key();
     }
     let advice = match schema.nearest(key) {
         Some(nearest) => format!("did you mean `{nearest}`?"),
-        None => format!("the keys of {title} are {}", schema.listed()),
+        None => format!("the keys of {title} are {}", schema.comma_separated_names()),
     };
     let expected = format!("a key of {title}");
     Problem::new(Kind::UnknownKey, path, format!("{found:?}"), expected, advice)

@@ -4,6 +4,7 @@
 //! both. Only nodes from the file have positions.
 
 pub(crate) mod fields;
+pub(crate) mod key;
 pub(crate) mod report;
 pub(crate) mod values;
 
@@ -13,17 +14,17 @@ use std::ops::Range;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// Bytes of the text that a key or value takes; empty for what has no text.
+/// The byte range of a key or value in the source; empty for JSON input.
 pub(crate) type Span = Range<usize>;
 
-/// A value and where it stands.
+/// A value and its source position.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
     pub(crate) span: Span,
     pub(crate) value: Value,
 }
 
-/// A key with its value, in the order of the text.
+/// An entry of a table. Entries are kept in source order.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub(crate) key: String,
@@ -34,44 +35,43 @@ pub(crate) struct Entry {
 #[derive(Debug, Clone)]
 pub(crate) enum Value {
     Text(String),
-    /// `None` is a number that 64 bits don't hold.
+    /// The value, or `None` if it overflows 64 bits, and its source text.
     Integer(Option<i64>, String),
     Boolean(bool),
-    /// What no key takes: its kind ("float", "datetime", "null") and its text.
+    /// A type that no key accepts ("float", "datetime", "null"), and the source text.
     Other(&'static str, String),
     List(Vec<Node>),
     Table(Vec<Entry>),
 }
 
-/// One step from a table or list to what it holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum Segment {
     Key(String),
     Index(usize),
 }
 
-/// The way from the document's root to a value: `network[1].subnets[0]`, counted from zero.
+/// The path from the document's root to a value, such as `network[1].subnets[0]`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Path(Vec<Step>);
+pub struct Path(Vec<Segment>);
 
 impl Path {
-    /// The way to the member `key` of what is here.
+    /// The path of this table's entry `key`.
     pub fn key(&self, key: &str) -> Self {
-        self.with(Step::Key(key.to_owned()))
+        self.join(Segment::Key(key.to_owned()))
     }
 
-    /// The way to the `index`-th element of what is here.
+    /// The path of this list's element `index`.
     pub fn index(&self, index: usize) -> Self {
-        self.with(Step::Index(index))
+        self.join(Segment::Index(index))
     }
 
-    fn with(&self, step: Step) -> Self {
-        let mut steps = self.0.clone();
-        steps.push(step);
-        Self(steps)
+    fn join(&self, segment: Segment) -> Self {
+        let mut segments = self.0.clone();
+        segments.push(segment);
+        Self(segments)
     }
 
-    /// This path as seen from `root`.
+    /// Prefixes this path with `root`.
     pub fn under(self, root: &Self) -> Self {
         Self(root.0.iter().cloned().chain(self.0).collect())
     }
@@ -79,49 +79,58 @@ impl Path {
 
 impl fmt::Display for Path {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, step) in self.0.iter().enumerate() {
-            match step {
-                Step::Key(key) if position == 0 => f.write_str(&plain(key))?,
-                Step::Key(key) => write!(f, ".{}", plain(key))?,
-                Step::Index(index) => write!(f, "[{index}]")?,
+        for (position, segment) in self.0.iter().enumerate() {
+            match segment {
+                Segment::Key(key) if position == 0 => f.write_str(&format_key(key))?,
+                Segment::Key(key) => write!(f, ".{}", format_key(key))?,
+                Segment::Index(index) => write!(f, "[{index}]")?,
             }
         }
         Ok(())
     }
 }
 
-/// A key as TOML writes it: quoted if it is not made of letters, digits, `_` and `-`. Long ones
-/// are cut, since they are only shown.
-fn plain(key: &str) -> String {
-    let bare = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-    let short: String = key.chars().take(60).collect();
-    if !key.is_empty() && key.chars().all(bare) { short } else { format!("{short:?}") }
+/// Formats a key as in TOML: quoted unless it is a bare key. Long keys are truncated.
+fn format_key(key: &str) -> String {
+    let is_bare = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+    let truncated: String = key.chars().take(60).collect();
+    if !key.is_empty() && key.chars().all(is_bare) { truncated } else { format!("{truncated:?}") }
 }
 
 impl Node {
-    /// The tree of a parsed TOML document.
     pub(crate) fn from_toml(root: Spanned<DeTable<'_>>) -> Self {
         let span = root.span();
-        Self { span, value: table(root.into_inner()) }
+        Self { span, value: toml_table(root.into_inner()) }
     }
 
-    /// The tree of a JSON value.
     pub(crate) fn from_json(json: serde_json::Value) -> Self {
         use serde_json::Value as Json;
         let value = match json {
             Json::Null => Value::Other("null", "null".to_owned()),
-            Json::Bool(on) => Value::Boolean(on),
+            Json::Bool(value) => Value::Boolean(value),
             Json::Number(number) if number.is_f64() => Value::Other("float", number.to_string()),
             Json::Number(number) => Value::Integer(number.as_i64(), number.to_string()),
             Json::String(text) => Value::Text(text),
             Json::Array(items) => Value::List(items.into_iter().map(Self::from_json).collect()),
-            Json::Object(members) => Value::Table(members.into_iter().map(member).collect()),
+            Json::Object(members) => Value::Table(members.into_iter().map(json_entry).collect()),
         };
         Self { span: 0..0, value }
     }
 
-    /// The kind of value, with its article, for people.
-    pub(crate) fn kind(&self) -> &'static str {
+    pub(crate) fn as_str(&self) -> Option<&str> {
+        match &self.value {
+            Value::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// The value under `key`, if this is a table that has it.
+    pub(crate) fn get(&self, key: &str) -> Option<&Self> {
+        self.child(&Segment::Key(key.to_owned())).map(|(node, _)| node)
+    }
+
+    /// The value's type for error messages, with its article.
+    pub(crate) fn type_name(&self) -> &'static str {
         match self.value {
             Value::Text(_) => "a string",
             Value::Integer(..) => "an integer",
@@ -132,37 +141,37 @@ impl Node {
         }
     }
 
-    /// The value as it would be written, shortened.
-    pub(crate) fn shown(&self) -> String {
+    /// The value for error messages, truncated.
+    pub(crate) fn excerpt(&self) -> String {
         match &self.value {
             Value::Text(text) => format!("{:?}", text.chars().take(80).collect::<String>()),
             Value::Integer(_, text) => text.chars().take(80).collect(),
             Value::Other(kind, text) => format!("{kind} {text}").chars().take(80).collect(),
-            Value::Boolean(on) => on.to_string(),
+            Value::Boolean(value) => value.to_string(),
             Value::List(items) => format!("a list of {}", items.len()),
             Value::Table(_) => "a table".to_owned(),
         }
     }
 
-    /// Where the value at `path` stands, or the nearest thing around it that exists; with `key`,
-    /// where its key stands.
-    pub(crate) fn locate(&self, path: &Path, key: bool) -> Span {
-        let (mut here, mut span) = (self, self.span.clone());
-        for step in &path.0 {
-            let Some((node, key_span)) = here.child(step) else { break };
-            span = if key { key_span } else { node.span.clone() };
-            here = node;
+    /// The span of the value at `path`, or of its key if `at_key`. If the path does not exist, the
+    /// span of its closest ancestor that does.
+    pub(crate) fn locate(&self, path: &Path, at_key: bool) -> Span {
+        let (mut current, mut span) = (self, self.span.clone());
+        for segment in &path.0 {
+            let Some((node, key_span)) = current.child(segment) else { break };
+            span = if at_key { key_span } else { node.span.clone() };
+            current = node;
         }
         span
     }
 
-    fn child(&self, step: &Step) -> Option<(&Self, Span)> {
-        match (step, &self.value) {
-            (Step::Key(key), Value::Table(entries)) => {
+    fn child(&self, segment: &Segment) -> Option<(&Self, Span)> {
+        match (segment, &self.value) {
+            (Segment::Key(key), Value::Table(entries)) => {
                 let entry = entries.iter().find(|entry| entry.key == *key)?;
                 Some((&entry.node, entry.key_span.clone()))
             }
-            (Step::Index(index), Value::List(items)) => {
+            (Segment::Index(index), Value::List(items)) => {
                 let node = items.get(*index)?;
                 Some((node, node.span.clone()))
             }
@@ -171,18 +180,18 @@ impl Node {
     }
 }
 
-fn table(table: DeTable<'_>) -> Value {
+fn toml_table(table: DeTable<'_>) -> Value {
     let entry = |(key, value): (Spanned<std::borrow::Cow<'_, str>>, Spanned<DeValue<'_>>)| Entry {
         key_span: key.span(),
         key: key.into_inner().into_owned(),
-        node: node(value),
+        node: toml_node(value),
     };
     let mut entries: Vec<Entry> = table.into_iter().map(entry).collect();
     entries.sort_by_key(|entry| entry.key_span.start);
     Value::Table(entries)
 }
 
-fn node(value: Spanned<DeValue<'_>>) -> Node {
+fn toml_node(value: Spanned<DeValue<'_>>) -> Node {
     let span = value.span();
     let value = match value.into_inner() {
         DeValue::String(text) => Value::Text(text.into_owned()),
@@ -190,15 +199,15 @@ fn node(value: Spanned<DeValue<'_>>) -> Node {
             let value = i64::from_str_radix(number.as_str(), number.radix()).ok();
             Value::Integer(value, number.to_string())
         }
-        DeValue::Boolean(on) => Value::Boolean(on),
+        DeValue::Boolean(value) => Value::Boolean(value),
         DeValue::Float(number) => Value::Other("float", number.to_string()),
         DeValue::Datetime(time) => Value::Other("datetime", time.to_string()),
-        DeValue::Array(items) => Value::List(items.into_iter().map(node).collect()),
-        DeValue::Table(members) => table(members),
+        DeValue::Array(items) => Value::List(items.into_iter().map(toml_node).collect()),
+        DeValue::Table(members) => toml_table(members),
     };
     Node { span, value }
 }
 
-fn member((key, value): (String, serde_json::Value)) -> Entry {
+fn json_entry((key, value): (String, serde_json::Value)) -> Entry {
     Entry { key, key_span: 0..0, node: Node::from_json(value) }
 }

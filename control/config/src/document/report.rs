@@ -12,8 +12,8 @@ use super::{Node, Path};
 const MAX_SHOWN_PROBLEMS: usize = 50;
 /// The reader stops after this many errors, which bounds the cost of a file full of them.
 pub(crate) const MAX_PROBLEMS: usize = 1_000;
-/// Columns of a source line that are shown, around the offence.
-const WINDOW: usize = 100;
+/// Maximum number of columns shown of a source line.
+const EXCERPT_WIDTH: usize = 100;
 
 /// The category of a configuration error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, schemars::JsonSchema)]
@@ -58,7 +58,7 @@ pub struct Problem {
     /// The category of the error.
     pub kind: Kind,
     /// The dotted path of the key, indices counted from zero: `network[1].subnets[0]`.
-    #[serde(serialize_with = "crate::text::one")]
+    #[serde(serialize_with = "crate::text::serialize")]
     #[schemars(with = "String")]
     pub key: Path,
     /// What was found.
@@ -69,7 +69,7 @@ pub struct Problem {
     pub advice: String,
     /// The location in the file, if the input came from a file.
     pub place: Option<Place>,
-    /// Whether the key itself offends, rather than its value.
+    /// Whether the carets point at the key instead of its value.
     #[serde(skip)]
     pub(crate) at_key: bool,
 }
@@ -102,12 +102,11 @@ impl Problem {
         Self { kind, key, found, expected, advice, place: None, at_key }
     }
 
-    /// The same problem, of the key itself rather than of its value.
-    pub(crate) fn of_key(self) -> Self {
+    pub(crate) fn pointing_at_key(self) -> Self {
         Self { at_key: true, ..self }
     }
 
-    /// The same problem, in an object that stands at `root`.
+    /// Prefixes the error's path with `root`, the path of its object.
     pub fn under(self, root: &Path) -> Self {
         Self { key: self.key.under(root), ..self }
     }
@@ -123,26 +122,26 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Everything that is wrong with a file, in the order of its lines.
+/// All errors of a file, in line order.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize)]
 pub struct Report {
     /// The file's name as it was given.
     pub file: String,
-    /// The first problems.
+    /// The first errors.
     pub problems: Vec<Problem>,
-    /// How many more were found.
+    /// The number of further errors.
     pub omitted: usize,
 }
 
 impl Report {
-    /// A report of problems whose places are looked up in `root`, the tree of `text`.
+    /// Builds a report, and looks up the errors' positions in `root`, the tree of `text`.
     pub(crate) fn new(file: &str, text: &str, root: &Node, problems: Vec<Problem>) -> Self {
         let span = |problem: &Problem| root.locate(&problem.key, problem.at_key);
         let located = problems.into_iter().map(|problem| (span(&problem), problem)).collect();
         Self::at(file, text, located)
     }
 
-    /// A report of problems whose byte ranges in `text` are known.
+    /// Builds a report of errors whose byte ranges in `text` are known.
     pub fn at(
         file: &str,
         text: &str,
@@ -150,15 +149,15 @@ impl Report {
     ) -> Self {
         problems.sort_by_key(|(span, _)| span.start);
         let omitted = problems.len().saturating_sub(MAX_SHOWN_PROBLEMS);
-        let placed = |(span, problem): (std::ops::Range<usize>, Problem)| Problem {
+        let locate = |(span, problem): (std::ops::Range<usize>, Problem)| Problem {
             place: Some(Place::new(text, span)),
             ..problem
         };
-        let problems = problems.into_iter().take(MAX_SHOWN_PROBLEMS).map(placed).collect();
+        let problems = problems.into_iter().take(MAX_SHOWN_PROBLEMS).map(locate).collect();
         Self { file: file.to_owned(), problems, omitted }
     }
 
-    /// A report of one problem with the file as a whole.
+    /// Builds a report of one error that concerns the whole file.
     pub fn whole(file: &str, kind: Kind, found: String, expected: &str, advice: &str) -> Self {
         let problem = Problem::new(kind, Path::default(), found, expected, advice);
         Self { file: file.to_owned(), problems: vec![problem], omitted: 0 }
@@ -168,21 +167,20 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for problem in &self.problems {
-            show(f, &self.file, problem)?;
+            write_diagnostic(f, &self.file, problem)?;
         }
         let total = self.problems.len() + self.omitted;
         let plural = if total == 1 { "" } else { "s" };
-        let least = if total >= MAX_PROBLEMS { "at least " } else { "" };
-        write!(f, "{least}{total} error{plural} in {}", self.file)?;
+        let lower_bound = if total >= MAX_PROBLEMS { "at least " } else { "" };
+        write!(f, "{lower_bound}{total} error{plural} in {}", self.file)?;
         match self.omitted {
             0 => Ok(()),
-            more => write!(f, ", of which {more} are not shown"),
+            omitted => write!(f, ", of which {omitted} are not shown"),
         }
     }
 }
 
-/// One problem as compilers print them.
-fn show(f: &mut fmt::Formatter<'_>, file: &str, problem: &Problem) -> fmt::Result {
+fn write_diagnostic(f: &mut fmt::Formatter<'_>, file: &str, problem: &Problem) -> fmt::Result {
     let key = problem.key.to_string();
     let colon = if key.is_empty() { "" } else { ": " };
     writeln!(f, "error: {key}{colon}{}", problem.kind.title())?;
@@ -192,10 +190,10 @@ fn show(f: &mut fmt::Formatter<'_>, file: &str, problem: &Problem) -> fmt::Resul
         Some(place) => {
             margin = " ".repeat(place.line.to_string().len() + 1);
             let (line, column) = (place.line, place.column);
-            let blank = " ".repeat(place.offset);
+            let indent = " ".repeat(place.offset);
             let carets = "^".repeat(place.width);
             writeln!(f, "{margin}--> {file}:{line}:{column}")?;
-            writeln!(f, "{margin}|\n{line} | {}\n{margin}| {blank}{carets}", place.excerpt)?;
+            writeln!(f, "{margin}|\n{line} | {}\n{margin}| {indent}{carets}", place.excerpt)?;
         }
     }
     writeln!(f, "{margin}= found: {}", problem.found)?;
@@ -208,28 +206,32 @@ fn show(f: &mut fmt::Formatter<'_>, file: &str, problem: &Problem) -> fmt::Resul
 
 impl Place {
     fn new(text: &str, span: std::ops::Range<usize>) -> Self {
-        let start = boundary(text, span.start);
-        let end = boundary(text, span.end.max(start));
+        let start = next_char_boundary(text, span.start);
+        let end = next_char_boundary(text, span.end.max(start));
         let line_start = text[..start].rfind('\n').map_or(0, |newline| newline + 1);
         let line_end = text[start..].find('\n').map_or(text.len(), |newline| start + newline);
         let line = text[..line_start].matches('\n').count() + 1;
         let before = text[line_start..start].chars().count();
         let width = text[start..end.min(line_end).max(start)].chars().count();
-        let skipped = if before + width > WINDOW { before.saturating_sub(WINDOW / 4) } else { 0 };
-        let excerpt = text[line_start..line_end].chars().skip(skipped).take(WINDOW);
+        let skipped = if before + width > EXCERPT_WIDTH {
+            before.saturating_sub(EXCERPT_WIDTH / 4)
+        } else {
+            0
+        };
+        let excerpt = text[line_start..line_end].chars().skip(skipped).take(EXCERPT_WIDTH);
         let excerpt = excerpt.map(printable).collect::<String>().trim_end().to_owned();
         let offset = before - skipped;
-        let width = width.min(WINDOW - offset).max(1);
+        let width = width.min(EXCERPT_WIDTH - offset).max(1);
         Self { line, column: before + 1, excerpt, offset, width }
     }
 }
 
-/// The end of the character at or after `byte`, within the text.
-fn boundary(text: &str, byte: usize) -> usize {
+/// The first character boundary at or after `byte`, clamped to the text's length.
+fn next_char_boundary(text: &str, byte: usize) -> usize {
     (byte..text.len()).find(|&at| text.is_char_boundary(at)).unwrap_or(text.len())
 }
 
-/// One column per character, and nothing that a terminal obeys.
+/// Replaces tabs and control characters, which would misalign the carets or control the terminal.
 fn printable(c: char) -> char {
     match c {
         '\t' => ' ',
@@ -243,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_counted_in_characters() {
+    fn columns_count_characters_not_bytes() {
         let text = "a = 1\nné = \"ü\"\n";
         let start = text.find('"').unwrap();
         let place = Place::new(text, start..text.len());
@@ -252,17 +254,17 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_are_cut_around_the_offence() {
+    fn long_lines_are_truncated_around_the_error() {
         let text = format!("{}X\u{1b}[31m{}", "x".repeat(5_000), "y".repeat(5_000));
         let place = Place::new(&text, 5_000..5_001);
         assert_eq!(place.column, 5_001);
-        assert_eq!(place.excerpt.chars().count(), WINDOW);
+        assert_eq!(place.excerpt.chars().count(), EXCERPT_WIDTH);
         assert_eq!(place.excerpt.chars().nth(place.offset), Some('X'));
         assert!(!place.excerpt.contains('\u{1b}'));
     }
 
     #[test]
-    fn places_at_and_beyond_the_end_exist() {
+    fn spans_past_the_end_of_the_text_are_clamped() {
         for text in ["", "a", "a\n", "é"] {
             for start in 0..6 {
                 let place = Place::new(text, start..start + 3);

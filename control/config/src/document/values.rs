@@ -1,4 +1,4 @@
-//! Parsers for single configuration values, and the errors that they report.
+//! The value formats that several tables share, their parsers, and the errors that they report.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -10,12 +10,91 @@ use dataplane::aead::Cipher;
 use dataplane::ids::{MacAddr, Mtu};
 use ipnet::IpNet;
 
+use super::key::{Format, integer};
 use super::report::{Kind, Problem};
 use super::{Node, Path, Value};
-use crate::schema;
+use crate::schema::{self, shape::Shape};
 use crate::units::Interval;
 
-/// Why a value is not what its key takes.
+pub(crate) const AUTO: Shape = Shape::Keywords(&["auto"]);
+pub(crate) const DURATION: Shape =
+    Shape::text("a duration", "30s", "^([0-9]+(\\.[0-9]*)? *[A-Za-zµ]+ *)+$");
+pub(crate) const SIZE: Shape =
+    Shape::text("a size", "512MiB", "^[0-9]+(\\.[0-9]*)? *([kKmMgGtT][iI]?[bB]?|[bB]) *$");
+pub(crate) const SOCKET_ADDRESS: Shape = Shape::text(
+    "an IP address with an optional port",
+    "192.0.2.11:53",
+    "^([0-9A-Fa-f.:]+|\\[[0-9A-Fa-f.:%]+\\](:[0-9]+)?)$",
+);
+
+pub(crate) const BOOLEAN: Format<bool> = Format::new(Shape::Boolean, |node| match node.value {
+    Value::Boolean(value) => Ok(value),
+    _ => Err(Mismatch::wrong_type("true or false, without quotes")),
+});
+
+pub(crate) const PORT_NUMBER: Format<u16> = integer!(1, 65_535);
+
+const MTU: Format<Mtu> = integer!(68, 65_535, Mtu::new);
+pub(crate) const MTU_OR_AUTO: Format<Option<Mtu>> =
+    Format::new(Shape::AnyOf(&[AUTO, MTU.shape]), |node| parse_or_auto(node, MTU.parse));
+
+/// An object's name, which is used in file names, DNS labels and messages.
+pub(crate) const NAME: Format<String> =
+    Format::new(Shape::text("a name", "web-1", "^[0-9A-Za-z][0-9A-Za-z_.-]{0,62}$"), |node| {
+        let expected = "a name of at most 63 letters, digits, `_`, `.` or `-`, \
+                        of which the first is a letter or digit";
+        parse_string(node, expected, "", is_name)
+    });
+
+pub(crate) const DEVICE: Format<String> =
+    Format::new(Shape::text("a device name", "eth0", "^[^ /:%]{1,15}$"), |node| {
+        let expected = "a device name of 1 to 15 bytes without spaces, `/`, `:` and `%`";
+        parse_string(node, expected, "", is_device)
+    });
+
+pub(crate) const PATH: Format<PathBuf> =
+    Format::new(Shape::text("an absolute path", "/run/x", "^/"), |node| {
+        let is_absolute = |text: &str| text.starts_with('/') && !text.contains('\0');
+        parse_string(node, "an absolute path", "start it with `/`", is_absolute).map(PathBuf::from)
+    });
+
+/// A prefix whose host bits are zero.
+pub(crate) const PREFIX: Format<IpNet> =
+    Format::new(Shape::text("a prefix", "10.0.9.0/24", "^[0-9A-Fa-f.:]+/[0-9]{1,3}$"), |node| {
+        let prefix: IpNet = parse(node, "a prefix such as \"10.0.9.0/24\" or \"fd00:9::/64\"")?;
+        if prefix != prefix.trunc() {
+            let advice = format!("write \"{}\"", prefix.trunc());
+            return Err(Mismatch::bad_value("a prefix without host bits", advice));
+        }
+        Ok(prefix)
+    });
+
+pub(crate) const ADDRESS: Format<IpAddr> =
+    Format::new(Shape::text("an IP address", "192.0.2.11", "^[0-9A-Fa-f.:]+$"), |node| {
+        parse(node, "an address such as \"10.0.9.1\" or \"fd00:9::1\"")
+    });
+
+pub(crate) const UNDERLAY_ADDRESS: Format<IpAddr> =
+    Format::new(ADDRESS.shape, |node| check_underlay_address((ADDRESS.parse)(node)?));
+
+pub(crate) const UNICAST_MAC: Format<MacAddr> = Format::new(
+    Shape::text("a MAC address", "02:42:0a:00:09:41", "^[0-9A-Fa-f:.-]{11,17}$"),
+    |node| {
+        let mac: MacAddr = parse(node, "a MAC address such as \"02:42:0a:00:09:41\"")?;
+        if mac.is_group() || mac.is_zero() {
+            let advice = "multicast (odd first octet) and all-zero MAC addresses are not allowed";
+            return Err(Mismatch::bad_value("a unicast MAC address", advice));
+        }
+        Ok(mac)
+    },
+);
+
+pub(crate) const CIPHER: Format<Cipher> =
+    Format::new(Shape::Keywords(&["aes-128-gcm", "aes-256-gcm", "chacha20-poly1305"]), |node| {
+        parse(node, "a cipher such as \"aes-128-gcm\"")
+    });
+
+/// A parser's error: a [`Problem`] that has no location yet.
 #[derive(Debug)]
 pub(crate) struct Mismatch {
     kind: Kind,
@@ -24,215 +103,125 @@ pub(crate) struct Mismatch {
 }
 
 impl Mismatch {
-    /// A value of another type than `expected`.
-    pub(crate) fn kind(expected: impl Into<String>) -> Self {
+    pub(crate) fn wrong_type(expected: impl Into<String>) -> Self {
         Self { kind: Kind::WrongType, expected: expected.into(), advice: String::new() }
     }
 
-    /// A value of the right type that is not `expected`.
-    pub(crate) fn value(expected: impl Into<String>, advice: impl Into<String>) -> Self {
+    pub(crate) fn bad_value(expected: impl Into<String>, advice: impl Into<String>) -> Self {
         Self { kind: Kind::BadValue, expected: expected.into(), advice: advice.into() }
     }
 
-    /// The problem with `node`, which stands at `path`.
+    /// Attaches the invalid value and its path.
     pub(crate) fn at(self, path: Path, node: &Node) -> Problem {
         let found = match self.kind {
-            Kind::WrongType => format!("{} ({})", node.shown(), node.kind()),
-            _ => node.shown(),
+            Kind::WrongType => format!("{} ({})", node.excerpt(), node.type_name()),
+            _ => node.excerpt(),
         };
         Problem::new(self.kind, path, found, self.expected, self.advice)
     }
 }
 
-/// A string as it is.
-fn string<'n>(node: &'n Node, expected: &str) -> Result<&'n str, Mismatch> {
-    match &node.value {
-        Value::Text(text) => Ok(text),
-        _ => Err(Mismatch::kind(expected)),
-    }
+/// Whether `text` is a valid object name: at most 63 letters, digits, `_`, `.` and `-`, starting
+/// with a letter or digit.
+pub fn is_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.len() <= 63
+        && text.bytes().all(is_allowed)
 }
 
-pub(crate) fn boolean(node: &Node) -> Result<bool, Mismatch> {
-    match node.value {
-        Value::Boolean(on) => Ok(on),
-        _ => Err(Mismatch::kind("true or false, without quotes")),
-    }
+/// Whether `text` is a valid device name: one that the kernel's `dev_valid_name` accepts, without
+/// the `%` of name templates.
+pub fn is_device(text: &str) -> bool {
+    let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || "/:%".contains(c);
+    matches!(text.len(), 1..=15) && text != "." && text != ".." && !text.contains(is_forbidden)
 }
 
-/// An integer within `range`.
-pub(crate) fn integer(range: RangeInclusive<u32>) -> impl Fn(&Node) -> Result<u32, Mismatch> {
-    move |node| {
-        let expected = format!("an integer from {} to {}", range.start(), range.end());
-        let Value::Integer(value, _) = node.value else { return Err(Mismatch::kind(expected)) };
-        let value = value.and_then(|value| u32::try_from(value).ok());
-        value.filter(|value| range.contains(value)).ok_or_else(|| Mismatch::value(expected, ""))
-    }
+pub(crate) fn check_underlay_address(address: IpAddr) -> Result<IpAddr, Mismatch> {
+    let class = match address {
+        IpAddr::V4(v4) if v4.is_broadcast() => "the broadcast address",
+        IpAddr::V6(v6) if v6.is_unicast_link_local() => "a link-local address",
+        IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some() => "an IPv4 address written as IPv6",
+        _ if address.is_multicast() => "a multicast address",
+        _ if address.is_unspecified() => "the unspecified address",
+        _ => return Ok(address),
+    };
+    Err(Mismatch::bad_value("the address of a host", format!("{address} is {class}")))
 }
 
-/// `"auto"`, which is `None`, or what `read` understands.
-pub(crate) fn auto<T>(
-    read: impl Fn(&Node) -> Result<T, Mismatch>,
-) -> impl Fn(&Node) -> Result<Option<T>, Mismatch> {
-    move |node| match &node.value {
-        Value::Text(text) if text == "auto" => Ok(None),
-        _ => read(node).map(Some).map_err(|mismatch| Mismatch {
-            expected: format!("\"auto\" or {}", mismatch.expected),
-            ..mismatch
-        }),
-    }
+/// Parses a string with `FromStr`, whose error becomes the advice.
+pub(crate) fn parse<T: FromStr<Err: Display>>(node: &Node, expected: &str) -> Result<T, Mismatch> {
+    let text = node.as_str().ok_or_else(|| Mismatch::wrong_type(expected))?;
+    text.parse().map_err(|error: T::Err| Mismatch::bad_value(expected, error.to_string()))
 }
 
-/// A string that `T` can be read from; the parser's words become the advice.
-pub(crate) fn parsed<T>(expected: &'static str) -> impl Fn(&Node) -> Result<T, Mismatch>
-where
-    T: FromStr<Err: Display>,
-{
-    move |node| {
-        let text = string(node, expected)?;
-        text.parse().map_err(|error: T::Err| Mismatch::value(expected, error.to_string()))
-    }
-}
-
-/// A duration within `range`; `expected` describes the format.
-pub(crate) fn duration(
+/// Parses a string with `FromStr`, and checks that the value is in the range described by `limits`.
+pub(crate) fn parse_in_range<T: FromStr<Err: Display> + PartialOrd>(
     node: &Node,
-    expected: &'static str,
+    expected: &str,
+    range: RangeInclusive<T>,
+    limits: &str,
+) -> Result<T, Mismatch> {
+    let value = parse(node, expected)?;
+    range.contains(&value).then_some(value).ok_or_else(|| Mismatch::bad_value(limits, ""))
+}
+
+pub(crate) fn parse_duration(
+    node: &Node,
+    expected: &str,
     range: RangeInclusive<Interval>,
 ) -> Result<Interval, Mismatch> {
-    let duration = parsed(expected)(node)?;
-    if range.contains(&duration) {
-        return Ok(duration);
+    let limits = format!("a duration from {} to {}", range.start(), range.end());
+    parse_in_range(node, expected, range, &limits)
+}
+
+pub(crate) fn parse_string(
+    node: &Node,
+    expected: &str,
+    advice: &str,
+    is_valid: fn(&str) -> bool,
+) -> Result<String, Mismatch> {
+    let text: String = parse(node, expected)?;
+    is_valid(&text).then_some(text).ok_or_else(|| Mismatch::bad_value(expected, advice))
+}
+
+pub(crate) fn parse_integer<I: TryFrom<u64>, T>(
+    node: &Node,
+    range: RangeInclusive<u64>,
+    convert: fn(I) -> Option<T>,
+) -> Result<T, Mismatch> {
+    let expected = || format!("an integer from {} to {}", range.start(), range.end());
+    let Value::Integer(value, _) = node.value else { return Err(Mismatch::wrong_type(expected())) };
+    value
+        .and_then(|value| u64::try_from(value).ok())
+        .filter(|value| range.contains(value))
+        .and_then(|value| convert(I::try_from(value).ok()?))
+        .ok_or_else(|| Mismatch::bad_value(expected(), ""))
+}
+
+/// Returns `None` for `"auto"`, and parses any other value with `parse`.
+pub(crate) fn parse_or_auto<T>(
+    node: &Node,
+    parse: fn(&Node) -> Result<T, Mismatch>,
+) -> Result<Option<T>, Mismatch> {
+    if node.as_str() == Some("auto") {
+        return Ok(None);
     }
-    Err(Mismatch::value(format!("a duration from {} to {}", range.start(), range.end()), ""))
+    parse(node).map(Some).map_err(|mismatch| Mismatch {
+        expected: format!("\"auto\" or {}", mismatch.expected),
+        ..mismatch
+    })
 }
 
-/// A name: letters, digits, `_`, `.` and `-`, at most 63, the first a letter or digit. It is
-/// used in file names, DNS labels and messages.
-pub(crate) fn name(node: &Node) -> Result<String, Mismatch> {
-    let expected = "a name of at most 63 letters, digits, `_`, `.` or `-`, \
-                    of which the first is a letter or digit";
-    let text = string(node, expected)?;
-    is_name(text).then(|| text.to_owned()).ok_or_else(|| Mismatch::value(expected, ""))
-}
-
-/// Whether something may be called so.
-pub fn is_name(text: &str) -> bool {
-    let good = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    let first = text.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
-    first && text.len() <= 63 && text.bytes().all(good)
-}
-
-/// The name of a network device: what the kernel's `dev_valid_name` allows, without the `%` that
-/// its templates use.
-pub(crate) fn device(node: &Node) -> Result<String, Mismatch> {
-    let expected = "a device name of 1 to 15 bytes without spaces, `/`, `:` and `%`";
-    let text = string(node, expected)?;
-    is_device(text).then(|| text.to_owned()).ok_or_else(|| Mismatch::value(expected, ""))
-}
-
-/// Whether a device may have this name.
-pub fn is_device(text: &str) -> bool {
-    let bad = |c: char| c.is_whitespace() || c.is_control() || "/:%".contains(c);
-    matches!(text.len(), 1..=15) && text != "." && text != ".." && !text.contains(bad)
-}
-
-/// An absolute path.
-pub(crate) fn path(node: &Node) -> Result<PathBuf, Mismatch> {
-    let expected = "an absolute path";
-    let text = string(node, expected)?;
-    let good = text.starts_with('/') && !text.contains('\0');
-    good.then(|| PathBuf::from(text)).ok_or_else(|| Mismatch::value(expected, "start it with `/`"))
-}
-
-/// A subnet or range: a prefix whose host bits are zero.
-pub(crate) fn prefix(node: &Node) -> Result<IpNet, Mismatch> {
-    let expected = "a prefix such as \"10.0.9.0/24\" or \"fd00:9::/64\"";
-    let prefix: IpNet = parsed(expected)(node)?;
-    if prefix == prefix.trunc() {
-        return Ok(prefix);
+pub(crate) fn parse_keyword<T: Copy>(node: &Node, choices: &[(&str, T)]) -> Result<T, Mismatch> {
+    let text = node.as_str();
+    if let Some((_, value)) = choices.iter().find(|(keyword, _)| Some(*keyword) == text) {
+        return Ok(*value);
     }
-    Err(Mismatch::value("a prefix without host bits", format!("write \"{}\"", prefix.trunc())))
-}
-
-pub(crate) fn address(node: &Node) -> Result<IpAddr, Mismatch> {
-    parsed("an address such as \"10.0.9.1\" or \"fd00:9::1\"")(node)
-}
-
-/// The address of a host on the underlay.
-pub(crate) fn unicast(node: &Node) -> Result<IpAddr, Mismatch> {
-    of_host(address(node)?)
-}
-
-/// The same, of an address that was read.
-pub(crate) fn of_host(address: IpAddr) -> Result<IpAddr, Mismatch> {
-    let refused = match address {
-        IpAddr::V4(v4) if v4.is_broadcast() => Some("the broadcast address"),
-        IpAddr::V6(v6) if v6.is_unicast_link_local() => Some("a link-local address"),
-        IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some() => Some("an IPv4 address written as IPv6"),
-        _ if address.is_multicast() => Some("a multicast address"),
-        _ if address.is_unspecified() => Some("the unspecified address"),
-        _ => None,
-    };
-    let mismatch = |what| Mismatch::value("the address of a host", format!("{address} is {what}"));
-    refused.map_or(Ok(address), |what| Err(mismatch(what)))
-}
-
-/// What protects ESP packets.
-pub(crate) fn cipher(node: &Node) -> Result<Cipher, Mismatch> {
-    parsed("a cipher such as \"aes-128-gcm\"")(node)
-}
-
-/// A port of UDP or TCP.
-pub(crate) fn port(node: &Node) -> Result<u16, Mismatch> {
-    let port = integer(1..=65_535)(node)?;
-    u16::try_from(port).map_err(|_| Mismatch::value("an integer from 1 to 65535", ""))
-}
-
-pub(crate) fn mtu(node: &Node) -> Result<Mtu, Mismatch> {
-    let bytes = integer(68..=65_535)(node)?;
-    let mtu = u16::try_from(bytes).ok().and_then(Mtu::new);
-    mtu.ok_or_else(|| Mismatch::value("an integer from 68 to 65535", ""))
-}
-
-/// The address of one station.
-pub(crate) fn mac(node: &Node) -> Result<MacAddr, Mismatch> {
-    let mac: MacAddr = parsed("a MAC address such as \"02:42:0a:00:09:41\"")(node)?;
-    if mac.is_group() || mac.is_zero() {
-        let advice = "multicast (odd first octet) and all-zero MAC addresses are not allowed";
-        return Err(Mismatch::value("a unicast MAC address", advice));
-    }
-    Ok(mac)
-}
-
-/// One of the words in `choices`.
-pub(crate) fn choice<T: Copy>(
-    choices: &'static [(&'static str, T)],
-) -> impl Fn(&Node) -> Result<T, Mismatch> {
-    move |node| {
-        let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
-        let expected = format!("one of {}", words.join(", "));
-        let text = string(node, &expected)?;
-        if let Some((_, value)) = choices.iter().find(|(word, _)| *word == text) {
-            return Ok(*value);
-        }
-        let nearest = schema::nearest(text, words.into_iter());
-        Err(Mismatch::value(expected, nearest.map_or(String::new(), did_you_mean)))
-    }
-}
-
-/// The same, in small letters or capitals.
-pub(crate) fn choice_in_any_case<T: Copy>(
-    choices: &'static [(&'static str, T)],
-) -> impl Fn(&Node) -> Result<T, Mismatch> {
-    move |node| {
-        let is_it = |word: &str| matches!(&node.value, Value::Text(text) if text.eq_ignore_ascii_case(word));
-        choices
-            .iter()
-            .find(|(word, _)| is_it(word))
-            .map_or_else(|| choice(choices)(node), |found| Ok(found.1))
-    }
-}
-
-fn did_you_mean(word: &str) -> String {
-    format!("did you mean \"{word}\"?")
+    let keywords: Vec<&str> = choices.iter().map(|(keyword, _)| *keyword).collect();
+    let expected = format!("one of {}", keywords.join(", "));
+    let Some(text) = text else { return Err(Mismatch::wrong_type(expected)) };
+    let nearest = schema::nearest(text, keywords.into_iter());
+    let advice = nearest.map_or(String::new(), |keyword| format!("did you mean \"{keyword}\"?"));
+    Err(Mismatch::bad_value(expected, advice))
 }

@@ -4,70 +4,82 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::seed::{CLUSTER_PORT, Seed};
 use crate::document::fields::Fields;
-use crate::document::report::Problem;
-use crate::document::values::{self, Mismatch};
-use crate::document::{Node, Path};
-use crate::schema;
+use crate::document::key::{Format, keys, list};
+use crate::document::values::{self, Mismatch, PORT_NUMBER, SOCKET_ADDRESS};
+use crate::schema::shape::Shape;
 
-/// How this host and its cluster find each other. Whether it belongs to one is not the file's to say.
+/// The addresses for cluster traffic. Membership itself is stored state, not configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Cluster {
-    /// Where it takes what others say about the cluster; `None` is the underlay's address, and the standard port.
+    /// The listen address; `None` is the underlay address at `port`.
     pub listen: Option<SocketAddr>,
-    /// The port on the underlay's address, without `listen`; `None` is the standard one.
+    /// The port on the underlay address, without `listen`; `None` is the default port.
     pub port: Option<u16>,
-    /// Managers, by which it joins, and which it asks where it doesn't find the others any more.
+    /// The managers to contact when joining, and when the other members are unreachable.
     pub join: Vec<Seed>,
 }
 
+keys! {
+    pub(crate) const CLUSTER: "[cluster]";
+    struct ClusterKeys for cluster: Cluster;
+
+    /// Listen address for cluster traffic. Defaults to the underlay address, at `port`.
+    listen: SocketAddr = LISTEN_ADDRESS;
+    /// Port of cluster traffic, instead of `listen`. A manager in `join` without a port is tried
+    /// there first.
+    port: u16 = PORT_NUMBER, default: CLUSTER_PORT;
+    /// Managers to contact when this host joins, and when it can no longer reach the other members.
+    join: Seed = list(&SEED), default: [];
+}
+
+const LISTEN_ADDRESS: Format<SocketAddr> = Format::new(SOCKET_ADDRESS, |node| {
+    let expected = "an address of this host such as \"192.0.2.11\" or \"192.0.2.11:7946\"";
+    let Seed::Address(address) = values::parse(node, expected)? else {
+        let advice = "use an IP address, not a name: it is advertised to other hosts";
+        return Err(Mismatch::bad_value(expected, advice));
+    };
+    values::check_underlay_address(address.ip()).map(|_| address)
+});
+
+const SEED: Format<Seed> = Format::new(
+    Shape::text(
+        "a host name or IP address with an optional port",
+        "manager.example:7946",
+        "^[^ /]+$",
+    ),
+    |node| values::parse(node, "a manager such as \"manager.example\" or \"192.0.2.10:7946\""),
+);
+
 impl Cluster {
-    /// Where a host with this underlay address listens.
+    /// The listen address of a host with this underlay address.
     pub fn address(&self, underlay: IpAddr) -> SocketAddr {
         self.listen.unwrap_or_else(|| SocketAddr::new(underlay, self.port.unwrap_or(CLUSTER_PORT)))
     }
 
-    /// Where to look for a manager. One that is named without a port is tried at `port` first.
+    /// The addresses at which to try a manager. One without an explicit port is tried at `port`
+    /// first.
     pub fn seeds_for(&self, manager: Seed) -> Vec<Seed> {
-        let moved = self.port.and_then(|port| match &manager {
-            Seed::Address(at) if at.port() == CLUSTER_PORT => {
-                Some(Seed::Address((at.ip(), port).into()))
+        let at_custom_port = self.port.and_then(|port| match &manager {
+            Seed::Address(address) if address.port() == CLUSTER_PORT => {
+                Some(Seed::Address((address.ip(), port).into()))
             }
             Seed::Name(name, CLUSTER_PORT) => Some(Seed::Name(name.clone(), port)),
             _ => None,
         });
-        moved.into_iter().chain([manager]).collect()
+        at_custom_port.into_iter().chain([manager]).collect()
     }
 
-    /// Reads the table; what is wrong is left out.
-    pub(crate) fn read(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Self {
-        let Some(mut fields) = Fields::open(node, path, &schema::CLUSTER, problems) else {
-            return Self::default();
-        };
-        let manager = "a manager such as \"manager.example\" or \"192.0.2.10:7946\"";
-        let join = fields.list("join", values::parsed(manager));
-        if fields.has("listen") && fields.has("port") {
-            fields.refuse("port", "with `listen`", "in `listen`, as in \"192.0.2.11:7950\"");
+    pub(crate) fn read(fields: &mut Fields<'_>) -> Self {
+        let seeds = fields.list(ClusterKeys::join);
+        if fields.has("listen") {
+            fields.forbid(&["port"], "with `listen`", "in `listen`, as in \"192.0.2.11:7950\"");
         }
-        let own = Self {
-            listen: fields.optional("listen", listen),
-            port: fields.optional("port", values::port).filter(|port| *port != CLUSTER_PORT),
+        let mut cluster = Self {
+            listen: fields.explicit(ClusterKeys::listen),
+            port: fields.explicit(ClusterKeys::port).filter(|port| *port != CLUSTER_PORT),
             join: Vec::new(),
         };
-        Self { join: join.into_iter().flat_map(|(_, seed)| own.seeds_for(seed)).collect(), ..own }
-    }
-}
-
-/// An address that others can be told, and a port if that is not the standard one.
-fn listen(node: &Node) -> Result<SocketAddr, Mismatch> {
-    let expected = "an address of this host such as \"192.0.2.11\" or \"192.0.2.11:7946\"";
-    match values::parsed(expected)(node)? {
-        Seed::Address(address) => {
-            values::of_host(address.ip())?;
-            Ok(address)
-        }
-        Seed::Name(..) => Err(Mismatch::value(
-            expected,
-            "use an IP address, not a name: it is advertised to other hosts",
-        )),
+        cluster.join = seeds.into_iter().flat_map(|seed| cluster.seeds_for(seed)).collect();
+        cluster
     }
 }

@@ -4,49 +4,49 @@ pub(crate) mod cluster;
 pub(crate) mod outside;
 pub(crate) mod seed;
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::document::fields::Fields;
-use crate::document::report::Problem;
-use crate::document::values::{self, Mismatch};
-use crate::document::{Node, Path, Value};
-use crate::schema;
+use crate::document::key::{Format, choice, keys, list};
+use crate::document::values::{self, AUTO, BOOLEAN, Mismatch, NAME, PATH, SIZE, SOCKET_ADDRESS};
+use crate::document::{Node, Value};
+use crate::schema::shape::Shape;
 use crate::units::Size;
 
-/// Less memory than this does not hold the smallest arena and its tables.
+/// The minimum memory budget, which holds the smallest packet arena and its tables.
 pub const MEMORY_FLOOR: Size = Size(64 << 20);
 /// A [`WorkerId`](dataplane::ids::WorkerId) has eight bits.
 const MAX_WORKERS: usize = 255;
 
-/// The process's own settings.
+/// Process-wide settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host {
-    /// What other hosts call this one; `None` is the kernel's host name.
+    /// This host's name as other hosts see it; `None` is the kernel's host name.
     pub name: Option<String>,
-    /// How many workers there are, and where.
+    /// The worker threads and their cores.
     pub workers: Workers,
-    /// The directory of what must survive a restart.
+    /// The directory of the persistent state.
     pub state: PathBuf,
     /// The API's Unix socket.
     pub api: PathBuf,
-    /// Users who may look at what there is, by the API.
+    /// Users with read-only API access.
     pub viewers: Vec<String>,
-    /// Where Prometheus finds metrics; `None` is nowhere.
+    /// The listen address of the Prometheus endpoint; `None` disables it.
     pub metrics: Option<SocketAddr>,
     /// The budget for packet arenas and tables.
     pub memory: Size,
     /// The name of heddle's own namespace, where it keeps its ends of veths.
     pub netns: String,
-    /// The socket by which Docker Engine finds it as a network driver; `None` is for none.
+    /// The socket of the Docker network driver; `None` disables it.
     pub docker: Option<PathBuf>,
-    /// The socket of a Docker Engine that manages a swarm, whose services heddle serves; `None` is for none.
+    /// The socket of the Docker Engine whose swarm services heddle serves, if any.
     pub swarm: Option<PathBuf>,
     /// Whether heddle installs its plug-in in that engine, and forms its cluster from the swarm.
     pub swarm_setup: bool,
     /// Whether the kernel forwards established flows.
     pub offload: Offload,
-    /// Whether ESP uses AWS-LC also where another implementation is faster.
+    /// Whether ESP uses AWS-LC instead of heddle's own AES-GCM.
     pub requires_aws_lc: bool,
     /// Whether new veth endpoints send TCP in GSO packets above 64 KiB.
     pub big_tcp: bool,
@@ -62,122 +62,144 @@ pub enum Offload {
     Off,
 }
 
-const CRYPTO: &[(&str, bool)] = &[("auto", false), ("aws-lc", true)];
-const OFFLOADS: &[(&str, Offload)] = &[("auto", Offload::Auto), ("off", Offload::Off)];
-
 /// The cores that workers are pinned to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Workers {
-    /// heddle chooses, from the cores that it may use.
+    /// heddle chooses among the cores in its affinity mask.
     Auto,
-    /// One worker on each of these.
+    /// One worker on each of these cores.
     Cores(Vec<usize>),
 }
 
+keys! {
+    pub(crate) const HOST: "[host]";
+    struct HostKeys for host: Host;
+
+    /// This host's name as other hosts see it. Defaults to the kernel's host name.
+    name: String = NAME, restart: host.name;
+    /// Packet worker threads: [chosen automatically](devices.md#queues-and-workers), or one pinned
+    /// to each listed core.
+    workers: Workers = WORKERS, default: "auto", restart: host.workers;
+    /// Directory for persistent state: allocations and objects created at run time.
+    state: PathBuf = PATH, default: "/var/lib/heddle", restart: host.state;
+    /// Path of the [API](operations.md#api-access)'s Unix socket.
+    api: PathBuf = PATH, default: "/run/heddle/heddle.sock", restart: host.api;
+    /// Users with read-only API access, like members of the group `heddle-view`.
+    viewers: String = list(&NAME), default: [], restart: host.viewers;
+    /// Listen address for [Prometheus metrics](observability.md#metrics).
+    metrics: Option<SocketAddr> = METRICS_ADDRESS, default: "127.0.0.1:9477", restart: host.metrics;
+    /// Memory budget for packet buffers and learned MAC addresses, at least 64MiB. It also sizes
+    /// [conntrack](operations.md#conntrack).
+    memory: Size = MEMORY, default: "512MiB", restart: host.memory;
+    /// Name of the private network namespace that holds heddle's ends of veth pairs. Must differ
+    /// between heddle instances on a host.
+    netns: String = NAME, default: "heddle", restart: host.netns;
+    /// Socket of the [Docker network driver](docker.md) plug-in, normally
+    /// /run/docker/plugins/heddle.sock. If unset, the plug-in is disabled.
+    docker: PathBuf = PATH, restart: host.docker;
+    /// Socket of Docker Engine, normally /run/docker.sock. On a swarm manager, heddle serves the
+    /// virtual IPs and published ports of the [swarm services](docker.md#swarm-mode) on its
+    /// networks.
+    swarm: PathBuf = PATH, restart: host.swarm;
+    /// Install the plug-in heddle:swarm in that engine, and [form the
+    /// cluster](docker.md#the-cluster-of-a-swarm) from the nodes of its swarm.
+    swarm_setup: bool = BOOLEAN, default: false, restart: host.swarm_setup;
+    /// Implementation of ESP's ciphers. auto is [heddle's own AES-GCM](../SECURITY.md#cryptography)
+    /// on processors with VAES, if it passes a self-test, and otherwise AWS-LC.
+    crypto: bool = choice!("auto" => false, "aws-lc" => true), default: "auto",
+        restart: host.requires_aws_lc;
+    /// Whether [the kernel forwards established flows](offload.md) of veth endpoints. With off,
+    /// workers forward every packet.
+    offload: Offload = choice!("auto" => Offload::Auto, "off" => Offload::Off), default: "auto",
+        restart: host.offload;
+    /// Whether new veth endpoints send TCP in GSO packets of up to 192 KiB. That is faster between
+    /// local endpoints, and slower towards peers and cards without [BIG TCP](offload.md#big-tcp).
+    big_tcp: bool = BOOLEAN, default: false, restart: host.big_tcp;
+}
+
+const WORKERS: Format<Workers> =
+    Format::new(Shape::AnyOf(&[AUTO, Shape::List(&Shape::Integer(0, 65_535))]), parse_workers);
+
+const METRICS_ADDRESS: Format<Option<SocketAddr>> =
+    Format::new(Shape::AnyOf(&[Shape::Keywords(&["off"]), SOCKET_ADDRESS]), |node| {
+        if node.as_str() == Some("off") {
+            return Ok(None);
+        }
+        let expected = "an address with a port such as \"127.0.0.1:9477\", or \"off\"";
+        let address: SocketAddr = values::parse(node, expected)?;
+        if address.port() == 0 {
+            return Err(Mismatch::bad_value(expected, "specify a non-zero port"));
+        }
+        Ok(Some(address))
+    });
+
+const MEMORY: Format<Size> = Format::new(SIZE, |node| {
+    let size: Size = values::parse(node, "a size such as \"512MiB\"")?;
+    if size < MEMORY_FLOOR {
+        let expected = format!("at least {MEMORY_FLOOR}");
+        return Err(Mismatch::bad_value(expected, "give heddle more memory"));
+    }
+    Ok(size)
+});
+
 impl Default for Host {
     fn default() -> Self {
-        Self {
-            name: None,
-            workers: Workers::Auto,
-            state: PathBuf::from("/var/lib/heddle"),
-            api: PathBuf::from("/run/heddle/heddle.sock"),
-            viewers: Vec::new(),
-            metrics: Some((Ipv4Addr::LOCALHOST, 9477).into()),
-            memory: Size(512 << 20),
-            netns: "heddle".to_owned(),
-            docker: None,
-            swarm: None,
-            swarm_setup: false,
-            offload: Offload::Auto,
-            requires_aws_lc: false,
-            big_tcp: false,
-        }
+        Fields::defaults(&HOST, Self::read)
     }
 }
 
 impl Host {
-    /// Reads the table; what is not there or wrong keeps its default.
-    pub(crate) fn read(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Self {
-        let default = Self::default();
-        let Some(mut fields) = Fields::open(node, path, &schema::HOST, problems) else {
-            return default;
+    /// The keys, such as `host.memory`, whose values in `new` take effect only after a restart.
+    pub fn keys_needing_restart(&self, new: &Self) -> Vec<String> {
+        HostKeys::needing_restart(self, new).iter().map(|key| format!("host.{key}")).collect()
+    }
+
+    pub(crate) fn read(fields: &mut Fields<'_>) -> Self {
+        let host = Self {
+            name: fields.explicit(HostKeys::name),
+            workers: fields.get(HostKeys::workers),
+            state: fields.get(HostKeys::state),
+            api: fields.get(HostKeys::api),
+            viewers: fields.list(HostKeys::viewers),
+            metrics: fields.get(HostKeys::metrics),
+            memory: fields.get(HostKeys::memory),
+            netns: fields.get(HostKeys::netns),
+            docker: fields.explicit(HostKeys::docker),
+            swarm: fields.explicit(HostKeys::swarm),
+            swarm_setup: fields.get(HostKeys::swarm_setup),
+            offload: fields.get(HostKeys::offload),
+            requires_aws_lc: fields.get(HostKeys::crypto),
+            big_tcp: fields.get(HostKeys::big_tcp),
         };
-        let swarm_setup = fields.optional("swarm_setup", values::boolean).unwrap_or(false);
-        if swarm_setup && !fields.has("swarm") {
-            fields.refuse("swarm_setup", "without `swarm`", "with `swarm`, the engine's socket");
+        if host.swarm_setup && !fields.has("swarm") {
+            fields.forbid(&["swarm_setup"], "without `swarm`", "with `swarm`, the engine's socket");
         }
-        Self {
-            name: fields.optional("name", values::name),
-            workers: fields.optional("workers", workers).unwrap_or(default.workers),
-            state: fields.optional("state", values::path).unwrap_or(default.state),
-            api: fields.optional("api", values::path).unwrap_or(default.api),
-            viewers: fields
-                .list("viewers", values::name)
-                .into_iter()
-                .map(|(_, name)| name)
-                .collect(),
-            metrics: fields.optional("metrics", metrics).unwrap_or(default.metrics),
-            memory: fields.optional("memory", memory).unwrap_or(default.memory),
-            netns: fields.optional("netns", values::name).unwrap_or(default.netns),
-            docker: fields.optional("docker", values::path),
-            swarm: fields.optional("swarm", values::path),
-            swarm_setup,
-            offload: fields.optional("offload", values::choice(OFFLOADS)).unwrap_or_default(),
-            requires_aws_lc: fields.optional("crypto", values::choice(CRYPTO)).unwrap_or(false),
-            big_tcp: fields.optional("big_tcp", values::boolean).unwrap_or(false),
-        }
+        host
     }
 }
 
-fn metrics(node: &Node) -> Result<Option<SocketAddr>, Mismatch> {
-    let expected = "an address with a port such as \"127.0.0.1:9477\", or \"off\"";
-    match &node.value {
-        Value::Text(text) if text == "off" => Ok(None),
-        _ => match values::parsed::<SocketAddr>(expected)(node)? {
-            address if address.port() == 0 => {
-                Err(Mismatch::value(expected, "specify a non-zero port"))
-            }
-            address => Ok(Some(address)),
-        },
-    }
-}
-
-fn memory(node: &Node) -> Result<Size, Mismatch> {
-    let size: Size = values::parsed("a size such as \"512MiB\"")(node)?;
-    if size < MEMORY_FLOOR {
-        return Err(Mismatch::value(format!("at least {MEMORY_FLOOR}"), "give heddle more memory"));
-    }
-    Ok(size)
-}
-
-fn workers(node: &Node) -> Result<Workers, Mismatch> {
+fn parse_workers(node: &Node) -> Result<Workers, Mismatch> {
     let expected = "\"auto\" or a list of different cores such as [2, 3]";
-    let bad = |advice: &str| Mismatch::value(expected, advice);
+    let invalid = |advice: &str| Mismatch::bad_value(expected, advice);
     match &node.value {
         Value::Text(text) if text == "auto" => Ok(Workers::Auto),
-        Value::Text(_) => Err(bad("")),
-        Value::List(items) if items.is_empty() => Err(bad("list at least one core")),
+        Value::Text(_) => Err(invalid("")),
+        Value::List(items) if items.is_empty() => Err(invalid("list at least one core")),
         Value::List(items) if items.len() > MAX_WORKERS => {
-            Err(bad("at most 255 workers are supported"))
+            Err(invalid("at most 255 workers are supported"))
         }
         Value::List(items) => {
             let mut cores = Vec::with_capacity(items.len());
             for item in items {
-                let core = core(item).ok_or_else(|| bad("a core is a number from 0 to 65535"))?;
+                let core = values::parse_integer(item, 0..=65_535, Some)
+                    .map_err(|_| invalid("a core is a number from 0 to 65535"))?;
                 if cores.contains(&core) {
-                    return Err(bad(&format!("list core {core} only once")));
+                    return Err(invalid(&format!("list core {core} only once")));
                 }
                 cores.push(core);
             }
             Ok(Workers::Cores(cores))
         }
-        _ => Err(Mismatch::kind(expected)),
-    }
-}
-
-fn core(node: &Node) -> Option<usize> {
-    match node.value {
-        Value::Integer(Some(value), _) => u16::try_from(value).ok().map(usize::from),
-        _ => None,
+        _ => Err(Mismatch::wrong_type(expected)),
     }
 }

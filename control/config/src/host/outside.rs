@@ -10,35 +10,32 @@ use ipnet::IpNet;
 
 use crate::device::{Device, Netns};
 use crate::document::fields::Fields;
-use crate::document::report::{Kind, Problem};
-use crate::document::values;
-use crate::document::{Node, Path};
+use crate::document::key::{choice, keys, list};
+use crate::document::values::{BOOLEAN, DEVICE};
 use crate::network::Network;
 use crate::network::dns::Dns;
 use crate::network::driver::Driver;
-use crate::network::subnet::{self, Subnet};
+use crate::network::subnet::{SUBNET, Subnet};
 use crate::port::Port;
 use crate::port::limits::Limits;
-use crate::schema;
 use crate::units::Interval;
 
-/// The network that leads outside, and its only port: a name that no other object can have.
+/// The name of the shared link's network and of its only port. No user-defined object can have it.
 pub const OUTSIDE: &str = "_outside";
 
-/// Begins the name of a network's host port.
-const HOST_PORT: &str = "_host.";
+const HOST_PORT_PREFIX: &str = "_host.";
 const OWN_NETNS: &str = "/proc/self/ns/net";
 /// `IFNAMSIZ`, without the terminator.
 const MAX_DEVICE_NAME: usize = 15;
 
-/// How endpoints of networks that are not internal reach what is outside.
+/// The egress settings of non-internal networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outside {
-    /// Whether they do, as this host.
+    /// Whether the host is a member of its networks, and masquerades their egress traffic.
     pub masquerade: bool,
-    /// What the device is called by which they do, and the table of nftables.
+    /// The name of the shared link's device, and of heddle's nftables table.
     pub device: String,
-    /// The subnets between heddle and the host: one of each IP version that leads outside.
+    /// The transfer subnets between heddle and the kernel, one for each IP version with egress.
     pub subnets: Vec<IpNet>,
     /// Which firewall rules heddle manages.
     pub firewall: Firewall,
@@ -58,41 +55,48 @@ pub enum Firewall {
     Off,
 }
 
-const FIREWALLS: &[(&str, Firewall)] =
-    &[("auto", Firewall::Auto), ("own", Firewall::Own), ("off", Firewall::Off)];
+keys! {
+    pub(crate) const OUTSIDE_TABLE: "[outside]";
+    struct OutsideKeys for outside: Outside;
+
+    /// Connect the host to its networks, and let endpoints reach external hosts, with SNAT to this
+    /// host's address.
+    masquerade: bool = BOOLEAN, default: true;
+    /// Name of the [egress device](firewalls.md#traffic-through-heddle-out) and of its nftables
+    /// table. Must differ between heddle instances on a host.
+    device: String = DEVICE, default: "heddle-out";
+    /// Transfer subnets between heddle and the host's kernel: one for each IP version that has
+    /// egress.
+    subnets: IpNet = list(&SUBNET), default: ["169.254.104.0/30", "fd68:6564:646c:65::/126"];
+    /// [Firewall rules that heddle manages](firewalls.md): its own nftables tables and rules that
+    /// allow its device in iptables and firewalld (auto), only its own tables (own), or none (off).
+    /// With off, heddle does not enable IP forwarding.
+    firewall: Firewall =
+        choice!("auto" => Firewall::Auto, "own" => Firewall::Own, "off" => Firewall::Off),
+        default: "auto";
+    /// If heddle enabled IP forwarding, let the host [route other
+    /// traffic](egress-nat.md#the-host-does-not-become-a-router) as well.
+    forward_other: bool = BOOLEAN, default: false;
+}
 
 impl Default for Outside {
     fn default() -> Self {
-        let subnets = ["169.254.104.0/30", "fd68:6564:646c:65::/126"];
-        Self {
-            masquerade: true,
-            device: "heddle-out".to_owned(),
-            subnets: subnets.iter().filter_map(|subnet| subnet.parse().ok()).collect(),
-            firewall: Firewall::Auto,
-            forward_other: false,
-        }
+        Fields::defaults(&OUTSIDE_TABLE, Self::read)
     }
 }
 
 impl Outside {
-    /// Reads the table; what is not there or wrong keeps its default.
-    pub(crate) fn read(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Self {
-        let default = Self::default();
-        let Some(mut fields) = Fields::open(node, path, &schema::OUTSIDE, problems) else {
-            return default;
-        };
+    pub(crate) fn read(fields: &mut Fields<'_>) -> Self {
         Self {
-            masquerade: fields
-                .optional("masquerade", values::boolean)
-                .unwrap_or(default.masquerade),
-            device: fields.optional("device", values::device).unwrap_or(default.device),
-            subnets: subnets(&mut fields).unwrap_or(default.subnets),
-            firewall: fields.optional("firewall", values::choice(FIREWALLS)).unwrap_or_default(),
-            forward_other: fields.optional("forward_other", values::boolean).unwrap_or_default(),
+            masquerade: fields.get(OutsideKeys::masquerade),
+            device: fields.get(OutsideKeys::device),
+            subnets: read_transfer_subnets(fields),
+            firewall: fields.get(OutsideKeys::firewall),
+            forward_other: fields.get(OutsideKeys::forward_other),
         }
     }
 
-    /// Whether endpoints of a network reach what is outside of it by this host.
+    /// Whether a network's endpoints have egress through this host.
     pub fn serves(network: &Network) -> bool {
         Self::includes_host(network) && !network.internal
     }
@@ -103,14 +107,14 @@ impl Outside {
         has_gateway && !network.is_on_lan() && network.name != OUTSIDE
     }
 
-    /// The name that the device gets. nft cannot quote a `"` in it.
+    /// The actual name of the shared link's device. nft cannot quote a `"` in a name.
     pub fn device_name(&self) -> String {
         self.device.replace('"', "_")
     }
 
-    /// Begins the names of the networks' devices on the host. Rules for Docker's bridges as `br-+` match them.
+    /// The name prefix of the networks' TAP devices. Rules for Docker's bridges (`br-+`) match it.
     pub fn device_prefix(&self) -> String {
-        match self.device == Self::default().device {
+        match self.device == OutsideKeys::device.default() {
             true => "br-hd-".to_owned(),
             false => format!("br-h{:02x}-", fnv1a(self.device.bytes()) % 256),
         }
@@ -120,26 +124,26 @@ impl Outside {
     /// hash.
     pub fn network_device(&self, network: &str) -> String {
         let prefix = self.device_prefix();
-        let room = MAX_DEVICE_NAME - prefix.len();
-        let is_id = |id: &&str| id.len() == 12 && id.bytes().all(|one| one.is_ascii_hexdigit());
+        let max_length = MAX_DEVICE_NAME - prefix.len();
+        let is_id = |id: &&str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
         match network.strip_prefix("docker-").filter(is_id) {
-            Some(id) => prefix + &id[..room],
-            None if network.len() <= room => prefix + network,
-            None => prefix + &format!("{:016x}", fnv1a(network.bytes()))[16 - room..],
+            Some(id) => prefix + &id[..max_length],
+            None if network.len() <= max_length => prefix + network,
+            None => prefix + &format!("{:016x}", fnv1a(network.bytes()))[16 - max_length..],
         }
     }
 
-    /// The name of the port by which the host's kernel is in a network.
+    /// The name of the port that connects the host's kernel to a network.
     pub fn host_port_name(network: &str) -> String {
-        format!("{HOST_PORT}{network}")
+        format!("{HOST_PORT_PREFIX}{network}")
     }
 
-    /// Whether a port has such a name, which no other object can have.
+    /// Whether `name` is that of a host port. No user-defined object can have such a name.
     pub fn is_host_port(name: &str) -> bool {
-        name.starts_with(HOST_PORT)
+        name.starts_with(HOST_PORT_PREFIX)
     }
 
-    /// That port, if the network has one: the host is a member, or it has a Linux bridge.
+    /// A network's host port. It has one if the host is a member, or if it has a Linux bridge.
     pub fn host_port(&self, network: &Network) -> Option<Port> {
         let netns = Netns::Path(PathBuf::from(OWN_NETNS));
         let is_member = self.masquerade && Self::includes_host(network);
@@ -165,19 +169,19 @@ impl Outside {
             internal: true,
             // The link then serves published ports only.
             isolated: !self.masquerade,
-            // It forwards what others send.
+            // The host forwards packets from arbitrary sources.
             anti_spoof: false,
             mtu: Mtu::ETHERNET,
             ageing: Interval::from_secs(300),
             mac_limit: 16,
             multicast_snooping: false,
-            // What is behind the port is the host.
+            // The only client would be the host, which has its own resolver.
             dns: Dns { upstreams: Some(Arc::new([])), loopback: false },
             acl: None,
         }
     }
 
-    /// The port behind which the host is.
+    /// The port of the shared link.
     pub fn port(&self) -> Port {
         let netns = Netns::Path(PathBuf::from(OWN_NETNS));
         Port {
@@ -197,21 +201,17 @@ impl Outside {
     }
 }
 
-/// One of each IP version at most, with room for heddle and the host.
-fn subnets(fields: &mut Fields<'_>) -> Option<Vec<IpNet>> {
-    if !fields.has("subnets") {
-        return None;
-    }
+fn read_transfer_subnets(fields: &mut Fields<'_>) -> Vec<IpNet> {
     let mut subnets: Vec<IpNet> = Vec::new();
-    for (path, subnet) in fields.list("subnets", subnet::prefix) {
-        let again = subnets.iter().any(|other| other.addr().is_ipv4() == subnet.addr().is_ipv4());
-        if again || subnet.prefix_len() == subnet.max_prefix_len() {
+    for (path, subnet) in fields.list_with_paths(OutsideKeys::subnets) {
+        let is_same_family = |other: &IpNet| other.addr().is_ipv4() == subnet.addr().is_ipv4();
+        // heddle and the host need an address each.
+        if subnets.iter().any(is_same_family) || subnet.prefix_len() == subnet.max_prefix_len() {
             let expected = "one subnet of each IP version, with at least two addresses";
-            let found = subnet.to_string();
-            fields.problem(Problem::new(Kind::Conflict, path, found, expected, ""));
+            fields.conflict_at(path, subnet, expected);
         } else {
             subnets.push(subnet);
         }
     }
-    Some(subnets)
+    subnets
 }

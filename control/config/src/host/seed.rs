@@ -26,7 +26,7 @@ pub enum Seed {
     Name(String, u16),
 }
 
-/// A text that names no host.
+/// A string that is not a host name or address with an optional port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("expected a host name or IP address with an optional port, as in 192.0.2.11:7946")]
 pub struct BadSeed;
@@ -37,11 +37,11 @@ pub struct BadSeed;
 pub struct UnresolvedSeeds(String);
 
 impl Seed {
-    /// Where it is by now. The system's resolver has a thread of its own.
+    /// Resolves the seed to its current addresses. The system resolver runs on a blocking thread.
     ///
     /// # Errors
     ///
-    /// What the resolver says.
+    /// The resolver's error, or a timeout.
     pub async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         match self {
             Self::Address(address) => Ok(vec![*address]),
@@ -53,11 +53,11 @@ impl Seed {
     }
 }
 
-/// Where they all are by now; there is something.
+/// Resolves all seeds, and returns at least one address.
 ///
 /// # Errors
 ///
-/// [`UnresolvedSeeds`], if that is so for each.
+/// [`UnresolvedSeeds`] if no seed resolves.
 pub async fn resolve_seeds(seeds: &[Seed]) -> Result<Vec<SocketAddr>, UnresolvedSeeds> {
     let (mut found, mut failed) = (Vec::new(), Vec::new());
     for seed in seeds {
@@ -73,9 +73,11 @@ impl FromStr for Seed {
     type Err = BadSeed;
 
     fn from_str(text: &str) -> Result<Self, BadSeed> {
-        let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-        let alone = bare.parse().map(|address: IpAddr| SocketAddr::new(address, CLUSTER_PORT));
-        if let Ok(address) = alone.or_else(|_| text.parse::<SocketAddr>()) {
+        let unbracketed =
+            text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+        let without_port =
+            unbracketed.parse().map(|address: IpAddr| SocketAddr::new(address, CLUSTER_PORT));
+        if let Ok(address) = without_port.or_else(|_| text.parse::<SocketAddr>()) {
             let is_host = !address.ip().is_unspecified() && !address.ip().is_multicast();
             return (is_host && address.port() > 0)
                 .then_some(Self::Address(address))
@@ -118,8 +120,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_named_by_people() {
-        for (text, full) in [
+    fn seeds_parse_names_and_addresses_with_optional_ports() {
+        for (text, canonical) in [
             ("192.0.2.11", "192.0.2.11:7946"),
             ("192.0.2.11:67", "192.0.2.11:67"),
             ("2001:db8::11", "[2001:db8::11]:7946"),
@@ -129,8 +131,8 @@ mod tests {
             ("a.manager.example.:67", "a.manager.example.:67"),
         ] {
             let seed: Seed = text.parse().unwrap();
-            assert_eq!(seed.to_string(), full);
-            assert_eq!(full.parse(), Ok(seed));
+            assert_eq!(seed.to_string(), canonical);
+            assert_eq!(canonical.parse(), Ok(seed));
         }
         for bad in [
             "",
@@ -154,13 +156,16 @@ mod tests {
     }
 
     #[test]
-    fn names_are_looked_up() {
+    fn seed_names_resolve_through_the_system_resolver() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let found = Seed::Name("localhost".to_owned(), 67).resolve().await.unwrap();
-            assert!(found.iter().any(|at| at.ip().is_loopback() && at.port() == 67), "{found:?}");
-            let nowhere = Seed::Name("nowhere.invalid".to_owned(), 67).resolve().await;
-            assert!(nowhere.is_err(), "{nowhere:?}");
+            assert!(
+                found.iter().any(|address| address.ip().is_loopback() && address.port() == 67),
+                "{found:?}"
+            );
+            let unresolvable = Seed::Name("nowhere.invalid".to_owned(), 67).resolve().await;
+            assert!(unresolvable.is_err(), "{unresolvable:?}");
         });
     }
 }

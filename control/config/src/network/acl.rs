@@ -11,60 +11,62 @@ use ipnet::IpNet;
 use thiserror::Error;
 
 use crate::document::fields::Fields;
+use crate::document::key::{Format, Key};
 use crate::document::report::{Kind, Problem};
 use crate::document::values;
+use crate::schema::shape::Shape;
 
 /// Maximum number of rules in one list.
 const MAX_RULES: usize = 10_000;
 
-/// One rule: what is `None` may be anything, and is not said.
+/// An access rule. A field that is `None` matches everything.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Rule {
-    /// Whether what meets it is allowed.
+    /// Whether matching flows are allowed.
     pub allows: bool,
-    /// The transport protocol; ICMP is also that of IPv6.
+    /// The IP protocol. ICMP includes ICMPv6.
     pub protocol: Option<u8>,
-    /// Who begins the flow.
+    /// The side that opens the flow.
     pub from: Option<RuleTarget>,
-    /// With whom.
+    /// The side that accepts the flow.
     pub to: Option<RuleTarget>,
-    /// At which ports.
+    /// The destination ports.
     pub ports: Option<RangeInclusive<u16>>,
 }
 
 /// The source or destination that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum RuleTarget {
-    /// Everybody: that the word is there says who begins the flow.
+    /// Any address. Unlike an omitted target, it gives the direction of an endpoint's rule.
     Any,
-    /// Who has one of these addresses.
+    /// The addresses of a prefix.
     Prefix(IpNet),
-    /// An endpoint, a service or a network, whatever addresses it has.
+    /// All addresses of the named endpoint, service or network.
     Name(String),
 }
 
-/// A text that is no rule.
+/// A syntax error in an access rule.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BadRule {
-    /// It begins with another word.
+    /// The first word is not `allow` or `deny`.
     #[error("a rule must begin with `allow` or `deny`, not `{0}`")]
     Verdict(String),
-    /// Something follows that is not understood there.
+    /// An unknown word.
     #[error("`{0}` is neither a protocol nor `from`, `to` or `port`")]
     Word(String),
-    /// The same is said twice.
+    /// A keyword is repeated.
     #[error("`{0}` appears twice")]
     Twice(&'static str),
-    /// Nothing follows it.
+    /// A keyword has no value.
     #[error("`{0}` needs a value")]
     Missing(&'static str),
-    /// No address, prefix or name.
+    /// An invalid source or destination.
     #[error("`{0}` is neither an address, a prefix nor a name")]
     Who(String),
-    /// A prefix that is somebody's address, too.
+    /// A prefix with host bits.
     #[error("{0} has host bits set; did you mean {1}?")]
     Prefix(IpNet, IpNet),
-    /// No port, or no range of them.
+    /// An invalid port or port range.
     #[error("`{0}` is neither a port from 1 to 65535 nor a range such as 8000-8099")]
     Port(String),
     /// Ports of a protocol that has none.
@@ -81,34 +83,44 @@ pub(crate) const PROTOCOLS: &[(&str, u8)] = &[
     ("icmpv6", protocol::ICMP),
 ];
 
-/// Reads the key `acl`; `None` if there is none, and everything is allowed. Rules of an endpoint say only who is at the
-/// other end.
-pub(crate) fn read(fields: &mut Fields<'_>, of_endpoint: bool) -> Option<Vec<Rule>> {
-    if !fields.has("acl") {
-        return None;
-    }
-    let rules = fields.list("acl", values::parsed("a rule such as \"deny tcp to any port 25\""));
+pub(crate) const RULE: Format<Rule> = Format::new(
+    Shape::text(
+        "an access rule",
+        "deny tcp to any port 25",
+        "^ *([Aa][Ll]{2}[Oo][Ww]|[Dd][Ee][Nn][Yy])( +[0-9A-Za-z_.:/-]+)* *$",
+    ),
+    |node| values::parse(node, "a rule such as \"deny tcp to any port 25\""),
+);
+
+/// Reads the key `acl`; `None` if it is absent. An endpoint's rules name only the other end.
+pub(crate) fn read(
+    fields: &mut Fields<'_>,
+    key: Key<Rule>,
+    is_endpoint: bool,
+) -> Option<Vec<Rule>> {
+    let name = key.spec.name;
+    fields.node(name)?;
+    let rules = fields.list_with_paths(key);
     if rules.len() > MAX_RULES {
-        let (path, found) = (fields.path("acl"), rules.len().to_string());
+        let (path, found) = (fields.path(name), rules.len().to_string());
         let expected = format!("at most {MAX_RULES} rules");
-        fields.problem(Problem::new(Kind::BadValue, path, found, expected, ""));
+        fields.report(Problem::new(Kind::BadValue, path, found, expected, ""));
     }
-    let has_both = |rule: &Rule| rule.from.is_some() && rule.to.is_some();
-    let both = rules.iter().find(|(_, rule)| of_endpoint && has_both(rule));
-    if let Some((path, rule)) = both {
+    let names_both_ends = |rule: &Rule| rule.from.is_some() && rule.to.is_some();
+    if let Some((path, rule)) = rules.iter().find(|(_, rule)| is_endpoint && names_both_ends(rule))
+    {
         let expected = "`from` or `to`, since the endpoint itself is the other end";
         let advice = "only a network's rules may have both";
-        let problem =
-            Problem::new(Kind::Conflict, path.clone(), rule.to_string(), expected, advice);
-        fields.problem(problem);
+        let found = rule.to_string();
+        fields.report(Problem::new(Kind::Conflict, path.clone(), found, expected, advice));
     }
     Some(rules.into_iter().map(|(_, rule)| rule).collect())
 }
 
 impl Rule {
-    /// The names in it.
+    /// The object names that the rule refers to.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        [&self.from, &self.to].into_iter().filter_map(|who| match who {
+        [&self.from, &self.to].into_iter().filter_map(|target| match target {
             Some(RuleTarget::Name(name)) => Some(&**name),
             _ => None,
         })
@@ -129,7 +141,7 @@ impl FromStr for Rule {
             ["from", "to", "port"].into_iter().find(|key| key.eq_ignore_ascii_case(word))
         };
         let first = words.next_if(|word| keyword(word).is_none());
-        let protocol = first.map(read_protocol).transpose()?.flatten();
+        let protocol = first.map(parse_protocol).transpose()?.flatten();
         let mut rule = Self { allows, protocol, from: None, to: None, ports: None };
         let mut seen = Vec::new();
         while let Some(word) = words.next() {
@@ -140,14 +152,14 @@ impl FromStr for Rule {
             seen.push(key);
             let value = words.next().ok_or(BadRule::Missing(key))?;
             match key {
-                "from" => rule.from = Some(read_who(value)?),
-                "to" => rule.to = Some(read_who(value)?),
-                _ => rule.ports = Some(read_ports(value)?),
+                "from" => rule.from = Some(parse_target(value)?),
+                "to" => rule.to = Some(parse_target(value)?),
+                _ => rule.ports = Some(parse_ports(value)?),
             }
         }
-        let has_ports = [protocol::TCP, protocol::UDP, protocol::SCTP].map(Some);
+        let protocols_with_ports = [protocol::TCP, protocol::UDP, protocol::SCTP].map(Some);
         match first {
-            Some(word) if rule.ports.is_some() && !has_ports.contains(&protocol) => {
+            Some(word) if rule.ports.is_some() && !protocols_with_ports.contains(&protocol) => {
                 Err(BadRule::NoPorts(word.to_owned()))
             }
             None if rule.ports.is_some() => Err(BadRule::NoPorts("any".to_owned())),
@@ -156,7 +168,7 @@ impl FromStr for Rule {
     }
 }
 
-fn read_protocol(word: &str) -> Result<Option<u8>, BadRule> {
+fn parse_protocol(word: &str) -> Result<Option<u8>, BadRule> {
     if word.eq_ignore_ascii_case("any") {
         return Ok(None);
     }
@@ -168,7 +180,7 @@ fn read_protocol(word: &str) -> Result<Option<u8>, BadRule> {
     number.map(Some).ok_or_else(|| BadRule::Word(word.to_owned()))
 }
 
-fn read_who(word: &str) -> Result<RuleTarget, BadRule> {
+fn parse_target(word: &str) -> Result<RuleTarget, BadRule> {
     if word.eq_ignore_ascii_case("any") {
         return Ok(RuleTarget::Any);
     }
@@ -176,22 +188,24 @@ fn read_who(word: &str) -> Result<RuleTarget, BadRule> {
         return Ok(RuleTarget::Prefix(address.into()));
     }
     if let Ok(prefix) = word.parse::<IpNet>() {
-        let (whole, prefix) = (prefix, prefix.trunc());
-        let fits = whole == prefix;
-        return fits.then_some(RuleTarget::Prefix(prefix)).ok_or(BadRule::Prefix(whole, prefix));
+        let (written, prefix) = (prefix, prefix.trunc());
+        let has_no_host_bits = written == prefix;
+        return has_no_host_bits
+            .then_some(RuleTarget::Prefix(prefix))
+            .ok_or(BadRule::Prefix(written, prefix));
     }
     let name = values::is_name(word).then(|| RuleTarget::Name(word.to_owned()));
     name.ok_or_else(|| BadRule::Who(word.to_owned()))
 }
 
-fn read_ports(word: &str) -> Result<RangeInclusive<u16>, BadRule> {
+fn parse_ports(word: &str) -> Result<RangeInclusive<u16>, BadRule> {
     let (first, last) = word.split_once('-').unwrap_or((word, word));
     let range = first.parse().ok().zip(last.parse().ok()).map(|(first, last)| first..=last);
     let range = range.filter(|range| *range.start() > 0 && !range.is_empty());
     range.ok_or_else(|| BadRule::Port(word.to_owned()))
 }
 
-/// As it is read.
+/// The canonical form, which parses to the same rule.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.allows { "allow" } else { "deny" })?;
@@ -202,8 +216,8 @@ impl fmt::Display for Rule {
                 None => write!(f, " {protocol}")?,
             },
         }
-        for (key, who) in [("from", &self.from), ("to", &self.to)] {
-            who.as_ref().map_or(Ok(()), |who| write!(f, " {key} {who}"))?;
+        for (key, target) in [("from", &self.from), ("to", &self.to)] {
+            target.as_ref().map_or(Ok(()), |target| write!(f, " {key} {target}"))?;
         }
         match &self.ports {
             None => Ok(()),
@@ -233,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_are_read_as_they_are_written() {
+    fn rules_round_trip_through_their_canonical_form() {
         for (text, canonical) in [
             ("deny tcp port 25 to any", "deny tcp to any port 25"),
             ("allow any", "allow any"),
@@ -256,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_rule_is_said() {
+    fn malformed_rules_get_specific_errors() {
         let error = |text: &str| text.parse::<Rule>().unwrap_err();
         assert_eq!(error("permit any"), BadRule::Verdict("permit".to_owned()));
         assert_eq!(error(""), BadRule::Verdict(String::new()));
@@ -275,7 +289,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text: String) {
+        fn parsing_arbitrary_text_does_not_panic(text: String) {
             let _ = text.parse::<Rule>();
         }
     }

@@ -5,68 +5,76 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
+use crate::document::Node;
 use crate::document::fields::Fields;
+use crate::document::key::{Format, keys};
 use crate::document::report::{Kind, Problem};
-use crate::document::values::{self, Mismatch};
-use crate::document::{Node, Value as Found};
-use crate::schema;
+use crate::document::values::{BOOLEAN, Mismatch, SOCKET_ADDRESS};
+use crate::schema::shape::Shape;
 
-/// Maximum number of upstream resolvers.
 const MAX_UPSTREAMS: usize = 8;
 
-/// How names are resolved that a network does not have itself, and where.
+/// A network's DNS settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dns {
-    /// Whom to ask; `None` are the host's own upstreams.
+    /// The resolvers for names outside the network; `None` uses the host's.
     pub upstreams: Option<Arc<[SocketAddr]>>,
-    /// Whether heddle answers at 127.0.0.11 in its containers.
+    /// Whether heddle serves DNS at 127.0.0.11 in the network's containers.
     pub loopback: bool,
 }
 
+keys! {
+    pub(super) const DNS: "dns";
+    struct DnsKeys for dns: Dns;
+
+    /// [Upstream resolvers](dns.md#forwarding-and-cache) for names outside the network: those in the
+    /// host's /etc/resolv.conf (system), or up to 8 addresses.
+    upstreams: SocketAddr = UPSTREAMS, default: "system",
+        json: dns.upstreams.as_deref().map_or(json!("system"), |upstreams| json!(upstreams));
+    /// Serve DNS at 127.0.0.11 inside the network's containers.
+    loopback: bool = BOOLEAN, default: true, json: dns.loopback;
+}
+
+const UPSTREAMS: Format<SocketAddr> = Format::new(
+    Shape::AnyOf(&[Shape::Keywords(&["system"]), Shape::OneOrList(&SOCKET_ADDRESS)]),
+    parse_upstream,
+);
+
 impl Default for Dns {
     fn default() -> Self {
-        Self { upstreams: None, loopback: true }
+        Fields::defaults(&DNS, |fields| Self::read(fields, false))
     }
 }
 
 impl Dns {
-    /// Reads the key `dns` of a network, which may have no way out.
-    pub(crate) fn read(network: &mut Fields<'_>, is_internal: bool) -> Self {
-        let Some(mut fields) = network.table("dns", &schema::DNS) else { return Self::default() };
-        let is_system = fields.optional("upstreams", system).unwrap_or(true);
-        let upstreams = if is_system { Vec::new() } else { fields.list("upstreams", upstream) };
+    pub(super) fn read(fields: &mut Fields<'_>, is_internal: bool) -> Self {
+        let is_system = fields.node("upstreams").is_none_or(|node| node.as_str() == Some("system"));
+        let upstreams = (!is_system).then(|| fields.list(DnsKeys::upstreams));
         if !is_system && is_internal {
-            fields.refuse("upstreams", "with internal = true", "on networks with external access");
+            let allowed = "on networks with external access";
+            fields.forbid(&["upstreams"], "with internal = true", allowed);
         }
-        if upstreams.len() > MAX_UPSTREAMS {
+        if let Some(count) = upstreams.as_ref().map(Vec::len).filter(|len| *len > MAX_UPSTREAMS) {
             let (path, expected) = (fields.path("upstreams"), format!("at most {MAX_UPSTREAMS}"));
-            let found = upstreams.len().to_string();
-            fields.problem(Problem::new(Kind::BadValue, path, found, expected, ""));
+            fields.report(Problem::new(Kind::BadValue, path, count.to_string(), expected, ""));
         }
-        let upstreams = upstreams.into_iter().map(|(_, upstream)| upstream).collect();
-        let loopback = fields.optional("loopback", values::boolean).unwrap_or(true);
-        Self { upstreams: (!is_system).then_some(upstreams), loopback }
+        Self { upstreams: upstreams.map(Arc::from), loopback: fields.get(DnsKeys::loopback) }
     }
 
-    /// As the API takes it.
+    /// The table in an API body.
     pub fn to_json(&self) -> Value {
-        let upstreams = self.upstreams.as_ref().map_or_else(|| json!("system"), |all| json!(**all));
-        json!({ "upstreams": upstreams, "loopback": self.loopback })
+        DnsKeys::to_json(self)
     }
 }
 
-/// Whether the word stands there for the host's own upstreams.
-fn system(node: &Node) -> Result<bool, Mismatch> {
-    Ok(matches!(&node.value, Found::Text(text) if text == "system"))
-}
-
-/// An address, and a port if that is not DNS's.
-fn upstream(node: &Node) -> Result<SocketAddr, Mismatch> {
+/// Parses an address whose port defaults to 53.
+fn parse_upstream(node: &Node) -> Result<SocketAddr, Mismatch> {
     let expected = "\"system\", or addresses such as \"192.0.2.53\" and \"[2001:db8::53]:5353\"";
-    let Found::Text(text) = &node.value else { return Err(Mismatch::kind(expected)) };
+    let text = node.as_str().ok_or_else(|| Mismatch::wrong_type(expected))?;
     let address = text.parse().ok().map(|address: IpAddr| SocketAddr::new(address, 53));
-    let upstream: Option<SocketAddr> = address.or_else(|| text.parse().ok());
-    let fits =
-        |at: &SocketAddr| at.port() > 0 && !at.ip().is_unspecified() && !at.ip().is_multicast();
-    upstream.filter(fits).ok_or_else(|| Mismatch::value(expected, ""))
+    let is_unicast = |ip: IpAddr| !ip.is_unspecified() && !ip.is_multicast();
+    address
+        .or_else(|| text.parse().ok())
+        .filter(|upstream| upstream.port() > 0 && is_unicast(upstream.ip()))
+        .ok_or_else(|| Mismatch::bad_value(expected, ""))
 }

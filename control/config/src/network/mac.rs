@@ -7,9 +7,9 @@ use dataplane::ids::MacAddr;
 
 use super::Network;
 
-/// The MAC address derived from the first IPv4 address: 02:42, which is locally administered, and its four
-/// octets. Without one it is made from a [`mac_seed`], below 06, where it can't meet one made from v4.
-/// `attempt` gives another one when the first is taken.
+/// Derives a MAC address: the locally administered prefix 02:42 and the first IPv4 address. Without
+/// an IPv4 address it is 06 and a hash of `seed` (see [`mac_seed`]), so the two kinds never
+/// collide. Each further `attempt` gives another hashed address, for use after a collision.
 pub fn derive_mac(
     addresses: impl IntoIterator<Item = IpAddr>,
     seed: &str,
@@ -25,10 +25,9 @@ pub fn derive_mac(
     }
 }
 
-/// The text that a default which is not made from a v4 address is made from. On a network of this
-/// host alone that is the station's name. On one that other hosts are on too, names may repeat, so it
-/// is the first v6 address where there is one. Stations without any address, as those of a trunk,
-/// are still told apart by name alone: one wire, one name.
+/// The seed of a hashed MAC address. On a host-local network it is the endpoint's name. Names may
+/// repeat on a network that spans hosts, so there it is the first IPv6 address. Endpoints without
+/// addresses, such as those of a trunk, still use the name, which must then be unique on the LAN.
 pub fn mac_seed(
     network: &Network,
     mut addresses: impl Iterator<Item = IpAddr>,
@@ -39,7 +38,7 @@ pub fn mac_seed(
     v6.map_or_else(|| name.to_owned(), |v6| v6.to_string())
 }
 
-/// What an endpoint of `network` with these addresses is given, if nothing else there has it.
+/// The MAC address that an endpoint with these addresses gets, unless it is already in use.
 pub fn default_mac<A: Iterator<Item = IpAddr>>(
     network: &Network,
     addresses: impl Fn() -> A,
@@ -48,14 +47,13 @@ pub fn default_mac<A: Iterator<Item = IpAddr>>(
     derive_mac(addresses(), &mac_seed(network, addresses(), name), 0)
 }
 
-/// heddle's own address on a network. It is the same on every host of an overlay, so that a
-/// container that moves finds its gateway where it was.
+/// The gateway's MAC address. It is the same on every host of an overlay, so that the neighbour
+/// entry of a migrated container stays valid.
 pub fn gateway_mac(network: &Network) -> MacAddr {
-    let gateways = || network.subnets.iter().filter_map(|subnet| subnet.gateway);
-    default_mac(network, gateways, &format!("gateway of {}", network.name))
+    default_mac(network, || network.gateways(), &format!("gateway of {}", network.name))
 }
 
-/// Forty bits of a hash that no version may change, since containers keep their addresses.
+/// Uses 40 bits of a hash that must never change, because containers keep their MAC addresses.
 fn from_seed(seed: &str, attempt: u32) -> MacAddr {
     let hash = fnv1a(seed.bytes().chain(attempt.to_be_bytes()));
     let [_, _, _, a, b, c, d, e] = (hash ^ (hash >> 40)).to_be_bytes();
@@ -67,13 +65,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn v4_comes_first() {
+    fn mac_is_derived_from_the_ipv4_address_if_there_is_one() {
         let addresses = ["fd00:9::65".parse().unwrap(), "10.0.9.65".parse().unwrap()];
         assert_eq!(derive_mac(addresses, "web-1", 0).to_string(), "02:42:0a:00:09:41");
     }
 
     #[test]
-    fn names_give_stable_unicast_addresses() {
+    fn hashed_macs_are_stable_and_unicast() {
         let mac = derive_mac([], "web-1", 0);
         assert_eq!(mac, derive_mac(["fd00::1".parse().unwrap()], "web-1", 0));
         assert_ne!(mac, derive_mac([], "web-2", 0));
@@ -82,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_for_those_who_share_no_wire() {
+    fn seed_is_the_ipv6_address_only_on_networks_that_span_hosts() {
         let network = |parent: Option<&str>| {
             let mut body = serde_json::json!({ "name": "n", "driver": "bridge" });
             if let Some(parent) = parent {
@@ -97,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_is_the_published_one() {
+    fn fnv1a_matches_the_published_test_vectors() {
         assert_eq!(fnv1a(std::iter::empty()), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a("a".bytes()), 0xaf63_dc4c_8601_ec8c);
         assert_eq!(fnv1a("foobar".bytes()), 0x8594_4171_f739_67e8);

@@ -1,99 +1,66 @@
 //! Keys specific to overlay networks (VNI, encryption), and the overlay MTU calculation.
 
-use std::fmt;
-
 use dataplane::ids::{Mtu, Vni};
 use serde::Serialize;
 
 use super::driver::Driver;
-use crate::document::Node;
+use super::keys::NetworkKeys as Keys;
 use crate::document::fields::Fields;
-use crate::document::values::{self, Mismatch};
+use crate::document::key::keywords;
 
 /// The keys of a network that only an overlay has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Overlay {
-    /// The number that its packets carry; `None` is allocated.
+    /// The VXLAN network identifier; `None` allocates one.
     pub vni: Option<Vni>,
-    /// What becomes of a request for an address that nobody is known to have.
+    /// The handling of ARP requests and neighbour solicitations for unknown addresses.
     pub unknown_neighbor: UnknownNeighbor,
-    /// Whether everything of it that leaves the host is sealed.
+    /// Whether all of its traffic between hosts is encrypted.
     pub encrypted: bool,
-    /// Whether the network's MTU is what the underlay leaves, which is known when it is planned.
+    /// Whether the MTU is derived from the underlay's when the network is planned.
     pub derives_mtu: bool,
 }
 
-/// What becomes of ARP requests and neighbour solicitations for an address that nobody on the
-/// network is known to have.
+/// The handling of ARP requests and neighbour solicitations for unknown addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UnknownNeighbor {
-    /// They go to every host that has endpoints of the network.
+    /// Flood them to every host that has endpoints in the network.
     #[default]
     Flood,
-    /// They are dropped.
+    /// Drop them.
     Drop,
 }
 
+keywords!(UnknownNeighbor { "flood" => Flood, "drop" => Drop });
+
 impl Overlay {
-    /// Reads the keys of a network with this `mtu`; beside another driver they are problems.
-    pub(crate) fn read(fields: &mut Fields<'_>, driver: Driver, mtu: Option<Mtu>) -> Option<Self> {
+    /// Reads the overlay keys, which are errors with any other driver.
+    pub(super) fn read(fields: &mut Fields<'_>, driver: Driver, mtu: Option<Mtu>) -> Option<Self> {
         if driver != Driver::Overlay {
-            for key in ["vni", "unknown_neighbor", "encrypted"] {
-                if fields.has(key) {
-                    fields.require_driver(key, &driver.to_string(), "overlay");
-                }
-            }
+            let keys = ["vni", "unknown_neighbor", "encrypted"];
+            fields.require_driver(&keys, driver.keyword(), "overlay");
             return None;
         }
-        let unknown_neighbor = fields.optional("unknown_neighbor", UnknownNeighbor::read);
         Some(Self {
-            vni: fields.optional("vni", vni),
-            unknown_neighbor: unknown_neighbor.unwrap_or_default(),
-            encrypted: fields.optional("encrypted", values::boolean).unwrap_or(false),
+            unknown_neighbor: fields.get(Keys::unknown_neighbor),
+            vni: fields.explicit(Keys::vni),
+            encrypted: fields.get(Keys::encrypted),
             derives_mtu: mtu.is_none(),
         })
     }
-
-    /// Puts the keys into a body that the API takes.
-    pub(crate) fn put_into(self, json: &mut serde_json::Value) {
-        json["unknown_neighbor"] = self.unknown_neighbor.to_string().into();
-        json["encrypted"] = self.encrypted.into();
-        if let Some(vni) = self.vni {
-            json["vni"] = vni.to_u32().into();
-        }
-        if self.derives_mtu {
-            json["mtu"] = "auto".into();
-        }
-    }
 }
 
-impl UnknownNeighbor {
-    fn read(node: &Node) -> Result<Self, Mismatch> {
-        values::choice(&[("flood", Self::Flood), ("drop", Self::Drop)])(node)
-    }
-}
-
-impl fmt::Display for UnknownNeighbor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Flood => "flood",
-            Self::Drop => "drop",
-        })
-    }
-}
-
-/// The largest packet of an overlay network whose outer packets are not larger than
-/// `underlay_mtu`; `None` if that leaves less than an MTU can be. `v6` is the underlay's family.
+/// The largest overlay MTU for which outer packets fit `underlay_mtu`; `None` if it would be below
+/// the minimum MTU. `v6` is the underlay's IP version.
 ///
-/// Around the inner packet are its Ethernet header, VXLAN, UDP and IP: 14 + 8 + 8 + 20 = 50 bytes,
-/// 70 with IPv6 (RFC 7348, 5). The inner frame is counted without a VLAN tag: who tags what it
-/// sends into the network has 4 bytes less for each tag, as on any link. A tag of the underlay is
-/// outside of its MTU.
+/// The overhead is the inner Ethernet header, VXLAN, UDP and IP: 14 + 8 + 8 + 20 = 50 bytes, or 70
+/// with IPv6 (RFC 7348, 5). Each VLAN tag of an inner frame takes 4 bytes of the result, as on any
+/// link. A VLAN tag of the underlay does not count towards its MTU.
 ///
-/// An encrypted network reserves what ESP in UDP takes (RFC 4303, 2; RFC 3948, 2.1; RFC 4106, 3 and
-/// 6): one more UDP header, 8 bytes of SPI and sequence number, 8 of initialisation vector and 16
-/// of ICV, and what is left is a multiple of 4 of which 2 are the trailer's.
+/// An encrypted network also reserves space for ESP in UDP (RFC 4303, 2; RFC 3948, 2.1; RFC 4106, 3
+/// and 6): another UDP header, 8 bytes of SPI and sequence number, 8 of IV and 16 of ICV. The
+/// ciphertext is a multiple of 4 bytes, and includes a trailer of 2.
 pub fn overlay_mtu(underlay_mtu: Mtu, v6: bool, encrypted: bool) -> Option<Mtu> {
     const INNER_HEADERS: u16 = 8 + 8 + 14;
     const ESP_IN_UDP: u16 = 8 + 8 + 8 + 16;
@@ -101,17 +68,12 @@ pub fn overlay_mtu(underlay_mtu: Mtu, v6: bool, encrypted: bool) -> Option<Mtu> 
     let ip = if v6 { 40 } else { 20 };
     let payload = underlay_mtu.bytes().checked_sub(ip)?;
     let payload = if encrypted {
-        let sealed = payload.checked_sub(ESP_IN_UDP)?;
-        (sealed - sealed % 4).checked_sub(ESP_TRAILER)?
+        let ciphertext = payload.checked_sub(ESP_IN_UDP)?;
+        (ciphertext - ciphertext % 4).checked_sub(ESP_TRAILER)?
     } else {
         payload
     };
     Mtu::new(payload.checked_sub(INNER_HEADERS)?)
-}
-
-fn vni(node: &Node) -> Result<Vni, Mismatch> {
-    let number = values::integer(1..=0x00ff_ffff)(node)?;
-    Vni::new(number).ok_or_else(|| Mismatch::value("an integer from 1 to 16777215", ""))
 }
 
 #[cfg(test)]
@@ -119,23 +81,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_underlay_leaves() {
-        let left =
+    fn overlay_mtu_is_the_underlay_mtu_minus_the_overhead() {
+        let inner_mtu =
             |mtu, v6, encrypted| overlay_mtu(Mtu::new(mtu).unwrap(), v6, encrypted).map(Mtu::bytes);
-        assert_eq!(left(1500, false, false), Some(1450));
-        assert_eq!(left(1500, true, false), Some(1430));
-        assert_eq!(left(1500, false, true), Some(1408));
-        assert_eq!(left(1500, true, true), Some(1388));
-        assert_eq!(left(9000, false, false), Some(8950));
-        assert_eq!(left(65_535, true, false), Some(65_465));
-        assert_eq!((left(118, false, false), left(117, false, false)), (Some(68), None));
-        assert_eq!((left(68, true, false), left(68, false, true)), (None, None));
+        assert_eq!(inner_mtu(1500, false, false), Some(1450));
+        assert_eq!(inner_mtu(1500, true, false), Some(1430));
+        assert_eq!(inner_mtu(1500, false, true), Some(1408));
+        assert_eq!(inner_mtu(1500, true, true), Some(1388));
+        assert_eq!(inner_mtu(9000, false, false), Some(8950));
+        assert_eq!(inner_mtu(65_535, true, false), Some(65_465));
+        assert_eq!((inner_mtu(118, false, false), inner_mtu(117, false, false)), (Some(68), None));
+        assert_eq!((inner_mtu(68, true, false), inner_mtu(68, false, true)), (None, None));
     }
 
-    /// The outer packet, put together from its parts, is never larger than the underlay's MTU, and
-    /// with 4 bytes more inside it would be.
+    /// The outer packet never exceeds the underlay's MTU, and would with one more inner byte.
     #[test]
-    fn encrypted_packets_fill_the_underlay() {
+    fn encrypted_overlay_mtu_is_the_largest_that_fits_the_underlay() {
         for mtu in 300..=9001 {
             let inner = overlay_mtu(Mtu::new(mtu).unwrap(), true, true).unwrap().bytes();
             let outer = |inner: u16| 40 + 8 + 8 + 8 + (inner + 30 + 2).next_multiple_of(4) + 16;

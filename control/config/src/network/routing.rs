@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::Network;
+use super::keys::{NETWORK, NetworkKeys as Keys};
 use crate::document::fields::Fields;
-use crate::document::report::{Kind, Problem};
-use crate::document::{Node, Path, values};
-use crate::schema;
+use crate::document::key::keywords;
+use crate::document::{Node, Path};
 
 /// The routing keys of a file's networks, by their names. Networks with the defaults are left out.
 pub type Routings = BTreeMap<String, Routing>;
@@ -30,43 +30,39 @@ pub enum GatewayMode {
     Nat,
     /// Also at every port of the endpoints' own addresses.
     NatUnprotected,
-    /// Without NAT: at the endpoints' own addresses, and the target ports of what is published.
+    /// Without NAT: at the endpoints' own addresses, on the target ports of published ports.
     Routed,
-    /// Not at all, and the host has no address in the network.
+    /// Unreachable, and the host has no address in the network.
     Isolated,
 }
 
-const MODES: &[(&str, GatewayMode)] = &[
-    ("nat", GatewayMode::Nat),
-    ("nat-unprotected", GatewayMode::NatUnprotected),
-    ("routed", GatewayMode::Routed),
-    ("isolated", GatewayMode::Isolated),
-];
-const MODE_KEYS: [&str; 2] = ["gateway_mode", "gateway_mode6"];
+keywords!(GatewayMode {
+    "nat" => Nat,
+    "nat-unprotected" => NatUnprotected,
+    "routed" => Routed,
+    "isolated" => Isolated,
+});
+
+const MODE_KEYS: [&str; 2] = [Keys::gateway_mode.spec.name, Keys::gateway_mode6.spec.name];
 
 impl Routing {
-    /// What a network without these keys has.
+    /// The routing of a network that sets none of these keys.
     pub const DEFAULT: Self =
         Self { modes: [GatewayMode::Nat; 2], masquerade: true, snat: Vec::new() };
 
-    /// Reads the keys of a network's table, and checks them against the rest.
-    pub(super) fn read(fields: &mut Fields<'_>, network: &Network) -> Self {
-        let routing = Self::parse(fields);
-        let mut conflict = |key: &'static str, found: String, expected: &str| {
-            fields.problem(Problem::new(Kind::Conflict, fields.path(key), found, expected, ""));
-        };
+    /// Checks the routing keys against the network's other keys.
+    pub(super) fn validate(fields: &mut Fields<'_>, network: &Network) {
+        let routing = Self::read(fields);
         for (key, mode) in MODE_KEYS.into_iter().zip(routing.modes) {
-            let found = format!("\"{}\"", name(mode));
-            match mode {
-                GatewayMode::Nat => {}
-                _ if network.is_on_lan() => conflict(key, found, NO_PARENT),
-                GatewayMode::Isolated if network.internal => {}
-                GatewayMode::Isolated => conflict(key, found, "a network with `internal = true`"),
-                _ if network.internal => {
-                    conflict(key, found, "\"nat\" or \"isolated\" with `internal = true`");
-                }
-                _ => {}
-            }
+            let expected = match mode {
+                GatewayMode::Nat => continue,
+                _ if network.is_on_lan() => NO_PARENT,
+                GatewayMode::Isolated if network.internal => continue,
+                GatewayMode::Isolated => "a network with `internal = true`",
+                _ if network.internal => "\"nat\" or \"isolated\" with `internal = true`",
+                _ => continue,
+            };
+            fields.conflict(key, format!("\"{mode}\""), expected);
         }
         for (index, address) in routing.snat.iter().enumerate() {
             let is_v4 = address.is_ipv4();
@@ -79,29 +75,26 @@ impl Routing {
             } else {
                 continue;
             };
-            conflict("snat", address.to_string(), expected);
+            fields.conflict("snat", address, expected);
         }
-        routing
     }
 
-    /// Those of a table that [`Network::read`] accepts.
-    pub(crate) fn of(node: &Node) -> Self {
-        let mut problems = Vec::new();
-        let fields = Fields::open(node, Path::default(), &schema::NETWORK, &mut problems);
-        fields.map_or(Self::DEFAULT, |mut fields| Self::parse(&mut fields))
+    /// Reads the routing keys of a table that [`Network::read`] accepts.
+    pub(crate) fn from_node(node: &Node) -> Self {
+        Fields::read(node, Path::default(), &NETWORK, &mut Vec::new(), Self::read)
+            .unwrap_or(Self::DEFAULT)
     }
 
-    /// Those of an API body that [`Network::from_json`] accepts.
+    /// Reads the routing keys of an API body that [`Network::from_json`] accepts.
     pub fn from_json(json: serde_json::Value) -> Self {
-        Self::of(&Node::from_json(json))
+        Self::from_node(&Node::from_json(json))
     }
 
-    fn parse(fields: &mut Fields<'_>) -> Self {
+    fn read(fields: &mut Fields<'_>) -> Self {
         Self {
-            modes: MODE_KEYS
-                .map(|key| fields.optional(key, values::choice(MODES)).unwrap_or_default()),
-            masquerade: fields.optional("masquerade", values::boolean).unwrap_or(true),
-            snat: fields.list("snat", values::address).into_iter().map(|(_, one)| one).collect(),
+            modes: [fields.get(Keys::gateway_mode), fields.get(Keys::gateway_mode6)],
+            masquerade: fields.get(Keys::masquerade),
+            snat: fields.list(Keys::snat),
         }
     }
 
@@ -115,32 +108,29 @@ impl Routing {
         self.masquerade && self.mode(is_v4) != GatewayMode::Routed
     }
 
-    /// The address that it translates to, unless that is the output device's.
+    /// The SNAT address of an IP version; `None` uses the output device's.
     pub fn snat(&self, is_v4: bool) -> Option<IpAddr> {
         self.snat.iter().copied().find(|address| address.is_ipv4() == is_v4)
     }
 
-    /// Adds the keys that differ from their defaults to a network's body. Released hosts refuse them.
+    /// Adds the non-default keys to a network's body. Defaults are omitted because released
+    /// versions reject these keys.
     pub fn put_into(&self, json: &mut serde_json::Value) {
         for (key, mode) in MODE_KEYS.into_iter().zip(self.modes) {
             if mode != GatewayMode::Nat {
-                json[key] = name(mode).into();
+                json[key] = mode.keyword().into();
             }
         }
         if !self.masquerade {
-            json["masquerade"] = false.into();
+            json[Keys::masquerade.spec.name] = false.into();
         }
         if !self.snat.is_empty() {
-            json["snat"] = self.snat.iter().map(ToString::to_string).collect();
+            json[Keys::snat.spec.name] = self.snat.iter().map(ToString::to_string).collect();
         }
     }
 }
 
 const NO_PARENT: &str = "a network without `parent`: the host does not route for a LAN";
-
-fn name(mode: GatewayMode) -> &'static str {
-    MODES.iter().find(|(_, own)| *own == mode).map_or("", |(name, _)| name)
-}
 
 #[cfg(test)]
 mod tests {
@@ -155,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_are_read_back_from_a_body() {
+    fn routing_keys_round_trip_through_json() {
         let keys = json!({ "gateway_mode6": "routed", "masquerade": false, "snat": ["192.0.2.7"] });
         let mut json = Network::from_json(body(keys.clone())).unwrap().to_json();
         assert_eq!(Routing::from_json(json.clone()), Routing::DEFAULT);
@@ -169,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_cannot_apply_are_refused() {
+    fn routing_keys_that_conflict_with_the_network_are_rejected() {
         for (keys, expected) in [
             (json!({ "gateway_mode": "isolated" }), "internal = true"),
             (json!({ "gateway_mode": "routed", "internal": true }), "\"nat\" or"),

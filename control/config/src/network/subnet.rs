@@ -4,48 +4,45 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::document::Node;
-use crate::document::values::{self, Mismatch};
+use crate::document::key::Format;
+use crate::document::values::{Mismatch, PREFIX};
 
 /// One subnet of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subnet {
     /// The subnet itself, without host bits.
     pub prefix: IpNet,
-    /// heddle's own address on it, if it has one.
+    /// heddle's own address in the subnet, if it has one.
     pub gateway: Option<IpAddr>,
-    /// Where automatic addresses come from: a part of the prefix, or all of it.
+    /// The allocation range: a part of the prefix, or all of it.
     pub range: IpNet,
 }
 
 impl Subnet {
-    /// A subnet with the defaults: its first host address is the gateway's, and automatic
-    /// addresses come from all of it.
+    /// A subnet whose gateway is its first host address, and whose range is the whole prefix.
     pub fn new(prefix: IpNet) -> Self {
         let skip = u32::from(has_network_address(&prefix));
-        Self { prefix, gateway: Some(nth(prefix.network(), skip)), range: prefix }
+        Self { prefix, gateway: Some(add_offset(prefix.network(), skip)), range: prefix }
     }
 
-    /// A subnet that others have too: all of its addresses are theirs, unless it is said
-    /// otherwise.
+    /// A subnet of a LAN that is shared with other hosts. heddle has no gateway address in it.
     pub fn shared(prefix: IpNet) -> Self {
         Self { prefix, gateway: None, range: prefix }
     }
 
-    /// Whether it is IPv4.
+    /// Whether the subnet is IPv4.
     pub fn is_v4(&self) -> bool {
         matches!(self.prefix, IpNet::V4(_))
     }
 
-    /// Whether `address` may be a host's: inside, and neither the network's address (in v6 the
-    /// subnet-router anycast address, RFC 4291, 2.6.1) nor the v4 broadcast address. In the
-    /// point-to-point prefixes /31 (RFC 3021) and /127 (RFC 6164), and in /32 and /128, every
-    /// address is a host's.
+    /// Whether `address` is a host address of the subnet: neither the network address (in IPv6 the
+    /// subnet-router anycast address, RFC 4291, 2.6.1) nor the IPv4 broadcast address. In /31 (RFC
+    /// 3021), /127 (RFC 6164), /32 and /128, every address is a host address.
     pub fn is_host(&self, address: IpAddr) -> bool {
-        let edge = has_network_address(&self.prefix)
+        let is_network_or_broadcast = has_network_address(&self.prefix)
             && (address == self.prefix.network()
                 || (self.is_v4() && address == self.prefix.broadcast()));
-        self.prefix.contains(&address) && !edge
+        self.prefix.contains(&address) && !is_network_or_broadcast
     }
 }
 
@@ -54,7 +51,7 @@ fn has_network_address(prefix: &IpNet) -> bool {
     prefix.max_prefix_len() - prefix.prefix_len() > 1
 }
 
-fn nth(first: IpAddr, offset: u32) -> IpAddr {
+fn add_offset(first: IpAddr, offset: u32) -> IpAddr {
     match first {
         IpAddr::V4(first) => Ipv4Addr::from_bits(first.to_bits().wrapping_add(offset)).into(),
         IpAddr::V6(first) => {
@@ -63,14 +60,14 @@ fn nth(first: IpAddr, offset: u32) -> IpAddr {
     }
 }
 
-/// A prefix that can be a subnet.
-pub(crate) fn prefix(node: &Node) -> Result<IpNet, Mismatch> {
-    let prefix = values::prefix(node)?;
-    match special(&prefix) {
+/// A unicast prefix.
+pub(crate) const SUBNET: Format<IpNet> = Format::new(PREFIX.shape, |node| {
+    let prefix = (PREFIX.parse)(node)?;
+    match special_purpose_block(&prefix) {
         None => Ok(prefix),
-        Some(block) => Err(Mismatch::value(format!("a unicast subnet outside {block}"), "")),
+        Some(block) => Err(Mismatch::bad_value(format!("a unicast subnet outside {block}"), "")),
     }
-}
+});
 
 /// An address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -89,12 +86,12 @@ impl Family {
 }
 
 /// Whether the prefixes share an address.
-pub(crate) fn overlap(one: &IpNet, other: &IpNet) -> bool {
-    one.contains(other) || other.contains(one)
+pub(crate) fn overlap(left: &IpNet, other: &IpNet) -> bool {
+    left.contains(other) || other.contains(left)
 }
 
 /// The special-purpose address block that `prefix` overlaps, if any.
-fn special(prefix: &IpNet) -> Option<&'static str> {
+fn special_purpose_block(prefix: &IpNet) -> Option<&'static str> {
     let v4 = |a, b, c, d, len| Ipv4Net::new([a, b, c, d].into(), len).map(IpNet::V4);
     let v6 =
         |first: u16, len| Ipv6Net::new([first, 0, 0, 0, 0, 0, 0, 0].into(), len).map(IpNet::V6);
@@ -106,10 +103,10 @@ fn special(prefix: &IpNet) -> Option<&'static str> {
         (v6(0xfe80, 10), "fe80::/10 (link-local)"),
         (v6(0xff00, 8), "ff00::/8 (multicast)"),
     ];
-    let clash = |(block, name): &(Result<IpNet, _>, &'static str)| {
+    let overlapping_name = |(block, name): &(Result<IpNet, _>, &'static str)| {
         block.as_ref().is_ok_and(|block| overlap(block, prefix)).then_some(*name)
     };
-    blocks.iter().find_map(clash)
+    blocks.iter().find_map(overlapping_name)
 }
 
 #[cfg(test)]
@@ -121,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_host_is_the_gateway() {
+    fn default_gateway_is_the_first_host_address() {
         for (prefix, gateway) in [
             ("10.0.9.0/24", "10.0.9.1"),
             ("10.0.9.0/31", "10.0.9.0"),
@@ -134,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn edges_are_no_hosts() {
+    fn network_and_broadcast_addresses_are_not_host_addresses() {
         let host = |prefix: &str, address: &str| subnet(prefix).is_host(address.parse().unwrap());
         assert!(!host("10.0.9.0/24", "10.0.9.0") && !host("10.0.9.0/24", "10.0.9.255"));
         assert!(host("10.0.9.0/24", "10.0.9.254") && !host("10.0.9.0/24", "10.0.10.1"));

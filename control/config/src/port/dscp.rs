@@ -4,35 +4,48 @@ use std::fmt;
 
 use pipelines::packet::class::Codepoint;
 
+use crate::document::key::Format;
 use crate::document::values::Mismatch;
 use crate::document::{Node, Value};
+use crate::schema::shape::Shape;
 
-/// Names of codepoints beside those that follow from numbers (RFC 3246, RFC 5865, RFC 8622).
+/// The named codepoints other than AF and CS (RFC 3246, RFC 5865, RFC 8622).
 const NAMES: [(&str, u8); 4] = [("ef", 46), ("va", 44), ("le", 1), ("be", 0)];
 
-/// A codepoint as it is written.
+/// A DSCP value, which is displayed by its name if it has one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dscp(pub Codepoint);
 
-/// A codepoint by name or number; `None` for what leaves it to the endpoint.
-pub(crate) fn read(node: &Node) -> Result<Option<Dscp>, Mismatch> {
+pub(super) const DSCP: Format<Option<Dscp>> = Format::new(
+    Shape::AnyOf(&[
+        Shape::Keywords(&["trust"]),
+        Shape::text("a DSCP name", "af41", "^(be|le|ef|va|cs[0-7]|af[1-4][1-3])$"),
+        Shape::Integer(0, 63),
+    ]),
+    parse,
+);
+
+/// Parses a codepoint's name or number. `"trust"` gives `None`.
+fn parse(node: &Node) -> Result<Option<Dscp>, Mismatch> {
     let expected =
         "\"trust\", a number from 0 to 63, or a name such as \"ef\", \"af41\" or \"cs1\"";
     let number = match &node.value {
         Value::Text(text) if text == "trust" => return Ok(None),
-        Value::Text(text) => number(text),
+        Value::Text(text) => codepoint_by_name(text),
         Value::Integer(number, _) => number.and_then(|number| u8::try_from(number).ok()),
-        _ => return Err(Mismatch::kind(expected)),
+        _ => return Err(Mismatch::wrong_type(expected)),
     };
     let codepoint = number.and_then(Codepoint::new);
-    codepoint.map(|codepoint| Some(Dscp(codepoint))).ok_or_else(|| Mismatch::value(expected, ""))
+    codepoint
+        .map(|codepoint| Some(Dscp(codepoint)))
+        .ok_or_else(|| Mismatch::bad_value(expected, ""))
 }
 
 /// Assured forwarding is `af`, a class from 1 to 4 and a drop precedence from 1 to 3 (RFC 2597); a class selector is `cs`
 /// and a number from 0 to 7 (RFC 2474, 4.2.2).
-fn number(name: &str) -> Option<u8> {
+fn codepoint_by_name(name: &str) -> Option<u8> {
     let known = NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
-    let digit = |digit: u8, most: u8| digit.checked_sub(b'0').filter(|digit| *digit <= most);
+    let digit = |digit: u8, max: u8| digit.checked_sub(b'0').filter(|digit| *digit <= max);
     known.or_else(|| match *name.as_bytes() {
         [b'c', b's', class] => Some(digit(class, 7)? << 3),
         [b'a', b'f', class @ b'1'..=b'4', precedence @ b'1'..=b'3'] => {
@@ -61,19 +74,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_codepoint_reads_back() {
-        let read = |json: serde_json::Value| read(&Node::from_json(json));
+    fn every_codepoint_round_trips_by_name_or_number() {
+        let read = |json: serde_json::Value| parse(&Node::from_json(json));
         for number in 0..64 {
             let dscp = read(number.into()).unwrap().unwrap();
             let text = dscp.to_string();
-            let again = text.parse::<u8>().map_or_else(|_| read(text.into()), |n| read(n.into()));
-            assert_eq!(again.unwrap(), Some(dscp));
+            let reparsed =
+                text.parse::<u8>().map_or_else(|_| read(text.into()), |n| read(n.into()));
+            assert_eq!(reparsed.unwrap(), Some(dscp));
         }
         for (name, expected) in [("af41", 34), ("cs6", 48), ("ef", 46)] {
             assert_eq!(read(name.into()).unwrap().unwrap().0.number(), expected);
         }
-        for wrong in ["af40", "af51", "cs8", "EF", ""] {
-            assert!(read(wrong.into()).is_err(), "{wrong}");
+        for invalid in ["af40", "af51", "cs8", "EF", ""] {
+            assert!(read(invalid.into()).is_err(), "{invalid}");
         }
         assert!(read(64.into()).is_err());
         assert_eq!(read("trust".into()).unwrap(), None);

@@ -3,34 +3,35 @@
 use std::fmt;
 
 use dataplane::port::limited;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
 use crate::document::Node;
 use crate::document::fields::Fields;
-use crate::document::report::{Kind, Problem};
-use crate::document::values::{self, Mismatch};
-use crate::schema;
+use crate::document::key::{Format, Key, Table, keys, list, table};
+use crate::document::values::{self, Mismatch, SIZE};
+use crate::schema::shape::Shape;
+use crate::text;
 use crate::units::{BitRate, PacketRate, Size};
 
-/// How much an endpoint may send and get.
+/// An endpoint's rate limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Limits {
-    /// Broadcasts, multicasts and unknown unicasts that it sends, together; `None` is no limit.
+    /// The combined limit on sent broadcast, multicast and unknown unicast packets.
     pub storm: Option<PacketRate>,
-    /// All that it sends.
+    /// The limits on packets that the endpoint sends.
     pub egress: Rates,
-    /// All that it gets.
+    /// The limits on packets that the endpoint receives.
     pub ingress: Rates,
 }
 
-/// What may pass in one direction; `None` is no limit.
+/// The limits of one direction; `None` is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Rates {
-    /// Bits a second, Ethernet headers included.
+    /// Bits per second, including Ethernet headers.
     pub bits: Option<BitRate>,
-    /// Packets a second, as they would be on a wire.
+    /// Packets per second, counted after segmentation.
     pub packets: Option<PacketRate>,
-    /// What may pass at once after a pause; `None` is a hundredth of a second's, and two super-packets at least.
+    /// The token bucket size; `None` is 10 ms of traffic, and at least two GSO packets.
     pub burst: Option<Size>,
 }
 
@@ -41,78 +42,123 @@ const MIN_BURST_BYTES: u64 = 2 << 16;
 /// Lower bound of the burst in packets.
 const MIN_BURST_PACKETS: u64 = 64;
 
-/// One rate of a list.
-enum Rate {
+/// Minimum rate in bits per second. Below it, a single packet would take seconds.
+const MIN_BIT_RATE: u64 = 8_000;
+
+pub(crate) enum Rate {
     Bits(BitRate),
     Packets(PacketRate),
 }
 
+keys! {
+    pub(super) const LIMITS: "limits";
+    struct LimitsKeys for limits: Limits;
+
+    /// Rate limit for each direction, in bits per second, packets per second or both. Excess packets
+    /// are queued, and dropped if the delay would be long.
+    rate: Rate = list(&RATE);
+    /// Burst size. Defaults to 10ms of traffic at the rate limit, and at least 128KiB.
+    burst: Size = BURST;
+    /// Storm control: combined limit on the broadcast, multicast and unknown unicast packets that
+    /// the endpoint sends. Defaults to 50000pps in overlays and to no limit elsewhere.
+    storm: PacketRate = STORM_RATE, json: text::optional(limits.storm);
+    /// Overrides `rate` and `burst` for packets that the endpoint sends.
+    egress: Table = table(&RATES), json: limits.egress.to_json();
+    /// Overrides `rate` and `burst` for packets that the endpoint receives.
+    ingress: Table = table(&RATES), json: limits.ingress.to_json();
+}
+
+keys! {
+    const RATES: "egress and ingress";
+    struct RatesKeys for rates: Rates;
+
+    /// Rate limit in bits per second, packets per second or both.
+    rate: Rate = list(&RATE),
+        json: [text::list(rates.bits), text::list(rates.packets)].concat();
+    /// Burst size.
+    burst: Size = BURST, json: text::optional(rates.burst);
+}
+
+const RATE: Format<Rate> = Format::new(
+    Shape::text(
+        "a rate in bits or packets per second",
+        "1Gbps",
+        "^[0-9]+(\\.[0-9]*)? *[A-Za-z/]+ *$",
+    ),
+    parse_rate,
+);
+
+const BURST: Format<Size> = Format::new(SIZE, |node| {
+    let (range, limits) = (Size(1)..=Size(u32::MAX.into()), "a size from 1B to 4294967295B");
+    values::parse_in_range(node, "a size such as \"1MiB\"", range, limits)
+});
+
+const STORM_RATE: Format<PacketRate> = Format::new(
+    Shape::text(
+        "a rate in packets per second",
+        "1000pps",
+        "^[0-9]+(\\.[0-9]*)? *[kKmM]?[pP]{2}[sS] *$",
+    ),
+    |node| {
+        let range = PacketRate(1)..=PacketRate(u32::MAX.into());
+        let limits = "a rate from 1pps to 4294967295pps";
+        values::parse_in_range(node, "a rate such as \"1000pps\"", range, limits)
+    },
+);
+
 impl Limits {
-    /// Reads the key `limits` of a port.
-    pub(crate) fn read(port: &mut Fields<'_>) -> Self {
-        let Some(mut fields) = port.table("limits", &schema::LIMITS) else {
-            return Self::default();
-        };
-        let both = Rates::read(&mut fields);
-        let mut one = |key| match fields.table(key, &schema::RATES) {
-            Some(mut own) => Rates::read(&mut own).or(both),
-            None => both,
-        };
-        let (egress, ingress) = (one("egress"), one("ingress"));
-        Self { storm: fields.optional("storm", storm), egress, ingress }
+    pub(super) fn read(fields: &mut Fields<'_>) -> Self {
+        let common = Rates::read(fields, LimitsKeys::rate, LimitsKeys::burst);
+        let [egress, ingress] = [LimitsKeys::egress, LimitsKeys::ingress].map(|key| {
+            let rates =
+                fields.table(key, |table| Rates::read(table, RatesKeys::rate, RatesKeys::burst));
+            rates.unwrap_or_default().or(common)
+        });
+        Self { storm: fields.explicit(LimitsKeys::storm), egress, ingress }
     }
 
-    /// As the API takes it; `None` where there is nothing to say.
+    /// The table in an API body; `None` if there are no limits.
     pub fn to_json(self) -> Option<Value> {
-        let storm = self.storm.map(|storm| ("storm", json!(storm.to_string())));
-        let (egress, ingress) = (self.egress.to_json(), self.ingress.to_json());
-        let ways = [("egress", egress), ("ingress", ingress)];
-        let ways = ways.into_iter().filter_map(|(key, rates)| Some((key, rates?)));
-        let keys: Map<_, _> =
-            storm.into_iter().chain(ways).map(|(k, v)| (k.to_owned(), v)).collect();
-        (!keys.is_empty()).then_some(Value::Object(keys))
+        let has_limit = self.storm.is_some() || self.egress.is_some() || self.ingress.is_some();
+        has_limit.then(|| LimitsKeys::to_json(&self))
     }
 }
 
 impl Rates {
-    fn read(fields: &mut Fields<'_>) -> Self {
-        let mut rates = Self { burst: fields.optional("burst", burst), ..Self::default() };
-        for (path, rate) in fields.list("rate", rate) {
-            let twice = match rate {
-                Rate::Bits(rate) => rates.bits.replace(rate).map(|rate| rate.to_string()),
-                Rate::Packets(rate) => rates.packets.replace(rate).map(|rate| rate.to_string()),
+    fn read(fields: &mut Fields<'_>, rate: Key<Rate>, burst: Key<Size>) -> Self {
+        let mut rates = Self { burst: fields.explicit(burst), ..Self::default() };
+        for (path, rate) in fields.list_with_paths(rate) {
+            let previous = match rate {
+                Rate::Bits(rate) => text::optional(rates.bits.replace(rate)),
+                Rate::Packets(rate) => text::optional(rates.packets.replace(rate)),
             };
-            if let Some(other) = twice {
-                let expected = format!("one rate of each kind; {other} is already set");
-                fields.problem(Problem::new(Kind::Conflict, path, "a second one", expected, ""));
+            if let Some(previous) = previous {
+                let expected = format!("one rate of each kind; {previous} is already set");
+                fields.conflict_at(path, "a second one", &expected);
             }
         }
         rates
     }
 
-    /// These, and others where nothing is said.
-    fn or(self, others: Self) -> Self {
+    /// Fills the unset fields from `fallback`.
+    fn or(self, fallback: Self) -> Self {
         Self {
-            bits: self.bits.or(others.bits),
-            packets: self.packets.or(others.packets),
-            burst: self.burst.or(others.burst),
+            bits: self.bits.or(fallback.bits),
+            packets: self.packets.or(fallback.packets),
+            burst: self.burst.or(fallback.burst),
         }
     }
 
-    /// Whether there is a limit at all.
+    /// Whether a rate is set.
     pub fn is_some(self) -> bool {
         self.bits.is_some() || self.packets.is_some()
     }
 
     fn to_json(self) -> Option<Value> {
-        let bits = self.bits.map(|rate| rate.to_string());
-        let packets = self.packets.map(|rate| rate.to_string());
-        let rates: Vec<_> = bits.into_iter().chain(packets).collect();
-        let burst = self.burst.map(|burst| json!({ "rate": rates, "burst": burst.to_string() }));
-        (!rates.is_empty()).then(|| burst.unwrap_or_else(|| json!({ "rate": rates })))
+        self.is_some().then(|| RatesKeys::to_json(&self))
     }
 
-    /// As the data plane knows them.
+    /// Converts to the data plane's token bucket parameters.
     pub fn in_bytes(self) -> limited::Rates {
         let Self { bits, packets, burst } = self;
         let bytes = bits.map_or(0, |rate| (rate.0 / 8).max(1));
@@ -140,49 +186,28 @@ impl fmt::Display for Rates {
     }
 }
 
-/// What a sentence about the endpoint says of it; nothing without limits.
+/// Clauses to append to a sentence about the endpoint; empty without limits.
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(storm) = self.storm {
             write!(f, ", storm control at {storm}")?;
         }
-        for (what, rates) in [("sends", self.egress), ("receives", self.ingress)] {
+        for (verb, rates) in [("sends", self.egress), ("receives", self.ingress)] {
             if rates.is_some() {
-                write!(f, ", {what} at most {rates}")?;
+                write!(f, ", {verb} at most {rates}")?;
             }
         }
         Ok(())
     }
 }
 
-fn rate(node: &Node) -> Result<Rate, Mismatch> {
+fn parse_rate(node: &Node) -> Result<Rate, Mismatch> {
     let expected = "a rate such as \"1Gbps\" or \"100kpps\"";
-    let bits: Result<BitRate, _> = values::parsed(expected)(node);
-    let rate = match bits {
-        Ok(bits) => Rate::Bits(bits),
-        Err(mismatch) => {
-            let packets = values::parsed(expected)(node);
-            Rate::Packets(packets.map_err(|_: Mismatch| mismatch)?)
-        }
-    };
-    let least = match rate {
-        Rate::Bits(rate) => rate.0 >= MIN_BIT_RATE,
-        Rate::Packets(rate) => rate.0 > 0,
-    };
-    least.then_some(rate).ok_or_else(|| Mismatch::value("a rate of at least 8kbps or 1pps", ""))
-}
-
-/// Minimum rate in bits per second. Below it, a single packet would take seconds.
-const MIN_BIT_RATE: u64 = 8_000;
-
-fn burst(node: &Node) -> Result<Size, Mismatch> {
-    let burst: Size = values::parsed("a size such as \"1MiB\"")(node)?;
-    let fits = (1..=u64::from(u32::MAX)).contains(&burst.0);
-    fits.then_some(burst).ok_or_else(|| Mismatch::value("a size from 1B to 4294967295B", ""))
-}
-
-fn storm(node: &Node) -> Result<PacketRate, Mismatch> {
-    let rate: PacketRate = values::parsed("a rate such as \"1000pps\"")(node)?;
-    let fits = (1..=u64::from(u32::MAX)).contains(&rate.0);
-    fits.then_some(rate).ok_or_else(|| Mismatch::value("a rate from 1pps to 4294967295pps", ""))
+    let rate = values::parse(node, expected).map(Rate::Bits).or_else(|mismatch| {
+        values::parse(node, expected).map(Rate::Packets).map_err(|_| mismatch)
+    })?;
+    match rate {
+        Rate::Bits(BitRate(MIN_BIT_RATE..)) | Rate::Packets(PacketRate(1..)) => Ok(rate),
+        _ => Err(Mismatch::bad_value("a rate of at least 8kbps or 1pps", "")),
+    }
 }

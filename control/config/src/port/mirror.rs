@@ -1,74 +1,83 @@
 //! A port's `mirror_to` key: port mirroring, with an optional filter and snap length.
 
 use pipelines::observe::filter::Filter;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::keys::PortKeys;
+use crate::document;
 use crate::document::fields::Fields;
-use crate::document::values::{self, Mismatch};
-use crate::document::{Node, Value as Found};
+use crate::document::key::{Format, keys};
+use crate::document::values::{self, Mismatch, NAME, SIZE};
 use crate::filter::parse_filter;
-use crate::schema;
+use crate::schema::shape::Shape;
+use crate::text;
 use crate::units::Size;
 
-/// Who gets copies of what an endpoint sends and gets.
+/// The mirroring of an endpoint's packets, in both directions, to another port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mirror {
-    /// The port by which they leave.
+    /// The name of the destination port.
     pub port: String,
-    /// Which packets are copied.
+    /// Selects the packets to mirror.
     pub filter: Filter,
-    /// The words of it.
-    words: String,
-    /// Bytes of a copy, at most; `None` for all of them.
+    filter_text: String,
+    /// The maximum length of a mirrored packet in bytes; `None` does not truncate.
     pub snaplen: Option<u32>,
 }
 
+keys! {
+    const MIRROR: "mirror_to";
+    struct MirrorKeys for mirror: Mirror;
+
+    /// Destination port of the mirror.
+    port: String = NAME, required: "the name of the mirror's destination port", json: mirror.port;
+    /// Mirror only packets that match all conditions, written as for `heddle capture`. By default
+    /// all packets are mirrored.
+    filter: (Filter, String) = FILTER,
+        json: Some(&mirror.filter_text).filter(|text| !text.is_empty());
+    /// Maximum length of a mirrored packet, at least 14B. By default packets are not truncated.
+    snaplen: Size = SNAPLEN, json: text::optional(mirror.snaplen.map(|bytes| Size(bytes.into())));
+}
+
+/// The destination port's name, or a table.
+pub(super) const MIRROR_TO: Format<String> =
+    Format::new(Shape::AnyOf(&[NAME.shape, Shape::Table(&MIRROR)]), NAME.parse);
+
+/// A filter and its source text.
+const FILTER: Format<(Filter, String)> =
+    Format::new(Shape::text("a packet filter", "tcp l4 port 80", "^[0-9A-Za-z:. ]*$"), |node| {
+        let expected = "a `heddle capture` filter such as \"tcp l4 port 80\"";
+        let text: String = values::parse(node, expected)?;
+        // A mirror has one source port, so the filter can't select a port.
+        let filter = parse_filter(&[&text], &|_| None);
+        Ok((filter.map_err(|error| Mismatch::bad_value(expected, error.to_string()))?, text))
+    });
+
 /// A mirrored packet includes at least its Ethernet header.
-const MIN_SNAPLEN: u64 = 14;
+const SNAPLEN: Format<Size> = Format::new(SIZE, |node| {
+    let range = Size(14)..=Size(u32::MAX.into());
+    values::parse_in_range(node, "a size such as \"128B\"", range, "a size of at least 14B")
+});
 
 impl Mirror {
-    /// Reads the key `mirror_to`: the name of a port, or a table with more.
-    pub(crate) fn read(port: &mut Fields<'_>) -> Option<Self> {
-        let name = port.optional("mirror_to", |node| match node.value {
-            Found::Table(_) => Ok(None),
-            _ => values::name(node).map(Some),
-        })?;
-        if let Some(port) = name {
-            let (filter, words) = (Filter::ANY, String::new());
-            return Some(Self { port, filter, words, snaplen: None });
+    /// Reads a port's key `mirror_to`.
+    pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
+        if let document::Value::Table(_) = fields.node("mirror_to")?.value {
+            return fields.table(PortKeys::mirror_to, Self::read_table)?;
         }
-        let mut fields = port.table("mirror_to", &schema::MIRROR)?;
-        let port =
-            fields.required("port", "the name of the mirror's destination port", values::name);
-        let filter = fields.optional("filter", filter).unwrap_or_default();
-        let snaplen = fields.optional("snaplen", snaplen);
-        Some(Self { port: port?, filter: filter.0, words: filter.1, snaplen })
+        let port = fields.explicit(PortKeys::mirror_to)?;
+        Some(Self { port, filter: Filter::ANY, filter_text: String::new(), snaplen: None })
     }
 
-    /// As the API takes it.
+    fn read_table(fields: &mut Fields<'_>) -> Option<Self> {
+        let port = fields.explicit(MirrorKeys::port);
+        let (filter, filter_text) = fields.explicit(MirrorKeys::filter).unwrap_or_default();
+        let snaplen = fields.explicit(MirrorKeys::snaplen).and_then(|size| size.0.try_into().ok());
+        Some(Self { port: port?, filter, filter_text, snaplen })
+    }
+
+    /// The table in an API body.
     pub fn to_json(&self) -> Value {
-        let mut json = json!({ "port": self.port });
-        if !self.words.is_empty() {
-            json["filter"] = self.words.as_str().into();
-        }
-        if let Some(snaplen) = self.snaplen {
-            json["snaplen"] = Size(snaplen.into()).to_string().into();
-        }
-        json
+        MirrorKeys::to_json(self)
     }
-}
-
-fn filter(node: &Node) -> Result<(Filter, String), Mismatch> {
-    let expected = "a `heddle capture` filter such as \"tcp l4 port 80\"";
-    let Found::Text(text) = &node.value else { return Err(Mismatch::kind(expected)) };
-    // Copies are of one port, so none can be asked for.
-    let filter = parse_filter(&[text], &|_| None);
-    let filter = filter.map_err(|error| Mismatch::value(expected, error.to_string()))?;
-    Ok((filter, text.clone()))
-}
-
-fn snaplen(node: &Node) -> Result<u32, Mismatch> {
-    let size: Size = values::parsed("a size such as \"128B\"")(node)?;
-    let size = u32::try_from(size.0).ok().filter(|size| u64::from(*size) >= MIN_SNAPLEN);
-    size.ok_or_else(|| Mismatch::value("a size of at least 14B", ""))
 }

@@ -3,86 +3,91 @@
 use std::fmt;
 
 use dataplane::ids::MacAddr;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::Address;
+use super::{Address, PORT_ADDRESS};
 use crate::document::fields::Fields;
-use crate::document::report::Problem;
-use crate::document::values;
-use crate::document::{Node, Path};
+use crate::document::key::{keys, list, serialize_with};
+use crate::document::values::{NAME, UNICAST_MAC};
 use crate::network::Network;
-use crate::schema;
+use crate::network::mac::default_mac;
 use crate::text;
 
-/// An endpoint on another host. Its `Display` is what messages call it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+/// An endpoint on another host. `Display` gives its name in messages.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remote {
     /// The name of its network.
     pub network: String,
-    /// The name of the host that it is on.
+    /// The name of the peer that hosts it.
     pub peer: String,
-    /// What it is called there.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// The endpoint's name on its own host.
     pub name: Option<String>,
-    /// What else it is called.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    /// Additional DNS names.
     pub aliases: Vec<String>,
-    /// All addresses that it has, in the order in which it has them there.
-    #[serde(
-        rename = "address",
-        skip_serializing_if = "Vec::is_empty",
-        serialize_with = "text::each"
-    )]
+    /// All its addresses, in the same order as on its own host.
     pub addresses: Vec<Address>,
-    /// Its station's address; `None` is the one that its host gives it by default.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "text::optional")]
+    /// The MAC address; `None` is the default that its own host derives.
     pub mac: Option<MacAddr>,
 }
 
+keys! {
+    /// The keys of `[[remote]]`.
+    pub const REMOTE: "[[remote]]";
+    struct RemoteKeys for remote: Remote;
+
+    /// Name of the remote's overlay network.
+    network: String = NAME, required: "the name of an overlay network", json: remote.network;
+    /// Name of the peer that hosts the remote.
+    peer: String = NAME, required: "the name of the peer that it is on", json: remote.peer;
+    /// The endpoint's name on its own host.
+    name: String = NAME, json: remote.name;
+    /// Additional [DNS names](dns.md).
+    aliases: String = list(&NAME), default: [], json: text::non_empty_list(&remote.aliases);
+    /// The remote's IP addresses, in the same order as on its own host.
+    address: Address = list(&PORT_ADDRESS), default: [],
+        json: text::non_empty_list(&remote.addresses);
+    /// MAC address. Defaults to the one that the remote's own host derives. Required if there is no
+    /// `address`.
+    mac: MacAddr = UNICAST_MAC, json: text::optional(remote.mac);
+}
+
+serialize_with!(Remote, RemoteKeys::to_json);
+
 impl Remote {
-    /// Reads the table. Everything wrong with it is added to `problems`; `None` if there was
-    /// anything.
-    pub(crate) fn read(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Option<Self> {
-        let mut fields = Fields::open(node, path, &schema::REMOTE, problems)?;
-        let before = fields.problems();
-        let network = fields.required("network", "the name of an overlay network", values::name);
-        let peer = fields.required("peer", "the name of the peer that it is on", values::name);
-        let name = fields.optional("name", values::name);
-        let aliases = fields.list("aliases", values::name);
-        let aliases = aliases.into_iter().map(|(_, name)| name).collect();
-        let addresses = super::addresses(&mut fields);
-        let mac = fields.optional("mac", values::mac);
-        if addresses.is_empty() && mac.is_none() && fields.problems() == before {
-            fields.missing("address", "an address or a `mac` that identifies the remote");
+    pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
+        let network = fields.explicit(RemoteKeys::network);
+        let peer = fields.explicit(RemoteKeys::peer);
+        let remote = Self {
+            name: fields.explicit(RemoteKeys::name),
+            aliases: fields.list(RemoteKeys::aliases),
+            addresses: fields.list(RemoteKeys::address),
+            mac: fields.explicit(RemoteKeys::mac),
+            network: network?,
+            peer: peer?,
+        };
+        if remote.addresses.is_empty() && remote.mac.is_none() && fields.values_are_valid() {
+            fields.report_missing("address", "an address or a `mac` that identifies the remote");
         }
-        let sound = fields.problems() == before;
-        Some(Self { network: network?, peer: peer?, name, aliases, addresses, mac })
-            .filter(|_| sound)
+        fields.values_are_valid().then_some(remote)
     }
 
-    /// The same of one that is made at run time, which must have a name.
-    pub(crate) fn read_named(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Option<Self> {
-        let remote = Self::read(node, path.clone(), problems)?;
-        if remote.name.is_none() {
-            let mut fields = Fields::open(node, path, &schema::REMOTE, problems)?;
-            fields.missing("name", "a name that identifies the remote");
-            return None;
-        }
-        Some(remote)
+    /// Reads a remote that is created at run time, which must have a name.
+    pub(crate) fn read_named(fields: &mut Fields<'_>) -> Option<Self> {
+        let remote = Self::read(fields)?;
+        fields.require(RemoteKeys::name, "a name that identifies the remote").map(|_| remote)
     }
 
-    /// As a body that the API takes.
+    /// The remote as an API body.
     pub fn to_json(&self) -> Value {
-        json!(self)
+        RemoteKeys::to_json(self)
     }
 
-    /// The address of its station in `network`: the one that is given, or the one that heddle
-    /// gives an endpoint with these addresses, if nothing else there has it.
+    /// The remote's MAC address in `network`: the explicit one, or else the default for its
+    /// addresses.
     pub fn station(&self, network: &Network) -> MacAddr {
         let addresses = || self.addresses.iter().map(|address| address.ip);
         let name = self.name.as_deref().unwrap_or_default();
-        self.mac.unwrap_or_else(|| crate::network::mac::default_mac(network, addresses, name))
+        self.mac.unwrap_or_else(|| default_mac(network, addresses, name))
     }
 }
 

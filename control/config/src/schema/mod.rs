@@ -1,25 +1,125 @@
-//! Every configuration key with its type, default and description. The readers find unknown keys
-//! with these tables, and the JSON schema and `heddle.toml(5)` are generated from them.
+//! The untyped description of tables and keys. Error messages, the JSON schema, `heddle.toml(5)`
+//! and the manual's key tables are generated from it.
 
-mod host;
-mod network;
-mod port;
-pub(crate) mod reference;
-mod root;
-mod service;
 pub(crate) mod shape;
 mod suggest;
-mod underlay;
 
-pub(crate) use host::{CLUSTER, HOST, OUTSIDE};
-pub(crate) use network::DNS;
-pub use network::NETWORK;
-pub(crate) use port::{LIMITS, MIRROR, RATES};
-pub use port::{PORT, REMOTE};
-pub(crate) use root::ROOT;
-pub use service::SERVICE;
-pub(crate) use service::{BACKEND, HEALTH, IDLE, IN_SERVICE, SERVICE_PORT};
-pub use shape::Schema;
-pub(crate) use suggest::nearest;
-pub use underlay::PEER;
-pub(crate) use underlay::{ENCRYPTION, ROTATE, SA, UNDERLAY};
+use serde_json::{Map, Value, json};
+
+use self::shape::Shape;
+pub(crate) use self::suggest::nearest;
+
+/// The keys of a table.
+#[derive(Debug)]
+pub struct Schema {
+    /// The table's name in messages.
+    pub(crate) title: &'static str,
+    pub(crate) keys: &'static [KeySpec],
+    /// Keys reserved for a later version, which this version rejects as not supported.
+    pub(crate) reserved: &'static [&'static str],
+    /// A scalar that may replace the table in a list.
+    pub(crate) short_form: Option<Shape>,
+}
+
+/// The part of a key's declaration that does not depend on its Rust type.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KeySpec {
+    pub(crate) name: &'static str,
+    pub(crate) shape: Shape,
+    /// Whole sentences, with Markdown links to pages of the manual.
+    pub(crate) markdown: &'static str,
+    /// For a required key, the "expected" text of the error if it is missing.
+    pub(crate) required: Option<&'static str>,
+    /// `None` if there is no default, or if it is computed from other keys.
+    pub(crate) default: Option<fn() -> Value>,
+    /// Whether a reload leaves the old value in effect.
+    pub(crate) needs_restart: bool,
+}
+
+impl Schema {
+    pub(crate) const fn new(title: &'static str, keys: &'static [KeySpec]) -> Self {
+        Self { title, keys, reserved: &[], short_form: None }
+    }
+
+    pub(crate) const fn reserving(self, reserved: &'static [&'static str]) -> Self {
+        Self { reserved, ..self }
+    }
+
+    pub(crate) const fn with_short_form(self, shape: Shape) -> Self {
+        Self { short_form: Some(shape), ..self }
+    }
+
+    /// Whether this version knows the key.
+    pub fn has(&self, key: &str) -> bool {
+        self.names().any(|name| name == key)
+    }
+
+    /// The names of the table's keys.
+    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+        self.keys.iter().map(|key| key.name)
+    }
+
+    pub(crate) fn comma_separated_names(&self) -> String {
+        self.names().collect::<Vec<_>>().join(", ")
+    }
+
+    /// Removes unknown keys from a table or a list of tables, and from the tables nested in them.
+    pub(crate) fn remove_unknown_keys(&self, json: &mut Value) {
+        match json {
+            Value::Object(table) => table.retain(|name, value| {
+                let key = self.keys.iter().find(|key| key.name == name);
+                if let Some(nested) = key.and_then(|key| key.shape.table()) {
+                    nested.remove_unknown_keys(value);
+                }
+                key.is_some()
+            }),
+            Value::Array(list) => list.iter_mut().for_each(|table| self.remove_unknown_keys(table)),
+            _ => {}
+        }
+    }
+
+    /// The known key that `key` is probably a misspelling of.
+    pub fn nearest(&self, key: &str) -> Option<&'static str> {
+        nearest(key, self.names().chain(self.reserved.iter().copied()))
+    }
+
+    /// The table as a JSON schema (2020-12, and draft 7 as well).
+    pub fn to_json(&self) -> Value {
+        let properties = self.keys.iter().map(|key| (key.name.to_owned(), key.to_json()));
+        let required = self.keys.iter().filter(|key| key.required.is_some()).map(|key| key.name);
+        json!({
+            "type": "object",
+            "properties": properties.collect::<Map<_, _>>(),
+            "required": required.collect::<Vec<_>>(),
+            "additionalProperties": false,
+        })
+    }
+}
+
+impl KeySpec {
+    pub(crate) const fn new(name: &'static str, shape: Shape, markdown: &'static str) -> Self {
+        let markdown = markdown.trim_ascii();
+        Self { name, shape, markdown, required: None, default: None, needs_restart: false }
+    }
+
+    /// The description, with each link replaced by its text.
+    pub(crate) fn description(&self) -> String {
+        let mut text = self.markdown.to_owned();
+        while let Some((before, target)) = text.split_once("](")
+            && let Some((before, label)) = before.rsplit_once('[')
+            && let Some((_, after)) = target.split_once(')')
+        {
+            text = [before, label, after].concat();
+        }
+        text
+    }
+
+    fn to_json(self) -> Value {
+        let mut json = self.shape.to_json();
+        json["description"] = self.description().into();
+        if let Some(default) = self.default {
+            json["default"] = default();
+        }
+        json
+    }
+}

@@ -1,7 +1,7 @@
 //! "Did you mean" suggestions for misspelled keys, values and names.
 
-/// The candidate that is the fewest edits away from `word`: at most a third of its letters, and
-/// one in any case.
+/// The candidate with the smallest edit distance from `word`, if that distance is 1 or at most a
+/// third of the word's length.
 pub(crate) fn nearest<'c>(
     word: &str,
     candidates: impl Iterator<Item = &'c str>,
@@ -19,7 +19,7 @@ pub(crate) fn nearest<'c>(
 
 #[cfg(test)]
 mod tests {
-    use crate::schema::{NETWORK, PORT};
+    use crate::{NETWORK, PORT};
 
     #[test]
     fn typos_get_a_suggestion() {

@@ -8,86 +8,111 @@ use std::str::FromStr;
 use serde::Serialize;
 use thiserror::Error;
 
-use crate::document::Node;
+use super::keys::ServiceKeys;
 use crate::document::fields::Fields;
-use crate::document::values::{self, Mismatch};
-use crate::schema;
+use crate::document::key::{Format, keys, keywords, serialize_with};
+use crate::document::values::{self, DURATION};
+use crate::schema::shape::Shape;
 use crate::text;
 use crate::units::Interval;
 
-/// How long connections are known: what the table of connections can say.
-const TIMES: RangeInclusive<Interval> = Interval::from_secs(4)..=Interval::from_secs(60 * 3600);
+/// The timeouts that a conntrack entry can represent.
+const TIMEOUTS: RangeInclusive<Interval> = Interval::from_secs(4)..=Interval::from_secs(60 * 3600);
 
 /// How a service distributes and tracks connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct BalancingPolicy {
-    /// Which backend a new one gets.
+    /// The load-balancing algorithm.
     pub balance: Balance,
-    /// Whether a client's next one goes where its last one went.
-    #[serde(serialize_with = "text::one")]
+    /// Session affinity.
+    #[serde(serialize_with = "text::serialize")]
     pub affinity: Affinity,
-    /// How long they live without a packet.
+    /// The conntrack idle timeouts.
     #[serde(skip_serializing_if = "Idle::is_default")]
     pub idle: Idle,
-    /// Whether backends see the gateway in place of clients from outside.
+    /// Whether external clients are SNATed to the gateway's address.
     pub masquerade: bool,
 }
 
-/// Which backend a new connection gets.
+/// The algorithm that selects a backend for a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Balance {
-    /// The one that follows from the addresses and ports of the client and of what it asks.
+    /// A consistent hash of the source and destination addresses and ports.
     #[default]
     Maglev,
-    /// The one with the fewest connections from this host.
+    /// The backend with the fewest connections from this host.
     LeastConnections,
-    /// The same as by default, of those on this host if there are any.
+    /// Maglev among the backends on this host, if there are any.
     LocalFirst,
 }
 
-const BALANCES: &[(&str, Balance)] = &[
-    ("maglev", Balance::Maglev),
-    ("least_connections", Balance::LeastConnections),
-    ("local_first", Balance::LocalFirst),
-];
+keywords!(Balance {
+    "maglev" => Maglev,
+    "least_connections" => LeastConnections,
+    "local_first" => LocalFirst,
+});
 
-/// How long a client's next connection goes where its last one went; `None` if it does not.
+/// The timeout of session affinity by client address; `None` disables affinity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Affinity(pub Option<Interval>);
 
-/// How long connections live without a packet, where it is not the usual time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+pub(super) const AFFINITY: Format<Affinity> = Format::new(
+    Shape::AnyOf(&[
+        Shape::Keywords(&["none"]),
+        Shape::text(
+            "`client_ip` with an optional duration",
+            "client_ip 3h",
+            "^client_ip( ([0-9]+(\\.[0-9]*)? *[A-Za-zµ]+ *)+)?$",
+        ),
+    ]),
+    |node| {
+        values::parse(node, "\"none\", or \"client_ip\" with a duration, such as \"client_ip 3h\"")
+    },
+);
+
+/// Conntrack idle timeouts that override the defaults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Idle {
-    /// Open ones of TCP.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "text::optional")]
+    /// For established TCP connections.
     pub tcp: Option<Interval>,
-    /// Those of UDP.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "text::optional")]
+    /// For UDP flows.
     pub udp: Option<Interval>,
 }
 
+keys! {
+    pub(super) const IDLE: "idle";
+    struct IdleKeys for idle: Idle;
+
+    /// Idle timeout of established TCP connections; 2h11m by default.
+    tcp: Interval = IDLE_TIMEOUT, json: text::optional(idle.tcp);
+    /// Idle timeout of UDP flows; by default 2m, and 30s for a single exchange.
+    udp: Interval = IDLE_TIMEOUT, json: text::optional(idle.udp);
+}
+
+serialize_with!(Idle, IdleKeys::to_json);
+
+const IDLE_TIMEOUT: Format<Interval> = Format::new(DURATION, |node| {
+    values::parse_duration(node, "a duration such as \"2h\"", TIMEOUTS)
+});
+
 impl BalancingPolicy {
-    /// Reads a service's keys. Everything wrong with them is noted.
-    pub(crate) fn read(fields: &mut Fields<'_>) -> Self {
-        let balance = fields.optional("balance", values::choice(BALANCES));
-        let expected = "\"none\", or \"client_ip\" with a duration, such as \"client_ip 3h\"";
-        let affinity = fields.optional("affinity", values::parsed(expected));
-        let idle = fields.table("idle", &schema::IDLE).map(|mut fields| Idle {
-            tcp: fields.optional("tcp", time),
-            udp: fields.optional("udp", time),
-        });
+    pub(super) fn read(fields: &mut Fields<'_>) -> Self {
         Self {
-            balance: balance.unwrap_or_default(),
-            affinity: affinity.unwrap_or_default(),
-            idle: idle.unwrap_or_default(),
-            masquerade: fields.optional("masquerade", values::boolean).unwrap_or(false),
+            balance: fields.get(ServiceKeys::balance),
+            affinity: fields.get(ServiceKeys::affinity),
+            idle: fields.table(ServiceKeys::idle, Idle::read).unwrap_or_default(),
+            masquerade: fields.get(ServiceKeys::masquerade),
         }
     }
 }
 
 impl Idle {
-    fn is_default(&self) -> bool {
+    fn read(fields: &mut Fields<'_>) -> Self {
+        Self { tcp: fields.explicit(IdleKeys::tcp), udp: fields.explicit(IdleKeys::udp) }
+    }
+
+    pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
     }
 }
@@ -101,16 +126,16 @@ impl FromStr for Affinity {
     type Err = BadAffinity;
 
     fn from_str(text: &str) -> Result<Self, BadAffinity> {
-        let bad = || BadAffinity(text.to_owned());
+        let invalid = || BadAffinity(text.to_owned());
         match text.split_once(' ') {
             None if text == "none" => Ok(Self(None)),
-            // As other balancers have it.
+            // The default timeout of Kubernetes' ClientIP affinity.
             None if text == "client_ip" => Ok(Self(Some(Interval::from_secs(3 * 3600)))),
             Some(("client_ip", time)) => {
-                let time = time.parse().ok().filter(|time| TIMES.contains(time));
-                time.map(|time| Self(Some(time))).ok_or_else(bad)
+                let time = time.parse().ok().filter(|time| TIMEOUTS.contains(time));
+                time.map(|time| Self(Some(time))).ok_or_else(invalid)
             }
-            _ => Err(bad()),
+            _ => Err(invalid()),
         }
     }
 }
@@ -122,8 +147,4 @@ impl fmt::Display for Affinity {
             Some(time) => write!(f, "client_ip {time}"),
         }
     }
-}
-
-fn time(node: &Node) -> Result<Interval, Mismatch> {
-    values::duration(node, "a duration such as \"2h\"", TIMES)
 }

@@ -30,10 +30,10 @@ impl PortClaims {
             let scopes = [None, Some(unspecified(address.is_ipv4())), scope].into_iter();
             return scopes.filter_map(|one| self.scopes.get(&(protocol, one))).find_map(overlap);
         }
-        let rivals = self.scopes.iter().filter(|((other_protocol, other), _)| {
+        let overlapping = self.scopes.iter().filter(|((other_protocol, other), _)| {
             *other_protocol == protocol && addresses_overlap(scope, *other)
         });
-        rivals.map(|(_, ranges)| ranges).find_map(overlap)
+        overlapping.map(|(_, ranges)| ranges).find_map(overlap)
     }
 
     /// Claims the published ports of a listener that has no [conflict](Self::conflict).

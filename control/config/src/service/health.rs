@@ -1,40 +1,31 @@
 //! A service's `health` table: health checks of its backends.
 
-use std::ops::RangeInclusive;
-
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::document::Node;
 use crate::document::fields::Fields;
-use crate::document::report::{Kind, Problem};
-use crate::document::values::{self, Mismatch};
-use crate::text;
+use crate::document::key::{Format, integer, keys, keywords, serialize_with};
+use crate::document::values::{self, DURATION, PORT_NUMBER};
+use crate::schema::shape::Shape;
 use crate::units::Interval;
 
-/// Less would be asked more often than it can answer, or never come to an end.
-const INTERVALS: RangeInclusive<Interval> = Interval::from_millis(100)..=Interval::from_secs(3600);
 /// Many servers reject a longer request line.
 const MAX_PATH_BYTES: usize = 1024;
 
 /// The health check of a service's backends.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Health {
     /// The type of check.
-    #[serde(flatten)]
     pub check: Check,
     /// The time between checks.
-    #[serde(serialize_with = "text::one")]
     pub interval: Interval,
     /// The timeout of one check.
-    #[serde(serialize_with = "text::one")]
     pub timeout: Interval,
     /// Consecutive successes after which a backend that is down counts as up.
     pub rise: u32,
     /// Consecutive failures after which a backend that is up counts as down.
     pub fall: u32,
     /// The port to check, if it differs from the port that the backend serves.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
 }
 
@@ -51,60 +42,95 @@ pub enum Check {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CheckKind {
+pub(crate) enum CheckKind {
     Tcp,
     Udp,
     Http,
 }
 
+keywords!(CheckKind { "tcp" => Tcp, "udp" => Udp, "http" => Http });
+
+keys! {
+    pub(super) const HEALTH: "health";
+    struct HealthKeys for health: Health;
+
+    /// Type of check. tcp: the backend accepts a connection; udp: it does not refuse a datagram;
+    /// http: it responds with status 2xx or 3xx.
+    check: CheckKind = CheckKind::FORMAT, required: "one of tcp, udp, http",
+        json: health.check.kind().keyword();
+    /// Time between checks, from 100ms to 1h.
+    interval: Interval = CHECK_TIME, default: "2s", json: health.interval.to_string();
+    /// Timeout of one check.
+    timeout: Interval = CHECK_TIME, default: "1s", json: health.timeout.to_string();
+    /// Consecutive successful checks after which a backend is up.
+    rise: u32 = integer!(1, 100), default: 2, json: health.rise;
+    /// Consecutive failed checks after which a backend is down.
+    fall: u32 = integer!(1, 100), default: 3, json: health.fall;
+    /// Request path of an http check.
+    path: String = HTTP_PATH, default: "/",
+        json: if let Check::Http(path) = &health.check { Some(path) } else { None };
+    /// Port to check, if it differs from the port that the backend serves.
+    port: u16 = PORT_NUMBER, json: health.port;
+}
+
+serialize_with!(Health, HealthKeys::to_json);
+
+/// With a shorter time, a backend could not answer before the next check.
+const CHECK_TIME: Format<Interval> = Format::new(DURATION, |node| {
+    let range = Interval::from_millis(100)..=Interval::from_secs(3600);
+    values::parse_duration(node, "a duration such as \"2s\"", range)
+});
+
+/// The target of a request line (RFC 9112, 3.2.1), without characters that would end it.
+const HTTP_PATH: Format<String> =
+    Format::new(Shape::text("an HTTP path", "/health", "^/[!-~]*$"), |node| {
+        let advice = "start it with `/` and use only printable ASCII characters without spaces";
+        values::parse_string(node, "a path such as \"/health\"", advice, |path| {
+            path.starts_with('/')
+                && path.len() <= MAX_PATH_BYTES
+                && path.bytes().all(|byte| byte.is_ascii_graphic())
+        })
+    });
+
 impl Health {
-    /// Reads the table; `None` if something is wrong with it, which is noted.
-    pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
-        let before = fields.problems();
-        let words = &[("tcp", CheckKind::Tcp), ("udp", CheckKind::Udp), ("http", CheckKind::Http)];
-        let word = fields.required("check", "one of tcp, udp, http", values::choice(words));
-        let path = fields.optional("path", path);
-        if path.is_some() && word.is_some_and(|word| word != CheckKind::Http) {
-            fields.refuse("path", "with another type of check", "with check = \"http\"");
+    pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
+        let (kind, path) = (fields.explicit(HealthKeys::check), fields.explicit(HealthKeys::path));
+        if path.is_some() && kind.is_some_and(|kind| kind != CheckKind::Http) {
+            fields.forbid(&["path"], "with another type of check", "with check = \"http\"");
         }
-        let seconds = Interval::from_secs;
-        let interval = fields.optional("interval", interval).unwrap_or(seconds(2));
-        let timeout = fields.optional("timeout", self::interval);
-        let timeout = timeout.unwrap_or(seconds(1).min(interval));
+        let interval = fields.get(HealthKeys::interval);
+        let default_timeout = HealthKeys::timeout.default().min(interval);
+        let timeout = fields.explicit(HealthKeys::timeout).unwrap_or(default_timeout);
         if timeout > interval {
-            let (path, found) = (fields.path("timeout"), timeout.to_string());
-            let expected = format!("at most the interval, {interval}");
-            fields.problem(Problem::new(Kind::Conflict, path, found, expected, ""));
+            fields.conflict("timeout", timeout, &format!("at most the interval, {interval}"));
         }
-        let rise = fields.optional("rise", values::integer(1..=100)).unwrap_or(2);
-        let fall = fields.optional("fall", values::integer(1..=100)).unwrap_or(3);
-        let port = fields.optional("port", values::port);
-        let check = match word? {
-            CheckKind::Tcp => Check::Tcp,
-            CheckKind::Udp => Check::Udp,
-            CheckKind::Http => Check::Http(path.unwrap_or_else(|| "/".to_owned())),
+        let health = Self {
+            interval,
+            timeout,
+            rise: fields.get(HealthKeys::rise),
+            fall: fields.get(HealthKeys::fall),
+            port: fields.explicit(HealthKeys::port),
+            check: match kind? {
+                CheckKind::Tcp => Check::Tcp,
+                CheckKind::Udp => Check::Udp,
+                CheckKind::Http => Check::Http(path.unwrap_or_else(|| HealthKeys::path.default())),
+            },
         };
-        let health = Self { check, interval, timeout, rise, fall, port };
-        (fields.problems() == before).then_some(health)
+        fields.values_are_valid().then_some(health)
     }
 
-    /// As the API takes it.
+    /// The table in an API body.
     pub fn to_json(&self) -> Value {
-        json!(self)
+        HealthKeys::to_json(self)
     }
 }
 
-fn interval(node: &Node) -> Result<Interval, Mismatch> {
-    values::duration(node, "a duration such as \"2s\"", INTERVALS)
-}
-
-/// What stands in a request line (RFC 9112, 3.2.1), without anything that would end it.
-fn path(node: &Node) -> Result<String, Mismatch> {
-    let path: String = values::parsed("a path such as \"/health\"")(node)?;
-    let good = path.starts_with('/') && path.len() <= MAX_PATH_BYTES;
-    let plain = path.bytes().all(|byte| byte.is_ascii_graphic());
-    let advice = "start it with `/` and use only printable ASCII characters without spaces";
-    (good && plain)
-        .then_some(path)
-        .ok_or_else(|| Mismatch::value("a path such as \"/health\"", advice))
+impl Check {
+    fn kind(&self) -> CheckKind {
+        match self {
+            Self::Tcp => CheckKind::Tcp,
+            Self::Udp => CheckKind::Udp,
+            Self::Http(_) => CheckKind::Http,
+        }
+    }
 }

@@ -5,100 +5,177 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use dataplane::wire::protocol;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::syntax::{HostPorts, PortRange, short_port};
 use crate::document::fields::Fields;
-use crate::document::report::{Kind, Problem};
-use crate::document::values::{self, Mismatch};
+use crate::document::key::{Format, keys, keywords};
+use crate::document::values::{self, AUTO, Mismatch, PORT_NUMBER};
 use crate::document::{self, Node};
 use crate::network::acl;
+use crate::schema::shape::Shape;
 
-/// What a service listens to at each of its addresses.
+/// A port or port range on which a service listens at each of its addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listener {
-    /// Its port; a backend's too, unless that has another one.
+    /// The first port, which is also the backends' unless they override it.
     pub port: u16,
     /// TCP, UDP or SCTP.
     pub protocol: u8,
-    /// Where it is reached from outside.
+    /// The host port for external clients, if any.
     pub published: Option<Published>,
     /// The number of consecutive ports, from `port` and from the published port on; at least 1.
     pub count: u16,
 }
 
-/// A port of hosts' addresses that leads to a service.
+/// A host port that forwards to a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Published {
-    /// The port; `None` is for heddle to choose.
+    /// The port; `None` allocates one.
     pub port: Option<u16>,
-    /// Whether only hosts with a backend have it, and lead to that.
+    /// Whether only hosts with a backend publish it, and forward only to their own backends.
     pub is_local: bool,
     /// Whether Docker's swarm publishes it too. heddle takes its traffic even if the engine has bound it.
     pub is_swarm: bool,
-    /// The only host address that has it. `0.0.0.0` and `::` are all addresses of one IP version,
-    /// and `None` is all addresses.
+    /// The host address to publish on. `0.0.0.0` and `::` are all addresses of one IP version, and
+    /// `None` is all addresses.
     pub address: Option<IpAddr>,
 }
 
 /// The protocols that have ports: TCP, UDP and SCTP.
 const PROTOCOLS: &[(&str, u8)] = acl::PROTOCOLS.split_at(3).0;
 
-/// What a transport protocol is called in the configuration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PublishMode {
+    Ingress,
+    Host,
+    Swarm,
+}
+
+keywords!(PublishMode { "ingress" => Ingress, "host" => Host, "swarm" => Swarm });
+
+keys! {
+    pub(super) const LISTENER: "ports", with_short_form: SHORT_FORM;
+    struct ListenerKeys for listener: Listener;
+
+    /// Port or port range of the service, and of each backend that does not specify its own first
+    /// port.
+    target: PortRange = PORT_RANGE, required: "a port", json: listener.range_from(listener.port);
+    /// The transport protocol.
+    protocol: u8 = PROTOCOL, default: "tcp", json: protocol_name(listener.protocol);
+    /// Host port at which external clients reach the service, or a range as long as target. With
+    /// auto, heddle chooses one port. It is published on all host addresses unless one precedes it;
+    /// 0.0.0.0 is all IPv4 addresses and [::] all IPv6 addresses.
+    published: HostPorts = HOST_PORTS, json: listener.host_ports();
+    /// [Publish the port](services.md#published-ports) on all hosts (ingress), or only on hosts with
+    /// a backend (host). With swarm, all hosts publish it even if a local program, such as Docker
+    /// Engine, has bound it.
+    mode: PublishMode = PublishMode::FORMAT, default: "ingress",
+        json: listener.published.map(Published::mode);
+}
+
+const SHORT_FORM: Shape = Shape::AnyOf(&[
+    PORT_NUMBER.shape,
+    Shape::text("a port as for `docker run -p`", "8080:80/tcp", "^[^ ]+$"),
+]);
+
+const PORT_RANGE: Format<PortRange> = Format::new(
+    Shape::AnyOf(&[
+        PORT_NUMBER.shape,
+        Shape::text("a port range", "10000-19999", "^[0-9]+(-[0-9]+)?$"),
+    ]),
+    |node| match node.as_str() {
+        Some(_) => values::parse(node, "a port, or a range such as \"10000-19999\""),
+        None => (PORT_NUMBER.parse)(node).map(|first| PortRange { first, count: 1 }),
+    },
+);
+
+const PROTOCOL: Format<u8> = Format::new(
+    Shape::AnyOf(&[
+        Shape::Keywords(&["tcp", "udp", "sctp"]),
+        Shape::text("one of these in capitals", "TCP", "^([Tt][Cc]|[Uu][Dd]|[Ss][Cc][Tt])[Pp]$"),
+    ]),
+    |node| {
+        let text = node.as_str().unwrap_or_default();
+        let found = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(text));
+        found.map_or_else(|| values::parse_keyword(node, PROTOCOLS), |(_, number)| Ok(*number))
+    },
+);
+
+const HOST_PORTS: Format<HostPorts> = Format::new(
+    Shape::AnyOf(&[
+        AUTO,
+        PORT_NUMBER.shape,
+        Shape::text(
+            "a port, a port range or auto, with an optional host address",
+            "127.0.0.1:8080",
+            "^([0-9.]+:|\\[[0-9A-Fa-f.:]+\\]:)?(auto|[0-9]+(-[0-9]+)?)$",
+        ),
+    ]),
+    |node| {
+        let expected =
+            "a port, a range or \"auto\", optionally after an address, as in \"127.0.0.1:8080\"";
+        if node.as_str().is_some() {
+            return values::parse(node, expected);
+        }
+        Ok(HostPorts { address: None, ports: values::parse_or_auto(node, PORT_RANGE.parse)? })
+    },
+);
+
+/// A transport protocol's name in the configuration.
 pub fn protocol_name(protocol: u8) -> &'static str {
-    PROTOCOLS.iter().find(|(_, own)| *own == protocol).map_or("?", |(name, _)| name)
+    PROTOCOLS.iter().find(|(_, number)| *number == protocol).map_or("?", |(name, _)| name)
 }
 
 impl Published {
-    /// As it is written in the configuration.
+    /// The value of the key `mode`.
     pub const fn mode(self) -> &'static str {
-        match self {
-            Self { is_local: true, .. } => "host",
-            Self { is_swarm: true, .. } => "swarm",
-            _ => "ingress",
-        }
+        let mode = match self {
+            Self { is_local: true, .. } => PublishMode::Host,
+            Self { is_swarm: true, .. } => PublishMode::Swarm,
+            _ => PublishMode::Ingress,
+        };
+        mode.keyword()
     }
 
     /// Reads the keys `published` and `mode` of a listener whose own ports are `target`.
     fn read(fields: &mut Fields<'_>, protocol: u8, target: Option<PortRange>) -> Option<Self> {
-        let modes = &[("ingress", [false; 2]), ("host", [true, false]), ("swarm", [false, true])];
-        let mode = fields.optional("mode", values::choice(modes));
-        let published = fields.optional("published", host_ports);
+        let mode = fields.explicit(ListenerKeys::mode);
         if !fields.has("published") && mode.is_some() {
-            fields.refuse("mode", "without `published`", "with `published`");
+            fields.forbid(&["mode"], "without `published`", "with `published`");
         }
-        let published = published?;
+        let published = fields.explicit(ListenerKeys::published)?;
         if protocol == protocol::SCTP {
-            fields.refuse("published", "with protocol = \"sctp\"", "with tcp and udp");
+            fields.forbid(&["published"], "with protocol = \"sctp\"", "with tcp and udp");
         }
         if let Some(expected) = target.and_then(|target| length_mismatch(target, published)) {
-            let (path, found) = (fields.path("published"), format!("\"{published}\""));
-            fields.problem(Problem::new(Kind::Conflict, path, found, expected, ""));
+            fields.conflict("published", format!("\"{published}\""), &expected);
         }
-        let (port, address) = (published.ports.map(PortRange::first), published.address);
-        let [is_local, is_swarm] = mode.unwrap_or_default();
-        Some(Self { port, is_local, is_swarm, address })
+        let mode = mode.unwrap_or(ListenerKeys::mode.default());
+        Some(Self {
+            port: published.ports.map(PortRange::first),
+            is_local: mode == PublishMode::Host,
+            is_swarm: mode == PublishMode::Swarm,
+            address: published.address,
+        })
     }
 }
 
 impl Listener {
-    /// The table that `80` or `"8080:80/tcp"` stands for.
-    pub(super) fn expand(node: &Node) -> Option<Result<Node, Mismatch>> {
+    /// Converts `80` or `"8080:80/tcp"` to the equivalent table.
+    pub(super) fn expand_short_form(node: &Node) -> Result<Option<Node>, Mismatch> {
         let (document::Value::Text(text) | document::Value::Integer(_, text)) = &node.value else {
-            return None;
+            return Ok(None);
         };
         let expected = "a port such as 80, \"53/udp\" or \"127.0.0.1:8080:80\", or a table";
-        Some(
-            short_port(text)
-                .map(Node::from_json)
-                .map_err(|error| Mismatch::value(expected, error.to_string())),
-        )
+        let table =
+            short_port(text).map_err(|error| Mismatch::bad_value(expected, error.to_string()))?;
+        Ok(Some(Node::from_json(table)))
     }
 
     pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
-        let protocol = fields.optional("protocol", values::choice_in_any_case(PROTOCOLS));
-        let protocol = protocol.unwrap_or(protocol::TCP);
-        let target = fields.required("target", "a port", port_range);
+        let protocol = fields.get(ListenerKeys::protocol);
+        let target = fields.explicit(ListenerKeys::target);
         let published = Published::read(fields, protocol, target);
         target.map(|PortRange { first, count }| Self { port: first, protocol, published, count })
     }
@@ -108,7 +185,7 @@ impl Listener {
         self.port..=self.range_from(self.port).last()
     }
 
-    /// The published ports, if there are any and they are chosen.
+    /// The published ports, unless there are none or the port is not allocated yet.
     pub fn published_ports(self) -> Option<RangeInclusive<u16>> {
         let first = self.published?.port?;
         Some(first..=self.range_from(first).last())
@@ -120,15 +197,9 @@ impl Listener {
         Some(HostPorts { address, ports: port.map(|first| self.range_from(first)) })
     }
 
-    /// As a body that the API takes.
+    /// The element of `ports` in an API body.
     pub fn to_json(self) -> Value {
-        let target = self.range_from(self.port);
-        let mut json = json!({ "target": target, "protocol": protocol_name(self.protocol) });
-        if let Some(published) = self.published {
-            json["published"] = json!(self.host_ports());
-            json["mode"] = published.mode().into();
-        }
-        json
+        ListenerKeys::to_json(&self)
     }
 
     fn range_from(self, first: u16) -> PortRange {
@@ -142,25 +213,7 @@ impl fmt::Display for Listener {
     }
 }
 
-fn port_range(node: &Node) -> Result<PortRange, Mismatch> {
-    match node.value {
-        document::Value::Text(_) => {
-            values::parsed("a port, or a range such as \"10000-19999\"")(node)
-        }
-        _ => values::port(node).map(|first| PortRange { first, count: 1 }),
-    }
-}
-
-fn host_ports(node: &Node) -> Result<HostPorts, Mismatch> {
-    let expected =
-        "a port, a range or \"auto\", optionally after an address, as in \"127.0.0.1:8080\"";
-    match node.value {
-        document::Value::Text(_) => values::parsed(expected)(node),
-        _ => values::auto(port_range)(node).map(|ports| HostPorts { address: None, ports }),
-    }
-}
-
-/// What `published` should be, if it does not have as many ports as `target`.
+/// The "expected" text of the error if `published` and `target` differ in length.
 fn length_mismatch(target: PortRange, published: HostPorts) -> Option<String> {
     match (target.count, published.ports) {
         (1, None) => None,

@@ -28,7 +28,7 @@ pub struct HostPorts {
     pub ports: Option<PortRange>,
 }
 
-/// Why a text is not a port range or a host address.
+/// A syntax error in a port range or a host address.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PortSyntaxError {
     /// Not a number, or out of range.
@@ -103,8 +103,12 @@ impl fmt::Display for PortRange {
 }
 
 impl Serialize for PortRange {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if self.count > 1 { to.collect_str(self) } else { to.serialize_u16(self.first) }
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if self.count > 1 {
+            serializer.collect_str(self)
+        } else {
+            serializer.serialize_u16(self.first)
+        }
     }
 }
 
@@ -135,10 +139,10 @@ impl fmt::Display for HostPorts {
 }
 
 impl Serialize for HostPorts {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self { address: None, ports: Some(ports) } => ports.serialize(to),
-            _ => to.collect_str(self),
+            Self { address: None, ports: Some(ports) } => ports.serialize(serializer),
+            _ => serializer.collect_str(self),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Tests of the `[cluster]` table.
 
-use super::refused::refused;
+use super::rejected::assert_rejected;
 use super::*;
 
 #[test]
-fn every_key_of_cluster_is_read() {
+fn parses_every_cluster_key() {
     let Cluster { listen, join, .. } = parse(FULL).unwrap().cluster;
     assert_eq!(listen, Some(([192, 0, 2, 11], 7000).into()));
     let join: Vec<_> = join.iter().map(ToString::to_string).collect();
@@ -22,7 +22,7 @@ fn every_key_of_cluster_is_read() {
 }
 
 #[test]
-fn values_of_cluster() {
+fn invalid_cluster_values_are_rejected() {
     for (line, column, key, kind) in [
         ("listen = 7946", 10, "listen", Kind::WrongType),
         ("listen = \"host-a\"", 10, "listen", Kind::BadValue),
@@ -34,6 +34,6 @@ fn values_of_cluster() {
         ("join = [\"192.0.2.256\"]", 9, "join[0]", Kind::BadValue),
         ("joins = []", 1, "joins", Kind::UnknownKey),
     ] {
-        refused(&format!("[cluster]\n{line}"), 2, column, &format!("cluster.{key}"), kind);
+        assert_rejected(&format!("[cluster]\n{line}"), 2, column, &format!("cluster.{key}"), kind);
     }
 }

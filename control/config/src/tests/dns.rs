@@ -1,14 +1,14 @@
 //! Tests of a network's `dns` table.
 
-use super::refused::refused;
+use super::rejected::assert_rejected;
 use super::*;
 
-fn network(more: &str) -> String {
-    format!("[[network]]\nname = \"web\"\ndriver = \"bridge\"\n{more}\n")
+fn network(extra: &str) -> String {
+    format!("[[network]]\nname = \"web\"\ndriver = \"bridge\"\n{extra}\n")
 }
 
 #[test]
-fn upstreams_are_read_and_written() {
+fn dns_upstreams_parse_and_round_trip_through_json() {
     let cases: [(&str, Option<&[&str]>, bool); 5] = [
         ("", None, true),
         ("dns = { upstreams = \"system\", loopback = false }", None, false),
@@ -33,7 +33,7 @@ fn upstreams_are_read_and_written() {
 }
 
 #[test]
-fn upstreams_that_cannot_be_are_refused() {
+fn invalid_dns_upstreams_are_rejected() {
     let key = "network[0].dns.upstreams";
     for (upstreams, column, key, kind) in [
         ("[\"here\"]", 22, "network[0].dns.upstreams[0]", Kind::BadValue),
@@ -42,11 +42,11 @@ fn upstreams_that_cannot_be_are_refused() {
         ("53", 21, key, Kind::WrongType),
     ] {
         let text = network(&format!("dns = {{ upstreams = {upstreams} }}"));
-        refused(&text, 4, column, key, kind);
+        assert_rejected(&text, 4, column, key, kind);
     }
     let many = ["\"192.0.2.53\""; 9].join(", ");
     let text = network(&format!("dns = {{ upstreams = [{many}] }}"));
-    refused(&text, 4, 21, key, Kind::BadValue);
+    assert_rejected(&text, 4, 21, key, Kind::BadValue);
     let text = network("internal = true\ndns = { upstreams = \"192.0.2.53\" }");
-    refused(&text, 5, 9, key, Kind::Conflict);
+    assert_rejected(&text, 5, 9, key, Kind::Conflict);
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_way_out_is_read() {
+fn parses_the_outside_table() {
     assert_eq!(parse("").unwrap().outside, Outside::default());
     let text = "[outside]\nmasquerade = false\ndevice = \"out\"\nsubnets = [\"10.0.0.0/31\"]\n";
     let outside = parse(text).unwrap().outside;
@@ -12,7 +12,7 @@ fn the_way_out_is_read() {
 }
 
 #[test]
-fn a_way_out_needs_room_for_heddle_and_the_host() {
+fn transfer_subnets_need_two_addresses_and_distinct_ip_versions() {
     for subnets in ["[\"10.0.0.0/32\"]", "[\"10.0.0.0/30\", \"10.0.1.0/30\"]", "[\"fd00::1/128\"]"]
     {
         let text = format!("[outside]\nsubnets = {subnets}\n");

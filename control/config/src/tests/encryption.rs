@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use dataplane::aead::Cipher;
 
-use super::refused::refused;
+use super::rejected::assert_rejected;
 use super::*;
 
 #[test]
-fn every_key_of_encryption_is_read() {
+fn parses_every_encryption_key() {
     let time = Duration::from_secs(5400);
     let (cipher, udp_encap) = (Cipher::Aes256Gcm, Some(true));
     let policy = KeyPolicy { cipher, udp_encap, time, packets: 1_000_000, bytes: 1 << 40 };
@@ -17,7 +17,7 @@ fn every_key_of_encryption_is_read() {
 }
 
 #[test]
-fn defaults_of_encryption() {
+fn absent_encryption_keys_get_their_defaults() {
     let default = Encryption { port: 7947, policy: KeyPolicy::default() };
     let auto = "[encryption]\nrotate = { packets = \"auto\", bytes = \"auto\" }";
     for text in ["", "[encryption]", "[encryption]\nrotate = {}", auto] {
@@ -26,7 +26,7 @@ fn defaults_of_encryption() {
 }
 
 #[test]
-fn values_of_encryption() {
+fn invalid_encryption_values_are_rejected() {
     for (line, column, key, kind) in [
         ("port = 0", 8, "port", Kind::BadValue),
         ("port = \"7947\"", 8, "port", Kind::WrongType),
@@ -41,22 +41,28 @@ fn values_of_encryption() {
         ("rotate = { hours = 1 }", 12, "rotate.hours", Kind::UnknownKey),
         ("udp_encap = true", 13, "udp_encap", Kind::WrongType),
     ] {
-        refused(&format!("[encryption]\n{line}"), 2, column, &format!("encryption.{key}"), kind);
+        assert_rejected(
+            &format!("[encryption]\n{line}"),
+            2,
+            column,
+            &format!("encryption.{key}"),
+            kind,
+        );
     }
 }
 
 #[test]
-fn sockets_send_esp_in_udp() {
+fn raw_esp_requires_an_af_xdp_underlay() {
     let text = |io| {
         format!("[underlay]\ndevice = \"eth0\"\nio = \"{io}\"\n[encryption]\nudp_encap = \"never\"")
     };
     assert_eq!(parse(&text("af_xdp")).unwrap().encryption.policy.udp_encap, Some(false));
-    refused(&text("udp"), 5, 13, "encryption.udp_encap", Kind::Conflict);
+    assert_rejected(&text("udp"), 5, 13, "encryption.udp_encap", Kind::Conflict);
 }
 
-/// Who connects is known by nothing else.
+/// The fingerprint is all that identifies a connecting peer.
 #[test]
-fn two_peers_are_not_one_host() {
+fn duplicate_peer_fingerprint_is_rejected() {
     let peer = |name: &str, address: &str| {
         let fingerprint = "ab".repeat(32);
         format!(
@@ -65,6 +71,6 @@ fn two_peers_are_not_one_host() {
     };
     let text =
         ["[underlay]\ndevice = \"eth0\"\n", &peer("b", "192.0.2.1"), &peer("c", "192.0.2.2")];
-    let problem = refused(&text.concat(), 10, 15, "peer[1].fingerprint", Kind::Conflict);
+    let problem = assert_rejected(&text.concat(), 10, 15, "peer[1].fingerprint", Kind::Conflict);
     assert_eq!(problem.expected, "a fingerprint not used by peer `b`");
 }

@@ -25,7 +25,7 @@ fn report(services: &[&str]) -> Option<String> {
 }
 
 #[test]
-fn values_are_written_in_canonical_form() {
+fn port_ranges_are_serialised_in_canonical_form() {
     for (given, written) in [
         (json!([80, 65_535]), json!([80, 65_535])),
         (json!([80, "auto"]), json!([80, "auto"])),
@@ -46,7 +46,7 @@ fn values_are_written_in_canonical_form() {
 }
 
 #[test]
-fn invalid_values_are_explained() {
+fn invalid_published_ports_get_specific_errors() {
     for (target, published, expected) in [
         ("80-90", "8080", "11 ports"),
         ("80", "8080-8090", "one port"),
@@ -71,13 +71,13 @@ fn invalid_values_are_explained() {
 
 #[test]
 fn ranges_of_one_service_are_disjoint_and_fit_the_backends() {
-    let refused = |keys: &str, expected: &str| {
+    let assert_error = |keys: &str, expected: &str| {
         let report = report(&[keys]).unwrap();
         assert!(report.contains(expected), "{report}");
     };
-    refused("ports = [{ target = 90 }, { target = \"80-90\" }]", "each port once");
+    assert_error("ports = [{ target = 90 }, { target = \"80-90\" }]", "each port once");
     assert_eq!(report(&["ports = [{ target = 91 }, { target = \"80-90\" }]"]), None);
-    refused(
+    assert_error(
         "ports = [{ target = \"1-3\", published = \"1-3\" }, { target = 4, published = 3 }]",
         "each published port once",
     );
@@ -86,7 +86,7 @@ fn ranges_of_one_service_are_disjoint_and_fit_the_backends() {
             "ports = [{{ target = \"1-3\" }}]\nbackends = [{{ address = \"10.0.9.9:{port}\" }}]"
         )
     };
-    refused(&backend(65_534), "at most 65533");
+    assert_error(&backend(65_534), "at most 65533");
     assert_eq!(report(&[&backend(65_533)]), None);
 }
 
@@ -132,8 +132,10 @@ fn listener() -> impl Strategy<Value = Listener> {
 fn sockets(listener: Listener) -> Vec<(u8, IpAddr, u16)> {
     let published = listener.published.unwrap();
     let covers = |host: &IpAddr| match published.address {
-        Some(own) if published.is_local && own.is_unspecified() => own.is_ipv4() == host.is_ipv4(),
-        Some(own) if published.is_local => own == *host,
+        Some(bound) if published.is_local && bound.is_unspecified() => {
+            bound.is_ipv4() == host.is_ipv4()
+        }
+        Some(bound) if published.is_local => bound == *host,
         _ => true,
     };
     let hosts = HOST_ADDRESSES.into_iter().map(|text| text.parse().unwrap()).filter(covers);
@@ -143,12 +145,12 @@ fn sockets(listener: Listener) -> Vec<(u8, IpAddr, u16)> {
 
 proptest! {
     #[test]
-    fn a_listener_is_read_as_it_is_written(listener in listener()) {
+    fn listeners_round_trip_through_json(listener in listener()) {
         prop_assert_eq!(read(&listener.to_json()), Ok(listener));
     }
 
     #[test]
-    fn claims_agree_with_a_comparison_of_every_socket(
+    fn port_claims_match_a_brute_force_comparison(
         steps in prop::collection::vec((listener(), any::<bool>()), 1..67),
     ) {
         let (mut claims, mut held) = (PortClaims::default(), Vec::new());
@@ -171,7 +173,7 @@ proptest! {
 }
 
 #[test]
-fn a_port_may_be_written_as_for_docker() {
+fn ports_accept_docker_short_syntax() {
     let service = |ports: &str| {
         parse(&format!(
             "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = \"10.0.9.0/24\"\n\

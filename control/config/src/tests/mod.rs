@@ -5,9 +5,10 @@ mod dns;
 mod egress;
 mod encryption;
 mod listener;
+mod manual;
 mod overlay;
 mod parent_devices;
-mod refused;
+mod rejected;
 mod robust;
 mod schema_agreement;
 mod service;
@@ -15,7 +16,7 @@ mod stored_json;
 
 use super::*;
 
-/// Every key of this version.
+/// A configuration with most keys.
 const FULL: &str = include_str!("full.toml");
 
 pub(crate) fn parse(text: &str) -> Result<Config, Report> {
@@ -23,7 +24,7 @@ pub(crate) fn parse(text: &str) -> Result<Config, Report> {
 }
 
 #[test]
-fn every_key_is_read() {
+fn parses_host_network_and_port_keys() {
     let config = parse(FULL).unwrap();
     assert_eq!(config.host.workers, Workers::Cores(vec![2, 3]));
     assert_eq!(config.host.memory.bytes(), 256 << 20);
@@ -73,6 +74,13 @@ fn defaults_are_filled_in() {
 }
 
 #[test]
+fn changed_host_keys_are_reported_as_needing_a_restart() {
+    let changed =
+        parse("[host]\nmemory = \"1GiB\"\ncrypto = \"aws-lc\"\noffload = \"auto\"").unwrap();
+    assert_eq!(Host::default().keys_needing_restart(&changed.host), ["host.memory", "host.crypto"]);
+}
+
+#[test]
 fn different_networks_may_use_the_same_addresses() {
     let network = |name: &str| {
         format!(
@@ -90,7 +98,7 @@ fn different_networks_may_use_the_same_addresses() {
 }
 
 #[test]
-fn json_bodies_read_back() {
+fn networks_and_ports_round_trip_through_json() {
     let config = parse(FULL).unwrap();
     for network in &config.networks {
         assert_eq!(Network::from_json(network.to_json()).as_ref(), Ok(network));
@@ -104,12 +112,12 @@ fn json_bodies_read_back() {
 fn json_bodies_are_checked_like_the_file() {
     let body = serde_json::json!({ "name": "n", "driver": "bridge", "subnet": ["10.0.0.0/24"], "mtu": 1.5 });
     let problems = Network::from_json(body).unwrap_err();
-    let words: Vec<String> = problems.iter().map(Problem::to_string).collect();
+    let message: Vec<String> = problems.iter().map(Problem::to_string).collect();
     assert!(
-        words[0].contains("subnet: unknown key") && words[0].contains("`subnets`"),
-        "{words:?}"
+        message[0].contains("subnet: unknown key") && message[0].contains("`subnets`"),
+        "{message:?}"
     );
-    assert!(words[1].starts_with("mtu: wrong type: found float 1.5"), "{words:?}");
+    assert!(message[1].starts_with("mtu: wrong type: found float 1.5"), "{message:?}");
     assert!(Network::from_json(serde_json::json!([])).is_err());
     assert!(Port::from_json(serde_json::json!({})).unwrap_err().len() == 3);
 }

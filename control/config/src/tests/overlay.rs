@@ -1,10 +1,10 @@
 //! Tests of overlay networks, the underlay, peers, remotes and static SAs.
 
-use super::refused::{problems, refused};
+use super::rejected::{assert_rejected, problems};
 use super::*;
 
-/// A good configuration of 25 lines, with these keys more in `[underlay]`, which begins it, in the
-/// network `web`, and in the remote, which ends it.
+/// A valid configuration of 25 lines, with extra keys in `[underlay]` (the first table), in the
+/// network `web`, and in the remote (the last table).
 fn overlay(underlay: &str, network: &str, remote: &str) -> String {
     format!(
         "[underlay]\ndevice = \"eth0\"\n{underlay}\n\
@@ -20,18 +20,18 @@ fn overlay(underlay: &str, network: &str, remote: &str) -> String {
 
 const REMOTE: &str = "address = \"10.0.9.70\"";
 
-/// More tables behind a good configuration.
-fn with(tables: &str) -> String {
+/// A valid configuration followed by `tables`.
+fn with_tables(tables: &str) -> String {
     overlay("", "", &format!("{REMOTE}\n{tables}"))
 }
 
 #[track_caller]
-fn expected(text: &str, line: usize, column: usize, key: &str) -> String {
-    refused(text, line, column, key, Kind::Conflict).expected
+fn conflict_message(text: &str, line: usize, column: usize, key: &str) -> String {
+    assert_rejected(text, line, column, key, Kind::Conflict).expected
 }
 
 #[test]
-fn every_key_of_an_overlay_is_read() {
+fn parses_underlay_peer_overlay_and_remote_keys() {
     let config = parse(FULL).unwrap();
     let underlay = config.underlay.unwrap();
     assert_eq!(underlay.address, Some("192.0.2.11".parse().unwrap()));
@@ -53,7 +53,7 @@ fn every_key_of_an_overlay_is_read() {
 }
 
 #[test]
-fn defaults_of_an_overlay() {
+fn absent_underlay_and_overlay_keys_get_their_defaults() {
     let config = parse(&overlay("", "", REMOTE)).unwrap();
     let underlay = config.underlay.unwrap();
     assert_eq!((underlay.address, underlay.mtu, underlay.io), (None, None, Transport::Auto));
@@ -66,29 +66,29 @@ fn defaults_of_an_overlay() {
         derives_mtu: true,
     };
     assert_eq!(web.overlay, Some(overlay));
-    // Unlike on somebody else's wire, the first address is the gateway's: on every host.
+    // Unlike on a parent's LAN, the first address is the gateway's, on every host.
     assert_eq!(web.subnets[0].gateway, Some("10.0.9.1".parse().unwrap()));
     assert_eq!(web.to_json()["mtu"], "auto");
 }
 
 #[test]
-fn a_remote_has_the_mac_that_its_host_gives_it() {
-    let station = |remote: &str| {
+fn remote_mac_defaults_to_the_one_derived_on_its_host() {
+    let mac_of = |remote: &str| {
         let config = parse(&overlay("", "", remote)).unwrap();
         config.remotes[0].station(&config.networks[0]).to_string()
     };
-    assert_eq!(station(REMOTE), "02:42:0a:00:09:46");
-    assert_eq!(station("address = [\"fd00:9::7\", \"10.0.9.7\"]"), "02:42:0a:00:09:07");
-    assert_eq!(station("mac = \"02:00:00:00:00:03\""), "02:00:00:00:00:03");
-    // Names don't count: on two hosts they may be the same.
-    let named = |name: &str| station(&format!("address = \"fd00:9::7\"\nname = \"{name}\""));
+    assert_eq!(mac_of(REMOTE), "02:42:0a:00:09:46");
+    assert_eq!(mac_of("address = [\"fd00:9::7\", \"10.0.9.7\"]"), "02:42:0a:00:09:07");
+    assert_eq!(mac_of("mac = \"02:00:00:00:00:03\""), "02:00:00:00:00:03");
+    // The name is not used, because names may repeat across hosts.
+    let named = |name: &str| mac_of(&format!("address = \"fd00:9::7\"\nname = \"{name}\""));
     assert_eq!(named("x"), named("y"));
 }
 
 #[test]
-fn values_of_an_overlay() {
+fn invalid_underlay_and_overlay_values_are_rejected() {
     let underlay = |line: &str, column, key: &str, kind| {
-        refused(&overlay(line, "", REMOTE), 3, column, &format!("underlay.{key}"), kind)
+        assert_rejected(&overlay(line, "", REMOTE), 3, column, &format!("underlay.{key}"), kind)
     };
     underlay("vxlan_port = 0", 14, "vxlan_port", Kind::BadValue);
     underlay("vxlan_port = 65536", 14, "vxlan_port", Kind::BadValue);
@@ -100,7 +100,7 @@ fn values_of_an_overlay() {
     }
     underlay("addres = \"192.0.2.1\"", 1, "addres", Kind::UnknownKey);
     let web = |line: &str, column, key: &str, kind| {
-        refused(&overlay("", line, REMOTE), 15, column, &format!("network[0].{key}"), kind)
+        assert_rejected(&overlay("", line, REMOTE), 15, column, &format!("network[0].{key}"), kind)
     };
     for bad in ["0", "16777216", "-1"] {
         web(&format!("vni = {bad}"), 7, "vni", Kind::BadValue);
@@ -108,13 +108,12 @@ fn values_of_an_overlay() {
     web("unknown_neighbor = \"ask\"", 20, "unknown_neighbor", Kind::BadValue);
     web("mtu = 67", 7, "mtu", Kind::BadValue);
     web("encrypted = \"yes\"", 13, "encrypted", Kind::WrongType);
-    refused("[underlay]\nmtu = 1500", 1, 1, "underlay.device", Kind::MissingKey);
+    assert_rejected("[underlay]\nmtu = 1500", 1, 1, "underlay.device", Kind::MissingKey);
     let peer = "[[peer]]\nname = \"d\"\naddress = \"192.0.2.14\"\nfingerprint = \"sha256:00\"";
-    refused(&with(peer), 29, 15, "peer[2].fingerprint", Kind::BadValue);
+    assert_rejected(&with_tables(peer), 29, 15, "peer[2].fingerprint", Kind::BadValue);
 }
 
-/// A good configuration of 25 lines, whose network is encrypted, with security associations that each
-/// begin with these lines.
+/// A valid configuration of 25 lines with an encrypted network, and one `[[sa]]` for each of `sas`.
 fn encrypted(io: &str, sas: &[&str]) -> String {
     let sas = sas.iter().map(|lines| format!("\n[[sa]]\nkey_file = \"/k\"\n{lines}"));
     let io = format!("io = \"{io}\"");
@@ -125,20 +124,29 @@ const OUT: &str = "peer = \"b\"\ndirection = \"out\"\nspi = \"0x1001\"";
 const IN: &str = "peer = \"b\"\ndirection = \"in\"\nspi = 4098";
 
 #[test]
-fn keys_are_given_for_both_directions() {
+fn static_sas_are_validated_and_required_in_both_directions() {
     let config = parse(&encrypted("udp", &[OUT, IN])).unwrap();
     assert!(config.networks[0].is_encrypted());
-    let [out, back] = &config.sas[..] else { panic!("two associations") };
-    assert_eq!((out.direction, out.spi.to_u32(), back.spi.to_u32()), (Direction::Out, 4097, 4098));
+    let [out, inbound] = &config.sas[..] else { panic!("two associations") };
+    assert_eq!(
+        (out.direction, out.spi.to_u32(), inbound.spi.to_u32()),
+        (Direction::Out, 4097, 4098)
+    );
     assert_eq!(
         (out.esn, out.window, out.cipher.to_string()),
         (true, 1024, "aes-128-gcm".to_owned())
     );
-    let words = expected(&encrypted("udp", &[OUT]), 24, 8, "remote[0].peer");
-    assert!(words.contains("for both directions"), "{words}");
+    let message = conflict_message(&encrypted("udp", &[OUT]), 24, 8, "remote[0].peer");
+    assert!(message.contains("for both directions"), "{message}");
 
-    let wrong = |io, lines: &str, line, column, key: &str, kind| {
-        refused(&encrypted(io, &[OUT, IN, lines]), line, column, &format!("sa[2].{key}"), kind)
+    let assert_invalid = |io, lines: &str, line, column, key: &str, kind| {
+        assert_rejected(
+            &encrypted(io, &[OUT, IN, lines]),
+            line,
+            column,
+            &format!("sa[2].{key}"),
+            kind,
+        )
     };
     for (lines, line, column, key) in [
         ("peer = \"d\"\ndirection = \"in\"\nspi = 4099", 38, 8, "peer"),
@@ -148,107 +156,116 @@ fn keys_are_given_for_both_directions() {
         ("peer = \"c\"\ndirection = \"in\"\nspi = 257\nudp_encap = false", 41, 13, "udp_encap"),
         ("peer = \"c\"\ndirection = \"in\"\nspi = 257\nwindow = 0", 41, 10, "window"),
     ] {
-        wrong("udp", lines, line, column, key, Kind::Conflict);
+        assert_invalid("udp", lines, line, column, key, Kind::Conflict);
     }
     for spi in ["255", "-1", "\"4097\"", "\"0x+fff\"", "\"0x100000000\""] {
         let lines = format!("peer = \"b\"\ndirection = \"in\"\nspi = {spi}");
-        wrong("udp", &lines, 40, 7, "spi", Kind::BadValue);
+        assert_invalid("udp", &lines, 40, 7, "spi", Kind::BadValue);
     }
-    let more = "peer = \"c\"\ndirection = \"in\"\nspi = 257\n";
-    wrong("udp", &format!("{more}window = 31"), 41, 10, "window", Kind::BadValue);
-    wrong("udp", &format!("{more}mode = \"beet\""), 41, 8, "mode", Kind::BadValue);
-    let good = format!("{more}window = 0\nesn = false\nudp_encap = false");
-    assert!(parse(&encrypted("af_xdp", &[OUT, IN, &good])).is_ok());
+    let extra = "peer = \"c\"\ndirection = \"in\"\nspi = 257\n";
+    assert_invalid("udp", &format!("{extra}window = 31"), 41, 10, "window", Kind::BadValue);
+    assert_invalid("udp", &format!("{extra}mode = \"beet\""), 41, 8, "mode", Kind::BadValue);
+    let valid = format!("{extra}window = 0\nesn = false\nudp_encap = false");
+    assert!(parse(&encrypted("af_xdp", &[OUT, IN, &valid])).is_ok());
 }
 
 #[test]
-fn an_overlay_has_no_parent_and_others_no_vni() {
+fn driver_specific_keys_are_rejected_with_other_drivers() {
     for line in ["parent = \"eth1\"", "vlan = 10", "trunk = [1]", "native = 1", "io = \"af_xdp\""] {
         let key = format!("network[0].{}", line.split(' ').next().unwrap());
-        expected(&overlay("", line, REMOTE), 15, 1, &key);
+        conflict_message(&overlay("", line, REMOTE), 15, 1, &key);
     }
     for line in ["vni = 1", "encrypted = true", "unknown_neighbor = \"drop\""] {
         let text = format!("[[network]]\nname = \"n\"\ndriver = \"bridge\"\n{line}");
-        expected(&text, 4, 1, &format!("network[0].{}", line.split(' ').next().unwrap()));
+        conflict_message(&text, 4, 1, &format!("network[0].{}", line.split(' ').next().unwrap()));
     }
     let text = "[[network]]\nname = \"n\"\ndriver = \"overlay\"";
-    assert_eq!(expected(text, 3, 10, "network[0].driver"), "an [underlay] for it");
-    // Nothing is said about an underlay that is wrong itself.
+    assert_eq!(conflict_message(text, 3, 10, "network[0].driver"), "an [underlay] for it");
+    // An invalid underlay is not also reported as missing.
     let broken =
         format!("[underlay]\ndevice = 1\n{text}\n[[peer]]\nname = \"b\"\naddress = \"10.0.0.1\"");
-    refused(&broken, 2, 10, "underlay.device", Kind::WrongType);
+    assert_rejected(&broken, 2, 10, "underlay.device", Kind::WrongType);
 }
 
 #[test]
-fn numbers_are_pinned_once() {
+fn duplicate_vni_is_rejected() {
     let text = overlay("", "vni = 7", REMOTE)
         + "\n[[network]]\nname = \"x\"\ndriver = \"overlay\"\nvni = 7";
-    assert_eq!(expected(&text, 29, 7, "network[1].vni"), "a VNI not used by network `web`");
+    assert_eq!(conflict_message(&text, 29, 7, "network[1].vni"), "a VNI not used by network `web`");
 }
 
 #[test]
-fn a_given_mtu_fits_a_given_underlay() {
+fn explicit_overlay_mtu_must_fit_the_underlay_mtu() {
     let text = |underlay: &str, mtu| overlay(underlay, &format!("mtu = {mtu}"), REMOTE);
     assert!(parse(&text("mtu = 1400", 1350)).is_ok());
-    let words = expected(&text("mtu = 1400", 1351), 15, 7, "network[0].mtu");
-    assert!(words.contains("1350") && words.contains("1400"), "{words}");
+    let message = conflict_message(&text("mtu = 1400", 1351), 15, 7, "network[0].mtu");
+    assert!(message.contains("1350") && message.contains("1400"), "{message}");
     assert!(parse(&text("", 9000)).is_ok());
     let v6 =
         |mtu| text("address = \"2001:db8::1\"\nmtu = 1400", mtu).replace("192.0.2.", "2001:db8::");
     assert!(parse(&v6(1330)).is_ok());
-    expected(&v6(1331), 16, 7, "network[0].mtu");
+    conflict_message(&v6(1331), 16, 7, "network[0].mtu");
 }
 
 #[test]
-fn peers_fit_the_underlay_and_each_other() {
-    let alone = "[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"";
-    assert_eq!(expected(alone, 2, 8, "peer[0].name"), "an [underlay] to reach it through");
+fn peer_names_and_addresses_must_not_conflict() {
+    let without_underlay = "[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"";
+    assert_eq!(
+        conflict_message(without_underlay, 2, 8, "peer[0].name"),
+        "an [underlay] to reach it through"
+    );
     let peer = |name: &str, address: &str| {
         let table = format!("[[peer]]\nname = \"{name}\"\naddress = \"{address}\"");
         overlay("address = \"192.0.2.11\"", "", &format!("{REMOTE}\n{table}"))
     };
-    let name = |name: &str| expected(&peer(name, "192.0.2.14"), 27, 8, "peer[2].name");
+    let name = |name: &str| conflict_message(&peer(name, "192.0.2.14"), 27, 8, "peer[2].name");
     assert_eq!(name("b"), "a name that no other peer has");
     assert!(name("eth0").contains("the underlay's device"));
-    let address = |address: &str| expected(&peer("d", address), 28, 11, "peer[2].address");
+    let address = |address: &str| conflict_message(&peer("d", address), 28, 11, "peer[2].address");
     assert_eq!(address("192.0.2.12"), "an address not used by peer `b`");
     assert!(address("192.0.2.11").contains("this host's own"));
     assert_eq!(address("2001:db8::1"), "an IPv4 address, to match [underlay]");
-    let other = with("[[peer]]\nname = \"d\"\naddress = \"2001:db8::1\"");
-    assert_eq!(expected(&other, 28, 11, "peer[2].address"), "an IPv4 address, to match peer `b`");
+    let other = with_tables("[[peer]]\nname = \"d\"\naddress = \"2001:db8::1\"");
+    assert_eq!(
+        conflict_message(&other, 28, 11, "peer[2].address"),
+        "an IPv4 address, to match peer `b`"
+    );
     let underlay = |lines: &str| {
         overlay(&format!("address = \"2001:db8::1\"\n{lines}"), "", REMOTE)
             .replace("192.0.2.", "2001:db8::")
     };
-    expected(&underlay("udp_checksum = false"), 4, 16, "underlay.udp_checksum");
-    expected(&underlay("advertise = \"198.51.100.1\""), 4, 13, "underlay.advertise");
+    conflict_message(&underlay("udp_checksum = false"), 4, 16, "underlay.udp_checksum");
+    conflict_message(&underlay("advertise = \"198.51.100.1\""), 4, 13, "underlay.advertise");
 }
 
 #[test]
-fn ports_and_parents_are_not_called_like_peers() {
+fn ports_and_parents_must_not_use_peer_or_underlay_names() {
     let port = |name: &str, rest: &str| {
-        with(&format!("[[port]]\nname = \"{name}\"\nnetwork = \"web\"\n{rest}"))
+        with_tables(&format!("[[port]]\nname = \"{name}\"\nnetwork = \"web\"\n{rest}"))
     };
-    assert!(expected(&port("b", "kind = \"memory\""), 27, 8, "port[1].name").contains("a peer"));
-    expected(&port("eth0", "kind = \"memory\""), 27, 8, "port[1].name");
-    expected(&port("x", "kind = \"device\"\ndevice = \"eth0\""), 30, 10, "port[1].device");
+    assert!(
+        conflict_message(&port("b", "kind = \"memory\""), 27, 8, "port[1].name").contains("a peer")
+    );
+    conflict_message(&port("eth0", "kind = \"memory\""), 27, 8, "port[1].name");
+    conflict_message(&port("x", "kind = \"device\"\ndevice = \"eth0\""), 30, 10, "port[1].device");
     let parent = |device: &str| {
         let table =
             format!("[[network]]\nname = \"x\"\ndriver = \"bridge\"\nparent = \"{device}\"");
-        expected(&with(&table), 29, 10, "network[1].parent")
+        conflict_message(&with_tables(&table), 29, 10, "network[1].parent")
     };
     parent("b");
     let shared = "[[network]]\nname = \"x\"\ndriver = \"bridge\"\nparent = \"eth0\"\n";
-    assert!(Config::parse(&with(shared), "test").is_ok());
-    expected(&with(&format!("{shared}io = \"af_xdp\"")), 30, 6, "network[1].io");
+    assert!(Config::parse(&with_tables(shared), "test").is_ok());
+    conflict_message(&with_tables(&format!("{shared}io = \"af_xdp\"")), 30, 6, "network[1].io");
 }
 
 #[test]
-fn remotes_fit_their_network() {
-    let wrong = |lines: &str, column, key: &str| {
-        expected(&overlay("", "", lines), 25, column, &format!("remote[0].{key}"))
+fn remote_addresses_must_be_free_and_in_a_subnet() {
+    let assert_invalid = |lines: &str, column, key: &str| {
+        conflict_message(&overlay("", "", lines), 25, column, &format!("remote[0].{key}"))
     };
-    let address = |address: &str| wrong(&format!("address = \"{address}\""), 11, "address");
+    let address =
+        |address: &str| assert_invalid(&format!("address = \"{address}\""), 11, "address");
     assert!(address("10.0.8.70").contains("an address in a subnet of `web`"));
     assert!(address("10.0.9.1").contains("the gateway's"));
     assert!(address("10.0.9.9").contains("reserved"));
@@ -256,40 +273,42 @@ fn remotes_fit_their_network() {
     address("10.0.9.255");
     address("10.0.9.70/25");
     assert_eq!(
-        wrong("mac = \"02:00:00:00:00:02\"", 7, "mac"),
+        assert_invalid("mac = \"02:00:00:00:00:02\"", 7, "mac"),
         "a MAC address not used by port `p`"
     );
-    assert!(wrong("mac = \"02:42:0a:00:09:01\"", 7, "mac").contains("the gateway's"));
-    assert_eq!(wrong("address = [\"10.0.9.7\", \"10.0.9.7\"]", 24, "address[1]"), {
+    assert!(assert_invalid("mac = \"02:42:0a:00:09:01\"", 7, "mac").contains("the gateway's"));
+    assert_eq!(assert_invalid("address = [\"10.0.9.7\", \"10.0.9.7\"]", 24, "address[1]"), {
         "each address of this remote listed once"
     });
-    refused(&overlay("", "", ""), 22, 1, "remote[0].address", Kind::MissingKey);
+    assert_rejected(&overlay("", "", ""), 22, 1, "remote[0].address", Kind::MissingKey);
     let second =
-        |lines: &str| with(&format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\n{lines}"));
-    let words = expected(&second(REMOTE), 29, 11, "remote[1].address");
-    assert_eq!(words, "an address not used by remote 10.0.9.70 on `b`");
-    // What the first has by default.
-    expected(&second("mac = \"02:42:0a:00:09:46\""), 29, 7, "remote[1].mac");
+        |lines: &str| with_tables(&format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\n{lines}"));
+    let message = conflict_message(&second(REMOTE), 29, 11, "remote[1].address");
+    assert_eq!(message, "an address not used by remote 10.0.9.70 on `b`");
+    // The first remote's default MAC address.
+    conflict_message(&second("mac = \"02:42:0a:00:09:46\""), 29, 7, "remote[1].mac");
     let default = "address = \"10.0.9.3\"\n[[remote]]\nnetwork = \"web\"\npeer = \"b\"\n\
                    mac = \"02:42:0a:00:09:03\"";
-    expected(&second(default), 33, 7, "remote[2].mac");
+    conflict_message(&second(default), 33, 7, "remote[2].mac");
 }
 
 #[test]
-fn remotes_name_what_there_is() {
+fn remotes_must_refer_to_an_existing_peer_and_overlay() {
     let remote = |network: &str, peer: &str| {
-        with(&format!(
+        with_tables(&format!(
             "[[remote]]\nnetwork = \"{network}\"\npeer = \"{peer}\"\naddress = \"10.0.9.71\""
         ))
     };
     assert!(parse(&remote("web", "c")).is_ok());
-    let problem = refused(&remote("wbe", "c"), 27, 11, "remote[1].network", Kind::Conflict);
+    let problem = assert_rejected(&remote("wbe", "c"), 27, 11, "remote[1].network", Kind::Conflict);
     assert_eq!(problem.advice, "did you mean `web`?");
-    let problem = refused(&remote("web", "x"), 28, 8, "remote[1].peer", Kind::Conflict);
+    let problem = assert_rejected(&remote("web", "x"), 28, 8, "remote[1].peer", Kind::Conflict);
     assert_eq!((&*problem.expected, &*problem.advice), ("the name of a peer", "did you mean `b`?"));
     let bridge = remote("lan", "c") + "\n[[network]]\nname = \"lan\"\ndriver = \"bridge\"";
-    assert!(expected(&bridge, 27, 11, "remote[1].network").starts_with("an overlay network"));
-    // A peer that is wrong itself is not missing.
+    assert!(
+        conflict_message(&bridge, 27, 11, "remote[1].network").starts_with("an overlay network")
+    );
+    // An invalid peer is not also reported as missing.
     let text = remote("web", "c").replace("192.0.2.13", "192.0.2.12");
     assert_eq!(problems(&text).len(), 1);
 }

@@ -7,18 +7,18 @@ use super::*;
 /// One change to a text.
 #[derive(Debug, Clone)]
 pub(super) enum Mutation {
-    /// Puts a fragment at a place.
+    /// Inserts a fragment at a character offset.
     Insert(usize, String),
     /// Removes some characters.
     Remove(usize, usize),
-    /// Copies a line to another place.
+    /// Copies a line to another position.
     Copy(usize, usize),
     /// Replaces the value of a line.
     Value(usize, String),
 }
 
 pub(super) fn mutation() -> impl Strategy<Value = Mutation> {
-    let place = || 0..FULL.chars().count();
+    let position = || 0..FULL.chars().count();
     let line = || 0..FULL.lines().count();
     let fragment = prop_oneof![
         "[\\[\\]{}=\"',.#\n\u{0}é0-9a-z]{1,8}",
@@ -41,8 +41,8 @@ pub(super) fn mutation() -> impl Strategy<Value = Mutation> {
         Just("true".to_owned()),
     ];
     prop_oneof![
-        (place(), fragment).prop_map(|(at, text)| Mutation::Insert(at, text)),
-        (place(), 1_usize..20).prop_map(|(at, count)| Mutation::Remove(at, count)),
+        (position(), fragment).prop_map(|(position, text)| Mutation::Insert(position, text)),
+        (position(), 1_usize..20).prop_map(|(position, count)| Mutation::Remove(position, count)),
         (line(), line()).prop_map(|(from, to)| Mutation::Copy(from, to)),
         (line(), value).prop_map(|(line, value)| Mutation::Value(line, value)),
     ]
@@ -51,31 +51,34 @@ pub(super) fn mutation() -> impl Strategy<Value = Mutation> {
 pub(super) fn mutate(text: &str, mutation: &Mutation) -> String {
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     match mutation {
-        Mutation::Insert(at, fragment) => {
+        Mutation::Insert(position, fragment) => {
             let (before, after): (String, String) =
-                (text.chars().take(*at).collect(), text.chars().skip(*at).collect());
+                (text.chars().take(*position).collect(), text.chars().skip(*position).collect());
             return before + fragment + &after;
         }
-        Mutation::Remove(at, count) => {
-            let kept = text.chars().enumerate().filter(|(i, _)| !(*at..at + count).contains(i));
+        Mutation::Remove(position, count) => {
+            let kept = text
+                .chars()
+                .enumerate()
+                .filter(|(i, _)| !(*position..position + count).contains(i));
             return kept.map(|(_, c)| c).collect();
         }
         Mutation::Copy(from, to) => {
             let line = lines.get(*from).cloned().unwrap_or_default();
             lines.insert((*to).min(lines.len()), line);
         }
-        Mutation::Value(at, value) => {
-            let key = lines.get(*at).and_then(|line| line.split_once('='));
+        Mutation::Value(position, value) => {
+            let key = lines.get(*position).and_then(|line| line.split_once('='));
             if let Some(key) = key.map(|(key, _)| key.to_owned()) {
-                lines[*at] = format!("{key}= {value}");
+                lines[*position] = format!("{key}= {value}");
             }
         }
     }
     lines.join("\n")
 }
 
-/// Reads a text and looks at all of what comes of it.
-fn explore(text: &str) -> Result<(), TestCaseError> {
+/// Parses a text, and checks the round trips of its objects or the positions of its errors.
+fn parse_and_check(text: &str) -> Result<(), TestCaseError> {
     match parse(text) {
         Ok(config) => {
             for network in &config.networks {
@@ -94,8 +97,8 @@ fn explore(text: &str) -> Result<(), TestCaseError> {
             prop_assert!(!report.problems.is_empty());
             prop_assert!(report.to_string().contains("heddle.toml:"));
             let lines = text.split('\n').count();
-            for place in report.problems.iter().filter_map(|problem| problem.place.as_ref()) {
-                prop_assert!((1..=lines).contains(&place.line));
+            for position in report.problems.iter().filter_map(|problem| problem.place.as_ref()) {
+                prop_assert!((1..=lines).contains(&position.line));
             }
         }
     }
@@ -104,18 +107,18 @@ fn explore(text: &str) -> Result<(), TestCaseError> {
 
 proptest! {
     #[test]
-    fn mutated_configurations(mutations in prop::collection::vec(mutation(), 1..7)) {
+    fn mutated_configurations_round_trip_or_get_located_errors(mutations in prop::collection::vec(mutation(), 1..7)) {
         let text = mutations.iter().fold(FULL.to_owned(), |text, mutation| mutate(&text, mutation));
-        explore(&text)?;
+        parse_and_check(&text)?;
     }
 
     #[test]
-    fn any_text(text: String) {
-        explore(&text)?;
+    fn arbitrary_text_parses_or_gets_located_errors(text: String) {
+        parse_and_check(&text)?;
     }
 
     #[test]
-    fn any_json(name: String, number: i64, text: String) {
+    fn arbitrary_json_is_rejected_without_panic(name: String, number: i64, text: String) {
         let body = serde_json::json!({
             "name": name, "driver": text, "mtu": number, "subnets": [text, number, null],
             "network": name, "kind": text, "reserved": { text: number },

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use super::robust::{mutate, mutation};
 use super::*;
 use crate::document::Node;
-use crate::file::read;
-use crate::schema::ROOT;
-use crate::schema::shape::{Key, Shape};
+use crate::file::{ROOT, read};
+use crate::schema::KeySpec;
+use crate::schema::shape::Shape;
 
 /// The keys that [`FULL`] does not have.
 const REST: &str = r#"
@@ -119,8 +119,8 @@ idle       = { tcp = "12h", udp = "1m" }
 masquerade = true
 "#;
 
-/// A key in an example, by its JSON pointer.
-type Place = (&'static Key, String);
+/// A key, and its JSON pointer in an example.
+type KeyLocation = (&'static KeySpec, String);
 
 fn validator() -> Validator {
     let schema = json_schema();
@@ -132,73 +132,80 @@ fn examples() -> [Value; 2] {
     [FULL, REST].map(|text| toml::from_str(text).unwrap())
 }
 
-/// What the reader says of a document: the kind and expectation of each problem, by key.
+/// The key, kind and "expected" text of each error that the reader reports.
 fn problems(document: &Value) -> Vec<(String, Kind, String)> {
     let mut problems = Vec::new();
     read(&Node::from_json(document.clone()), &mut problems);
     problems.into_iter().map(|p| (p.key.to_string(), p.kind, p.expected)).collect()
 }
 
-/// All keys of this version that `document` has.
-fn places(keys: &'static [Key], document: &Value, at: &str, found: &mut Vec<Place>) {
+/// Collects all known keys that `document` has.
+fn collect_keys(
+    keys: &'static [KeySpec],
+    document: &Value,
+    pointer: &str,
+    found: &mut Vec<KeyLocation>,
+) {
     for key in keys {
         let Some(value) = document.get(key.name) else { continue };
-        let at = format!("{at}/{}", key.name);
-        match key.takes {
-            Shape::Table(schema) => places(schema.keys, value, &at, found),
+        let pointer = format!("{pointer}/{}", key.name);
+        match key.shape {
+            Shape::Table(schema) => collect_keys(schema.keys, value, &pointer, found),
             Shape::Tables(schema) => {
                 for (index, table) in value.as_array().unwrap().iter().enumerate() {
-                    places(schema.keys, table, &format!("{at}/{index}"), found);
+                    collect_keys(schema.keys, table, &format!("{pointer}/{index}"), found);
                 }
             }
             _ => {}
         }
-        found.push((key, at));
+        found.push((key, pointer));
     }
 }
 
-fn all_places(document: &Value) -> Vec<Place> {
+fn keys_in(document: &Value) -> Vec<KeyLocation> {
     let mut found = Vec::new();
-    places(ROOT.keys, document, "", &mut found);
+    collect_keys(ROOT.keys, document, "", &mut found);
     found
 }
 
-fn with(document: &Value, at: &str, value: Value) -> Value {
+fn with_value(document: &Value, pointer: &str, value: Value) -> Value {
     let mut document = document.clone();
-    *document.pointer_mut(at).unwrap() = value;
+    *document.pointer_mut(pointer).unwrap() = value;
     document
 }
 
-fn without(document: &Value, at: &str) -> Value {
-    let (mut document, (table, key)) = (document.clone(), at.rsplit_once('/').unwrap());
+fn without_key(document: &Value, pointer: &str) -> Value {
+    let (mut document, (table, key)) = (document.clone(), pointer.rsplit_once('/').unwrap());
     document.pointer_mut(table).unwrap().as_object_mut().unwrap().remove(key);
     document
 }
 
-fn count(keys: &'static [Key]) -> Vec<*const str> {
-    let inner = |key: &'static Key| match key.takes {
-        Shape::Table(schema) | Shape::Tables(schema) => count(schema.keys),
+fn all_descriptions(keys: &'static [KeySpec]) -> Vec<*const str> {
+    let inner = |key: &'static KeySpec| match key.shape {
+        Shape::Table(schema) | Shape::Tables(schema) => all_descriptions(schema.keys),
         _ => Vec::new(),
     };
-    keys.iter().flat_map(|key| inner(key).into_iter().chain([key.meaning as *const str])).collect()
+    keys.iter().flat_map(|key| inner(key).into_iter().chain([key.markdown as *const str])).collect()
 }
 
 #[test]
 fn examples_have_every_key_and_are_valid() {
     let validator = validator();
-    let mut known = count(ROOT.keys);
+    let mut known = all_descriptions(ROOT.keys);
     for example in examples() {
         assert_eq!(problems(&example), []);
         let errors: Vec<String> = validator.iter_errors(&example).map(|e| e.to_string()).collect();
         assert_eq!(errors, [""; 0]);
-        let places = all_places(&example);
-        known.retain(|meaning| !places.iter().any(|(key, _)| std::ptr::eq(key.meaning, *meaning)));
+        let present = keys_in(&example);
+        known.retain(|markdown| {
+            !present.iter().any(|(key, _)| std::ptr::eq(key.markdown, *markdown))
+        });
     }
     assert_eq!(known.len(), 0, "keys without an example");
 }
 
-/// What is of another type is refused by both, so each key is read; and what the schema says of words and numbers is
-/// what the reader takes.
+/// Both reject values of the wrong type, which shows that each key is read. The reader accepts the
+/// schema's keywords, range limits and examples.
 #[test]
 fn the_reader_and_the_schema_agree_on_each_key() {
     let validator = validator();
@@ -212,87 +219,92 @@ fn the_reader_and_the_schema_agree_on_each_key() {
         json!({ "\u{1}": 1.5 }),
     ];
     for example in examples() {
-        for (key, at) in all_places(&example) {
-            let mut refused = 0;
+        for (key, pointer) in keys_in(&example) {
+            let mut rejections = 0;
             for value in &types {
-                let changed = with(&example, &at, value.clone());
+                let changed = with_value(&example, &pointer, value.clone());
                 let is_wrong = |kind: &Kind| matches!(kind, Kind::WrongType | Kind::UnknownKey);
-                let says = problems(&changed).iter().any(|(_, kind, _)| is_wrong(kind));
+                let reader_rejects = problems(&changed).iter().any(|(_, kind, _)| is_wrong(kind));
                 assert!(
-                    !says || !validator.is_valid(&changed),
-                    "{at} = {value}: only the reader refuses"
+                    !reader_rejects || !validator.is_valid(&changed),
+                    "{pointer} = {value}: only the reader refuses"
                 );
                 assert!(
                     validator.is_valid(&changed) || !problems(&changed).is_empty(),
-                    "{at} = {value}: only the schema refuses"
+                    "{pointer} = {value}: only the schema refuses"
                 );
-                refused += usize::from(says);
+                rejections += usize::from(reader_rejects);
             }
-            assert!(refused > 2, "{at} is not read");
-            agree_on_values(&example, key.takes, &at);
+            assert!(rejections > 2, "{pointer} is not read");
+            agree_on_values(&example, key.shape, &pointer);
         }
     }
 }
 
-fn agree_on_values(example: &Value, takes: Shape, at: &str) {
-    let bad = |value: Value| {
-        let dotted = at.trim_start_matches('/').replace('/', ".");
+fn agree_on_values(example: &Value, shape: Shape, pointer: &str) {
+    let value_error = |value: Value| {
+        let dotted = pointer.trim_start_matches('/').replace('/', ".");
         let is_bad = |kind: &Kind| matches!(kind, Kind::BadValue | Kind::WrongType);
-        let found =
-            problems(&with(example, at, value)).into_iter().find(|(_, kind, _)| is_bad(kind));
+        let found = problems(&with_value(example, pointer, value))
+            .into_iter()
+            .find(|(_, kind, _)| is_bad(kind));
         found.map(|(_, _, expected)| (dotted, expected))
     };
-    match takes {
-        Shape::Words(words) => {
-            for word in words {
-                assert_eq!(bad(json!(word)), None, "{word}");
+    match shape {
+        Shape::Keywords(keywords) => {
+            for word in keywords {
+                assert_eq!(value_error(json!(word)), None, "{word}");
             }
-            let (_, expected) = bad(json!("no such word")).unwrap();
+            let (_, expected) = value_error(json!("no such word")).unwrap();
             if let Some(known) = expected.strip_prefix("one of ") {
-                assert_eq!(known, words.join(", "), "{at}");
+                assert_eq!(known, keywords.join(", "), "{pointer}");
             }
         }
         Shape::Integer(first, last) => {
-            assert_eq!((bad(json!(first)), bad(json!(last))), (None, None), "{at}");
-            assert!(bad(json!(last + 1)).is_some(), "{at}");
-            assert!(first == 0 || bad(json!(first - 1)).is_some(), "{at}");
+            assert_eq!(
+                (value_error(json!(first)), value_error(json!(last))),
+                (None, None),
+                "{pointer}"
+            );
+            assert!(value_error(json!(last + 1)).is_some(), "{pointer}");
+            assert!(first == 0 || value_error(json!(first - 1)).is_some(), "{pointer}");
         }
-        Shape::Text(text) => assert_eq!(bad(json!(text.example)), None, "{at}"),
-        Shape::Either(all) => all.iter().for_each(|one| agree_on_values(example, *one, at)),
-        Shape::Several(one) => {
-            // As one, and in a list.
-            agree_on_values(example, *one, at);
+        Shape::Text { example: text, .. } => {
+            assert_eq!(value_error(json!(text)), None, "{pointer}")
         }
+        Shape::AnyOf(all) => all.iter().for_each(|one| agree_on_values(example, *one, pointer)),
+        Shape::OneOrList(item) => agree_on_values(example, *item, pointer),
         _ => {}
     }
 }
 
-/// Leaving a key out is the same as writing its default, in some example at least.
+/// In at least one example, omitting a key has the same effect as writing its default.
 #[test]
-fn defaults_are_what_is_said() {
+fn omitted_keys_equal_their_documented_defaults() {
     let config = |document: &Value| {
         let mut problems = Vec::new();
         let config = read(&Node::from_json(document.clone()), &mut problems);
         problems.is_empty().then_some(config)
     };
-    let mut wrong: Vec<&Key> = Vec::new();
-    let mut right = Vec::new();
+    let mut unconfirmed: Vec<&KeySpec> = Vec::new();
+    let mut confirmed = Vec::new();
     for example in examples() {
-        for (key, at) in all_places(&example) {
+        for (key, pointer) in keys_in(&example) {
             let Some(default) = key.default else { continue };
-            let written = config(&with(&example, &at, serde_json::from_str(default).unwrap()));
-            let left_out = config(&without(&example, &at));
-            let good = written.is_some() && written == left_out;
-            if good { right.push(key) } else { wrong.push(key) }
+            let written = config(&with_value(&example, &pointer, default()));
+            let omitted = config(&without_key(&example, &pointer));
+            let is_equivalent = written.is_some() && written == omitted;
+            if is_equivalent { confirmed.push(key) } else { unconfirmed.push(key) }
         }
     }
-    wrong.retain(|key| !right.iter().any(|other| std::ptr::eq(*other, *key)));
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    unconfirmed.retain(|key| !confirmed.iter().any(|other| std::ptr::eq(*other, *key)));
+    assert!(unconfirmed.is_empty(), "{unconfirmed:#?}");
 }
 
-/// Configurations that are written down in this repository, whatever else they need.
+/// Covers the manual's examples and the fuzz corpus. Conflicts are ignored, since examples are
+/// partial.
 #[test]
-fn configurations_of_the_repository_are_valid() {
+fn schema_accepts_the_examples_in_the_repository() {
     let validator = validator();
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     let pages = fs::read_dir(format!("{root}/docs")).unwrap().map(|page| page.unwrap().path());
@@ -313,7 +325,7 @@ fn configurations_of_the_repository_are_valid() {
 
 proptest! {
     #[test]
-    fn what_is_read_is_valid(mutations in prop::collection::vec(mutation(), 1..4)) {
+    fn schema_accepts_every_configuration_that_parses(mutations in prop::collection::vec(mutation(), 1..4)) {
         let text = mutations.iter().fold(FULL.to_owned(), |text, mutation| mutate(&text, mutation));
         if parse(&text).is_ok() {
             let document = toml::from_str(&text).unwrap();

@@ -2,7 +2,7 @@
 
 use dataplane::wire::protocol;
 
-use super::refused::refused;
+use super::rejected::assert_rejected;
 use super::*;
 use crate::service::{Backend, BackendTarget, Listener, Published, State};
 use crate::units::Interval;
@@ -11,14 +11,14 @@ use crate::{Affinity, Balance, BalancingPolicy, Check, Idle};
 const NETWORK: &str =
     "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
-fn service(more: &str) -> String {
-    format!("{NETWORK}[[service]]\nname = \"a\"\nnetwork = \"web\"\n{more}\n")
+fn service(extra: &str) -> String {
+    format!("{NETWORK}[[service]]\nname = \"a\"\nnetwork = \"web\"\n{extra}\n")
 }
 
 const PORTS: &str = "ports = [{ target = 80 }]";
 
 #[test]
-fn every_key_of_a_service_is_read() {
+fn parses_vip_ports_backends_and_drain() {
     let text = service(
         "vip = \"10.0.9.2\"\nports = [{ target = 80 }, { target = 53, protocol = \"udp\" }]\n\
          backends = [{ endpoint = \"web-1\", weight = 2 }, { address = \"10.0.9.66:8000\" }, \
@@ -32,89 +32,96 @@ fn every_key_of_a_service_is_read() {
         service.ports,
         listeners.map(|(port, protocol)| Listener { port, protocol, published: None, count: 1 })
     );
-    let at = |address: &str, port| BackendTarget::Address(address.parse().unwrap(), port);
+    let by_address = |address: &str, port| BackendTarget::Address(address.parse().unwrap(), port);
     let backends = [
         (BackendTarget::Endpoint("web-1".to_owned()), 2, State::Active),
-        (at("10.0.9.66", Some(8000)), 1, State::Active),
-        (at("10.0.9.67", None), 0, State::Draining),
+        (by_address("10.0.9.66", Some(8000)), 1, State::Active),
+        (by_address("10.0.9.67", None), 0, State::Draining),
     ];
     let backend = |(place, weight, state)| Backend { place, weight, state };
     assert_eq!(service.backends, backends.map(backend));
     assert_eq!(service.drain.to_string(), "1m");
-    // Nobody is given its address.
+    // A port can't use the service's VIP.
     let taken = format!(
         "{text}[[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\naddress = \"10.0.9.2\"\n"
     );
-    let problem = refused(&taken, 16, 11, "port[0].address", Kind::Conflict);
+    let problem = assert_rejected(&taken, 16, 11, "port[0].address", Kind::Conflict);
     assert!(problem.expected.contains("service `a`"), "{problem}");
 }
 
 #[test]
-fn services_fit_their_network() {
+fn service_vip_network_and_name_are_validated() {
     for (vip, expected) in [
         ("10.0.9.1", "other than the gateway's"),
         ("10.0.9.255", "a host address"),
         ("10.0.8.2", "in a subnet of `web`"),
     ] {
         let text = service(&format!("vip = \"{vip}\"\n{PORTS}"));
-        let problem = refused(&text, 8, 7, "service[0].vip", Kind::Conflict);
+        let problem = assert_rejected(&text, 8, 7, "service[0].vip", Kind::Conflict);
         assert!(problem.expected.contains(expected), "{problem}");
     }
     let text = service(&format!("vip = \"10.0.9.2\"\n{PORTS}"));
     let isolated = text.replace("driver", "isolated = true\ndriver");
-    refused(&isolated, 8, 11, "service[0].network", Kind::Conflict);
+    assert_rejected(&isolated, 8, 11, "service[0].network", Kind::Conflict);
     let nowhere = text.replace("network = \"web\"", "network = \"lan\"");
-    refused(&nowhere, 7, 11, "service[0].network", Kind::Conflict);
+    assert_rejected(&nowhere, 7, 11, "service[0].network", Kind::Conflict);
     let twice =
         format!("{text}{}", &service(&format!("vip = \"10.0.9.3\"\n{PORTS}"))[NETWORK.len()..]);
-    refused(&twice, 11, 8, "service[1].name", Kind::Conflict);
+    assert_rejected(&twice, 11, 8, "service[1].name", Kind::Conflict);
 }
 
 #[test]
-fn what_a_service_needs_is_missed() {
-    refused(&service("vip = \"10.0.9.2\""), 5, 1, "service[0].ports", Kind::MissingKey);
+fn service_requires_ports_and_one_target_per_backend() {
+    assert_rejected(&service("vip = \"10.0.9.2\""), 5, 1, "service[0].ports", Kind::MissingKey);
     let with =
         |backend: &str| service(&format!("vip = \"10.0.9.2\"\n{PORTS}\nbackends = [{backend}]"));
-    refused(&with("{}"), 10, 13, "service[0].backends[0].endpoint", Kind::MissingKey);
+    assert_rejected(&with("{}"), 10, 13, "service[0].backends[0].endpoint", Kind::MissingKey);
     let both = with("{ endpoint = \"b\", address = \"10.0.9.3\" }");
-    refused(&both, 10, 31, "service[0].backends[0].address", Kind::Conflict);
+    assert_rejected(&both, 10, 31, "service[0].backends[0].address", Kind::Conflict);
     let place = with("{ address = \"here\" }");
-    refused(&place, 10, 25, "service[0].backends[0].address", Kind::BadValue);
+    assert_rejected(&place, 10, 25, "service[0].backends[0].address", Kind::BadValue);
 }
 
 #[test]
 fn a_round_robin_service_needs_a_port_only_for_its_health_check() {
-    let text = |more: &str| {
-        service(&format!("mode = \"dnsrr\"\nbackends = [{{ endpoint = \"b\" }}]\n{more}"))
+    let text = |extra: &str| {
+        service(&format!("mode = \"dnsrr\"\nbackends = [{{ endpoint = \"b\" }}]\n{extra}"))
     };
-    for more in ["", "ports = []", "health = { check = \"tcp\", port = 81 }"] {
-        let service = parse(&text(more)).unwrap().services.remove(0);
+    for extra in ["", "ports = []", "health = { check = \"tcp\", port = 81 }"] {
+        let service = parse(&text(extra)).unwrap().services.remove(0);
         assert!(service.ports.is_empty() && !service.is_container_port());
         assert_eq!(Service::from_stored(service.to_json()).unwrap(), *service);
     }
-    refused(&text("health = { check = \"tcp\" }"), 5, 1, "service[0].ports", Kind::MissingKey);
+    assert_rejected(
+        &text("health = { check = \"tcp\" }"),
+        5,
+        1,
+        "service[0].ports",
+        Kind::MissingKey,
+    );
 }
 
 #[test]
-fn a_service_needs_no_address_of_its_own() {
-    let parsed = |more: &str| parse(&service(&format!("{PORTS}\n{more}"))).unwrap();
+fn vip_is_allocated_except_with_dnsrr_or_on_overlays() {
+    let parsed = |extra: &str| parse(&service(&format!("{PORTS}\n{extra}"))).unwrap();
     assert!(parsed("").services[0].is_allocated());
     let by_name = parsed("mode = \"dnsrr\"");
     assert!(!by_name.services[0].is_allocated());
     let both = service(&format!("{PORTS}\nmode = \"dnsrr\"\nvip = \"10.0.9.2\""));
-    refused(&both, 10, 1, "service[0].vip", Kind::Conflict);
-    // Nobody would answer for it, or each host at another address.
+    assert_rejected(&both, 10, 1, "service[0].vip", Kind::Conflict);
+    // Without a gateway, nothing answers for the VIP. On an overlay, each host would allocate
+    // another.
     let text = service(PORTS);
     let plain = text.replace("subnets = [\"10.0.9.0/24\"]\n", "");
-    refused(&plain, 6, 11, "service[0].network", Kind::Conflict);
+    assert_rejected(&plain, 6, 11, "service[0].network", Kind::Conflict);
     let overlay = text.replace("bridge", "overlay");
     let overlay = format!("[underlay]\ndevice = \"eth0\"\n{overlay}");
-    let problem = refused(&overlay, 7, 1, "service[0].vip", Kind::Conflict);
+    let problem = assert_rejected(&overlay, 7, 1, "service[0].vip", Kind::Conflict);
     assert!(problem.expected.contains("same on every host"), "{problem}");
 }
 
 #[test]
-fn a_service_is_read_as_it_is_shown() {
+fn services_round_trip_through_json() {
     let text = service(
         "vip = \"10.0.9.2\"\nports = [{ target = 53, protocol = \"udp\" }]\n\
          backends = [{ endpoint = \"b\", weight = 2, state = \"down\" }, { address = \"[fd00::1]:80\" }]\n\
@@ -184,7 +191,7 @@ fn published_ports_need_no_underlay_and_belong_to_one_service() {
     );
     assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
     parse(&chosen.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
-    // Each host would choose another one, which is as good where it leads to that host's backends.
+    // Each host would allocate a different port, which is acceptable only in host mode.
     let overlay =
         chosen.replace("bridge", "overlay").replace("\nports", "\nvip = \"10.0.9.2\"\nports");
     is_refused(&overlay, "the same on every host");
@@ -192,7 +199,7 @@ fn published_ports_need_no_underlay_and_belong_to_one_service() {
 }
 
 #[test]
-fn connections_are_shared_out_and_known_as_asked() {
+fn parses_balance_affinity_and_idle_timeouts() {
     let text = service(&format!(
         "{PORTS}\nbalance = \"local_first\"\naffinity = \"client_ip 10m\"\nidle = {{ tcp = \"3h\" }}"
     ));

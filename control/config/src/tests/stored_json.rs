@@ -1,4 +1,4 @@
-//! The exact JSON of the objects that derive it. It is a stored format and must not change.
+//! The exact JSON of services and remotes. It is a stored format and must not change.
 
 use serde_json::json;
 

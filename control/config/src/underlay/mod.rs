@@ -4,141 +4,146 @@ pub(crate) mod encryption;
 pub(crate) mod peer;
 pub(crate) mod sa;
 
-use std::fmt;
 use std::net::IpAddr;
 
 use dataplane::ids::Mtu;
 use serde::Serialize;
 
 use crate::document::fields::Fields;
-use crate::document::report::{Kind, Problem};
-use crate::document::values::{self, Mismatch};
-use crate::document::{Node, Path};
-use crate::schema;
+use crate::document::key::{Key, keys, keywords, list};
+use crate::document::values::{BOOLEAN, DEVICE, MTU_OR_AUTO, PORT_NUMBER, UNDERLAY_ADDRESS};
 
-/// The port that IANA has assigned to VXLAN (RFC 7348, 5).
-const VXLAN_PORT: u16 = 4789;
-
-/// What carries the packets of overlay networks between hosts.
+/// The device and IP network that carry overlay traffic between hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Underlay {
-    /// The device that they leave and come in by.
+    /// The name of the device.
     pub device: String,
-    /// This host's address there; `None` is the device's own.
+    /// This host's underlay address; `None` uses the device's.
     pub address: Option<IpAddr>,
-    /// Its address of the other IP version, to which clients of published ports come as well; `None` is the device's own,
+    /// This host's address of the other IP version, for published ports; `None` uses the device's,
     /// if it has one.
     pub other: Option<IpAddr>,
-    /// The address that other hosts are told, where it is another one; of the same family.
+    /// The address advertised to other hosts from behind NAT, of the same IP version as `address`.
     pub advertise: Option<IpAddr>,
-    /// How the device is driven.
+    /// The I/O backend.
     pub io: Transport,
     /// The UDP port of VXLAN, here and on every peer.
     pub vxlan_port: u16,
-    /// The largest packet, its IP header included, that all of the way to every peer carries;
-    /// `None` is the device's MTU.
+    /// The maximum outer packet size on the path to every peer, including the IP header; `None` is
+    /// the device's MTU.
     pub mtu: Option<Mtu>,
     /// Whether outer UDP checksums are computed over IPv4 by AF_XDP and flow offload. Over IPv6, and
     /// by sockets, they always are.
     pub udp_checksum: bool,
     /// Obsolete: earlier versions bypassed the host's kernel for egress with it.
     pub masquerade: bool,
-    /// Whether answers for clients of published ports leave by it whichever host they came to: the network has to let
-    /// other hosts' addresses pass.
+    /// Direct server return: replies to clients of published ports leave through this device,
+    /// whichever host received the request. The network must allow other hosts' source addresses.
     pub direct_return: bool,
 }
 
-/// How packets of overlay networks are given to the underlay and taken from it.
+/// The I/O backend of the underlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Transport {
-    /// heddle chooses by what the device can do.
+    /// Selected by the device's capabilities.
     #[default]
     Auto,
-    /// Rings shared with the device's driver; the outer headers are heddle's.
+    /// AF_XDP sockets; heddle builds the outer headers.
     AfXdp,
-    /// UDP sockets; the outer headers are the kernel's.
+    /// UDP sockets; the kernel builds the outer headers.
     Udp,
 }
 
+keywords!(Transport { "auto" => Auto, "af_xdp" => AfXdp, "udp" => Udp });
+
+keys! {
+    pub(crate) const UNDERLAY: "[underlay]";
+    struct UnderlayKeys for underlay: Underlay;
+
+    /// Device that reaches the other hosts. It cannot also be a port. It can be a network's
+    /// [parent](vlans.md), unless that network sets io = "af_xdp".
+    device: String = DEVICE, required: "the device that reaches the peers";
+    /// This host's underlay address. Defaults to the device's first address of the peers' IP
+    /// version. A second address in a list must be of the other IP version and is used for published
+    /// ports.
+    address: IpAddr = list(&UNDERLAY_ADDRESS);
+    /// Address advertised to other cluster hosts when this host is behind NAT. Must be of the same
+    /// IP version as `address`.
+    advertise: IpAddr = UNDERLAY_ADDRESS;
+    /// I/O backend of the underlay device: AF_XDP or UDP sockets.
+    io: Transport = Transport::FORMAT, default: "auto";
+    /// VXLAN UDP port, the same on this host and all peers.
+    vxlan_port: u16 = PORT_NUMBER, default: VXLAN_PORT;
+    /// Maximum outer packet size in bytes, including the IP header. With auto, it is the device's
+    /// MTU, or the path MTU to a peer if that is smaller.
+    mtu: Option<Mtu> = MTU_OR_AUTO, default: "auto";
+    /// Compute outer UDP checksums over IPv4 with AF_XDP. They are always computed over IPv6, with
+    /// UDP sockets and for offloaded flows.
+    udp_checksum: bool = BOOLEAN, default: false;
+    /// Obsolete, and only causes a warning: [egress](egress-nat.md) always goes through the host's
+    /// kernel.
+    masquerade: bool = BOOLEAN, default: false;
+    /// [Direct server return](services.md#direct-server-return): replies to clients of published
+    /// ports leave through this device, whichever host received the request.
+    direct_return: bool = BOOLEAN, default: false;
+}
+
+/// The port that IANA has assigned to VXLAN (RFC 7348, 5).
+const VXLAN_PORT: u16 = 4789;
+
 impl Underlay {
-    /// Reads the table. Everything wrong with it is added to `problems`; `None` if there was
-    /// anything.
-    pub(crate) fn read(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Option<Self> {
-        let before = problems.len();
-        let mut fields = Fields::open(node, path, &schema::UNDERLAY, problems)?;
-        let device = fields.required("device", "the device that reaches the peers", values::device);
-        let [address, other] = both(&mut fields);
+    pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
+        let device = fields.explicit(UnderlayKeys::device);
+        let [address, other] = read_dual_stack_addresses(fields, UnderlayKeys::address);
         let underlay = Self {
             device: device.unwrap_or_default(),
             address,
             other,
-            advertise: advertise(&mut fields, address),
-            io: fields.optional("io", Transport::read).unwrap_or_default(),
-            vxlan_port: fields.optional("vxlan_port", values::port).unwrap_or(VXLAN_PORT),
-            mtu: fields.optional("mtu", values::auto(values::mtu)).flatten(),
-            udp_checksum: udp_checksum(&mut fields, address),
-            masquerade: fields.optional("masquerade", values::boolean).unwrap_or(false),
-            direct_return: fields.optional("direct_return", values::boolean).unwrap_or(false),
+            advertise: read_advertise(fields, address),
+            io: fields.get(UnderlayKeys::io),
+            vxlan_port: fields.get(UnderlayKeys::vxlan_port),
+            mtu: fields.get(UnderlayKeys::mtu),
+            udp_checksum: read_udp_checksum(fields, address),
+            masquerade: fields.get(UnderlayKeys::masquerade),
+            direct_return: fields.get(UnderlayKeys::direct_return),
         };
-        (fields.problems() == before).then_some(underlay)
+        fields.is_valid().then_some(underlay)
     }
 }
 
-impl Transport {
-    fn read(node: &Node) -> Result<Self, Mismatch> {
-        let words = &[("auto", Self::Auto), ("af_xdp", Self::AfXdp), ("udp", Self::Udp)];
-        values::choice(words)(node)
-    }
-}
-
-impl fmt::Display for Transport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Auto => "auto",
-            Self::AfXdp => "af_xdp",
-            Self::Udp => "udp",
-        })
-    }
-}
-
-/// The family of an address, for people.
-pub(crate) fn family(address: IpAddr) -> &'static str {
+pub(crate) fn family_name(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-/// The host's address under `address`, and the one of the other IP version if there are two.
-pub(crate) fn both(fields: &mut Fields<'_>) -> [Option<IpAddr>; 2] {
-    let mut addresses = fields.list("address", values::unicast).into_iter();
+/// Reads a host's tunnel address, and its optional address of the other IP version.
+fn read_dual_stack_addresses(fields: &mut Fields<'_>, key: Key<IpAddr>) -> [Option<IpAddr>; 2] {
+    let mut addresses = fields.list_with_paths(key).into_iter();
     let first = addresses.next().map(|(_, address)| address);
     let mut other = None;
     for (path, address) in addresses {
         if other.is_some() || first.is_some_and(|first| first.is_ipv4() == address.is_ipv4()) {
-            let expected = "one address of each IP version";
-            fields.problem(Problem::new(Kind::Conflict, path, address.to_string(), expected, ""));
+            fields.conflict_at(path, address, "one address of each IP version");
         }
         other = Some(address);
     }
     [first, other]
 }
 
-fn advertise(fields: &mut Fields<'_>, address: Option<IpAddr>) -> Option<IpAddr> {
-    let advertise = fields.optional("advertise", values::unicast)?;
-    if let Some(address) = address.filter(|own| own.is_ipv4() != advertise.is_ipv4()) {
-        let expected = format!("an {} address, to match `address`", family(address));
-        let (path, found) = (fields.path("advertise"), advertise.to_string());
-        fields.problem(Problem::new(Kind::Conflict, path, found, expected, ""));
+fn read_advertise(fields: &mut Fields<'_>, address: Option<IpAddr>) -> Option<IpAddr> {
+    let advertise = fields.explicit(UnderlayKeys::advertise)?;
+    if let Some(address) = address.filter(|local| local.is_ipv4() != advertise.is_ipv4()) {
+        let expected = format!("an {} address, to match `address`", family_name(address));
+        fields.conflict("advertise", advertise, &expected);
     }
     Some(advertise)
 }
 
-/// IPv6 does not allow what IPv4 leaves to us (RFC 8200, 8.1).
-fn udp_checksum(fields: &mut Fields<'_>, address: Option<IpAddr>) -> bool {
-    let wanted = fields.optional("udp_checksum", values::boolean);
-    if wanted == Some(false) && address.is_some_and(|own| own.is_ipv6()) {
-        let expected = "true: UDP over IPv6 always has a checksum";
-        let path = fields.path("udp_checksum");
-        fields.problem(Problem::new(Kind::Conflict, path, "false", expected, ""));
+/// The UDP checksum is optional over IPv4, but mandatory over IPv6 (RFC 8200, 8.1).
+fn read_udp_checksum(fields: &mut Fields<'_>, address: Option<IpAddr>) -> bool {
+    let explicit = fields.explicit(UnderlayKeys::udp_checksum);
+    if explicit == Some(false) && address.is_some_and(|local| local.is_ipv6()) {
+        fields.conflict("udp_checksum", false, "true: UDP over IPv6 always has a checksum");
     }
-    wanted.unwrap_or(false)
+    explicit.unwrap_or(UnderlayKeys::udp_checksum.default())
 }

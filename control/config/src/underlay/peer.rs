@@ -8,23 +8,22 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use thiserror::Error;
 
+use super::read_dual_stack_addresses;
 use crate::document::fields::Fields;
-use crate::document::report::Problem;
-use crate::document::values;
-use crate::document::{Node, Path};
-use crate::schema;
-use crate::underlay;
+use crate::document::key::{Format, keys, list};
+use crate::document::values::{self, NAME, UNDERLAY_ADDRESS};
+use crate::schema::shape::Shape;
 
 /// Another host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     /// Unique among peers, ports and parents, since commands take any of them.
     pub name: String,
-    /// Where it takes VXLAN packets, and what it sends them from.
+    /// The peer's VXLAN tunnel address.
     pub address: IpAddr,
-    /// Its address of the other IP version, to which clients of published ports come as well.
+    /// The peer's address of the other IP version, for published ports.
     pub other: Option<IpAddr>,
-    /// What its certificate is known by, once there are any.
+    /// The fingerprint of the peer's certificate.
     pub fingerprint: Option<Fingerprint>,
 }
 
@@ -33,43 +32,53 @@ pub struct Peer {
 #[serde(try_from = "String", into = "String")]
 pub struct Fingerprint(pub [u8; 32]);
 
-/// A text that is no fingerprint.
+/// A string that is not a valid fingerprint.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("`{0}` is not `sha256:` followed by 64 hex digits")]
 pub struct BadFingerprint(pub String);
 
+keys! {
+    /// The keys of `[[peer]]`.
+    pub const PEER: "[[peer]]";
+    struct PeerKeys for peer: Peer;
+
+    /// Name of the peer. Must differ from the names of all ports and parent devices.
+    name: String = NAME, required: "the other host's name", json: peer.name;
+    /// The peer's VXLAN tunnel address. A second address in a list is its address of the other IP
+    /// version.
+    address: IpAddr = list(&UNDERLAY_ADDRESS), required: "its address on the underlay",
+        json: peer.other.map_or(json!(peer.address), |other| json!([peer.address, other]));
+    /// Fingerprint of the peer's certificate, as `heddle show keys` prints it on the peer. Required
+    /// for [encrypted networks](encryption.md).
+    fingerprint: Fingerprint = FINGERPRINT, json: peer.fingerprint;
+}
+
+const FINGERPRINT: Format<Fingerprint> = Format::new(
+    Shape::text(
+        "`sha256:` followed by 64 hex digits",
+        "sha256:000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f",
+        "^sha256:[0-9A-Fa-f]{64}$",
+    ),
+    |node| values::parse(node, "a fingerprint: \"sha256:\" followed by 64 hex digits"),
+);
+
 impl Peer {
-    /// Reads the table. Everything wrong with it is added to `problems`; `None` if there was
-    /// anything.
-    pub(crate) fn read(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Option<Self> {
-        let mut fields = Fields::open(node, path, &schema::PEER, problems)?;
-        let before = fields.problems();
-        let name = fields.required("name", "the other host's name", values::name);
-        if !fields.has("address") {
-            fields.missing("address", "its address on the underlay");
-        }
-        let [address, other] = underlay::both(&mut fields);
-        let expected = "a fingerprint: \"sha256:\" followed by 64 hex digits";
-        let fingerprint = fields.optional("fingerprint", values::parsed(expected));
-        let sound = fields.problems() == before;
-        Some(Self { name: name?, address: address?, other, fingerprint }).filter(|_| sound)
+    pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
+        let name = fields.explicit(PeerKeys::name);
+        let [address, other] = read_dual_stack_addresses(fields, PeerKeys::address);
+        let fingerprint = fields.explicit(PeerKeys::fingerprint);
+        let peer = Self { name: name?, address: address?, other, fingerprint };
+        fields.values_are_valid().then_some(peer)
     }
 
-    /// Its addresses.
+    /// The peer's one or two underlay addresses.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         [self.address].into_iter().chain(self.other)
     }
 
-    /// As a body that the API takes.
+    /// The peer as an API body.
     pub fn to_json(&self) -> Value {
-        let mut json = json!({ "name": self.name, "address": self.address });
-        if let Some(other) = self.other {
-            json["address"] = json!([self.address, other]);
-        }
-        if let Some(fingerprint) = self.fingerprint {
-            json["fingerprint"] = fingerprint.to_string().into();
-        }
-        json
+        PeerKeys::to_json(self)
     }
 }
 
@@ -77,16 +86,16 @@ impl FromStr for Fingerprint {
     type Err = BadFingerprint;
 
     fn from_str(text: &str) -> Result<Self, BadFingerprint> {
-        let bad = || BadFingerprint(text.chars().take(80).collect());
-        let hex = text.strip_prefix("sha256:").ok_or_else(bad)?.as_bytes();
+        let invalid = || BadFingerprint(text.chars().take(80).collect());
+        let hex = text.strip_prefix("sha256:").ok_or_else(invalid)?.as_bytes();
         if hex.len() != 64 {
-            return Err(bad());
+            return Err(invalid());
         }
         let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|d| u8::try_from(d).ok());
         let mut octets = [0; 32];
         for (octet, pair) in octets.iter_mut().zip(hex.chunks_exact(2)) {
             let [high, low] = [pair[0], pair[1]].map(digit);
-            *octet = high.zip(low).map(|(high, low)| high << 4 | low).ok_or_else(bad)?;
+            *octet = high.zip(low).map(|(high, low)| high << 4 | low).ok_or_else(invalid)?;
         }
         Ok(Self(octets))
     }
@@ -118,13 +127,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fingerprints_read_back() {
+    fn fingerprints_round_trip_and_malformed_ones_are_rejected() {
         let text = format!("sha256:{}", "0f".repeat(32));
         let fingerprint: Fingerprint = text.parse().unwrap();
         assert_eq!((fingerprint.0, fingerprint.to_string()), ([0x0f; 32], text.clone()));
         assert_eq!(text.to_uppercase().replace("SHA", "sha").parse(), Ok(fingerprint));
-        for bad in ["", "sha256:", "sha1:00", &text[..70], &text.replace('f', "g"), &text[7..]] {
-            assert!(bad.parse::<Fingerprint>().is_err(), "{bad}");
+        for invalid in ["", "sha256:", "sha1:00", &text[..70], &text.replace('f', "g"), &text[7..]]
+        {
+            assert!(invalid.parse::<Fingerprint>().is_err(), "{invalid}");
         }
         assert!(format!("sha256:{}", "é".repeat(32)).parse::<Fingerprint>().is_err());
     }

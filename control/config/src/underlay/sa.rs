@@ -1,46 +1,45 @@
 //! A static IPsec security association: a `[[sa]]` table, for peers that do not negotiate keys.
 
-use std::fmt;
 use std::path::PathBuf;
 
 use dataplane::aead::Cipher;
 use dataplane::ids::Spi;
-use pipelines::tables::sa;
+use pipelines::tables::sa::{DEFAULT_SIZE, SIZES};
 
 use super::{Transport, Underlay};
+use crate::document::Value;
 use crate::document::fields::Fields;
-use crate::document::report::{Kind, Problem};
-use crate::document::values::{self, Mismatch};
-use crate::document::{Node, Path, Value};
-use crate::schema;
+use crate::document::key::{Format, choice, integer, keys, keywords};
+use crate::document::values::{BOOLEAN, CIPHER, Mismatch, NAME, PATH};
+use crate::schema::shape::Shape;
 
-/// Indices from here on are the host's own IPsec's, whose packets an XDP program leaves to it.
+/// The XDP program passes packets with this SPI or a higher one to the host's own IPsec.
 pub const FIRST_FOREIGN_SPI: u32 = 1 << 31;
 
-/// One way of one peer's encrypted packets (RFC 4301, 4.1), whose key is in a file.
+/// A security association (RFC 4301, 4.1) for one direction of one peer, with its key in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sa {
-    /// Whose packets these are.
+    /// The name of the peer.
     pub peer: String,
-    /// Which way they go.
+    /// Inbound or outbound.
     pub direction: Direction,
-    /// By what the receiver finds the association.
+    /// The security parameter index.
     pub spi: Spi,
-    /// What protects them.
+    /// The AEAD cipher.
     pub cipher: Cipher,
     /// The file with key and salt, in hex.
     pub key_file: PathBuf,
-    /// Whether the outer IP header is encrypted too, behind a copy of it.
+    /// Tunnel mode: the outer IP header is encrypted too, and a copy of it is prepended.
     pub tunnel: bool,
     /// Whether sequence numbers have 64 bits.
     pub esn: bool,
-    /// Packets of which it is known whether they have come; zero if copies are let through.
+    /// The anti-replay window in packets; zero disables replay protection.
     pub window: u32,
-    /// Whether they are in UDP; `None` where only AF_XDP can do without.
+    /// Whether ESP is encapsulated in UDP; `None` encapsulates unless the underlay uses AF_XDP.
     pub udp_encap: Option<bool>,
 }
 
-/// Which way packets go.
+/// The direction of an SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Direction {
     /// From the peer.
@@ -49,79 +48,87 @@ pub enum Direction {
     Out,
 }
 
+keywords!(Direction { "in" => In, "out" => Out });
+
+keys! {
+    pub(crate) const SA: "[[sa]]";
+    struct SaKeys for sa: Sa;
+
+    /// Name of the peer.
+    peer: String = NAME, required: "the name of a `[[peer]]`";
+    /// Whether the SA protects packets from the peer (in) or to it (out).
+    direction: Direction = Direction::FORMAT, required: "in or out";
+    /// Security parameter index (SPI), the same on both hosts. An inbound SPI must be below
+    /// 0x80000000.
+    spi: Spi = SPI, required: "the receiver's SPI, such as \"0x1001\"";
+    /// Cipher of the SA.
+    cipher: Cipher = CIPHER, default: "aes-128-gcm";
+    /// File that holds the key and a 4-byte salt, in hex. It must be readable only by its owner.
+    key_file: PathBuf = PATH, required: "a file with key and salt, in hex";
+    /// ESP mode. Tunnel mode also encrypts the outer IP header and prepends a copy of it. Inbound
+    /// packets may use either mode.
+    mode: bool = choice!("transport" => false, "tunnel" => true), default: "transport";
+    /// Use 64-bit extended sequence numbers (ESN). Must be the same on both hosts.
+    esn: bool = BOOLEAN, default: true;
+    /// Anti-replay window in packets, at least 32. With esn = false, 0 disables replay protection.
+    window: u32 = REPLAY_WINDOW, default: DEFAULT_SIZE;
+    /// Encapsulate ESP in UDP, port 4500. Defaults to true unless underlay.io = "af_xdp".
+    udp_encap: bool = BOOLEAN;
+}
+
+const UP_TO_MAX_WINDOW: Format<u32> = integer!(0, *SIZES.end() as u64);
+const REPLAY_WINDOW: Format<u32> =
+    Format::new(UP_TO_MAX_WINDOW.shape, |node| match (UP_TO_MAX_WINDOW.parse)(node)? {
+        packets if packets == 0 || SIZES.contains(&packets) => Ok(packets),
+        _ => Err(Mismatch::bad_value("0, or an integer from 32 to 65536", "")),
+    });
+
+const SPI: Format<Spi> = Format::new(
+    Shape::AnyOf(&[
+        Shape::text("an SPI in hex", "0x1001", "^0x[0-9A-Fa-f]+$"),
+        Shape::Integer(0x100, 0xffff_ffff),
+    ]),
+    |node| {
+        let expected = "an SPI from 0x100 to 0xffffffff, such as \"0x1001\"";
+        let number = match &node.value {
+            Value::Text(text) => {
+                let digits = text.strip_prefix("0x").filter(|digits| !digits.starts_with('+'));
+                digits.and_then(|digits| u32::from_str_radix(digits, 16).ok())
+            }
+            Value::Integer(number, _) => number.and_then(|number| u32::try_from(number).ok()),
+            _ => return Err(Mismatch::wrong_type(expected)),
+        };
+        let advice = "SPIs below 0x100 are reserved";
+        number.and_then(Spi::new).ok_or_else(|| Mismatch::bad_value(expected, advice))
+    },
+);
+
 impl Sa {
-    /// Reads the table. Everything wrong with it is added to `problems`; `None` if there was
-    /// anything.
-    pub(crate) fn read(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Option<Self> {
-        let mut fields = Fields::open(node, path, &schema::SA, problems)?;
-        let before = fields.problems();
-        let peer = fields.required("peer", "the name of a `[[peer]]`", values::name);
-        let ways = &[("in", Direction::In), ("out", Direction::Out)];
-        let direction = fields.required("direction", "in or out", values::choice(ways));
-        let spi = fields.required("spi", "the receiver's SPI, such as \"0x1001\"", spi);
-        let cipher = fields.optional("cipher", values::cipher);
-        let key_file =
-            fields.required("key_file", "a file with key and salt, in hex", values::path);
-        let modes = &[("transport", false), ("tunnel", true)];
-        let tunnel = fields.optional("mode", values::choice(modes)).unwrap_or(false);
-        let esn = fields.optional("esn", values::boolean).unwrap_or(true);
-        let window = fields.optional("window", window).unwrap_or(sa::DEFAULT_SIZE);
+    pub(crate) fn read(fields: &mut Fields<'_>) -> Option<Self> {
+        let (peer, direction) = (fields.explicit(SaKeys::peer), fields.explicit(SaKeys::direction));
+        let (spi, key_file) = (fields.explicit(SaKeys::spi), fields.explicit(SaKeys::key_file));
+        let (esn, window) = (fields.get(SaKeys::esn), fields.get(SaKeys::window));
         if esn && window == 0 {
             let expected = "at least 32, or `esn = false`: ESN needs a replay window to infer the \
                 high 32 bits";
-            let path = fields.path("window");
-            fields.problem(Problem::new(Kind::Conflict, path, "0", expected, ""));
+            fields.conflict("window", window, expected);
         }
-        let udp_encap = fields.optional("udp_encap", values::boolean);
-        let sound = fields.problems() == before;
         let sa = Self {
+            cipher: fields.get(SaKeys::cipher),
+            tunnel: fields.get(SaKeys::mode),
+            udp_encap: fields.explicit(SaKeys::udp_encap),
+            esn,
+            window,
             peer: peer?,
             direction: direction?,
             spi: spi?,
-            cipher: cipher.unwrap_or(Cipher::Aes128Gcm),
             key_file: key_file?,
-            tunnel,
-            esn,
-            window,
-            udp_encap,
         };
-        Some(sa).filter(|_| sound)
+        fields.values_are_valid().then_some(sa)
     }
 
-    /// Whether packets are in UDP (RFC 3948): sockets can send no others.
+    /// Whether ESP is encapsulated in UDP (RFC 3948). UDP sockets can't send raw ESP.
     pub fn is_in_udp(&self, underlay: &Underlay) -> bool {
         self.udp_encap.unwrap_or(underlay.io != Transport::AfXdp)
     }
-}
-
-impl fmt::Display for Direction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::In => "in",
-            Self::Out => "out",
-        })
-    }
-}
-
-fn window(node: &Node) -> Result<u32, Mismatch> {
-    let packets = values::integer(0..=*sa::SIZES.end())(node)?;
-    let is_size = packets == 0 || sa::SIZES.contains(&packets);
-    is_size
-        .then_some(packets)
-        .ok_or_else(|| Mismatch::value("0, or an integer from 32 to 65536", ""))
-}
-
-/// An index, as people write it in hex or as a number.
-fn spi(node: &Node) -> Result<Spi, Mismatch> {
-    let expected = "an SPI from 0x100 to 0xffffffff, such as \"0x1001\"";
-    let number = match &node.value {
-        Value::Text(text) => {
-            let digits = text.strip_prefix("0x").filter(|digits| !digits.starts_with('+'));
-            digits.and_then(|digits| u32::from_str_radix(digits, 16).ok())
-        }
-        Value::Integer(number, _) => number.and_then(|number| u32::try_from(number).ok()),
-        _ => return Err(Mismatch::kind(expected)),
-    };
-    let advice = "SPIs below 0x100 are reserved";
-    number.and_then(Spi::new).ok_or_else(|| Mismatch::value(expected, advice))
 }

@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use spelling::Reading;
+use spelling::Scale;
 
-/// A text that is not a number with a unit of the expected kind.
+/// An error in a number with a unit.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BadUnit {
-    /// Nothing that starts with a digit.
+    /// The text does not start with a digit.
     #[error("`{text}` does not start with a number")]
     NoNumber {
         /// The whole text.
         text: String,
     },
-    /// A number alone.
+    /// The number has no unit.
     #[error("`{text}` has no unit; the units are {units}")]
     NoUnit {
         /// The whole text.
@@ -30,17 +30,17 @@ pub enum BadUnit {
         /// The units of this kind of value.
         units: &'static str,
     },
-    /// A number followed by something else.
+    /// The unit is unknown.
     #[error("`{unit}` in `{text}` is not a unit; the units are {units}")]
     UnknownUnit {
         /// The whole text.
         text: String,
-        /// What stands where the unit should be.
+        /// The unknown unit.
         unit: String,
         /// The units of this kind of value.
         units: &'static str,
     },
-    /// A unit that tools read differently.
+    /// Other tools disagree on the unit's meaning.
     #[error("`{text}` is ambiguous: it may mean {readings}")]
     Ambiguous {
         /// The whole text.
@@ -56,13 +56,13 @@ pub enum BadUnit {
         /// The whole text.
         text: String,
     },
-    /// A part of a duration that does not get smaller, as in `5m2h`.
+    /// The parts of a duration are not in descending order, as in `5m2h`.
     #[error("the parts of `{text}` do not go from larger to smaller units")]
     Order {
         /// The whole text.
         text: String,
     },
-    /// More than 64 bits hold.
+    /// The value overflows 64 bits.
     #[error("`{text}` is too large")]
     TooLarge {
         /// The whole text.
@@ -70,11 +70,11 @@ pub enum BadUnit {
     },
 }
 
-/// A unit's name and how many of the smallest it is.
+/// A unit's name, and its size in the smallest unit.
 type Unit = (&'static str, u64);
 
-/// Largest first, so that printing takes the first that fits.
-const TIMES: [Unit; 7] = [
+/// Largest first, so that formatting uses the largest unit that divides the value.
+const TIME_UNITS: [Unit; 7] = [
     ("d", 86_400_000_000_000),
     ("h", 3_600_000_000_000),
     ("m", 60_000_000_000),
@@ -85,7 +85,7 @@ const TIMES: [Unit; 7] = [
 ];
 const TIME_NAMES: &str = "d, h, m, s, ms, us and ns";
 
-const SIZES: [Unit; 9] = [
+const SIZE_UNITS: [Unit; 9] = [
     ("TiB", 1 << 40),
     ("TB", 1_000_000_000_000),
     ("GiB", 1 << 30),
@@ -115,17 +115,17 @@ const PACKET_RATE_NAMES: &str = "pps, kpps and Mpps";
 pub struct Interval(u64);
 
 impl Interval {
-    /// An interval of whole seconds; one that 64 bits of nanoseconds can't hold is cut to that.
+    /// An interval of whole seconds, saturating at 2^64 nanoseconds.
     pub const fn from_secs(seconds: u64) -> Self {
         Self(seconds.saturating_mul(1_000_000_000))
     }
 
-    /// The same of milliseconds.
+    /// An interval of whole milliseconds, saturating likewise.
     pub const fn from_millis(milliseconds: u64) -> Self {
         Self(milliseconds.saturating_mul(1_000_000))
     }
 
-    /// The same as the standard library's type.
+    /// Converts to a [`Duration`].
     pub const fn duration(self) -> Duration {
         Duration::from_nanos(self.0)
     }
@@ -137,7 +137,7 @@ impl FromStr for Interval {
     fn from_str(text: &str) -> Result<Self, BadUnit> {
         let (mut total, mut rest, mut previous) = (0_u64, text, u64::MAX);
         loop {
-            let (value, scale, after) = part(text, rest, spelling::time, TIME_NAMES)?;
+            let (value, scale, after) = parse_quantity(text, rest, spelling::time, TIME_NAMES)?;
             if scale >= previous {
                 return Err(BadUnit::Order { text: text.to_owned() });
             }
@@ -156,7 +156,7 @@ impl fmt::Display for Interval {
             return f.write_str("0s");
         }
         let mut rest = self.0;
-        for (name, scale) in TIMES {
+        for (name, scale) in TIME_UNITS {
             if rest >= scale {
                 write!(f, "{}{name}", rest / scale)?;
                 rest %= scale;
@@ -166,8 +166,8 @@ impl fmt::Display for Interval {
     }
 }
 
-macro_rules! one_unit {
-    ($(#[$doc:meta])* $name:ident, $accessor:ident, $units:ident, $read:path, $names:ident) => {
+macro_rules! quantity {
+    ($(#[$doc:meta])* $name:ident, $accessor:ident, $units:ident, $parse_unit:path, $names:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(pub u64);
@@ -183,38 +183,38 @@ macro_rules! one_unit {
             type Err = BadUnit;
 
             fn from_str(text: &str) -> Result<Self, BadUnit> {
-                let (value, _, rest) = part(text, text, $read, $names)?;
-                rest.is_empty().then_some(Self(value)).ok_or_else(|| unknown(text, rest, $names))
+                let (value, _, rest) = parse_quantity(text, text, $parse_unit, $names)?;
+                rest.is_empty().then_some(Self(value)).ok_or_else(|| unknown_unit(text, rest, $names))
             }
         }
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                shortest(self.0, &$units, f)
+                write_in_largest_unit(self.0, &$units, f)
             }
         }
     };
 }
 
-one_unit!(
+quantity!(
     /// An amount of memory in bytes: `"64KiB"`, `"512MiB"`.
-    Size, bytes, SIZES, spelling::size, SIZE_NAMES
+    Size, bytes, SIZE_UNITS, spelling::size, SIZE_NAMES
 );
-one_unit!(
+quantity!(
     /// A rate in bits per second: `"1Gbps"`.
     BitRate, bits_per_second, BIT_RATES, spelling::bit_rate, BIT_RATE_NAMES
 );
-one_unit!(
+quantity!(
     /// A rate in packets per second: `"1000pps"`.
     PacketRate, packets_per_second, PACKET_RATES, spelling::packet_rate, PACKET_RATE_NAMES
 );
 
-/// Reads one number with its unit from the start of `rest`: its value in the smallest unit, the
-/// unit's scale and what follows.
-fn part<'t>(
+/// Parses one number with its unit from the start of `rest`. Returns the value in the smallest
+/// unit, the unit's scale and the remaining text.
+fn parse_quantity<'t>(
     text: &str,
     rest: &'t str,
-    read: fn(&str) -> Option<Reading>,
+    parse_unit: fn(&str) -> Option<Scale>,
     names: &'static str,
 ) -> Result<(u64, u64, &'t str), BadUnit> {
     let digits = |rest: &'t str| {
@@ -234,22 +234,24 @@ fn part<'t>(
     if unit.is_empty() {
         return Err(BadUnit::NoUnit { text: text.to_owned(), units: names });
     }
-    let scale = match read(unit).ok_or_else(|| unknown(text, unit, names))? {
-        Reading::Scale(1) if fraction.contains(|digit| digit != '0') => {
+    let scale = match parse_unit(unit).ok_or_else(|| unknown_unit(text, unit, names))? {
+        Scale::Factor(1) if fraction.contains(|digit| digit != '0') => {
             Err(BadUnit::Fraction { text: text.to_owned() })
         }
-        Reading::Scale(scale) => Ok(scale),
-        Reading::Ambiguous(readings) => Err(BadUnit::Ambiguous { text: text.to_owned(), readings }),
+        Scale::Factor(scale) => Ok(scale),
+        Scale::Ambiguous(readings) => Err(BadUnit::Ambiguous { text: text.to_owned(), readings }),
     }?;
     // Horner's method, from the last digit on, rounds down exactly.
-    let part =
-        fraction.bytes().rfold(0, |part, digit| (part + u64::from(digit - b'0') * scale) / 10);
-    let value =
-        whole.parse::<u64>().ok().and_then(|whole| whole.checked_mul(scale)?.checked_add(part));
+    let scaled_fraction =
+        fraction.bytes().rfold(0, |sum, digit| (sum + u64::from(digit - b'0') * scale) / 10);
+    let value = whole
+        .parse::<u64>()
+        .ok()
+        .and_then(|whole| whole.checked_mul(scale)?.checked_add(scaled_fraction));
     Ok((value.ok_or_else(|| too_large(text))?, scale, rest.trim_start_matches(' ')))
 }
 
-fn unknown(text: &str, unit: &str, units: &'static str) -> BadUnit {
+fn unknown_unit(text: &str, unit: &str, units: &'static str) -> BadUnit {
     BadUnit::UnknownUnit { text: text.to_owned(), unit: unit.to_owned(), units }
 }
 
@@ -257,10 +259,10 @@ fn too_large(text: &str) -> BadUnit {
     BadUnit::TooLarge { text: text.to_owned() }
 }
 
-/// Prints in the unit that gives the smallest whole number.
-fn shortest(value: u64, units: &[Unit], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    let fits = |(_, scale): &&Unit| value != 0 && value.is_multiple_of(*scale);
-    let (name, scale) = units.iter().find(fits).or(units.last()).copied().unwrap_or(("", 1));
+/// Formats `value` in the largest unit that gives a whole number.
+fn write_in_largest_unit(value: u64, units: &[Unit], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let divides = |(_, scale): &&Unit| value != 0 && value.is_multiple_of(*scale);
+    let (name, scale) = units.iter().find(divides).or(units.last()).copied().unwrap_or(("", 1));
     write!(f, "{}{name}", value / scale)
 }
 
@@ -271,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_several_parts() {
+    fn duration_parts_add_up_and_must_descend() {
         let seconds = |text: &str| text.parse::<Interval>().map(|i| i.duration().as_secs());
         assert_eq!(seconds("2h11m"), Ok(7_860));
         assert_eq!(seconds("300s"), Ok(300));
@@ -282,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_rates_print_shortest() {
+    fn sizes_and_rates_are_formatted_in_the_largest_exact_unit() {
         assert_eq!("512MiB".parse::<Size>(), Ok(Size(512 << 20)));
         assert_eq!(Size(65_536).to_string(), "64KiB");
         assert_eq!(Size(64_000).to_string(), "64kB");
@@ -291,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_spellings_of_other_tools_are_read() {
+    fn parses_unit_spellings_of_docker_tc_and_kubernetes() {
         for text in ["512M", "512m", "512mb", "512Mi", "512 MiB", "0.5G", "524288KB"] {
             assert_eq!(text.parse(), Ok(Size(512 << 20)), "{text}");
         }
@@ -312,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mistake_has_its_own_error() {
+    fn malformed_quantities_get_specific_errors() {
         let error = |text: &str| text.parse::<Size>().unwrap_err();
         assert!(matches!(error(""), BadUnit::NoNumber { .. }));
         assert!(matches!(error("-1B"), BadUnit::NoNumber { .. }));
@@ -321,18 +323,18 @@ mod tests {
         assert!(matches!(error("1.5B"), BadUnit::Fraction { .. }));
         assert!(matches!(error("1GiB2"), BadUnit::UnknownUnit { .. }));
         assert!(matches!(error("99999999999TiB"), BadUnit::TooLarge { .. }));
-        let both = "`1gbps` is ambiguous: it may mean bytes per second, as for tc (`GB/s`), or bits (`Gbit`)";
-        assert_eq!("1gbps".parse::<BitRate>().unwrap_err().to_string(), both);
+        let message = "`1gbps` is ambiguous: it may mean bytes per second, as for tc (`GB/s`), or bits (`Gbit`)";
+        assert_eq!("1gbps".parse::<BitRate>().unwrap_err().to_string(), message);
         assert!(matches!("5M".parse::<Interval>(), Err(BadUnit::Ambiguous { .. })));
         assert!(matches!("10m".parse::<BitRate>(), Err(BadUnit::UnknownUnit { .. })));
-        let most = format!("{}ns", u64::MAX);
-        assert!(most.parse::<Interval>().is_ok());
-        assert!(matches!(format!("1s{most}").parse::<Interval>(), Err(BadUnit::TooLarge { .. })));
+        let max = format!("{}ns", u64::MAX);
+        assert!(max.parse::<Interval>().is_ok());
+        assert!(matches!(format!("1s{max}").parse::<Interval>(), Err(BadUnit::TooLarge { .. })));
     }
 
     proptest! {
         #[test]
-        fn what_is_printed_reads_back(value: u64) {
+        fn quantities_round_trip_through_strings(value: u64) {
             prop_assert_eq!(Interval(value).to_string().parse(), Ok(Interval(value)));
             prop_assert_eq!(Size(value).to_string().parse(), Ok(Size(value)));
             prop_assert_eq!(BitRate(value).to_string().parse(), Ok(BitRate(value)));
@@ -340,7 +342,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_panics(text: String) {
+        fn parsing_arbitrary_text_does_not_panic(text: String) {
             let _ = (text.parse::<Interval>(), text.parse::<Size>(), text.parse::<PacketRate>());
         }
     }

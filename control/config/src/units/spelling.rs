@@ -1,19 +1,19 @@
-//! The spellings of units, as heddle, Docker, tc and Kubernetes have them.
+//! The spellings of units in heddle, Docker, tc and Kubernetes.
 
-/// What a unit is worth.
-pub(super) enum Reading {
-    /// So many of the smallest unit.
-    Scale(u64),
+/// A unit's size.
+pub(super) enum Scale {
+    /// A multiple of the smallest unit.
+    Factor(u64),
     /// Tools disagree; the text names both readings.
     Ambiguous(String),
 }
 
-pub(super) fn time(unit: &str) -> Option<Reading> {
+pub(super) fn time(unit: &str) -> Option<Scale> {
     const SECOND: u64 = 1_000_000_000;
     if unit == "M" {
-        return Some(Reading::Ambiguous("minutes (`min`) or months".to_owned()));
+        return Some(Scale::Ambiguous("minutes (`min`) or months".to_owned()));
     }
-    Some(Reading::Scale(match &*unit.to_lowercase() {
+    Some(Scale::Factor(match &*unit.to_lowercase() {
         "d" | "day" | "days" => 86_400 * SECOND,
         "h" | "hr" | "hour" | "hours" => 3_600 * SECOND,
         "m" | "min" | "mins" | "minute" | "minutes" => 60 * SECOND,
@@ -26,19 +26,19 @@ pub(super) fn time(unit: &str) -> Option<Reading> {
 }
 
 /// The exact SI spellings are powers of 1,000. All others are powers of 1,024, as for Docker and tc.
-pub(super) fn size(unit: &str) -> Option<Reading> {
+pub(super) fn size(unit: &str) -> Option<Scale> {
     let (power, rest) = prefix(unit);
     let base: u64 = if matches!(unit, "kB" | "MB" | "GB" | "TB") { 1000 } else { 1024 };
     let rest = rest.to_ascii_lowercase();
     let is_size = rest == "b" || power > 0 && matches!(&*rest, "" | "i" | "ib");
-    is_size.then(|| Reading::Scale(base.pow(power)))
+    is_size.then(|| Scale::Factor(base.pow(power)))
 }
 
-pub(super) fn bit_rate(unit: &str) -> Option<Reading> {
+pub(super) fn bit_rate(unit: &str) -> Option<Scale> {
     let (power, rest) = prefix(unit);
     if matches!(unit, "mbps" | "gbps" | "tbps") || rest == "BPS" {
         let prefix = ["", "k", "M", "G", "T"].get(power as usize)?;
-        return Some(Reading::Ambiguous(format!(
+        return Some(Scale::Ambiguous(format!(
             "bytes per second, as for tc (`{prefix}B/s`), or bits (`{prefix}bit`)"
         )));
     }
@@ -52,15 +52,15 @@ pub(super) fn bit_rate(unit: &str) -> Option<Reading> {
         _ if matches!(&*rest.to_ascii_lowercase(), "bit" | "bit/s" | "bits/s") => 1,
         _ => return None,
     };
-    Some(Reading::Scale(bits * base.pow(power)))
+    Some(Scale::Factor(bits * base.pow(power)))
 }
 
-pub(super) fn packet_rate(unit: &str) -> Option<Reading> {
+pub(super) fn packet_rate(unit: &str) -> Option<Scale> {
     let (power, rest) = prefix(unit);
-    (power <= 2 && rest.eq_ignore_ascii_case("pps")).then(|| Reading::Scale(1000_u64.pow(power)))
+    (power <= 2 && rest.eq_ignore_ascii_case("pps")).then(|| Scale::Factor(1000_u64.pow(power)))
 }
 
-/// The power that a leading k, M, G or T stands for in either case, and the rest.
+/// Splits off a leading k, M, G or T in either case, and returns its exponent (1 to 4, or 0).
 fn prefix(unit: &str) -> (u32, &str) {
     let mut prefixes = (1..).zip([['k', 'K'], ['m', 'M'], ['g', 'G'], ['t', 'T']]);
     prefixes

@@ -23,59 +23,60 @@ struct Owners {
 }
 
 impl AddressOwners {
-    pub(super) fn take(
+    pub(super) fn insert(
         &mut self,
         network: &str,
         addresses: &[Address],
         mac: Option<MacAddr>,
         owner: String,
     ) {
-        let taken = self.0.entry(network.to_owned()).or_default();
+        let owners = self.0.entry(network.to_owned()).or_default();
         let owner: Arc<str> = owner.into();
-        taken.addresses.extend(addresses.iter().map(|address| (address.ip, Arc::clone(&owner))));
-        taken.macs.extend(mac.map(|mac| (mac, owner)));
+        owners.addresses.extend(addresses.iter().map(|address| (address.ip, Arc::clone(&owner))));
+        owners.macs.extend(mac.map(|mac| (mac, owner)));
     }
 
-    pub(super) fn release(&mut self, network: &str, addresses: &[Address], mac: Option<MacAddr>) {
-        let Some(taken) = self.0.get_mut(network) else { return };
-        addresses.iter().for_each(|address| _ = taken.addresses.remove(&address.ip));
-        mac.map(|mac| taken.macs.remove(&mac));
+    pub(super) fn remove(&mut self, network: &str, addresses: &[Address], mac: Option<MacAddr>) {
+        let Some(owners) = self.0.get_mut(network) else { return };
+        addresses.iter().for_each(|address| _ = owners.addresses.remove(&address.ip));
+        mac.map(|mac| owners.macs.remove(&mac));
     }
 
-    pub(super) fn clash_of_mac(&self, network: &str, mac: MacAddr) -> Option<Problem> {
+    pub(super) fn mac_conflict(&self, network: &str, mac: MacAddr) -> Option<Problem> {
         let owner = self.0.get(network)?.macs.get(&mac)?;
         let expected = format!("a MAC address not used by {owner}");
         let path = Path::default().key("mac");
         Some(Problem::new(Kind::Conflict, path, mac.to_string(), expected, ""))
     }
 
-    /// What is wrong with the addresses under `key` of a port, remote or service: `what` it is.
-    pub(super) fn clash_of_addresses(
+    /// Validates the addresses under `key` of a port, remote or service.
+    pub(super) fn address_conflicts(
         &self,
         addresses: &[Address],
         network: &Network,
-        (key, what): (&str, &str),
+        key: &str,
+        object_kind: &str,
     ) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let several = addresses.len() > 1;
-        let base = Path::default().key(key);
-        let mut own = HashSet::new();
+        let is_list = addresses.len() > 1;
+        let key_path = Path::default().key(key);
+        let mut seen = HashSet::new();
         for (index, address) in addresses.iter().enumerate() {
-            let expected = if own.insert(address.ip) {
-                self.misplaced(address, network)
+            let expected = if seen.insert(address.ip) {
+                self.check_address(address, network)
             } else {
-                Some(format!("each address of this {what} listed once"))
+                Some(format!("each address of this {object_kind} listed once"))
             };
             let Some(expected) = expected else { continue };
-            let path = if several { base.index(index) } else { base.clone() };
+            let path = if is_list { key_path.index(index) } else { key_path.clone() };
             let found = format!("`{address}`");
             problems.push(Problem::new(Kind::Conflict, path, found, expected, ""));
         }
         problems
     }
 
-    /// What an address of an endpoint in `network` should be instead.
-    fn misplaced(&self, address: &Address, network: &Network) -> Option<String> {
+    /// The "expected" text of the error if `address` can't be assigned in `network`.
+    fn check_address(&self, address: &Address, network: &Network) -> Option<String> {
         let ip = address.ip;
         let Some(subnet) = network.subnet_of(ip) else {
             let subnets: Vec<String> =

@@ -18,7 +18,7 @@ use dataplane::ids::MacAddr;
 
 use self::addresses::AddressOwners;
 use self::parents::Parents;
-use self::problems::{MAX_OBJECTS, full, missing, name_conflict, taken};
+use self::problems::{MAX_OBJECTS, duplicate_name, name_conflict, too_many, unknown_reference};
 use self::step::Step;
 use self::tunnels::Tunnels;
 use crate::device::Io;
@@ -44,187 +44,184 @@ type DeviceKey = (Option<Netns>, String);
 /// Indexes the objects accepted so far, and validates each new object against them.
 #[derive(Debug, Clone, Default)]
 pub struct ObjectValidator {
-    /// `None` is a network that was refused: nothing can be said about its ports.
+    /// `None` marks an invalid network, whose ports are not checked against it.
     networks: BTreeMap<String, Option<Network>>,
     ports: HashSet<String>,
     services: HashSet<String>,
-    /// The service of each published port, as messages call it.
+    /// The service that owns each published port.
     published: PortClaims,
     parents: Parents,
     tunnels: Tunnels,
     remotes: usize,
-    /// The owner of each device of ports, by namespace and name.
+    /// The name of the port that uses each device.
     devices: HashMap<DeviceKey, String>,
     addresses: AddressOwners,
 }
 
 impl ObjectValidator {
-    /// Notes the underlay, without which there are neither peers nor overlay networks.
+    /// Sets the underlay, which peers and overlay networks require.
     pub fn set_underlay(&mut self, underlay: &Underlay) {
         self.tunnels.set_underlay(Some(underlay.clone()));
     }
 
-    /// Remembers that the underlay was refused, so that nothing is told that there is none.
-    pub(crate) fn refuse_underlay(&mut self) {
+    /// Records that the underlay is invalid, so that other objects don't report it as missing.
+    pub(crate) fn mark_underlay_invalid(&mut self) {
         self.tunnels.set_underlay(None);
     }
 
-    /// Accepts a peer, or says what is wrong with it beside the others.
+    /// Validates a peer against the other objects, and adds it.
     ///
     /// # Errors
     ///
-    /// Everything that clashes, with paths that start at the peer.
+    /// All conflicts, with paths relative to the peer.
     pub fn add_peer(&mut self, peer: &Peer) -> Result<(), Vec<Problem>> {
-        let mut problems = self.tunnels.clash_of_peer(peer);
-        let taken = if self.ports.contains(&peer.name) {
+        let mut problems = self.tunnels.peer_conflicts(peer);
+        let name_in_use = if self.ports.contains(&peer.name) {
             Some(format!("a name not used by port `{}`", peer.name))
         } else {
             let user = self.parents.user(&peer.name);
             user.map(|network| format!("a name not used by the parent of network `{network}`"))
         };
-        problems.extend(taken.map(|expected| name_conflict("name", &peer.name, expected)));
+        problems.extend(name_in_use.map(|expected| name_conflict("name", &peer.name, expected)));
         if !problems.is_empty() {
             return Err(problems);
         }
-        self.tunnels.count_peer(peer);
+        self.tunnels.insert_peer(peer);
         Ok(())
     }
 
-    /// Remembers a peer that was refused, so that its remotes are not told that it is missing.
-    pub(crate) fn refuse_peer(&mut self, name: &str) {
-        self.tunnels.refuse_peer(name);
+    /// Records a peer's name, so that its remotes don't report it as missing if it is invalid.
+    pub(crate) fn declare_peer(&mut self, name: &str) {
+        self.tunnels.declare_peer(name);
     }
 
-    /// Accepts a manual security association, or says what is wrong with it beside the others.
+    /// Validates a static SA against the other objects, and adds it.
     ///
     /// # Errors
     ///
-    /// Everything that clashes, with paths that start at the association.
+    /// All conflicts, with paths relative to the SA.
     pub fn add_sa(&mut self, sa: &Sa) -> Result<(), Vec<Problem>> {
-        let mut problems = self.tunnels.clash_of_sa(sa);
+        let mut problems = self.tunnels.sa_conflicts(sa);
         if !self.tunnels.is_peer(&sa.peer) {
-            problems.push(missing(&sa.peer, "peer", self.tunnels.peers()));
+            problems.push(unknown_reference(&sa.peer, "peer", self.tunnels.peers()));
         }
         if !problems.is_empty() {
             return Err(problems);
         }
-        self.tunnels.count_sa(sa);
+        self.tunnels.insert_sa(sa);
         Ok(())
     }
 
-    /// Accepts a network, or says what is wrong with it beside the others.
+    /// Validates a network against the other objects, and adds it.
     ///
     /// # Errors
     ///
-    /// Everything that clashes, with paths that start at the network.
+    /// All conflicts, with paths relative to the network.
     pub fn add_network(&mut self, network: &Network) -> Result<(), Vec<Problem>> {
         let mut problems = Vec::new();
         if self.networks.contains_key(&network.name) {
-            problems.push(taken(&network.name, "network"));
+            problems.push(duplicate_name(&network.name, "network"));
         } else if self.networks.len() >= MAX_OBJECTS {
-            problems.push(full("networks"));
+            problems.push(too_many("networks"));
         }
         if let Some(parent) = &network.parent {
-            problems.extend(self.parents.clash(network, parent));
-            problems.extend(self.parent_is_port(parent));
+            problems.extend(self.parents.network_conflict(network, parent));
+            problems.extend(self.parent_device_conflict(parent));
         }
-        problems.extend(self.tunnels.clash_of_network(network));
+        problems.extend(self.tunnels.overlay_conflicts(network));
         if !problems.is_empty() {
             return Err(problems);
         }
         if let Some(parent) = &network.parent {
-            self.parents.count(network, parent);
+            self.parents.insert_network(network, parent);
         }
-        self.tunnels.count_network(network);
+        self.tunnels.insert_network(network);
         self.networks.insert(network.name.clone(), Some(network.clone()));
         Ok(())
     }
 
-    /// Remembers a network that was refused, so that its ports are not told that it is missing.
-    pub(crate) fn refuse_network(&mut self, name: &str) {
+    /// Records a network's name, so that its ports don't report it as missing if it is invalid.
+    pub(crate) fn declare_network(&mut self, name: &str) {
         self.networks.entry(name.to_owned()).or_insert(None);
     }
 
-    /// Accepts a port, or says what is wrong with it beside the others.
+    /// Validates a port against the other objects, and adds it.
     ///
     /// # Errors
     ///
-    /// Everything that clashes, with paths that start at the port.
+    /// All conflicts, with paths relative to the port.
     pub fn add_port(&mut self, port: &Port) -> Result<(), Vec<Problem>> {
         let mut problems = Vec::new();
         if self.ports.contains(&port.name) {
-            problems.push(taken(&port.name, "port"));
+            problems.push(duplicate_name(&port.name, "port"));
         } else if self.ports.len() >= MAX_OBJECTS {
-            problems.push(full("ports"));
+            problems.push(too_many("ports"));
         } else if let Some(network) = self.parents.user(&port.name) {
             let expected = format!("a name not used by the parent of network `{network}`");
             problems.push(name_conflict("name", &port.name, expected));
-        } else if let Some(what) = self.tunnels.named(&port.name) {
-            let expected = format!("a name not used by {what}");
+        } else if let Some(owner) = self.tunnels.name_owner(&port.name) {
+            let expected = format!("a name not used by {owner}");
             problems.push(name_conflict("name", &port.name, expected));
         }
         self.check_device(port, &mut problems);
         match self.networks.get(&port.network) {
-            None => problems.push(self.no_network(&port.network)),
+            None => problems.push(self.unknown_network(&port.network)),
             Some(None) => {}
             Some(Some(network)) => {
                 let parent = network.parent.as_ref();
-                problems.extend(parent.and_then(|p| self.parents.clash_of_port(network, p)));
+                problems.extend(parent.and_then(|p| self.parents.port_conflict(network, p)));
                 problems.extend(
-                    port.mac.and_then(|mac| self.addresses.clash_of_mac(&network.name, mac)),
+                    port.mac.and_then(|mac| self.addresses.mac_conflict(&network.name, mac)),
                 );
-                problems.extend(self.addresses.clash_of_addresses(
+                problems.extend(self.addresses.address_conflicts(
                     &port.addresses,
                     network,
-                    ("address", "port"),
+                    "address",
+                    "port",
                 ));
             }
         }
         if !problems.is_empty() {
             return Err(problems);
         }
-        self.count(port);
+        self.insert_port(port);
         Ok(())
     }
 
-    /// Accepts a service, or says what is wrong with it beside the others. Its backends may come later.
+    /// Validates a service against the other objects, and adds it. Its backends need not exist yet.
     ///
     /// # Errors
     ///
-    /// Everything that clashes, with paths that start at the service.
+    /// All conflicts, with paths relative to the service.
     pub fn add_service(&mut self, service: &Service) -> Result<(), Vec<Problem>> {
         let mut problems = Vec::new();
         if self.services.contains(&service.name) {
-            problems.push(taken(&service.name, "service"));
+            problems.push(duplicate_name(&service.name, "service"));
         } else if self.services.len() >= MAX_OBJECTS {
-            problems.push(full("services"));
+            problems.push(too_many("services"));
         }
-        problems.extend(self.clash_of_published(service));
+        problems.extend(self.published_port_conflict(service));
         match self.networks.get(&service.network) {
-            None => problems.push(self.no_network(&service.network)),
+            None => problems.push(self.unknown_network(&service.network)),
             Some(None) => {}
             Some(Some(network)) => {
-                problems.extend(service.clashes(network));
+                problems.extend(service.conflicts(network));
                 let vips = vips(service);
-                problems.extend(self.addresses.clash_of_addresses(
-                    &vips,
-                    network,
-                    ("vip", "service"),
-                ));
+                problems.extend(self.addresses.address_conflicts(&vips, network, "vip", "service"));
             }
         }
         if !problems.is_empty() {
             return Err(problems);
         }
-        self.count_service(service);
+        self.insert_service(service);
         Ok(())
     }
 
-    /// Accepts a remote, or says what is wrong with it beside the others.
+    /// Validates a remote against the other objects, and adds it.
     ///
     /// # Errors
     ///
-    /// Everything that clashes, with paths that start at the remote.
+    /// All conflicts, with paths relative to the remote.
     pub fn add_remote(&mut self, remote: &Remote) -> Result<(), Vec<Problem>> {
         let mut problems = Vec::new();
         if self.remotes >= MAX_REMOTES {
@@ -232,52 +229,52 @@ impl ObjectValidator {
             problems.push(name_conflict("network", &remote.network, expected));
         }
         if !self.tunnels.is_peer(&remote.peer) {
-            problems.push(missing(&remote.peer, "peer", self.tunnels.peers()));
+            problems.push(unknown_reference(&remote.peer, "peer", self.tunnels.peers()));
         }
         match self.networks.get(&remote.network) {
-            None => problems.push(self.no_network(&remote.network)),
+            None => problems.push(self.unknown_network(&remote.network)),
             Some(None) => {}
-            Some(Some(network)) => problems.extend(self.clash_of_remote(remote, network)),
+            Some(Some(network)) => problems.extend(self.remote_conflicts(remote, network)),
         }
         if !problems.is_empty() {
             return Err(problems);
         }
-        self.count_remote(remote);
+        self.insert_remote(remote);
         Ok(())
     }
 
-    /// Takes a step: forgets what goes, and accepts what comes in its place.
+    /// Applies a change to one object: removes the old version, then validates and adds the new
+    /// one.
     ///
     /// # Errors
     ///
-    /// Everything that keeps what comes from fitting beside the others; all is as it was then.
+    /// All conflicts of the new version. The validator is then unchanged.
     pub fn step(&mut self, step: &Step) -> Result<(), Vec<Problem>> {
         match step {
             Step::Peer { old, new } => {
-                old.iter().for_each(|old| self.tunnels.forget_peer(old));
-                let fits = new.as_ref().map_or(Ok(()), |new| self.add_peer(new));
-                fits.inspect_err(|_| old.iter().for_each(|old| self.tunnels.count_peer(old)))
+                old.iter().for_each(|old| self.tunnels.remove_peer(old));
+                let result = new.as_ref().map_or(Ok(()), |new| self.add_peer(new));
+                result.inspect_err(|_| old.iter().for_each(|old| self.tunnels.insert_peer(old)))
             }
             Step::Endpoint { old, new } => {
-                old.iter().for_each(|old| self.forget_port(old));
-                let fits = new.as_ref().map_or(Ok(()), |new| self.add_port(new));
-                fits.inspect_err(|_| old.iter().for_each(|old| self.count(old)))
+                old.iter().for_each(|old| self.remove_port(old));
+                let result = new.as_ref().map_or(Ok(()), |new| self.add_port(new));
+                result.inspect_err(|_| old.iter().for_each(|old| self.insert_port(old)))
             }
             Step::Remote { old, new } => {
-                old.iter().for_each(|old| self.forget_remote(old));
-                let fits = new.as_ref().map_or(Ok(()), |new| self.add_remote(new));
-                fits.inspect_err(|_| old.iter().for_each(|old| self.count_remote(old)))
+                old.iter().for_each(|old| self.remove_remote(old));
+                let result = new.as_ref().map_or(Ok(()), |new| self.add_remote(new));
+                result.inspect_err(|_| old.iter().for_each(|old| self.insert_remote(old)))
             }
             Step::Service { old, new } => {
-                old.iter().for_each(|old| self.forget_service(old));
-                let fits = new.as_ref().map_or(Ok(()), |new| self.add_service(new));
-                fits.inspect_err(|_| old.iter().for_each(|old| self.count_service(old)))
+                old.iter().for_each(|old| self.remove_service(old));
+                let result = new.as_ref().map_or(Ok(()), |new| self.add_service(new));
+                result.inspect_err(|_| old.iter().for_each(|old| self.insert_service(old)))
             }
         }
     }
 
-    /// What keeps a remote from being in a network.
-    fn clash_of_remote(&self, remote: &Remote, network: &Network) -> Vec<Problem> {
+    fn remote_conflicts(&self, remote: &Remote, network: &Network) -> Vec<Problem> {
         if network.driver != Driver::Overlay {
             let path = Path::default().key("network");
             let found = format!("`{}`, whose driver is \"{}\"", network.name, network.driver);
@@ -285,71 +282,70 @@ impl ObjectValidator {
             return vec![Problem::new(Kind::Conflict, path, found, expected, "")];
         }
         let mut problems =
-            self.addresses.clash_of_addresses(&remote.addresses, network, ("address", "remote"));
-        problems.extend(self.tunnels.clash_of_keys(&remote.peer, network));
-        // A default follows the address: where that clashes, so does this.
+            self.addresses.address_conflicts(&remote.addresses, network, "address", "remote");
+        problems.extend(self.tunnels.missing_keys(&remote.peer, network));
+        // A default MAC address is derived from the IP address, so it would repeat that conflict.
         if remote.mac.is_some() || problems.is_empty() {
             let mac = remote.station(network);
-            let clash = if mac == crate::network::mac::gateway_mac(network) {
+            let conflict = if mac == crate::network::mac::gateway_mac(network) {
                 let expected = "a MAC address other than the gateway's".to_owned();
                 Some(Problem::new(Kind::Conflict, Path::default(), mac.to_string(), expected, ""))
             } else {
-                self.addresses.clash_of_mac(&network.name, mac)
+                self.addresses.mac_conflict(&network.name, mac)
             };
             let key = if remote.mac.is_some() { "mac" } else { "address" };
             let path = Path::default().key(key);
-            problems.extend(clash.map(|problem| Problem { key: path, ..problem }));
+            problems.extend(conflict.map(|problem| Problem { key: path, ..problem }));
         }
         problems
     }
 
-    fn count(&mut self, port: &Port) {
+    fn insert_port(&mut self, port: &Port) {
         self.ports.insert(port.name.clone());
         if let Some(Some(Network { parent: Some(parent), .. })) = self.networks.get(&port.network) {
-            self.parents.count_port(parent);
+            self.parents.insert_port(parent);
         }
-        if let Some(place) = place(port) {
-            self.devices.insert(place, port.name.clone());
+        if let Some(key) = device_key(port) {
+            self.devices.insert(key, port.name.clone());
         }
         let owner = format!("port `{}`", port.name);
-        self.addresses.take(&port.network, &port.addresses, port.mac, owner);
+        self.addresses.insert(&port.network, &port.addresses, port.mac, owner);
     }
 
-    fn count_remote(&mut self, remote: &Remote) {
+    fn insert_remote(&mut self, remote: &Remote) {
         self.remotes += 1;
-        let mac = self.station(remote);
-        self.addresses.take(&remote.network, &remote.addresses, mac, format!("remote {remote}"));
+        let mac = self.remote_mac(remote);
+        self.addresses.insert(&remote.network, &remote.addresses, mac, format!("remote {remote}"));
     }
 
-    fn forget_remote(&mut self, remote: &Remote) {
+    fn remove_remote(&mut self, remote: &Remote) {
         self.remotes -= 1;
-        let mac = self.station(remote);
-        self.addresses.release(&remote.network, &remote.addresses, mac);
+        let mac = self.remote_mac(remote);
+        self.addresses.remove(&remote.network, &remote.addresses, mac);
     }
 
-    fn count_service(&mut self, service: &Service) {
+    fn insert_service(&mut self, service: &Service) {
         self.services.insert(service.name.clone());
         let owner = service.title();
         service.ports.iter().for_each(|port| self.published.insert(*port, &owner));
-        self.addresses.take(&service.network, &vips(service), None, owner);
+        self.addresses.insert(&service.network, &vips(service), None, owner);
     }
 
-    fn forget_service(&mut self, service: &Service) {
+    fn remove_service(&mut self, service: &Service) {
         self.services.remove(&service.name);
         service.ports.iter().for_each(|port| self.published.remove(*port));
-        self.addresses.release(&service.network, &vips(service), None);
+        self.addresses.remove(&service.network, &vips(service), None);
     }
 
-    /// What keeps a service's ports from being published.
-    fn clash_of_published(&self, service: &Service) -> Option<Problem> {
-        let mut own = PortClaims::default();
+    fn published_port_conflict(&self, service: &Service) -> Option<Problem> {
+        let mut seen = PortClaims::default();
         service.ports.iter().find_map(|&listener| {
             let (port, expected) = if let Some((port, owner)) = self.published.conflict(listener) {
                 (port, format!("a published port not used by {owner}"))
-            } else if let Some((port, _)) = own.conflict(listener) {
+            } else if let Some((port, _)) = seen.conflict(listener) {
                 (port, "each published port once".to_owned())
             } else {
-                own.insert(listener, "");
+                seen.insert(listener, "");
                 return None;
             };
             let found = format!("{} {port}", protocol_name(listener.protocol));
@@ -357,28 +353,29 @@ impl ObjectValidator {
         })
     }
 
-    fn station(&self, remote: &Remote) -> Option<MacAddr> {
+    fn remote_mac(&self, remote: &Remote) -> Option<MacAddr> {
         let network = self.networks.get(&remote.network)?.as_ref()?;
         Some(remote.station(network))
     }
 
-    fn forget_port(&mut self, port: &Port) {
+    fn remove_port(&mut self, port: &Port) {
         self.ports.remove(&port.name);
         if let Some(Some(Network { parent: Some(parent), .. })) = self.networks.get(&port.network) {
-            self.parents.forget_port(parent);
+            self.parents.remove_port(parent);
         }
-        if let Some(place) = place(port) {
-            self.devices.remove(&place);
+        if let Some(key) = device_key(port) {
+            self.devices.remove(&key);
         }
-        self.addresses.release(&port.network, &port.addresses, port.mac);
+        self.addresses.remove(&port.network, &port.addresses, port.mac);
     }
 
-    fn no_network(&self, name: &str) -> Problem {
-        missing(name, "network", self.networks.keys().map(String::as_str))
+    fn unknown_network(&self, name: &str) -> Problem {
+        unknown_reference(name, "network", self.networks.keys().map(String::as_str))
     }
 
-    /// Devices of ports and parents are different, and so are their names: commands take either.
-    fn parent_is_port(&self, parent: &Parent) -> Option<Problem> {
+    /// Ports and parents must use different devices, and different names, since commands accept
+    /// either.
+    fn parent_device_conflict(&self, parent: &Parent) -> Option<Problem> {
         let device = &parent.device;
         let expected = if let Some(port) = self.devices.get(&(None, device.clone())) {
             format!("a device not used by port `{port}`")
@@ -386,9 +383,9 @@ impl ObjectValidator {
             format!("a device whose name is not used by port `{device}`")
         } else if self.tunnels.is_peer(device) {
             "a device that is not a peer".to_owned()
-        } else if self.tunnels.is_device(device) && parent.kind == ParentKind::Bridge {
+        } else if self.tunnels.is_underlay_device(device) && parent.kind == ParentKind::Bridge {
             "a device that is not the underlay's device".to_owned()
-        } else if self.tunnels.is_device(device) && parent.io == Io::AfXdp {
+        } else if self.tunnels.is_underlay_device(device) && parent.io == Io::AfXdp {
             let expected = "`auto` or `af_packet` on the underlay's device";
             return Some(problems::conflict("io", "`af_xdp`", expected, ""));
         } else {
@@ -400,14 +397,14 @@ impl ObjectValidator {
     }
 
     fn check_device(&self, port: &Port, problems: &mut Vec<Problem>) {
-        let Some(place) = place(port) else { return };
-        let (netns, name) = &place;
-        let expected = if let Some(owner) = self.devices.get(&place) {
+        let Some(key) = device_key(port) else { return };
+        let (netns, name) = &key;
+        let expected = if let Some(owner) = self.devices.get(&key) {
             let netns = netns.as_ref().map_or("heddle's namespace".to_owned(), Netns::to_string);
             format!("a device not used by port `{owner}` in {netns}")
         } else if let Some(network) = self.parents.user(name).filter(|_| netns.is_none()) {
             format!("a device that is not the parent of network `{network}`")
-        } else if self.tunnels.is_device(name) && netns.is_none() {
+        } else if self.tunnels.is_underlay_device(name) && netns.is_none() {
             "a device that is not the underlay's".to_owned()
         } else {
             return;
@@ -417,11 +414,10 @@ impl ObjectValidator {
     }
 }
 
-/// The addresses that a service asks for.
 fn vips(service: &Service) -> Vec<Address> {
     service.vips.iter().map(|&ip| Address { ip, prefix_len: None }).collect()
 }
 
-fn place(port: &Port) -> Option<DeviceKey> {
+fn device_key(port: &Port) -> Option<DeviceKey> {
     Some((port.device.netns().cloned(), port.device.name()?.to_owned()))
 }

@@ -16,28 +16,28 @@ const _: () = assert!(MAX_MACS == 4096);
 /// Counts the MAC addresses of the networks that share one parent.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ParentMacs {
-    /// heddle's own in each network, and those of ports.
-    known: usize,
-    /// A network behind which there may be any.
-    open: Option<String>,
+    /// The number of MAC addresses: one gateway per network, and one per port.
+    mac_count: usize,
+    /// A network without anti-spoofing, on which any MAC address may appear.
+    unrestricted_network: Option<String>,
 }
 
 impl ParentMacs {
-    /// What keeps AF_XDP from driving the parent with this network as well; `driver` is the network
-    /// which says that it does.
-    pub(crate) fn clash(
+    /// Checks that AF_XDP can serve the parent with this network added. `af_xdp_network` is the
+    /// existing network that selects AF_XDP, if any.
+    pub(crate) fn network_conflict(
         &self,
         network: &Network,
         parent: &Parent,
-        driver: Option<&str>,
+        af_xdp_network: Option<&str>,
     ) -> Option<Problem> {
         let device = &parent.device;
         let reason = if !network.anti_spoof {
             "any MAC address may appear on this network".to_owned()
-        } else if let Some(open) = &self.open {
-            format!("any MAC address may appear on network `{open}`")
-        } else if self.known >= MAX_MACS {
-            format!("{device} has {} MAC addresses", self.known + 1)
+        } else if let Some(unrestricted_network) = &self.unrestricted_network {
+            format!("any MAC address may appear on network `{unrestricted_network}`")
+        } else if self.mac_count >= MAX_MACS {
+            format!("{device} has {} MAC addresses", self.mac_count + 1)
         } else {
             return None;
         };
@@ -45,9 +45,9 @@ impl ParentMacs {
             let expected = format!("`{}` or `{}`, since {reason}", Io::AfPacket, Io::Auto);
             return Some(conflict("io", format!("`{}`", parent.io), expected));
         }
-        let (driver, driven) = (driver?, Io::AfXdp);
+        let (owner, io) = (af_xdp_network?, Io::AfXdp);
         let expected =
-            format!("known MAC addresses only, since network `{driver}` uses {driven} on {device}");
+            format!("known MAC addresses only, since network `{owner}` uses {io} on {device}");
         let key = match network.anti_spoof {
             true => "parent",
             false if parent.is_trunk() => "trunk",
@@ -56,9 +56,9 @@ impl ParentMacs {
         Some(conflict(key, reason, expected))
     }
 
-    /// What keeps a port of `network` from being one more station of a parent by AF_XDP.
-    pub(crate) fn clash_of_port(&self, network: &Network, device: &str) -> Option<Problem> {
-        if self.known < MAX_MACS {
+    /// Checks that an AF_XDP parent has room for the MAC address of another port.
+    pub(crate) fn port_conflict(&self, network: &Network, device: &str) -> Option<Problem> {
+        if self.mac_count < MAX_MACS {
             return None;
         }
         let found = format!("`{}`, with one more MAC address", network.name);
@@ -67,22 +67,19 @@ impl ParentMacs {
         Some(conflict("network", found, expected))
     }
 
-    /// Notes a network that fits.
-    pub(crate) fn count(&mut self, network: &Network) {
-        self.known += 1;
+    pub(crate) fn insert_network(&mut self, network: &Network) {
+        self.mac_count += 1;
         if !network.anti_spoof {
-            self.open = Some(network.name.clone());
+            self.unrestricted_network = Some(network.name.clone());
         }
     }
 
-    /// Notes a port that fits.
-    pub(crate) fn count_port(&mut self) {
-        self.known += 1;
+    pub(crate) fn insert_port(&mut self) {
+        self.mac_count += 1;
     }
 
-    /// Forgets a port that fitted.
-    pub(crate) fn forget_port(&mut self) {
-        self.known -= 1;
+    pub(crate) fn remove_port(&mut self) {
+        self.mac_count -= 1;
     }
 }
 

@@ -25,22 +25,26 @@ pub(super) fn name_conflict(key: &str, name: &str, expected: String) -> Problem 
     conflict(key, format!("`{name}`"), expected, "")
 }
 
-/// No object of the kind `what` has this name. Suggests the closest of the `known` names.
-pub(super) fn missing<'n>(name: &str, what: &str, known: impl Iterator<Item = &'n str>) -> Problem {
+/// No object of this `kind` has this name. Suggests the closest of the `known` names.
+pub(super) fn unknown_reference<'n>(
+    name: &str,
+    kind: &str,
+    known: impl Iterator<Item = &'n str>,
+) -> Problem {
     let advice = match schema::nearest(name, known.take(MAX_SUGGESTION_CANDIDATES)) {
         Some(nearest) => format!("did you mean `{nearest}`?"),
-        None => format!("add a {what} called `{name}`"),
+        None => format!("add a {kind} called `{name}`"),
     };
-    conflict(what, format!("`{name}`"), format!("the name of a {what}"), &advice)
+    conflict(kind, format!("`{name}`"), format!("the name of a {kind}"), &advice)
 }
 
-/// Another object of the kind `what` has this name.
-pub(super) fn taken(name: &str, what: &str) -> Problem {
-    let expected = format!("a name that no other {what} has");
-    conflict("name", format!("`{name}` again"), expected, &format!("give this {what} another name"))
+/// Another object of this `kind` has this name.
+pub(super) fn duplicate_name(name: &str, kind: &str) -> Problem {
+    let expected = format!("a name that no other {kind} has");
+    conflict("name", format!("`{name}` again"), expected, &format!("give this {kind} another name"))
 }
 
-/// There are already [`MAX_OBJECTS`] objects of the kind `what`.
-pub(super) fn full(what: &str) -> Problem {
-    conflict("name", "one more", format!("at most {MAX_OBJECTS} {what}"), "")
+/// There are already [`MAX_OBJECTS`] objects of this `kind`.
+pub(super) fn too_many(kind: &str) -> Problem {
+    conflict("name", "one more", format!("at most {MAX_OBJECTS} {kind}"), "")
 }

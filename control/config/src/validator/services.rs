@@ -9,7 +9,7 @@ use crate::service::{Backend, BackendTarget, Listener, Mode, Service};
 
 impl Service {
     /// The service's conflicts with itself and its network, with paths relative to the service.
-    pub(super) fn clashes(&self, network: &Network) -> Vec<Problem> {
+    pub(super) fn conflicts(&self, network: &Network) -> Vec<Problem> {
         let conflict =
             |key: &str, found: String, expected: &str| conflict(key, found, expected, "");
         let mut problems = Vec::new();
@@ -17,38 +17,40 @@ impl Service {
             problems.push(conflict("ports", listener.to_string(), "each port once"));
         }
         problems.extend(self.backend_port_overflow());
-        let place = |index: usize| &self.backends[index].place;
-        let twice = |index: usize| (0..index).any(|other| place(other) == place(index));
-        if let Some(index) = (0..self.backends.len()).find(|&index| twice(index)) {
-            problems.push(conflict("backends", place(index).to_string(), "each backend once"));
+        let target = |index: usize| &self.backends[index].place;
+        let is_duplicate = |index: usize| (0..index).any(|other| target(other) == target(index));
+        if let Some(index) = (0..self.backends.len()).find(|&index| is_duplicate(index)) {
+            problems.push(conflict("backends", target(index).to_string(), "each backend once"));
         }
         let sctp = self.ports.iter().find(|port| port.protocol == protocol::SCTP);
-        let moved = |backend: &&Backend| {
+        let overrides_port = |backend: &&Backend| {
             let other = |port: &Listener| Some(port.port);
-            matches!(backend.place, BackendTarget::Address(_, Some(own)) if sctp.and_then(other) != Some(own))
+            matches!(backend.place, BackendTarget::Address(_, Some(backend_port)) if sctp.and_then(other) != Some(backend_port))
         };
-        if let Some(backend) = self.backends.iter().find(moved).filter(|_| sctp.is_some()) {
+        if let Some(backend) = self.backends.iter().find(overrides_port).filter(|_| sctp.is_some())
+        {
             let expected = "the service's own port: sctp ports can't be translated";
             problems.push(conflict("backends", backend.place.to_string(), expected));
         }
-        let named = || format!("`{}`", network.name);
+        let network_name = || format!("`{}`", network.name);
         if network.is_on_lan() || network.isolated && !self.is_container_port() {
             let expected = "a network without `parent` that is not `isolated`";
-            problems.push(conflict("network", named(), expected));
+            problems.push(conflict("network", network_name(), expected));
         } else if self.mode == Mode::Vip && network.subnets.iter().all(|s| s.gateway.is_none()) {
             let expected = "a network with a gateway, which answers for virtual IP addresses";
-            problems.push(conflict("network", named(), expected));
+            problems.push(conflict("network", network_name(), expected));
         } else if self.is_allocated() && network.overlay.is_some() {
-            // Each host would choose another one.
+            // Each host would allocate a different address.
             let expected = "an address, the same on every host of the overlay network";
             problems.push(conflict("vip", "nothing".to_owned(), expected));
         }
-        let is_chosen = |port: &&Listener| {
+        let is_auto_ingress_port = |port: &&Listener| {
             port.published.is_some_and(|published| published.port.is_none() && !published.is_local)
         };
-        if let Some(port) = self.ports.iter().find(is_chosen).filter(|_| network.overlay.is_some())
+        if let Some(port) =
+            self.ports.iter().find(is_auto_ingress_port).filter(|_| network.overlay.is_some())
         {
-            // The same.
+            // Each host would allocate a different port.
             let expected = "an explicit published port, the same on every host of the overlay \
                 network, or mode = \"host\"";
             problems.push(conflict("ports", format!("\"auto\" for {port}"), expected));
@@ -62,7 +64,7 @@ impl Service {
         problems
     }
 
-    /// A listener that has one of its own ports in common with another.
+    /// A listener whose ports overlap those of another.
     fn repeated_listener(&self) -> Option<Listener> {
         let mut sorted = self.ports.clone();
         sorted.sort_by_key(|listener| (listener.protocol, listener.port));
@@ -78,7 +80,7 @@ impl Service {
         let highest = u16::MAX - count.saturating_sub(1);
         let mut places = self.backends.iter().map(|backend| &backend.place);
         let place = places.find(
-            |place| matches!(place, BackendTarget::Address(_, Some(own)) if *own > highest),
+            |place| matches!(place, BackendTarget::Address(_, Some(backend_port)) if *backend_port > highest),
         )?;
         let expected = format!("a port of at most {highest}, so that {count} ports end by 65535");
         Some(conflict("backends", place.to_string(), expected, ""))

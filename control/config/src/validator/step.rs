@@ -11,7 +11,7 @@ use crate::underlay::peer::Peer;
 /// set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Another host.
+    /// A peer.
     Peer {
         /// The object before the change.
         old: Option<Peer>,

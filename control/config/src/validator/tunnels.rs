@@ -14,20 +14,20 @@ use crate::underlay::peer::{Fingerprint, Peer};
 use crate::underlay::sa::{Direction, FIRST_FOREIGN_SPI, Sa};
 use crate::underlay::{self, Transport, Underlay};
 
-/// What leads to other hosts.
+/// The underlay, peers, static SAs and explicit VNIs.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tunnels {
-    /// `Some(None)` is one that was refused: nothing can be said about what needs it.
+    /// `Some(None)` marks an invalid underlay, against which nothing is checked.
     underlay: Option<Option<Underlay>>,
-    /// `None` is a peer that was refused.
+    /// `None` marks an invalid peer.
     peers: BTreeMap<String, Option<Peer>>,
-    /// The manual security associations: which way, whose, and by which index.
+    /// The direction, peer and SPI of each static SA.
     sas: BTreeSet<(Direction, String, Spi)>,
     /// The peer of each address.
     addresses: HashMap<IpAddr, String>,
     /// The peer of each certificate.
     fingerprints: HashMap<Fingerprint, String>,
-    /// The network of each number that is pinned.
+    /// The network of each explicit VNI.
     vnis: HashMap<Vni, String>,
 }
 
@@ -36,13 +36,12 @@ impl Tunnels {
         self.underlay = Some(underlay);
     }
 
-    /// Remembers a peer that was refused, so that its remotes are not told that it is missing.
-    pub(crate) fn refuse_peer(&mut self, name: &str) {
+    /// Records a peer's name, so that its remotes don't report it as missing if it is invalid.
+    pub(crate) fn declare_peer(&mut self, name: &str) {
         self.peers.entry(name.to_owned()).or_insert(None);
     }
 
-    /// Whether the underlay has this device.
-    pub(crate) fn is_device(&self, device: &str) -> bool {
+    pub(crate) fn is_underlay_device(&self, device: &str) -> bool {
         self.underlay.iter().flatten().any(|underlay| underlay.device == device)
     }
 
@@ -50,22 +49,21 @@ impl Tunnels {
         self.peers.contains_key(name)
     }
 
-    /// The names of all peers.
     pub(crate) fn peers(&self) -> impl Iterator<Item = &str> {
         self.peers.keys().map(String::as_str)
     }
 
-    /// What has this name already, that ports and parents may not have.
-    pub(crate) fn named(&self, name: &str) -> Option<&'static str> {
+    /// Describes the object that has this name, which ports and parents must then not use.
+    pub(crate) fn name_owner(&self, name: &str) -> Option<&'static str> {
         if self.is_peer(name) {
             Some("a peer")
         } else {
-            self.is_device(name).then_some("the underlay's device")
+            self.is_underlay_device(name).then_some("the underlay's device")
         }
     }
 
-    /// What keeps a network from being an overlay, with paths that start at the network.
-    pub(crate) fn clash_of_network(&self, network: &Network) -> Vec<Problem> {
+    /// Validates an overlay network. Error paths are relative to the network.
+    pub(crate) fn overlay_conflicts(&self, network: &Network) -> Vec<Problem> {
         let Some(overlay) = &network.overlay else { return Vec::new() };
         let mut problems = Vec::new();
         if self.underlay.is_none() {
@@ -78,17 +76,20 @@ impl Tunnels {
             let expected = format!("a VNI not used by network `{owner}`");
             problems.push(conflict("vni", vni.to_string(), expected, ""));
         }
-        problems.extend(self.clash_of_mtu(network));
+        problems.extend(self.mtu_conflict(network));
         problems
     }
 
-    /// What keeps a network from having endpoints at a peer, whose name is known. Keys that are given for
-    /// a peer are its only ones.
-    pub(crate) fn clash_of_keys(&self, peer: &str, network: &Network) -> Option<Problem> {
+    /// Checks that there are keys for a peer that hosts a remote of an encrypted network. A peer
+    /// with static SAs does not negotiate keys, so it needs both directions.
+    pub(crate) fn missing_keys(&self, peer: &str, network: &Network) -> Option<Problem> {
         let known = self.peers.get(peer)?.as_ref().filter(|_| network.is_encrypted())?;
-        let has =
-            |direction| self.sas.iter().any(|(way, of, _)| (*way, &**of) == (direction, peer));
-        let can_encrypt = match (has(Direction::In), has(Direction::Out)) {
+        let has_sa = |direction| {
+            self.sas
+                .iter()
+                .any(|(sa_direction, sa_peer, _)| (*sa_direction, &**sa_peer) == (direction, peer))
+        };
+        let can_encrypt = match (has_sa(Direction::In), has_sa(Direction::Out)) {
             (false, false) => known.fingerprint.is_some(),
             (inbound, outbound) => inbound && outbound,
         };
@@ -103,14 +104,15 @@ impl Tunnels {
         })
     }
 
-    /// What is wrong with a manual security association beside the underlay and the others.
-    pub(crate) fn clash_of_sa(&self, sa: &Sa) -> Vec<Problem> {
+    /// Validates a static SA against the underlay and the other SAs.
+    pub(crate) fn sa_conflicts(&self, sa: &Sa) -> Vec<Problem> {
         let mut problems = Vec::new();
-        // Receivers choose indices, so those of one receiver differ.
-        let same = |(way, peer, spi): &&(Direction, String, Spi)| {
-            (*way, *spi) == (sa.direction, sa.spi) && (*way == Direction::In || *peer == sa.peer)
+        // An SPI must be unique at its receiver.
+        let is_duplicate = |(sa_direction, peer, spi): &&(Direction, String, Spi)| {
+            (*sa_direction, *spi) == (sa.direction, sa.spi)
+                && (*sa_direction == Direction::In || *peer == sa.peer)
         };
-        if let Some((_, peer, _)) = self.sas.iter().find(same) {
+        if let Some((_, peer, _)) = self.sas.iter().find(is_duplicate) {
             let expected =
                 format!("an SPI not used by another `[[sa]]`: one for peer `{peer}` uses it");
             problems.push(conflict("spi", sa.spi.to_string(), expected, ""));
@@ -120,8 +122,8 @@ impl Tunnels {
                 "an inbound SPI below 0x80000000: higher ones are left to the host's IPsec";
             problems.push(conflict("spi", sa.spi.to_string(), expected.to_owned(), ""));
         }
-        let by_sockets = self.underlay.iter().flatten().any(|u| u.io != Transport::AfXdp);
-        if by_sockets && sa.udp_encap == Some(false) {
+        let uses_sockets = self.underlay.iter().flatten().any(|u| u.io != Transport::AfXdp);
+        if uses_sockets && sa.udp_encap == Some(false) {
             let expected =
                 "true, unless the underlay's io is \"af_xdp\": UDP sockets can't send raw ESP";
             problems.push(conflict("udp_encap", "false".to_owned(), expected.to_owned(), ""));
@@ -129,19 +131,18 @@ impl Tunnels {
         problems
     }
 
-    /// Notes a manual security association that fits.
-    pub(crate) fn count_sa(&mut self, sa: &Sa) {
+    pub(crate) fn insert_sa(&mut self, sa: &Sa) {
         self.sas.insert((sa.direction, sa.peer.clone(), sa.spi));
     }
 
-    /// What is wrong with an MTU that is given, where the underlay's is given too.
-    fn clash_of_mtu(&self, network: &Network) -> Option<Problem> {
+    /// Checks an overlay's explicit MTU against the underlay's explicit MTU.
+    fn mtu_conflict(&self, network: &Network) -> Option<Problem> {
         let outer = self.underlay.as_ref()?.as_ref()?.mtu?;
-        let v6 = self.family()?.0.is_ipv6();
+        let v6 = self.family_reference()?.0.is_ipv6();
         let overlay = network.overlay?;
-        let most = overlay_mtu(outer, v6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
-        (!overlay.derives_mtu && network.mtu.bytes() > most).then(|| {
-            let expected = format!("at most {most}, the limit for an underlay mtu of {outer}");
+        let max_mtu = overlay_mtu(outer, v6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
+        (!overlay.derives_mtu && network.mtu.bytes() > max_mtu).then(|| {
+            let expected = format!("at most {max_mtu}, the limit for an underlay mtu of {outer}");
             conflict(
                 "mtu",
                 network.mtu.to_string(),
@@ -151,36 +152,41 @@ impl Tunnels {
         })
     }
 
-    /// What keeps a peer from being one, with paths that start at the peer.
-    pub(crate) fn clash_of_peer(&self, peer: &Peer) -> Vec<Problem> {
+    /// Validates a peer. Error paths are relative to the peer.
+    pub(crate) fn peer_conflicts(&self, peer: &Peer) -> Vec<Problem> {
         let mut problems = Vec::new();
         let name = &peer.name;
         if self.is_peer(name) {
-            problems.push(conflict("name", format!("`{name}` again"), OTHER_NAME, ""));
+            problems.push(conflict("name", format!("`{name}` again"), UNIQUE_NAME, ""));
         } else if self.peers.len() >= MAX_OBJECTS {
             let expected = format!("at most {MAX_OBJECTS} peers");
             problems.push(conflict("name", "one more", expected, ""));
-        } else if self.is_device(name) {
+        } else if self.is_underlay_device(name) {
             let expected = "a name not used by the underlay's device";
             problems.push(conflict("name", format!("`{name}`"), expected, ""));
         }
-        let found = |expected: String| conflict("address", peer.address.to_string(), expected, "");
-        let own = self.underlay.iter().flatten();
-        let mut own = own.flat_map(|underlay| underlay.address.into_iter().chain(underlay.other));
+        let address_conflict =
+            |expected: String| conflict("address", peer.address.to_string(), expected, "");
+        let local = self.underlay.iter().flatten();
+        let mut local =
+            local.flat_map(|underlay| underlay.address.into_iter().chain(underlay.other));
         if self.underlay.is_none() {
             let advice = "add [underlay] with the `device` that reaches the peers";
             let found = format!("`{name}` without [underlay]");
             problems.push(conflict("name", found, "an [underlay] to reach it through", advice));
-        } else if own.any(|own| peer.addresses().any(|address| address == own)) {
-            problems
-                .push(found("an address other than this host's own on the underlay".to_owned()));
-        } else if let Some(owner) = peer.addresses().find_map(|own| self.addresses.get(&own)) {
-            problems.push(found(format!("an address not used by peer `{owner}`")));
-        } else if let Some((other, whose)) =
-            self.family().filter(|(other, _)| other.is_ipv4() != peer.address.is_ipv4())
+        } else if local.any(|local| peer.addresses().any(|address| address == local)) {
+            problems.push(address_conflict(
+                "an address other than this host's own on the underlay".to_owned(),
+            ));
+        } else if let Some(owner) = peer.addresses().find_map(|local| self.addresses.get(&local)) {
+            problems.push(address_conflict(format!("an address not used by peer `{owner}`")));
+        } else if let Some((other, owner)) =
+            self.family_reference().filter(|(other, _)| other.is_ipv4() != peer.address.is_ipv4())
         {
-            problems
-                .push(found(format!("an {} address, to match {whose}", underlay::family(other))));
+            problems.push(address_conflict(format!(
+                "an {} address, to match {owner}",
+                underlay::family_name(other)
+            )));
         }
         let known =
             peer.fingerprint.and_then(|known| Some((known, self.fingerprints.get(&known)?)));
@@ -191,25 +197,23 @@ impl Tunnels {
         problems
     }
 
-    /// An address of the family that outer packets have, and whose it is.
-    fn family(&self) -> Option<(IpAddr, String)> {
-        let own = self.underlay.iter().flatten().find_map(|underlay| underlay.address);
-        let own = own.map(|address| (address, "[underlay]".to_owned()));
-        own.or_else(|| {
+    /// An address that determines the underlay's IP version, and a description of its owner.
+    fn family_reference(&self) -> Option<(IpAddr, String)> {
+        let local = self.underlay.iter().flatten().find_map(|underlay| underlay.address);
+        let local = local.map(|address| (address, "[underlay]".to_owned()));
+        local.or_else(|| {
             let mut peers = self.peers.iter();
             peers.find_map(|(name, peer)| Some((peer.as_ref()?.address, format!("peer `{name}`"))))
         })
     }
 
-    /// Notes what a network that fits takes.
-    pub(crate) fn count_network(&mut self, network: &Network) {
+    pub(crate) fn insert_network(&mut self, network: &Network) {
         if let Some(vni) = network.overlay.and_then(|overlay| overlay.vni) {
             self.vnis.insert(vni, network.name.clone());
         }
     }
 
-    /// Notes a peer that fits.
-    pub(crate) fn count_peer(&mut self, peer: &Peer) {
+    pub(crate) fn insert_peer(&mut self, peer: &Peer) {
         self.peers.insert(peer.name.clone(), Some(peer.clone()));
         self.addresses.extend(peer.addresses().map(|address| (address, peer.name.clone())));
         if let Some(fingerprint) = peer.fingerprint {
@@ -217,8 +221,7 @@ impl Tunnels {
         }
     }
 
-    /// Forgets a peer that fitted.
-    pub(crate) fn forget_peer(&mut self, peer: &Peer) {
+    pub(crate) fn remove_peer(&mut self, peer: &Peer) {
         self.peers.remove(&peer.name);
         peer.addresses().for_each(|address| _ = self.addresses.remove(&address));
         if let Some(fingerprint) = peer.fingerprint {
@@ -227,4 +230,4 @@ impl Tunnels {
     }
 }
 
-const OTHER_NAME: &str = "a name that no other peer has";
+const UNIQUE_NAME: &str = "a name that no other peer has";

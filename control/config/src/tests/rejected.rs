@@ -8,14 +8,14 @@ use std::time::Duration;
 use super::*;
 use crate::file::read_text;
 
-/// What a configuration is refused for: line, column, key and kind of each problem.
+/// The line, column, key and kind of each error in a configuration.
 pub(super) fn problems(text: &str) -> Vec<(usize, usize, String, Kind)> {
     let report = parse(text).expect_err("must be refused");
-    let place = |problem: &Problem| {
+    let summary = |problem: &Problem| {
         let place = problem.place.as_ref().unwrap();
         (place.line, place.column, problem.key.to_string(), problem.kind)
     };
-    report.problems.iter().map(place).collect()
+    report.problems.iter().map(summary).collect()
 }
 
 /// Puts `lines` into the first network of an otherwise good configuration, as its fourth line
@@ -42,13 +42,19 @@ pub(super) fn memory(lines: &str) -> String {
 }
 
 #[track_caller]
-pub(super) fn refused(text: &str, line: usize, column: usize, key: &str, kind: Kind) -> Problem {
+pub(super) fn assert_rejected(
+    text: &str,
+    line: usize,
+    column: usize,
+    key: &str,
+    kind: Kind,
+) -> Problem {
     assert_eq!(problems(text), [(line, column, key.to_owned(), kind)], "{text}");
     parse(text).unwrap_err().problems.remove(0)
 }
 
 #[test]
-fn a_report_looks_like_a_compilers() {
+fn errors_are_formatted_like_compiler_diagnostics() {
     let text = network("subnets = [\"10.0.9.0/24\", \"10.0.9.3/24\"]\nmtu_ = 1500");
     assert_eq!(
         parse(&text).unwrap_err().to_string(),
@@ -76,15 +82,15 @@ error: network[0].mtu_: unknown key
 }
 
 #[test]
-fn keys_of_later_versions_are_not_unknown() {
-    let problem = refused("[dns]\nttl = \"5s\"", 1, 2, "dns", Kind::NotSupported);
+fn reserved_keys_are_reported_as_unsupported() {
+    let problem = assert_rejected("[dns]\nttl = \"5s\"", 1, 2, "dns", Kind::NotSupported);
     assert!(problem.to_string().contains("not supported by this version"));
 }
 
 #[test]
-fn types_units_and_ranges() {
+fn wrong_types_units_and_ranges_are_rejected() {
     let web = |line: &str, column, key: &str, kind| {
-        refused(&network(line), 4, column, &format!("network[0].{key}"), kind)
+        assert_rejected(&network(line), 4, column, &format!("network[0].{key}"), kind)
     };
     web("internal = \"yes\"", 12, "internal", Kind::WrongType);
     web("subnets = [1]", 12, "subnets[0]", Kind::WrongType);
@@ -102,26 +108,26 @@ fn types_units_and_ranges() {
     web("multicast_snooping = 1", 22, "multicast_snooping", Kind::WrongType);
     let snooped = "parent = \"eth1\"\nmulticast_snooping = true";
     let text = format!("[[network]]\nname = \"n\"\ndriver = \"bridge\"\n{snooped}");
-    refused(&text, 5, 22, "network[0].multicast_snooping", Kind::Conflict);
+    assert_rejected(&text, 5, 22, "network[0].multicast_snooping", Kind::Conflict);
     web("reserved = [\"10.0.0.1\"]", 12, "reserved", Kind::WrongType);
     let problem = web("ageing = \"300\"", 10, "ageing", Kind::BadValue);
     assert!(problem.advice.contains("has no unit"));
-    refused("[host]\nmemory = \"63MiB\"", 2, 10, "host.memory", Kind::BadValue);
-    refused("[host]\nstate = \"var\"", 2, 9, "host.state", Kind::BadValue);
-    refused("[host]\nmetrics = \"127.0.0.1\"", 2, 11, "host.metrics", Kind::BadValue);
-    refused("[host]\nmetrics = \"[::1]:0\"", 2, 11, "host.metrics", Kind::BadValue);
-    refused("[host]\nmetrics = 9477", 2, 11, "host.metrics", Kind::WrongType);
-    refused("[host]\nworkers = [1, 1]", 2, 11, "host.workers", Kind::BadValue);
-    refused("[host]\nname = \"a b\"", 2, 8, "host.name", Kind::BadValue);
-    refused("host = 1", 1, 8, "host", Kind::WrongType);
-    refused("[network]\nname = \"n\"", 1, 1, "network", Kind::WrongType);
-    refused("network = [1]", 1, 12, "network[0]", Kind::WrongType);
+    assert_rejected("[host]\nmemory = \"63MiB\"", 2, 10, "host.memory", Kind::BadValue);
+    assert_rejected("[host]\nstate = \"var\"", 2, 9, "host.state", Kind::BadValue);
+    assert_rejected("[host]\nmetrics = \"127.0.0.1\"", 2, 11, "host.metrics", Kind::BadValue);
+    assert_rejected("[host]\nmetrics = \"[::1]:0\"", 2, 11, "host.metrics", Kind::BadValue);
+    assert_rejected("[host]\nmetrics = 9477", 2, 11, "host.metrics", Kind::WrongType);
+    assert_rejected("[host]\nworkers = [1, 1]", 2, 11, "host.workers", Kind::BadValue);
+    assert_rejected("[host]\nname = \"a b\"", 2, 8, "host.name", Kind::BadValue);
+    assert_rejected("host = 1", 1, 8, "host", Kind::WrongType);
+    assert_rejected("[network]\nname = \"n\"", 1, 1, "network", Kind::WrongType);
+    assert_rejected("network = [1]", 1, 12, "network[0]", Kind::WrongType);
 }
 
 #[test]
-fn subnets_gateways_and_ranges_fit_together() {
+fn gateways_ranges_and_reservations_must_fit_the_subnets() {
     let web = |lines: &str, line, column, key: &str| {
-        refused(&network(lines), line, column, &format!("network[0].{key}"), Kind::Conflict)
+        assert_rejected(&network(lines), line, column, &format!("network[0].{key}"), Kind::Conflict)
     };
     web("subnets = [\"10.0.0.0/16\", \"10.0.9.0/24\"]", 4, 27, "subnets[1]");
     let with = |line: &str| format!("subnets = [\"10.0.9.0/24\", \"fd00::/64\"]\n{line}");
@@ -140,12 +146,12 @@ fn subnets_gateways_and_ranges_fit_together() {
 }
 
 #[test]
-fn ports_fit_their_network() {
-    let wrong = |line: &str, column, key: &str, kind| {
-        refused(&memory(line), 10, column, &format!("port[0].{key}"), kind)
+fn invalid_port_values_are_rejected() {
+    let assert_invalid = |line: &str, column, key: &str, kind| {
+        assert_rejected(&memory(line), 10, column, &format!("port[0].{key}"), kind)
     };
     let address = |value: &str| {
-        wrong(&format!("address = \"{value}\""), 11, "address", Kind::Conflict);
+        assert_invalid(&format!("address = \"{value}\""), 11, "address", Kind::Conflict);
     };
     for value in ["10.0.8.1", "10.0.9.1/24", "10.0.9.0", "10.0.9.255", "10.0.9.9", "10.0.9.7/25"] {
         address(value);
@@ -153,38 +159,43 @@ fn ports_fit_their_network() {
     for value in ["fd00:9::", "fd00:9::1/64", "fd00:8::2"] {
         address(value);
     }
-    wrong("address = \"10.0.9\"", 11, "address", Kind::BadValue);
+    assert_invalid("address = \"10.0.9\"", 11, "address", Kind::BadValue);
     let twice = "address = [\"10.0.9.2\", \"10.0.9.2/24\"]";
-    wrong(twice, 24, "address[1]", Kind::Conflict);
-    wrong("mac = \"01:00:00:00:00:00\"", 7, "mac", Kind::BadValue);
-    wrong("mac = \"00:00:00:00:00:00\"", 7, "mac", Kind::BadValue);
-    wrong("netns = \"x\"", 1, "netns", Kind::Conflict);
-    wrong("acl = [\"allow any\", \"deny tpc\"]", 21, "acl[1]", Kind::BadValue);
-    wrong("acl = \"deny from a to b\"", 7, "acl", Kind::Conflict);
-    wrong("dscp = 64", 8, "dscp", Kind::BadValue);
-    wrong("mirror_to = 67", 13, "mirror_to", Kind::WrongType);
-    wrong(
+    assert_invalid(twice, 24, "address[1]", Kind::Conflict);
+    assert_invalid("mac = \"01:00:00:00:00:00\"", 7, "mac", Kind::BadValue);
+    assert_invalid("mac = \"00:00:00:00:00:00\"", 7, "mac", Kind::BadValue);
+    assert_invalid("netns = \"x\"", 1, "netns", Kind::Conflict);
+    assert_invalid("acl = [\"allow any\", \"deny tpc\"]", 21, "acl[1]", Kind::BadValue);
+    assert_invalid("acl = \"deny from a to b\"", 7, "acl", Kind::Conflict);
+    assert_invalid("dscp = 64", 8, "dscp", Kind::BadValue);
+    assert_invalid("mirror_to = 67", 13, "mirror_to", Kind::WrongType);
+    assert_invalid(
         "mirror_to = { port = \"a\", filter = \"prot 80\" }",
         36,
         "mirror_to.filter",
         Kind::BadValue,
     );
-    wrong("limits = { storm = \"0pps\" }", 20, "limits.storm", Kind::BadValue);
-    wrong("limits = { rate = \"7999bps\" }", 19, "limits.rate", Kind::BadValue);
-    wrong("limits = { rate = \"1GiB\" }", 19, "limits.rate", Kind::BadValue);
-    wrong("limits = { egress = { burst = 67 } }", 31, "limits.egress.burst", Kind::WrongType);
+    assert_invalid("limits = { storm = \"0pps\" }", 20, "limits.storm", Kind::BadValue);
+    assert_invalid("limits = { rate = \"7999bps\" }", 19, "limits.rate", Kind::BadValue);
+    assert_invalid("limits = { rate = \"1GiB\" }", 19, "limits.rate", Kind::BadValue);
+    assert_invalid(
+        "limits = { egress = { burst = 67 } }",
+        31,
+        "limits.egress.burst",
+        Kind::WrongType,
+    );
     let twice = "limits = { rate = [\"1Gbps\", \"67kpps\", \"2Gbps\"] }";
-    wrong(twice, 39, "limits.rate[2]", Kind::Conflict);
-    let missing = refused(&port("kind = \"tap\""), 6, 1, "port[0].netns", Kind::MissingKey);
+    assert_invalid(twice, 39, "limits.rate[2]", Kind::Conflict);
+    let missing = assert_rejected(&port("kind = \"tap\""), 6, 1, "port[0].netns", Kind::MissingKey);
     assert!(missing.advice.contains("add `netns`"));
     for device in ["", "sixteen-bytes-xx", "a/b", "..", "a b"] {
         let text = port(&format!("kind = \"tap\"\nnetns = \"n\"\ndevice = \"{device}\""));
-        refused(&text, 11, 10, "port[0].device", Kind::BadValue);
+        assert_rejected(&text, 11, 10, "port[0].device", Kind::BadValue);
     }
 }
 
 #[test]
-fn names_addresses_and_devices_are_unique() {
+fn duplicate_names_addresses_and_devices_are_rejected() {
     let twice = |one: &str, other: &str| {
         let second = format!("\n[[port]]\nnetwork = \"web\"\n{other}");
         problems(&(port(one) + &second))
@@ -192,33 +203,33 @@ fn names_addresses_and_devices_are_unique() {
     let a = "kind = \"tap\"\nnetns = \"n\"\naddress = \"10.0.9.2\"\nmac = \"02:00:00:00:00:01\"";
     let found = twice(a, &format!("name = \"p\"\n{a}"));
     let keys: Vec<&str> = found.iter().map(|(_, _, key, _)| &**key).collect();
-    // Where there is no `device`, the port itself is shown.
+    // Without a `device` key, the error points at the port's table.
     assert_eq!(keys, ["port[1].device", "port[1].name", "port[1].address", "port[1].mac"]);
     assert!(found.iter().all(|(.., kind)| *kind == Kind::Conflict));
     let again = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\n".repeat(2);
-    refused(&again, 5, 8, "network[1].name", Kind::Conflict);
+    assert_rejected(&again, 5, 8, "network[1].name", Kind::Conflict);
 }
 
 #[test]
-fn a_network_that_is_not_there_is_guessed() {
+fn unknown_network_name_gets_a_suggestion() {
     let text = port("kind = \"memory\"").replace("network = \"web\"", "network = \"wed\"");
-    let problem = refused(&text, 8, 11, "port[0].network", Kind::Conflict);
+    let problem = assert_rejected(&text, 8, 11, "port[0].network", Kind::Conflict);
     assert_eq!(problem.advice, "did you mean `web`?");
-    // Ports of a network that is wrong itself are not blamed.
+    // An invalid network causes no errors for its ports.
     let text = port("kind = \"memory\"").replace("[\"10.0.9.0/24\"", "[\"10.0.9.0/33\"");
     assert!(problems(&text).iter().all(|(_, _, key, _)| key.starts_with("network[0]")));
 }
 
 #[test]
-fn broken_toml_is_placed_too() {
+fn toml_syntax_errors_have_positions() {
     let found = problems("[host]\nname = \"a\nmemory = 1 1\n[host]\n");
     assert!(found.iter().all(|(.., kind)| *kind == Kind::Syntax), "{found:?}");
     assert!(found.len() >= 2 && found[0].0 == 2, "{found:?}");
-    refused("[host]\nname = \"a\"\nname = \"b\"", 3, 1, "", Kind::Syntax);
+    assert_rejected("[host]\nname = \"a\"\nname = \"b\"", 3, 1, "", Kind::Syntax);
 }
 
 #[test]
-fn there_is_an_end_to_everything() {
+fn error_count_and_file_size_are_bounded() {
     let many = "[[network]]\nname = \"n\"\n".repeat(257);
     let report = parse(&many).unwrap_err();
     assert_eq!((report.problems.len(), report.omitted), (50, 207));
@@ -239,7 +250,7 @@ fn there_is_an_end_to_everything() {
 }
 
 #[test]
-fn a_file_that_is_being_written_is_read_when_that_is_done() {
+fn file_is_read_only_after_writes_have_stopped() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("heddle.toml");
     let mut file = std::fs::File::create(&path).unwrap();
@@ -256,7 +267,7 @@ fn a_file_that_is_being_written_is_read_when_that_is_done() {
 }
 
 #[test]
-fn what_another_program_says_is_read_once() {
+fn configuration_can_be_read_from_a_pipe() {
     let (reader, mut writer) = std::io::pipe().unwrap();
     writer.write_all(b"[[network]]\nname = \"web\"\ndriver = \"bridge\"\n").unwrap();
     drop(writer);
@@ -265,13 +276,13 @@ fn what_another_program_says_is_read_once() {
 }
 
 #[test]
-fn objects_are_counted() {
+fn number_of_networks_is_limited() {
     let body = serde_json::json!({ "name": "n", "driver": "bridge" });
     let template = Network::from_json(body).unwrap();
-    let mut census = ObjectValidator::default();
+    let mut validator = ObjectValidator::default();
     for number in 0..MAX_OBJECTS {
-        census.add_network(&Network { name: number.to_string(), ..template.clone() }).unwrap();
+        validator.add_network(&Network { name: number.to_string(), ..template.clone() }).unwrap();
     }
-    let problems = census.add_network(&template).unwrap_err();
+    let problems = validator.add_network(&template).unwrap_err();
     assert!(problems[0].to_string().contains("at most 65000 networks"));
 }

@@ -3,13 +3,14 @@
 use roff::{Roff, bold, roman};
 use serde_json::{Value, json};
 
-use super::shape::{Key, Shape};
-use super::{ROOT, Schema};
+use crate::file::ROOT;
+use crate::schema::{KeySpec, Schema};
 
-/// The JSON schema of the configuration file. What it refuses heddle refuses too; `heddle check` knows more.
+/// The JSON schema of the configuration file. It accepts every valid file, and some that
+/// `heddle check` rejects.
 pub fn json_schema() -> Value {
     let mut json = ROOT.to_json();
-    // The newest one that editors of TOML understand.
+    // The newest draft that TOML editors support.
     json["$schema"] = json!("http://json-schema.org/draft-07/schema#");
     json["title"] = json!("heddle.toml");
     json["description"] = json!("The configuration of heddle, a virtual switch for containers.");
@@ -28,42 +29,35 @@ pub fn manual_page() -> String {
         bold("heddle check"),
         roman(" prints a summary of it, or all of its errors. Unknown keys are errors. "),
         bold("heddle reload"),
-        roman(" applies a changed file without packet loss."),
+        roman(
+            " applies a changed file without packet loss. A name has at most 63 letters, digits, ",
+        ),
+        roman("`_`, `.` and `-`, and starts with a letter or digit."),
     ]);
     for key in ROOT.keys {
-        let Some(table) = key.takes.table() else { continue };
-        page.control("SH", [table.title]).text([roman(key.meaning)]);
-        describe(&mut page, table);
+        let Some(table) = key.shape.table() else { continue };
+        page.control("SH", [table.title]).text([roman(key.description())]);
+        describe_keys(&mut page, table);
     }
     page.control("SH", ["SEE ALSO"]).text([bold("heddle"), roman("(1)")]);
     page.to_roff()
 }
 
-fn describe(page: &mut Roff, table: &Schema) {
+fn describe_keys(page: &mut Roff, table: &Schema) {
     for key in table.keys {
         page.control("TP", []).text([bold(key.name)]);
-        page.text([roman(sentences(key))]);
-        if let Some(inner) = key.takes.table() {
+        page.text([roman(paragraph(key))]);
+        if let Some(nested) = key.shape.table() {
             page.control("RS", []);
-            describe(page, inner);
+            describe_keys(page, nested);
             page.control("RE", []);
         }
     }
 }
 
-fn sentences(key: &Key) -> String {
-    let Key { takes, default, meaning, is_needed, .. } = key;
-    let needed = if *is_needed { " Required." } else { "" };
-    let default = default.map_or(String::new(), |default| format!(" Default: {default}."));
-    format!("{meaning} Value: {takes}.{needed}{default}")
-}
-
-impl Shape {
-    /// The keys of the table, or of each table in the list.
-    fn table(self) -> Option<&'static Schema> {
-        match self {
-            Self::Table(schema) | Self::Tables(schema) => Some(schema),
-            _ => None,
-        }
-    }
+fn paragraph(key: &KeySpec) -> String {
+    let required = if key.required.is_some() { " Required." } else { "" };
+    let default = key.default.map_or(String::new(), |default| format!(" Default: {}.", default()));
+    let restart = if key.needs_restart { " A change needs a restart." } else { "" };
+    format!("{} Value: {}.{required}{default}{restart}", key.description(), key.shape)
 }

@@ -1,0 +1,145 @@
+//! The keys of `[[network]]`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use dataplane::ids::{Mtu, Vni};
+use dataplane::wire::vlan::Vid;
+use ipnet::IpNet;
+use serde_json::{Value, json};
+
+use super::Network;
+use super::acl::{RULE, Rule};
+use super::dns::DNS;
+use super::driver::Driver;
+use super::overlay::UnknownNeighbor;
+use super::parent::{Parent, ParentKind, Trunk};
+use super::routing::GatewayMode;
+use super::subnet::SUBNET;
+use crate::device::Io;
+use crate::document::key::{Format, Table, integer, keys, list, map, table};
+use crate::document::values::{
+    self, ADDRESS, BOOLEAN, DEVICE, DURATION, MTU_OR_AUTO, NAME, PREFIX,
+};
+use crate::text;
+use crate::units::Interval;
+
+// `Routing::put_into` writes the four keys of `Routing`, for which `Network` has no fields.
+keys! {
+    /// The keys of `[[network]]`.
+    pub const NETWORK: "[[network]]";
+    struct NetworkKeys for network: Network;
+
+    /// Name of the network.
+    name: String = NAME, required: "the network's name", json: network.name;
+    /// Network type. bridge: the ports of this host, plus the untagged frames of the parent if
+    /// there is one; vlan: [VLANs of a parent device](vlans.md); overlay: [spans hosts over
+    /// VXLAN](overlays.md).
+    driver: Driver = Driver::FORMAT, required: "driver = \"bridge\", \"vlan\" or \"overlay\"",
+        json: network.driver;
+    /// Host device that the network is attached to.
+    parent: String = DEVICE, json: lan_parent(network).map(|parent| &parent.device);
+    /// Let endpoints [share the parent's MAC address](vlans.md#ipvlan) on the wire, as ipvlan's L2
+    /// mode does.
+    ipvlan: bool = BOOLEAN, default: false,
+        json: lan_parent(network).filter(|parent| parent.kind == ParentKind::Ipvlan).map(|_| true);
+    /// Name of a [Linux bridge](vlans.md#named-bridges) that heddle creates, instead of a `parent`.
+    /// Devices that are added to it join the network.
+    bridge: String = DEVICE, json: network.bridge();
+    /// I/O backend of the parent device. Networks that share a parent must not set different
+    /// backends.
+    io: Io = Io::FORMAT, default: "auto", json: lan_parent(network).map(|parent| parent.io);
+    /// Drive the parent with AF_PACKET, which [flow offload](offload.md#parents) needs, even before
+    /// it has a veth endpoint, unless one of its networks sets `io`.
+    prefer_offload: bool = BOOLEAN, default: false,
+        json: lan_parent(network).filter(|parent| parent.prefer_offload).map(|_| true);
+    /// VLAN ID of a single-VLAN network. Endpoints receive its frames untagged.
+    vlan: Vid = VLAN_ID, json: lan_parent(network).and_then(Parent::vlan).map(Vid::number);
+    /// VLAN IDs of a trunk network, instead of `vlan`. Endpoints receive their frames tagged.
+    trunk: Vid = list(&VLAN_ID),
+        json: trunk(network).map(|trunk| Vec::from_iter(trunk.tagged.iter().map(|id| id.number())));
+    /// Native VLAN of a trunk: untagged on the endpoints and on the parent.
+    native: Vid = VLAN_ID, json: trunk(network).and_then(|trunk| trunk.native).map(Vid::number);
+    /// Subnets of the network. A trunk has none.
+    subnets: IpNet = list(&SUBNET), default: [],
+        json: text::list(network.subnets.iter().map(|subnet| subnet.prefix));
+    /// heddle's IPv4 gateway address in each subnet. Defaults to the first host address, or to none
+    /// if the network has a parent.
+    gateway: IpAddr = list(&ADDRESS), json: text::list(network.gateways().filter(IpAddr::is_ipv4));
+    /// Like `gateway`, for IPv6 subnets.
+    gateway6: IpAddr = list(&ADDRESS), json: text::list(network.gateways().filter(IpAddr::is_ipv6));
+    /// [How external hosts reach endpoints](egress-nat.md#routed-networks) over IPv4. nat: at
+    /// published ports; nat-unprotected: also at their own addresses; routed: without NAT, at the
+    /// target ports of what is published; isolated: the host has no address in an internal network.
+    gateway_mode: GatewayMode = GatewayMode::FORMAT, default: "nat";
+    /// Like `gateway_mode`, for IPv6.
+    gateway_mode6: GatewayMode = GatewayMode::FORMAT, default: "nat";
+    /// Translate the source address of connections to external hosts.
+    masquerade: bool = BOOLEAN, default: true;
+    /// Address to translate to, one per IP version. Defaults to that of the output device.
+    snat: IpAddr = list(&ADDRESS);
+    /// Part of each subnet from which addresses are allocated. Defaults to the whole subnet.
+    ip_range: IpNet = list(&PREFIX),
+        json: text::list(network.subnets.iter().map(|subnet| subnet.range));
+    /// Named addresses that are never allocated. Default routes use the ones named `router` and
+    /// `router6`, or else the gateway.
+    reserved: IpAddr = map(&ADDRESS), default: {},
+        json: BTreeMap::from_iter(network.reserved.iter().map(|entry| (&entry.name, entry.address)));
+    /// Give endpoints no default route and no external access. They still reach the host at the
+    /// gateway address.
+    internal: bool = BOOLEAN, default: false, json: network.internal;
+    /// Let endpoints reach the gateway and external hosts, but not each other.
+    isolated: bool = BOOLEAN, default: false, json: network.isolated;
+    /// Let endpoints send only from their own MAC and IP addresses. Always false on a trunk.
+    anti_spoof: bool = BOOLEAN, default: true, json: network.anti_spoof;
+    /// Maximum packet size in bytes. With auto, it is 1500, or for an overlay the underlay MTU minus
+    /// the encapsulation overhead. `heddle show ports` lists parents and existing devices with less.
+    mtu: Option<Mtu> = MTU_OR_AUTO, default: "auto", json: mtu_or_auto(network);
+    /// Ageing time of learned MAC addresses.
+    ageing: Interval = AGEING, default: "300s", json: network.ageing.to_string();
+    /// Maximum number of learned MAC addresses per port.
+    mac_limit: u32 = integer!(1, 1_000_000), default: 1024, json: network.mac_limit;
+    /// [IGMP/MLD snooping](multicast.md): forward multicast only to ports that have joined the
+    /// group. Always false with a parent.
+    multicast_snooping: bool = BOOLEAN, default: true, json: network.multicast_snooping;
+    /// VXLAN network identifier (VNI) of an overlay, the same on every host. Allocated automatically
+    /// by default.
+    vni: Vni = integer!(1, 0x00ff_ffff, Vni::new),
+        json: network.overlay.and_then(|overlay| overlay.vni).map(Vni::to_u32);
+    /// How an overlay handles ARP requests and neighbour solicitations for unknown addresses.
+    unknown_neighbor: UnknownNeighbor = UnknownNeighbor::FORMAT, default: "flood",
+        json: network.overlay.map(|overlay| overlay.unknown_neighbor);
+    /// [Encrypt](encryption.md) an overlay's traffic between hosts. Peers need a `fingerprint`.
+    encrypted: bool = BOOLEAN, default: false,
+        json: network.overlay.map(|overlay| overlay.encrypted);
+    /// DNS settings.
+    dns: Table = table(&DNS), json: network.dns.to_json();
+    /// [Access rules](policy.md#access-rules) for all endpoints of the network, at most 10000; the
+    /// first match wins. They apply if none of the endpoint's own rules matches. If there are rules
+    /// and none matches, the flow is denied.
+    acl: Rule = list(&RULE), json: network.acl.as_ref().map(text::list);
+}
+
+const VLAN_ID: Format<Vid> = integer!(1, 4094, Vid::new);
+
+/// The range of IEEE 802.1Q-2018, 8.8.3, with the minimum lowered from 10 s for tests.
+const AGEING: Format<Interval> = Format::new(DURATION, |node| {
+    let range = Interval::from_secs(1)..=Interval::from_secs(1_000_000);
+    values::parse_duration(node, "a duration such as \"300s\"", range)
+});
+
+/// The parent, unless it is a Linux bridge that heddle creates.
+fn lan_parent(network: &Network) -> Option<&Parent> {
+    network.parent.as_ref().filter(|_| network.is_on_lan())
+}
+
+fn trunk(network: &Network) -> Option<&Trunk> {
+    lan_parent(network)?.trunk()
+}
+
+fn mtu_or_auto(network: &Network) -> Value {
+    match network.overlay {
+        Some(overlay) if overlay.derives_mtu => json!("auto"),
+        _ => json!(network.mtu.bytes()),
+    }
+}

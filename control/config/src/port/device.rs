@@ -1,0 +1,98 @@
+//! Reads the keys that describe a port's device: `kind`, `netns`, `device` and `io`.
+
+use super::keys::PortKeys as Keys;
+use crate::device::{Device, Netns};
+use crate::document::fields::Fields;
+use crate::document::key::{Format, keywords};
+use crate::document::values::{self, PATH};
+use crate::schema::shape::Shape;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DeviceKind {
+    Tap,
+    Handover,
+    Veth,
+    Existing,
+    Memory,
+    Pcap,
+}
+
+keywords!(DeviceKind {
+    "tap" => Tap,
+    "handover" => Handover,
+    "veth" => Veth,
+    "device" => Existing,
+    "memory" => Memory,
+    "pcap" => Pcap,
+});
+
+/// A path if it contains a slash, and otherwise a name under `/run/netns`.
+pub(super) const NETNS: Format<Netns> = Format::new(
+    Shape::text("a network namespace name or absolute path", "web-1", "^(/.*|[^ /]+)$"),
+    |node| {
+        if node.as_str().is_some_and(|text| text.contains('/')) {
+            return (PATH.parse)(node).map(Netns::Path);
+        }
+        let is_valid = |name: &str| {
+            name.len() <= 255
+                && !name.contains(|c: char| c.is_control() || c.is_whitespace())
+                && !["", ".", ".."].contains(&name)
+        };
+        values::parse_string(node, "a namespace's name or its absolute path", "", is_valid)
+            .map(Netns::Name)
+    },
+);
+
+impl Device {
+    /// The value of the key `kind`.
+    pub fn kind(&self) -> &'static str {
+        let kind = match self {
+            Self::Tap { .. } => DeviceKind::Tap,
+            Self::Handover { .. } => DeviceKind::Handover,
+            Self::Veth { .. } => DeviceKind::Veth,
+            Self::Existing { .. } => DeviceKind::Existing,
+            Self::Memory => DeviceKind::Memory,
+            Self::Pcap => DeviceKind::Pcap,
+        };
+        kind.keyword()
+    }
+
+    pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
+        let kind = fields.explicit(Keys::kind)?;
+        let context = format!("with kind = \"{kind}\"");
+        if matches!(kind, DeviceKind::Memory | DeviceKind::Pcap) {
+            let allowed = "for kind = \"tap\", \"veth\" or \"device\"";
+            fields.forbid(&["netns", "device"], &context, allowed);
+        }
+        if matches!(kind, DeviceKind::Memory | DeviceKind::Pcap | DeviceKind::Tap) {
+            fields.forbid(&["io"], &context, "for kind = \"veth\" or \"device\"");
+        }
+        Some(match kind {
+            DeviceKind::Tap => {
+                let name = fields.get(Keys::device);
+                let expected = "a namespace's name or path, since a tap is moved into one";
+                Self::Tap { netns: fields.require(Keys::netns, expected)?, name }
+            }
+            DeviceKind::Handover => {
+                let expected = "the device's name before the container engine moves it";
+                let name = fields.require(Keys::device, expected);
+                let (netns, io) = (fields.explicit(Keys::netns), fields.explicit(Keys::io));
+                Self::Handover { name: name?, netns, io }
+            }
+            DeviceKind::Veth => {
+                let name = fields.get(Keys::device);
+                let expected =
+                    "a namespace's name or path, since one end of a veth is moved into one";
+                let (netns, io) = (fields.require(Keys::netns, expected), fields.get(Keys::io));
+                Self::Veth { netns: netns?, name, io }
+            }
+            DeviceKind::Existing => {
+                let name = fields.require(Keys::device, "the name of an existing device");
+                let (netns, io) = (fields.explicit(Keys::netns), fields.get(Keys::io));
+                Self::Existing { netns, name: name?, io }
+            }
+            DeviceKind::Memory => Self::Memory,
+            DeviceKind::Pcap => Self::Pcap,
+        })
+    }
+}

@@ -1,0 +1,64 @@
+//! The keys of `[[port]]`.
+
+use dataplane::ids::MacAddr;
+
+use super::device::{DeviceKind, NETNS};
+use super::dscp::{DSCP, Dscp};
+use super::limits::LIMITS;
+use super::mirror::{MIRROR_TO, Mirror};
+use super::{Address, PORT_ADDRESS, Port};
+use crate::device::{Io, Netns};
+use crate::document::key::{Table, keys, list, table};
+use crate::document::values::{BOOLEAN, DEVICE, NAME, UNICAST_MAC};
+use crate::network::acl::{RULE, Rule};
+use crate::text;
+
+keys! {
+    /// The keys of `[[port]]`.
+    pub const PORT: "[[port]]";
+    struct PortKeys for port: Port;
+
+    /// Name of the network that it belongs to.
+    network: String = NAME, required: "a network's name", json: port.network;
+    /// Name of the endpoint, unique across all networks.
+    name: String = NAME, required: "the port's name", json: port.name;
+    /// Device type. tap: heddle creates a TAP device; handover: heddle creates a device for a
+    /// container engine to move; veth: heddle creates a veth pair and keeps one end; device: an
+    /// existing device, left unchanged; memory and pcap: for tests and `heddle replay`.
+    kind: DeviceKind = DeviceKind::FORMAT,
+        required: "kind = \"tap\", \"handover\", \"veth\", \"device\", \"memory\" or \"pcap\"",
+        json: port.device.kind();
+    /// I/O backend of a veth or existing device. A handover port is a veth if this is set, and a TAP
+    /// device otherwise.
+    io: Io = Io::FORMAT, default: "auto", json: port.device.io();
+    /// Network namespace that the TAP device or veth end is moved to; required for both. For an
+    /// existing device, the namespace that it is in, by default the one heddle runs in. It is a name
+    /// under /run/netns, or a path such as /proc/1234/ns/net.
+    netns: Netns = NETNS, json: text::optional(port.device.netns());
+    /// Name of the device in that namespace. Required for the kinds device and handover.
+    device: String = DEVICE, default: "eth0", json: port.device.name();
+    /// The endpoint's IP addresses. One is allocated for each IP version that is not listed, except
+    /// on a handover port that lists any address.
+    address: Address = list(&PORT_ADDRESS), default: [], json: text::list(&port.addresses);
+    /// Allocate addresses at all. Without, the endpoint has only those in `address`.
+    allocate: bool = BOOLEAN, default: true, json: (!port.allocate).then_some(false);
+    /// Assign the listed addresses even while they are quarantined after release; for callers with
+    /// their own IPAM. Defaults to true for a handover port.
+    reuse: bool = BOOLEAN, default: false,
+        json: (port.reuse != port.device.is_an_engines()).then_some(port.reuse);
+    /// MAC address. By default it is derived from the IP address, or else from the name.
+    mac: MacAddr = UNICAST_MAC, json: text::optional(port.mac);
+    /// Additional [DNS names](dns.md).
+    aliases: String = list(&NAME), default: [], json: port.aliases;
+    /// [Rate limits](policy.md#rate-limits).
+    limits: Table = table(&LIMITS), json: port.limits.to_json();
+    /// [Access rules](policy.md#access-rules) of the endpoint, at most 10000, each naming only the
+    /// other end of a flow. The first match wins; the network's rules are checked next.
+    acl: Rule = list(&RULE), json: port.acl.as_ref().map(text::list);
+    /// DSCP set on the endpoint's outgoing packets, also between hosts. By default the endpoint's
+    /// own marks are trusted.
+    dscp: Option<Dscp> = DSCP, default: "trust", json: port.dscp.map(|dscp| dscp.0.number());
+    /// [Mirror](policy.md#mirroring) all packets that the endpoint sends and receives to this port,
+    /// which must not itself be mirrored.
+    mirror_to: String = MIRROR_TO, json: port.mirror.as_ref().map(Mirror::to_json);
+}

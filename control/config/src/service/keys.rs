@@ -1,0 +1,53 @@
+//! The keys of `[[service]]`.
+
+use std::net::IpAddr;
+
+use super::backend::BACKEND;
+use super::balancing::{AFFINITY, Affinity, Balance, IDLE, Idle};
+use super::health::HEALTH;
+use super::listener::LISTENER;
+use super::{Mode, Service};
+use crate::document::key::{Format, Table, keys, list, table, tables};
+use crate::document::values::{self, ADDRESS, BOOLEAN, DURATION, NAME};
+use crate::text;
+use crate::units::Interval;
+
+keys! {
+    /// The keys of `[[service]]`.
+    pub const SERVICE: "[[service]]";
+    struct ServiceKeys for service: Service;
+
+    /// Name of the service.
+    name: String = NAME, required: "the service's name", json: service.name;
+    /// Name of the network that it belongs to.
+    network: String = NAME, required: "a network's name", json: service.network;
+    /// What the service's name resolves to: its virtual IP addresses (vip), or the addresses of all
+    /// backends (dnsrr).
+    mode: Mode = Mode::FORMAT, default: "vip", json: service.mode;
+    /// Virtual IP addresses. Allocated automatically by default, but required on overlay networks.
+    vip: IpAddr = list(&ADDRESS), default: [], json: text::non_empty_list(&service.vips);
+    /// Ports of the service: at least one, unless the mode is dnsrr.
+    ports: Table = tables(&LISTENER),
+        json: Vec::from_iter(service.ports.iter().map(|listener| listener.to_json()));
+    /// Backends of the service, at most 1000.
+    backends: Table = tables(&BACKEND), default: [], json: service.backends;
+    /// How long a draining backend keeps its connections.
+    drain: Interval = DRAIN_TIMEOUT, default: "30s", json: service.drain.to_string();
+    /// Health check of the backends. Without it, all backends are considered up.
+    health: Table = table(&HEALTH), json: service.health;
+    /// Load-balancing algorithm for new connections. maglev: consistent hash of the source and
+    /// destination addresses and ports; least_connections: the backend with the fewest connections;
+    /// local_first: maglev among the backends on this host, if there are any.
+    balance: Balance = Balance::FORMAT, default: "maglev", json: service.sharing.balance;
+    /// Session affinity: send a client's new connections to the backend that it last used, for the
+    /// given duration (3h if omitted).
+    affinity: Affinity = AFFINITY, default: "none", json: service.sharing.affinity.to_string();
+    /// Conntrack idle timeouts, from 4s to 60h.
+    idle: Table = table(&IDLE),
+        json: Some(service.sharing.idle).filter(|idle| !Idle::is_default(idle));
+    /// SNAT external clients, so that backends see the gateway's address instead of the client's.
+    masquerade: bool = BOOLEAN, default: false, json: service.sharing.masquerade;
+}
+
+const DRAIN_TIMEOUT: Format<Interval> =
+    Format::new(DURATION, |node| values::parse(node, "a duration such as \"30s\""));

@@ -1,0 +1,73 @@
+//! Generates the key tables of `docs/configuration.md`, and tests that the committed page is current.
+
+use std::{env, fs};
+
+use crate::file::ROOT;
+use crate::schema::shape::Shape;
+use crate::schema::{KeySpec, Schema};
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+const END_MARKER: &str = "<!-- end -->";
+
+#[test]
+fn key_tables_of_the_manual_are_current() {
+    let committed = fs::read_to_string(PAGE).unwrap();
+    let mut page = committed.clone();
+    let mut restart_keys = Vec::new();
+    for table in ROOT.keys {
+        let schema = table.shape.table().unwrap();
+        let header = "| key | value | default | meaning |\n|---|---|---|---|\n";
+        page = replace_section(&page, schema.title, &[header, &rows(schema, "")].concat());
+        let keys = schema.keys.iter().filter(|key| key.needs_restart);
+        restart_keys.extend(keys.map(|key| format!("`{}.{}`", table.name, key.name)));
+    }
+    page = replace_section(&page, "restart", &(restart_keys.join(", ") + "\n"));
+    if env::var_os("HEDDLE_BLESS").is_some() {
+        return fs::write(PAGE, page).unwrap();
+    }
+    assert!(page == committed, "{PAGE} is outdated: run this test with HEDDLE_BLESS=1");
+}
+
+fn replace_section(page: &str, name: &str, content: &str) -> String {
+    let marker = format!("<!-- generated: {name} -->");
+    let (before, rest) = page.split_once(&marker).expect(&marker);
+    let (_, after) = rest.split_once(END_MARKER).expect(END_MARKER);
+    format!("{before}{marker}\n\n{content}\n{END_MARKER}{after}")
+}
+
+/// One row for each key, followed by the rows of its nested table.
+fn rows(schema: &Schema, prefix: &str) -> String {
+    let row = |key: &KeySpec| {
+        let (name, value) = (format!("{prefix}{}", key.name), accepted_values(key.shape));
+        let default = match (key.required, key.default) {
+            (Some(_), _) => "required".to_owned(),
+            (None, Some(default)) => format!("`{}`", default()),
+            (None, None) => String::new(),
+        };
+        let nested = key.shape.table().map(|nested| rows(nested, &format!("{name}.")));
+        let nested = nested.unwrap_or_default();
+        format!("| `{name}` | {value} | {default} | {} |\n{nested}", key.markdown)
+    };
+    schema.keys.iter().map(row).collect()
+}
+
+/// A shorter form of the man page's description of `shape`.
+fn accepted_values(shape: Shape) -> String {
+    match shape {
+        Shape::Boolean => "boolean".to_owned(),
+        Shape::Integer(min, max) => format!("{min} to {max}"),
+        Shape::Keywords(keywords) => format!("`\"{}\"`", keywords.join("\"`, `\"")),
+        Shape::Text { title, .. } => title.to_owned(),
+        Shape::OneOrList(item) => format!("{}, or a list", accepted_values(*item)),
+        Shape::List(item) => format!("list of {}", accepted_values(*item)),
+        Shape::AnyOf(shapes) => {
+            shapes.iter().copied().map(accepted_values).collect::<Vec<_>>().join(" or ")
+        }
+        Shape::Table(_) => "table".to_owned(),
+        Shape::Tables(Schema { short_form: Some(short), .. }) => {
+            format!("list, each a table or {}", accepted_values(*short))
+        }
+        Shape::Tables(_) => "list of tables".to_owned(),
+        Shape::Map(item) => format!("table, each value {}", accepted_values(*item)),
+    }
+}
