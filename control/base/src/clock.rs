@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Time since 1970: addresses rest across restarts, so their clock must too.
+/// The time since the Unix epoch, for deadlines that must survive a restart, such as address
+/// quarantines.
 pub fn since_epoch() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

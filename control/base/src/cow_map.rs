@@ -15,8 +15,8 @@ const MAX_CHUNK_LEN: usize = 128;
 /// A chunk of entries in the order of their keys.
 type Chunk<K, V> = Arc<Vec<(K, V)>>;
 
-/// A map in the order of its keys, as a row of chunks of which none is empty. A change copies one
-/// chunk, and the row if that is shared: a pointer for each hundred entries or so.
+/// An ordered map, stored as a list of non-empty chunks. A change copies one chunk, and also the
+/// list if that is shared: about one pointer per hundred entries.
 #[derive(Debug, Clone)]
 pub struct Map<K, V> {
     chunks: Arc<Vec<Chunk<K, V>>>,
@@ -30,12 +30,12 @@ impl<K, V> Default for Map<K, V> {
 }
 
 impl<K, V> Map<K, V> {
-    /// How many entries there are.
+    /// The number of entries.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are none.
+    /// Whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -55,17 +55,17 @@ impl<K, V> Map<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// What a key leads to.
+    /// The value of `key`.
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
     {
         let chunk = self.chunks.get(self.chunk(key))?;
-        let place = search(chunk, key).ok()?;
-        Some(&chunk[place].1)
+        let position = search(chunk, key).ok()?;
+        Some(&chunk[position].1)
     }
 
-    /// Whether a key leads to anything.
+    /// Whether the map has `key`.
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
         K: Borrow<Q>,
@@ -73,7 +73,7 @@ impl<K, V> Map<K, V> {
         self.get(key).is_some()
     }
 
-    /// The entries from a key on, whether or not that is one.
+    /// The entries whose keys are at least `key`.
     pub fn from<'a, Q: Ord + ?Sized>(
         &'a self,
         key: &Q,
@@ -89,19 +89,19 @@ impl<K, V> Map<K, V> {
         entries.skip(skipped).map(|(key, value)| (key, value))
     }
 
-    /// The last entry up to a key, whether or not that is one.
+    /// The last entry whose key is at most `key`.
     pub fn last_up_to<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
     where
         K: Borrow<Q>,
     {
         let index = self.chunks.partition_point(|chunk| first(chunk).borrow() <= key);
         let chunk = self.chunks.get(index.checked_sub(1)?)?;
-        let place = chunk.partition_point(|(k, _)| k.borrow() <= key);
-        let (key, value) = chunk.get(place.checked_sub(1)?)?;
+        let position = chunk.partition_point(|(k, _)| k.borrow() <= key);
+        let (key, value) = chunk.get(position.checked_sub(1)?)?;
         Some((key, value))
     }
 
-    /// The number of the chunk that the key is in or, if it is in none, would be put into.
+    /// The index of the chunk that contains `key`, or that it would be inserted into.
     fn chunk<Q: Ord + ?Sized>(&self, key: &Q) -> usize
     where
         K: Borrow<Q>,
@@ -111,15 +111,15 @@ impl<K, V> Map<K, V> {
 }
 
 impl<K: Ord, V: PartialEq> Map<K, V> {
-    /// The keys that lead to something else than in another map, in their order, with what it was and is. What both
-    /// share is not looked at.
+    /// The keys whose values differ from those in `before`, in order, each with its old and new
+    /// value. Shared chunks are skipped.
     pub fn changes<'a>(
         &'a self,
         before: &'a Self,
     ) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
         let (mut old, mut new) = (Cursor::new(before), Cursor::new(self));
         let pairs = std::iter::from_fn(move || {
-            old.pass_shared(&mut new);
+            old.skip_shared(&mut new);
             let order = match (old.peek(), new.peek()) {
                 (Some((old, _)), Some((new, _))) => old.cmp(new),
                 (Some(_), None) => Ordering::Less,
@@ -134,42 +134,42 @@ impl<K: Ord, V: PartialEq> Map<K, V> {
     }
 }
 
-/// What is left of a map: these chunks, but for so many entries of the first.
+/// A position in a map: the remaining chunks, and an offset into the first.
 struct Cursor<'a, K, V> {
     chunks: &'a [Chunk<K, V>],
-    passed: usize,
+    offset: usize,
 }
 
 impl<'a, K, V> Cursor<'a, K, V> {
     fn new(map: &'a Map<K, V>) -> Self {
-        Self { chunks: &map.chunks, passed: 0 }
+        Self { chunks: &map.chunks, offset: 0 }
     }
 
     fn peek(&self) -> Option<&'a (K, V)> {
-        self.chunks.first()?.get(self.passed)
+        self.chunks.first()?.get(self.offset)
     }
 
     fn take(&mut self) -> Option<&'a (K, V)> {
         let entry = self.peek()?;
-        self.passed += 1;
+        self.offset += 1;
         if self.peek().is_none() {
-            *self = Self { chunks: &self.chunks[1..], passed: 0 };
+            *self = Self { chunks: &self.chunks[1..], offset: 0 };
         }
         Some(entry)
     }
 
-    /// Has both pass the chunks that they have in common from here on.
-    fn pass_shared(&mut self, other: &mut Self) {
-        if self.passed == 0 && other.passed == 0 {
+    /// Advances both cursors past the chunks that they share.
+    fn skip_shared(&mut self, other: &mut Self) {
+        if self.offset == 0 && other.offset == 0 {
             let pairs = self.chunks.iter().zip(other.chunks);
-            let shared = pairs.take_while(|(own, other)| Arc::ptr_eq(own, other)).count();
+            let shared = pairs.take_while(|(left, other)| Arc::ptr_eq(left, other)).count();
             (self.chunks, other.chunks) = (&self.chunks[shared..], &other.chunks[shared..]);
         }
     }
 }
 
 impl<K: Ord + Clone, V: Clone> Map<K, V> {
-    /// Adds an entry, or changes what its key leads to; answers what that was.
+    /// Inserts an entry, and returns the key's previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let index = self.chunk(&key);
         let chunks = Arc::make_mut(&mut self.chunks);
@@ -180,8 +180,8 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         };
         let chunk = Arc::make_mut(chunk);
         match search(chunk, &key) {
-            Ok(place) => return Some(std::mem::replace(&mut chunk[place].1, value)),
-            Err(place) => chunk.insert(place, (key, value)),
+            Ok(position) => return Some(std::mem::replace(&mut chunk[position].1, value)),
+            Err(position) => chunk.insert(position, (key, value)),
         }
         self.len += 1;
         if chunk.len() > MAX_CHUNK_LEN {
@@ -191,22 +191,22 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         None
     }
 
-    /// Removes an entry; answers what its key led to.
+    /// Removes an entry, and returns its value.
     pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
         let index = self.chunk(key);
-        let place = search(self.chunks.get(index)?, key).ok()?;
+        let position = search(self.chunks.get(index)?, key).ok()?;
         let chunks = Arc::make_mut(&mut self.chunks);
-        let (_, value) = Arc::make_mut(&mut chunks[index]).remove(place);
+        let (_, value) = Arc::make_mut(&mut chunks[index]).remove(position);
         self.len -= 1;
         if chunks[index].is_empty() {
             chunks.remove(index);
         } else {
-            join(chunks, index);
+            merge_with_next(chunks, index);
             if let Some(before) = index.checked_sub(1) {
-                join(chunks, before);
+                merge_with_next(chunks, before);
             }
         }
         Some(value)
@@ -214,10 +214,10 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> FromIterator<(K, V)> for Map<K, V> {
-    /// Of several entries with one key the last one counts.
+    /// For duplicate keys, the last entry wins.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<(K, V)> = entries.into_iter().collect();
-        entries.sort_by(|(one, _), (other, _)| one.cmp(other));
+        entries.sort_by(|(left, _), (other, _)| left.cmp(other));
         entries.dedup_by(|later, kept| {
             let same = later.0 == kept.0;
             if same {
@@ -236,13 +236,13 @@ impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Index<&Q> for Map<K, V> {
 
     /// # Panics
     ///
-    /// If the key leads to nothing.
+    /// If the key is absent.
     fn index(&self, key: &Q) -> &V {
-        self.get(key).expect("there is an entry with this key")
+        self.get(key).expect("no entry for this key")
     }
 }
 
-/// Where chunks end makes no difference.
+/// Ignores chunk boundaries.
 impl<K: PartialEq, V: PartialEq> PartialEq for Map<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.len == other.len && self.iter().eq(other.iter())
@@ -251,17 +251,16 @@ impl<K: PartialEq, V: PartialEq> PartialEq for Map<K, V> {
 
 impl<K: Eq, V: Eq> Eq for Map<K, V> {}
 
-/// Makes one of a chunk and the next if they are half full together, so that there are never too
-/// many.
-fn join<K: Clone, V: Clone>(chunks: &mut Vec<Chunk<K, V>>, index: usize) {
-    let Some([one, next]) = chunks.get(index..index + 2) else { return };
-    if one.len() + next.len() <= MAX_CHUNK_LEN / 2 {
+/// Merges a chunk with the next if they are at most half full together, which bounds the number of
+/// chunks.
+fn merge_with_next<K: Clone, V: Clone>(chunks: &mut Vec<Chunk<K, V>>, index: usize) {
+    let Some([left, next]) = chunks.get(index..index + 2) else { return };
+    if left.len() + next.len() <= MAX_CHUNK_LEN / 2 {
         let next = chunks.remove(index + 1);
         Arc::make_mut(&mut chunks[index]).extend(next.iter().cloned());
     }
 }
 
-/// The key that a chunk begins with.
 fn first<K, V>(chunk: &[(K, V)]) -> &K {
     &chunk[0].0
 }
@@ -278,7 +277,10 @@ mod tests {
 
     use super::*;
 
-    fn agree(map: &Map<u16, u32>, model: &BTreeMap<u16, u32>) -> Result<(), TestCaseError> {
+    fn assert_same_entries(
+        map: &Map<u16, u32>,
+        model: &BTreeMap<u16, u32>,
+    ) -> Result<(), TestCaseError> {
         prop_assert!(map.iter().eq(model));
         prop_assert_eq!(map.len(), model.len());
         let lens = map.chunks.iter().map(|chunk| chunk.len()).collect::<Vec<_>>();
@@ -292,15 +294,15 @@ mod tests {
     }
 
     proptest! {
-        /// It is what the standard library's map is, and a copy stays what it was.
+        /// Also checks that a clone is unaffected by later edits.
         #[test]
-        fn a_map_is_a_map(
-            begun in prop::collection::vec((0u16..1024, any::<u32>()), 0..800),
+        fn map_behaves_like_a_btree_map(
+            initial in prop::collection::vec((0u16..1024, any::<u32>()), 0..800),
             edits in prop::collection::vec((0u16..1024, prop::option::of(any::<u32>())), 0..800),
         ) {
-            let mut map: Map<u16, u32> = begun.iter().copied().collect();
-            let mut model: BTreeMap<u16, u32> = begun.into_iter().collect();
-            agree(&map, &model)?;
+            let mut map: Map<u16, u32> = initial.iter().copied().collect();
+            let mut model: BTreeMap<u16, u32> = initial.into_iter().collect();
+            assert_same_entries(&map, &model)?;
             let before = (map.clone(), model.clone());
             for (key, value) in edits {
                 match value {
@@ -308,8 +310,8 @@ mod tests {
                     None => prop_assert_eq!(map.remove(&key), model.remove(&key)),
                 }
             }
-            agree(&map, &model)?;
-            agree(&before.0, &before.1)?;
+            assert_same_entries(&map, &model)?;
+            assert_same_entries(&before.0, &before.1)?;
             let keys: BTreeSet<_> = model.keys().chain(before.1.keys()).collect();
             let changes = keys.into_iter().map(|key| (key, before.1.get(key), model.get(key)));
             prop_assert!(map.changes(&before.0).eq(changes.filter(|(_, old, new)| old != new)));
@@ -317,8 +319,8 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_found_without_a_look_at_the_rest() {
-        // Whichever of these is looked at seems to have changed.
+    fn changes_skips_shared_chunks() {
+        // NaN differs from itself, so every entry that is compared counts as changed.
         let old: Map<u32, f32> = (0..100_003).map(|key| (2 * key, f32::NAN)).collect();
         let mut new = old.clone();
         (0..67).for_each(|key| _ = new.insert(2 * key + 1, 0.0));
@@ -333,7 +335,7 @@ mod tests {
         let mut new = old.clone();
         new.insert(67, 1);
         let shared = old.chunks.iter().zip(new.chunks.iter());
-        assert_eq!(shared.filter(|(one, other)| !Arc::ptr_eq(one, other)).count(), 1);
+        assert_eq!(shared.filter(|(left, other)| !Arc::ptr_eq(left, other)).count(), 1);
         (0..100_003).filter(|key| key % 257 != 0).for_each(|key| _ = new.remove(&key));
         assert_eq!(new.len(), 390);
         assert!(new.chunks.len() < 20, "{} chunks are left", new.chunks.len());

@@ -13,18 +13,18 @@ pub struct FdIndex(usize);
 pub struct FdList(Vec<Option<OwnedFd>>);
 
 impl FdList {
-    /// Has one more go along.
+    /// Adds a descriptor, and returns its index.
     pub fn add(&mut self, file: OwnedFd) -> FdIndex {
         self.0.push(Some(file));
         FdIndex(self.0.len() - 1)
     }
 
-    /// The one that a text names; `None` if it was taken before, or never came.
+    /// Takes a descriptor; `None` if it was already taken or was not received.
     pub fn take(&mut self, file: FdIndex) -> Option<OwnedFd> {
         self.0.get_mut(file.0)?.take()
     }
 
-    /// All that are left, in their order.
+    /// The remaining descriptors, in order.
     pub fn iter(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.0.iter().flatten().map(AsFd::as_fd)
     }

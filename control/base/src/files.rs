@@ -5,20 +5,21 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Its owner reads it, and nobody else.
+/// Readable and writable only by the owner.
 const MODE: u32 = 0o600;
 
-/// Where such files are: a directory, or one of a simulation. All names are in it.
+/// A directory of private files, real or simulated. File names are relative to it.
 pub trait Directory {
-    /// What a file says.
+    /// Reads a file.
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
-    /// Makes a file that is not there yet. What it says is on the disk when this returns; its name may not be.
+    /// Creates a new file. Its content is durable on return, but its name only after
+    /// [`sync`](Self::sync).
     fn create(&self, name: &str, text: &str) -> io::Result<()>;
-    /// Gives a file another name, in place of the one that had it.
+    /// Renames a file, replacing any file called `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes the file `name`.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Has all names be on the disk.
+    /// Makes all file names durable.
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -48,19 +49,19 @@ impl<P: AsRef<Path> + ?Sized> Directory for P {
     }
 }
 
-/// Writes a file that its owner alone reads, so that after a crash it is there as a whole or as it was before. One
-/// process at a time does this in a directory.
+/// Writes a private file atomically: after a crash it has either the old or the new content. Only
+/// one process may write to a directory at a time.
 pub fn write_private(
     directory: &(impl Directory + ?Sized),
     name: &str,
     text: &str,
 ) -> io::Result<()> {
-    let passing = format!("{name}.new");
-    match directory.remove(&passing) {
+    let temporary = format!("{name}.new");
+    match directory.remove(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    directory.create(&passing, text)?;
-    directory.rename(&passing, name)?;
+    directory.create(&temporary, text)?;
+    directory.rename(&temporary, name)?;
     directory.sync()
 }

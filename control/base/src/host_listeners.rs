@@ -8,14 +8,14 @@ use std::ops::RangeInclusive;
 
 use dataplane::wire::protocol;
 
-/// Where the kernel lists the sockets of the caller's network namespace, and of which protocol they are.
-const LISTS: [(&str, u8); 4] = [
+/// The socket tables under `/proc/net`, with their protocols.
+const SOCKET_TABLES: [(&str, u8); 4] = [
     ("tcp", protocol::TCP),
     ("tcp6", protocol::TCP),
     ("udp", protocol::UDP),
     ("udp6", protocol::UDP),
 ];
-/// A TCP socket that waits for connections, as the lists say it (`include/net/tcp_states.h`).
+/// The state of a listening TCP socket (`include/net/tcp_states.h`).
 const LISTENING: &str = "0A";
 /// The state of a UDP socket that is not connected (`TCP_CLOSE`).
 const UNCONNECTED: &str = "07";
@@ -33,27 +33,27 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// The program that has the socket: `nginx (pid 67)`. `None` if this process may not know.
-    /// Reads the descriptors of every process, so call it only to report a conflict.
+    /// The process that owns the socket, as in `nginx (pid 67)`; `None` if it is not visible. This
+    /// reads the descriptors of every process, so call it only to report a conflict.
     pub fn owner(&self) -> Option<String> {
         owner_of_inode(self.inode)
     }
 }
 
-/// A line of a list.
+/// A row of a socket table.
 struct Socket {
     protocol: u8,
     address: IpAddr,
     port: u16,
-    takes_connections: bool,
+    is_listening: bool,
     inode: u64,
 }
 
 impl Socket {
     fn listener(&self) -> Option<Listener> {
-        let Self { protocol, address, port, takes_connections, inode } = *self;
+        let Self { protocol, address, port, is_listening, inode } = *self;
         let address = SocketAddr::new(address, port);
-        takes_connections.then_some(Listener { protocol, address, inode })
+        is_listening.then_some(Listener { protocol, address, inode })
     }
 }
 
@@ -64,23 +64,23 @@ pub fn listeners() -> Vec<Listener> {
 
 /// The UDP sockets among [`listeners`]. Its cost does not grow with the host's TCP connections.
 pub fn udp_listeners() -> Vec<Listener> {
-    let lists = LISTS.into_iter().filter(|(_, protocol)| *protocol == protocol::UDP);
-    lists.flat_map(read_list).filter_map(|socket| socket.listener()).collect()
+    let tables = SOCKET_TABLES.into_iter().filter(|(_, protocol)| *protocol == protocol::UDP);
+    tables.flat_map(read_table).filter_map(|socket| socket.listener()).collect()
 }
 
-/// The ports at which there are sockets, each with its protocol.
+/// The protocol and local port of every socket.
 pub fn ports() -> BTreeSet<(u8, u16)> {
     sockets().into_iter().map(|socket| (socket.protocol, socket.port)).collect()
 }
 
-/// The program that listens to a port, by its name and process: `nginx (pid 67)`. `None` if nobody does, or this
-/// process may not know.
+/// The process that listens on a port, as in `nginx (pid 67)`; `None` if there is none or it is not
+/// visible.
 pub fn owner(protocol: u8, port: u16) -> Option<String> {
-    let is_it = |socket: &Socket| {
+    let is_match = |socket: &Socket| {
         (socket.protocol, socket.port) == (protocol, port)
-            && (protocol != protocol::TCP || socket.takes_connections)
+            && (protocol != protocol::TCP || socket.is_listening)
     };
-    owner_of_inode(sockets().into_iter().find(is_it)?.inode)
+    owner_of_inode(sockets().into_iter().find(is_match)?.inode)
 }
 
 fn owner_of_inode(inode: u64) -> Option<String> {
@@ -91,7 +91,9 @@ fn owner_of_inode(inode: u64) -> Option<String> {
     let processes = fs::read_dir("/proc").ok()?.flatten().filter(is_process);
     let mut owners = processes.filter(|process| {
         let files = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        files.filter_map(|file| fs::read_link(file.path()).ok()).any(|to| to.as_os_str() == &*link)
+        files
+            .filter_map(|file| fs::read_link(file.path()).ok())
+            .any(|target| target.as_os_str() == &*link)
     });
     let process = owners.next()?;
     let name = fs::read_to_string(process.path().join("comm")).ok()?;
@@ -101,11 +103,15 @@ fn owner_of_inode(inode: u64) -> Option<String> {
 /// Why heddle can't reserve these ports, if it can't: a process uses one, or they overlap the
 /// ephemeral port range.
 pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
-    const OWN: &str = "net/ipv4/ip_local_port_range";
-    let range = fs::read_to_string(format!("/proc/sys/{OWN}")).unwrap_or_default();
+    const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
+    let range = fs::read_to_string(format!("/proc/sys/{EPHEMERAL_RANGE}")).unwrap_or_default();
     let last = range.split_whitespace().nth(1).and_then(|last| last.parse::<u16>().ok());
     if last.is_some_and(|last| last >= *ports.start()) {
-        return Some(format!("{OWN} is {}, and should end below {}", range.trim(), ports.start()));
+        return Some(format!(
+            "{EPHEMERAL_RANGE} is {}, and should end below {}",
+            range.trim(),
+            ports.start()
+        ));
     }
     let socket = sockets().into_iter().find(|socket| ports.contains(&socket.port))?;
     let Socket { protocol, port, .. } = socket;
@@ -114,26 +120,26 @@ pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
 }
 
 fn sockets() -> Vec<Socket> {
-    LISTS.into_iter().flat_map(read_list).collect()
+    SOCKET_TABLES.into_iter().flat_map(read_table).collect()
 }
 
-fn read_list((list, protocol): (&str, u8)) -> Vec<Socket> {
+fn read_table((list, protocol): (&str, u8)) -> Vec<Socket> {
     let text = fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
-    text.lines().filter_map(|line| read(line, protocol)).collect()
+    text.lines().filter_map(|line| parse_row(line, protocol)).collect()
 }
 
 /// `0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345 …`
-fn read(line: &str, protocol: u8) -> Option<Socket> {
-    let mut words = line.split_ascii_whitespace();
-    let (address, port) = words.nth(1)?.rsplit_once(':')?;
-    let (address, port) = (read_address(address)?, u16::from_str_radix(port, 16).ok()?);
-    let open = if protocol == protocol::TCP { LISTENING } else { UNCONNECTED };
-    let takes_connections = words.nth(1)? == open;
-    Some(Socket { protocol, address, port, takes_connections, inode: words.nth(5)?.parse().ok()? })
+fn parse_row(line: &str, protocol: u8) -> Option<Socket> {
+    let mut columns = line.split_ascii_whitespace();
+    let (address, port) = columns.nth(1)?.rsplit_once(':')?;
+    let (address, port) = (parse_address(address)?, u16::from_str_radix(port, 16).ok()?);
+    let listening_state = if protocol == protocol::TCP { LISTENING } else { UNCONNECTED };
+    let is_listening = columns.nth(1)? == listening_state;
+    Some(Socket { protocol, address, port, is_listening, inode: columns.nth(5)?.parse().ok()? })
 }
 
 /// The kernel prints an address as 32-bit words in host byte order.
-fn read_address(hex: &str) -> Option<IpAddr> {
+fn parse_address(hex: &str) -> Option<IpAddr> {
     let word = |index: usize| {
         u32::from_str_radix(hex.get(index * 8..index * 8 + 8)?, 16).ok().map(u32::to_ne_bytes)
     };
@@ -165,24 +171,24 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_its_programs() {
+    fn port_owner_and_conflict_are_found_in_proc() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = UdpSocket::bind("[::1]:0").unwrap();
-        let doors = [
+        let bound = [
             (protocol::TCP, listener.local_addr().unwrap().port()),
             (protocol::UDP, socket.local_addr().unwrap().port()),
         ];
         let ports = ports();
-        for (protocol, port) in doors {
+        for (protocol, port) in bound {
             assert!(ports.contains(&(protocol, port)));
             let owner = owner(protocol, port).unwrap();
             assert!(owner.ends_with(&format!("(pid {})", std::process::id())), "{owner}");
         }
         drop(listener);
-        assert_eq!(owner(doors[0].0, doors[0].1), None);
-        let port = doors[1].1;
+        assert_eq!(owner(bound[0].0, bound[0].1), None);
+        let port = bound[1].1;
         let reason = port_conflict(port..=port).unwrap();
-        // New connections may get it as well.
+        // The port is also in the ephemeral range.
         assert!(reason.contains("ip_local_port_range"), "{reason}");
     }
 }

@@ -12,22 +12,22 @@ use zeroize::{Zeroize, Zeroizing};
 pub struct SecretString(pub String);
 
 impl SecretString {
-    /// So many random octets, in hex.
+    /// Generates `OCTETS` random bytes, in hex.
     ///
     /// # Panics
     ///
-    /// Never: AWS-LC ends the process rather than give no random numbers.
+    /// Never: AWS-LC aborts the process if it has no random numbers.
     pub fn random<const OCTETS: usize>() -> Self {
         let mut octets = Zeroizing::new([0_u8; OCTETS]);
-        rand::fill(&mut *octets).expect("AWS-LC gives random numbers");
+        rand::fill(&mut *octets).expect("AWS-LC aborts instead of failing");
         let mut text = String::with_capacity(2 * OCTETS);
         for octet in &*octets {
-            write!(text, "{octet:02x}").expect("a string takes all text");
+            write!(text, "{octet:02x}").expect("writing to a string cannot fail");
         }
         Self(text)
     }
 
-    /// The octets that it gives in hex; `None` if it does not, or gives more or fewer.
+    /// Decodes the secret as hex; `None` unless it is exactly `OCTETS` bytes.
     pub fn octets<const OCTETS: usize>(&self) -> Option<Zeroizing<[u8; OCTETS]>> {
         let mut octets = Zeroizing::new([0; OCTETS]);
         let (pairs, rest) = self.0.as_bytes().as_chunks::<2>();

@@ -18,12 +18,12 @@ impl<Request: Send + 'static> ServiceThread<Request> {
         name: &str,
         work: impl FnOnce(UnboundedReceiver<Request>) + Send + 'static,
     ) -> io::Result<Self> {
-        let (requests, asked) = unbounded_channel();
-        let thread = Builder::new().name(name.to_owned()).spawn(move || work(asked))?;
+        let (requests, receiver) = unbounded_channel();
+        let thread = Builder::new().name(name.to_owned()).spawn(move || work(receiver))?;
         Ok(Self { requests: Some(requests), thread: Some(thread) })
     }
 
-    /// Asks for something. A thread that is gone does nothing any more.
+    /// Sends a request. It is dropped if the thread has exited.
     pub fn ask(&self, request: Request) {
         if let Some(requests) = &self.requests {
             let _ = requests.send(request);
@@ -32,7 +32,7 @@ impl<Request: Send + 'static> ServiceThread<Request> {
 }
 
 impl<Request> ServiceThread<Request> {
-    /// Ends the thread before its time.
+    /// Closes the channel and joins the thread.
     pub fn end(&mut self) {
         self.requests = None;
         if let Some(thread) = self.thread.take() {

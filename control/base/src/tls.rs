@@ -18,18 +18,21 @@ use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, SignatureScheme};
 
-/// Says whose certificates are good.
+/// The policy that decides which peer certificates to trust.
 pub trait Trust: Debug + Send + Sync + 'static {
-    /// Looks at what a host shows: its certificate, and those of who has issued it.
-    fn verify(&self, own: &CertificateDer<'_>, issuers: &[CertificateDer<'_>])
-    -> Result<(), Error>;
+    /// Verifies a peer's certificate and its issuer chain.
+    fn verify(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+    ) -> Result<(), Error>;
 }
 
 /// This host's TLS configuration for one application protocol (ALPN, RFC 7301).
 #[derive(Clone)]
 pub struct TlsEndpoint {
     provider: Arc<CryptoProvider>,
-    shown: Arc<CertResolver>,
+    resolver: Arc<CertResolver>,
     protocol: &'static [u8],
 }
 
@@ -42,33 +45,37 @@ impl TlsEndpoint {
     pub fn new(certified: CertifiedKey, protocol: &'static [u8]) -> Self {
         let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
         let provider = Arc::new(CryptoProvider { kx_groups, ..default_provider() });
-        Self { provider, shown: Arc::new(CertResolver(RwLock::new(Arc::new(certified)))), protocol }
+        Self {
+            provider,
+            resolver: Arc::new(CertResolver(RwLock::new(Arc::new(certified)))),
+            protocol,
+        }
     }
 
-    /// Shows another certificate in all connections that are made from now on.
+    /// Replaces the certificate for all later connections.
     pub fn show(&self, certified: CertifiedKey) {
-        *self.shown.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(certified);
+        *self.resolver.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(certified);
     }
 
-    /// For connections that others make.
+    /// The configuration for inbound connections.
     pub fn server(&self, trust: Arc<dyn Trust>) -> Result<Arc<ServerConfig>, Error> {
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(self.verifier(trust))
-            .with_cert_resolver(Arc::clone(&self.shown) as _);
+            .with_cert_resolver(Arc::clone(&self.resolver) as _);
         server.alpn_protocols = vec![self.protocol.to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         Ok(Arc::new(server))
     }
 
-    /// For connections that this host makes.
+    /// The configuration for outbound connections.
     pub fn client(&self, trust: Arc<dyn Trust>) -> Result<Arc<ClientConfig>, Error> {
         let mut client = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(self.verifier(trust))
-            .with_client_cert_resolver(Arc::clone(&self.shown) as _);
+            .with_client_cert_resolver(Arc::clone(&self.resolver) as _);
         client.alpn_protocols = vec![self.protocol.to_vec()];
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
@@ -108,7 +115,7 @@ struct Verifier {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// What both roles verify in the same way.
+/// The signature checks that clients and servers share.
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
@@ -138,13 +145,13 @@ macro_rules! verify_signatures {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         issuers: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.trust.verify(own, issuers).map(|()| ServerCertVerified::assertion())
+        self.trust.verify(end_entity, issuers).map(|()| ServerCertVerified::assertion())
     }
 
     verify_signatures!();
@@ -157,11 +164,11 @@ impl ClientCertVerifier for Verifier {
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         issuers: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.trust.verify(own, issuers).map(|()| ClientCertVerified::assertion())
+        self.trust.verify(end_entity, issuers).map(|()| ClientCertVerified::assertion())
     }
 
     verify_signatures!();

@@ -36,17 +36,18 @@ pub use helper::PrivilegedHelper;
 /// What a sandboxed thread is allowed to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SandboxProfile {
-    /// To move bytes between files that are open.
+    /// I/O on open file descriptors only.
     Packets,
-    /// To talk with others by sockets of its own.
+    /// Also opening IP sockets.
     Talk,
-    /// The same, also at ports below 1024.
+    /// Also binding ports below 1024.
     Serve,
-    /// The same, and to keep what was said.
+    /// Also opening files and starting threads.
     Record,
 }
 
-/// Devices, namespaces, sockets of all kinds, and files and programs of whoever has them; and to leave threads less.
+/// The control thread's capabilities: for devices, namespaces, all kinds of sockets, other users'
+/// files and processes, and dropping the capabilities of other threads.
 const CONTROL: CapabilitySet = CapabilitySet::NET_ADMIN
     .union(CapabilitySet::NET_RAW)
     .union(CapabilitySet::NET_BIND_SERVICE)
@@ -58,40 +59,43 @@ const CONTROL: CapabilitySet = CapabilitySet::NET_ADMIN
     .union(CapabilitySet::SYS_NICE)
     .union(CapabilitySet::SETPCAP);
 
-/// What is given up, and what is so where the kernel refuses that.
-type Step = (&'static str, fn() -> io::Result<()>);
+/// The warning if a hardening step fails, and the step.
+type HardeningStep = (&'static str, fn() -> io::Result<()>);
 
 /// Drops the privileges that no thread needs and protects the process's memory, which holds keys.
 /// Call it before any other thread starts. Steps that the kernel rejects are logged in one warning.
 pub fn harden_process() {
-    let steps: [Step; 5] = [
-        ("can't disable core dumps and debugger access", hide),
+    let steps: [HardeningStep; 5] = [
+        ("can't disable core dumps and debugger access", disable_dumps),
         ("can't lock memory, so keys may be swapped out", lock_memory),
         ("can't set no_new_privs", || Ok(set_no_new_privs(true)?)),
-        ("can't drop unneeded capabilities", || keep(CONTROL)),
-        ("can't install seccomp filters", try_filter),
+        ("can't drop unneeded capabilities", || retain_capabilities(CONTROL)),
+        ("can't install seccomp filters", probe_seccomp),
     ];
-    let refused = steps
+    let failures = steps
         .into_iter()
-        .filter_map(|(sentence, step)| step().err().map(|error| format!("{sentence} ({error})")));
-    let refused: Vec<String> = refused.collect();
-    if !refused.is_empty() {
-        tracing::warn!("process hardening is incomplete: {}", refused.join("; "));
+        .filter_map(|(warning, step)| step().err().map(|error| format!("{warning} ({error})")));
+    let failures: Vec<String> = failures.collect();
+    if !failures.is_empty() {
+        tracing::warn!("process hardening is incomplete: {}", failures.join("; "));
     }
 }
 
-/// Leaves the calling thread what its duty takes. That the kernel refuses it was said at the start.
-pub fn confine(duty: SandboxProfile) {
-    if let Err(error) = keep(duty.capabilities()).and_then(|()| seccomp::filter(duty)) {
-        tracing::debug!(?duty, %error, "can't sandbox this thread");
+/// Restricts the calling thread to a profile. A failure is logged only at debug level, because
+/// [`harden_process`] has already warned of it.
+pub fn confine(profile: SandboxProfile) {
+    if let Err(error) =
+        retain_capabilities(profile.capabilities()).and_then(|()| seccomp::filter(profile))
+    {
+        tracing::debug!(?profile, %error, "can't sandbox this thread");
     }
 }
 
-/// Leaves the calling thread the capabilities that `iptables` needs. It gets no seccomp filter,
-/// because the programs that it runs would inherit it.
+/// Restricts the calling thread to the capabilities that `iptables` needs. It gets no seccomp
+/// filter, because the programs that it runs would inherit it.
 pub fn confine_to_firewall() {
     let needed = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW | CapabilitySet::IPC_LOCK;
-    if let Err(error) = keep(needed) {
+    if let Err(error) = retain_capabilities(needed) {
         tracing::debug!(%error, "can't drop the capabilities of the firewall thread");
     }
 }
@@ -108,16 +112,17 @@ impl SandboxProfile {
     }
 }
 
-/// Nobody but who may trace every process sees its memory, and there are no core dumps.
-fn hide() -> io::Result<()> {
+/// Disables core dumps, and ptrace by processes without `CAP_SYS_PTRACE`.
+fn disable_dumps() -> io::Result<()> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     Ok(())
 }
 
-/// Keeps all memory out of swap, from when it is used for the first time.
+/// Locks all current and future pages into memory when they are first touched.
 fn lock_memory() -> io::Result<()> {
     let limit = getrlimit(Resource::Memlock);
-    // Where a limit counted for us, memory could be refused later on. Without the right to exceed it, this fails then.
+    // Under a finite limit, later allocations could fail. With a limit of zero, `mlockall` fails at
+    // once unless the process may exceed the limit.
     let is_limited = limit.current.is_some();
     if is_limited {
         setrlimit(Resource::Memlock, Rlimit { current: Some(0), maximum: limit.maximum })?;
@@ -129,31 +134,35 @@ fn lock_memory() -> io::Result<()> {
     Ok(locked?)
 }
 
-/// Leaves the calling thread, and what it starts, these capabilities at most.
-fn keep(kept: CapabilitySet) -> io::Result<()> {
+/// Drops all other capabilities of the calling thread and of the threads that it starts.
+fn retain_capabilities(kept: CapabilitySet) -> io::Result<()> {
     for (_, other) in kept.complement().iter_names() {
         // Older kernels don't know all of them.
         if capability_is_in_bounding_set(other).unwrap_or(false) {
             match remove_capability_from_bounding_set(other) {
-                // A thread that has given that up has nothing that it could gain.
-                Err(Errno::PERM) if !may(CapabilitySet::SETPCAP)? => {}
+                // Without `CAP_SETPCAP` the thread is already restricted, and can't regain
+                // capabilities.
+                Err(Errno::PERM) if !has_capability(CapabilitySet::SETPCAP)? => {}
                 removed => removed?,
             }
         }
     }
-    let left = capabilities(None)?.permitted.intersection(kept);
+    let remaining = capabilities(None)?.permitted.intersection(kept);
     let inheritable = CapabilitySet::empty();
-    Ok(set_capabilities(None, CapabilitySets { effective: left, permitted: left, inheritable })?)
+    Ok(set_capabilities(
+        None,
+        CapabilitySets { effective: remaining, permitted: remaining, inheritable },
+    )?)
 }
 
-fn may(capability: CapabilitySet) -> io::Result<bool> {
+fn has_capability(capability: CapabilitySet) -> io::Result<bool> {
     Ok(capabilities(None)?.effective.contains(capability))
 }
 
-/// Whether threads can be filtered, tried on one that ends at once.
-fn try_filter() -> io::Result<()> {
-    let tried = thread::Builder::new().spawn(|| seccomp::filter(SandboxProfile::Packets))?.join();
-    tried.unwrap_or_else(|_| Err(io::Error::other("the seccomp probe thread panicked")))
+/// Tests on a short-lived thread whether seccomp filters can be installed.
+fn probe_seccomp() -> io::Result<()> {
+    let result = thread::Builder::new().spawn(|| seccomp::filter(SandboxProfile::Packets))?.join();
+    result.unwrap_or_else(|_| Err(io::Error::other("the seccomp probe thread panicked")))
 }
 
 #[cfg(test)]
@@ -163,7 +172,7 @@ mod tests {
 
     use super::*;
 
-    /// A line of the calling thread's status, as the kernel has it.
+    /// A field of the calling thread's `/proc` status.
     fn status(key: &str) -> String {
         field(&fs::read_to_string("/proc/thread-self/status").unwrap(), key)
     }
@@ -178,35 +187,37 @@ mod tests {
     }
 
     #[test]
-    fn a_duty_is_all_that_is_left() {
+    fn profile_restricts_system_calls_and_capabilities() {
         on_a_thread(|| {
             let open = File::open("/etc/passwd").unwrap();
             confine(SandboxProfile::Packets);
-            assert!(io::read_to_string(&open).unwrap().contains("root"), "what is open is");
-            let refused = File::open("/etc/passwd").unwrap_err();
-            assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
+            assert!(
+                io::read_to_string(&open).unwrap().contains("root"),
+                "open files stay readable"
+            );
+            let failures = File::open("/etc/passwd").unwrap_err();
+            assert_eq!(failures.kind(), io::ErrorKind::PermissionDenied);
         });
         let [permitted, seccomp, privileges] = on_a_thread(|| {
             confine(SandboxProfile::Record);
             TcpListener::bind("127.0.0.1:0").unwrap();
             ["CapPrm", "Seccomp", "NoNewPrivs"].map(status)
         });
-        // Who tests without being root has had none.
+        // A non-root test has no capabilities at all, so this checks for a subset.
         let ports_and_memory = CapabilitySet::NET_BIND_SERVICE | CapabilitySet::IPC_LOCK;
         let permitted = u64::from_str_radix(&permitted, 16).unwrap();
         assert_eq!(permitted & !ports_and_memory.bits(), 0);
         assert_eq!([&*seccomp, &*privileges], ["2", "1"]);
     }
 
-    /// What control has is what it needs to leave threads less.
     #[test]
-    fn threads_of_confined_ones_have_no_more() {
+    fn thread_started_by_a_confined_thread_can_be_confined_further() {
         let bounds = on_a_thread(|| {
             confine(SandboxProfile::Record);
             on_a_thread(|| {
-                let own = File::open("/proc/thread-self/status").unwrap();
+                let status_file = File::open("/proc/thread-self/status").unwrap();
                 confine(SandboxProfile::Talk);
-                field(&io::read_to_string(own).unwrap(), "CapEff")
+                field(&io::read_to_string(status_file).unwrap(), "CapEff")
             })
         });
         assert_eq!(u64::from_str_radix(&bounds, 16).unwrap() & !CapabilitySet::IPC_LOCK.bits(), 0);

@@ -89,17 +89,17 @@ const IO_CALLS: &[c_long] = &[
     libc::SYS_poll,
 ];
 
-const SOCKETS: &[c_long] = &[
+const SOCKET_CALLS: &[c_long] = &[
     libc::SYS_bind,
     libc::SYS_connect,
     libc::SYS_listen,
     libc::SYS_accept4,
-    // Whether they wait.
+    // Sets non-blocking mode.
     libc::SYS_ioctl,
 ];
 
-/// Also for who looks up a name, which the system's resolver does on threads of their own.
-const FILES_AND_THREADS: &[c_long] = &[
+/// Also needed for name lookups, which run the system resolver on separate threads.
+const FILE_AND_THREAD_CALLS: &[c_long] = &[
     libc::SYS_socket,
     libc::SYS_socketpair,
     libc::SYS_mmap,
@@ -135,7 +135,7 @@ const FILES_AND_THREADS: &[c_long] = &[
     libc::SYS_clone3,
     libc::SYS_set_robust_list,
     libc::SYS_rt_sigaction,
-    // To leave these threads less.
+    // To confine the new threads.
     libc::SYS_capget,
     libc::SYS_capset,
     libc::SYS_seccomp,
@@ -175,8 +175,9 @@ const PRCTL_OPERATIONS: &[i32] = &[
     libc::PR_SET_NO_NEW_PRIVS,
 ];
 
-/// What the libraries below us try, such as for the trace of a panic, and can do without.
-const REFUSED: &[c_long] = &[
+/// Calls that libraries attempt but can do without, such as for a panic's backtrace. They fail with
+/// `EACCES`.
+const FAILING_CALLS: &[c_long] = &[
     libc::SYS_openat,
     libc::SYS_newfstatat,
     libc::SYS_statx,
@@ -194,59 +195,67 @@ const REFUSED: &[c_long] = &[
     libc::SYS_readlink,
 ];
 
-/// Has the kernel let the calling thread, and what it starts, make no other calls than its duty's. Any other one ends
-/// the process.
-pub(super) fn filter(duty: SandboxProfile) -> io::Result<()> {
+/// Installs the profile's filter on the calling thread and the threads that it starts. Any other
+/// system call terminates the process.
+pub(super) fn filter(profile: SandboxProfile) -> io::Result<()> {
     sigsys::install_handler()?;
-    // The first time, what reads clocks looks in a file for where the kernel has them.
+    // The first clock read opens a file to locate the vDSO, which the filter would forbid.
     let _ = clock_gettime(ClockId::Monotonic);
-    let mut rules = any(&[BASIC_CALLS, IO_CALLS]);
-    rules.extend(without_code()?);
+    let mut rules = allow_all(&[BASIC_CALLS, IO_CALLS]);
+    rules.extend(non_executable_memory()?);
     rules.insert(libc::SYS_prctl, one_of(0, PRCTL_OPERATIONS)?);
-    if duty != SandboxProfile::Packets {
-        rules.extend(any(&[SOCKETS]));
+    if profile != SandboxProfile::Packets {
+        rules.extend(allow_all(&[SOCKET_CALLS]));
         rules.insert(libc::SYS_socket, one_of(0, &[libc::AF_INET, libc::AF_INET6])?);
     }
-    if duty == SandboxProfile::Record {
-        rules.extend(any(&[FILES_AND_THREADS]));
+    if profile == SandboxProfile::Record {
+        rules.extend(allow_all(&[FILE_AND_THREAD_CALLS]));
     } else {
-        rules.extend(any(&[REFUSED]));
-        // The stricter answer of two filters counts.
-        let refused = Errno(libc::EACCES.unsigned_abs());
-        apply_filter(&program(any(&[REFUSED]), refused, Allow)?).map_err(io::Error::other)?;
+        rules.extend(allow_all(&[FAILING_CALLS]));
+        // With two filters, the stricter action wins.
+        let access_denied = Errno(libc::EACCES.unsigned_abs());
+        apply_filter(&program(allow_all(&[FAILING_CALLS]), access_denied, Allow)?)
+            .map_err(io::Error::other)?;
     }
     apply_filter(&program(rules, Allow, Trap)?).map_err(io::Error::other)
 }
 
-/// Calls with whatever they are given.
-fn any(groups: &[&[c_long]]) -> Rules {
+/// Allows these calls with any arguments.
+fn allow_all(groups: &[&[c_long]]) -> Rules {
     groups.iter().flat_map(|group| group.iter()).map(|&call| (call, Vec::new())).collect()
 }
 
-/// Memory that is no program.
-fn without_code() -> io::Result<Rules> {
+/// Allows `mmap` and `mprotect` without `PROT_EXEC`.
+fn non_executable_memory() -> io::Result<Rules> {
     let execute = u64::from(libc::PROT_EXEC.unsigned_abs());
-    let plain = SeccompCmpOp::MaskedEq(execute);
-    let plain = SeccompCondition::new(2, SeccompCmpArgLen::Dword, plain, 0).map_err(failed)?;
-    let rule = SeccompRule::new(vec![plain]).map_err(failed)?;
+    let not_executable = SeccompCmpOp::MaskedEq(execute);
+    let not_executable =
+        SeccompCondition::new(2, SeccompCmpArgLen::Dword, not_executable, 0).map_err(io_error)?;
+    let rule = SeccompRule::new(vec![not_executable]).map_err(io_error)?;
     Ok([libc::SYS_mmap, libc::SYS_mprotect].map(|call| (call, vec![rule.clone()])).into())
 }
 
-/// That an argument is one of these.
+/// Rules that match if the argument has one of `values`.
 fn one_of(argument: u8, values: &[i32]) -> io::Result<Vec<SeccompRule>> {
     let rule = |value: &i32| {
         let (length, value) = (SeccompCmpArgLen::Dword, u64::from(value.unsigned_abs()));
         let condition = SeccompCondition::new(argument, length, SeccompCmpOp::Eq, value)?;
         SeccompRule::new(vec![condition])
     };
-    values.iter().map(rule).collect::<Result<_, _>>().map_err(failed)
+    values.iter().map(rule).collect::<Result<_, _>>().map_err(io_error)
 }
 
-fn program(rules: Rules, matched: SeccompAction, others: SeccompAction) -> io::Result<BpfProgram> {
-    let machine = ARCH.try_into().map_err(failed)?;
-    SeccompFilter::new(rules, others, matched, machine).and_then(TryInto::try_into).map_err(failed)
+fn program(
+    rules: Rules,
+    matched: SeccompAction,
+    default_action: SeccompAction,
+) -> io::Result<BpfProgram> {
+    let architecture = ARCH.try_into().map_err(io_error)?;
+    SeccompFilter::new(rules, default_action, matched, architecture)
+        .and_then(TryInto::try_into)
+        .map_err(io_error)
 }
 
-fn failed(error: seccompiler::BackendError) -> io::Error {
+fn io_error(error: seccompiler::BackendError) -> io::Error {
     io::Error::other(error)
 }

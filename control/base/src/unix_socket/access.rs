@@ -14,17 +14,17 @@ use std::fs;
 
 use tokio::net::UnixStream;
 
-const ADMINS: &str = "heddle";
-const VIEWERS: &str = "heddle-view";
+const ADMIN_GROUP: &str = "heddle";
+const VIEWER_GROUP: &str = "heddle-view";
 
 /// What a client may do. Each role includes the rights of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Nothing.
+    /// No access.
     Stranger,
-    /// To look.
+    /// Read-only access.
     Viewer,
-    /// To change things, and to follow packets.
+    /// May also change objects, and trace and capture packets.
     Admin,
     /// Root, who may also read secrets and replace the binary.
     Root,
@@ -33,11 +33,11 @@ pub enum Role {
 /// The users and groups that may connect, besides root.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AllowedClients {
-    /// The group of those who may change things.
+    /// The GID of the administrators' group.
     pub(crate) admins: Option<u32>,
-    /// Users who may look.
+    /// The UIDs with read-only access.
     pub(crate) users: Vec<u32>,
-    /// Groups who may.
+    /// The GIDs with read-only access.
     pub(crate) groups: Vec<u32>,
 }
 
@@ -49,13 +49,13 @@ struct Accounts {
 }
 
 impl AllowedClients {
-    /// Those that this host has, and of its users the `viewers`.
+    /// Resolves heddle's groups and the users in `viewers` on this host. Unknown names are skipped.
     pub fn of_host(viewers: &[String]) -> Self {
-        Accounts::of_host().guests(viewers)
+        Accounts::of_host().allowed_clients(viewers)
     }
 }
 
-/// What the client at the other end of `stream` may do, where `viewers` may look.
+/// The role of the client of `stream`. The users in `viewers` have read-only access.
 pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
     let Ok(peer) = stream.peer_cred() else { return Role::Stranger };
     if peer.uid() == 0 {
@@ -64,7 +64,7 @@ pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
     if peer.uid() == rustix::process::geteuid().as_raw() {
         return Role::Admin;
     }
-    let role = Accounts::of_host().role((peer.uid(), peer.gid()), viewers);
+    let role = Accounts::of_host().role(peer.uid(), peer.gid(), viewers);
     if role == Role::Stranger {
         tracing::warn!(
             uid = peer.uid(),
@@ -81,33 +81,36 @@ impl Accounts {
         Self { users: read("/etc/passwd"), groups: read("/etc/group") }
     }
 
-    fn guests(&self, viewers: &[String]) -> AllowedClients {
-        let number = |text, name: &String| entry(text, 0, name)?.get(2)?.parse().ok();
-        let group = |name: &str| number(&self.groups, &name.to_owned());
+    fn allowed_clients(&self, viewers: &[String]) -> AllowedClients {
+        let id = |text, name: &String| entry(text, 0, name)?.get(2)?.parse().ok();
+        let group = |name: &str| id(&self.groups, &name.to_owned());
         AllowedClients {
-            admins: group(ADMINS),
-            users: viewers.iter().filter_map(|name| number(&self.users, name)).collect(),
-            groups: group(VIEWERS).into_iter().collect(),
+            admins: group(ADMIN_GROUP),
+            users: viewers.iter().filter_map(|name| id(&self.users, name)).collect(),
+            groups: group(VIEWER_GROUP).into_iter().collect(),
         }
     }
 
-    /// What a user with this number and group may do.
-    fn role(&self, (uid, gid): (u32, u32), viewers: &[String]) -> Role {
+    fn role(&self, uid: u32, gid: u32, viewers: &[String]) -> Role {
         let user = entry(&self.users, 2, &uid.to_string());
         let name = user.and_then(|user| user.first().copied());
-        if self.is_member(ADMINS, name, gid) {
+        if self.is_member(ADMIN_GROUP, name, gid) {
             return Role::Admin;
         }
         let is_named = name.is_some_and(|name| viewers.iter().any(|viewer| viewer == name));
-        if is_named || self.is_member(VIEWERS, name, gid) { Role::Viewer } else { Role::Stranger }
+        if is_named || self.is_member(VIEWER_GROUP, name, gid) {
+            Role::Viewer
+        } else {
+            Role::Stranger
+        }
     }
 
-    /// Whether a group is a user's first one, or a further one.
+    /// Whether `group` is the user's primary group or one of its supplementary groups.
     fn is_member(&self, group: &str, name: Option<&str>, gid: u32) -> bool {
         let Some(group) = entry(&self.groups, 0, group) else { return false };
         let members = group.get(3).into_iter().flat_map(|members| members.split(','));
-        let is_first = group.get(2).is_some_and(|number| *number == gid.to_string());
-        is_first || name.is_some_and(|name| members.into_iter().any(|member| member == name))
+        let is_primary = group.get(2).is_some_and(|id| *id == gid.to_string());
+        is_primary || name.is_some_and(|name| members.into_iter().any(|member| member == name))
     }
 }
 
@@ -132,23 +135,23 @@ mod tests {
     }
 
     #[test]
-    fn groups_and_names_say_who_may_what() {
+    fn role_follows_from_group_membership_and_the_viewers_list() {
         let viewers = ["prometheus".to_owned(), "nobody".to_owned()];
-        let role = |uid, gid| accounts().role((uid, gid), &viewers);
+        let role = |uid, gid| accounts().role(uid, gid, &viewers);
         assert_eq!((role(257, 100), role(9, 68)), (Role::Admin, Role::Admin));
         assert_eq!(
             (role(258, 100), role(67, 67), role(9, 69)),
             (Role::Viewer, Role::Viewer, Role::Viewer)
         );
         assert_eq!((role(9, 66), role(25, 100)), (Role::Stranger, Role::Stranger));
-        assert_eq!(Accounts::default().role((257, 68), &viewers), Role::Stranger);
+        assert_eq!(Accounts::default().role(257, 68, &viewers), Role::Stranger);
     }
 
     #[test]
-    fn guests_are_those_that_the_host_has() {
+    fn allowed_clients_include_only_existing_accounts() {
         let viewers = ["nobody".to_owned(), "prometheus".to_owned()];
-        let guests = AllowedClients { admins: Some(68), users: vec![67], groups: vec![69] };
-        assert_eq!(accounts().guests(&viewers), guests);
-        assert_eq!(Accounts::default().guests(&viewers), AllowedClients::default());
+        let expected = AllowedClients { admins: Some(68), users: vec![67], groups: vec![69] };
+        assert_eq!(accounts().allowed_clients(&viewers), expected);
+        assert_eq!(Accounts::default().allowed_clients(&viewers), AllowedClients::default());
     }
 }

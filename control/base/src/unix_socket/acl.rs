@@ -8,7 +8,7 @@ use rustix::fs::{XattrFlags, setxattr};
 
 const ATTRIBUTE: &str = "system.posix_acl_access";
 const VERSION: u32 = 2;
-/// What entries are for (`linux/posix_acl.h`), in the order in which they have to be.
+/// The entry tags (`linux/posix_acl.h`), in the order that the kernel requires.
 const OWNER: u16 = 1;
 const USER: u16 = 2;
 const OWNING_GROUP: u16 = 4;
@@ -19,25 +19,30 @@ const OTHERS: u16 = 32;
 const UNDEFINED_ID: u32 = u32::MAX;
 const READ_AND_WRITE: u16 = 6;
 
-/// Lets users and groups read and write a file, beside its owner and its group. Others may not.
+/// Grants read and write access to `users` and `groups`, besides the file's owner and group, and
+/// denies it to others.
 pub(crate) fn share(path: &Path, users: &[u32], groups: &[u32]) -> io::Result<()> {
-    Ok(setxattr(path, ATTRIBUTE, &list(users, groups), XattrFlags::empty())?)
+    Ok(setxattr(path, ATTRIBUTE, &encode(users, groups), XattrFlags::empty())?)
 }
 
-fn list(users: &[u32], groups: &[u32]) -> Vec<u8> {
-    let each = |tag, numbers: &[u32]| {
-        let mut numbers = numbers.to_vec();
-        numbers.sort_unstable();
-        numbers.dedup();
-        numbers.into_iter().map(move |number| (tag, READ_AND_WRITE, number))
+fn encode(users: &[u32], groups: &[u32]) -> Vec<u8> {
+    let named_entries = |tag, ids: &[u32]| {
+        let mut ids = ids.to_vec();
+        ids.sort_unstable();
+        ids.dedup();
+        ids.into_iter().map(move |id| (tag, READ_AND_WRITE, id))
     };
-    let one = |tag, may| [(tag, may, UNDEFINED_ID)];
-    let entries = one(OWNER, READ_AND_WRITE).into_iter().chain(each(USER, users));
-    let entries = entries.chain(one(OWNING_GROUP, READ_AND_WRITE)).chain(each(GROUP, groups));
-    let entries = entries.chain(one(MASK, READ_AND_WRITE)).chain(one(OTHERS, 0));
-    let bytes = entries.flat_map(|(tag, may, number)| {
-        let [tag, may] = [tag, may].map(u16::to_le_bytes);
-        [&tag[..], &may, &number.to_le_bytes()].concat()
+    let unnamed_entry = |tag, permissions| [(tag, permissions, UNDEFINED_ID)];
+    let entries =
+        unnamed_entry(OWNER, READ_AND_WRITE).into_iter().chain(named_entries(USER, users));
+    let entries = entries
+        .chain(unnamed_entry(OWNING_GROUP, READ_AND_WRITE))
+        .chain(named_entries(GROUP, groups));
+    let entries =
+        entries.chain(unnamed_entry(MASK, READ_AND_WRITE)).chain(unnamed_entry(OTHERS, 0));
+    let bytes = entries.flat_map(|(tag, permissions, id)| {
+        let [tag, permissions] = [tag, permissions].map(u16::to_le_bytes);
+        [&tag[..], &permissions, &id.to_le_bytes()].concat()
     });
     VERSION.to_le_bytes().into_iter().chain(bytes).collect()
 }
@@ -47,10 +52,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_is_in_order_and_has_a_mask() {
-        let list = list(&[9, 7, 9], &[8]);
-        let tags: Vec<u8> = list[4..].chunks_exact(8).map(|entry| entry[0]).collect();
+    fn acl_entries_are_sorted_deduplicated_and_include_a_mask() {
+        let acl = encode(&[9, 7, 9], &[8]);
+        let tags: Vec<u8> = acl[4..].chunks_exact(8).map(|entry| entry[0]).collect();
         assert_eq!(tags, [1, 2, 2, 4, 8, 16, 32]);
-        assert_eq!(list[12..20], [2, 0, 6, 0, 7, 0, 0, 0]);
+        assert_eq!(acl[12..20], [2, 0, 6, 0, 7, 0, 0, 0]);
     }
 }

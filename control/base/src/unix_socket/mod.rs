@@ -16,74 +16,75 @@ use tokio::net::{UnixListener, UnixStream};
 
 use access::AllowedClients;
 
-/// A socket that is listened at. Dropped, it is removed.
+/// A listening Unix socket. Dropping it removes its path.
 #[derive(Debug)]
 pub struct Socket {
     listener: UnixListener,
     path: PathBuf,
 }
 
-/// Why the API can't be served.
+/// An error in setting up the socket.
 #[derive(Debug, Error)]
 pub enum SocketError {
-    /// Someone answers there.
+    /// Another process is listening on the path.
     #[error(
         "{}: socket in use by another heddle; give each its own `api` in [host]",
         .0.display()
     )]
     InUse(PathBuf),
-    /// Something else has the name.
+    /// The path exists and is not a socket.
     #[error("{}: file exists and is not a socket", .0.display())]
     NotASocket(PathBuf),
-    /// The system refuses.
+    /// A system call failed.
     #[error("cannot {operation} {}: {source}", path.display())]
     System {
         /// The operation, as a verb.
         operation: &'static str,
         /// The socket or its directory.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         source: io::Error,
     },
 }
 
-/// Root and a group may connect, which needs the right to write.
+/// Connecting needs write permission, which the owner and the group get.
 const MODE: u32 = 0o660;
-/// Of the directory, if it has to be made.
+/// The mode of a newly created parent directory.
 const DIRECTORY_MODE: u32 = 0o755;
 
 impl Socket {
-    /// Listens at `path`, whose directory is made if it is not there. A socket that a dead heddle
-    /// has left is replaced. `guests` may connect too.
+    /// Listens on `path`, creating its directory if necessary and replacing a stale socket.
+    /// `clients` may connect too.
     ///
     /// # Errors
     ///
     /// [`SocketError`].
-    pub fn bind(path: &Path, guests: Option<&AllowedClients>) -> Result<Self, SocketError> {
+    pub fn bind(path: &Path, clients: Option<&AllowedClients>) -> Result<Self, SocketError> {
         let failed = |operation, path: &Path| {
             let path = path.to_owned();
             move |source| SocketError::System { operation, path, source }
         };
         if let Some(directory) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             let mut builder = fs::DirBuilder::new();
-            let made = builder.recursive(true).mode(DIRECTORY_MODE).create(directory);
-            made.map_err(failed("create", directory))?;
+            let created = builder.recursive(true).mode(DIRECTORY_MODE).create(directory);
+            created.map_err(failed("create", directory))?;
         }
-        clear(path)?;
+        remove_stale_socket(path)?;
         let listener = UnixListener::bind(path).map_err(failed("listen on", path))?;
         let socket = Self { listener, path: path.to_owned() };
-        let admins = guests.and_then(|guests| guests.admins);
+        let admins = clients.and_then(|clients| clients.admins);
         if admins.is_some() {
-            let given = std::os::unix::fs::chown(path, None, admins);
-            given.map_err(failed("change the group of", path))?;
+            let changed = std::os::unix::fs::chown(path, None, admins);
+            changed.map_err(failed("change the group of", path))?;
         }
         let allowed = fs::set_permissions(path, Permissions::from_mode(MODE));
         allowed.map_err(failed("change the mode of", path))?;
-        guests.into_iter().for_each(|guests| let_in(guests, path));
+        clients.into_iter().for_each(|clients| grant_read_only_access(clients, path));
         Ok(socket)
     }
 
-    /// Listens at `path`, where systemd may do so already: then its name stays.
+    /// Uses systemd's socket for `path` if there is one, whose path is then not removed on drop.
+    /// Otherwise binds it.
     ///
     /// # Errors
     ///
@@ -95,11 +96,11 @@ impl Socket {
         }
     }
 
-    /// Goes on listening at `path`, where another heddle has until now.
+    /// Adopts a listening socket from another process.
     ///
     /// # Errors
     ///
-    /// [`SocketError::System`] if that is no socket.
+    /// [`SocketError::System`] if the descriptor is not a socket.
     pub fn taken_over(path: &Path, socket: OwnedFd) -> Result<Self, SocketError> {
         let listener = net::UnixListener::from(socket);
         let listener = listener.set_nonblocking(true).and_then(|()| listener.try_into());
@@ -111,36 +112,36 @@ impl Socket {
         Ok(Self { listener: listener.map_err(failed)?, path: path.to_owned() })
     }
 
-    /// A copy for another heddle that is to go on with it.
+    /// Duplicates the descriptor, for a hot restart.
     ///
     /// # Errors
     ///
-    /// Those of the system, when it has no descriptor left.
+    /// If no file descriptor is available.
     pub fn copy(&self) -> io::Result<OwnedFd> {
         self.listener.as_fd().try_clone_to_owned()
     }
 
-    /// The path that is removed with it; none if that is not its own.
+    /// The path that is removed on drop; empty for a socket from systemd.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether clients find it at this path.
+    /// Whether the socket is bound to `path`.
     pub fn is_at(&self, path: &Path) -> bool {
-        self.listener.local_addr().is_ok_and(|own| own.as_pathname() == Some(path))
+        self.listener.local_addr().is_ok_and(|address| address.as_pathname() == Some(path))
     }
 
-    /// Leaves it to the one that has taken over.
+    /// Closes the socket without removing its path, which the new process now serves.
     pub fn leave(mut self) {
-        // Nothing has no name, and so nothing is removed.
+        // Removing an empty path fails harmlessly.
         self.path = PathBuf::new();
     }
 
-    /// The next client.
+    /// Accepts the next connection.
     ///
     /// # Errors
     ///
-    /// When there is no descriptor for it.
+    /// If no file descriptor is available.
     pub async fn accept(&self) -> io::Result<UnixStream> {
         self.listener.accept().await.map(|(stream, _)| stream)
     }
@@ -148,13 +149,13 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // Whoever comes next replaces it if it stays.
+        // If this fails, the next process replaces the stale socket.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Lets those connect who may look. Who can't be let in is missed by nobody else.
-fn let_in(AllowedClients { users, groups, .. }: &AllowedClients, path: &Path) {
+/// Grants the read-only clients access. A failure affects only them, so it is just logged.
+fn grant_read_only_access(AllowedClients { users, groups, .. }: &AllowedClients, path: &Path) {
     if users.is_empty() && groups.is_empty() {
         return;
     }
@@ -164,8 +165,8 @@ fn let_in(AllowedClients { users, groups, .. }: &AllowedClients, path: &Path) {
     }
 }
 
-/// Removes the socket of a heddle that is dead: nobody accepts there.
-fn clear(path: &Path) -> Result<(), SocketError> {
+/// Removes a stale socket, on which no process accepts connections.
+fn remove_stale_socket(path: &Path) -> Result<(), SocketError> {
     use std::os::unix::fs::FileTypeExt;
     let system = |operation| {
         let path = path.to_owned();
@@ -183,7 +184,7 @@ fn clear(path: &Path) -> Result<(), SocketError> {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             fs::remove_file(path).map_err(system("remove"))
         }
-        // Whatever else it says, somebody is there.
+        // Any other result may mean that a process is listening.
         _ => Err(SocketError::InUse(path.to_owned())),
     }
 }
@@ -193,7 +194,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_dead_socket_is_replaced_and_a_live_one_is_not() {
+    async fn stale_socket_is_replaced_but_a_live_socket_or_a_file_is_not() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("run/heddle.sock");
         let socket = Socket::bind(&path, None).unwrap();
@@ -202,7 +203,7 @@ mod tests {
         assert!(matches!(Socket::bind(&path, None), Err(SocketError::InUse(_))));
         drop(socket);
         assert!(!path.exists());
-        // As a killed process leaves it: the name stays, nobody listens.
+        // A killed process leaves the path behind without a listener.
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         assert!(path.exists());
         drop(Socket::bind(&path, None).unwrap());
