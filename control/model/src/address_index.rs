@@ -16,39 +16,38 @@ use super::{Endpoint, MacKey, Model, Remote};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AddressIndex {
     addresses: Map<(SegmentId, IpAddr), MacAddr>,
-    /// By the name's hash. Names on other hosts may repeat.
+    /// Keyed by a hash of the name, and by MAC address because names may repeat across hosts.
     names: Map<(SegmentId, u64, MacAddr), ()>,
 }
 
 /// An endpoint of a network, on this host or another.
 #[derive(Debug, Clone, Copy)]
 pub struct EndpointRef<'m> {
-    /// Its station's address.
+    /// The MAC address.
     pub mac: MacAddr,
-    /// What it has: each address with its subnet's prefix length.
+    /// The IP addresses, with their subnets' prefix lengths.
     pub addresses: &'m [IpNet],
-    /// The endpoint, if it is one of this host.
+    /// The endpoint, if it is local.
     pub endpoint: Option<&'m Endpoint>,
 }
 
 impl AddressIndex {
-    /// Those of endpoints on other hosts.
-    pub(crate) fn of(remotes: &Map<MacKey, Arc<Remote>>) -> Self {
+    pub(crate) fn from_remotes(remotes: &Map<MacKey, Arc<Remote>>) -> Self {
         let addresses = remotes.values().flat_map(|remote| {
             remote.addresses.iter().map(|net| ((remote.segment, net.addr()), remote.mac))
         });
-        let names = remotes.values().filter_map(|remote| Some((name_of(remote)?, ())));
+        let names = remotes.values().filter_map(|remote| Some((name_key(remote)?, ())));
         Self { addresses: addresses.collect(), names: names.collect() }
     }
 
     pub(crate) fn add_remote(&mut self, remote: &Remote) {
         self.add(remote.segment, remote.mac, &remote.addresses);
-        name_of(remote).map(|name| self.names.insert(name, ()));
+        name_key(remote).map(|name| self.names.insert(name, ()));
     }
 
     pub(crate) fn remove_remote(&mut self, remote: &Remote) {
         self.remove(remote.segment, remote.mac, &remote.addresses);
-        name_of(remote).map(|name| self.names.remove(&name));
+        name_key(remote).map(|name| self.names.remove(&name));
     }
 
     pub(crate) fn add(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
@@ -57,66 +56,72 @@ impl AddressIndex {
         }
     }
 
-    /// What belongs to another station by now stays.
+    /// Keeps the entries that have since been assigned to another MAC address.
     pub(crate) fn remove(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
-        for place in addresses.iter().map(|net| (segment, net.addr())) {
-            if self.addresses.get(&place) == Some(&mac) {
-                self.addresses.remove(&place);
+        for entry in addresses.iter().map(|net| (segment, net.addr())) {
+            if self.addresses.get(&entry) == Some(&mac) {
+                self.addresses.remove(&entry);
             }
         }
     }
 }
 
 impl Model {
-    /// Who is at a place in a segment. Of several with one name, an endpoint of this host comes first.
-    pub fn resident(&self, segment: SegmentId, place: &BackendTarget) -> Option<EndpointRef<'_>> {
-        match place {
+    /// The endpoint that `target` refers to in a segment. A local endpoint wins over remotes of the
+    /// same name.
+    pub fn resident(&self, segment: SegmentId, target: &BackendTarget) -> Option<EndpointRef<'_>> {
+        match target {
             BackendTarget::Endpoint(name) => {
-                let here = self.endpoints.get(name).filter(|endpoint| endpoint.segment == segment);
-                here.map(|endpoint| EndpointRef::from(&**endpoint))
+                let local = self.endpoints.get(name).filter(|endpoint| endpoint.segment == segment);
+                local
+                    .map(|endpoint| EndpointRef::from(&**endpoint))
                     .or_else(|| self.remote(segment, name))
             }
             BackendTarget::Address(address, _) => {
-                let station = (segment, *self.whereabouts.addresses.get(&(segment, *address))?);
-                let here =
-                    self.residents.get(&station).map(|endpoint| EndpointRef::from(&**endpoint));
-                here.or_else(|| {
-                    self.remotes.get(&station).map(|remote| EndpointRef::from(&**remote))
+                let mac_key = (segment, *self.whereabouts.addresses.get(&(segment, *address))?);
+                let local =
+                    self.residents.get(&mac_key).map(|endpoint| EndpointRef::from(&**endpoint));
+                local.or_else(|| {
+                    self.remotes.get(&mac_key).map(|remote| EndpointRef::from(&**remote))
                 })
             }
         }
     }
 
-    /// Where a backend answers what is sent to `port` of its service, and who that is. It is there for one IP
-    /// version, or for both.
+    /// The backend's socket address for the service's `port` and one IP version, and its endpoint.
+    /// `None` if it has no address of that version.
     pub fn backend(
         &self,
         segment: SegmentId,
-        place: &BackendTarget,
+        target: &BackendTarget,
         (is_ipv4, port): (bool, u16),
     ) -> Option<(SocketAddr, EndpointRef<'_>)> {
-        let resident = self.resident(segment, place)?;
-        let (address, port) = match *place {
+        let resident = self.resident(segment, target)?;
+        let (address, port) = match *target {
             BackendTarget::Endpoint(_) => {
-                let mut own = resident.addresses.iter().map(IpNet::addr);
-                (own.find(|own| own.is_ipv4() == is_ipv4)?, port)
+                let mut addresses = resident.addresses.iter().map(IpNet::addr);
+                (addresses.find(|address| address.is_ipv4() == is_ipv4)?, port)
             }
-            BackendTarget::Address(address, own) => (address, own.unwrap_or(port)),
+            BackendTarget::Address(address, backend_port) => {
+                (address, backend_port.unwrap_or(port))
+            }
         };
         (address.is_ipv4() == is_ipv4).then_some((SocketAddr::new(address, port), resident))
     }
 
-    /// The peer that has what is at a place in a segment, if that is not here.
-    pub fn host(&self, segment: SegmentId, place: &BackendTarget) -> Option<&str> {
-        let resident = self.resident(segment, place).filter(|one| one.endpoint.is_none())?;
+    /// The name of the peer that hosts `target`, unless it is local.
+    pub fn host(&self, segment: SegmentId, target: &BackendTarget) -> Option<&str> {
+        let resident =
+            self.resident(segment, target).filter(|resident| resident.endpoint.is_none())?;
         Some(&self.remotes.get(&(segment, resident.mac))?.spec.peer)
     }
 
     fn remote(&self, segment: SegmentId, name: &str) -> Option<EndpointRef<'_>> {
         let (_, hash, _) = key(segment, name, MacAddr::default());
-        let alike = self.whereabouts.names.from(&(segment, hash, MacAddr::default()));
-        let alike = alike.map(|(key, ())| *key).take_while(|key| (key.0, key.1) == (segment, hash));
-        let mut remotes = alike.filter_map(|(_, _, mac)| self.remotes.get(&(segment, mac)));
+        let same_hash = self.whereabouts.names.from(&(segment, hash, MacAddr::default()));
+        let same_hash =
+            same_hash.map(|(key, ())| *key).take_while(|key| (key.0, key.1) == (segment, hash));
+        let mut remotes = same_hash.filter_map(|(_, _, mac)| self.remotes.get(&(segment, mac)));
         let remote = remotes.find(|remote| remote.spec.name.as_deref() == Some(name))?;
         Some(EndpointRef::from(&**remote))
     }
@@ -134,7 +139,7 @@ impl<'m> From<&'m Remote> for EndpointRef<'m> {
     }
 }
 
-fn name_of(remote: &Remote) -> Option<(SegmentId, u64, MacAddr)> {
+fn name_key(remote: &Remote) -> Option<(SegmentId, u64, MacAddr)> {
     Some(key(remote.segment, remote.spec.name.as_deref()?, remote.mac))
 }
 

@@ -1,7 +1,7 @@
 //! Peers whose backends get no new connections from this host.
 //!
-//! That is local and temporary, so it is no part of a service's specification. The backends keep their
-//! connections.
+//! Avoidance is local and temporary, so it is not part of a service's specification. The backends
+//! keep their existing connections.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::{BackendEligibility, Change, Inventory, Model, Plan, Service};
 pub enum Avoidance {
     /// While their service has a backend that is not avoided.
     IfPossible,
-    /// In any case.
+    /// Unconditionally.
     Always,
 }
 
@@ -52,7 +52,7 @@ impl Model {
 }
 
 impl Inventory {
-    /// Plans that exactly these peers are avoided; `None` if they are already.
+    /// Plans a change of the set of avoided peers; `None` if it is unchanged.
     pub fn avoid(&self, peers: BTreeMap<String, Avoidance>) -> Option<Plan> {
         if *self.model.avoided == peers {
             return None;
@@ -60,13 +60,14 @@ impl Inventory {
         let mut next = self.clone();
         next.model.avoided = Arc::new(peers);
         let is_affected = |service: &&Arc<Service>| {
-            let differs =
-                |one| self.model.avoidance(service, one) != next.model.avoidance(service, one);
+            let differs = |target| {
+                self.model.avoidance(service, target) != next.model.avoidance(service, target)
+            };
             service.targets().any(differs)
         };
-        let change = |one: &Arc<Service>| Change::ServiceChanged {
-            old: Arc::clone(one),
-            new: Arc::clone(one),
+        let change = |service: &Arc<Service>| Change::ServiceChanged {
+            old: Arc::clone(service),
+            new: Arc::clone(service),
         };
         let changes = self.model.services.values().filter(is_affected).map(change).collect();
         Some(Plan { next, changes, ..Plan::default() })

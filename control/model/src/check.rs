@@ -20,31 +20,30 @@ use pipelines::tables::trunk::Tagging;
 use crate::{Desired, Endpoint, Inventory, Link, Model, PlanError, Uplink};
 pub use warnings::{obsolete_keys, rule_warnings, unknown_names, unresolved_references};
 
-/// What a configuration comes to on a host that has nothing yet. Its `Display` is for people.
+/// The result of planning a configuration on an empty host. `Display` prints the summary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
     /// The file's name as it was given.
     pub file: String,
-    /// What was read, defaults included.
+    /// The parsed configuration, with defaults.
     pub config: Config,
     /// The networks and endpoints with the addresses that they would get.
     pub model: Model,
 }
 
-/// Reads the configuration at `path` and plans it as if nothing existed yet, on an underlay that
-/// nobody has looked at: an Ethernet.
+/// Reads the configuration at `path` and plans it for an empty host. The underlay's device is
+/// assumed to have an MTU of 1500.
 ///
 /// # Errors
 ///
-/// Everything that is wrong with the file, or else everything that can't be had from it, such as
-/// more addresses than there are.
+/// All errors in the file, or else all planning errors, such as an exhausted subnet.
 pub fn check(path: &Path) -> Result<Summary, Report> {
     let file = path.display().to_string();
     let (config, routings) = Config::load_with_routing(path)?;
     let (mut desired, mut skipped) = Desired::new(&config, &[]);
     desired.route(&routings);
     desired.lead_out(&config.outside, &mut skipped);
-    let plan = Inventory::default().plan_over(&desired, &unseen(), Duration::ZERO);
+    let plan = Inventory::default().plan_over(&desired, &assumed_link(), Duration::ZERO);
     let plan = plan.map_err(|errors| {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
         let (expected, advice) = match errors.first() {
@@ -69,7 +68,7 @@ impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { file, config, model } = self;
         let (networks, ports) = (config.networks.len(), config.ports.len());
-        let (networks, ports) = (counted(networks, "network"), counted(ports, "port"));
+        let (networks, ports) = (pluralise(networks, "network"), pluralise(ports, "port"));
         writeln!(f, "{file} is valid: {networks}, {ports}")?;
         show_host(f, &config.host)?;
         model
@@ -97,27 +96,28 @@ impl fmt::Display for Summary {
             services.try_for_each(|service| show_service(f, service))?;
         }
         let warnings = [obsolete_keys(model), unresolved_references(model)].concat();
-        warnings.iter().try_for_each(|sentence| writeln!(f, "\n{sentence}"))
+        warnings.iter().try_for_each(|warning| writeln!(f, "\n{warning}"))
     }
 }
 
-fn counted(count: usize, what: &str) -> String {
+fn pluralise(count: usize, noun: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {what}{plural}")
+    format!("{count} {noun}{plural}")
 }
 
 fn show_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
     let name = host.name.as_deref().unwrap_or("(the kernel's host name)");
     let workers = match &host.workers {
         Workers::Auto => "auto (chosen from the available cores)".to_owned(),
-        Workers::Cores(cores) => format!("on cores {}", joined(cores)),
+        Workers::Cores(cores) => format!("on cores {}", comma_separated(cores)),
     };
     writeln!(f, "host {name}")?;
     writeln!(f, "  workers  {workers}")?;
     writeln!(f, "  memory   {}", host.memory)?;
     writeln!(f, "  state    {}", host.state.display())?;
     writeln!(f, "  api      {}", host.api.display())?;
-    let metrics = host.metrics.map_or("off".to_owned(), |at| format!("http://{at}/metrics"));
+    let metrics =
+        host.metrics.map_or("off".to_owned(), |address| format!("http://{address}/metrics"));
     writeln!(f, "  metrics  {metrics}")?;
     for (key, socket) in [("docker", &host.docker), ("swarm", &host.swarm)] {
         if let Some(socket) = socket {
@@ -128,7 +128,7 @@ fn show_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
 }
 
 /// A device whose addresses are not known yet.
-fn unseen() -> Link {
+fn assumed_link() -> Link {
     Link { mtu: Some(Mtu::ETHERNET), ..Link::unseen() }
 }
 
@@ -140,7 +140,7 @@ fn show_egress(f: &mut fmt::Formatter<'_>, outside: &Outside, has_egress: bool) 
         f,
         "
 {purpose} through device {device} ({})",
-        joined(subnets)
+        comma_separated(subnets)
     )?;
     match outside.firewall {
         Firewall::Off => writeln!(f, "  no nftables rules; IP forwarding stays as it is"),
@@ -154,7 +154,7 @@ fn show_egress(f: &mut fmt::Formatter<'_>, outside: &Outside, has_egress: bool) 
     }
 }
 
-/// What leads to other hosts, and what they have.
+/// Prints the underlay, the peers and the static SAs.
 fn show_underlay(
     f: &mut fmt::Formatter<'_>,
     underlay: &crate::Underlay,
@@ -172,7 +172,7 @@ fn show_underlay(
         None => write!(f, "with the device's mtu ({} is assumed here)", underlay.mtu)?,
     }
     let checksum = match (underlay.udp_checksum, spec.io) {
-        // A kernel that cuts trains of datagrams writes them anyway.
+        // The kernel always computes checksums for UDP GSO.
         (true, _) | (_, Transport::Udp) => "",
         (false, Transport::AfXdp) => " without checksums",
         (false, Transport::Auto) => ", without checksums when using af_xdp",
@@ -185,7 +185,7 @@ fn show_underlay(
     for peer in model.peers.values() {
         let count = remotes.get(&peer.id).copied().unwrap_or_default();
         let (name, address): (_, IpAddr) = (&peer.spec.name, peer.spec.address);
-        writeln!(f, "  peer     {name} at {address}, {}", counted(count, "remote"))?;
+        writeln!(f, "  peer     {name} at {address}, {}", pluralise(count, "remote"))?;
     }
     for sa in sas {
         let Sa { peer, direction, spi, cipher, key_file, .. } = sa;
@@ -195,7 +195,7 @@ fn show_underlay(
     Ok(())
 }
 
-/// What is on the wire, and whose it is.
+/// Prints a parent's VLANs, and the network of each.
 fn show_parent(
     f: &mut fmt::Formatter<'_>,
     uplink: &Uplink,
@@ -218,23 +218,24 @@ fn show_parent(
 fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Result {
     let vni = network.vni;
     let network = &network.spec;
-    let mut traits = vec![format!("mtu {}", network.mtu)];
+    let mut properties = vec![format!("mtu {}", network.mtu)];
     let flags = [
         (network.internal, "internal: no external access"),
         (network.isolated, "isolated: endpoints reach only the gateway"),
         (!network.anti_spoof, "endpoints may send from any address"),
     ];
-    traits.extend(flags.iter().filter(|(on, _)| *on).map(|(_, words)| (*words).to_owned()));
+    properties
+        .extend(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, text)| (*text).to_owned()));
     if let Some((overlay, vni)) = network.overlay.zip(vni) {
         let allocated = if overlay.vni.is_none() { " (allocated)" } else { "" };
-        traits.insert(0, format!("vni {vni}{allocated}"));
-        traits.extend(overlay.encrypted.then(|| "encrypted between hosts".to_owned()));
+        properties.insert(0, format!("vni {vni}{allocated}"));
+        properties.extend(overlay.encrypted.then(|| "encrypted between hosts".to_owned()));
         let unknown = overlay.unknown_neighbor == UnknownNeighbor::Drop;
-        traits.extend(
+        properties.extend(
             unknown.then(|| "ARP/ND requests for unknown neighbours are dropped".to_owned()),
         );
     }
-    writeln!(f, "network {} ({}), {}", network.name, place(network), traits.join("; "))?;
+    writeln!(f, "network {} ({}), {}", network.name, attachment(network), properties.join("; "))?;
     if network.subnets.is_empty() {
         writeln!(f, "  no subnets: a segment without addresses")?;
     }
@@ -255,23 +256,23 @@ fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Re
     writeln!(f, "  learns   up to {limit} MAC addresses per port, ageing time {ageing}")
 }
 
-/// What carries a network's frames, and how they look there.
-fn place(network: &Network) -> String {
+/// Describes a network's driver, parent and VLANs.
+fn attachment(network: &Network) -> String {
     let Some(Parent { device, io, lan, kind, .. }) = &network.parent else {
         return network.driver.to_string();
     };
-    let driven = match kind {
+    let backend = match kind {
         ParentKind::Bridge => return format!("bridge, with the Linux bridge {device}"),
         ParentKind::Ipvlan => " as ipvlan".to_owned(),
         ParentKind::Macvlan if *io == Io::Auto => String::new(),
         ParentKind::Macvlan => format!(" using {io}"),
     };
     match lan {
-        Lan::Untagged => format!("{}, untagged on {device}{driven}", network.driver),
-        Lan::Vlan(vid) => format!("vlan {vid} of {device}{driven}"),
+        Lan::Untagged => format!("{}, untagged on {device}{backend}", network.driver),
+        Lan::Vlan(vid) => format!("vlan {vid} of {device}{backend}"),
         Lan::Trunk(Trunk { tagged, native }) => {
             let native = native.map_or(String::new(), |vid| format!(", native {vid}"));
-            format!("trunk of {device}{driven}: vlans {}{native}", joined(tagged))
+            format!("trunk of {device}{backend}: vlans {}{native}", comma_separated(tagged))
         }
     }
 }
@@ -285,14 +286,14 @@ fn show_endpoint(f: &mut fmt::Formatter<'_>, endpoint: &Endpoint) -> fmt::Result
     io.map_or(Ok(()), |io| write!(f, " using {io}"))?;
     write!(f, ", mac {}", endpoint.mac)?;
     for net in &endpoint.addresses {
-        let automatic = !spec.addresses.iter().any(|asked| asked.ip == IpNet::addr(net));
+        let automatic = !spec.addresses.iter().any(|explicit| explicit.ip == IpNet::addr(net));
         write!(f, ", {net}{}", if automatic { " (automatic)" } else { "" })?;
     }
     if !spec.aliases.is_empty() {
-        write!(f, ", aliases {}", joined(&spec.aliases))?;
+        write!(f, ", aliases {}", comma_separated(&spec.aliases))?;
     }
     if let Some(acl) = &spec.acl {
-        write!(f, ", {}", counted(acl.len(), "access rule"))?;
+        write!(f, ", {}", pluralise(acl.len(), "access rule"))?;
     }
     spec.mirror.as_ref().map_or(Ok(()), |mirror| write!(f, ", mirrored to {}", mirror.port))?;
     spec.dscp.map_or(Ok(()), |dscp| write!(f, ", dscp {dscp}"))?;
@@ -306,18 +307,18 @@ fn show_service(f: &mut fmt::Formatter<'_>, service: &crate::Service) -> fmt::Re
         None => port.to_string(),
     };
     let ports: Vec<_> = spec.ports.iter().map(port).collect();
-    let ports = if ports.is_empty() { "no ports".to_owned() } else { joined(&ports) };
-    let backends = counted(spec.backends.len(), "backend");
+    let ports = if ports.is_empty() { "no ports".to_owned() } else { comma_separated(&ports) };
+    let backends = pluralise(spec.backends.len(), "backend");
     let (vips, automatic) =
-        (joined(&service.vips), if spec.is_allocated() { " (automatic)" } else { "" });
-    let place = match spec.mode {
+        (comma_separated(&service.vips), if spec.is_allocated() { " (automatic)" } else { "" });
+    let addresses = match spec.mode {
         Mode::Vip => format!("at {vips}{automatic}"),
         Mode::Dnsrr => "with DNS round robin".to_owned(),
     };
-    writeln!(f, "  service  {} {place}, {ports}, {backends}", spec.name)
+    writeln!(f, "  service  {} {addresses}, {ports}, {backends}", spec.name)
 }
 
-fn joined<T: fmt::Display>(items: &[T]) -> String {
+fn comma_separated<T: fmt::Display>(items: &[T]) -> String {
     items.iter().map(T::to_string).collect::<Vec<_>>().join(", ")
 }
 

@@ -10,7 +10,7 @@ use thiserror::Error;
 
 use super::Origin;
 
-/// An object made at run time, as it is stored: the body that the API was given.
+/// An object created at run time, in its stored form: its API body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stored {
     /// A body with the keys of `[[network]]`.
@@ -26,7 +26,7 @@ pub enum Stored {
 }
 
 impl Stored {
-    /// What the API was given.
+    /// The object's JSON.
     pub fn body(&self) -> &serde_json::Value {
         match self {
             Self::Network(body)
@@ -37,7 +37,7 @@ impl Stored {
         }
     }
 
-    fn rank(&self) -> u8 {
+    fn dependency_order(&self) -> u8 {
         match self {
             Self::Peer(_) => 0,
             Self::Network(_) => 1,
@@ -53,47 +53,47 @@ impl Stored {
     }
 }
 
-/// A stored object that is not part of what is desired, and why.
+/// A stored object that is left out of the desired state, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Skipped {
-    /// The file has a network of this name, and owns it.
+    /// The file defines a network of this name.
     #[error("the network `{0}` created at run time is overridden by the configuration file")]
     NetworkOwnedByFile(String),
-    /// The file has a port of this name, and owns it.
+    /// The file defines a port of this name.
     #[error("the endpoint `{0}` created at run time is overridden by the configuration file")]
     EndpointOwnedByFile(String),
-    /// The file has a peer of this name, and owns it.
+    /// The file defines a peer of this name.
     #[error("the peer `{0}` created at run time is overridden by the configuration file")]
     PeerOwnedByFile(String),
-    /// The file has a service of this name, and owns it.
+    /// The file defines a service of this name.
     #[error("the service `{0}` created at run time is overridden by the configuration file")]
     ServiceOwnedByFile(String),
-    /// It does not fit the other objects any more.
+    /// It conflicts with another object.
     #[error("`{name}`, created at run time, is skipped: {problem}")]
     Clash {
         /// The object's name; empty if it has none.
         name: String,
-        /// The first thing that is wrong.
+        /// The first conflict.
         problem: Box<Problem>,
     },
-    /// There is no address or number for it any more.
+    /// Its address or ID can't be allocated.
     #[error("`{}`, created at run time, is skipped: {reason}", object.name())]
     Unplaced {
-        /// As it is stored.
+        /// The stored object.
         object: Stored,
-        /// What can't be had.
+        /// The allocation error.
         reason: String,
     },
 }
 
 impl Skipped {
-    /// Whether it stays left out whatever else comes or goes, until the file changes.
+    /// Whether only a change of the file can make the object active again.
     pub fn is_for_good(&self) -> bool {
         !matches!(self, Self::Clash { .. } | Self::Unplaced { .. })
     }
 }
 
-/// All objects that there should be, checked beside each other.
+/// All objects that should exist, validated against each other.
 #[derive(Debug, Clone, Default)]
 pub struct Desired {
     pub(crate) networks: Vec<(Origin, config::Network)>,
@@ -102,16 +102,16 @@ pub struct Desired {
     pub(crate) peers: Vec<(Origin, config::Peer)>,
     pub(crate) remotes: Vec<(Origin, Arc<config::Remote>)>,
     pub(crate) services: Vec<(Origin, Arc<config::Service>)>,
-    /// What of the host's ports is not chosen for services: protocols and numbers.
+    /// The protocols and ports that host programs use, which are not allocated as published ports.
     pub(crate) occupied: BTreeSet<(u8, u16)>,
     /// Whether a static SA sends in tunnel mode.
     pub(crate) has_tunnel_sa: bool,
     pub(crate) routings: Routings,
-    census: ObjectValidator,
+    validator: ObjectValidator,
 }
 
 impl Desired {
-    /// The file's objects, and those of `stored` that fit beside them. The file owns what it
+    /// Merges the file's objects with the `stored` ones that don't conflict. The file wins on equal
     /// names.
     pub fn new(config: &Config, stored: &[Stored]) -> (Self, Vec<Skipped>) {
         let mut desired = Self::default();
@@ -120,47 +120,63 @@ impl Desired {
             desired.set_underlay(underlay.clone());
         }
         for peer in &config.peers {
-            note(&mut skipped, &peer.name, desired.add_peer(Origin::File, peer.clone()));
+            record_conflict(&mut skipped, &peer.name, desired.add_peer(Origin::File, peer.clone()));
         }
         for sa in &config.sas {
-            note(&mut skipped, &sa.peer, desired.census.add_sa(sa));
+            record_conflict(&mut skipped, &sa.peer, desired.validator.add_sa(sa));
             desired.has_tunnel_sa |= sa.tunnel && sa.direction == config::Direction::Out;
         }
         for network in &config.networks {
-            note(&mut skipped, &network.name, desired.network(Origin::File, network.clone()));
+            record_conflict(
+                &mut skipped,
+                &network.name,
+                desired.insert_network(Origin::File, network.clone()),
+            );
         }
         for service in &config.services {
             let added = desired.add_service(Origin::File, Arc::clone(service));
-            note(&mut skipped, &service.name, added);
+            record_conflict(&mut skipped, &service.name, added);
         }
         for port in &config.ports {
-            note(&mut skipped, &port.name, desired.port(Origin::File, port.clone()));
+            record_conflict(
+                &mut skipped,
+                &port.name,
+                desired.insert_port(Origin::File, port.clone()),
+            );
         }
         for remote in &config.remotes {
             let name = remote.name.as_deref().unwrap_or_default();
-            note(&mut skipped, name, desired.add_remote(Origin::File, Arc::clone(remote)));
+            record_conflict(
+                &mut skipped,
+                name,
+                desired.add_remote(Origin::File, Arc::clone(remote)),
+            );
         }
         desired.add_stored(config, stored, &mut skipped);
         (desired, skipped)
     }
 
     /// Adds the routing keys of the file's networks.
-    pub fn route(&mut self, of_file: &Routings) {
-        self.routings.extend(of_file.clone());
+    pub fn route(&mut self, routings: &Routings) {
+        self.routings.extend(routings.clone());
     }
 
     /// Adds the networks' host ports, and the shared link if the host is in a network or a port is published.
     pub fn lead_out(&mut self, outside: &Outside, skipped: &mut Vec<Skipped>) {
         let ports = self.networks.iter().filter_map(|(_, network)| outside.host_port(network));
         for port in ports.collect::<Vec<_>>() {
-            note(skipped, &port.name.clone(), self.port(Origin::File, port));
+            record_conflict(skipped, &port.name.clone(), self.insert_port(Origin::File, port));
         }
         let has_host = self.networks.iter().any(|(_, network)| Outside::includes_host(network));
         let is_published = self.services.iter().any(|(_, service)| service.is_published());
         let has_bridge = self.networks.iter().any(|(_, network)| network.bridge().is_some());
         if outside.masquerade && has_host || is_published || has_bridge {
-            let added = self.network(Origin::File, outside.network());
-            note(skipped, OUTSIDE, added.and_then(|()| self.port(Origin::File, outside.port())));
+            let added = self.insert_network(Origin::File, outside.network());
+            record_conflict(
+                skipped,
+                OUTSIDE,
+                added.and_then(|()| self.insert_port(Origin::File, outside.port())),
+            );
         }
     }
 
@@ -169,9 +185,9 @@ impl Desired {
         let ports: HashSet<&str> = config.ports.iter().map(|p| &*p.name).collect();
         let peers: HashSet<&str> = config.peers.iter().map(|p| &*p.name).collect();
         let services: HashSet<&str> = config.services.iter().map(|s| &*s.name).collect();
-        // What others name comes first.
+        // Objects are added before those that refer to them.
         let mut stored: Vec<&Stored> = stored.iter().collect();
-        stored.sort_by_key(|object| object.rank());
+        stored.sort_by_key(|object| object.dependency_order());
         for object in stored {
             let name = object.name();
             match object {
@@ -187,7 +203,7 @@ impl Desired {
                 Stored::Service(_) if services.contains(name) => {
                     skipped.push(Skipped::ServiceOwnedByFile(name.to_owned()));
                 }
-                _ => note(skipped, name, self.add(object)),
+                _ => record_conflict(skipped, name, self.add(object)),
             }
         }
     }
@@ -198,8 +214,9 @@ impl Desired {
             Stored::Peer(_) => self.add_peer(Origin::Api, config::Peer::from_json(body)?),
             Stored::Network(_) => {
                 self.add_network(config::Network::from_json(body.clone())?)?;
-                let routing = Some(Routing::from_json(body)).filter(|own| *own != Routing::DEFAULT);
-                self.routings.extend(routing.map(|own| (object.name().to_owned(), own)));
+                let routing =
+                    Some(Routing::from_json(body)).filter(|routing| *routing != Routing::DEFAULT);
+                self.routings.extend(routing.map(|routing| (object.name().to_owned(), routing)));
                 Ok(())
             }
             Stored::Endpoint(_) => self.add_port(config::Port::from_json(body)?),
@@ -213,44 +230,47 @@ impl Desired {
         }
     }
 
-    /// Gives overlay networks the numbers that a cluster has given those of the same names and subnets, but for those that
-    /// name one, and for numbers that such a one has.
+    /// Applies the VNIs that the cluster has allocated to overlays with the same name and subnets.
+    /// A network with an explicit VNI keeps it, and that VNI is not applied to another network.
     pub fn number(&mut self, vnis: &BTreeMap<&str, (Vni, &[IpNet])>) {
-        let overlays = |network: &config::Network| network.overlay.and_then(|overlay| overlay.vni);
-        let pinned: HashSet<Vni> = self.networks.iter().filter_map(|(_, n)| overlays(n)).collect();
+        let explicit_vni =
+            |network: &config::Network| network.overlay.and_then(|overlay| overlay.vni);
+        let explicit: HashSet<Vni> =
+            self.networks.iter().filter_map(|(_, n)| explicit_vni(n)).collect();
         for (_, network) in &mut self.networks {
             let subnets: BTreeSet<_> = network.subnets.iter().map(|subnet| subnet.prefix).collect();
-            let given = vnis.get(&*network.name);
-            let given = given.filter(|(_, own)| subnets == own.iter().copied().collect());
-            let given = given.map(|(vni, _)| *vni).filter(|vni| !pinned.contains(vni));
+            let allocated = vnis.get(&*network.name);
+            let allocated =
+                allocated.filter(|(_, prefixes)| subnets == prefixes.iter().copied().collect());
+            let allocated = allocated.map(|(vni, _)| *vni).filter(|vni| !explicit.contains(vni));
             if let Some(overlay) = &mut network.overlay {
-                overlay.vni = overlay.vni.or(given);
+                overlay.vni = overlay.vni.or(allocated);
             }
         }
     }
 
-    /// Whether heddle chooses published ports.
+    /// Whether any service has an automatic published port.
     pub fn chooses_ports(&self) -> bool {
         let mut ports = self.services.iter().flat_map(|(_, service)| &service.ports);
         ports.any(|port| port.published.is_some_and(|published| published.port.is_none()))
     }
 
-    /// Has none of these ports chosen, each with its protocol: programs of the host have them.
+    /// Excludes the protocols and ports that host programs use from allocation as published ports.
     pub fn leave_out(&mut self, occupied: BTreeSet<(u8, u16)>) {
         self.occupied = occupied;
     }
 
-    /// All services, whomever they belong to.
+    /// All services, of any origin.
     pub fn services(&self) -> impl Iterator<Item = &config::Service> {
         self.services.iter().map(|(_, service)| &**service)
     }
 
-    /// All objects as they were checked, for steps from here on.
+    /// The validator with all objects added, for later incremental steps.
     pub fn into_census(self) -> ObjectValidator {
-        self.census
+        self.validator
     }
 
-    /// How other hosts reach this one.
+    /// The underlay's configuration.
     pub fn underlay(&self) -> Option<&config::Underlay> {
         self.underlay.as_ref()
     }
@@ -260,86 +280,90 @@ impl Desired {
         self.networks.iter().map(|(_, network)| network)
     }
 
-    /// Sets how other hosts reach this one, which comes before all that needs it.
+    /// Sets the underlay. Call it before adding peers and overlays.
     pub fn set_underlay(&mut self, underlay: config::Underlay) {
-        self.census.set_underlay(&underlay);
+        self.validator.set_underlay(&underlay);
         self.underlay = Some(underlay);
     }
 
-    /// Adds another host, whoever knows of it.
+    /// Adds a peer.
     ///
     /// # Errors
     ///
-    /// Everything that keeps it from fitting beside the others; nothing was added then.
+    /// All conflicts with other objects. Nothing is added then.
     pub fn add_peer(&mut self, origin: Origin, peer: config::Peer) -> Result<(), Vec<Problem>> {
-        self.census.add_peer(&peer)?;
+        self.validator.add_peer(&peer)?;
         self.peers.push((origin, peer));
         Ok(())
     }
 
-    /// Adds an endpoint on another host, whoever knows of it. Its network and its peer come first.
+    /// Adds a remote, after its network and its peer.
     ///
     /// # Errors
     ///
-    /// Everything that keeps it from fitting beside the others; nothing was added then.
+    /// All conflicts with other objects. Nothing is added then.
     pub fn add_remote(
         &mut self,
         origin: Origin,
         remote: Arc<config::Remote>,
     ) -> Result<(), Vec<Problem>> {
-        self.census.add_remote(&remote)?;
+        self.validator.add_remote(&remote)?;
         self.remotes.push((origin, remote));
         Ok(())
     }
 
-    /// Adds a service, whoever knows of it. Its network comes first.
+    /// Adds a service, after its network.
     ///
     /// # Errors
     ///
-    /// Everything that keeps it from fitting beside the others; nothing was added then.
+    /// All conflicts with other objects. Nothing is added then.
     pub fn add_service(
         &mut self,
         origin: Origin,
         service: Arc<config::Service>,
     ) -> Result<(), Vec<Problem>> {
-        self.census.add_service(&service)?;
+        self.validator.add_service(&service)?;
         self.services.push((origin, service));
         Ok(())
     }
 
-    /// Adds a network made at run time.
+    /// Adds a network that was created at run time.
     ///
     /// # Errors
     ///
-    /// Everything that keeps it from fitting beside the others; nothing was added then.
+    /// All conflicts with other objects. Nothing is added then.
     pub fn add_network(&mut self, network: config::Network) -> Result<(), Vec<Problem>> {
-        self.network(Origin::Api, network)
+        self.insert_network(Origin::Api, network)
     }
 
-    /// Adds an endpoint made at run time.
+    /// Adds an endpoint that was created at run time.
     ///
     /// # Errors
     ///
-    /// Everything that keeps it from fitting beside the others; nothing was added then.
+    /// All conflicts with other objects. Nothing is added then.
     pub fn add_port(&mut self, port: config::Port) -> Result<(), Vec<Problem>> {
-        self.port(Origin::Api, port)
+        self.insert_port(Origin::Api, port)
     }
 
-    fn network(&mut self, origin: Origin, network: config::Network) -> Result<(), Vec<Problem>> {
-        self.census.add_network(&network)?;
+    fn insert_network(
+        &mut self,
+        origin: Origin,
+        network: config::Network,
+    ) -> Result<(), Vec<Problem>> {
+        self.validator.add_network(&network)?;
         self.networks.push((origin, network));
         Ok(())
     }
 
-    fn port(&mut self, origin: Origin, port: config::Port) -> Result<(), Vec<Problem>> {
-        self.census.add_port(&port)?;
+    fn insert_port(&mut self, origin: Origin, port: config::Port) -> Result<(), Vec<Problem>> {
+        self.validator.add_port(&port)?;
         self.ports.push((origin, port));
         Ok(())
     }
 }
 
-fn note(skipped: &mut Vec<Skipped>, name: &str, fits: Result<(), Vec<Problem>>) {
-    let first = fits.err().and_then(|problems| problems.into_iter().next());
+fn record_conflict(skipped: &mut Vec<Skipped>, name: &str, result: Result<(), Vec<Problem>>) {
+    let first = result.err().and_then(|problems| problems.into_iter().next());
     skipped.extend(
         first.map(|problem| Skipped::Clash { name: name.to_owned(), problem: Box::new(problem) }),
     );

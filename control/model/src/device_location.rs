@@ -8,8 +8,8 @@ use std::path::PathBuf;
 pub struct DeviceLocation {
     /// The name or path of its namespace.
     pub netns: PathBuf,
-    /// Its name there.
+    /// Its name in that namespace.
     pub name: String,
-    /// Its alias, which tells it from a stranger's of the same name.
+    /// Its alias, which distinguishes it from a foreign device of the same name.
     pub alias: String,
 }

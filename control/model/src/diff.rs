@@ -4,96 +4,96 @@ use std::sync::Arc;
 
 use super::{Endpoint, Model, Network, Peer, Remote, Service, Underlay, Uplink};
 
-/// One difference, with the objects concerned.
+/// One difference between two models.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// An endpoint goes; its number is retired.
+    /// An endpoint is removed, and its port ID is retired.
     EndpointRemoved(Arc<Endpoint>),
-    /// A network goes; its number is retired.
+    /// A network is removed, and its segment ID is retired.
     NetworkRemoved(Arc<Network>),
-    /// A device is no parent any more; its number is retired.
+    /// A device stops being a parent, and its port ID is retired.
     UplinkRemoved(Arc<Uplink>),
     /// A device becomes a parent.
     UplinkAdded(Arc<Uplink>),
-    /// A parent keeps its number.
+    /// An uplink changes, and keeps its port ID.
     UplinkChanged {
-        /// As it was.
+        /// The object before the change.
         old: Arc<Uplink>,
-        /// As it will be.
+        /// The object after the change.
         new: Arc<Uplink>,
     },
-    /// A network comes.
+    /// A network is added.
     NetworkAdded(Arc<Network>),
-    /// A network keeps its number.
+    /// A network changes, and keeps its segment ID.
     NetworkChanged {
-        /// As it was.
+        /// The object before the change.
         old: Arc<Network>,
-        /// As it will be.
+        /// The object after the change.
         new: Arc<Network>,
     },
-    /// An endpoint comes, with a device of its own.
+    /// An endpoint is added, with its device.
     EndpointAdded(Arc<Endpoint>),
-    /// An endpoint keeps its number, its device and its network.
+    /// An endpoint changes, and keeps its port ID, device and segment.
     EndpointChanged {
-        /// As it was.
+        /// The object before the change.
         old: Arc<Endpoint>,
-        /// As it will be.
+        /// The object after the change.
         new: Arc<Endpoint>,
     },
-    /// There is no underlay any more, or another device is; its number is retired. The peers that
-    /// stay are none of the changes.
+    /// The underlay is removed or moves to another device, and its port ID is retired. Remaining
+    /// peers get no change of their own.
     UnderlayRemoved(Arc<Underlay>),
-    /// A device becomes the underlay. The peers that stay are none of the changes.
+    /// A device becomes the underlay. Remaining peers get no change of their own.
     UnderlayAdded(Arc<Underlay>),
-    /// The underlay keeps its number and device. What depends on its address or MTU may be none of
-    /// the changes.
+    /// The underlay changes, and keeps its port ID and device. Objects that depend on its address
+    /// or MTU may get no change of their own.
     UnderlayChanged {
-        /// As it was.
+        /// The object before the change.
         old: Arc<Underlay>,
-        /// As it will be.
+        /// The object after the change.
         new: Arc<Underlay>,
     },
-    /// A peer goes; its number is retired.
+    /// A peer is removed, and its port ID is retired.
     PeerRemoved(Arc<Peer>),
-    /// A peer comes.
+    /// A peer is added.
     PeerAdded(Arc<Peer>),
-    /// A peer keeps its number and name.
+    /// A peer changes, and keeps its port ID and name.
     PeerChanged {
-        /// As it was.
+        /// The object before the change.
         old: Arc<Peer>,
-        /// As it will be.
+        /// The object after the change.
         new: Arc<Peer>,
     },
-    /// An endpoint comes to another host.
+    /// A remote is added.
     RemoteAdded(Arc<Remote>),
-    /// An endpoint of another host keeps its network and MAC address. It may have moved to another
-    /// peer.
+    /// A remote changes, and keeps its network and MAC address. It may have moved to another peer.
     RemoteChanged {
-        /// As it was.
+        /// The object before the change.
         old: Arc<Remote>,
-        /// As it will be.
+        /// The object after the change.
         new: Arc<Remote>,
     },
-    /// An endpoint of another host goes. This comes last, when its MAC and IP addresses may have
-    /// become those of others, an endpoint of this host among them: what is theirs stays. Its
-    /// network and its peer may be gone.
+    /// A remote is removed. This is ordered after all additions, so its MAC and IP addresses may
+    /// already belong to another endpoint, local or remote, whose entries must stay. Its network
+    /// and its peer may already be removed.
     RemoteRemoved(Arc<Remote>),
-    /// A service comes.
+    /// A service is added.
     ServiceAdded(Arc<Service>),
-    /// A service keeps its name.
+    /// A service changes, and keeps its name.
     ServiceChanged {
-        /// As it was.
+        /// The object before the change.
         old: Arc<Service>,
-        /// As it will be.
+        /// The object after the change.
         new: Arc<Service>,
     },
-    /// A service goes. Its network may be gone.
+    /// A service is removed. Its network may already be removed.
     ServiceRemoved(Arc<Service>),
 }
 
 impl Change {
-    /// Whether something goes: its tables go before its device, and that before what comes. A
-    /// remote has no device, and goes when what takes its place is there.
+    /// Whether it is applied in the removal phase: first to the tables, then to the device, and
+    /// before all additions. A remote has no device, and is removed only after its replacement is
+    /// added.
     pub fn is_removal(&self) -> bool {
         matches!(
             self,
@@ -105,7 +105,7 @@ impl Change {
         )
     }
 
-    /// Whether it may be about who shares an encrypted network.
+    /// Whether it may change which peers share an encrypted network with this host.
     pub fn is_of_sharing(&self) -> bool {
         !self.is_of_remote()
             && !self.is_of_service()
@@ -115,17 +115,22 @@ impl Change {
             )
     }
 
-    /// Whether it is about a host port, which follows its network.
+    /// Whether it concerns a host port, which is added and removed with its network.
     pub fn is_of_host_port(&self) -> bool {
-        matches!(self, Self::EndpointAdded(own) | Self::EndpointRemoved(own) | Self::EndpointChanged { new: own, .. } if own.is_host_port())
+        match self {
+            Self::EndpointAdded(endpoint)
+            | Self::EndpointRemoved(endpoint)
+            | Self::EndpointChanged { new: endpoint, .. } => endpoint.is_host_port(),
+            _ => false,
+        }
     }
 
-    /// Whether it is about an endpoint of another host alone.
+    /// Whether it concerns only a remote.
     pub fn is_of_remote(&self) -> bool {
         matches!(self, Self::RemoteAdded(_) | Self::RemoteRemoved(_) | Self::RemoteChanged { .. })
     }
 
-    /// Whether it is about a service alone, which is in tables and nowhere else.
+    /// Whether it concerns only a service, which affects tables but no device.
     pub fn is_of_service(&self) -> bool {
         matches!(
             self,
@@ -135,39 +140,41 @@ impl Change {
 }
 
 impl Model {
-    /// What leads from `old` to `new`, in an order in which it can be done: endpoints go before
-    /// their networks and come after them, and so do networks with their uplinks, peers with the
-    /// underlay and remotes with both, except that remotes go last, and services after them. An object whose number differs
-    /// is another one, which is removed and added.
+    /// The changes from `old` to `new`, in an order in which they can be applied. Dependent objects
+    /// are removed first and added last: endpoints depend on networks, networks on uplinks, peers
+    /// on the underlay, and remotes on networks and peers. The exceptions are that remotes are
+    /// removed after the additions, and that services come at the end. An object whose ID differs
+    /// is removed and added.
     pub fn diff(old: &Self, new: &Self) -> Vec<Change> {
         let mut changes = Vec::new();
-        let stays =
+        let is_kept =
             |e: &Arc<Endpoint>| new.endpoints.get(&e.spec.name).is_some_and(|n| n.id == e.id);
-        let gone = old.endpoints.values().filter(|endpoint| !stays(endpoint));
-        changes.extend(gone.cloned().map(Change::EndpointRemoved));
-        let stays = |n: &Arc<Network>| new.networks.get(&n.spec.name).is_some_and(|m| m.id == n.id);
-        let gone = old.networks.values().filter(|network| !stays(network));
-        changes.extend(gone.cloned().map(Change::NetworkRemoved));
-        let stays = |u: &Arc<Uplink>| new.uplinks.contains_key(&u.device);
-        let gone = old.uplinks.values().filter(|uplink| !stays(uplink));
-        changes.extend(gone.cloned().map(Change::UplinkRemoved));
-        let stays = |p: &Arc<Peer>| new.peers.contains_key(&p.spec.name);
-        let gone = old.peers.values().filter(|peer| !stays(peer));
-        changes.extend(gone.cloned().map(Change::PeerRemoved));
-        changes.extend(underlay(old.underlay.as_ref(), new.underlay.as_ref()));
-        changes.extend(new.uplinks.values().filter_map(|u| uplink(old, u)));
-        changes.extend(new.peers.values().filter_map(|p| peer(old, p)));
-        changes.extend(new.networks.values().filter_map(|n| network([old, new], n)));
-        changes.extend(new.endpoints.values().filter_map(|e| endpoint(old, e)));
-        remotes(old, new, &mut changes);
-        changes.extend(new.services.values().filter_map(|s| service(old, s)));
-        let gone = old.services.iter().filter(|(name, _)| !new.services.contains_key(*name));
-        changes.extend(gone.map(|(_, service)| Change::ServiceRemoved(Arc::clone(service))));
+        let removed = old.endpoints.values().filter(|endpoint| !is_kept(endpoint));
+        changes.extend(removed.cloned().map(Change::EndpointRemoved));
+        let is_kept =
+            |n: &Arc<Network>| new.networks.get(&n.spec.name).is_some_and(|m| m.id == n.id);
+        let removed = old.networks.values().filter(|network| !is_kept(network));
+        changes.extend(removed.cloned().map(Change::NetworkRemoved));
+        let is_kept = |u: &Arc<Uplink>| new.uplinks.contains_key(&u.device);
+        let removed = old.uplinks.values().filter(|uplink| !is_kept(uplink));
+        changes.extend(removed.cloned().map(Change::UplinkRemoved));
+        let is_kept = |p: &Arc<Peer>| new.peers.contains_key(&p.spec.name);
+        let removed = old.peers.values().filter(|peer| !is_kept(peer));
+        changes.extend(removed.cloned().map(Change::PeerRemoved));
+        changes.extend(diff_underlay(old.underlay.as_ref(), new.underlay.as_ref()));
+        changes.extend(new.uplinks.values().filter_map(|u| diff_uplink(old, u)));
+        changes.extend(new.peers.values().filter_map(|p| diff_peer(old, p)));
+        changes.extend(new.networks.values().filter_map(|n| diff_network(old, new, n)));
+        changes.extend(new.endpoints.values().filter_map(|e| diff_endpoint(old, e)));
+        diff_remotes(old, new, &mut changes);
+        changes.extend(new.services.values().filter_map(|s| diff_service(old, s)));
+        let removed = old.services.iter().filter(|(name, _)| !new.services.contains_key(*name));
+        changes.extend(removed.map(|(_, service)| Change::ServiceRemoved(Arc::clone(service))));
         changes
     }
 }
 
-fn underlay(old: Option<&Arc<Underlay>>, new: Option<&Arc<Underlay>>) -> Vec<Change> {
+fn diff_underlay(old: Option<&Arc<Underlay>>, new: Option<&Arc<Underlay>>) -> Vec<Change> {
     if let Some((old, new)) = old.zip(new)
         && old.id == new.id
     {
@@ -175,11 +182,11 @@ fn underlay(old: Option<&Arc<Underlay>>, new: Option<&Arc<Underlay>>) -> Vec<Cha
         let changed = (old != new).then_some(Change::UnderlayChanged { old, new });
         return changed.into_iter().collect();
     }
-    let gone = old.cloned().map(Change::UnderlayRemoved);
-    gone.into_iter().chain(new.cloned().map(Change::UnderlayAdded)).collect()
+    let removed = old.cloned().map(Change::UnderlayRemoved);
+    removed.into_iter().chain(new.cloned().map(Change::UnderlayAdded)).collect()
 }
 
-fn peer(old: &Model, new: &Arc<Peer>) -> Option<Change> {
+fn diff_peer(old: &Model, new: &Arc<Peer>) -> Option<Change> {
     match old.peers.get(&new.spec.name) {
         None => Some(Change::PeerAdded(new.clone())),
         Some(old) if old == new => None,
@@ -187,27 +194,27 @@ fn peer(old: &Model, new: &Arc<Peer>) -> Option<Change> {
     }
 }
 
-/// Goes through both in their order, since there may be many. What has not changed is shared, and
-/// equal at a glance.
-fn remotes(old: &Model, new: &Model, changes: &mut Vec<Change>) {
-    let mut gone = Vec::new();
-    let mut olds = old.remotes.iter().peekable();
-    for (station, new) in new.remotes.iter() {
-        while let Some((_, old)) = olds.next_if(|(other, _)| *other < station) {
-            gone.push(Change::RemoteRemoved(Arc::clone(old)));
+/// Merges the two sorted maps, since they may be large. Unchanged remotes are shared, and so
+/// compare equal by pointer.
+fn diff_remotes(old: &Model, new: &Model, changes: &mut Vec<Change>) {
+    let mut removed = Vec::new();
+    let mut old_remotes = old.remotes.iter().peekable();
+    for (mac_key, new) in new.remotes.iter() {
+        while let Some((_, old)) = old_remotes.next_if(|(other, _)| *other < mac_key) {
+            removed.push(Change::RemoteRemoved(Arc::clone(old)));
         }
         let new = Arc::clone(new);
-        match olds.next_if(|(other, _)| *other == station) {
+        match old_remotes.next_if(|(other, _)| *other == mac_key) {
             None => changes.push(Change::RemoteAdded(new)),
             Some((_, old)) if *old == new => {}
             Some((_, old)) => changes.push(Change::RemoteChanged { old: Arc::clone(old), new }),
         }
     }
-    changes.extend(gone);
-    changes.extend(olds.map(|(_, old)| Change::RemoteRemoved(Arc::clone(old))));
+    changes.extend(removed);
+    changes.extend(old_remotes.map(|(_, old)| Change::RemoteRemoved(Arc::clone(old))));
 }
 
-fn uplink(old: &Model, new: &Arc<Uplink>) -> Option<Change> {
+fn diff_uplink(old: &Model, new: &Arc<Uplink>) -> Option<Change> {
     match old.uplinks.get(&new.device) {
         None => Some(Change::UplinkAdded(new.clone())),
         Some(old) if old == new => None,
@@ -215,7 +222,7 @@ fn uplink(old: &Model, new: &Arc<Uplink>) -> Option<Change> {
     }
 }
 
-fn network([old, next]: [&Model; 2], new: &Arc<Network>) -> Option<Change> {
+fn diff_network(old: &Model, next: &Model, new: &Arc<Network>) -> Option<Change> {
     let has_same_routing = old.routing(&new.spec.name) == next.routing(&new.spec.name);
     match old.networks.get(&new.spec.name).filter(|old| old.id == new.id) {
         None => Some(Change::NetworkAdded(new.clone())),
@@ -224,7 +231,7 @@ fn network([old, next]: [&Model; 2], new: &Arc<Network>) -> Option<Change> {
     }
 }
 
-fn endpoint(old: &Model, new: &Arc<Endpoint>) -> Option<Change> {
+fn diff_endpoint(old: &Model, new: &Arc<Endpoint>) -> Option<Change> {
     match old.endpoints.get(&new.spec.name).filter(|old| old.id == new.id) {
         None => Some(Change::EndpointAdded(new.clone())),
         Some(old) if old == new => None,
@@ -232,7 +239,7 @@ fn endpoint(old: &Model, new: &Arc<Endpoint>) -> Option<Change> {
     }
 }
 
-fn service(old: &Model, new: &Arc<Service>) -> Option<Change> {
+fn diff_service(old: &Model, new: &Arc<Service>) -> Option<Change> {
     match old.services.get(&new.spec.name) {
         None => Some(Change::ServiceAdded(new.clone())),
         Some(old) if old == new => None,

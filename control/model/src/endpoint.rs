@@ -7,34 +7,35 @@ use pipelines::tables::fdb::PortGeneration;
 use crate::Origin;
 use crate::overlay::MacKey;
 
-/// A port with its number and addresses.
+/// A local endpoint with its allocated port ID and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Its row among the ports, kept as long as its device is the same.
+    /// The port ID, which is stable while the device is the same.
     pub id: PortId,
-    /// How often that row has been given.
+    /// The generation of the port ID.
     pub generation: PortGeneration,
     /// Its network's segment, [`SegmentId::NONE`] in a trunk network.
     pub segment: SegmentId,
-    /// Whom it belongs to.
+    /// Where the endpoint is defined.
     pub origin: Origin,
-    /// What was asked for.
+    /// The configuration.
     pub spec: config::Port,
-    /// What it has: each address with its subnet's prefix length.
+    /// The IP addresses, with their subnets' prefix lengths.
     pub addresses: Vec<IpNet>,
-    /// Its station's address.
+    /// The MAC address.
     pub mac: MacAddr,
 }
 
 impl Endpoint {
-    /// What it is known by in its segment; an endpoint of a trunk network is in several, and a host port has the
-    /// gateway's address.
+    /// The segment and MAC address that identify it. `None` in a trunk network, which has several
+    /// segments, and for a host port, which has the gateway's MAC address.
     pub fn station(&self) -> Option<MacKey> {
         (self.segment != SegmentId::NONE && !self.is_host_port())
             .then_some((self.segment, self.mac))
     }
 
-    /// Whether it is the TAP by which the host's kernel is in its network. It comes and goes with the network.
+    /// Whether it is the TAP that connects the host's kernel to the network. It is created and
+    /// removed with the network.
     pub fn is_host_port(&self) -> bool {
         config::Outside::is_host_port(&self.spec.name)
     }

@@ -7,7 +7,7 @@ use std::fmt;
 use pipelines::tables::trunk::Tagging;
 use serde::{Deserialize, Serialize};
 
-/// Numbers by their owners, as [`Owner`] calls these.
+/// IDs by the `Display` form of their [`Owner`].
 pub(crate) type Owners = BTreeMap<String, u16>;
 
 /// All allocated IDs and their owners.
@@ -15,29 +15,29 @@ pub(crate) type Owners = BTreeMap<String, u16>;
 pub struct IdTable {
     pub(crate) segments: IdPoolState,
     pub(crate) ports: IdPoolState,
-    /// How often each port number was given.
+    /// The generation of each port ID.
     pub(crate) generations: BTreeMap<u16, u16>,
 }
 
 /// The allocator state for one kind of ID.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct IdPoolState {
-    /// The lowest number that was never given.
+    /// The lowest ID that has never been allocated.
     pub(crate) fresh: Option<u16>,
     pub(crate) free: BTreeSet<u16>,
     pub(crate) owners: Owners,
 }
 
-/// Whose a number is.
+/// The object that an ID is assigned to.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Owner<'a> {
     /// The segment of a network that has no parent.
     Network(&'a str),
-    /// The host stack's port in a network.
+    /// The gateway's port in a network.
     Gateway(&'a str),
     Endpoint(&'a str),
     Uplink(&'a str),
-    /// The segment of what looks so on a parent.
+    /// The segment with this tagging on a parent.
     Vlan(&'a str, Tagging),
     Underlay(&'a str),
     Peer(&'a str),
@@ -59,7 +59,8 @@ impl fmt::Display for Owner<'_> {
 }
 
 impl<'a> Owner<'a> {
-    /// That of the segment of a network without an uplink. The releases have one for a Linux bridge.
+    /// The owner of the segment of a network without an uplink. Released versions treat a Linux
+    /// bridge as an uplink, so its segment keeps that name.
     pub(crate) fn of_segment(network: &'a config::Network) -> Self {
         let of_bridge = |bridge| Self::Vlan(bridge, Tagging::Native(None));
         network.bridge().map_or(Self::Network(&network.name), of_bridge)

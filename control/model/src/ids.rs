@@ -13,35 +13,35 @@ use thiserror::Error;
 
 use super::id_table::{IdPoolState, IdTable, Owner, Owners};
 
-/// Why a number can't be given or taken back.
+/// An error of ID allocation.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Error {
-    /// Every number is in use or waits for its grace period.
+    /// Every ID is in use or in its grace period.
     #[error(
         "all {total} {what} IDs are taken, {retired} of them waiting for workers to release them"
     )]
     Exhausted {
-        /// What the numbers are of.
+        /// The kind of ID.
         what: &'static str,
-        /// How many there are.
+        /// The number of IDs.
         total: usize,
-        /// How many of them are retired.
+        /// The number of IDs in their grace period.
         retired: usize,
     },
-    /// A number that is not in use was retired.
+    /// An attempt to retire an ID that is not in use.
     #[error("{what} ID {id} is not in use")]
     NotInUse {
-        /// What the numbers are of.
+        /// The kind of ID.
         what: &'static str,
-        /// The number.
+        /// The ID.
         id: u16,
     },
-    /// A number that is not retired was released.
+    /// An attempt to release an ID that is not retired.
     #[error("{what} ID {id} is not retired")]
     NotRetired {
-        /// What the numbers are of.
+        /// The kind of ID.
         what: &'static str,
-        /// The number.
+        /// The ID.
         id: u16,
     },
 }
@@ -51,23 +51,23 @@ pub enum Error {
 struct IdPool {
     what: &'static str,
     range: RangeInclusive<u16>,
-    /// The lowest number that was never given; `None` when all were.
+    /// The lowest ID that has never been allocated; `None` if all have been.
     fresh: Option<u16>,
     free: BTreeSet<u16>,
     retired: BTreeSet<u16>,
-    /// Those that the heddle before this one has given, by their owners.
-    kept: BTreeMap<String, u16>,
+    /// The IDs that the previous process assigned, by owner.
+    inherited: BTreeMap<String, u16>,
 }
 
 impl IdPool {
     fn new(what: &'static str, range: RangeInclusive<u16>) -> Self {
         let fresh = Some(*range.start());
-        let (free, retired, kept) = Default::default();
-        Self { what, range, fresh, free, retired, kept }
+        let (free, retired, inherited) = Default::default();
+        Self { what, range, fresh, free, retired, inherited }
     }
 
-    fn kept_for(&mut self, owner: Owner<'_>) -> Option<u16> {
-        if self.kept.is_empty() { None } else { self.kept.remove(&owner.to_string()) }
+    fn take_inherited(&mut self, owner: Owner<'_>) -> Option<u16> {
+        if self.inherited.is_empty() { None } else { self.inherited.remove(&owner.to_string()) }
     }
 
     fn allocate(&mut self) -> Result<u16, Error> {
@@ -84,8 +84,8 @@ impl IdPool {
     }
 
     fn retire(&mut self, id: u16) -> Result<(), Error> {
-        let given = self.range.contains(&id) && self.fresh.is_none_or(|fresh| id < fresh);
-        let in_use = given && !self.free.contains(&id) && self.retired.insert(id);
+        let allocated = self.range.contains(&id) && self.fresh.is_none_or(|fresh| id < fresh);
+        let in_use = allocated && !self.free.contains(&id) && self.retired.insert(id);
         in_use.then_some(()).ok_or(Error::NotInUse { what: self.what, id })
     }
 
@@ -98,12 +98,12 @@ impl IdPool {
     }
 }
 
-/// The numbers of all networks and endpoints.
+/// The allocators of segment and port IDs.
 #[derive(Debug, Clone)]
 pub struct Ids {
     segments: IdPool,
     ports: IdPool,
-    /// How often each port number has been given.
+    /// Counts the allocations of each port ID.
     generations: HashMap<PortId, PortGeneration>,
 }
 
@@ -112,7 +112,7 @@ impl Default for Ids {
         Self {
             // Zero is `SegmentId::NONE`.
             segments: IdPool::new("segment", 1..=u16::MAX),
-            // The last one is left out, so that 16 bits can also say "no port".
+            // `u16::MAX` is left out, so that it can mean "no port".
             ports: IdPool::new("port", 0..=u16::MAX - 1),
             generations: HashMap::new(),
         }
@@ -120,63 +120,55 @@ impl Default for Ids {
 }
 
 impl Ids {
-    /// The same numbers for the same owners as in another process.
-    pub(crate) fn kept(register: IdTable) -> Self {
-        let IdTable { segments, ports, generations } = register;
+    /// Restores another process's assignments.
+    pub(crate) fn import(table: IdTable) -> Self {
+        let IdTable { segments, ports, generations } = table;
         let mut ids = Self::default();
-        for (numbers, kept) in [(&mut ids.segments, segments), (&mut ids.ports, ports)] {
-            (numbers.fresh, numbers.free, numbers.kept) = (kept.fresh, kept.free, kept.owners);
+        for (pool, state) in [(&mut ids.segments, segments), (&mut ids.ports, ports)] {
+            (pool.fresh, pool.free, pool.inherited) = (state.fresh, state.free, state.owners);
         }
         let generation = |(port, number)| Some((PortId(port), PortGeneration::new(number)?));
         ids.generations = generations.into_iter().filter_map(generation).collect();
         ids
     }
 
-    /// What another process needs for that, with the owners of segments and ports.
-    pub(crate) fn register(&self, segments: Owners, ports: Owners) -> IdTable {
-        let kept = |numbers: &IdPool, owners| {
-            let (fresh, free) = (numbers.fresh, numbers.free.clone());
+    /// Exports the allocators' state, with the owners of the segments and ports.
+    pub(crate) fn export(&self, segments: Owners, ports: Owners) -> IdTable {
+        let state = |pool: &IdPool, owners| {
+            let (fresh, free) = (pool.fresh, pool.free.clone());
             IdPoolState { fresh, free, owners }
         };
         let generations = self.generations.iter().map(|(port, used)| (port.0, used.number()));
         IdTable {
-            segments: kept(&self.segments, segments),
-            ports: kept(&self.ports, ports),
+            segments: state(&self.segments, segments),
+            ports: state(&self.ports, ports),
             generations: generations.collect(),
         }
     }
 
-    /// Forgets which owners had which numbers. What nobody has asked for is not given again: tables in shared
-    /// memory may know it.
+    /// Drops the inherited assignments. Unclaimed IDs are not reused, because tables in shared
+    /// memory may still refer to them.
     pub(crate) fn forget_owners(&mut self) {
-        (self.segments.kept, self.ports.kept) = Default::default();
+        (self.segments.inherited, self.ports.inherited) = Default::default();
     }
 
-    /// The number that a network or VLAN had in the process before, or else a new one.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Exhausted`] if none is free.
+    /// The segment ID that `owner` had in the previous process, or else a new one.
     pub(crate) fn segment_of(&mut self, owner: Owner<'_>) -> Result<SegmentId, Error> {
-        match self.segments.kept_for(owner) {
+        match self.segments.take_inherited(owner) {
             Some(segment) => Ok(SegmentId(segment)),
             None => self.allocate_segment(),
         }
     }
 
-    /// The same of a port.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Exhausted`] if none is free.
+    /// The port ID that `owner` had in the previous process, or else a new one.
     pub(crate) fn port_of(&mut self, owner: Owner<'_>) -> Result<PortId, Error> {
-        match self.ports.kept_for(owner) {
+        match self.ports.take_inherited(owner) {
             Some(port) => Ok(PortId(port)),
             None => self.allocate_port(),
         }
     }
 
-    /// A number for a network.
+    /// Allocates a segment ID.
     ///
     /// # Errors
     ///
@@ -185,7 +177,7 @@ impl Ids {
         self.segments.allocate().map(SegmentId)
     }
 
-    /// A number for an endpoint, or for the host stack in a network.
+    /// Allocates a port ID, and advances its generation.
     ///
     /// # Errors
     ///
@@ -197,13 +189,12 @@ impl Ids {
         Ok(port)
     }
 
-    /// How often a port number has been given, so that what was learned for an earlier owner is
-    /// recognised.
+    /// The generation of a port ID, which identifies MAC entries learned for an earlier owner.
     pub fn generation(&self, port: PortId) -> PortGeneration {
         self.generations.get(&port).copied().unwrap_or(PortGeneration::FIRST)
     }
 
-    /// Gives up a network's number, which starts its grace period.
+    /// Starts the grace period of a segment ID.
     ///
     /// # Errors
     ///
@@ -212,7 +203,7 @@ impl Ids {
         self.segments.retire(id.0)
     }
 
-    /// Gives up an endpoint's number, which starts its grace period.
+    /// Starts the grace period of a port ID.
     ///
     /// # Errors
     ///
@@ -221,20 +212,20 @@ impl Ids {
         self.ports.retire(id.0)
     }
 
-    /// Ends the grace period of a network's number.
+    /// Ends the grace period of a segment ID.
     ///
     /// # Errors
     ///
-    /// [`Error::NotRetired`] if it has none.
+    /// [`Error::NotRetired`] if it is not retired.
     pub fn release_segment(&mut self, id: SegmentId) -> Result<(), Error> {
         self.segments.release(id.0)
     }
 
-    /// Ends the grace period of an endpoint's number.
+    /// Ends the grace period of a port ID.
     ///
     /// # Errors
     ///
-    /// [`Error::NotRetired`] if it has none.
+    /// [`Error::NotRetired`] if it is not retired.
     pub fn release_port(&mut self, id: PortId) -> Result<(), Error> {
         self.ports.release(id.0)
     }
@@ -249,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_rests_until_it_is_released() {
+    fn retired_id_is_not_reused_until_released() {
         let mut ids = Ids::default();
         let (first, second) = (ids.allocate_port().unwrap(), ids.allocate_port().unwrap());
         assert_eq!((first, second), (PortId(0), PortId(1)));
@@ -262,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_refused() {
+    fn invalid_retire_and_release_calls_fail() {
         let mut ids = Ids::default();
         let id = ids.allocate_segment().unwrap();
         assert_eq!(id, SegmentId(1));
@@ -276,24 +267,24 @@ mod tests {
     }
 
     #[test]
-    fn all_numbers_can_be_given() {
+    fn every_segment_id_can_be_allocated() {
         let mut ids = Ids::default();
-        let given: HashSet<_> = std::iter::from_fn(|| ids.allocate_segment().ok()).collect();
-        assert_eq!(given.len(), 65_535);
+        let allocated: HashSet<_> = std::iter::from_fn(|| ids.allocate_segment().ok()).collect();
+        assert_eq!(allocated.len(), 65_535);
         ids.retire_segment(SegmentId(7)).unwrap();
         let error = ids.allocate_segment().unwrap_err();
         assert_eq!(error, Error::Exhausted { what: "segment", total: 65_535, retired: 1 });
     }
 
     proptest! {
-        /// Against a set of owners: no number has two, and none is given while it is retired.
+        /// No ID is allocated while it is in use or retired.
         #[test]
-        fn no_number_has_two_owners(steps in prop::collection::vec((0_u8..3, 0_usize..8), 1..257)) {
-            let mut numbers = IdPool::new("test", 3..=8);
+        fn allocated_ids_are_never_in_use_or_retired(steps in prop::collection::vec((0_u8..3, 0_usize..8), 1..257)) {
+            let mut pool = IdPool::new("test", 3..=8);
             let (mut owned, mut retired) = (Vec::new(), Vec::new());
-            for (step, which) in steps {
+            for (step, index) in steps {
                 match step {
-                    0 => match numbers.allocate() {
+                    0 => match pool.allocate() {
                         Ok(id) => {
                             prop_assert!(!owned.contains(&id) && !retired.contains(&id));
                             prop_assert!((3..=8).contains(&id));
@@ -301,13 +292,13 @@ mod tests {
                         }
                         Err(_) => prop_assert_eq!(owned.len() + retired.len(), 6),
                     },
-                    1 if which < owned.len() => {
-                        let id = owned.remove(which);
-                        prop_assert!(numbers.retire(id).is_ok());
+                    1 if index < owned.len() => {
+                        let id = owned.remove(index);
+                        prop_assert!(pool.retire(id).is_ok());
                         retired.push(id);
                     }
-                    2 if which < retired.len() => {
-                        prop_assert!(numbers.release(retired.remove(which)).is_ok());
+                    2 if index < retired.len() => {
+                        prop_assert!(pool.release(retired.remove(index)).is_ok());
                     }
                     _ => {}
                 }

@@ -67,42 +67,43 @@ pub use plan::published::{ListenerKey, PublishedRecord};
 pub use service::{BackendEligibility, BackendStatus, DrainRecord, Service};
 pub use uplink::Uplink;
 
-/// All networks, endpoints, services and uplinks of this host, and what it knows of others. A copy is cheap: it shares them.
+/// All networks, endpoints, services and uplinks of this host, and its peers and remotes. Cloning
+/// is cheap, because the maps are copy-on-write.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Model {
-    /// By name.
+    /// The networks, by name.
     pub networks: Map<String, Arc<Network>>,
-    /// By name, of all networks together.
+    /// The endpoints of all networks, by name.
     pub endpoints: Map<String, Arc<Endpoint>>,
-    /// The same by segment and MAC address, but for those of trunk networks.
+    /// The endpoints by segment and MAC address, except those of trunk networks.
     pub residents: Map<MacKey, Arc<Endpoint>>,
-    /// By the name of their device, which no endpoint has.
+    /// The uplinks, by device name. No endpoint has such a name.
     pub uplinks: BTreeMap<String, Arc<Uplink>>,
-    /// What leads to the peers, by a device that no endpoint or uplink has.
+    /// The underlay. No endpoint uses its device.
     pub underlay: Option<Arc<Underlay>>,
-    /// By name, which no endpoint or uplink has.
+    /// The peers, by name. No endpoint or uplink has such a name.
     pub peers: Map<String, Arc<Peer>>,
-    /// By segment and MAC address, which no endpoint has.
+    /// The remotes, by segment and MAC address. No local endpoint has such a key.
     pub remotes: Map<MacKey, Arc<Remote>>,
-    /// By name, of all networks together.
+    /// The services of all networks, by name.
     pub services: Map<String, Arc<Service>>,
-    /// The same by segment and name.
+    /// The services, by segment and name.
     pub listening: Map<(SegmentId, String), Arc<Service>>,
-    /// Who of `residents` and `remotes` has which address, and which name.
+    /// The index of `residents` and `remotes` by IP address and name.
     pub whereabouts: AddressIndex,
-    /// Names, each with an endpoint whose access rules have it.
-    namings: Map<(String, String), ()>,
-    /// Places in segments, without ports, each with a service that has a backend there.
-    backings: Map<(SegmentId, BackendTarget, String), ()>,
-    /// By network, unless it has the defaults.
+    /// Pairs of a name and an endpoint whose access rules refer to it.
+    acl_references: Map<(String, String), ()>,
+    /// Triples of a segment, a backend without its port, and a service that has this backend.
+    backend_entries: Map<(SegmentId, BackendTarget, String), ()>,
+    /// The non-default routing settings, by network.
     routings: Arc<Routings>,
-    /// By the name of the peer.
+    /// The avoided peers, by name.
     avoided: Arc<BTreeMap<String, Avoidance>>,
 }
 
 impl Model {
-    /// The endpoints of one network, by name, without its host port. It looks at all endpoints; for every network in
-    /// turn, go through [`Model::endpoints`] once.
+    /// The endpoints of one network, sorted by name, without its host port. This scans all
+    /// endpoints, so to visit every network, iterate over [`Model::endpoints`] once instead.
     pub fn endpoints_of(&self, network: &str) -> impl Iterator<Item = &Arc<Endpoint>> {
         self.members().filter(move |endpoint| endpoint.spec.network == network)
     }
@@ -112,7 +113,7 @@ impl Model {
         self.endpoints.values().filter(|endpoint| !endpoint.is_host_port())
     }
 
-    /// The port by which the host's kernel is in a network.
+    /// The port that connects the host's kernel to a network.
     pub fn host_port(&self, network: &str) -> Option<&Arc<Endpoint>> {
         self.endpoints.get(&Outside::host_port_name(network))
     }
@@ -123,7 +124,7 @@ impl Model {
         self.routings.get(network).unwrap_or(&DEFAULT)
     }
 
-    /// Whether endpoints reach hosts outside as this host.
+    /// Whether any network has egress through this host.
     pub fn leads_out(&self) -> bool {
         let mut networks = self.networks.values();
         self.includes_host() && networks.any(|network| Outside::serves(&network.spec))
@@ -141,43 +142,43 @@ impl Model {
         false
     }
 
-    /// Adds an endpoint, or changes it in a way that leaves it its station's address.
-    pub(crate) fn put_endpoint(&mut self, endpoint: Arc<Endpoint>) {
-        if let Some(station) = endpoint.station() {
-            self.whereabouts.add(station.0, station.1, &endpoint.addresses);
-            self.residents.insert(station, Arc::clone(&endpoint));
+    /// Adds an endpoint, or replaces one that has the same MAC address.
+    pub(crate) fn insert_endpoint(&mut self, endpoint: Arc<Endpoint>) {
+        if let Some((segment, mac)) = endpoint.station() {
+            self.whereabouts.add(segment, mac, &endpoint.addresses);
+            self.residents.insert((segment, mac), Arc::clone(&endpoint));
         }
-        for naming in namings(&endpoint) {
-            self.namings.insert(naming, ());
+        for reference in acl_references(&endpoint) {
+            self.acl_references.insert(reference, ());
         }
         self.endpoints.insert(endpoint.spec.name.clone(), endpoint);
     }
 
-    /// Takes an endpoint out.
-    pub(crate) fn take_endpoint(&mut self, name: &str) -> Option<Arc<Endpoint>> {
+    pub(crate) fn remove_endpoint(&mut self, name: &str) -> Option<Arc<Endpoint>> {
         let endpoint = self.endpoints.remove(name)?;
-        if let Some(station) = endpoint.station() {
-            self.whereabouts.remove(station.0, station.1, &endpoint.addresses);
-            self.residents.remove(&station);
+        if let Some((segment, mac)) = endpoint.station() {
+            self.whereabouts.remove(segment, mac, &endpoint.addresses);
+            self.residents.remove(&(segment, mac));
         }
-        for naming in namings(&endpoint) {
-            self.namings.remove(&naming);
+        for reference in acl_references(&endpoint) {
+            self.acl_references.remove(&reference);
         }
         Some(endpoint)
     }
 
-    /// The endpoints whose access rules have a name.
+    /// The endpoints whose access rules refer to `name`.
     pub fn naming(&self, name: &str) -> impl Iterator<Item = &Arc<Endpoint>> {
-        let those = self.namings.from(&(name.to_owned(), String::new()));
-        let those = those.take_while(move |((own, _), ())| own == name);
-        those.filter_map(|((_, endpoint), ())| self.endpoints.get(endpoint))
+        let entries = self.acl_references.from(&(name.to_owned(), String::new()));
+        let entries = entries.take_while(move |((referenced, _), ())| referenced == name);
+        entries.filter_map(|((_, endpoint), ())| self.endpoints.get(endpoint))
     }
 
-    /// The number of an endpoint's port, of the uplink to a parent, of a peer, or of the underlay
-    /// by its device.
+    /// The ID of the port with this name: an endpoint, an uplink, a peer, the underlay's device or
+    /// a Linux bridge.
     pub fn port(&self, name: &str) -> Option<PortId> {
         let endpoint = self.endpoints.get(name).map(|endpoint| endpoint.id);
-        let uplink = || self.uplinks.values().find(|own| own.name == name).map(|own| own.id);
+        let uplink =
+            || self.uplinks.values().find(|uplink| uplink.name == name).map(|uplink| uplink.id);
         let peer = || self.peers.get(name).map(|peer| peer.id);
         let underlay = || self.underlay.as_ref().filter(|u| u.spec.device == name).map(|u| u.id);
         let bridge = || self.bridge_port(name).map(|port| port.id);
@@ -186,18 +187,18 @@ impl Model {
 
     /// The host port that connects the Linux bridge of this name.
     pub fn bridge_port(&self, bridge: &str) -> Option<&Arc<Endpoint>> {
-        let network = self.networks.values().find(|one| one.spec.bridge() == Some(bridge))?;
+        let network =
+            self.networks.values().find(|network| network.spec.bridge() == Some(bridge))?;
         self.host_port(&network.spec.name)
     }
 
     /// The name of an endpoint's port in reports. That of a Linux bridge's host port is the bridge's.
     pub fn port_name<'a>(&'a self, endpoint: &'a Endpoint) -> &'a str {
         let network = endpoint.is_host_port().then(|| self.networks.get(&endpoint.spec.network));
-        network.flatten().and_then(|own| own.spec.bridge()).unwrap_or(&endpoint.spec.name)
+        network.flatten().and_then(|network| network.spec.bridge()).unwrap_or(&endpoint.spec.name)
     }
 
-    /// What each segment is called: by its network, or as the VLAN of its parent that only trunks
-    /// have.
+    /// The name of each segment: its network's, or parent and VLAN for one that only trunks have.
     pub fn segments(&self) -> HashMap<SegmentId, String> {
         let mut names = HashMap::new();
         for uplink in self.uplinks.values() {
@@ -211,9 +212,10 @@ impl Model {
         names
     }
 
-    /// The port numbers of everything that a frame comes in by, with its name.
+    /// The ID and name of every port that can receive frames.
     pub fn ports(&self) -> impl Iterator<Item = (PortId, &str)> {
-        let endpoints = self.endpoints.values().map(|one| (one.id, self.port_name(one)));
+        let endpoints =
+            self.endpoints.values().map(|endpoint| (endpoint.id, self.port_name(endpoint)));
         let uplinks = self.uplinks.values().map(|uplink| (uplink.id, &*uplink.name));
         let underlay = self.underlay.iter().map(|underlay| (underlay.id, &*underlay.spec.device));
         let peers = self.peers.iter().map(|(name, peer)| (peer.id, &**name));
@@ -221,7 +223,7 @@ impl Model {
     }
 }
 
-fn namings(endpoint: &Endpoint) -> impl Iterator<Item = (String, String)> {
+fn acl_references(endpoint: &Endpoint) -> impl Iterator<Item = (String, String)> {
     let names = endpoint.spec.acl.iter().flatten().flat_map(config::Rule::names);
     names.map(|name| (name.to_owned(), endpoint.spec.name.clone()))
 }

@@ -9,29 +9,30 @@ use pipelines::tables::trunk::Trunk;
 
 use crate::Origin;
 
-/// A network with its number.
+/// A network with its allocated IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
-    /// Its segment, kept as long as the network exists and is the same VLAN of the same parent.
-    /// [`SegmentId::NONE`] for a trunk network, which has those of `trunk`.
+    /// The segment, which is stable while the network keeps its parent and VLAN.
+    /// [`SegmentId::NONE`] for a trunk network, whose segments are in `trunk`.
     pub id: SegmentId,
-    /// Its number as a VLAN of its parent, if it is one. Its endpoints don't tag it.
+    /// The VLAN ID on the parent, if any. Endpoints see its frames untagged.
     pub vlan: Option<Vid>,
-    /// The number that its packets carry between hosts, if it is an overlay.
+    /// The VNI of an overlay.
     pub vni: Option<Vni>,
-    /// The segments of a trunk network, as its endpoints get them.
+    /// The segments of a trunk network, with their tagging at the endpoints.
     pub trunk: Option<Arc<Trunk>>,
-    /// Whom it belongs to.
+    /// Where the network is defined.
     pub origin: Origin,
-    /// What was asked for, with the MTU that it came to.
+    /// The configuration, with the resolved MTU.
     pub spec: config::Network,
-    /// The port of heddle's own host stack, kept as long as the segment; of no use without a
-    /// gateway.
+    /// The port of heddle's own host stack, which is stable while the segment is. It is unused
+    /// without a gateway.
     pub host: PortId,
-    /// How often that port's number has been given.
+    /// The generation of that port ID.
     pub host_generation: PortGeneration,
-    /// heddle's own address on the segment.
+    /// The gateway's MAC address.
     pub gateway_mac: MacAddr,
-    /// Whether one of its services is published: its endpoints have answers for clients outside.
+    /// Whether one of its services has a published port, so that its endpoints reply to external
+    /// clients.
     pub publishes: bool,
 }

@@ -2,14 +2,14 @@
 
 use serde::Serialize;
 
-/// Whom an object belongs to.
+/// Where an object is defined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// The configuration file names it: it comes and goes with the file.
+    /// In the configuration file. The object is added and removed by reloads.
     File,
-    /// It was made at run time and persists until it is removed.
+    /// Created at run time. The object persists until it is removed.
     Api,
-    /// Another host of the cluster has it.
+    /// On another host of the cluster.
     Cluster,
 }

@@ -13,32 +13,34 @@ use pipelines::tables::fdb::PortGeneration;
 
 use super::{Network, Origin};
 
-/// What was found out about the underlay's device.
+/// The observed state of the underlay's device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
-    /// Its MTU, which counts where none is given; `None` as long as there is no device.
+    /// The device's MTU, used unless one is configured; `None` while the device is missing.
     pub mtu: Option<Mtu>,
-    /// Its addresses. Where none is given, the one in use counts, or else the first of the peers'
-    /// family; of IPv4 if there are no peers. One that is unspecified stands for what will come.
+    /// The device's addresses. Without a configured address, heddle keeps the one in use, or else
+    /// takes the first of the peers' IP version (IPv4 without peers). An unspecified address is a
+    /// placeholder for one that is not assigned yet.
     pub addresses: Vec<IpAddr>,
-    /// Its station.
+    /// The device's MAC address.
     pub mac: MacAddr,
 }
 
-/// The underlay as a port: what carries the packets of all peers.
+/// The underlay's port, which carries the packets of all peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Underlay {
-    /// Its row among the ports, kept as long as its device is the same.
+    /// The port ID, which is stable while the device is the same.
     pub id: PortId,
-    /// How often that row has been given.
+    /// The generation of the port ID.
     pub generation: PortGeneration,
-    /// What was asked for.
+    /// The configuration.
     pub spec: config::Underlay,
-    /// This host's address on it, unspecified as long as it has none.
+    /// This host's tunnel address; unspecified while it has none.
     pub address: IpAddr,
-    /// Its address there of the other IP version, if it has one: peers have no tunnels to it, but clients come there.
+    /// This host's address of the other IP version, if any. It serves published ports, but no
+    /// tunnels.
     pub other: Option<IpAddr>,
-    /// The device's station; zero as long as there is no device.
+    /// The device's MAC address; zero while the device is missing.
     pub mac: MacAddr,
     /// The largest outer packet, its IP header included.
     pub mtu: Mtu,
@@ -46,18 +48,18 @@ pub struct Underlay {
     pub udp_checksum: bool,
 }
 
-/// Another host as a port.
+/// The tunnel port of another host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its row among the ports, kept as long as its name is the same, whatever its address.
+    /// The port ID, which is stable while the name is the same, even if the address changes.
     pub id: PortId,
-    /// How often that row has been given.
+    /// The generation of the port ID.
     pub generation: PortGeneration,
-    /// Whom it belongs to.
+    /// Where the peer is defined.
     pub origin: Origin,
-    /// What was asked for.
+    /// The configuration.
     pub spec: config::Peer,
-    /// Those in which it has endpoints: floods go there.
+    /// The segments in which it has endpoints, and whose floods it therefore receives.
     pub segments: BTreeSet<SegmentId>,
 }
 
@@ -66,15 +68,15 @@ pub struct Peer {
 pub struct Remote {
     /// Its network's segment.
     pub segment: SegmentId,
-    /// The port of the peer that it is on.
+    /// The tunnel port of the peer that hosts the remote.
     pub peer: PortId,
-    /// Whom it belongs to.
+    /// Where the remote is defined.
     pub origin: Origin,
-    /// What was asked for.
+    /// The configuration.
     pub spec: Arc<config::Remote>,
-    /// What it has: each address with its subnet's prefix length.
+    /// The IP addresses, with their subnets' prefix lengths.
     pub addresses: Vec<IpNet>,
-    /// Its station's address.
+    /// The MAC address.
     pub mac: MacAddr,
 }
 
@@ -82,13 +84,12 @@ pub struct Remote {
 /// changes its IP addresses.
 pub type MacKey = (SegmentId, MacAddr);
 
-/// The number of an overlay network, which must be stored before it counts; `None` if it has none
-/// any more.
+/// A change of an overlay's VNI, which must be stored before it takes effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VniRecord {
     /// The network's name.
     pub network: String,
-    /// Its number from now on.
+    /// The new VNI; `None` releases it.
     pub vni: Option<Vni>,
 }
 
@@ -100,7 +101,7 @@ impl Default for Link {
 }
 
 impl Link {
-    /// What there is to come: of a device that nobody has seen yet.
+    /// A placeholder for a device that does not exist yet.
     pub fn unseen() -> Self {
         let addresses = vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         Self { mtu: None, addresses, mac: MacAddr::default() }
@@ -108,15 +109,15 @@ impl Link {
 }
 
 impl Underlay {
-    /// This host's addresses on it.
+    /// This host's underlay addresses.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         [self.address].into_iter().chain(self.other)
     }
 }
 
 impl Remote {
-    /// An endpoint on another host, with what its network gives it.
-    pub(crate) fn place(
+    /// Resolves a remote's configuration against its network.
+    pub(crate) fn new(
         origin: Origin,
         spec: &Arc<config::Remote>,
         network: &Network,
@@ -132,7 +133,7 @@ impl Remote {
         }
     }
 
-    /// What it is known by.
+    /// The segment and MAC address that identify the remote.
     pub fn station(&self) -> MacKey {
         (self.segment, self.mac)
     }

@@ -16,87 +16,86 @@ use super::{Model, Origin};
 pub struct Service {
     /// Its network's segment.
     pub segment: SegmentId,
-    /// Whom it belongs to.
+    /// Where the service is defined.
     pub origin: Origin,
-    /// What was asked for.
+    /// The configuration.
     pub spec: Arc<config::Service>,
-    /// What it listens to, with the published ports that heddle has chosen.
+    /// The listeners, with allocated published ports filled in.
     pub ports: Vec<Listener>,
     /// Its virtual IP addresses.
     pub vips: Vec<IpAddr>,
-    /// How each of its backends stands, in the order in which it names them.
+    /// The status of each backend, in the configured order.
     pub standings: Vec<BackendStatus>,
-    /// Backends that it no longer names and that still drain, each with the start of that, in order.
+    /// The removed backends that are still draining, each with its drain's start time, sorted.
     pub removed: Vec<(BackendTarget, Duration)>,
 }
 
 /// A backend's run-time status: drain progress and health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BackendStatus {
-    /// Since when it drains, if it does, since the Unix epoch.
+    /// The start of its drain, if any, since the Unix epoch.
     pub drains_since: Option<Duration>,
-    /// Whether that has taken as long as it may.
+    /// Whether the drain has timed out.
     pub is_drained: bool,
-    /// Whether it was found not to work.
+    /// Whether it fails its health check.
     pub is_failing: bool,
 }
 
 /// Which connections a backend may serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendEligibility {
-    /// Its own and new ones.
+    /// Existing and new connections.
     All,
-    /// Those that it has; new ones too if nobody else takes any.
+    /// Existing connections, and new ones only if no other backend accepts any.
     Old,
-    /// None, unless nobody else takes any.
+    /// None, unless no other backend accepts any.
     Rest,
     /// None.
     Nothing,
 }
 
-/// Since when a backend drains, which must be stored before it counts; `None` if it does no more.
+/// The start or end of a backend's drain, which must be stored before it takes effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DrainRecord {
     /// The service's name.
     pub service: String,
-    /// The backend, as the service names it.
+    /// The backend, as the service lists it.
     pub backend: BackendTarget,
-    /// Since the Unix epoch.
+    /// The start time since the Unix epoch; `None` ends the drain.
     pub since: Option<Duration>,
 }
 
-/// Since when backends drain, by service and backend.
+/// The start times of drains, by service and backend.
 pub(crate) type Drains = Map<(String, BackendTarget), Duration>;
 
 impl Origin {
-    /// Whom a service belongs to that the file does not name.
+    /// The origin of a service that is not in the file.
     pub(crate) fn of(service: &config::Service) -> Self {
         if service.host.is_some() { Self::Cluster } else { Self::Api }
     }
 }
 
 impl Service {
-    /// Its backends, with which connections each has.
+    /// The backends, each with the connections that it may serve.
     pub fn backends(
         &self,
     ) -> impl Iterator<Item = (&config::service::Backend, BackendEligibility)> {
-        let share = |(backend, standing): (&config::service::Backend, &BackendStatus)| match backend
-            .state
-        {
-            _ if standing.is_failing => BackendEligibility::Nothing,
-            State::Active => BackendEligibility::All,
-            State::Draining if standing.is_drained => BackendEligibility::Rest,
-            State::Draining => BackendEligibility::Old,
-            State::Down => BackendEligibility::Nothing,
-        };
-        let all = self.spec.backends.iter().zip(&self.standings);
-        all.map(move |one| (one.0, share(one)))
+        self.spec.backends.iter().zip(&self.standings).map(|(backend, status)| {
+            let eligibility = match backend.state {
+                _ if status.is_failing => BackendEligibility::Nothing,
+                State::Active => BackendEligibility::All,
+                State::Draining if status.is_drained => BackendEligibility::Rest,
+                State::Draining => BackendEligibility::Old,
+                State::Down => BackendEligibility::Nothing,
+            };
+            (backend, eligibility)
+        })
     }
 
     /// Its backends, including the removed ones that drain.
     pub fn targets(&self) -> impl Iterator<Item = &BackendTarget> {
-        let named = self.spec.backends.iter().map(|backend| &backend.place);
-        named.chain(self.removed.iter().map(|(target, _)| target))
+        let listed = self.spec.backends.iter().map(|backend| &backend.place);
+        listed.chain(self.removed.iter().map(|(target, _)| target))
     }
 
     /// The value of [`Service::removed`] for a service that replaces `old`, or that starts with these `drains`.
@@ -106,13 +105,13 @@ impl Service {
         drains: &Drains,
         now: Duration,
     ) -> Vec<(BackendTarget, Duration)> {
-        // As in `standings`.
+        // Drains time out only in `Inventory::pass`.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.removed.clone();
         }
         let mut removed: BTreeMap<_, _> = drains_of(drains, &spec.name).collect();
-        for (backend, share) in old.into_iter().flat_map(Self::backends) {
-            match share {
+        for (backend, eligibility) in old.into_iter().flat_map(Self::backends) {
+            match eligibility {
                 BackendEligibility::All => _ = removed.insert(&backend.place, now),
                 BackendEligibility::Nothing => _ = removed.remove(&backend.place),
                 BackendEligibility::Old | BackendEligibility::Rest => {}
@@ -122,7 +121,9 @@ impl Service {
         // The clock may have been set back.
         let removed = removed.into_iter().map(|(target, since)| (target.clone(), since.min(now)));
         let is_same_network = old.is_none_or(|old| old.spec.network == spec.network);
-        removed.filter(|(_, since)| is_same_network && !is_over(spec, Some(*since), now)).collect()
+        removed
+            .filter(|(_, since)| is_same_network && !has_timed_out(spec, Some(*since), now))
+            .collect()
     }
 
     /// Whether one of its backends is on this host.
@@ -132,56 +133,67 @@ impl Service {
         })
     }
 
-    /// Its backends on this host that were found not to work.
+    /// The local backends that fail their health checks.
     pub fn failing_here(&self, model: &Model) -> impl Iterator<Item = &BackendTarget> {
         let all = self.spec.backends.iter().zip(&self.standings);
-        let failing = all.filter(|(_, standing)| standing.is_failing);
+        let failing = all.filter(|(_, status)| status.is_failing);
         failing.map(|(backend, _)| &backend.place).filter(|place| {
             model.resident(self.segment, place).is_some_and(|resident| resident.endpoint.is_some())
         })
     }
 
-    /// How the backends of a service stand that takes the place of `old`, if there was one. `had` answers since
-    /// when a backend drains that did before.
+    /// The backend statuses of a service that replaces `old`, if any. `drain_start` returns the
+    /// recorded start of a backend's drain.
     pub fn standings(
         old: Option<&Self>,
         spec: &config::Service,
-        had: impl Fn(&BackendTarget) -> Option<Duration>,
+        drain_start: impl Fn(&BackendTarget) -> Option<Duration>,
         now: Duration,
     ) -> Vec<BackendStatus> {
-        // Time passes for all at once: see `Inventory::pass`.
+        // Drains time out only in `Inventory::pass`, for all services at once.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.standings.clone();
         }
-        let standing = |backend: &config::service::Backend| {
+        let status = |backend: &config::service::Backend| {
             let drains = backend.state == State::Draining;
-            // One that was removed starts anew. The clock may have been set back.
-            let was_named =
-                |old: &Self| old.spec.backends.iter().any(|one| one.place == backend.place);
-            let had = drains.then(|| had(&backend.place).filter(|_| old.is_none_or(was_named)));
-            let since = had.map(|had| had.map_or(now, |since| since.min(now)));
+            // A backend that is added again starts a new drain. The clock may have been set back.
+            let was_listed =
+                |old: &Self| old.spec.backends.iter().any(|other| other.place == backend.place);
+            let drain_start =
+                drains.then(|| drain_start(&backend.place).filter(|_| old.is_none_or(was_listed)));
+            let since =
+                drain_start.map(|drain_start| drain_start.map_or(now, |since| since.min(now)));
             let before = old.filter(|_| spec.health.is_some()).and_then(|old| {
-                let place = old.spec.backends.iter().position(|one| one.place == backend.place)?;
-                old.standings.get(place)
+                let index =
+                    old.spec.backends.iter().position(|other| other.place == backend.place)?;
+                old.standings.get(index)
             });
             let is_failing = before.is_some_and(|before| before.is_failing);
-            BackendStatus { drains_since: since, is_drained: is_over(spec, since, now), is_failing }
+            BackendStatus {
+                drains_since: since,
+                is_drained: has_timed_out(spec, since, now),
+                is_failing,
+            }
         };
-        spec.backends.iter().map(standing).collect()
+        spec.backends.iter().map(status).collect()
     }
 }
 
-/// The backends of one service that drain, and since when.
+/// The draining backends of one service, with their start times.
 pub(crate) fn drains_of<'d>(
     drains: &'d Drains,
     service: &'d str,
 ) -> impl Iterator<Item = (&'d BackendTarget, Duration)> {
-    let least = (service.to_owned(), BackendTarget::Endpoint(String::new()));
-    let own = drains.from(&least).take_while(move |((name, _), _)| name == service);
-    own.map(|((_, target), since)| (target, *since))
+    let first_key = (service.to_owned(), BackendTarget::Endpoint(String::new()));
+    let entries = drains.from(&first_key).take_while(move |((name, _), _)| name == service);
+    entries.map(|((_, target), since)| (target, *since))
 }
 
-/// Whether what drains since then has done so for as long as it may.
-pub(crate) fn is_over(spec: &config::Service, since: Option<Duration>, now: Duration) -> bool {
+/// Whether a drain that started at `since` has timed out.
+pub(crate) fn has_timed_out(
+    spec: &config::Service,
+    since: Option<Duration>,
+    now: Duration,
+) -> bool {
     since.is_some_and(|since| since.saturating_add(spec.drain.duration()) <= now)
 }

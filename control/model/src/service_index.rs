@@ -16,56 +16,65 @@ impl Model {
         from.take_while(move |((other, _), _)| *other == segment).map(|(_, service)| service)
     }
 
-    /// The services of which an endpoint or remote that changes is a backend, or was one. Some may come twice.
+    /// The services that have, or had, the changed endpoint or remote as a backend. May contain
+    /// duplicates.
     pub fn backed_by(&self, change: &Change) -> Vec<&Arc<Service>> {
-        let here = |one: &Endpoint| places(one.segment, Some(&one.spec.name), &one.addresses);
-        let there = |one: &Remote| places(one.segment, one.spec.name.as_ref(), &one.addresses);
-        let places = match change {
-            Change::EndpointAdded(one) | Change::EndpointRemoved(one) => here(one),
-            Change::EndpointChanged { old, new } => [here(old), here(new)].concat(),
-            Change::RemoteAdded(one) | Change::RemoteRemoved(one) => there(one),
-            Change::RemoteChanged { old, new } => [there(old), there(new)].concat(),
+        let of_endpoint =
+            |object: &Endpoint| targets(object.segment, Some(&object.spec.name), &object.addresses);
+        let of_remote =
+            |object: &Remote| targets(object.segment, object.spec.name.as_ref(), &object.addresses);
+        let targets = match change {
+            Change::EndpointAdded(object) | Change::EndpointRemoved(object) => of_endpoint(object),
+            Change::EndpointChanged { old, new } => [of_endpoint(old), of_endpoint(new)].concat(),
+            Change::RemoteAdded(object) | Change::RemoteRemoved(object) => of_remote(object),
+            Change::RemoteChanged { old, new } => [of_remote(old), of_remote(new)].concat(),
             _ => Vec::new(),
         };
-        places.into_iter().flat_map(|(segment, place)| self.backed_at(segment, place)).collect()
+        targets
+            .into_iter()
+            .flat_map(|(segment, target)| self.services_with_backend(segment, target))
+            .collect()
     }
 
-    /// The services that have an endpoint for a backend.
+    /// The services that have this local endpoint as a backend.
     pub fn backed_here(&self, endpoint: &Endpoint) -> impl Iterator<Item = &Arc<Service>> {
-        let places = places(endpoint.segment, Some(&endpoint.spec.name), &endpoint.addresses);
-        places.into_iter().flat_map(|(segment, place)| self.backed_at(segment, place))
+        let targets = targets(endpoint.segment, Some(&endpoint.spec.name), &endpoint.addresses);
+        targets
+            .into_iter()
+            .flat_map(|(segment, target)| self.services_with_backend(segment, target))
     }
 
-    fn backed_at(
+    fn services_with_backend(
         &self,
         segment: SegmentId,
-        place: BackendTarget,
+        target: BackendTarget,
     ) -> impl Iterator<Item = &Arc<Service>> {
-        let from = self.backings.from(&(segment, place.clone(), String::new()));
-        let those = from.take_while(move |((own, at, _), ())| (*own, at) == (segment, &place));
-        those.filter_map(|((.., service), ())| self.services.get(service))
+        let from = self.backend_entries.from(&(segment, target.clone(), String::new()));
+        let entries = from.take_while(move |((entry_segment, entry_target, _), ())| {
+            (*entry_segment, entry_target) == (segment, &target)
+        });
+        entries.filter_map(|((.., service), ())| self.services.get(service))
     }
 
-    /// Adds a service, or puts it in the place of the one of its name.
-    pub(crate) fn put_service(&mut self, service: Arc<Service>) {
+    /// Adds a service, or replaces the one of the same name.
+    pub(crate) fn insert_service(&mut self, service: Arc<Service>) {
         let name = &service.spec.name;
-        self.take_service(name);
+        self.remove_service(name);
         self.listening.insert((service.segment, name.clone()), Arc::clone(&service));
-        backings(&service).for_each(|backing| _ = self.backings.insert(backing, ()));
+        backend_entries(&service).for_each(|entry| _ = self.backend_entries.insert(entry, ()));
         self.services.insert(name.clone(), service);
     }
 
-    /// Takes a service out.
-    pub(crate) fn take_service(&mut self, name: &str) -> Option<Arc<Service>> {
+    pub(crate) fn remove_service(&mut self, name: &str) -> Option<Arc<Service>> {
         let service = self.services.remove(name)?;
         self.listening.remove(&(service.segment, name.to_owned()));
-        backings(&service).for_each(|backing| _ = self.backings.remove(&backing));
+        backend_entries(&service).for_each(|entry| _ = self.backend_entries.remove(&entry));
         Some(service)
     }
 }
 
-/// Where services find somebody.
-fn places(
+/// The backend targets that can refer to an endpoint with this name and these addresses.
+fn targets(
     segment: SegmentId,
     name: Option<&String>,
     nets: &[IpNet],
@@ -73,16 +82,16 @@ fn places(
     let addresses = nets.iter().map(|net| BackendTarget::Address(net.addr(), None));
     addresses
         .chain(name.cloned().map(BackendTarget::Endpoint))
-        .map(|place| (segment, place))
+        .map(|target| (segment, target))
         .collect()
 }
 
-fn backings(service: &Service) -> impl Iterator<Item = (SegmentId, BackendTarget, String)> {
+fn backend_entries(service: &Service) -> impl Iterator<Item = (SegmentId, BackendTarget, String)> {
     service.targets().map(|target| {
-        let place = match target {
+        let target = match target {
             BackendTarget::Address(address, _) => BackendTarget::Address(*address, None),
             named => named.clone(),
         };
-        (service.segment, place, service.spec.name.clone())
+        (service.segment, target, service.spec.name.clone())
     })
 }

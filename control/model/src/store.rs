@@ -8,15 +8,14 @@
 mod reserve;
 
 use std::fs::{self, File};
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use config::service::BackendTarget;
 use dataplane::ids::Vni;
 use redb::{
-    Database, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable, StorageError,
-    TableDefinition, TableError, WriteTransaction,
+    Database, DatabaseError, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable,
+    StorageError, TableDefinition, TableError, WriteTransaction,
 };
 use thiserror::Error;
 
@@ -30,10 +29,10 @@ const FORMAT: u64 = 1;
 const FILE_NAME: &str = "heddle.redb";
 const RESERVE_NAME: &str = "reserve";
 
-/// Facts about the file itself, by name.
+/// Metadata of the file, such as its format.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
-/// Network and address to the owner's name and, of an address that rests, when that ends, in
-/// nanoseconds since the Unix epoch.
+/// Network and address to the owner's name and the end of the quarantine, if any, in nanoseconds
+/// since the Unix epoch.
 const LEASES: TableDefinition<'_, (&str, &str), (&str, Option<u64>)> =
     TableDefinition::new("leases");
 /// Names to JSON bodies.
@@ -42,35 +41,35 @@ const NETWORKS: TableDefinition<'_, &str, &str> = TableDefinition::new("networks
 const ENDPOINTS: TableDefinition<'_, &str, &str> = TableDefinition::new("endpoints");
 /// Names to JSON bodies. Files of earlier versions have no such table.
 const PEERS: TableDefinition<'_, &str, &str> = TableDefinition::new("peers");
-/// The same of remotes.
+/// Names to JSON bodies. Files of earlier versions have no such table.
 const REMOTES: TableDefinition<'_, &str, &str> = TableDefinition::new("remotes");
-/// The same of services.
+/// Names to JSON bodies. Files of earlier versions have no such table.
 const SERVICES: TableDefinition<'_, &str, &str> = TableDefinition::new("services");
-/// Namespace and name of each device that heddle has made, or is about to, to its alias.
+/// Namespace and name to the alias of each device that heddle has created or is about to create.
 const DEVICES: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("devices");
 
-/// Names of overlay networks to their numbers. Files of earlier versions have no such table.
+/// Overlay network names to VNIs. Files of earlier versions have no such table.
 const VNIS: TableDefinition<'_, &str, u32> = TableDefinition::new("vnis");
 
-/// Services and their backends to when these began to drain, in nanoseconds since the Unix epoch. Files of earlier
-/// versions have no such table.
+/// Service and backend to the start of its drain, in nanoseconds since the Unix epoch. Files of
+/// earlier versions have no such table.
 const DRAINS: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("drains");
 
-/// Services, protocols and services' own ports to the published ports that heddle has chosen. Files of earlier versions
+/// Service, protocol and target port to the allocated published port. Files of earlier versions
 /// have no such table.
 const PUBLISHED: TableDefinition<'_, (&str, u8, u16), u16> = TableDefinition::new("published");
 /// Networks, tables and keys to the values of plugin data. Files of earlier versions have no such table.
 const DATA: TableDefinition<'_, (&str, &str, &str), &str> = TableDefinition::new("data");
 
-/// Why the state can't be read or written.
+/// An error in reading or writing the state.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The directory can't be made or used.
+    /// The state directory can't be created or synced.
     #[error("{}: {source}", path.display())]
     Directory {
         /// The state directory.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// Another process has the file open.
@@ -96,13 +95,13 @@ pub enum Error {
         /// Its format.
         found: u8,
     },
-    /// The file is not what heddle wrote.
+    /// The file is damaged.
     #[error("{}: damaged ({detail}); restore it from a backup, or move it away to start with empty \
          state", path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the damage.
         detail: String,
     },
     /// Reading or writing failed.
@@ -110,25 +109,26 @@ pub enum Error {
     Storage {
         /// The file.
         path: PathBuf,
-        /// What failed.
+        /// The database's error.
         source: Box<redb::Error>,
     },
 }
 
-/// All that is stored.
+/// The stored state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
     /// The leases, as [`Ipam::restore`](crate::ipam::Ipam::restore) takes them.
     pub leases: Vec<Record>,
-    /// The objects made at run time: peers, networks, endpoints, remotes and services, each by name.
+    /// The objects created at run time: peers, networks, endpoints, remotes and services, each
+    /// sorted by name.
     pub objects: Vec<Stored>,
-    /// Where there may be a device that heddle has made.
+    /// The devices that heddle may have created.
     pub sites: Vec<DeviceLocation>,
-    /// The numbers of overlay networks, by their names.
+    /// The VNIs, by network name.
     pub vnis: Vec<(String, Vni)>,
-    /// Since when backends of services drain.
+    /// The start times of backend drains.
     pub drains: Vec<Drain>,
-    /// The published ports that heddle has chosen.
+    /// The automatically allocated published ports.
     pub published: Vec<(ListenerKey, u16)>,
 }
 
@@ -143,33 +143,33 @@ pub struct DataKey {
     pub key: String,
 }
 
-/// A service's backend, and since when it drains.
+/// A service's backend, and the start time of its drain.
 pub type Drain = ((String, BackendTarget), Duration);
 
-/// A change of the objects made at run time, of where devices are, of a network's number, or of what drains.
+/// A change of the stored state, other than of a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
     /// Stores an object, in place of one of the same name.
     Put(Stored),
-    /// Removes a network, if it is there.
+    /// Removes a network, if it exists.
     RemoveNetwork(String),
-    /// Removes an endpoint, if it is there.
+    /// Removes an endpoint, if it exists.
     RemoveEndpoint(String),
-    /// Removes a peer, if it is there.
+    /// Removes a peer, if it exists.
     RemovePeer(String),
-    /// Removes a remote, if it is there.
+    /// Removes a remote, if it exists.
     RemoveRemote(String),
-    /// Removes a service, if it is there.
+    /// Removes a service, if it exists.
     RemoveService(String),
-    /// There is to be a device.
+    /// Records a device that is about to be created.
     Occupy(DeviceLocation),
-    /// A device is gone.
+    /// Removes the record of a deleted device.
     Vacate(DeviceLocation),
-    /// An overlay network has this number from now on, or none.
+    /// Sets or removes an overlay's VNI.
     Number(VniRecord),
-    /// A backend drains since then, or does no more.
+    /// Records the start or end of a backend's drain.
     Drain(DrainRecord),
-    /// A published port is chosen for a service, or given up.
+    /// Sets or removes an allocated published port.
     Publish(PublishedRecord),
     /// A record of plugin data is put or deleted.
     Data(DataKey, Option<String>),
@@ -178,16 +178,16 @@ pub enum Edit {
 /// The open state file. Only one process has it open at a time.
 #[derive(Debug)]
 pub struct Store {
-    /// Closed after a write has failed: it takes no other one before it is opened again.
+    /// Closed after a failed write, because redb accepts no further write until it is reopened.
     database: Option<Database>,
     path: PathBuf,
-    /// What is written as soon as this heddle is the one that counts.
+    /// Writes that are deferred until this process has taken over from the previous one.
     held: Option<(Vec<Record>, Vec<Edit>)>,
     reserve: Reserve,
 }
 
 impl Store {
-    /// Opens the state in `directory`, which is made if it is not there.
+    /// Opens the state in `directory`, which is created if necessary.
     ///
     /// # Errors
     ///
@@ -198,19 +198,19 @@ impl Store {
         fs::create_dir_all(directory).map_err(failed)?;
         let path = directory.join(FILE_NAME);
         let database = Some(open(&path)?);
-        // The file's name must be as durable as what is in it.
+        // Syncing the directory makes the file's name durable.
         File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
-        let reserve = Reserve::at(directory.join(RESERVE_NAME));
+        let reserve = Reserve::new(directory.join(RESERVE_NAME));
         let mut store = Self { database, path, held: None, reserve };
         store.prepare()?;
         store.reserve.fill();
         Ok(store)
     }
 
-    /// Opens the state on something else than a file.
+    /// Opens the state on a custom storage backend.
     #[cfg(any(test, feature = "testing"))]
     pub fn open_on(backend: impl redb::StorageBackend) -> Result<Self, Error> {
-        // Nowhere, so that it stays closed.
+        // With an empty path, the database can't be reopened after a failure.
         let path = PathBuf::new();
         let opened = Database::builder().create_with_backend(backend);
         let database = Some(opened.map_err(|error| cannot_open(&path, error))?);
@@ -223,44 +223,32 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`Error::Corrupt`] if an entry makes no sense, and [`Error::Storage`].
+    /// [`Error::Corrupt`] for an invalid entry, and [`Error::Storage`].
     pub fn load(&self) -> Result<State, Error> {
         let read = self.read()?;
-        let mut state = State::default();
-        let leases = read.open_table(LEASES).map_err(|e| self.failed(e))?;
-        for entry in leases.iter().map_err(|e| self.failed(e))? {
-            let (key, value) = entry.map_err(|e| self.failed(e))?;
-            state.leases.push(self.record(key.value(), value.value())?);
-        }
-        type Wrap = fn(serde_json::Value) -> Stored;
-        let kinds = [
-            (PEERS, Stored::Peer as Wrap),
-            (NETWORKS, Stored::Network),
-            (ENDPOINTS, Stored::Endpoint),
-            (REMOTES, Stored::Remote),
-            (SERVICES, Stored::Service),
-        ];
-        for (table, wrap) in kinds {
-            let table = match read.open_table(table) {
-                Err(TableError::TableDoesNotExist(_)) => continue,
-                table => table.map_err(|e| self.failed(e))?,
-            };
-            for entry in table.iter().map_err(|e| self.failed(e))? {
-                let (name, body) = entry.map_err(|e| self.failed(e))?;
-                state.objects.push(wrap(self.body(name.value(), body.value())?));
-            }
-        }
-        let devices = read.open_table(DEVICES).map_err(|e| self.failed(e))?;
-        for entry in devices.iter().map_err(|e| self.failed(e))? {
-            let (key, alias) = entry.map_err(|e| self.failed(e))?;
-            let (netns, name) = key.value();
-            let (netns, name, alias) = (netns.into(), name.to_owned(), alias.value().to_owned());
-            state.sites.push(DeviceLocation { netns, name, alias });
-        }
-        state.vnis = self.vnis(&read)?;
-        state.drains = self.drains(&read)?;
-        state.published = self.published(&read)?;
-        Ok(state)
+        let leases = self.rows(read.open_table(LEASES), |(network, address), (owner, until)| {
+            let invalid = |_| self.corrupt(format!("a lease has the invalid address {address:?}"));
+            let address = address.parse().map_err(invalid)?;
+            let lease =
+                Lease { owner: owner.to_owned(), rests_until: until.map(Duration::from_nanos) };
+            Ok(Record { network: network.to_owned(), address, lease: Some(lease) })
+        })?;
+        let sites = self.rows(read.open_table(DEVICES), |(netns, name), alias| {
+            Ok(DeviceLocation { netns: netns.into(), name: name.into(), alias: alias.into() })
+        })?;
+        let vnis = self.optional_rows(read.open_table(VNIS), |name, vni| {
+            let invalid =
+                || self.corrupt(format!("the network {name:?} has the invalid VNI {vni}"));
+            Ok((name.to_owned(), Vni::new(vni).ok_or_else(invalid)?))
+        })?;
+        let drains = self.optional_rows(read.open_table(DRAINS), |(service, backend), since| {
+            Ok(((service.to_owned(), BackendTarget::named(backend)), Duration::from_nanos(since)))
+        })?;
+        let published = self
+            .optional_rows(read.open_table(PUBLISHED), |(service, protocol, target), port| {
+                Ok(((service.to_owned(), protocol, target), port))
+            })?;
+        Ok(State { leases, objects: self.load_objects(&read)?, sites, vnis, drains, published })
     }
 
     /// Reads the plugin data.
@@ -269,74 +257,66 @@ impl Store {
     ///
     /// [`Error::Storage`].
     pub fn load_data(&self) -> Result<Vec<(DataKey, String)>, Error> {
-        let table = match self.read()?.open_table(DATA) {
-            Err(TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
-            table => table.map_err(|e| self.failed(e))?,
-        };
-        let records = table.iter().map_err(|e| self.failed(e))?.map(|entry| {
-            let (id, value) = entry.map_err(|e| self.failed(e))?;
-            let [network, table, key] = <[&str; 3]>::from(id.value()).map(str::to_owned);
-            Ok((DataKey { network, table, key }, value.value().to_owned()))
+        self.optional_rows(self.read()?.open_table(DATA), |id, value| {
+            let [network, table, key] = <[&str; 3]>::from(id).map(str::to_owned);
+            Ok((DataKey { network, table, key }, value.to_owned()))
+        })
+    }
+
+    fn load_objects(&self, read: &ReadTransaction) -> Result<Vec<Stored>, Error> {
+        let kinds = [
+            (PEERS, Stored::Peer as fn(_) -> _),
+            (NETWORKS, Stored::Network),
+            (ENDPOINTS, Stored::Endpoint),
+            (REMOTES, Stored::Remote),
+            (SERVICES, Stored::Service),
+        ];
+        let mut objects = Vec::new();
+        for (table, wrap) in kinds {
+            objects.extend(self.optional_rows(read.open_table(table), |name, body| {
+                let invalid = |error| self.corrupt(format!("the object {name:?}: {error}"));
+                serde_json::from_str(body).map(wrap).map_err(invalid)
+            })?);
+        }
+        Ok(objects)
+    }
+
+    /// Converts each row of a table.
+    fn rows<K: redb::Key, V: redb::Value, T>(
+        &self,
+        table: Result<ReadOnlyTable<K, V>, TableError>,
+        convert: impl Fn(K::SelfType<'_>, V::SelfType<'_>) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Error> {
+        let table = table.map_err(|e| self.failed(e))?;
+        let rows = table.iter().map_err(|e| self.failed(e))?.map(|row| {
+            let (key, value) = row.map_err(|e| self.failed(e))?;
+            convert(key.value(), value.value())
         });
-        records.collect()
+        rows.collect()
     }
 
-    fn published(&self, read: &ReadTransaction) -> Result<Vec<(ListenerKey, u16)>, Error> {
-        let table = match read.open_table(PUBLISHED) {
-            Err(TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
-            table => table.map_err(|e| self.failed(e))?,
-        };
-        let mut published = Vec::new();
-        for entry in table.iter().map_err(|e| self.failed(e))? {
-            let (key, port) = entry.map_err(|e| self.failed(e))?;
-            let (service, protocol, own) = key.value();
-            published.push(((service.to_owned(), protocol, own), port.value()));
+    /// Like [`Self::rows`], for a table that is created by its first write.
+    fn optional_rows<K: redb::Key, V: redb::Value, T>(
+        &self,
+        table: Result<ReadOnlyTable<K, V>, TableError>,
+        convert: impl Fn(K::SelfType<'_>, V::SelfType<'_>) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Error> {
+        match table {
+            Err(TableError::TableDoesNotExist(_)) => Ok(Vec::new()),
+            table => self.rows(table, convert),
         }
-        Ok(published)
     }
 
-    fn drains(&self, read: &ReadTransaction) -> Result<Vec<Drain>, Error> {
-        let table = match read.open_table(DRAINS) {
-            Err(TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
-            table => table.map_err(|e| self.failed(e))?,
-        };
-        let mut drains = Vec::new();
-        for entry in table.iter().map_err(|e| self.failed(e))? {
-            let (key, since) = entry.map_err(|e| self.failed(e))?;
-            let (service, backend) = key.value();
-            let place = (service.to_owned(), BackendTarget::named(backend));
-            drains.push((place, Duration::from_nanos(since.value())));
-        }
-        Ok(drains)
-    }
-
-    fn vnis(&self, read: &ReadTransaction) -> Result<Vec<(String, Vni)>, Error> {
-        let table = match read.open_table(VNIS) {
-            Err(TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
-            table => table.map_err(|e| self.failed(e))?,
-        };
-        let mut vnis = Vec::new();
-        for entry in table.iter().map_err(|e| self.failed(e))? {
-            let (name, number) = entry.map_err(|e| self.failed(e))?;
-            let (name, number) = (name.value().to_owned(), number.value());
-            let vni = Vni::new(number).ok_or_else(|| {
-                self.corrupt(format!("the network {name:?} has the invalid VNI {number}"))
-            })?;
-            vnis.push((name, vni));
-        }
-        Ok(vnis)
-    }
-
-    /// Writes leases and objects together; when it returns, they are on the disk.
+    /// Writes leases and edits in one transaction, which is durable when the call returns.
     ///
     /// # Errors
     ///
-    /// [`Error::Storage`]. Then nothing was acknowledged, and whether it was written shows at the next start. The next
-    /// write may succeed.
+    /// [`Error::Storage`]. The transaction may or may not be on disk then, which shows at the next
+    /// start. A later write may succeed.
     pub fn write(&mut self, records: &[Record], edits: &[Edit]) -> Result<(), Error> {
-        if let Some((held, more)) = &mut self.held {
-            held.extend_from_slice(records);
-            more.extend_from_slice(edits);
+        if let Some((held_records, held_edits)) = &mut self.held {
+            held_records.extend_from_slice(records);
+            held_edits.extend_from_slice(edits);
             return Ok(());
         }
         let mut written = self.try_write(records, edits);
@@ -368,12 +348,13 @@ impl Store {
         written.inspect_err(|_| self.database = None)
     }
 
-    /// Writes nothing until [`release`](Self::release): another heddle may go on with what is there.
+    /// Defers all writes until [`release`](Self::release), because the previous process may still
+    /// resume with the stored state.
     pub fn hold(&mut self) {
         self.held.get_or_insert_default();
     }
 
-    /// Writes what was held, and from now on at once.
+    /// Writes the deferred changes, and stops deferring.
     ///
     /// # Errors
     ///
@@ -387,7 +368,7 @@ impl Store {
         }
     }
 
-    /// Lets another process have the file. The next write opens it again.
+    /// Closes the file, so that another process can open it. The next write reopens it.
     pub fn close(&mut self) {
         self.database = None;
     }
@@ -397,7 +378,7 @@ impl Store {
         database.begin_read().map_err(|error| self.failed(error))
     }
 
-    /// Makes the tables of a new file, and refuses one that this version does not know.
+    /// Creates the tables of a new file, and rejects a format that this version does not know.
     fn prepare(&self) -> Result<(), Error> {
         let found = self.format()?;
         match found {
@@ -436,23 +417,6 @@ impl Store {
         write.commit().map_err(|e| self.failed(e))
     }
 
-    fn record(
-        &self,
-        (network, address): (&str, &str),
-        (owner, rests_until): (&str, Option<u64>),
-    ) -> Result<Record, Error> {
-        let address: IpAddr = address
-            .parse()
-            .map_err(|_| self.corrupt(format!("a lease has the invalid address {address:?}")))?;
-        let rests_until = rests_until.map(Duration::from_nanos);
-        let lease = Some(Lease { owner: owner.to_owned(), rests_until });
-        Ok(Record { network: network.to_owned(), address, lease })
-    }
-
-    fn body(&self, name: &str, text: &str) -> Result<serde_json::Value, Error> {
-        serde_json::from_str(text).map_err(|e| self.corrupt(format!("the object {name:?}: {e}")))
-    }
-
     fn closed(&self) -> Error {
         self.failed(StorageError::PreviousIo)
     }
@@ -485,33 +449,49 @@ impl Edit {
 }
 
 fn apply(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> {
-    let (table, name, body) = match edit {
-        Edit::Occupy(site) | Edit::Vacate(site) => return settle(write, edit, site),
-        Edit::Number(record) => return number(write, record),
-        Edit::Drain(record) => return drain(write, record),
-        Edit::Publish(record) => return publish(write, record),
-        Edit::Data(id, value) => return data(write, id, value.as_deref()),
-        Edit::Put(stored @ Stored::Network(body)) => (NETWORKS, stored.name(), Some(body)),
-        Edit::Put(stored @ Stored::Endpoint(body)) => (ENDPOINTS, stored.name(), Some(body)),
-        Edit::Put(stored @ Stored::Peer(body)) => (PEERS, stored.name(), Some(body)),
-        Edit::Put(stored @ Stored::Remote(body)) => (REMOTES, stored.name(), Some(body)),
-        Edit::Put(stored @ Stored::Service(body)) => (SERVICES, stored.name(), Some(body)),
-        Edit::RemoveService(name) => (SERVICES, name.as_str(), None),
-        Edit::RemovePeer(name) => (PEERS, name.as_str(), None),
-        Edit::RemoveRemote(name) => (REMOTES, name.as_str(), None),
-        Edit::RemoveNetwork(name) => (NETWORKS, name.as_str(), None),
-        Edit::RemoveEndpoint(name) => (ENDPOINTS, name.as_str(), None),
-    };
-    let mut table = write.open_table(table)?;
-    match body {
-        Some(body) => table.insert(name, body.to_string().as_str())?,
-        None => table.remove(name)?,
-    };
-    Ok(())
+    match edit {
+        Edit::Put(stored) => {
+            let table = match stored {
+                Stored::Network(_) => NETWORKS,
+                Stored::Endpoint(_) => ENDPOINTS,
+                Stored::Peer(_) => PEERS,
+                Stored::Remote(_) => REMOTES,
+                Stored::Service(_) => SERVICES,
+            };
+            set(write, table, stored.name(), Some(&*stored.body().to_string()))
+        }
+        Edit::RemoveNetwork(name) => set(write, NETWORKS, name.as_str(), None),
+        Edit::RemoveEndpoint(name) => set(write, ENDPOINTS, name.as_str(), None),
+        Edit::RemovePeer(name) => set(write, PEERS, name.as_str(), None),
+        Edit::RemoveRemote(name) => set(write, REMOTES, name.as_str(), None),
+        Edit::RemoveService(name) => set(write, SERVICES, name.as_str(), None),
+        Edit::Occupy(DeviceLocation { netns, name, alias }) => {
+            set(write, DEVICES, (&*netns.to_string_lossy(), name.as_str()), Some(alias.as_str()))
+        }
+        Edit::Vacate(device) => remove_device(write, device),
+        Edit::Number(VniRecord { network, vni }) => {
+            set(write, VNIS, network.as_str(), vni.map(Vni::to_u32))
+        }
+        Edit::Drain(DrainRecord { service, backend, since }) => {
+            set(write, DRAINS, (service.as_str(), &*backend.to_string()), since.map(nanoseconds))
+        }
+        Edit::Publish(PublishedRecord { listening: (service, protocol, target), port }) => {
+            set(write, PUBLISHED, (service.as_str(), *protocol, *target), *port)
+        }
+        Edit::Data(id, value) => {
+            set(write, DATA, (&*id.network, &*id.table, &*id.key), value.as_deref())
+        }
+    }
 }
 
-fn data(write: &WriteTransaction, id: &DataKey, value: Option<&str>) -> Result<(), redb::Error> {
-    let (mut table, key) = (write.open_table(DATA)?, (&*id.network, &*id.table, &*id.key));
+/// Inserts a row, or removes it if `value` is `None`.
+fn set<K: redb::Key, V: redb::Value>(
+    write: &WriteTransaction,
+    table: TableDefinition<'_, K, V>,
+    key: K::SelfType<'_>,
+    value: Option<V::SelfType<'_>>,
+) -> Result<(), redb::Error> {
+    let mut table = write.open_table(table)?;
     match value {
         Some(value) => table.insert(key, value)?,
         None => table.remove(key)?,
@@ -519,52 +499,18 @@ fn data(write: &WriteTransaction, id: &DataKey, value: Option<&str>) -> Result<(
     Ok(())
 }
 
-fn number(write: &WriteTransaction, record: &VniRecord) -> Result<(), redb::Error> {
-    let VniRecord { network, vni } = record;
-    let mut table = write.open_table(VNIS)?;
-    match vni {
-        Some(vni) => table.insert(network.as_str(), vni.to_u32())?,
-        None => table.remove(network.as_str())?,
-    };
-    Ok(())
-}
-
-fn drain(write: &WriteTransaction, record: &DrainRecord) -> Result<(), redb::Error> {
-    let backend = record.backend.to_string();
-    let key = (record.service.as_str(), backend.as_str());
-    let mut table = write.open_table(DRAINS)?;
-    match record.since {
-        Some(since) => table.insert(key, nanoseconds(since))?,
-        None => table.remove(key)?,
-    };
-    Ok(())
-}
-
-fn publish(write: &WriteTransaction, record: &PublishedRecord) -> Result<(), redb::Error> {
-    let (service, protocol, own) = &record.listening;
-    let key = (service.as_str(), *protocol, *own);
-    let mut table = write.open_table(PUBLISHED)?;
-    match record.port {
-        Some(port) => table.insert(key, port)?,
-        None => table.remove(key)?,
-    };
-    Ok(())
-}
-
-/// A device that gave way to another of the same name has nothing to vacate.
-fn settle(write: &WriteTransaction, edit: &Edit, site: &DeviceLocation) -> Result<(), redb::Error> {
-    let netns = site.netns.to_string_lossy();
-    let key = (&*netns, site.name.as_str());
+/// Keeps the row if it belongs to a newer device of the same name.
+fn remove_device(write: &WriteTransaction, device: &DeviceLocation) -> Result<(), redb::Error> {
+    let netns = device.netns.to_string_lossy();
+    let key = (&*netns, device.name.as_str());
     let mut table = write.open_table(DEVICES)?;
-    if matches!(edit, Edit::Occupy(_)) {
-        table.insert(key, site.alias.as_str())?;
-    } else if table.get(key)?.is_some_and(|alias| alias.value() == site.alias) {
+    if table.get(key)?.is_some_and(|alias| alias.value() == device.alias) {
         table.remove(key)?;
     }
     Ok(())
 }
 
-/// Until the year 2554 exactly, and then that year.
+/// Saturates in the year 2554.
 fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -580,7 +526,7 @@ fn cannot_open(path: &Path, error: DatabaseError) -> Error {
     match error {
         DatabaseError::DatabaseAlreadyOpen => Error::InUse { path },
         DatabaseError::Storage(StorageError::Corrupted(detail)) => Error::Corrupt { path, detail },
-        // What does not begin like a redb file, or ends before it should.
+        // The file has no redb header, or is truncated.
         DatabaseError::Storage(StorageError::Io(error))
             if matches!(
                 error.kind(),

@@ -36,12 +36,12 @@ fn desired(text: &str) -> Desired {
     desired
 }
 
-fn at(seconds: u64) -> Duration {
+fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
 fn plan(inventory: &Inventory, text: &str, now: u64) -> Plan {
-    inventory.plan(&desired(text), at(now)).unwrap()
+    inventory.plan(&desired(text), secs(now)).unwrap()
 }
 
 fn addresses(inventory: &Inventory, endpoint: &str) -> Vec<String> {
@@ -49,7 +49,7 @@ fn addresses(inventory: &Inventory, endpoint: &str) -> Vec<String> {
 }
 
 #[test]
-fn fixed_addresses_come_before_automatic_ones() {
+fn explicit_addresses_are_claimed_before_automatic_allocation() {
     let Plan { next, changes, records, retired, .. } = plan(&Inventory::default(), BASE, 0);
     assert_eq!(addresses(&next, "b"), ["10.0.9.2/24", "fd00:9::3/64"]);
     assert_eq!(addresses(&next, "a"), ["10.0.9.3/24", "fd00:9::2/64"]);
@@ -62,7 +62,7 @@ fn fixed_addresses_come_before_automatic_ones() {
 }
 
 #[test]
-fn the_same_wish_changes_nothing() {
+fn replanning_the_same_state_changes_nothing() {
     let first = plan(&Inventory::default(), BASE, 0).next;
     let again = plan(&first, BASE, 5);
     assert_eq!((again.changes, again.records), (vec![], vec![]));
@@ -71,14 +71,14 @@ fn the_same_wish_changes_nothing() {
 #[test]
 fn addresses_survive_a_restart() {
     let first = plan(&Inventory::default(), BASE, 0);
-    let restored = Inventory::new(Ipam::restore(QUARANTINE, first.records, at(9)));
+    let restored = Inventory::new(Ipam::restore(QUARANTINE, first.records, secs(9)));
     let second = plan(&restored, BASE, 9);
     assert_eq!(second.next.model(), first.next.model());
     assert_eq!(second.records, []);
 }
 
 #[test]
-fn a_removed_endpoint_retires_its_number_and_rests_its_addresses() {
+fn removed_endpoint_retires_its_port_id_and_quarantines_its_addresses() {
     let first = plan(&Inventory::default(), BASE, 0).next;
     let (without_b, _) = BASE.rsplit_once("[[port]]").unwrap();
     let Plan { mut next, changes, retired, .. } = plan(&first, without_b, 10);
@@ -86,9 +86,9 @@ fn a_removed_endpoint_retires_its_number_and_rests_its_addresses() {
     assert_eq!(retired.ports, [PortId(2)]);
 
     let with_c = BASE.replace("\"b\"", "\"c\"");
-    let refused = next.plan(&desired(&with_c), at(69)).unwrap_err();
+    let errors = next.plan(&desired(&with_c), secs(69)).unwrap_err();
     assert!(matches!(
-        &refused[..],
+        &errors[..],
         [PlanError::Address { source: ipam::Error::Resting { .. }, .. }]
     ));
     assert_eq!(plan(&next, &with_c, 70).next.model().endpoints["c"].id, PortId(3));
@@ -98,7 +98,7 @@ fn a_removed_endpoint_retires_its_number_and_rests_its_addresses() {
 }
 
 #[test]
-fn another_network_or_device_is_another_port() {
+fn changed_device_gets_a_new_port_id_but_changed_alias_does_not() {
     let first = plan(&Inventory::default(), BASE, 0).next;
     let moved = BASE.replace("name = \"b\"\nkind = \"memory\"", "name = \"b\"\nkind = \"pcap\"");
     let second = plan(&first, &moved, 1);
@@ -113,7 +113,7 @@ fn another_network_or_device_is_another_port() {
 }
 
 #[test]
-fn an_endpoint_follows_its_network_to_another_subnet() {
+fn endpoints_are_readdressed_when_the_subnet_changes() {
     let first = plan(&Inventory::default(), BASE, 0).next;
     let other = BASE.replace("10.0.9.", "10.1.0.");
     let Plan { next, changes, retired, .. } = plan(&first, &other, 1);
@@ -126,7 +126,7 @@ fn an_endpoint_follows_its_network_to_another_subnet() {
 }
 
 #[test]
-fn a_removed_network_is_forgotten() {
+fn removed_network_releases_its_leases_and_ids() {
     let first = plan(&Inventory::default(), BASE, 0).next;
     let Plan { next, changes, records, retired, .. } = plan(&first, "", 1);
     assert_eq!(next.ipam().leases().count(), 0);
@@ -136,30 +136,30 @@ fn a_removed_network_is_forgotten() {
 }
 
 #[test]
-fn the_gateways_mac_is_refused_and_a_taken_default_is_avoided() {
-    let own = |mac: &str| {
+fn gateway_mac_is_rejected_and_default_mac_collision_is_avoided() {
+    let with_mac = |mac: &str| {
         BASE.replace(
             "kind = \"memory\"\naddress",
             &format!("kind = \"memory\"\nmac = \"{mac}\"\naddress"),
         )
     };
-    let refused = Inventory::default().plan(&desired(&own("02:42:0a:00:09:01")), at(0));
-    assert!(matches!(&refused.unwrap_err()[..], [PlanError::GatewayMac { .. }]));
-    // What `a` would be given by default.
-    let next = plan(&Inventory::default(), &own("02:42:0a:00:09:03"), 0).next;
+    let errors = Inventory::default().plan(&desired(&with_mac("02:42:0a:00:09:01")), secs(0));
+    assert!(matches!(&errors.unwrap_err()[..], [PlanError::GatewayMac { .. }]));
+    // The default MAC address of `a`.
+    let next = plan(&Inventory::default(), &with_mac("02:42:0a:00:09:03"), 0).next;
     assert_eq!(next.model().endpoints["a"].mac.0[0], 0x06);
 }
 
 #[test]
-fn too_few_addresses_are_reported_for_each_endpoint() {
+fn address_exhaustion_is_reported_per_endpoint() {
     let small = BASE.replace("10.0.9.0/24", "10.0.9.0/30").replace("10.0.9.2/24", "10.0.9.2/30");
-    let errors = Inventory::default().plan(&desired(&small), at(0)).unwrap_err();
+    let errors = Inventory::default().plan(&desired(&small), secs(0)).unwrap_err();
     assert!(errors[0].to_string().contains("no address is left in 10.0.9.0/30"), "{errors:?}");
     assert_eq!(errors.len(), 1);
 }
 
 #[test]
-fn the_file_owns_what_it_names() {
+fn file_objects_override_stored_objects_of_the_same_name() {
     let config = Config::parse(BASE, "test").unwrap();
     let port = |name: &str, address: &str| {
         let body = serde_json::json!({
@@ -173,14 +173,14 @@ fn the_file_owns_what_it_names() {
     assert_eq!(skipped[0], Skipped::NetworkOwnedByFile("lan".into()));
     assert_eq!(skipped[1], Skipped::EndpointOwnedByFile("a".into()));
     assert!(matches!(&skipped[2], Skipped::Clash { name, .. } if name == "d"));
-    let next = Inventory::default().plan(&desired, at(0)).unwrap().next;
+    let next = Inventory::default().plan(&desired, secs(0)).unwrap().next;
     let origin = |name: &str| next.model().endpoints[name].origin;
     assert_eq!((origin("a"), origin("c")), (Origin::File, Origin::Api));
     assert!(!next.model().endpoints.contains_key("d"));
 }
 
-/// One parent with an untagged network, a VLAN and a trunk of both and one more.
-const PLUGGED: &str = r#"
+/// One parent with an untagged network, a VLAN network, and a trunk of both and a third VLAN.
+const WITH_PARENT: &str = r#"
 [[network]]
 name = "house"
 driver = "bridge"
@@ -222,7 +222,7 @@ kind = "memory"
 
 #[test]
 fn networks_of_one_parent_share_its_segments() {
-    let next = plan(&Inventory::default(), PLUGGED, 0).next;
+    let next = plan(&Inventory::default(), WITH_PARENT, 0).next;
     let model = next.model();
     let (uplink, all) = (&model.uplinks["eth1"], &model.networks["all"]);
     let (house, lan10) = (&model.networks["house"], &model.networks["lan10"]);
@@ -235,7 +235,7 @@ fn networks_of_one_parent_share_its_segments() {
     assert_eq!((house.vlan, lan10.vlan), (Vid::new(1), Vid::new(10)));
     assert_eq!((all.id, model.endpoints["vm"].segment), (SegmentId::NONE, SegmentId::NONE));
     assert_eq!(model.endpoints["b"].segment, lan10.id);
-    // From the range, the router left out; a trunk's endpoints have none.
+    // `a` gets the range's first address after the router's. A trunk's endpoints get none.
     assert_eq!(addresses(&next, "a"), ["192.168.57.65/24"]);
     assert_eq!(addresses(&next, "vm"), [""; 0]);
     let ports: Vec<&str> = model.ports().map(|(_, name)| name).collect();
@@ -248,7 +248,7 @@ fn networks_of_one_parent_share_its_segments() {
 }
 
 #[test]
-fn a_configured_mode_overrides_the_preference_for_offload() {
+fn explicit_io_backend_overrides_prefer_offload() {
     let prefers = "prefer_offload = true";
     for (first, second, expected) in [
         ("", "", config::Io::Auto),
@@ -268,10 +268,10 @@ fn a_configured_mode_overrides_the_preference_for_offload() {
 }
 
 #[test]
-fn an_uplink_changes_and_goes_with_its_networks() {
-    let first = plan(&Inventory::default(), PLUGGED, 0).next;
+fn uplink_is_updated_and_removed_with_its_networks() {
+    let first = plan(&Inventory::default(), WITH_PARENT, 0).next;
     let uplink = Arc::clone(&first.model().uplinks["eth1"]);
-    let smaller = PLUGGED.replace("trunk = [10, 20]", "trunk = [10]");
+    let smaller = WITH_PARENT.replace("trunk = [10, 20]", "trunk = [10]");
     let Plan { next, changes, retired, .. } = plan(&first, &smaller, 1);
     assert!(matches!(
         &changes[..],
@@ -281,8 +281,8 @@ fn an_uplink_changes_and_goes_with_its_networks() {
     assert_eq!(retired.segments, [uplink.trunk.segment(20)]);
     assert_eq!(next.model().endpoints["vm"].id, first.model().endpoints["vm"].id);
 
-    // A VLAN that another network has by another name is the same segment.
-    let renamed = PLUGGED.replace("\"lan10\"", "\"ten\"");
+    // Renaming a VLAN network keeps its segment.
+    let renamed = WITH_PARENT.replace("\"lan10\"", "\"ten\"");
     let Plan { next, changes, retired, .. } = plan(&first, &renamed, 1);
     assert_eq!(next.model().networks["ten"].id, first.model().networks["lan10"].id);
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 1));
@@ -291,7 +291,7 @@ fn an_uplink_changes_and_goes_with_its_networks() {
         [Change::NetworkRemoved(_), Change::NetworkAdded(_), Change::EndpointChanged { .. }]
     ));
 
-    let moved = PLUGGED.replace("vlan = 10", "vlan = 11");
+    let moved = WITH_PARENT.replace("vlan = 10", "vlan = 11");
     let Plan { changes, retired, .. } = plan(&first, &moved, 1);
     assert!(matches!(
         &changes[..],
@@ -303,48 +303,48 @@ fn an_uplink_changes_and_goes_with_its_networks() {
             Change::EndpointAdded(_)
         ]
     ));
-    // The trunk has the VLAN still; the network's host stack and its endpoint are others.
+    // The trunk still has the VLAN's segment. Only the gateway's and the endpoint's ports are
+    // retired.
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 2));
 
     let Plan { next, changes, retired, .. } = plan(&first, BASE, 1);
     assert!(next.model().uplinks.is_empty());
-    let gone = changes.iter().filter(|change| change.is_removal()).count();
-    assert_eq!((gone, retired.segments.len(), retired.ports.len()), (5 + 2, 3, 7));
+    let removed = changes.iter().filter(|change| change.is_removal()).count();
+    assert_eq!((removed, retired.segments.len(), retired.ports.len()), (5 + 2, 3, 7));
     assert!(retired.ports.contains(&uplink.id));
 }
 
 #[test]
-fn vlans_that_become_one_keep_the_untagged_segment() {
-    let apart = PLUGGED.replace("native = 1", "").replace("vlan = 10", "vlan = 1");
+fn merging_native_and_untagged_vlans_keeps_the_untagged_segment() {
+    let apart = WITH_PARENT.replace("native = 1", "").replace("vlan = 10", "vlan = 1");
     let first = plan(&Inventory::default(), &apart, 0).next;
     let house = first.model().networks["house"].id;
     let one = first.model().networks["lan10"].id;
     assert_ne!(house, one);
-    let together = PLUGGED.replace("vlan = 10", "vlan = 11");
+    let together = WITH_PARENT.replace("vlan = 10", "vlan = 11");
     let second = plan(&first, &together, 1);
     assert_eq!(second.next.model().networks["house"].id, house);
     assert_eq!(second.next.model().uplinks["eth1"].trunk.segment(1), house);
     assert_eq!(second.retired.segments, [one]);
-    // And apart again: one segment can't be two.
+    // Splitting them again needs a new segment.
     let third = plan(&second.next, &apart, 2).next;
     assert_eq!(third.model().networks["house"].id, house);
     assert_ne!(third.model().networks["lan10"].id, house);
 }
 
-/// A wish with up to three networks, alone or plugged in, and nine endpoints that may be on any of
-/// them.
-fn wish() -> impl Strategy<Value = String> {
+/// A configuration with up to three networks, with or without a parent, and up to nine endpoints.
+fn config_text() -> impl Strategy<Value = String> {
     let port = (0_u8..9, 0_u8..3, prop::option::of(2_u8..14));
     (prop::collection::vec(port, 0..9), prop::collection::btree_map(0_u8..3, any::<bool>(), 0..4))
         .prop_map(|(ports, networks)| {
-            let network = |(n, plugged): (&u8, &bool)| {
-                let place = match (n, plugged) {
+            let network = |(n, has_parent): (&u8, &bool)| {
+                let driver_keys = match (n, has_parent) {
                     (_, false) => "\"bridge\"".to_owned(),
                     (0, true) => "\"bridge\"\nparent = \"eth1\"".to_owned(),
                     (vid, true) => format!("\"vlan\"\nparent = \"eth1\"\nvlan = {vid}"),
                 };
                 format!(
-                    "[[network]]\nname = \"n{n}\"\ndriver = {place}\n\
+                    "[[network]]\nname = \"n{n}\"\ndriver = {driver_keys}\n\
                      subnets = [\"10.0.{n}.0/28\", \"fd00:{n}::/64\"]\n"
                 )
             };
@@ -367,8 +367,8 @@ fn wish() -> impl Strategy<Value = String> {
         })
 }
 
-/// The port numbers of all endpoints and uplinks, and of the host stack in all networks.
-fn numbers(model: &Model) -> HashSet<PortId> {
+/// The port IDs of all endpoints, uplinks and gateways.
+fn port_ids(model: &Model) -> HashSet<PortId> {
     let hosts = model.networks.values().map(|network| network.host);
     model.ports().map(|(id, _)| id).chain(hosts).collect()
 }
@@ -378,26 +378,26 @@ fn segments(model: &Model) -> HashSet<SegmentId> {
 }
 
 proptest! {
-    /// Whatever is wished for one after the other: numbers and addresses are unique, none is
-    /// used again too early, and what was recorded is enough to restart from.
+    /// For any sequence of configurations: IDs and addresses are unique, none is reused too early,
+    /// and the records suffice to restore the leases.
     #[test]
-    fn plans_keep_their_promises(wishes in prop::collection::vec((wish(), 0_u64..40), 1..17)) {
+    fn plans_keep_ids_and_addresses_unique_and_restorable(configs in prop::collection::vec((config_text(), 0_u64..40), 1..17)) {
         let (mut inventory, mut now) = (Inventory::default(), 0);
         let mut stored = std::collections::BTreeMap::new();
-        let mut resting: HashSet<PortId> = HashSet::new();
-        let mut resting_segments: HashSet<SegmentId> = HashSet::new();
-        for (wish, pause) in wishes {
+        let mut retired_ports: HashSet<PortId> = HashSet::new();
+        let mut retired_segments: HashSet<SegmentId> = HashSet::new();
+        for (config_text, pause) in configs {
             now += pause;
-            let desired = desired(&wish);
-            // A fixed address that is taken or rests refuses the whole wish.
-            let Ok(plan) = inventory.plan(&desired, at(now)) else { continue };
+            let desired = desired(&config_text);
+            // An explicit address that is in use or quarantined fails the whole plan.
+            let Ok(plan) = inventory.plan(&desired, secs(now)) else { continue };
             let model = plan.next.model();
-            let ids = numbers(model);
+            let ids = port_ids(model);
             let owners = model.endpoints.len() + model.networks.len() + model.uplinks.len();
             prop_assert_eq!(ids.len(), owners);
             prop_assert_eq!(segments(model).len(), model.networks.len());
-            prop_assert!(segments(model).is_disjoint(&resting_segments));
-            prop_assert!(ids.is_disjoint(&resting));
+            prop_assert!(segments(model).is_disjoint(&retired_segments));
+            prop_assert!(ids.is_disjoint(&retired_ports));
             let mut seen = HashSet::new();
             for endpoint in model.endpoints.values() {
                 prop_assert_eq!(endpoint.segment, model.networks[&endpoint.spec.network].id);
@@ -411,29 +411,29 @@ proptest! {
                     prop_assert_eq!(&lease.unwrap().owner, &endpoint.spec.name);
                 }
             }
-            let gone = &numbers(inventory.model()) - &ids;
-            prop_assert_eq!(&gone, &plan.retired.ports.iter().copied().collect());
-            let gone = &segments(inventory.model()) - &segments(model);
-            prop_assert_eq!(&gone, &plan.retired.segments.iter().copied().collect());
+            let removed = &port_ids(inventory.model()) - &ids;
+            prop_assert_eq!(&removed, &plan.retired.ports.iter().copied().collect());
+            let removed = &segments(inventory.model()) - &segments(model);
+            prop_assert_eq!(&removed, &plan.retired.segments.iter().copied().collect());
             for record in plan.records {
                 stored.insert((record.network.clone(), record.address), record);
             }
-            let restored = Ipam::restore(QUARANTINE, stored.values().cloned(), at(now));
+            let restored = Ipam::restore(QUARANTINE, stored.values().cloned(), secs(now));
             prop_assert!(restored.leases().eq(plan.next.ipam().leases()));
             inventory = plan.next;
-            resting.extend(&plan.retired.ports);
-            resting_segments.extend(&plan.retired.segments);
+            retired_ports.extend(&plan.retired.ports);
+            retired_segments.extend(&plan.retired.segments);
             if now % 3 == 0 {
                 inventory.release(&plan.retired).unwrap();
-                resting.retain(|id| !plan.retired.ports.contains(id));
-                resting_segments.retain(|id| !plan.retired.segments.contains(id));
+                retired_ports.retain(|id| !plan.retired.ports.contains(id));
+                retired_segments.retain(|id| !plan.retired.segments.contains(id));
             }
         }
     }
 }
 
 #[test]
-fn an_address_goes_from_one_name_to_another_at_once() {
+fn explicit_address_moves_to_another_endpoint_without_quarantine() {
     let first = plan(&Inventory::default(), BASE, 0).next;
     let renamed = BASE.replace("name = \"b\"", "name = \"c\"");
     let next = plan(&first, &renamed, 1).next;
@@ -442,18 +442,18 @@ fn an_address_goes_from_one_name_to_another_at_once() {
 }
 
 #[test]
-fn nobody_takes_the_mac_of_one_who_runs() {
+fn default_mac_of_an_existing_endpoint_cannot_be_taken() {
     let first = plan(&Inventory::default(), BASE, 0).next;
     let [mac, other] = ["02:42:0a:00:09:03", "02:42:0a:00:09:07"];
-    let with = |mac| {
+    let with_new_port = |mac| {
         format!(
             "{BASE}[[port]]\nnetwork = \"lan\"\nname = \"c\"\nkind = \"memory\"\nmac = \"{mac}\"\n"
         )
     };
-    let refused = first.plan(&desired(&with(mac)), at(1)).unwrap_err();
-    assert!(matches!(&refused[..], [PlanError::TakenMac { owner, .. }] if owner == "a"));
-    let both = plan(&first, &with(other), 1).next;
-    // Who had one first keeps it.
-    let next = plan(&both, &with(other), 2).next;
+    let errors = first.plan(&desired(&with_new_port(mac)), secs(1)).unwrap_err();
+    assert!(matches!(&errors[..], [PlanError::TakenMac { owner, .. }] if owner == "a"));
+    let both = plan(&first, &with_new_port(other), 1).next;
+    // Existing endpoints keep their MAC addresses.
+    let next = plan(&both, &with_new_port(other), 2).next;
     assert_eq!(next.model(), both.model());
 }

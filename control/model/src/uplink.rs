@@ -16,30 +16,29 @@ use pipelines::tables::trunk::{Tagging, Trunk, TrunkError};
 
 use super::Desired;
 
-/// A device that networks are plugged into, as a port.
+/// The port of a parent device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Uplink {
-    /// Its row among the ports, kept as long as the device is a parent.
+    /// The port ID, which is stable while the device is a parent.
     pub id: PortId,
-    /// How often that row has been given.
+    /// The generation of the port ID.
     pub generation: PortGeneration,
     /// The device's name in heddle's own namespace.
     pub device: String,
     /// The port's name: the device's, followed by `:parent` if that is the underlay's too.
     pub name: String,
-    /// How it is driven.
+    /// The I/O backend.
     pub io: Io,
-    /// That of the network with the largest packets.
+    /// The largest MTU among its networks.
     pub mtu: Mtu,
-    /// Its segments, and how their frames look on the wire.
+    /// Its segments and their VLAN tagging.
     pub trunk: Arc<Trunk>,
-    /// How long a learned address lives in each of its segments.
+    /// The MAC ageing time of each segment.
     pub ageing: BTreeMap<SegmentId, Interval>,
 }
 
 impl Uplink {
-    /// The segment of what the parent's network takes from it; [`SegmentId::NONE`] for a trunk,
-    /// which has several.
+    /// The segment of a network on this parent; [`SegmentId::NONE`] for a trunk, which has several.
     pub(crate) fn segment(&self, lan: &Lan) -> SegmentId {
         match lan {
             Lan::Untagged => self.trunk.segment(0),
@@ -48,7 +47,7 @@ impl Uplink {
         }
     }
 
-    /// The VLAN of a segment here, if it has a number.
+    /// The VLAN ID of a segment, if it has one.
     pub fn vlan(&self, segment: SegmentId) -> Option<Vid> {
         match self.trunk.tagging(segment)? {
             Tagging::Tagged(vid) | Tagging::Native(Some(vid)) => Some(vid),
@@ -56,7 +55,7 @@ impl Uplink {
         }
     }
 
-    /// The segments of a trunk network, as its endpoints get them.
+    /// The segments of a trunk network, with their tagging at the endpoints.
     pub(crate) fn trunk_of(&self, lan: &Lan) -> Result<Option<Arc<Trunk>>, TrunkError> {
         let Lan::Trunk(config::Trunk { tagged, native }) = lan else { return Ok(None) };
         let tagged = tagged.iter().map(|&vid| (vid, Tagging::Tagged(vid)));
@@ -68,19 +67,19 @@ impl Uplink {
     }
 }
 
-/// The segment that had this place on a trunk, if there was one.
-pub(crate) fn kept(trunk: &Trunk, tagging: Tagging) -> Option<SegmentId> {
-    let of = |vid| Some(trunk.segment(vid)).filter(|segment| *segment != SegmentId::NONE);
+/// The segment that has this tagging on `trunk`, if any.
+pub(crate) fn existing_segment(trunk: &Trunk, tagging: Tagging) -> Option<SegmentId> {
+    let segment_of = |vid| Some(trunk.segment(vid)).filter(|segment| *segment != SegmentId::NONE);
     match tagging {
-        Tagging::Tagged(vid) => of(vid.number()),
-        Tagging::Native(vid) => of(0).or_else(|| of(vid?.number())),
+        Tagging::Tagged(vid) => segment_of(vid.number()),
+        Tagging::Native(vid) => segment_of(0).or_else(|| segment_of(vid?.number())),
     }
 }
 
 /// The combined requirements of the networks on one parent.
 #[derive(Debug)]
 pub(crate) struct UplinkSpec<'d> {
-    /// The last of these networks.
+    /// The last network that was added, for error messages.
     pub(crate) network: &'d str,
     pub(crate) io: Io,
     pub(crate) mtu: Mtu,
@@ -89,26 +88,26 @@ pub(crate) struct UplinkSpec<'d> {
     vlans: BTreeMap<Vid, Ageing>,
 }
 
-/// How long learned addresses live in one segment.
+/// The MAC ageing time of one segment.
 #[derive(Debug, Clone, Copy)]
 enum Ageing {
-    /// As the network of that segment alone has it, which counts.
-    Own(Interval),
-    /// As a trunk network has it. The longest of them counts.
+    /// Set by the segment's access network, which takes precedence over trunks.
+    Access(Interval),
+    /// Set by a trunk network. Among trunks, the longest time wins.
     Trunk(Interval),
 }
 
 /// The requirements for each parent, by device name.
 pub(crate) fn uplink_specs(desired: &Desired) -> BTreeMap<&str, UplinkSpec<'_>> {
-    let mut wishes = BTreeMap::new();
+    let mut specs = BTreeMap::new();
     for (_, network) in &desired.networks {
         let Some(parent) = network.parent.as_ref().filter(|_| network.is_on_lan()) else {
             continue;
         };
-        let wish = wishes.entry(&*parent.device).or_insert_with(|| UplinkSpec::new(network));
-        wish.add(network, parent);
+        let spec = specs.entry(&*parent.device).or_insert_with(|| UplinkSpec::new(network));
+        spec.add(network, parent);
     }
-    wishes
+    specs
 }
 
 impl<'d> UplinkSpec<'d> {
@@ -133,27 +132,26 @@ impl<'d> UplinkSpec<'d> {
         }
         let ageing = network.ageing;
         match &parent.lan {
-            Lan::Untagged => self.untagged = Some(Ageing::Own(ageing)),
-            Lan::Vlan(vid) => self.take(*vid, Ageing::Own(ageing)),
+            Lan::Untagged => self.untagged = Some(Ageing::Access(ageing)),
+            Lan::Vlan(vid) => self.add_vlan(*vid, Ageing::Access(ageing)),
             Lan::Trunk(config::Trunk { tagged, native }) => {
                 self.native = self.native.or(*native);
                 let vids = tagged.iter().chain(native);
-                vids.for_each(|vid| self.take(*vid, Ageing::Trunk(ageing)));
+                vids.for_each(|vid| self.add_vlan(*vid, Ageing::Trunk(ageing)));
             }
         }
     }
 
-    fn take(&mut self, vid: Vid, ageing: Ageing) {
-        let taken = self.vlans.entry(vid).or_insert(ageing);
-        *taken = taken.beside(ageing);
+    fn add_vlan(&mut self, vid: Vid, ageing: Ageing) {
+        let current = self.vlans.entry(vid).or_insert(ageing);
+        *current = current.merge(ageing);
     }
 
-    /// The segments that the parent is to carry: how each looks there, and how long its learned
-    /// addresses live.
-    pub(crate) fn lans(mut self) -> Vec<(Tagging, Interval)> {
+    /// The tagging and ageing time of each segment that the parent carries.
+    pub(crate) fn into_segments(mut self) -> Vec<(Tagging, Interval)> {
         let native = self.native.and_then(|vid| self.vlans.remove(&vid));
         let untagged = match (self.untagged, native) {
-            (Some(untagged), Some(native)) => Some(untagged.beside(native)),
+            (Some(untagged), Some(native)) => Some(untagged.merge(native)),
             (untagged, native) => untagged.or(native),
         };
         let untagged = untagged.map(|ageing| (Tagging::Native(self.native), ageing));
@@ -164,17 +162,17 @@ impl<'d> UplinkSpec<'d> {
 }
 
 impl Ageing {
-    fn beside(self, other: Self) -> Self {
+    fn merge(self, other: Self) -> Self {
         match (self, other) {
-            (Self::Own(_), _) => self,
-            (_, Self::Own(_)) => other,
+            (Self::Access(_), _) => self,
+            (_, Self::Access(_)) => other,
             (Self::Trunk(one), Self::Trunk(other)) => Self::Trunk(one.max(other)),
         }
     }
 
     fn interval(self) -> Interval {
         match self {
-            Self::Own(interval) | Self::Trunk(interval) => interval,
+            Self::Access(interval) | Self::Trunk(interval) => interval,
         }
     }
 }

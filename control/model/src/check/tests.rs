@@ -6,11 +6,11 @@ use super::*;
 const FULL: &str = include_str!("../../../config/src/tests/full.toml");
 
 #[test]
-fn check_explains_what_there_would_be() {
+fn check_summarises_networks_ports_and_the_underlay() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("heddle.toml");
     std::fs::write(&path, FULL).unwrap();
-    let words = check(&path).unwrap().to_string();
+    let summary = check(&path).unwrap().to_string();
     for line in [
         "6 networks, 5 ports",
         "underlay eth0, address 192.0.2.11, mtu 1400, io udp, VXLAN on port 8472",
@@ -24,7 +24,7 @@ fn check_explains_what_there_would_be() {
         "port     web-1, tap net0 in web-1, mac 02:42:0a:00:09:41, 10.0.9.65/24, fd00:9::65/64",
         "no subnets",
     ] {
-        assert!(words.contains(line), "{line}\nis not in\n{words}");
+        assert!(summary.contains(line), "{line}\nis not in\n{summary}");
     }
     for (io, checksums) in [
         ("udp", "\n"),
@@ -33,8 +33,8 @@ fn check_explains_what_there_would_be() {
     ] {
         let text = FULL.replace("udp_checksum = true", "").replace("\"udp\"", &format!("\"{io}\""));
         std::fs::write(&path, text).unwrap();
-        let (words, line) = (check(&path).unwrap().to_string(), format!("port 8472{checksums}"));
-        assert!(words.contains(&line), "{io}: {words}");
+        let (summary, line) = (check(&path).unwrap().to_string(), format!("port 8472{checksums}"));
+        assert!(summary.contains(&line), "{io}: {summary}");
     }
     std::fs::write(&path, FULL.replace("10.0.9.64/26", "10.0.9.65/32")).unwrap();
     assert!(check(&path).is_ok());
@@ -46,11 +46,11 @@ fn check_explains_what_there_would_be() {
 }
 
 #[test]
-fn check_says_how_frames_look_outside() {
+fn check_shows_vlan_tagging_on_parents() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("heddle.toml");
     std::fs::write(&path, FULL).unwrap();
-    let words = check(&path).unwrap().to_string();
+    let summary = check(&path).unwrap().to_string();
     for line in [
         "parent eth1, mtu 1500, io af_packet\n  untagged vlan 1, trunk only\n  \
          tagged   vlan 10, lan10\n  tagged   vlan 20, trunk only\n",
@@ -65,42 +65,43 @@ fn check_says_how_frames_look_outside() {
         "port     vm, device vm0, mac 06:",
         "port     router, device wan in /run/netns/router using af_packet, mac 06:",
     ] {
-        assert!(words.contains(line), "{line}\nis not in\n{words}");
+        assert!(summary.contains(line), "{line}\nis not in\n{summary}");
     }
 }
 
 #[test]
-fn a_check_says_what_is_done_on_the_host() {
+fn check_lists_changes_to_the_host() {
     let network = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("heddle.toml");
-    let said = |more: &str| {
-        std::fs::write(&file, format!("{network}{more}")).unwrap();
+    let summary_with = |extra: &str| {
+        std::fs::write(&file, format!("{network}{extra}")).unwrap();
         check(&file).unwrap().to_string()
     };
-    assert!(said("").contains("nftables table inet heddle-out"));
-    let internal = said("internal = true\n");
+    assert!(summary_with("").contains("nftables table inet heddle-out"));
+    let internal = summary_with("internal = true\n");
     assert!(
         internal.contains("link to the host") && !internal.contains("forwarding"),
         "{internal}"
     );
-    assert!(!said("[outside]\nmasquerade = false\n").contains("nftables"));
+    assert!(!summary_with("[outside]\nmasquerade = false\n").contains("nftables"));
     for (value, warnings) in [(true, 1), (false, 0)] {
-        let summary = said(&format!("[underlay]\ndevice = \"eth0\"\nmasquerade = {value}\n"));
+        let summary =
+            summary_with(&format!("[underlay]\ndevice = \"eth0\"\nmasquerade = {value}\n"));
         assert_eq!(summary.matches("underlay.masquerade").count(), warnings, "{summary}");
     }
 }
 
 #[test]
-fn a_published_range_is_one_entry_with_its_address() {
+fn check_shows_a_published_range_as_one_entry() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("heddle.toml");
     let text = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
                 [[service]]\nname = \"a\"\nnetwork = \"web\"\n\
                 ports = [{ target = \"80-90\", published = \"[::1]:8080-8090\" }, { target = 91 }]\n";
     std::fs::write(&path, text).unwrap();
-    let words = check(&path).unwrap().to_string();
-    assert!(words.contains("tcp 80-90 published as [::1]:8080-8090, tcp 91,"), "{words}");
+    let summary = check(&path).unwrap().to_string();
+    assert!(summary.contains("tcp 80-90 published as [::1]:8080-8090, tcp 91,"), "{summary}");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Warnings about obsolete keys, and about references that lead nowhere: the object may be created later, or
-//! the name may be misspelt.
+//! Warnings about obsolete keys and unresolved references. A reference is only a warning, because
+//! its object may be created later.
 
 use std::collections::BTreeSet;
 
@@ -20,26 +20,25 @@ pub fn obsolete_keys(model: &Model) -> Vec<String> {
 
 /// One warning for each unresolved reference in an access rule, a mirror or a service of this host.
 pub fn unresolved_references(model: &Model) -> Vec<String> {
-    let mut sentences = Vec::new();
-    let networks = model.networks.values().map(|one| (one.id, &one.spec.name, &one.spec.acl));
-    let endpoints =
-        model.endpoints.values().map(|one| (one.segment, &one.spec.name, &one.spec.acl));
+    let mut warnings = Vec::new();
+    let networks =
+        model.networks.values().map(|object| (object.id, &object.spec.name, &object.spec.acl));
+    let endpoints = model
+        .endpoints
+        .values()
+        .map(|object| (object.segment, &object.spec.name, &object.spec.acl));
     for (segment, owner, acl) in networks.chain(endpoints) {
-        sentences.extend(rule_warnings(
-            model,
-            (segment, owner),
-            acl.as_deref().unwrap_or_default(),
-        ));
+        warnings.extend(rule_warnings(model, (segment, owner), acl.as_deref().unwrap_or_default()));
     }
     for endpoint in model.endpoints.values() {
         let (name, Some(mirror)) = (&endpoint.spec.name, &endpoint.spec.mirror) else { continue };
         let port = &mirror.port;
         match model.endpoints.get(port) {
             None => {
-                sentences.push(format!("no port is named `{port}`: {name} is not mirrored yet"));
+                warnings.push(format!("no port is named `{port}`: {name} is not mirrored yet"));
             }
-            Some(probe) if probe.spec.mirror.is_some() => {
-                sentences.push(format!(
+            Some(destination) if destination.spec.mirror.is_some() => {
+                warnings.push(format!(
                     "`{port}` is itself mirrored, so it receives no mirrored packets of {name}"
                 ));
             }
@@ -47,18 +46,18 @@ pub fn unresolved_references(model: &Model) -> Vec<String> {
         }
     }
     for service in model.services.values().filter(|service| service.spec.host.is_none()) {
-        sentences.extend(service.spec.backends.iter().filter_map(|backend| {
+        warnings.extend(service.spec.backends.iter().filter_map(|backend| {
             let (place, name) = (&backend.place, &service.spec.name);
             Some(format!(
                 "backend `{place}` of service {name} {}",
-                backend_fault(model, service, place)?
+                backend_warning(model, service, place)?
             ))
         }));
     }
-    sentences
+    warnings
 }
 
-/// Those of the access rules of one network or endpoint.
+/// One warning for each unresolved name in the access rules of one network or endpoint.
 pub fn rule_warnings(
     model: &Model,
     (segment, owner): (SegmentId, &str),
@@ -74,7 +73,7 @@ pub fn rule_warnings(
     names.into_iter().map(warning).collect()
 }
 
-/// The names in a rule that no endpoint or service of the segment has, and no network.
+/// The names in a rule that match no network, and no endpoint or service of the segment.
 pub fn unknown_names<'r>(model: &Model, segment: SegmentId, rule: &'r Rule) -> Vec<&'r str> {
     let is_known = |name: &str| {
         model.resident(segment, &BackendTarget::Endpoint(name.to_owned())).is_some()
@@ -84,7 +83,11 @@ pub fn unknown_names<'r>(model: &Model, segment: SegmentId, rule: &'r Rule) -> V
     rule.names().filter(|name| !is_known(name)).collect()
 }
 
-fn backend_fault(model: &Model, service: &Service, place: &BackendTarget) -> Option<&'static str> {
+fn backend_warning(
+    model: &Model,
+    service: &Service,
+    place: &BackendTarget,
+) -> Option<&'static str> {
     let subnets = &model.networks.get(&service.spec.network)?.spec.subnets;
     match place {
         BackendTarget::Address(_, Some(0)) => Some("has port 0, and can never be reached"),

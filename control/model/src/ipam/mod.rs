@@ -21,17 +21,18 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use pool::Pool;
+use pool::{InUse, Pool};
 
 /// The default time for which a released address is not reused.
 pub const QUARANTINE: Duration = Duration::from_secs(60);
 
-/// Who has an address, or had it last.
+/// The current or last owner of an address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// The endpoint's name, or `service ` and that of a service.
+    /// An endpoint's name, or `service ` followed by a service's name.
     pub owner: String,
-    /// `None` while it is held; otherwise when it has rested enough, since the epoch of `now`.
+    /// `None` while the address is held; otherwise the end of its quarantine, on the clock of
+    /// `now`.
     pub rests_until: Option<Duration>,
 }
 
@@ -41,19 +42,19 @@ impl Lease {
     }
 }
 
-/// What must be stored before an operation counts: the lease of an address, `None` if it has none
-/// any more. Of several for one address the last one holds.
+/// A change of a lease, which must be stored before it takes effect. The last record for an address
+/// wins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// The network's name.
     pub network: String,
-    /// The address within it.
+    /// The address.
     pub address: IpAddr,
-    /// Its lease from now on.
+    /// The new lease; `None` deletes it.
     pub lease: Option<Lease>,
 }
 
-/// Why an address is not given or taken back.
+/// An error of address allocation or release.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Error {
     /// The network has no subnets.
@@ -64,7 +65,7 @@ pub enum Error {
     NoSubnet {
         /// The network's name.
         network: String,
-        /// The family that was asked for.
+        /// The requested IP version.
         family: Family,
     },
     /// No address is left.
@@ -75,11 +76,11 @@ pub enum Error {
     Exhausted {
         /// The network's name.
         network: String,
-        /// Where addresses come from: the ranges of its subnets.
+        /// The allocation ranges of its subnets.
         pool: String,
-        /// Addresses of the pool that endpoints have.
+        /// The number of leased addresses.
         held: usize,
-        /// Addresses of the pool that rest.
+        /// The number of quarantined addresses.
         resting: usize,
     },
     /// An address in no subnet of the network.
@@ -90,8 +91,8 @@ pub enum Error {
         /// The address.
         address: IpAddr,
     },
-    /// The gateway's, a reserved, the network's or the broadcast address, or one that another host
-    /// has given.
+    /// The address is the gateway's, is reserved, is the network or broadcast address, or is in use
+    /// on another host.
     #[error("{address} in the network `{network}` is reserved or in use on another host")]
     NotForEndpoints {
         /// The network's name.
@@ -99,17 +100,17 @@ pub enum Error {
         /// The address.
         address: IpAddr,
     },
-    /// Another endpoint has it.
+    /// The address is leased to another owner.
     #[error("{address} in the network `{network}` belongs to `{owner}`")]
     Taken {
         /// The network's name.
         network: String,
         /// The address.
         address: IpAddr,
-        /// Who has it.
+        /// The current owner.
         owner: String,
     },
-    /// Another endpoint had it a moment ago.
+    /// The address is quarantined after its release by another owner.
     #[error(
         "{address} in the network `{network}` was released by `{owner}` and is quarantined for \
          another {left:?}"
@@ -119,45 +120,46 @@ pub enum Error {
         network: String,
         /// The address.
         address: IpAddr,
-        /// Who had it.
+        /// The last owner.
         owner: String,
-        /// How long it rests yet.
+        /// The remaining quarantine time.
         left: Duration,
     },
-    /// An endpoint does not have the address that it gives up.
+    /// The address to release is not leased to this owner.
     #[error("{address} in the network `{network}` does not belong to `{owner}`")]
     NotHeld {
         /// The network's name.
         network: String,
         /// The address.
         address: IpAddr,
-        /// Who does not have it.
+        /// The owner that tried to release it.
         owner: String,
     },
 }
 
-/// The addresses of all networks.
+/// The address pools and leases of all networks.
 #[derive(Debug, Clone)]
 pub struct Ipam {
-    rest: Duration,
-    /// A copy shares them until it changes one.
+    quarantine: Duration,
+    /// Copy-on-write.
     networks: BTreeMap<String, Arc<Network>>,
-    /// Of networks whose addresses a cluster hands out, those that are this host's to choose.
-    slices: Arc<BTreeMap<String, Vec<AddressBlock>>>,
-    /// What was chosen here and turned out to be another host's, by network, until whoever has it here has another one.
+    /// This host's address blocks in networks whose addresses the cluster manages.
+    address_blocks: Arc<BTreeMap<String, Vec<AddressBlock>>>,
+    /// Addresses that were allocated here but belong to another host, until their local owners are
+    /// readdressed.
     yielded: Arc<BTreeSet<(String, IpAddr)>>,
 }
 
 /// A contiguous range of addresses: the first and the last.
 pub type AddressBlock = (IpAddr, IpAddr);
 
-/// A network's pools and leases. After a restart there are leases before there are pools.
+/// A network's pools and leases. After a restart, leases are restored before the pools exist.
 #[derive(Debug, Clone, Default)]
 struct Network {
     pools: Vec<Pool>,
     leases: Map<IpAddr, Lease>,
-    /// Addresses of endpoints on other hosts, who keep account of them.
-    elsewhere: Map<IpAddr, ()>,
+    /// Addresses of endpoints on other hosts, which keep their own leases.
+    remote: Map<IpAddr, ()>,
 }
 
 impl Default for Ipam {
@@ -167,125 +169,128 @@ impl Default for Ipam {
 }
 
 impl Ipam {
-    /// No networks; released addresses will rest for `rest`.
-    pub fn new(rest: Duration) -> Self {
-        Self { rest, networks: BTreeMap::new(), slices: Arc::default(), yielded: Arc::default() }
+    /// Creates an empty IPAM that quarantines released addresses for `quarantine`.
+    pub fn new(quarantine: Duration) -> Self {
+        Self {
+            quarantine,
+            networks: BTreeMap::new(),
+            address_blocks: Arc::default(),
+            yielded: Arc::default(),
+        }
     }
 
-    /// What the stored records say. A rest that ends later than one from `now` would (the clock
-    /// was set back) is cut to that.
+    /// Restores the leases from stored records. A quarantine is cut to its full length from `now`,
+    /// in case the clock was set back.
     pub fn restore(
-        rest: Duration,
+        quarantine: Duration,
         records: impl IntoIterator<Item = Record>,
         now: Duration,
     ) -> Self {
-        let mut ipam = Self::new(rest);
+        let mut ipam = Self::new(quarantine);
         for Record { network, address, lease } in records {
             let Some(mut lease) = lease else { continue };
-            lease.rests_until = lease.rests_until.map(|until| until.min(now.saturating_add(rest)));
+            lease.rests_until =
+                lease.rests_until.map(|until| until.min(now.saturating_add(quarantine)));
             Arc::make_mut(ipam.networks.entry(network).or_default()).leases.insert(address, lease);
         }
         ipam
     }
 
-    /// Gives a network its subnets, new or changed. Leases outside them are forgotten.
+    /// Adds or updates a network's subnets, and deletes the leases outside them.
     pub fn set_network(&mut self, network: &config::Network) -> Vec<Record> {
         let name = &network.name;
         let state = Arc::make_mut(self.networks.entry(name.clone()).or_default());
         let allowed = |address: &IpAddr| network.subnet_of(*address).is_some();
-        let stray: Vec<IpAddr> = state.leases.keys().copied().filter(|a| !allowed(a)).collect();
-        for address in &stray {
+        let outside_subnets: Vec<IpAddr> =
+            state.leases.keys().copied().filter(|a| !allowed(a)).collect();
+        for address in &outside_subnets {
             state.leases.remove(address);
         }
-        state.reshape(network);
-        stray.into_iter().map(|address| forgotten(name, address)).collect()
+        state.rebuild_pools(network);
+        outside_subnets.into_iter().map(|address| deletion(name, address)).collect()
     }
 
-    /// Says which addresses are this host's to choose, by networks. Others are chosen only where none of these is left.
-    pub fn choose_from(&mut self, slices: BTreeMap<String, Vec<AddressBlock>>) {
-        self.slices = Arc::new(slices);
+    /// Sets this host's address blocks, by network. Other addresses are allocated only once these
+    /// are exhausted.
+    pub fn choose_from(&mut self, address_blocks: BTreeMap<String, Vec<AddressBlock>>) {
+        self.address_blocks = Arc::new(address_blocks);
     }
 
-    /// Notes that another host has an address that was chosen here. Whoever has it here gets another one.
+    /// Marks a locally allocated address as belonging to another host, so that its local owner is
+    /// readdressed.
     pub fn yield_address(&mut self, network: &str, address: IpAddr) {
         Arc::make_mut(&mut self.yielded).insert((network.to_owned(), address));
     }
 
-    /// Forgets that, once nobody here has any of them.
+    /// Clears the marks of [`Ipam::yield_address`], once the owners are readdressed.
     pub fn forget_yielded(&mut self) {
         self.yielded = Arc::default();
     }
 
-    /// Whether that is so.
+    /// Whether [`Ipam::yield_address`] has marked the address.
     pub fn is_yielded(&self, network: &str, address: IpAddr) -> bool {
         !self.yielded.is_empty() && self.yielded.contains(&(network.to_owned(), address))
     }
 
-    /// How many of them can be had in a network, which may be yet to come.
+    /// The number of free addresses in this host's blocks of a network, which need not exist yet.
     pub fn left_to_choose(&self, network: &str, family: Family, now: Duration) -> usize {
-        let own = self.slices.get(network).into_iter().flatten();
-        let own = own.filter(|(first, _)| Family::of(*first) == family);
-        own.map(|slice| self.left_in(network, *slice, now)).sum()
+        let local_blocks = self.address_blocks.get(network).into_iter().flatten();
+        let local_blocks = local_blocks.filter(|(first, _)| Family::of(*first) == family);
+        local_blocks.map(|block| self.left_in(network, *block, now)).sum()
     }
 
-    /// The same for one slice.
-    pub fn left_in(&self, network: &str, slice: AddressBlock, now: Duration) -> usize {
-        let all = pool::addresses(slice);
-        let Some(Network { pools, leases, elsewhere }) = self.networks.get(network).map(|n| &**n)
-        else {
-            return all.count();
-        };
+    /// The number of free addresses in one block.
+    pub fn left_in(&self, network: &str, block: AddressBlock, now: Duration) -> usize {
+        let all = pool::addresses(block);
+        let Some(state) = self.networks.get(network) else { return all.count() };
         let is_free = |address: &IpAddr| {
-            pools.iter().any(|pool| pool.is_free(*address, (leases, elsewhere), now))
+            state.pools.iter().any(|pool| pool.is_free(*address, state.in_use(), now))
         };
         all.filter(is_free).count()
     }
 
-    /// How many addresses are left in each range of a network from which automatic ones come.
+    /// The number of free addresses in each allocation range of a network.
     pub fn left(&self, network: &str) -> impl Iterator<Item = (IpNet, u128)> {
-        let state = self.networks.get(network).map(|state| &**state);
-        state.into_iter().flat_map(|Network { pools, leases, elsewhere }| {
-            pools.iter().map(move |pool| (pool.subnet.range, pool.left((leases, elsewhere))))
+        self.networks.get(network).into_iter().flat_map(|state| {
+            state.pools.iter().map(|pool| (pool.subnet.range, pool.free_count(state.in_use())))
         })
     }
 
-    /// Says which addresses of a network belong to endpoints on other hosts, and are not given here.
-    /// Nothing becomes of those that were.
+    /// Replaces the addresses that endpoints on other hosts use, which are not allocated here.
+    /// Existing leases are unaffected.
     pub fn set_elsewhere(&mut self, network: &str, addresses: impl IntoIterator<Item = IpAddr>) {
         if let Ok(state) = self.state(network) {
-            state.elsewhere = addresses.into_iter().map(|address| (address, ())).collect();
+            state.remote = addresses.into_iter().map(|address| (address, ())).collect();
         }
     }
 
-    /// Says that one more address of a network belongs to an endpoint on another host, or does no
-    /// more.
-    pub fn move_elsewhere(&mut self, network: &str, address: IpAddr, is_there: bool) {
+    /// Marks or unmarks one address as used by an endpoint on another host.
+    pub fn move_elsewhere(&mut self, network: &str, address: IpAddr, is_remote: bool) {
         let Ok(state) = self.state(network) else { return };
-        if is_there {
-            state.elsewhere.insert(address, ());
+        if is_remote {
+            state.remote.insert(address, ());
         } else {
-            state.elsewhere.remove(&address);
+            state.remote.remove(&address);
         }
     }
 
-    /// What is held here although it belongs to endpoints on other hosts: network, address and
-    /// owner.
+    /// The network, address and owner of each local lease whose address another host uses too.
     pub fn held_elsewhere(&self) -> impl Iterator<Item = (&str, IpAddr, &str)> {
         self.networks.iter().flat_map(|(name, state)| {
             let held = state.leases.iter().filter(|(address, lease)| {
-                lease.rests_until.is_none() && state.is_elsewhere(**address)
+                lease.rests_until.is_none() && state.is_remote(**address)
             });
             held.map(|(address, lease)| (name.as_str(), *address, lease.owner.as_str()))
         })
     }
 
-    /// Forgets a network and all its leases.
+    /// Deletes a network and all its leases.
     pub fn remove_network(&mut self, name: &str) -> Vec<Record> {
         let Some(state) = self.networks.remove(name) else { return Vec::new() };
-        state.leases.keys().map(|address| forgotten(name, *address)).collect()
+        state.leases.keys().map(|address| deletion(name, *address)).collect()
     }
 
-    /// Ends an address's rest: whoever asks for it keeps account of addresses himself.
+    /// Ends an address's quarantine, for a caller with its own IPAM.
     pub fn wake(&mut self, network: &str, address: IpAddr) {
         if let Ok(state) = self.state(network)
             && state.leases.get(&address).is_some_and(|lease| lease.rests_until.is_some())
@@ -294,8 +299,7 @@ impl Ipam {
         }
     }
 
-    /// Gives `owner` the address that it asks for. One that rests is given only to its last
-    /// owner.
+    /// Leases a specific address to `owner`. Only its last owner can claim a quarantined address.
     ///
     /// # Errors
     ///
@@ -312,7 +316,7 @@ impl Ipam {
         let name = || network.to_owned();
         let pool = state.pools.iter().find(|pool| pool.subnet.prefix.contains(&address));
         let pool = pool.ok_or_else(|| Error::Outside { network: name(), address })?;
-        if !pool.is_for_endpoints(address) || state.is_elsewhere(address) {
+        if !pool.is_for_endpoints(address) || state.is_remote(address) {
             return Err(Error::NotForEndpoints { network: name(), address });
         }
         let net = pool.with_prefix(address);
@@ -328,7 +332,7 @@ impl Ipam {
         }
     }
 
-    /// Gives `owner` the next free address of a family, from the first subnet that has one.
+    /// Leases the next free address of `family` to `owner`, from the first subnet that has one.
     ///
     /// # Errors
     ///
@@ -340,14 +344,14 @@ impl Ipam {
         owner: &str,
         now: Duration,
     ) -> Result<(IpNet, Record), Error> {
-        let is_chosen = |pool: &Pool| pool.family() == family;
-        if !self.state(network)?.pools.iter().any(is_chosen) {
+        let is_candidate = |pool: &Pool| pool.family() == family;
+        if !self.state(network)?.pools.iter().any(is_candidate) {
             return Err(Error::NoSubnet { network: network.to_owned(), family });
         }
-        self.allocate_from(network, is_chosen, owner, now)
+        self.allocate_from(network, is_candidate, owner, now)
     }
 
-    /// Gives `owner` the next free address of one subnet.
+    /// Leases the next free address of one subnet to `owner`.
     ///
     /// # Errors
     ///
@@ -365,26 +369,28 @@ impl Ipam {
     fn allocate_from(
         &mut self,
         network: &str,
-        is_chosen: impl Fn(&Pool) -> bool,
+        is_candidate: impl Fn(&Pool) -> bool,
         owner: &str,
         now: Duration,
     ) -> Result<(IpNet, Record), Error> {
-        let slices = Arc::clone(&self.slices);
-        let own = slices.get(network).map_or(&[][..], Vec::as_slice);
+        let address_blocks = Arc::clone(&self.address_blocks);
+        let local_blocks = address_blocks.get(network).map_or(&[][..], Vec::as_slice);
         let state = self.state(network)?;
-        let Network { pools, leases, elsewhere } = &mut *state;
-        let blocked = (&*leases, &*elsewhere);
-        let mut chosen: Vec<_> = pools.iter_mut().filter(|pool| is_chosen(pool)).collect();
-        let of_own = chosen.iter_mut().find_map(|pool| pool.next_of(own, blocked, now));
-        let free =
-            of_own.or_else(|| chosen.iter_mut().find_map(|pool| pool.next_free(blocked, now)));
+        let Network { pools, leases, remote } = &mut *state;
+        let in_use = InUse { leases, remote };
+        let mut candidates: Vec<_> = pools.iter_mut().filter(|pool| is_candidate(pool)).collect();
+        let in_local_block = candidates
+            .iter_mut()
+            .find_map(|pool| pool.next_free_in_blocks(local_blocks, in_use, now));
+        let free = in_local_block
+            .or_else(|| candidates.iter_mut().find_map(|pool| pool.next_free(in_use, now)));
         match free {
             Some(net) => Ok((net, state.hold(network, net.addr(), owner))),
-            None => Err(state.exhausted(network, is_chosen, now)),
+            None => Err(state.exhausted(network, is_candidate, now)),
         }
     }
 
-    /// Takes an address back from `owner`; it rests from `now`.
+    /// Releases `owner`'s address, and starts its quarantine at `now`.
     ///
     /// # Errors
     ///
@@ -396,7 +402,7 @@ impl Ipam {
         owner: &str,
         now: Duration,
     ) -> Result<Record, Error> {
-        let until = now.saturating_add(self.rest);
+        let until = now.saturating_add(self.quarantine);
         let state = self.state(network)?;
         let lease = state.leases.get(&address);
         let lease = lease.filter(|lease| lease.owner == owner && lease.rests_until.is_none());
@@ -409,16 +415,16 @@ impl Ipam {
         Ok(Record { network: network.to_owned(), address, lease: Some(lease) })
     }
 
-    /// Forgets the addresses that have rested enough. Allocation does not depend on it; it keeps
-    /// the state small.
+    /// Deletes the leases whose quarantine has ended. This only keeps the state small; allocation
+    /// does not depend on it.
     pub fn expire(&mut self, now: Duration) -> Vec<Record> {
         let mut records = Vec::new();
         for (name, state) in &mut self.networks {
-            let rested = state.leases.iter().filter(|(_, lease)| !lease.blocks(now));
-            let rested: Vec<IpAddr> = rested.map(|(address, _)| *address).collect();
-            for address in rested {
+            let expired = state.leases.iter().filter(|(_, lease)| !lease.blocks(now));
+            let expired: Vec<IpAddr> = expired.map(|(address, _)| *address).collect();
+            for address in expired {
                 Arc::make_mut(state).leases.remove(&address);
-                records.push(forgotten(name, address));
+                records.push(deletion(name, address));
             }
         }
         records
@@ -429,20 +435,20 @@ impl Ipam {
         self.networks.get(network)?.leases.get(&address)
     }
 
-    /// Everything that is held or rests: network, address and lease.
+    /// The network, address and lease of every held or quarantined address.
     pub fn leases(&self) -> impl Iterator<Item = (&str, IpAddr, &Lease)> {
         self.networks.iter().flat_map(|(name, state)| {
             state.leases.iter().map(|(address, lease)| (name.as_str(), *address, lease))
         })
     }
 
-    /// The same of one network.
+    /// The leases of one network.
     pub fn leases_of(&self, network: &str) -> impl Iterator<Item = (IpAddr, &Lease)> {
         let leases = self.networks.get(network).map(|state| state.leases.iter());
         leases.into_iter().flatten().map(|(address, lease)| (*address, lease))
     }
 
-    /// The networks that there is anything about, by name.
+    /// The names of the networks that have pools or leases.
     pub fn networks(&self) -> impl Iterator<Item = &str> {
         self.networks.keys().map(String::as_str)
     }
@@ -454,13 +460,17 @@ impl Ipam {
 }
 
 impl Network {
-    fn is_elsewhere(&self, address: IpAddr) -> bool {
-        self.elsewhere.contains_key(&address)
+    fn in_use(&self) -> InUse<'_> {
+        InUse { leases: &self.leases, remote: &self.remote }
     }
 
-    /// New pools for the network's subnets. One that is as it was goes on where it was; another
-    /// begins behind its highest lease.
-    fn reshape(&mut self, network: &config::Network) {
+    fn is_remote(&self, address: IpAddr) -> bool {
+        self.remote.contains_key(&address)
+    }
+
+    /// Rebuilds the pools. An unchanged subnet keeps its cursor; any other starts after its highest
+    /// lease.
+    fn rebuild_pools(&mut self, network: &config::Network) {
         let mut pools: Vec<Pool> =
             network.subnets.iter().map(|subnet| Pool::new(subnet, network, &self.leases)).collect();
         for pool in &mut pools {
@@ -478,8 +488,13 @@ impl Network {
         Record { network: network.to_owned(), address, lease: Some(lease) }
     }
 
-    fn exhausted(&self, network: &str, is_chosen: impl Fn(&Pool) -> bool, now: Duration) -> Error {
-        let pools: Vec<&Pool> = self.pools.iter().filter(|pool| is_chosen(pool)).collect();
+    fn exhausted(
+        &self,
+        network: &str,
+        is_candidate: impl Fn(&Pool) -> bool,
+        now: Duration,
+    ) -> Error {
+        let pools: Vec<&Pool> = self.pools.iter().filter(|pool| is_candidate(pool)).collect();
         let ranges: Vec<String> = pools.iter().map(|pool| pool.subnet.range.to_string()).collect();
         let inside = |address: &IpAddr| pools.iter().any(|p| p.subnet.range.contains(address));
         let (mut held, mut resting) = (0, 0);
@@ -494,6 +509,6 @@ impl Network {
     }
 }
 
-fn forgotten(network: &str, address: IpAddr) -> Record {
+fn deletion(network: &str, address: IpAddr) -> Record {
     Record { network: network.to_owned(), address, lease: None }
 }

@@ -10,10 +10,15 @@ use ipnet::IpNet;
 
 use super::{AddressBlock, Lease};
 
-/// What keeps addresses from being given: leases, and endpoints on other hosts.
-pub(super) type Blocked<'a> = (&'a Map<IpAddr, Lease>, &'a Map<IpAddr, ()>);
+/// The addresses that can't be allocated.
+#[derive(Clone, Copy)]
+pub(super) struct InUse<'a> {
+    pub(super) leases: &'a Map<IpAddr, Lease>,
+    /// Addresses of endpoints and services on other hosts.
+    pub(super) remote: &'a Map<IpAddr, ()>,
+}
 
-/// Where the automatic addresses of a subnet come from.
+/// The allocation state of one subnet.
 #[derive(Debug, Clone)]
 pub(super) struct Pool {
     pub(super) subnet: Subnet,
@@ -35,7 +40,7 @@ impl Pool {
         let mut pool = Self { subnet: subnet.clone(), cursor: 0, excluded };
         let highest = leases.last_up_to(&subnet.range.broadcast());
         let highest = highest.filter(|(address, _)| **address >= subnet.range.network());
-        pool.cursor = highest.map_or(0, |(address, _)| number(*address).saturating_add(1));
+        pool.cursor = highest.map_or(0, |(address, _)| to_number(*address).saturating_add(1));
         pool
     }
 
@@ -51,66 +56,66 @@ impl Pool {
         IpNet::new_assert(address, self.subnet.prefix.prefix_len())
     }
 
-    /// Whether an address can be had.
     pub(super) fn is_free(
         &self,
         address: IpAddr,
-        (leases, elsewhere): Blocked<'_>,
+        InUse { leases, remote }: InUse<'_>,
         now: Duration,
     ) -> bool {
         let is_held = leases.get(&address).is_some_and(|lease| lease.blocks(now));
-        !is_held && !elsewhere.contains_key(&address) && self.is_for_endpoints(address)
+        !is_held && !remote.contains_key(&address) && self.is_for_endpoints(address)
     }
 
-    /// How many addresses of the range can be had. One that was chosen here and belongs to another host's endpoint is
-    /// taken twice, for as long as that lasts.
-    pub(super) fn left(&self, (leases, elsewhere): Blocked<'_>) -> u128 {
+    /// The number of free addresses in the range. An address that is both leased here and used by a
+    /// remote is subtracted twice until the conflict is resolved.
+    pub(super) fn free_count(&self, InUse { leases, remote }: InUse<'_>) -> u128 {
         let Subnet { prefix, range, .. } = self.subnet;
         let (first, last) = (range.network(), range.broadcast());
-        let edges = BTreeSet::from([prefix.network(), prefix.broadcast()]);
-        let edges = edges.iter().filter(|edge| !self.subnet.is_host(**edge));
-        let never = edges.chain(&self.excluded).filter(|address| range.contains(*address)).count();
+        let boundaries = BTreeSet::from([prefix.network(), prefix.broadcast()]);
+        let boundaries = boundaries.iter().filter(|boundary| !self.subnet.is_host(**boundary));
+        let unusable =
+            boundaries.chain(&self.excluded).filter(|address| range.contains(*address)).count();
         let held = leases.from(&first).take_while(|(address, _)| **address <= last).count();
-        let there = elsewhere.from(&first).take_while(|(address, _)| **address <= last).count();
-        let all = (number(last) - number(first)).saturating_add(1);
-        all.saturating_sub((never + held + there) as u128)
+        let remote_count = remote.from(&first).take_while(|(address, _)| **address <= last).count();
+        let all = (to_number(last) - to_number(first)).saturating_add(1);
+        all.saturating_sub((unusable + held + remote_count) as u128)
     }
 
-    /// The first address at or after the cursor, going round, of those in some slices that nothing blocks. The cursor
-    /// moves behind it.
-    pub(super) fn next_of(
+    /// Allocates the first free address of `blocks` at or after the cursor, wrapping around, and
+    /// advances the cursor.
+    pub(super) fn next_free_in_blocks(
         &mut self,
-        slices: &[AddressBlock],
-        blocked: Blocked<'_>,
+        blocks: &[AddressBlock],
+        in_use: InUse<'_>,
         now: Duration,
     ) -> Option<IpNet> {
-        let all = || slices.iter().flat_map(|slice| addresses(*slice));
-        let free = || all().filter(|address| self.is_free(*address, blocked, now));
-        let next = free().filter(|address| number(*address) >= self.cursor).min();
+        let all = || blocks.iter().flat_map(|block| addresses(*block));
+        let free = || all().filter(|address| self.is_free(*address, in_use, now));
+        let next = free().filter(|address| to_number(*address) >= self.cursor).min();
         let found = next.or_else(|| free().min())?;
-        self.cursor = number(found).saturating_add(1);
+        self.cursor = to_number(found).saturating_add(1);
         Some(self.with_prefix(found))
     }
 
-    /// The first address at or after the cursor, going round, that nothing blocks. The cursor
-    /// moves behind it.
+    /// Allocates the first free address at or after the cursor, wrapping around, and advances the
+    /// cursor.
     ///
-    /// Of one address more than can be blocked, one is free: that bounds the search by what there
-    /// is, whatever the size of the subnet.
-    pub(super) fn next_free(&mut self, blocked: Blocked<'_>, now: Duration) -> Option<IpNet> {
+    /// The search ends after one more address than can be in use, so its cost does not depend on
+    /// the subnet's size.
+    pub(super) fn next_free(&mut self, in_use: InUse<'_>, now: Duration) -> Option<IpNet> {
         let range = self.subnet.range;
-        let (first, last) = (number(range.network()), number(range.broadcast()));
-        // The network's and the broadcast address come on top of those excluded.
-        let most = blocked.0.len() + blocked.1.len() + self.excluded.len() + 2;
+        let (first, last) = (to_number(range.network()), to_number(range.broadcast()));
+        // The 2 are the network and broadcast addresses.
+        let max_in_use = in_use.leases.len() + in_use.remote.len() + self.excluded.len() + 2;
         let mut candidate = self.cursor.clamp(first, last);
         if candidate != self.cursor {
             candidate = first;
         }
-        let others = last - first;
-        for _ in 0..=u128::try_from(most).unwrap_or(u128::MAX).min(others) {
+        let range_span = last - first;
+        for _ in 0..=u128::try_from(max_in_use).unwrap_or(u128::MAX).min(range_span) {
             let address = address(candidate, self.family());
             let next = if candidate == last { first } else { candidate + 1 };
-            if self.is_free(address, blocked, now) {
+            if self.is_free(address, in_use, now) {
                 self.cursor = next;
                 return Some(self.with_prefix(address));
             }
@@ -120,14 +125,12 @@ impl Pool {
     }
 }
 
-/// All addresses of a slice.
 pub(super) fn addresses((first, last): AddressBlock) -> impl Iterator<Item = IpAddr> {
     let family = Family::of(first);
-    (number(first)..=number(last)).map(move |number| address(number, family))
+    (to_number(first)..=to_number(last)).map(move |bits| address(bits, family))
 }
 
-/// An address as a number, within its family.
-fn number(address: IpAddr) -> u128 {
+fn to_number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => v4.to_bits().into(),
         IpAddr::V6(v6) => v6.to_bits(),
@@ -135,9 +138,9 @@ fn number(address: IpAddr) -> u128 {
 }
 
 /// The inverse of [`number`]; a v4 address is the low 32 bits.
-fn address(number: u128, family: Family) -> IpAddr {
-    match (family, u32::try_from(number)) {
+fn address(value: u128, family: Family) -> IpAddr {
+    match (family, u32::try_from(value)) {
         (Family::V4, Ok(bits)) => Ipv4Addr::from_bits(bits).into(),
-        _ => Ipv6Addr::from_bits(number).into(),
+        _ => Ipv6Addr::from_bits(value).into(),
     }
 }

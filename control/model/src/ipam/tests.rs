@@ -19,12 +19,12 @@ fn ipam(body: serde_json::Value) -> Ipam {
     ipam
 }
 
-fn at(seconds: u64) -> Duration {
+fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn next(ipam: &mut Ipam, family: Family, owner: &str, now: u64) -> Result<String, Error> {
-    ipam.allocate("lan", family, owner, at(now)).map(|(net, _)| net.to_string())
+fn allocate_next(ipam: &mut Ipam, family: Family, owner: &str, now: u64) -> Result<String, Error> {
+    ipam.allocate("lan", family, owner, secs(now)).map(|(net, _)| net.to_string())
 }
 
 fn ip(text: &str) -> IpAddr {
@@ -32,19 +32,19 @@ fn ip(text: &str) -> IpAddr {
 }
 
 #[test]
-fn addresses_go_round_before_they_come_again() {
+fn allocation_wraps_around_before_reusing_an_address() {
     let mut ipam =
         ipam(json!({ "subnets": ["10.0.9.0/29"], "reserved": { "router": "10.0.9.3" } }));
-    assert_eq!(next(&mut ipam, Family::V4, "a", 0).unwrap(), "10.0.9.2/29");
-    assert_eq!(next(&mut ipam, Family::V4, "b", 0).unwrap(), "10.0.9.4/29");
-    ipam.release("lan", ip("10.0.9.2"), "a", at(0)).unwrap();
-    assert_eq!(next(&mut ipam, Family::V4, "c", 100).unwrap(), "10.0.9.5/29");
-    assert_eq!(next(&mut ipam, Family::V4, "d", 100).unwrap(), "10.0.9.6/29");
-    assert_eq!(next(&mut ipam, Family::V4, "e", 100).unwrap(), "10.0.9.2/29");
+    assert_eq!(allocate_next(&mut ipam, Family::V4, "a", 0).unwrap(), "10.0.9.2/29");
+    assert_eq!(allocate_next(&mut ipam, Family::V4, "b", 0).unwrap(), "10.0.9.4/29");
+    ipam.release("lan", ip("10.0.9.2"), "a", secs(0)).unwrap();
+    assert_eq!(allocate_next(&mut ipam, Family::V4, "c", 100).unwrap(), "10.0.9.5/29");
+    assert_eq!(allocate_next(&mut ipam, Family::V4, "d", 100).unwrap(), "10.0.9.6/29");
+    assert_eq!(allocate_next(&mut ipam, Family::V4, "e", 100).unwrap(), "10.0.9.2/29");
 }
 
 #[test]
-fn what_is_left_is_what_can_be_had() {
+fn free_count_equals_the_number_of_allocatable_addresses() {
     let subnets = ["10.0.9.0/28", "10.0.8.0/31", "fd00::/126"];
     for (range, left) in [(None, [12, 1, 2]), (Some("10.0.9.8/29"), [7, 1, 2])] {
         let mut body = json!({ "subnets": subnets, "reserved": { "router": "10.0.9.3" } });
@@ -52,96 +52,96 @@ fn what_is_left_is_what_can_be_had() {
             body["ip_range"] = range.into();
         }
         let mut ipam = ipam(body);
-        let lefts = |ipam: &Ipam| ipam.left("lan").map(|(_, left)| left).collect::<Vec<_>>();
-        assert_eq!(lefts(&ipam), left);
+        let free_counts = |ipam: &Ipam| ipam.left("lan").map(|(_, left)| left).collect::<Vec<_>>();
+        assert_eq!(free_counts(&ipam), left);
         ipam.set_elsewhere("lan", [ip("10.0.9.9"), ip("10.0.7.1")]);
-        let mut had = 0;
-        while next(&mut ipam, Family::V4, "a", 0).is_ok() {
-            had += 1;
+        let mut allocated = 0;
+        while allocate_next(&mut ipam, Family::V4, "a", 0).is_ok() {
+            allocated += 1;
         }
-        assert_eq!((had, lefts(&ipam)), (left[0] + left[1] - 1, vec![0, 0, left[2]]));
+        assert_eq!((allocated, free_counts(&ipam)), (left[0] + left[1] - 1, vec![0, 0, left[2]]));
     }
     assert_eq!(Ipam::default().left("lan").count(), 0);
 }
 
 #[test]
-fn an_exhausted_pool_says_what_rests() {
+fn exhaustion_error_counts_quarantined_addresses() {
     let mut ipam = ipam(json!({ "subnets": ["10.0.9.0/24"], "ip_range": "10.0.9.4/31" }));
-    next(&mut ipam, Family::V4, "a", 0).unwrap();
-    next(&mut ipam, Family::V4, "b", 0).unwrap();
-    ipam.release("lan", ip("10.0.9.5"), "b", at(10)).unwrap();
-    let error = next(&mut ipam, Family::V4, "c", 69).unwrap_err();
+    allocate_next(&mut ipam, Family::V4, "a", 0).unwrap();
+    allocate_next(&mut ipam, Family::V4, "b", 0).unwrap();
+    ipam.release("lan", ip("10.0.9.5"), "b", secs(10)).unwrap();
+    let error = allocate_next(&mut ipam, Family::V4, "c", 69).unwrap_err();
     let (network, pool) = ("lan".to_owned(), "10.0.9.4/31".to_owned());
     assert_eq!(error, Error::Exhausted { network, pool, held: 1, resting: 1 });
-    assert_eq!(next(&mut ipam, Family::V4, "c", 70).unwrap(), "10.0.9.5/24");
+    assert_eq!(allocate_next(&mut ipam, Family::V4, "c", 70).unwrap(), "10.0.9.5/24");
 }
 
 #[test]
-fn a_resting_address_is_given_to_its_last_owner_only() {
+fn quarantined_address_can_be_claimed_only_by_its_last_owner() {
     let mut ipam = ipam(json!({ "subnets": ["10.0.9.0/24"] }));
     let address = ip("10.0.9.77");
-    ipam.claim("lan", address, "a", at(0)).unwrap();
-    ipam.release("lan", address, "a", at(0)).unwrap();
-    let error = ipam.claim("lan", address, "b", at(59)).unwrap_err();
-    assert!(matches!(error, Error::Resting { left, .. } if left == at(1)));
-    ipam.claim("lan", address, "a", at(59)).unwrap();
-    assert!(matches!(ipam.claim("lan", address, "b", at(999)), Err(Error::Taken { .. })));
-    ipam.release("lan", address, "a", at(60)).unwrap();
-    assert!(matches!(ipam.release("lan", address, "a", at(60)), Err(Error::NotHeld { .. })));
-    ipam.claim("lan", address, "b", at(120)).unwrap();
+    ipam.claim("lan", address, "a", secs(0)).unwrap();
+    ipam.release("lan", address, "a", secs(0)).unwrap();
+    let error = ipam.claim("lan", address, "b", secs(59)).unwrap_err();
+    assert!(matches!(error, Error::Resting { left, .. } if left == secs(1)));
+    ipam.claim("lan", address, "a", secs(59)).unwrap();
+    assert!(matches!(ipam.claim("lan", address, "b", secs(999)), Err(Error::Taken { .. })));
+    ipam.release("lan", address, "a", secs(60)).unwrap();
+    assert!(matches!(ipam.release("lan", address, "a", secs(60)), Err(Error::NotHeld { .. })));
+    ipam.claim("lan", address, "b", secs(120)).unwrap();
 }
 
 #[test]
-fn some_addresses_are_for_nobody() {
+fn gateway_reserved_and_broadcast_addresses_cannot_be_claimed() {
     let mut ipam = ipam(json!({
         "subnets": ["10.0.9.0/24", "fd00::/64"],
         "gateway": "10.0.9.254",
         "reserved": { "router": "fd00::9" },
     }));
     for address in ["10.0.9.0", "10.0.9.255", "10.0.9.254", "fd00::", "fd00::1", "fd00::9"] {
-        let error = ipam.claim("lan", ip(address), "a", at(0)).unwrap_err();
+        let error = ipam.claim("lan", ip(address), "a", secs(0)).unwrap_err();
         assert!(matches!(error, Error::NotForEndpoints { .. }), "{address}");
     }
-    let outside = ipam.claim("lan", ip("10.0.10.1"), "a", at(0));
+    let outside = ipam.claim("lan", ip("10.0.10.1"), "a", secs(0));
     assert!(matches!(outside, Err(Error::Outside { .. })));
-    assert_eq!(next(&mut ipam, Family::V4, "a", 0).unwrap(), "10.0.9.1/24");
-    assert_eq!(next(&mut ipam, Family::V6, "a", 0).unwrap(), "fd00::2/64");
+    assert_eq!(allocate_next(&mut ipam, Family::V4, "a", 0).unwrap(), "10.0.9.1/24");
+    assert_eq!(allocate_next(&mut ipam, Family::V6, "a", 0).unwrap(), "fd00::2/64");
 }
 
 #[test]
-fn the_smallest_subnets_have_no_edges() {
+fn point_to_point_subnets_have_no_network_or_broadcast_address() {
     let mut pair = ipam(json!({ "subnets": ["10.0.9.6/31", "fd00::4/127"] }));
-    assert_eq!(next(&mut pair, Family::V4, "a", 0).unwrap(), "10.0.9.7/31");
-    assert_eq!(next(&mut pair, Family::V6, "a", 0).unwrap(), "fd00::5/127");
-    assert!(matches!(next(&mut pair, Family::V4, "b", 0), Err(Error::Exhausted { .. })));
+    assert_eq!(allocate_next(&mut pair, Family::V4, "a", 0).unwrap(), "10.0.9.7/31");
+    assert_eq!(allocate_next(&mut pair, Family::V6, "a", 0).unwrap(), "fd00::5/127");
+    assert!(matches!(allocate_next(&mut pair, Family::V4, "b", 0), Err(Error::Exhausted { .. })));
     let mut alone = ipam(json!({ "subnets": ["10.0.9.6/32"] }));
-    assert!(matches!(next(&mut alone, Family::V4, "a", 0), Err(Error::Exhausted { .. })));
-    assert!(matches!(next(&mut alone, Family::V6, "a", 0), Err(Error::NoSubnet { .. })));
+    assert!(matches!(allocate_next(&mut alone, Family::V4, "a", 0), Err(Error::Exhausted { .. })));
+    assert!(matches!(allocate_next(&mut alone, Family::V6, "a", 0), Err(Error::NoSubnet { .. })));
 }
 
 #[test]
-fn large_subnets_cost_what_is_used() {
+fn large_subnets_store_only_their_leases() {
     let mut ipam = ipam(json!({ "subnets": ["10.0.0.0/8", "fd00::/64"] }));
     for number in 0..257 {
-        next(&mut ipam, Family::V4, &number.to_string(), 0).unwrap();
-        next(&mut ipam, Family::V6, &number.to_string(), 0).unwrap();
+        allocate_next(&mut ipam, Family::V4, &number.to_string(), 0).unwrap();
+        allocate_next(&mut ipam, Family::V6, &number.to_string(), 0).unwrap();
     }
     assert_eq!(ipam.leases().count(), 514);
-    // The last address of the subnet is in use, and the search goes round.
-    ipam.claim("lan", ip("fd00::ffff:ffff:ffff:ffff"), "last", at(0)).unwrap();
+    // The subnet's last address is in use, so the search wraps around.
+    ipam.claim("lan", ip("fd00::ffff:ffff:ffff:ffff"), "last", secs(0)).unwrap();
     let network = network(json!({ "subnets": ["fd00::/64"] }));
-    let mut restored = Ipam::restore(QUARANTINE, records(&ipam), at(0));
+    let mut restored = Ipam::restore(QUARANTINE, records(&ipam), secs(0));
     assert_eq!(restored.set_network(&network).len(), 257);
-    assert_eq!(next(&mut restored, Family::V6, "new", 0).unwrap(), "fd00::103/64");
+    assert_eq!(allocate_next(&mut restored, Family::V6, "new", 0).unwrap(), "fd00::103/64");
 }
 
 #[test]
-fn a_clock_set_back_lengthens_no_rest() {
+fn clock_set_back_does_not_extend_the_quarantine() {
     let mut ipam = ipam(json!({ "subnets": ["10.0.9.0/24"] }));
-    ipam.claim("lan", ip("10.0.9.2"), "a", at(1_000_000)).unwrap();
-    ipam.release("lan", ip("10.0.9.2"), "a", at(1_000_000)).unwrap();
-    let restored = Ipam::restore(QUARANTINE, records(&ipam), at(5));
-    assert_eq!(restored.lease("lan", ip("10.0.9.2")).unwrap().rests_until, Some(at(65)));
+    ipam.claim("lan", ip("10.0.9.2"), "a", secs(1_000_000)).unwrap();
+    ipam.release("lan", ip("10.0.9.2"), "a", secs(1_000_000)).unwrap();
+    let restored = Ipam::restore(QUARANTINE, records(&ipam), secs(5));
+    assert_eq!(restored.lease("lan", ip("10.0.9.2")).unwrap().rests_until, Some(secs(65)));
 }
 
 fn records(ipam: &Ipam) -> Vec<Record> {
@@ -153,7 +153,7 @@ fn records(ipam: &Ipam) -> Vec<Record> {
     ipam.leases().map(record).collect()
 }
 
-/// An operation on the naive model; owners and hosts are small numbers so that they meet.
+/// An operation on the reference model. Owners and hosts are small numbers, so that they collide.
 #[derive(Debug, Clone)]
 enum Operation {
     Allocate(u8),
@@ -175,35 +175,40 @@ fn operation() -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// What each address of the network is, known by looking at all of them.
+/// The reference model, which checks every address of the network.
 #[derive(Default)]
-struct Naive {
+struct Reference {
     held: BTreeMap<IpAddr, String>,
-    /// The last owner, and when it gave the address up.
+    /// The last owner, and the time of the release.
     released: BTreeMap<IpAddr, (String, u64)>,
 }
 
-impl Naive {
+impl Reference {
     fn usable() -> HashSet<IpAddr> {
-        let none = ["10.0.9.1", "10.0.9.9"].map(ip);
-        (1..31).map(|host| ip(&format!("10.0.9.{host}"))).filter(|a| !none.contains(a)).collect()
+        let excluded = ["10.0.9.1", "10.0.9.9"].map(ip);
+        (1..31)
+            .map(|host| ip(&format!("10.0.9.{host}")))
+            .filter(|a| !excluded.contains(a))
+            .collect()
     }
 
-    fn rests(&self, address: IpAddr, now: u64) -> bool {
+    fn is_quarantined(&self, address: IpAddr, now: u64) -> bool {
         self.released.get(&address).is_some_and(|(_, since)| now < since + 60)
     }
 
     fn free(&self, now: u64) -> HashSet<IpAddr> {
-        let free = |a: &IpAddr| !self.held.contains_key(a) && !self.rests(*a, now);
+        let free = |a: &IpAddr| !self.held.contains_key(a) && !self.is_quarantined(*a, now);
         Self::usable().into_iter().filter(free).collect()
     }
 
-    /// Whether `owner` may have `address` if it asks for it.
-    fn may(&self, address: IpAddr, owner: &str, now: u64) -> bool {
+    /// Whether `owner` may claim `address`.
+    fn may_claim(&self, address: IpAddr, owner: &str, now: u64) -> bool {
         let last = self.released.get(&address).is_some_and(|(last, _)| last == owner);
         match self.held.get(&address) {
-            Some(holder) => holder == owner,
-            None => Self::usable().contains(&address) && (last || !self.rests(address, now)),
+            Some(current_owner) => current_owner == owner,
+            None => {
+                Self::usable().contains(&address) && (last || !self.is_quarantined(address, now))
+            }
         }
     }
 
@@ -213,15 +218,15 @@ impl Naive {
     }
 }
 
-/// The allocator and the naive model side by side, and what was recorded on the way.
-struct Pair {
+/// The allocator and the reference model, with the records that the allocator has returned.
+struct Harness {
     ipam: Ipam,
-    naive: Naive,
+    reference: Reference,
     now: u64,
     stored: BTreeMap<IpAddr, Record>,
 }
 
-impl Pair {
+impl Harness {
     fn apply(&mut self, operation: Operation, lan: &config::Network) -> Result<(), TestCaseError> {
         match operation {
             Operation::Allocate(owner) => self.allocate(&owner.to_string())?,
@@ -229,12 +234,12 @@ impl Pair {
             Operation::Release(host) => self.release(address(host))?,
             Operation::Wait(seconds) => self.now += seconds,
             Operation::Expire => {
-                let expired = self.ipam.expire(at(self.now));
+                let expired = self.ipam.expire(secs(self.now));
                 expired.into_iter().for_each(|record| self.store(record));
             }
             Operation::Restart => {
                 let stored = self.stored.values().cloned();
-                self.ipam = Ipam::restore(QUARANTINE, stored, at(self.now));
+                self.ipam = Ipam::restore(QUARANTINE, stored, secs(self.now));
                 self.ipam.set_network(lan);
             }
         }
@@ -246,17 +251,17 @@ impl Pair {
     }
 
     fn allocate(&mut self, owner: &str) -> Result<(), TestCaseError> {
-        let free = self.naive.free(self.now);
-        match self.ipam.allocate("lan", Family::V4, owner, at(self.now)) {
+        let free = self.reference.free(self.now);
+        match self.ipam.allocate("lan", Family::V4, owner, secs(self.now)) {
             Ok((net, record)) => {
                 prop_assert!(free.contains(&net.addr()));
-                self.naive.hold(net.addr(), owner);
+                self.reference.hold(net.addr(), owner);
                 self.store(record);
             }
             Err(Error::Exhausted { held, resting, .. }) => {
                 prop_assert!(free.is_empty());
-                prop_assert_eq!(held, self.naive.held.len());
-                prop_assert_eq!(held + resting, Naive::usable().len());
+                prop_assert_eq!(held, self.reference.held.len());
+                prop_assert_eq!(held + resting, Reference::usable().len());
             }
             Err(other) => prop_assert!(false, "{}", other),
         }
@@ -264,22 +269,22 @@ impl Pair {
     }
 
     fn claim(&mut self, owner: &str, address: IpAddr) -> Result<(), TestCaseError> {
-        let claim = self.ipam.claim("lan", address, owner, at(self.now));
-        prop_assert_eq!(claim.is_ok(), self.naive.may(address, owner, self.now));
+        let claim = self.ipam.claim("lan", address, owner, secs(self.now));
+        prop_assert_eq!(claim.is_ok(), self.reference.may_claim(address, owner, self.now));
         if let Ok((_, record)) = claim {
-            self.naive.hold(address, owner);
+            self.reference.hold(address, owner);
             self.store(record);
         }
         Ok(())
     }
 
     fn release(&mut self, address: IpAddr) -> Result<(), TestCaseError> {
-        let owner = self.naive.held.remove(&address);
+        let owner = self.reference.held.remove(&address);
         let name = owner.clone().unwrap_or_default();
-        let release = self.ipam.release("lan", address, &name, at(self.now));
+        let release = self.ipam.release("lan", address, &name, secs(self.now));
         prop_assert_eq!(release.is_ok(), owner.is_some());
         if let Ok(record) = release {
-            self.naive.released.insert(address, (name, self.now));
+            self.reference.released.insert(address, (name, self.now));
             self.store(record);
         }
         Ok(())
@@ -292,18 +297,18 @@ fn address(host: u8) -> IpAddr {
 }
 
 proptest! {
-    /// No address has two owners, none is outside or reserved, rests are honoured, what is free
-    /// is found, and what was recorded is what is there.
+    /// No address has two owners or is outside the subnet or reserved. Quarantines are honoured,
+    /// every free address is found, and the records match the leases.
     #[test]
-    fn agrees_with_the_naive_model(operations in prop::collection::vec(operation(), 1..257)) {
+    fn allocator_matches_the_reference_model(operations in prop::collection::vec(operation(), 1..257)) {
         let subnet = json!({ "subnets": ["10.0.9.0/27"], "reserved": { "router": "10.0.9.9" } });
         let lan = network(subnet.clone());
-        let (naive, stored) = (Naive::default(), BTreeMap::new());
-        let mut pair = Pair { ipam: ipam(subnet), naive, now: 0, stored };
+        let (reference, stored) = (Reference::default(), BTreeMap::new());
+        let mut harness = Harness { ipam: ipam(subnet), reference, now: 0, stored };
         for operation in operations {
-            pair.apply(operation, &lan)?;
-            let stored = pair.stored.values().filter(|record| record.lease.is_some()).cloned();
-            prop_assert_eq!(stored.collect::<Vec<_>>(), records(&pair.ipam));
+            harness.apply(operation, &lan)?;
+            let stored = harness.stored.values().filter(|record| record.lease.is_some()).cloned();
+            prop_assert_eq!(stored.collect::<Vec<_>>(), records(&harness.ipam));
         }
     }
 }

@@ -11,26 +11,26 @@ use super::service;
 use crate::IdError;
 use crate::ipam;
 
-/// Why what is desired can't be.
+/// An error that prevents planning the desired state.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PlanError {
-    /// An endpoint does not get an address.
+    /// An endpoint's address can't be leased.
     #[error("endpoint `{endpoint}`: {source}")]
     Address {
         /// The endpoint's name.
         endpoint: String,
-        /// Why.
+        /// The IPAM error.
         source: ipam::Error,
     },
-    /// A service does not get a virtual IP address.
+    /// A service's virtual IP address can't be leased.
     #[error("service `{service}`: {source}")]
     Vip {
         /// The service's name.
         service: String,
-        /// Why.
+        /// The IPAM error.
         source: ipam::Error,
     },
-    /// A service asks for a published port that was chosen for another one.
+    /// A service requests a published port that is allocated to another service.
     #[error(
         "service `{service}`: port {port} is already published for service `{owner}`; choose \
          another port"
@@ -63,7 +63,7 @@ pub enum PlanError {
         /// The bridge's name.
         device: String,
     },
-    /// An endpoint asks for the MAC address of its network's gateway.
+    /// An endpoint requests the MAC address of its network's gateway.
     #[error("endpoint `{endpoint}`: {mac} is the gateway's MAC address in the network `{network}`")]
     GatewayMac {
         /// The endpoint's name.
@@ -73,7 +73,7 @@ pub enum PlanError {
         /// The address.
         mac: MacAddr,
     },
-    /// An endpoint asks for the MAC address that another one was given.
+    /// An endpoint requests a MAC address that another endpoint has.
     #[error("endpoint `{endpoint}`: {mac} is already used by `{owner}` in the network `{network}`")]
     TakenMac {
         /// The endpoint's name.
@@ -82,7 +82,7 @@ pub enum PlanError {
         network: String,
         /// The address.
         mac: MacAddr,
-        /// Who has it.
+        /// The endpoint that has it.
         owner: String,
     },
     /// The underlay has no address, and neither has its device.
@@ -93,7 +93,7 @@ pub enum PlanError {
         /// The family of the peers.
         family: Family,
     },
-    /// A peer has the address that the underlay's device gives this host.
+    /// A peer has this host's own underlay address.
     #[error("peer `{peer}`: {address} is this host's own address on the underlay")]
     PeerIsSelf {
         /// The peer's name.
@@ -108,11 +108,11 @@ pub enum PlanError {
     Mtu {
         /// The network's name.
         network: String,
-        /// What it asks for, or at least needs.
+        /// The requested MTU, or the minimum that the network needs.
         mtu: Mtu,
-        /// What it can have, in bytes.
+        /// The largest possible MTU, in bytes.
         most: u16,
-        /// The underlay's.
+        /// The underlay's MTU.
         underlay: Mtu,
     },
     /// An endpoint of this host has the address of one on another host.
@@ -121,7 +121,7 @@ pub enum PlanError {
          this host"
     )]
     RemoteAddress {
-        /// What the remote is called.
+        /// The remote's name in messages.
         remote: String,
         /// The network's name.
         network: String,
@@ -130,28 +130,28 @@ pub enum PlanError {
         /// The endpoint of this host.
         owner: String,
     },
-    /// The VLANs of a network contradict those of others with its parent.
+    /// A network's VLANs conflict with those of other networks on its parent.
     #[error("network `{network}`: {source}")]
     Vlans {
         /// The network's name.
         network: String,
-        /// Why.
+        /// The conflict.
         source: TrunkError,
     },
-    /// There are no numbers left for a network, its uplink, an endpoint, a peer or the underlay.
+    /// No ID is free for a network, an uplink, an endpoint, a peer or the underlay.
     #[error("`{name}`: {source}")]
     Number {
         /// The object's name.
         name: String,
-        /// Why.
+        /// The allocator's error.
         source: IdError,
     },
 }
 
 impl PlanError {
-    /// That the owner of leases gets no address.
+    /// The error for a lease owner, which is an endpoint or a service.
     pub(crate) fn address(owner: &str, source: ipam::Error) -> Self {
-        match service::named(owner) {
+        match service::name_of_owner(owner) {
             Some(service) => Self::Vip { service: service.to_owned(), source },
             None => Self::Address { endpoint: owner.to_owned(), source },
         }

@@ -4,32 +4,33 @@ use crate::id_table::{IdTable, Owner, Owners};
 use crate::{Ids, Inventory, Model};
 
 impl Inventory {
-    /// The numbers of all that there is.
+    /// Exports the ID assignments.
     pub fn register(&self) -> IdTable {
-        self.ids.register(segments(&self.model), ports(&self.model))
+        self.ids.export(segments(&self.model), ports(&self.model))
     }
 
-    /// The same with the numbers that objects had in the process before, until
+    /// Imports the previous process's ID assignments, which apply until
     /// [`forget_owners`](Self::forget_owners).
-    pub fn registered(mut self, register: IdTable) -> Self {
-        self.ids = Ids::kept(register);
+    pub fn registered(mut self, table: IdTable) -> Self {
+        self.ids = Ids::import(table);
         self
     }
 
-    /// Has numbers from now on as if nobody had been before.
+    /// Drops the imported assignments, so that later objects get new IDs.
     pub fn forget_owners(&mut self) {
         self.ids.forget_owners();
     }
 }
 
 fn segments(model: &Model) -> Owners {
-    let alone = model.networks.values().filter(|network| !network.spec.is_on_lan());
-    let alone = alone.map(|network| (Owner::of_segment(&network.spec).to_string(), network.id.0));
-    let plugged = model.uplinks.values().flat_map(|uplink| {
+    let without_uplink = model.networks.values().filter(|network| !network.spec.is_on_lan());
+    let without_uplink =
+        without_uplink.map(|network| (Owner::of_segment(&network.spec).to_string(), network.id.0));
+    let on_uplinks = model.uplinks.values().flat_map(|uplink| {
         let owner = |tagging| Owner::Vlan(&uplink.device, tagging).to_string();
         uplink.trunk.segments().map(move |(segment, tagging)| (owner(tagging), segment.0))
     });
-    alone.chain(plugged).collect()
+    without_uplink.chain(on_uplinks).collect()
 }
 
 fn ports(model: &Model) -> Owners {
@@ -62,28 +63,29 @@ mod tests {
         format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n")
     }
 
-    fn follow(inventory: &Inventory, text: &str) -> Inventory {
+    fn apply(inventory: &Inventory, text: &str) -> Inventory {
         let (desired, _) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
         let mut plan = inventory.plan(&desired, Duration::ZERO).unwrap();
         plan.next.release(&plan.retired).unwrap();
         plan.next
     }
 
-    /// Whatever has come and gone before.
+    /// Earlier additions and removals leave gaps in the IDs, which must be preserved.
     #[test]
-    fn the_same_objects_have_the_same_numbers_in_the_next_process() {
+    fn objects_keep_their_ids_across_a_hot_restart() {
         let objects = OBJECTS.to_owned();
-        let old = follow(&Inventory::default(), &(objects.clone() + &port("x") + &port("a")));
+        let old = apply(&Inventory::default(), &(objects.clone() + &port("x") + &port("a")));
         let objects = objects.replace("[[network]]\nname = \"gone\"\ndriver = \"bridge\"\n", "");
-        let old = follow(&old, &(objects.clone() + &port("a") + &port("d")));
+        let old = apply(&old, &(objects.clone() + &port("a") + &port("d")));
         let text = serde_json::to_string(&old.register()).unwrap();
         let next = Inventory::default().registered(serde_json::from_str(&text).unwrap());
-        let mut next = follow(&next, &(objects.clone() + &port("a") + &port("d")));
+        let mut next = apply(&next, &(objects.clone() + &port("a") + &port("d")));
         assert_eq!(next.model(), old.model());
 
-        // What comes later gets numbers that nobody has, and their next generations.
+        // Later objects get the same free IDs and generations as in the old process.
         next.forget_owners();
-        let [old, next] = [old, next].map(|one| follow(&one, &(objects.clone() + &port("c"))));
+        let [old, next] =
+            [old, next].map(|inventory| apply(&inventory, &(objects.clone() + &port("c"))));
         assert_eq!(next.model(), old.model());
     }
 }

@@ -13,68 +13,69 @@ use crate::ipam::{self, Ipam};
 use crate::service::{DrainRecord, Drains};
 use crate::{Change, Desired, IdError, Ids, Link, Model, PlanError, VniRecord};
 
-/// The model with the numbers and addresses that it uses.
+/// The model, with the allocators of its IDs and addresses.
 #[derive(Debug, Clone, Default)]
 pub struct Inventory {
     pub(crate) model: Model,
     pub(crate) ids: Ids,
     pub(crate) ipam: Ipam,
-    /// The number of each overlay network, by its name.
+    /// The VNI of each overlay network, by name.
     pub(crate) vnis: BTreeMap<String, Vni>,
-    /// Since when backends of services drain.
+    /// The start times of backend drains.
     pub(crate) drains: Drains,
-    /// The published ports that heddle has chosen.
+    /// The automatically allocated published ports.
     pub(crate) published: AllocatedPorts,
-    /// How many remotes each peer has in each segment where it has any.
-    pub(crate) crowds: Map<(PortId, SegmentId), usize>,
-    /// Whether an endpoint has another MAC address than its default, which others have: only a
-    /// plan of the whole can tell who has it next.
-    pub(crate) is_evaded: bool,
-    /// The underlay's device, as it was planned for.
+    /// The number of remotes per peer and segment, without zero entries.
+    pub(crate) remote_counts: Map<(PortId, SegmentId), usize>,
+    /// Whether an endpoint has a fallback MAC address because its default is in use. Only a full
+    /// plan can reassign MAC addresses then.
+    pub(crate) has_fallback_mac: bool,
+    /// The state of the underlay's device that this inventory was planned for.
     pub(crate) link: Link,
 }
 
-/// The way from one inventory to the next. It counts once `records`, `vnis`, `drains` and `published` are stored; then
-/// `next` replaces the inventory, and `retired` are given back when the workers have let go of them.
+/// The transition from one inventory to the next. It takes effect once `records`, `vnis`, `drains`
+/// and `published` are stored. Then `next` replaces the inventory, and the `retired` IDs are
+/// released when no worker uses them any more.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
-    /// The inventory after it.
+    /// The resulting inventory.
     pub next: Inventory,
-    /// What changes, in an order in which it can be done.
+    /// The changes, in an order in which they can be applied.
     pub changes: Vec<Change>,
-    /// What must be stored.
+    /// Lease changes to store.
     pub records: Vec<ipam::Record>,
-    /// The same, of overlay networks' numbers.
+    /// VNI changes to store.
     pub vnis: Vec<VniRecord>,
-    /// The same, of backends that drain.
+    /// Drain changes to store.
     pub drains: Vec<DrainRecord>,
-    /// The same, of published ports that heddle chooses.
+    /// Changes of allocated published ports to store.
     pub published: Vec<PublishedRecord>,
-    /// The numbers that are given up.
+    /// The IDs that are no longer in use.
     pub retired: Retired,
 }
 
-/// Numbers that wait for a grace period.
+/// IDs that can be reused after a grace period.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Retired {
-    /// Of networks and VLANs.
+    /// Segment IDs of networks and VLANs.
     pub segments: Vec<SegmentId>,
-    /// Of endpoints, uplinks and peers, of the underlay, and of the host stack in networks.
+    /// Port IDs of endpoints, uplinks, peers, the underlay and gateways.
     pub ports: Vec<PortId>,
 }
 
 impl Inventory {
-    /// Nothing yet, with the addresses that `ipam` was restored with.
+    /// Creates an empty inventory with restored leases.
     pub fn new(ipam: Ipam) -> Self {
         Self { ipam, ..Self::default() }
     }
 
-    /// The same with the numbers that overlay networks had, as they were stored.
+    /// Restores the stored VNIs.
     pub fn numbered(self, vnis: impl IntoIterator<Item = (String, Vni)>) -> Self {
         Self { vnis: vnis.into_iter().collect(), ..self }
     }
 
-    /// The same with backends that drain since then, as it was stored.
+    /// Restores the stored start times of drains.
     pub fn draining(
         self,
         drains: impl IntoIterator<Item = ((String, config::service::BackendTarget), Duration)>,
@@ -82,22 +83,23 @@ impl Inventory {
         Self { drains: drains.into_iter().collect(), ..self }
     }
 
-    /// The same with the published ports that were chosen, as they were stored.
+    /// Restores the stored allocations of published ports.
     pub fn publishing(self, published: impl IntoIterator<Item = (ListenerKey, u16)>) -> Self {
         Self { published: published.into_iter().collect(), ..self }
     }
 
-    /// What there is.
+    /// The current model.
     pub fn model(&self) -> &Model {
         &self.model
     }
 
-    /// The underlay's device as this was planned for: the default without an underlay.
+    /// The state of the underlay's device that this was planned for; the default without an
+    /// underlay.
     pub fn link(&self) -> &Link {
         &self.link
     }
 
-    /// The addresses.
+    /// The address leases.
     pub fn ipam(&self) -> &Ipam {
         &self.ipam
     }
@@ -105,34 +107,35 @@ impl Inventory {
     /// The state that has no accessor, so that tests can compare two inventories.
     #[cfg(feature = "testing")]
     pub fn bookkeeping(&self) -> (&Drains, &Map<(PortId, SegmentId), usize>, bool) {
-        (&self.drains, &self.crowds, self.is_evaded)
+        (&self.drains, &self.remote_counts, self.has_fallback_mac)
     }
 
-    /// Says which addresses are this host's to choose in networks that a cluster hands out. What is given stays given.
-    pub fn choose_from(&mut self, slices: BTreeMap<String, Vec<ipam::AddressBlock>>) {
-        self.ipam.choose_from(slices);
+    /// Sets this host's address blocks in networks that the cluster manages. Existing leases stay.
+    pub fn choose_from(&mut self, blocks: BTreeMap<String, Vec<ipam::AddressBlock>>) {
+        self.ipam.choose_from(blocks);
     }
 
-    /// Notes that another host has an address that was chosen here: the next plan of the whole chooses another one.
+    /// Marks a locally allocated address as belonging to another host. The next full plan replaces
+    /// it.
     pub fn yield_address(&mut self, network: &str, address: IpAddr) {
         self.ipam.yield_address(network, address);
     }
 
-    /// Plans the way to what is desired, and changes nothing itself. If that has an underlay, it
-    /// says itself what its address is, and its device is an Ethernet.
+    /// Plans the transition to `desired`, without modifying `self`. An underlay must have an
+    /// explicit address, and its device is assumed to have an MTU of 1500.
     ///
     /// # Errors
     ///
-    /// Everything that can't be had.
+    /// Every address, ID or port that can't be allocated, and every conflict.
     pub fn plan(&self, desired: &Desired, now: Duration) -> Result<Plan, Vec<PlanError>> {
         self.plan_over(desired, &Link::default(), now)
     }
 
-    /// The same over an underlay whose device is `link`.
+    /// Like [`Inventory::plan`], with `link` as the state of the underlay's device.
     ///
     /// # Errors
     ///
-    /// Everything that can't be had.
+    /// As [`Inventory::plan`].
     pub fn plan_over(
         &self,
         desired: &Desired,
@@ -141,29 +144,29 @@ impl Inventory {
     ) -> Result<Plan, Vec<PlanError>> {
         let mut planner = Planner::new(self);
         planner.next.link = link.clone();
-        planner.place_underlay(desired, link);
-        planner.place_uplinks(desired);
-        planner.number_overlays(desired);
-        planner.place_networks(desired);
-        planner.leave_out_remotes(desired);
-        planner.release_unwanted(desired, now);
-        planner.claim_fixed(desired, now);
+        planner.plan_underlay(desired, link);
+        planner.plan_uplinks(desired);
+        planner.assign_vnis(desired);
+        planner.plan_networks(desired);
+        planner.exclude_remote_addresses(desired);
+        planner.release_unused(desired, now);
+        planner.claim_explicit(desired, now);
         planner.allocate_missing(desired, now);
-        planner.refuse_held(desired);
-        planner.place_peers(desired);
-        planner.place_endpoints(desired);
-        planner.choose_published(desired);
-        planner.place_services(desired, now);
+        planner.reject_remote_conflicts(desired);
+        planner.plan_peers(desired);
+        planner.plan_endpoints(desired);
+        planner.allocate_published_ports(desired);
+        planner.plan_services(desired, now);
         if !planner.errors.is_empty() {
             return Err(planner.errors);
         }
-        let retired = planner.retire_gone();
+        let retired = planner.retire_unused_ids();
         let Planner { next, records, vnis, drains, published, .. } = planner;
         let changes = Model::diff(&self.model, &next.model);
         Ok(Plan { next, changes, records, vnis, drains, published, retired })
     }
 
-    /// Makes numbers free again, after every worker has seen tables without them.
+    /// Frees retired IDs, after every worker has seen tables without them.
     ///
     /// # Errors
     ///
@@ -173,7 +176,7 @@ impl Inventory {
         retired.ports.iter().try_for_each(|id| self.ids.release_port(*id))
     }
 
-    /// Forgets the addresses that have rested enough; the result must be stored.
+    /// Deletes the leases whose quarantine has ended. The result must be stored.
     pub fn expire(&mut self, now: Duration) -> Vec<ipam::Record> {
         self.ipam.expire(now)
     }

@@ -7,13 +7,13 @@ use ipnet::IpNet;
 
 use crate::Network;
 
-/// The MAC addresses that are taken in each network, for which the host stack's port there stands.
+/// The MAC addresses in use. A network is identified by its gateway's port.
 #[derive(Debug, Default)]
 pub(super) struct Macs {
     pub(super) taken: HashSet<(PortId, MacAddr)>,
 }
 
-/// What a port is given that asks for no MAC address, unless another one has it.
+/// The MAC address of a port without an explicit one, unless it is already in use.
 pub(crate) fn default_mac(
     port: &config::Port,
     network: &config::Network,
@@ -23,8 +23,8 @@ pub(crate) fn default_mac(
 }
 
 impl Macs {
-    /// The address that the port asks for, `None` if it is taken; or else the first of its
-    /// defaults that is not, by an endpoint on another host either.
+    /// Claims the port's explicit MAC address (`None` if it is in use), or else its first derived
+    /// one that no local or remote endpoint has.
     pub(super) fn choose(
         &mut self,
         port: &config::Port,

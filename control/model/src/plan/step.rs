@@ -15,21 +15,21 @@ use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
 
 use super::macs::default_mac;
-use super::planner::{in_order, is_of};
+use super::planner::{is_family, sort_addresses};
 use super::{published, service};
 use crate::ipam;
 use crate::{Change, Endpoint, Inventory, Network, Origin, Peer, Plan, PlanError, Remote, Service};
 
-/// What a step comes to: `None` is for the plan of the whole to say.
+/// The result of an incremental step; `None` means that a full plan is needed.
 type Planned<T> = Result<Option<T>, Vec<PlanError>>;
 
 impl Inventory {
-    /// Plans a step, which fits beside what there is (see [`Census::step`](config::ObjectValidator::step)),
-    /// and changes nothing itself. `None` if that takes a plan of the whole.
+    /// Plans a step that [`ObjectValidator::step`](config::ObjectValidator::step) has accepted,
+    /// without modifying `self`. Returns `None` if a full plan is needed.
     ///
     /// # Errors
     ///
-    /// Everything that can't be had.
+    /// As [`Inventory::plan`].
     pub fn step(&self, step: &Step, now: Duration) -> Planned<Plan> {
         let mut stepper =
             Stepper { old: self, plan: Plan { next: self.clone(), ..Plan::default() } };
@@ -37,11 +37,11 @@ impl Inventory {
             Step::Peer { old, new } => Ok(stepper.peer(old.as_ref(), new.as_ref())),
             Step::Remote { old, new } => stepper.remote(old.as_ref(), new.as_ref()),
             Step::Service { old, new } => stepper.service(old.as_ref(), new.as_ref(), now),
-            // What is known of who is where is not enough to say who has which MAC address next.
-            _ if self.is_evaded => Ok(None),
+            // Only a full plan can reassign fallback MAC addresses.
+            _ if self.has_fallback_mac => Ok(None),
             Step::Endpoint { old: None, new: Some(new) } => stepper.add_endpoint(new, now),
             Step::Endpoint { old: Some(old), new: None } => Ok(stepper.remove_endpoint(old, now)),
-            Step::Endpoint { old: Some(old), new: Some(new) } => Ok(stepper.take_along(old, new)),
+            Step::Endpoint { old: Some(old), new: Some(new) } => Ok(stepper.move_device(old, new)),
             Step::Endpoint { .. } => Ok(None),
         };
         Ok(planned?.map(|()| stepper.plan))
@@ -49,15 +49,15 @@ impl Inventory {
 }
 
 impl Plan {
-    /// Makes one plan of steps of remotes, which have nothing to store, and another one that begins where they end. A peer
-    /// changes once, or not at all.
+    /// Appends a plan that starts where this one ends. Both must be steps of remotes, which have
+    /// nothing to store. The changes of each peer are merged into at most one.
     pub fn join(&mut self, later: Self) {
         self.next = later.next;
         for mut change in later.changes {
             if let Change::PeerChanged { old, new } = &mut change {
-                let is_its = |earlier: &mut Change| matches!(earlier, Change::PeerChanged { old, .. } if old.id == new.id);
+                let is_same_peer = |earlier: &mut Change| matches!(earlier, Change::PeerChanged { old, .. } if old.id == new.id);
                 if let Some(Change::PeerChanged { old: first, .. }) =
-                    self.changes.extract_if(.., is_its).next()
+                    self.changes.extract_if(.., is_same_peer).next()
                 {
                     *old = first;
                 }
@@ -70,30 +70,32 @@ impl Plan {
     }
 }
 
-/// A plan in the making.
+/// The state of an incremental plan while it is computed.
 struct Stepper<'a> {
     old: &'a Inventory,
     plan: Plan,
 }
 
 impl Stepper<'_> {
-    /// The underlay follows the family of peers: the first one, the last one, and one of another
-    /// family are for the plan of the whole.
+    /// The underlay's IP version follows the peers'. The first peer, the last peer and one of
+    /// another IP version therefore need a full plan.
     fn peer(&mut self, old: Option<&config::Peer>, new: Option<&config::Peer>) -> Option<()> {
         let model = &self.old.model;
         let underlay = model.underlay.as_ref()?;
-        let settled = |peer: &config::Peer| {
+        let fits_underlay = |peer: &config::Peer| {
             let same_family = peer.address.is_ipv4() == underlay.address.is_ipv4();
             same_family && peer.address != underlay.address
         };
-        if new.is_some_and(|new| !settled(new)) || model.peers.len() <= usize::from(old.is_some()) {
+        if new.is_some_and(|new| !fits_underlay(new))
+            || model.peers.len() <= usize::from(old.is_some())
+        {
             return None;
         }
         match (old, new) {
             (None, Some(new)) => self.add_peer(new),
             (Some(old), Some(new)) => {
                 let before = Arc::clone(model.peers.get(&old.name)?);
-                // Its endpoints may be on encrypted networks.
+                // Without a fingerprint, its remotes may become invalid in encrypted networks.
                 if new.fingerprint.is_none()
                     && old.fingerprint.is_some()
                     && !before.segments.is_empty()
@@ -128,7 +130,7 @@ impl Stepper<'_> {
         }
     }
 
-    /// One that has remotes is not removed alone.
+    /// Removing a peer that has remotes needs a full plan.
     fn remove_peer(&mut self, spec: &config::Peer) -> Option<()> {
         let peer = self.plan.next.model.peers.remove(&spec.name)?;
         if !peer.segments.is_empty() {
@@ -139,43 +141,41 @@ impl Stepper<'_> {
         Some(())
     }
 
-    /// Removals come last, when what takes their place is there.
+    /// A removal is ordered after the addition that replaces it.
     fn remote(
         &mut self,
         old: Option<&Arc<config::Remote>>,
         new: Option<&Arc<config::Remote>>,
     ) -> Planned<()> {
-        let Some(gone) = old.map(|spec| self.placed(spec)).map_or(Some(None), |g| g.map(Some))
-        else {
+        let Some(removed_object) = require_found(old.map(|spec| self.current_remote(spec))) else {
             return Ok(None);
         };
-        // An endpoint that evades others has its default back when they go.
-        if self.old.is_evaded {
+        // Removing a remote may give an endpoint its default MAC address back.
+        if self.old.has_fallback_mac {
             return Ok(None);
         }
-        if let Some(gone) = &gone {
-            self.forget_remote(gone);
+        if let Some(removed_object) = &removed_object {
+            self.remove_remote(removed_object);
         }
-        let come = match new {
-            Some(spec) => match self.place_remote(spec)? {
+        let added_object = match new {
+            Some(spec) => match self.add_remote(spec)? {
                 Some(remote) => Some(remote),
                 None => return Ok(None),
             },
             None => None,
         };
-        self.follow_crowds(gone.as_ref(), come.as_ref());
-        self.plan.changes.extend(remote_changes(gone, come));
+        self.update_remote_counts(removed_object.as_ref(), added_object.as_ref());
+        self.plan.changes.extend(remote_changes(removed_object, added_object));
         Ok(Some(()))
     }
 
-    /// A remote as it is in force.
-    fn placed(&self, spec: &config::Remote) -> Option<Arc<Remote>> {
+    fn current_remote(&self, spec: &config::Remote) -> Option<Arc<Remote>> {
         let network = self.old.model.networks.get(&spec.network)?;
-        let station = (network.id, spec.station(&network.spec));
-        self.old.model.remotes.get(&station).cloned()
+        let key = (network.id, spec.station(&network.spec));
+        self.old.model.remotes.get(&key).cloned()
     }
 
-    fn forget_remote(&mut self, remote: &Remote) {
+    fn remove_remote(&mut self, remote: &Remote) {
         let next = &mut self.plan.next;
         next.model.remotes.remove(&remote.station());
         next.model.whereabouts.remove_remote(remote);
@@ -184,16 +184,16 @@ impl Stepper<'_> {
         }
     }
 
-    fn place_remote(&mut self, spec: &Arc<config::Remote>) -> Planned<Arc<Remote>> {
+    fn add_remote(&mut self, spec: &Arc<config::Remote>) -> Planned<Arc<Remote>> {
         let next = &mut self.plan.next;
         let network = next.model.networks.get(&spec.network);
         let peer = next.model.peers.get(&spec.peer).map(|peer| peer.id);
         let Some((network, peer)) = network.zip(peer) else { return Ok(None) };
-        let remote = Arc::new(Remote::place(Origin::Api, spec, network, peer));
+        let remote = Arc::new(Remote::new(Origin::Api, spec, network, peer));
         let addresses = spec.addresses.iter().map(|address| address.ip);
-        self.move_elsewhere(&spec.network, addresses, || spec.to_string())?;
+        self.mark_remote(&spec.network, addresses, || spec.to_string())?;
         let next = &mut self.plan.next;
-        // Whoever of this host has its station's address by default gets another one.
+        // A local endpoint with this MAC address as its default needs another one.
         if next.model.residents.contains_key(&remote.station()) {
             return Ok(None);
         }
@@ -202,21 +202,26 @@ impl Stepper<'_> {
         Ok(Some(remote))
     }
 
-    /// Peers have the segments in which they have remotes.
-    fn follow_crowds(&mut self, gone: Option<&Arc<Remote>>, come: Option<&Arc<Remote>>) {
-        let crowd = |remote: &Arc<Remote>| (remote.peer, remote.segment);
-        let crowds = &mut self.plan.next.crowds;
-        if let Some(crowd) = gone.map(crowd) {
-            match crowds.get(&crowd).copied().unwrap_or_default() {
-                0 | 1 => _ = crowds.remove(&crowd),
-                many => _ = crowds.insert(crowd, many - 1),
+    /// Updates the remote counts, and the segments of the affected peers.
+    fn update_remote_counts(
+        &mut self,
+        removed_object: Option<&Arc<Remote>>,
+        added_object: Option<&Arc<Remote>>,
+    ) {
+        let count_key = |remote: &Arc<Remote>| (remote.peer, remote.segment);
+        let remote_counts = &mut self.plan.next.remote_counts;
+        if let Some(key) = removed_object.map(count_key) {
+            match remote_counts.get(&key).copied().unwrap_or_default() {
+                0 | 1 => _ = remote_counts.remove(&key),
+                count => _ = remote_counts.insert(key, count - 1),
             }
         }
-        if let Some(crowd) = come.map(crowd) {
-            let before = crowds.get(&crowd).copied().unwrap_or_default();
-            crowds.insert(crowd, before + 1);
+        if let Some(key) = added_object.map(count_key) {
+            let before = remote_counts.get(&key).copied().unwrap_or_default();
+            remote_counts.insert(key, before + 1);
         }
-        let mut names: Vec<&str> = gone.into_iter().chain(come).map(|r| &*r.spec.peer).collect();
+        let mut names: Vec<&str> =
+            removed_object.into_iter().chain(added_object).map(|r| &*r.spec.peer).collect();
         names.sort_unstable();
         names.dedup();
         for name in names {
@@ -229,15 +234,15 @@ impl Stepper<'_> {
 
     fn add_endpoint(&mut self, spec: &config::Port, now: Duration) -> Planned<()> {
         let Some(network) = self.old.model.networks.get(&spec.network) else { return Ok(None) };
-        // In a trunk network, stations are not told apart by segment.
+        // In a trunk network, MAC addresses are not indexed by segment.
         if network.id == SegmentId::NONE {
             return Ok(None);
         }
         let addresses = self.lease(spec, network, now)?;
         let mac = spec.mac.unwrap_or_else(|| default_mac(spec, &network.spec, &addresses));
-        let (next, station) = (&mut self.plan.next, (network.id, mac));
-        let is_taken = next.model.residents.contains_key(&station)
-            || next.model.remotes.contains_key(&station)
+        let (next, key) = (&mut self.plan.next, (network.id, mac));
+        let is_taken = next.model.residents.contains_key(&key)
+            || next.model.remotes.contains_key(&key)
             || mac == network.gateway_mac;
         if is_taken {
             return Ok(None);
@@ -247,14 +252,13 @@ impl Stepper<'_> {
         let (origin, spec) = (Origin::Api, spec.clone());
         let endpoint = Endpoint { id, generation, segment, origin, spec, addresses, mac };
         let endpoint = Arc::new(endpoint);
-        next.model.put_endpoint(Arc::clone(&endpoint));
+        next.model.insert_endpoint(Arc::clone(&endpoint));
         self.plan.changes.push(Change::EndpointAdded(endpoint));
         Ok(Some(()))
     }
 
-    /// An engine takes an endpoint's device along, and nothing else becomes of it. Any other change is for the plan of
-    /// the whole.
-    fn take_along(&mut self, old: &config::Port, new: &config::Port) -> Option<()> {
+    /// Handles a container engine moving the endpoint's device. Any other change needs a full plan.
+    fn move_device(&mut self, old: &config::Port, new: &config::Port) -> Option<()> {
         let same = config::Port { device: old.device.clone(), ..new.clone() };
         if same != *old || !old.device.is_as_good_as(&new.device) {
             return None;
@@ -263,14 +267,14 @@ impl Stepper<'_> {
             return Some(());
         }
         let model = &mut self.plan.next.model;
-        let old = model.take_endpoint(&new.name)?;
+        let old = model.remove_endpoint(&new.name)?;
         let new = Arc::new(Endpoint { spec: new.clone(), ..(*old).clone() });
-        model.put_endpoint(Arc::clone(&new));
+        model.insert_endpoint(Arc::clone(&new));
         self.plan.changes.push(Change::EndpointChanged { old, new });
         Some(())
     }
 
-    /// The addresses that a new port asks for, and those that it is given.
+    /// Claims a new port's explicit addresses, and allocates its automatic ones.
     fn lease(
         &mut self,
         port: &config::Port,
@@ -278,31 +282,33 @@ impl Stepper<'_> {
         now: Duration,
     ) -> Result<Vec<IpNet>, Vec<PlanError>> {
         let (ipam, name) = (&mut self.plan.next.ipam, &port.name);
-        let mut given: Vec<Result<_, ipam::Error>> = Vec::new();
+        let mut results: Vec<Result<_, ipam::Error>> = Vec::new();
         for address in &port.addresses {
             if port.reuse {
                 ipam.wake(&port.network, address.ip);
             }
-            given.push(ipam.claim(&port.network, address.ip, name, now));
+            results.push(ipam.claim(&port.network, address.ip, name, now));
         }
         for family in [Family::V4, Family::V6] {
             let mut subnets = network.spec.subnets.iter();
-            if port.is_given(family) && subnets.any(|one| is_of(family, one.prefix.network())) {
-                given.push(ipam.allocate(&port.network, family, name, now));
+            if port.is_given(family)
+                && subnets.any(|subnet| is_family(family, subnet.prefix.network()))
+            {
+                results.push(ipam.allocate(&port.network, family, name, now));
             }
         }
-        Ok(in_order(port, self.take(name, given)?))
+        Ok(sort_addresses(port, self.record_leases(name, results)?))
     }
 
-    /// The addresses that an owner of leases was given, if it was given all.
-    fn take(
+    /// Records the new leases and returns their addresses, or returns all errors.
+    fn record_leases(
         &mut self,
         owner: &str,
-        given: Vec<Result<(IpNet, ipam::Record), ipam::Error>>,
+        results: Vec<Result<(IpNet, ipam::Record), ipam::Error>>,
     ) -> Result<Vec<IpNet>, Vec<PlanError>> {
         let (mut addresses, mut errors) = (Vec::new(), Vec::new());
-        for given in given {
-            match given {
+        for results in results {
+            match results {
                 Ok((net, record)) => {
                     addresses.push(net);
                     self.plan.records.push(record);
@@ -315,7 +321,7 @@ impl Stepper<'_> {
 
     fn remove_endpoint(&mut self, spec: &config::Port, now: Duration) -> Option<()> {
         let next = &mut self.plan.next;
-        let endpoint = next.model.take_endpoint(&spec.name)?;
+        let endpoint = next.model.remove_endpoint(&spec.name)?;
         for address in endpoint.addresses.iter().map(IpNet::addr) {
             let released = next.ipam.release(&spec.network, address, &spec.name, now);
             self.plan.records.extend(released);
@@ -325,40 +331,53 @@ impl Stepper<'_> {
         Some(())
     }
 
-    /// One that is not in force, or whose network isn't, is for the plan of the whole; and so are published ports that
-    /// heddle chooses, and the first or last one that is published of a network.
+    /// A full plan is needed if the service or its network is not in the model, if automatic
+    /// published ports are involved, or if the network gains its first or loses its last published
+    /// port.
     fn service(
         &mut self,
         old: Option<&Arc<config::Service>>,
         new: Option<&Arc<config::Service>>,
         now: Duration,
     ) -> Planned<()> {
-        if old.into_iter().chain(new).any(|spec| published::is_among_chosen(spec)) {
+        if old.into_iter().chain(new).any(|spec| published::affects_port_allocation(spec)) {
             return Ok(None);
         }
         let model = &mut self.plan.next.model;
-        let gone = old.map(|spec| model.take_service(&spec.name));
+        let removed_object = old.map(|spec| model.remove_service(&spec.name));
         let network = new.map(|spec| model.networks.get(&spec.network).cloned());
-        let (Some(gone), Some(network)) = (transposed(gone), transposed(network)) else {
+        let (Some(removed_object), Some(network)) =
+            (require_found(removed_object), require_found(network))
+        else {
             return Ok(None);
         };
-        let of = |segment: SegmentId| {
+        let publishes = |segment: SegmentId| {
             let others = self.plan.next.model.services_of(segment).map(|other| &other.spec);
-            let own = new.filter(|_| network.as_ref().is_some_and(|network| network.id == segment));
-            others.chain(own).any(|spec| spec.is_published())
+            let replacement =
+                new.filter(|_| network.as_ref().is_some_and(|network| network.id == segment));
+            others.chain(replacement).any(|spec| spec.is_published())
         };
-        let touched = gone.iter().map(|gone| &gone.spec.network).chain(new.map(|new| &new.network));
+        let touched = removed_object
+            .iter()
+            .map(|removed_object| &removed_object.spec.network)
+            .chain(new.map(|new| &new.network));
         let mut touched = touched.filter_map(|name| self.old.model.networks.get(name));
-        if touched.any(|network| network.publishes != of(network.id)) {
+        if touched.any(|network| network.publishes != publishes(network.id)) {
             return Ok(None);
         }
         let spec = new.zip(network.as_deref());
-        let nets = gone.as_deref().map_or(Vec::new(), |gone| self.leave(gone, spec, now));
+        let nets = removed_object
+            .as_deref()
+            .map_or(Vec::new(), |removed_object| self.release_vips(removed_object, spec, now));
         let Some((spec, network)) = spec else {
-            if let Some(gone) = gone {
-                let drains = service::note(&mut self.plan.next.drains, &gone.spec.name, None);
+            if let Some(removed_object) = removed_object {
+                let drains = service::update_drains(
+                    &mut self.plan.next.drains,
+                    &removed_object.spec.name,
+                    None,
+                );
                 self.plan.drains = drains;
-                self.plan.changes.push(Change::ServiceRemoved(gone));
+                self.plan.changes.push(Change::ServiceRemoved(removed_object));
             }
             return Ok(Some(()));
         };
@@ -367,15 +386,16 @@ impl Stepper<'_> {
             None => self.claim(spec, network, nets, now)?,
         };
         let drains = &mut self.plan.next.drains;
-        let had = |place: &BackendTarget| drains.get(&(spec.name.clone(), place.clone())).copied();
-        let standings = Service::standings(gone.as_deref(), spec, had, now);
-        let removed = Service::removed(gone.as_deref(), spec, drains, now);
+        let drain_start =
+            |place: &BackendTarget| drains.get(&(spec.name.clone(), place.clone())).copied();
+        let standings = Service::standings(removed_object.as_deref(), spec, drain_start, now);
+        let removed = Service::removed(removed_object.as_deref(), spec, drains, now);
         let (segment, origin, ports) = (network.id, Origin::of(spec), spec.ports.clone());
         let spec = Arc::clone(spec);
         let new = Arc::new(Service { segment, origin, spec, ports, vips, standings, removed });
-        self.plan.drains = service::note(drains, &new.spec.name, Some(&new));
-        self.plan.next.model.put_service(Arc::clone(&new));
-        self.plan.changes.extend(match gone {
+        self.plan.drains = service::update_drains(drains, &new.spec.name, Some(&new));
+        self.plan.next.model.insert_service(Arc::clone(&new));
+        self.plan.changes.extend(match removed_object {
             None => Some(Change::ServiceAdded(new)),
             Some(old) if old == new => None,
             Some(old) => Some(Change::ServiceChanged { old, new }),
@@ -383,7 +403,8 @@ impl Stepper<'_> {
         Ok(Some(()))
     }
 
-    /// Gives a service the addresses that it asks for beside those that it has, or those that it lacks.
+    /// Claims a service's explicit VIPs that are not in `nets` yet, or allocates the missing
+    /// automatic ones.
     fn claim(
         &mut self,
         spec: &config::Service,
@@ -394,32 +415,32 @@ impl Stepper<'_> {
         let (ipam, owner) = (&mut self.plan.next.ipam, service::owner(&spec.name));
         let fixed = spec.vips.iter().filter(|vip| !nets.iter().any(|net| net.addr() == **vip));
         let fixed = fixed.map(|vip| ipam.claim(&spec.network, *vip, &owner, now));
-        let mut given: Vec<_> = fixed.collect();
-        given.extend(service::allocate(ipam, spec, &network.spec, &nets, now));
-        nets.extend(self.take(&owner, given)?);
-        Ok(service::in_order(spec, &network.spec, nets))
+        let mut results: Vec<_> = fixed.collect();
+        results.extend(service::allocate(ipam, spec, &network.spec, &nets, now));
+        nets.extend(self.record_leases(&owner, results)?);
+        Ok(service::sort_addresses(spec, &network.spec, nets))
     }
 
-    /// Gives nobody the addresses of another host's service.
+    /// Excludes the VIPs of another host's service from local allocation.
     fn reserve(&mut self, spec: &config::Service) -> Result<Vec<IpAddr>, Vec<PlanError>> {
         let addresses = spec.vips.iter().copied();
-        self.move_elsewhere(&spec.network, addresses, || spec.title())?;
+        self.mark_remote(&spec.network, addresses, || spec.title())?;
         Ok(spec.vips.clone())
     }
 
-    /// Takes up that addresses belong to another host, unless somebody here has them.
-    fn move_elsewhere(
+    /// Marks addresses as used by another host. Fails for those that are leased locally.
+    fn mark_remote(
         &mut self,
         network: &str,
         addresses: impl Iterator<Item = IpAddr>,
-        whose: impl Fn() -> String,
+        remote_name: impl Fn() -> String,
     ) -> Result<(), Vec<PlanError>> {
         let ipam = &mut self.plan.next.ipam;
         let mut errors = Vec::new();
         for address in addresses {
             let held = ipam.lease(network, address).filter(|lease| lease.rests_until.is_none());
             errors.extend(held.map(|lease| {
-                let (remote, network) = (whose(), network.to_owned());
+                let (remote, network) = (remote_name(), network.to_owned());
                 PlanError::RemoteAddress { remote, network, address, owner: lease.owner.clone() }
             }));
             ipam.move_elsewhere(network, address, true);
@@ -427,28 +448,29 @@ impl Stepper<'_> {
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 
-    /// Gives back the addresses of a service that it does not have as its `next` self. Answers the others.
-    fn leave(
+    /// Releases the VIPs that the service's `next` version does not keep, and returns the others.
+    fn release_vips(
         &mut self,
-        gone: &Service,
+        removed_object: &Service,
         next: Option<(&Arc<config::Service>, &Network)>,
         now: Duration,
     ) -> Vec<IpNet> {
-        let (network, owner) = (&gone.spec.network, service::owner(&gone.spec.name));
-        if gone.spec.host.is_some() {
-            for vip in &gone.vips {
+        let (network, owner) =
+            (&removed_object.spec.network, service::owner(&removed_object.spec.name));
+        if removed_object.spec.host.is_some() {
+            for vip in &removed_object.vips {
                 self.plan.next.ipam.move_elsewhere(network, *vip, false);
             }
             return Vec::new();
         }
         let next = next.filter(|(spec, _)| spec.network == *network);
-        let (mut vips, mut kept) = (gone.vips.clone(), Vec::new());
+        let (mut vips, mut kept) = (removed_object.vips.clone(), Vec::new());
         vips.sort_unstable();
         for vip in vips {
-            let stays = |(spec, network): (&Arc<config::Service>, &Network)| {
-                service::keep(spec, &network.spec, vip, &mut kept)
+            let is_kept = |(spec, network): (&Arc<config::Service>, &Network)| {
+                service::keeps_address(spec, &network.spec, vip, &mut kept)
             };
-            if !next.is_some_and(stays) {
+            if !next.is_some_and(is_kept) {
                 let released = self.plan.next.ipam.release(network, vip, &owner, now);
                 self.plan.records.extend(released);
             } else if !kept.iter().any(|net| net.addr() == vip) {
@@ -464,21 +486,24 @@ impl Stepper<'_> {
     }
 }
 
-/// `None` for what should be there and isn't.
-fn transposed<T>(found: Option<Option<T>>) -> Option<Option<T>> {
+/// Returns `None` if an object was expected (the outer `Some`) but not found.
+fn require_found<T>(found: Option<Option<T>>) -> Option<Option<T>> {
     found.map_or(Some(None), |found| found.map(Some))
 }
 
-/// What is known by the same address is the same one.
-fn remote_changes(gone: Option<Arc<Remote>>, come: Option<Arc<Remote>>) -> Vec<Change> {
-    match (gone, come) {
+/// A remote with the same segment and MAC address is changed; any other is replaced.
+fn remote_changes(
+    removed_object: Option<Arc<Remote>>,
+    added_object: Option<Arc<Remote>>,
+) -> Vec<Change> {
+    match (removed_object, added_object) {
         (Some(old), Some(new)) if old == new => Vec::new(),
         (Some(old), Some(new)) if old.station() == new.station() => {
             vec![Change::RemoteChanged { old, new }]
         }
-        (gone, come) => {
-            let come = come.map(Change::RemoteAdded);
-            come.into_iter().chain(gone.map(Change::RemoteRemoved)).collect()
+        (removed_object, added_object) => {
+            let added_object = added_object.map(Change::RemoteAdded);
+            added_object.into_iter().chain(removed_object.map(Change::RemoteRemoved)).collect()
         }
     }
 }

@@ -5,9 +5,10 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 
 /// Enough for the recovery after a failed write and for one transaction.
-const BYTES: u64 = 1 << 20;
+const RESERVE_BYTES: u64 = 1 << 20;
 
-/// A file of zeroes beside the state file. Errors are ignored: a missing reserve harms nothing else.
+/// A file of zeroes beside the state file. Errors are ignored, because only removals on a full disk
+/// need it.
 #[derive(Debug, Default)]
 pub(super) struct Reserve {
     /// `None` if the state is not in a file.
@@ -16,22 +17,22 @@ pub(super) struct Reserve {
 }
 
 impl Reserve {
-    pub(super) fn at(path: PathBuf) -> Self {
+    pub(super) fn new(path: PathBuf) -> Self {
         Self { path: Some(path), is_full: false }
     }
 
-    /// Takes as much of the missing space as there is.
+    /// Grows the file to its full size, as far as the disk allows.
     pub(super) fn fill(&mut self) {
         let Some(path) = self.path.as_ref().filter(|_| !self.is_full) else { return };
         let append = || {
             let mut file = OpenOptions::new().create(true).append(true).open(path)?;
-            let missing = BYTES.saturating_sub(file.metadata()?.len());
+            let missing = RESERVE_BYTES.saturating_sub(file.metadata()?.len());
             io::copy(&mut io::repeat(0).take(missing), &mut file)
         };
         self.is_full = append().is_ok();
     }
 
-    /// Gives the space back. Returns whether there was any.
+    /// Frees the space. Returns whether there was a file to remove.
     pub(super) fn release(&mut self) -> bool {
         self.is_full = false;
         self.path.as_ref().is_some_and(|path| fs::remove_file(path).is_ok())

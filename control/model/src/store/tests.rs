@@ -8,17 +8,17 @@ use serde_json::json;
 
 use super::*;
 
-/// Set for the process that is to be killed: the directory that it writes to.
-const WRITER: &str = "HEDDLE_TEST_STORE_WRITER";
+/// The environment variable that makes the test process a writer, and names its directory.
+const WRITER_DIRECTORY: &str = "HEDDLE_TEST_STORE_WRITER";
 
-fn lease(network: &str, address: &str, owner: &str, rests: Option<u64>) -> Record {
-    let rests_until = rests.map(Duration::from_secs);
+fn lease(network: &str, address: &str, owner: &str, quarantine_end: Option<u64>) -> Record {
+    let rests_until = quarantine_end.map(Duration::from_secs);
     let lease = Some(Lease { owner: owner.to_owned(), rests_until });
     Record { network: network.to_owned(), address: address.parse().unwrap(), lease }
 }
 
 #[test]
-fn what_is_written_is_read_again() {
+fn leases_and_objects_survive_reopening() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state/of/heddle");
     let leases = vec![
@@ -37,22 +37,23 @@ fn what_is_written_is_read_again() {
         State { leases: leases.clone(), objects, ..State::default() }
     );
 
-    let gone = Record { lease: None, ..leases[1].clone() };
-    store.write(&[gone], &[Edit::RemoveNetwork("web".into())]).unwrap();
+    let deletion = Record { lease: None, ..leases[1].clone() };
+    store.write(&[deletion], &[Edit::RemoveNetwork("web".into())]).unwrap();
     let state = store.load().unwrap();
     assert_eq!(state.leases, [leases[0].clone(), leases[2].clone()]);
     assert_eq!(state.objects, [endpoint]);
 }
 
 #[test]
-fn a_device_is_known_until_it_is_gone() {
+fn removing_a_replaced_device_keeps_its_successor() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = Store::open(directory.path()).unwrap();
-    let site = |name: &str, alias: &str| {
+    let location = |name: &str, alias: &str| {
         let (netns, name, alias) = ("web-1".into(), name.to_owned(), alias.to_owned());
         DeviceLocation { netns, name, alias }
     };
-    let (first, other, next) = (site("eth0", "a"), site("eth1", "a"), site("eth0", "b"));
+    let (first, other, next) =
+        (location("eth0", "a"), location("eth1", "a"), location("eth0", "b"));
     store.write(&[], &[Edit::Occupy(first.clone()), Edit::Occupy(other.clone())]).unwrap();
     assert_eq!(store.load().unwrap().sites, [first.clone(), other.clone()]);
     store.write(&[], &[Edit::Occupy(next.clone())]).unwrap();
@@ -61,7 +62,7 @@ fn a_device_is_known_until_it_is_gone() {
 }
 
 #[test]
-fn services_keep_their_published_ports() {
+fn published_ports_survive_reopening() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = Store::open(directory.path()).unwrap();
     assert_eq!(store.load().unwrap().published, []);
@@ -77,7 +78,7 @@ fn services_keep_their_published_ports() {
 }
 
 #[test]
-fn networks_keep_their_numbers() {
+fn vnis_survive_reopening_and_invalid_ones_are_corruption() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = Store::open(directory.path()).unwrap();
     assert_eq!(store.load().unwrap().vnis, []);
@@ -94,14 +95,14 @@ fn networks_keep_their_numbers() {
 }
 
 #[test]
-fn one_process_at_a_time() {
+fn second_open_fails_while_the_file_is_in_use() {
     let directory = tempfile::tempdir().unwrap();
     let _store = Store::open(directory.path()).unwrap();
     assert!(matches!(Store::open(directory.path()), Err(Error::InUse { .. })));
 }
 
 #[test]
-fn a_later_format_is_refused() {
+fn newer_format_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path()).unwrap();
     store.transaction(|write| Ok(write.open_table(META)?.insert("format", 7).map(drop)?)).unwrap();
@@ -112,7 +113,7 @@ fn a_later_format_is_refused() {
 }
 
 #[test]
-fn what_is_no_database_is_refused_by_name() {
+fn non_database_file_is_reported_as_corrupt() {
     let directory = tempfile::tempdir().unwrap();
     for content in [&b"not a database"[..], &[0; 4_096], &[0xff; 65_537]] {
         fs::write(directory.path().join(FILE_NAME), content).unwrap();
@@ -122,9 +123,9 @@ fn what_is_no_database_is_refused_by_name() {
     }
 }
 
-/// A flipped bit anywhere is either refused, or in a place that holds nothing.
+/// A flipped bit is either detected, or in an unused part of the file.
 #[test]
-fn a_damaged_file_is_never_half_believed() {
+fn flipped_bits_never_cause_a_partial_load() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = Store::open(directory.path()).unwrap();
     let leases: Vec<Record> =
@@ -132,30 +133,30 @@ fn a_damaged_file_is_never_half_believed() {
     store.write(&leases, &[]).unwrap();
     drop(store);
     let path = directory.path().join(FILE_NAME);
-    let good = fs::read(&path).unwrap();
-    let used: Vec<usize> = (0..good.len()).filter(|&at| good[at] != 0).collect();
-    let mut refused = 0;
-    for &at in used.iter().step_by(used.len().div_ceil(67)) {
-        let mut bad = good.clone();
-        bad[at] ^= 0x40;
-        fs::write(&path, &bad).unwrap();
+    let original = fs::read(&path).unwrap();
+    let used: Vec<usize> = (0..original.len()).filter(|&offset| original[offset] != 0).collect();
+    let mut rejected = 0;
+    for &offset in used.iter().step_by(used.len().div_ceil(67)) {
+        let mut damaged = original.clone();
+        damaged[offset] ^= 0x40;
+        fs::write(&path, &damaged).unwrap();
         match Store::open(directory.path()).and_then(|store| store.load()) {
-            Ok(state) => assert_eq!(state.leases.len(), leases.len(), "byte {at}"),
+            Ok(state) => assert_eq!(state.leases.len(), leases.len(), "byte {offset}"),
             Err(error) => {
-                assert!(error.to_string().contains(FILE_NAME), "byte {at}: {error}");
-                refused += 1;
+                assert!(error.to_string().contains(FILE_NAME), "byte {offset}: {error}");
+                rejected += 1;
             }
         }
     }
-    assert!(refused > 0);
+    assert!(rejected > 0);
 }
 
-/// In the child, writes until it is killed. In the parent, kills children at different moments
-/// and finds everything that they had acknowledged.
+/// The child process writes until it is killed. The parent kills children at different moments, and
+/// checks that every acknowledged write is stored.
 #[test]
 fn a_killed_writer_loses_nothing_acknowledged() {
-    if let Some(directory) = std::env::var_os(WRITER) {
-        return write_for_ever(Path::new(&directory));
+    if let Some(directory) = std::env::var_os(WRITER_DIRECTORY) {
+        return write_until_killed(Path::new(&directory));
     }
     let directory = tempfile::tempdir().unwrap();
     let mut acknowledged = BTreeSet::new();
@@ -167,18 +168,18 @@ fn a_killed_writer_loses_nothing_acknowledged() {
         let objects: BTreeSet<u64> =
             state.objects.iter().map(|stored| stored.name().parse().unwrap()).collect();
         assert!(acknowledged.is_subset(&leases), "round {round}");
-        // Each write holds one of both: all or nothing.
+        // Each transaction has one lease and one object, so atomicity makes them equal.
         assert_eq!(leases, objects);
     }
     assert!(acknowledged.len() >= 7 + 14 + 21 + 28 + 35);
 }
 
-/// Runs a writer, kills it after `count` acknowledgements, and returns those that it gave.
+/// Runs a writer, kills it after `count` acknowledgements, and returns all that it sent.
 fn kill_after(directory: &Path, count: usize) -> Vec<u64> {
     let name = "store::tests::a_killed_writer_loses_nothing_acknowledged";
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args([name, "--exact", "--nocapture", "--test-threads=1"])
-        .env(WRITER, directory)
+        .env(WRITER_DIRECTORY, directory)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -192,10 +193,10 @@ fn kill_after(directory: &Path, count: usize) -> Vec<u64> {
     acknowledged
 }
 
-fn write_for_ever(directory: &Path) {
+fn write_until_killed(directory: &Path) {
     let mut store = Store::open(directory).unwrap();
     let first = u64::try_from(store.load().unwrap().leases.len()).unwrap();
-    // Bounded, in case that nobody kills it.
+    // Bounded, in case the parent fails to kill this process.
     for number in first..first + 100_000 {
         let owner = number.to_string();
         let address = std::net::Ipv6Addr::from_bits((0xfd << 120) | u128::from(number));
@@ -210,7 +211,7 @@ fn write_for_ever(directory: &Path) {
 }
 
 #[test]
-fn an_older_database_format_is_not_called_damage() {
+fn older_redb_format_is_not_reported_as_damage() {
     let error = cannot_open(Path::new("state.redb"), DatabaseError::UpgradeRequired(2)).to_string();
     assert!(
         error.contains("format 2") && error.contains("keep the file") && !error.contains("damaged"),

@@ -70,7 +70,7 @@ fn remote(model: &Model) -> Arc<Remote> {
 }
 
 #[test]
-fn what_is_planned_for_other_hosts() {
+fn plans_underlay_peers_vni_and_remotes() {
     let Plan { next, changes, vnis, .. } = plan(&Inventory::default(), BASE);
     let model = next.model();
     let (underlay, web) = (model.underlay.as_ref().unwrap(), &model.networks["web"]);
@@ -84,7 +84,7 @@ fn what_is_planned_for_other_hosts() {
     assert_eq!(remote.addresses, ["10.0.9.2/28".parse().unwrap()]);
     let segments = |peer: &str| model.peers[peer].segments.iter().copied().collect::<Vec<_>>();
     assert_eq!((segments("b"), segments("c")), (vec![web.id], vec![]));
-    // The remote's address is not for the endpoint.
+    // The endpoint does not get the remote's address.
     assert_eq!(model.endpoints["p"].addresses, ["10.0.9.3/28".parse().unwrap()]);
     assert!(matches!(
         &changes[..],
@@ -106,7 +106,7 @@ fn what_is_planned_for_other_hosts() {
 }
 
 #[test]
-fn a_move_is_one_change() {
+fn remote_moving_to_another_peer_is_a_single_change() {
     let inventory = first(BASE);
     let Plan { next, changes, retired, .. } =
         plan(&inventory, &BASE.replace("peer = \"b\"", "peer = \"c\""));
@@ -122,21 +122,21 @@ fn a_move_is_one_change() {
 }
 
 #[test]
-fn an_endpoint_that_comes_to_this_host_is_never_nowhere() {
+fn endpoint_migrating_here_is_added_before_its_remote_is_removed() {
     let inventory = first(BASE);
     let (without, _) = BASE.split_once("[[remote]]").unwrap();
     let here = format!(
         "{without}[[port]]\nnetwork = \"web\"\nname = \"q\"\nkind = \"memory\"\naddress = \"10.0.9.2\""
     );
     let Plan { next, changes, .. } = plan(&inventory, &here);
-    let [changed, added, gone] = &changes[..] else { panic!("{changes:?}") };
+    let [changed, added, removed] = &changes[..] else { panic!("{changes:?}") };
     assert!(matches!(changed, Change::PeerChanged { .. }));
     let Change::EndpointAdded(endpoint) = added else { panic!("{added:?}") };
-    let Change::RemoteRemoved(remote) = gone else { panic!("{gone:?}") };
+    let Change::RemoteRemoved(remote) = removed else { panic!("{removed:?}") };
     assert_eq!((endpoint.segment, endpoint.mac), remote.station());
     assert!(!changes.iter().any(Change::is_removal));
 
-    // And away again, although its address rests here.
+    // It can migrate away again, although its address is quarantined here.
     let Plan { changes, .. } = plan(&next, BASE);
     assert!(matches!(
         &changes[..],
@@ -145,7 +145,7 @@ fn an_endpoint_that_comes_to_this_host_is_never_nowhere() {
 }
 
 #[test]
-fn a_peer_keeps_its_number_when_its_address_changes() {
+fn peer_keeps_its_port_id_when_its_address_changes() {
     let inventory = first(BASE);
     let Plan { changes, retired, .. } = plan(&inventory, &BASE.replace(".0.2.12", ".0.2.14"));
     let [Change::PeerChanged { old, new }] = &changes[..] else { panic!("{changes:?}") };
@@ -155,20 +155,20 @@ fn a_peer_keeps_its_number_when_its_address_changes() {
     let (rest, _) = BASE.split_once("[[remote]]").unwrap();
     let without_b = rest.replace("[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n", "");
     let Plan { mut next, changes, retired, .. } = plan(&inventory, &without_b);
-    let [Change::PeerRemoved(gone), Change::RemoteRemoved(remote)] = &changes[..] else {
+    let [Change::PeerRemoved(removed), Change::RemoteRemoved(remote)] = &changes[..] else {
         panic!("{changes:?}")
     };
-    assert_eq!((&retired.ports[..], remote.peer), (&[gone.id][..], gone.id));
-    // Its number waits until no worker knows it.
-    assert_ne!(plan(&next, BASE).next.model().peers["b"].id, gone.id);
+    assert_eq!((&retired.ports[..], remote.peer), (&[removed.id][..], removed.id));
+    // The port ID is not reused until it is released.
+    assert_ne!(plan(&next, BASE).next.model().peers["b"].id, removed.id);
     next.release(&retired).unwrap();
     let again = plan(&next, BASE).next;
     let again = &again.model().peers["b"];
-    assert_eq!((again.id, again.generation), (gone.id, gone.generation.next()));
+    assert_eq!((again.id, again.generation), (removed.id, removed.generation.next()));
 }
 
 #[test]
-fn another_device_is_another_underlay() {
+fn changing_the_underlay_device_replaces_its_port() {
     let inventory = first(BASE);
     let port = BASE.replace("\"eth0\"", "\"eth0\"\nvxlan_port = 8472");
     assert!(matches!(
@@ -187,15 +187,15 @@ fn another_device_is_another_underlay() {
 }
 
 #[test]
-fn the_mtu_follows_the_underlay() {
+fn overlay_mtu_is_derived_from_the_underlay_mtu() {
     let inventory = first(BASE);
     let jumbo = Link { mtu: Mtu::new(9000), ..link() };
     let next = inventory.plan_over(&desired(BASE), &jumbo, Duration::ZERO).unwrap().next;
     assert_eq!(next.model().networks["web"].spec.mtu.bytes(), 8950);
     let pinned = BASE.replace("subnets", "mtu = 1451\nsubnets");
     let errors = try_plan(&inventory, &pinned).unwrap_err();
-    let words = errors[0].to_string();
-    assert!(["1451", "1450", "1500"].iter().all(|figure| words.contains(figure)), "{words}");
+    let message = errors[0].to_string();
+    assert!(["1451", "1450", "1500"].iter().all(|figure| message.contains(figure)), "{message}");
     assert!(inventory.plan_over(&desired(&pinned), &jumbo, Duration::ZERO).is_ok());
     let v6 = BASE.replace("192.0.2.", "2001:db8::");
     let next = first(&v6);
@@ -203,27 +203,29 @@ fn the_mtu_follows_the_underlay() {
     assert!(next.model().underlay.as_ref().unwrap().udp_checksum);
     // IPv6 inside needs 1280.
     let inside = BASE.replace("10.0.9.0/28\"", "10.0.9.0/28\", \"fd00:9::/64\"");
-    // Encryption takes more, also of a network that is there already.
+    // Enabling encryption lowers the MTU of an existing network.
     let (alone, _) = BASE.split_once("[[remote]]").unwrap();
-    let clear = first(alone);
-    let secret = alone.replace("subnets", "encrypted = true\nsubnets");
-    let secret = try_plan(&clear, &secret).unwrap().next;
-    assert!(secret.model().networks["web"].spec.mtu < clear.model().networks["web"].spec.mtu);
-    let least = |mtu| {
+    let cleartext = first(alone);
+    let encrypted = alone.replace("subnets", "encrypted = true\nsubnets");
+    let encrypted = try_plan(&cleartext, &encrypted).unwrap().next;
+    assert!(
+        encrypted.model().networks["web"].spec.mtu < cleartext.model().networks["web"].spec.mtu
+    );
+    let plan_with_mtu = |mtu| {
         let link = Link { mtu: Mtu::new(mtu), ..link() };
         Inventory::default().plan_over(&desired(&inside), &link, Duration::ZERO)
     };
-    assert!(least(1330).is_ok());
-    assert!(matches!(&least(1329).unwrap_err()[..], [PlanError::Mtu { most: 1279, .. }]));
-    assert!(matches!(&least(68).unwrap_err()[..], [PlanError::Mtu { most: 0, .. }]));
+    assert!(plan_with_mtu(1330).is_ok());
+    assert!(matches!(&plan_with_mtu(1329).unwrap_err()[..], [PlanError::Mtu { most: 1279, .. }]));
+    assert!(matches!(&plan_with_mtu(68).unwrap_err()[..], [PlanError::Mtu { most: 0, .. }]));
 }
 
-/// Whatever becomes of the device, endpoints keep what they have; they get more when there is more.
+/// A derived MTU grows with the device's MTU, but never shrinks with it.
 #[test]
-fn networks_do_not_shrink_with_the_device() {
+fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
     let web = |next: &Inventory| next.model().networks["web"].spec.mtu.bytes();
     let underlay = |next: &Inventory| next.model().underlay.as_ref().unwrap().mtu.bytes();
-    let over = |inventory: &Inventory, text: &str, mtu: Option<u16>| {
+    let plan_with = |inventory: &Inventory, text: &str, mtu: Option<u16>| {
         let link = Link { mtu: mtu.and_then(Mtu::new), ..link() };
         inventory.plan_over(&desired(text), &link, Duration::ZERO).map(|plan| plan.next)
     };
@@ -236,36 +238,40 @@ fn networks_do_not_shrink_with_the_device() {
         (Some(9000), (9000, 8950)),
         (Some(1500), (1500, 8950)),
     ] {
-        inventory = over(&inventory, BASE, mtu).unwrap();
+        inventory = plan_with(&inventory, BASE, mtu).unwrap();
         assert_eq!((underlay(&inventory), web(&inventory)), expected, "{mtu:?}");
     }
-    // One that asks for as much keeps it, too; and what people ask for, they get.
+    // An explicit MTU is kept too, but a configured underlay MTU always applies.
     let pinned = BASE.replace("subnets", "mtu = 8000\nsubnets");
-    assert!(over(&Inventory::default(), &pinned, Some(1500)).is_err());
-    assert_eq!(web(&over(&Inventory::default(), &pinned, None).unwrap()), 8000, "not there yet");
-    let jumbo = over(&Inventory::default(), &pinned, Some(9000)).unwrap();
-    assert_eq!(web(&over(&jumbo, &pinned, Some(1500)).unwrap()), 8000);
-    let told = BASE.replace("device = \"eth0\"", "device = \"eth0\"\nmtu = 1400");
-    assert_ne!(told, BASE);
-    assert_eq!(web(&over(&inventory, &told, Some(1500)).unwrap()), 1350);
+    assert!(plan_with(&Inventory::default(), &pinned, Some(1500)).is_err());
+    assert_eq!(
+        web(&plan_with(&Inventory::default(), &pinned, None).unwrap()),
+        8000,
+        "not there yet"
+    );
+    let jumbo = plan_with(&Inventory::default(), &pinned, Some(9000)).unwrap();
+    assert_eq!(web(&plan_with(&jumbo, &pinned, Some(1500)).unwrap()), 8000);
+    let configured = BASE.replace("device = \"eth0\"", "device = \"eth0\"\nmtu = 1400");
+    assert_ne!(configured, BASE);
+    assert_eq!(web(&plan_with(&inventory, &configured, Some(1500)).unwrap()), 1350);
 }
 
-/// Otherwise a change that a refused plan has seen would be no news for the next one.
+/// Otherwise the next plan would miss a link change that a failed plan has seen.
 #[test]
-fn what_a_device_is_like_counts_with_the_plan() {
+fn link_state_is_recorded_only_by_a_successful_plan() {
     let inventory = first(BASE);
     assert_eq!(inventory.link(), &link());
-    let narrow = Link { mtu: Mtu::new(1400), ..link() };
-    let over = |text: &str| inventory.plan_over(&desired(text), &narrow, Duration::ZERO);
-    assert!(over(&BASE.replace("subnets", "mtu = 1451\nsubnets")).is_err());
+    let smaller_mtu = Link { mtu: Mtu::new(1400), ..link() };
+    let plan_with = |text: &str| inventory.plan_over(&desired(text), &smaller_mtu, Duration::ZERO);
+    assert!(plan_with(&BASE.replace("subnets", "mtu = 1451\nsubnets")).is_err());
     assert_eq!(inventory.link(), &link());
-    assert_eq!(over(BASE).unwrap().next.link(), &narrow);
+    assert_eq!(plan_with(BASE).unwrap().next.link(), &smaller_mtu);
 }
 
-/// What comes later is waited for, and what goes is expected back.
+/// A missing address is waited for, and a removed one is expected to return.
 #[test]
 fn the_underlay_keeps_its_address_until_it_has_another() {
-    let ours = |inventory: &Inventory, addresses: &[&str]| {
+    let plan_with_addresses = |inventory: &Inventory, addresses: &[&str]| {
         let addresses = addresses.iter().map(|a| a.parse().unwrap()).collect();
         let plan = inventory
             .plan_over(&desired(BASE), &Link { addresses, ..link() }, Duration::ZERO)
@@ -273,25 +279,26 @@ fn the_underlay_keeps_its_address_until_it_has_another() {
         let address = plan.next.model().underlay.as_ref().unwrap().address.to_string();
         (plan.next, address)
     };
-    let (inventory, none) = ours(&Inventory::default(), &["0.0.0.0", "::"]);
+    let (inventory, none) = plan_with_addresses(&Inventory::default(), &["0.0.0.0", "::"]);
     assert_eq!(none, "0.0.0.0");
-    let (inventory, come) = ours(&inventory, &["192.0.2.11", "0.0.0.0", "::"]);
-    assert_eq!(come, "192.0.2.11");
-    let (inventory, gone) = ours(&inventory, &["2001:db8::11", "0.0.0.0", "::"]);
-    assert_eq!(gone, "192.0.2.11");
-    let (inventory, beside) = ours(&inventory, &["192.0.2.14", "192.0.2.11", "0.0.0.0", "::"]);
-    assert_eq!(beside, "192.0.2.11", "peers know it");
-    let (_, other) = ours(&inventory, &["192.0.2.14", "0.0.0.0", "::"]);
+    let (inventory, assigned) = plan_with_addresses(&inventory, &["192.0.2.11", "0.0.0.0", "::"]);
+    assert_eq!(assigned, "192.0.2.11");
+    let (inventory, removed) = plan_with_addresses(&inventory, &["2001:db8::11", "0.0.0.0", "::"]);
+    assert_eq!(removed, "192.0.2.11");
+    let (inventory, with_second) =
+        plan_with_addresses(&inventory, &["192.0.2.14", "192.0.2.11", "0.0.0.0", "::"]);
+    assert_eq!(with_second, "192.0.2.11", "the address in use is kept, because peers know it");
+    let (_, other) = plan_with_addresses(&inventory, &["192.0.2.14", "0.0.0.0", "::"]);
     assert_eq!(other, "192.0.2.14");
 }
 
 #[test]
-fn the_underlay_has_an_address_that_no_peer_has() {
+fn underlay_needs_an_address_that_no_peer_has() {
     let none = Link::default();
-    let refused = Inventory::default().plan_over(&desired(BASE), &none, Duration::ZERO);
-    assert!(matches!(&refused.unwrap_err()[..], [PlanError::NoUnderlayAddress { .. }]));
-    let own = BASE.replace("192.0.2.12", "192.0.2.11");
-    let errors = try_plan(&Inventory::default(), &own).unwrap_err();
+    let result = Inventory::default().plan_over(&desired(BASE), &none, Duration::ZERO);
+    assert!(matches!(&result.unwrap_err()[..], [PlanError::NoUnderlayAddress { .. }]));
+    let same_address = BASE.replace("192.0.2.12", "192.0.2.11");
+    let errors = try_plan(&Inventory::default(), &same_address).unwrap_err();
     assert!(matches!(&errors[..], [PlanError::PeerIsSelf { peer, .. }] if peer == "b"));
     let alone = |addresses: Vec<IpAddr>| {
         let link = Link { addresses, ..Link::default() };
@@ -303,7 +310,7 @@ fn the_underlay_has_an_address_that_no_peer_has() {
     assert_eq!(alone(link().addresses[..1].to_vec()), link().addresses[0]);
 }
 
-/// Overlay networks by name, each with what it pins.
+/// A configuration of overlay networks, each with an optional explicit VNI.
 fn overlays(networks: &[(&str, Option<u32>)]) -> String {
     let pin = |vni: Option<u32>| vni.map_or(String::new(), |vni| format!("vni = {vni}\n"));
     let network = |(name, vni): &(&str, _)| {
@@ -314,13 +321,13 @@ fn overlays(networks: &[(&str, Option<u32>)]) -> String {
 }
 
 #[test]
-fn numbers_are_kept_for_as_long_as_the_network_lives() {
+fn allocated_vni_is_stable_while_the_network_exists() {
     let vni = |inventory: &Inventory, network: &str| {
         inventory.model().networks[network].vni.unwrap().to_u32()
     };
     let inventory = first(&overlays(&[("x", None), ("y", Some(4097)), ("z", None)]));
     assert_eq!(["x", "y", "z"].map(|n| vni(&inventory, n)), [4096, 4097, 4098]);
-    // Across a restart too, although others come first now.
+    // VNIs survive a restart, even if the networks' order changes.
     let vnis = inventory.vnis.clone();
     let restored = Inventory::new(Ipam::new(QUARANTINE)).numbered(vnis);
     let Plan { next, vnis, .. } =
@@ -331,7 +338,7 @@ fn numbers_are_kept_for_as_long_as_the_network_lives() {
         vni: vni.and_then(Vni::new),
     };
     assert_eq!(vnis, [record("x", None), record("w", Some(4096))]);
-    // What is pinned for another gives way.
+    // An allocated VNI is replaced if another network requests it explicitly.
     let Plan { next, changes, .. } =
         plan(&next, &overlays(&[("w", None), ("z", None), ("v", Some(4098))]));
     assert_eq!(["w", "z", "v"].map(|n| vni(&next, n)), [4096, 4097, 4098]);
@@ -343,7 +350,7 @@ fn numbers_are_kept_for_as_long_as_the_network_lives() {
 }
 
 #[test]
-fn a_held_address_is_not_a_remotes() {
+fn remote_cannot_use_a_locally_leased_address() {
     let (without, _) = BASE.split_once("[[remote]]").unwrap();
     let inventory = first(without);
     let errors = try_plan(&inventory, BASE).unwrap_err();
@@ -355,7 +362,7 @@ fn a_held_address_is_not_a_remotes() {
 }
 
 #[test]
-fn no_address_of_a_remote_is_given() {
+fn addresses_of_remotes_are_not_allocated_locally() {
     let remote = |host| {
         format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\naddress = \"10.0.9.{host}\"\n")
     };
@@ -365,28 +372,28 @@ fn no_address_of_a_remote_is_given() {
     assert_eq!(next.model().endpoints["p"].addresses, ["10.0.9.14/28".parse().unwrap()]);
     let errors = try_plan(&Inventory::default(), &many(3..15)).unwrap_err();
     assert!(errors[0].to_string().contains("no address is left"), "{errors:?}");
-    // Not even by default the MAC address of one.
+    // A default MAC address also avoids that of a remote.
     let taken = BASE.to_owned()
         + "[[remote]]\nnetwork = \"web\"\npeer = \"c\"\nmac = \"02:42:0a:00:09:03\"";
     assert_eq!(first(&taken).model().endpoints["p"].mac.0[0], 0x06);
 }
 
 #[test]
-fn objects_made_at_run_time_are_overlays_too() {
+fn overlays_peers_and_remotes_can_be_added_at_run_time() {
     let config = Config::parse(BASE, "test").unwrap();
     let network = Stored::Network(serde_json::json!({
         "name": "late", "driver": "overlay", "vni": 77, "subnets": ["10.0.30.0/24"],
     }));
-    let (wish, skipped) = Desired::new(&config, std::slice::from_ref(&network));
+    let (desired_state, skipped) = Desired::new(&config, std::slice::from_ref(&network));
     assert_eq!(skipped, []);
-    let plan = Inventory::default().plan_over(&wish, &link(), Duration::ZERO).unwrap();
+    let plan = Inventory::default().plan_over(&desired_state, &link(), Duration::ZERO).unwrap();
     let late = &plan.next.model().networks["late"];
     assert_eq!((late.vni, late.spec.mtu.bytes(), late.origin), (Vni::new(77), 1450, Origin::Api));
     let (_, skipped) = Desired::new(&Config::default(), &[network]);
     assert_eq!(skipped.len(), 1);
-    // Whoever knows of a remote: one way in.
-    let mut wish = desired(BASE);
-    let far = config::Remote {
+    // Remotes and peers from any origin go through the same validation.
+    let mut desired_state = desired(BASE);
+    let remote_spec = config::Remote {
         network: "web".to_owned(),
         peer: "c".to_owned(),
         name: None,
@@ -394,42 +401,43 @@ fn objects_made_at_run_time_are_overlays_too() {
         addresses: vec!["10.0.9.7".parse().unwrap()],
         mac: None,
     };
-    wish.add_remote(Origin::Api, Arc::new(far.clone())).unwrap();
-    assert!(wish.add_remote(Origin::Api, Arc::new(far)).is_err());
+    desired_state.add_remote(Origin::Api, Arc::new(remote_spec.clone())).unwrap();
+    assert!(desired_state.add_remote(Origin::Api, Arc::new(remote_spec)).is_err());
     let peer = config::Peer {
         name: "d".to_owned(),
         address: "192.0.2.13".parse().unwrap(),
         other: None,
         fingerprint: None,
     };
-    assert!(wish.add_peer(Origin::Api, peer.clone()).is_err());
-    wish.add_peer(Origin::Api, config::Peer { address: "192.0.2.14".parse().unwrap(), ..peer })
+    assert!(desired_state.add_peer(Origin::Api, peer.clone()).is_err());
+    desired_state
+        .add_peer(Origin::Api, config::Peer { address: "192.0.2.14".parse().unwrap(), ..peer })
         .unwrap();
-    let plan = Inventory::default().plan_over(&wish, &link(), Duration::ZERO).unwrap();
+    let plan = Inventory::default().plan_over(&desired_state, &link(), Duration::ZERO).unwrap();
     assert_eq!((plan.next.model().remotes.len(), plan.next.model().peers.len()), (2, 3));
 }
 
-/// Where the address of each host from .2 on is: nowhere, on this host, or on one of two peers that
-/// may be there or not; and how many endpoints of this host have whatever is free.
-fn wish() -> impl Strategy<Value = String> {
-    let places = prop::collection::vec(0_u8..4, 1..12);
-    (places, 0_u8..4, any::<[bool; 2]>(), 0_u8..8).prop_map(|(places, automatic, peers, device)| {
-        let there = |peer: usize| peers[peer].then_some(["b", "c"][peer]);
+/// A configuration in which each address from .2 on is unused, local, or on one of two optional
+/// peers, plus some local endpoints with automatic addresses.
+fn config_text() -> impl Strategy<Value = String> {
+    let locations = prop::collection::vec(0_u8..4, 1..12);
+    (locations, 0_u8..4, any::<[bool; 2]>(), 0_u8..8).prop_map(|(locations, automatic, peers, device)| {
+        let peer_name = |peer: usize| peers[peer].then_some(["b", "c"][peer]);
         let peer = |name| format!("[[peer]]\nname = \"{name}\"\naddress = \"192.0.2.1{name}\"\n");
-        let peers: String = (0..2).filter_map(there).map(peer).collect();
+        let peers: String = (0..2).filter_map(peer_name).map(peer).collect();
         let peers = peers.replace("1b", "12").replace("1c", "13");
-        let at = |(host, place): (usize, &u8)| {
+        let table = |(host, location): (usize, &u8)| {
             let address = format!("network = \"web\"\naddress = \"10.0.9.{}\"\n", host + 2);
-            match place {
+            match location {
                 0 => Some(String::new()),
                 1 => Some(format!("[[port]]\n{address}name = \"p{host}\"\nkind = \"memory\"\n")),
                 _ => {
-                    let peer = there(usize::from(place - 2))?;
+                    let peer = peer_name(usize::from(location - 2))?;
                     Some(format!("[[remote]]\n{address}peer = \"{peer}\"\n"))
                 }
             }
         };
-        let all: String = places.iter().enumerate().filter_map(at).collect();
+        let all: String = locations.iter().enumerate().filter_map(table).collect();
         let port = |n| format!("[[port]]\nnetwork = \"web\"\nname = \"a{n}\"\nkind = \"memory\"\n");
         let automatic: String = (0..automatic).map(port).collect();
         format!(
@@ -440,8 +448,8 @@ fn wish() -> impl Strategy<Value = String> {
     })
 }
 
-/// Does to one model what leads to another, as far as other hosts are concerned.
-fn follow(model: &mut Model, change: &Change) {
+/// Applies a change of the underlay, a peer or a remote to `model`.
+fn apply_change(model: &mut Model, change: &Change) {
     match change {
         Change::UnderlayAdded(new) | Change::UnderlayChanged { new, .. } => {
             model.underlay = Some(Arc::clone(new));
@@ -460,16 +468,16 @@ fn follow(model: &mut Model, change: &Change) {
 }
 
 proptest! {
-    /// Whatever moves where: addresses have one owner, numbers too, and the changes lead from each
-    /// model to the next.
+    /// Under any migrations, addresses and IDs are unique, and the changes lead from each model to
+    /// the next.
     #[test]
-    fn everything_is_in_one_place(wishes in prop::collection::vec(wish(), 1..17)) {
-        let (mut inventory, mut followed) = (Inventory::default(), Model::default());
+    fn migrations_keep_addresses_and_ids_unique(configs in prop::collection::vec(config_text(), 1..17)) {
+        let (mut inventory, mut replayed) = (Inventory::default(), Model::default());
         let mut stored = BTreeMap::new();
-        for (wish, now) in wishes.iter().zip(0..) {
+        for (text, now) in configs.iter().zip(0..) {
             let now = Duration::from_secs(now * 100);
-            // One with a remote where an endpoint has its automatic address is refused.
-            let Ok(plan) = inventory.plan_over(&desired(wish), &link(), now) else { continue };
+            // The plan fails if a remote takes an endpoint's automatic address.
+            let Ok(plan) = inventory.plan_over(&desired(text), &link(), now) else { continue };
             let model = plan.next.model();
             let local = model.endpoints.values().flat_map(|endpoint| &endpoint.addresses);
             let remote = model.remotes.values().flat_map(|remote| &remote.addresses);
@@ -480,17 +488,17 @@ proptest! {
                 prop_assert!(!model.remotes.contains_key(&(endpoint.segment, endpoint.mac)));
             }
             for peer in model.peers.values() {
-                let on_it = model.remotes.values().filter(|remote| remote.peer == peer.id);
-                let segments: BTreeSet<SegmentId> = on_it.map(|remote| remote.segment).collect();
+                let hosted = model.remotes.values().filter(|remote| remote.peer == peer.id);
+                let segments: BTreeSet<SegmentId> = hosted.map(|remote| remote.segment).collect();
                 prop_assert_eq!(&peer.segments, &segments);
             }
             let ports: HashSet<PortId> = model.ports().map(|(id, _)| id).collect();
             prop_assert_eq!(ports.len(), model.endpoints.len() + model.peers.len() + 1);
             prop_assert!(plan.retired.ports.iter().all(|id| !ports.contains(id)));
-            plan.changes.iter().for_each(|change| follow(&mut followed, change));
-            prop_assert_eq!(&followed.peers, &model.peers);
-            prop_assert_eq!(&followed.remotes, &model.remotes);
-            prop_assert_eq!(&followed.underlay, &model.underlay);
+            plan.changes.iter().for_each(|change| apply_change(&mut replayed, change));
+            prop_assert_eq!(&replayed.peers, &model.peers);
+            prop_assert_eq!(&replayed.remotes, &model.remotes);
+            prop_assert_eq!(&replayed.underlay, &model.underlay);
             for VniRecord { network, vni } in plan.vnis {
                 stored.insert(network, vni);
             }
