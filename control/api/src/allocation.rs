@@ -23,9 +23,9 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Api {
-    /// Has managers make a network, or do without it, and give the addresses of endpoints and services. The answer, if
-    /// that was all.
-    pub(crate) async fn supply(
+    /// Creates or removes a cluster network through the managers, or gets the addresses of an
+    /// endpoint or service from them. Returns the response if no local part remains.
+    pub(crate) async fn prepare_in_cluster(
         &self,
         method: &Method,
         kind: Kind,
@@ -33,14 +33,14 @@ impl Api {
         body: &mut Value,
     ) -> Result<Option<ApiResponse>, ApiResponse> {
         match (method, kind, name) {
-            (&Method::POST, Kind::Network, None) => self.found(body).await,
-            (&Method::DELETE, Kind::Network, Some(name)) => self.give_up(name).await,
+            (&Method::POST, Kind::Network, None) => self.create_cluster_network(body).await,
+            (&Method::DELETE, Kind::Network, Some(name)) => self.remove_cluster_network(name).await,
             (&Method::PATCH, Kind::Network, Some(name)) => self.update_network(name, body).await,
-            (&Method::POST, _, None) => self.provide(kind, body).await.map(|()| None),
+            (&Method::POST, _, None) => self.allocate_for(kind, body).await.map(|()| None),
             (&Method::PATCH, Kind::Endpoint | Kind::Service, Some(name)) => {
                 let patched = self.daemon.borrow().patched(kind, name, body);
                 if let Some(mut patched) = patched {
-                    self.provide(kind, &mut patched).await?;
+                    self.allocate_for(kind, &mut patched).await?;
                 }
                 Ok(None)
             }
@@ -48,19 +48,24 @@ impl Api {
         }
     }
 
-    pub(crate) async fn provide(&self, kind: Kind, body: &mut Value) -> Result<(), ApiResponse> {
-        let (mut last, mut times) = (None, 0);
+    pub(crate) async fn allocate_for(
+        &self,
+        kind: Kind,
+        body: &mut Value,
+    ) -> Result<(), ApiResponse> {
+        let (mut last, mut repeats) = (None, 0);
         for _ in 0..MAX_REQUESTS {
-            let Some(ask) = self.daemon.borrow().needs(kind, body) else { break };
-            times = if last.as_ref() == Some(&ask) { times + 1 } else { 0 };
-            // Others may have taken what was given, but not each time: it is no help.
-            if times == MAX_RETRIES {
+            let Some(request) = self.daemon.borrow().needs(kind, body) else { break };
+            repeats = if last.as_ref() == Some(&request) { repeats + 1 } else { 0 };
+            // Another request may use up a grant, but the same request recurring this often makes
+            // no progress.
+            if repeats == MAX_RETRIES {
                 break;
             }
-            last = Some(ask.clone());
-            let is_open = matches!(ask, AllocRequest::Publish { port: None, .. });
-            if let Grant::Port { protocol, port, .. } = self.ask(ask).await?
-                && is_open
+            last = Some(request.clone());
+            let is_auto_port = matches!(request, AllocRequest::Publish { port: None, .. });
+            if let Grant::Port { protocol, port, .. } = self.require_grant(request).await?
+                && is_auto_port
                 && let port = self.daemon.borrow().outside_ranges(protocol, port)
                 && let Some(published) = publish(body, protocol, port)
             {
@@ -70,54 +75,59 @@ impl Api {
         Ok(())
     }
 
-    async fn found(&self, body: &Value) -> Result<Option<ApiResponse>, ApiResponse> {
-        let ask = self.daemon.borrow().needs(Kind::Network, body);
-        let Some(ask) = ask else { return Ok(None) };
-        let Grant::Network(made) = self.ask(ask).await? else { return Ok(None) };
-        let json = self.daemon.borrow().inspect(Kind::Network, &made.name)?;
+    async fn create_cluster_network(
+        &self,
+        body: &Value,
+    ) -> Result<Option<ApiResponse>, ApiResponse> {
+        let request = self.daemon.borrow().needs(Kind::Network, body);
+        let Some(request) = request else { return Ok(None) };
+        let Grant::Network(network) = self.require_grant(request).await? else { return Ok(None) };
+        let json = self.daemon.borrow().inspect(Kind::Network, &network.name)?;
         Ok(Some(ApiResponse::with(StatusCode::CREATED, json)))
     }
 
-    async fn give_up(&self, name: &str) -> Result<Option<ApiResponse>, ApiResponse> {
-        let own = self.daemon.borrow_mut().give_up(name)?;
-        let Some(own) = own else { return Ok(None) };
-        for slice in own {
-            let ask = self.daemon.borrow_mut().give_back(slice);
-            self.ask(ask).await?;
+    async fn remove_cluster_network(&self, name: &str) -> Result<Option<ApiResponse>, ApiResponse> {
+        let local_blocks = self.daemon.borrow_mut().give_up(name)?;
+        let Some(local_blocks) = local_blocks else { return Ok(None) };
+        for block in local_blocks {
+            let request = self.daemon.borrow_mut().give_back(block);
+            self.require_grant(request).await?;
         }
-        let (begun, ask) = (Instant::now(), AllocRequest::RemoveNetwork { name: name.to_owned() });
-        // Hosts that have just removed their last endpoint there are about to say so.
-        while let Err(denied) = self.request(ask.clone()).await {
-            let is_in_use = matches!(denied, GrantError::Refused(AllocError::InUse { .. }));
-            if !is_in_use || begun.elapsed() > LEAVE_TIMEOUT {
-                return Err(self.refusal(&denied));
+        let (start, request) =
+            (Instant::now(), AllocRequest::RemoveNetwork { name: name.to_owned() });
+        // Hosts that have just removed their last endpoint are about to leave the network.
+        while let Err(error) = self.request_grant(request.clone()).await {
+            let is_in_use = matches!(error, GrantError::Refused(AllocError::InUse { .. }));
+            if !is_in_use || start.elapsed() > LEAVE_TIMEOUT {
+                return Err(self.grant_error(&error));
             }
             sleep(LEAVE_RETRY_INTERVAL).await;
         }
         Ok(Some(ApiResponse::ok(json!({}))))
     }
 
-    async fn ask(&self, ask: AllocRequest) -> Result<Grant, ApiResponse> {
-        self.request(ask).await.map_err(|denied| self.refusal(&denied))
+    async fn require_grant(&self, request: AllocRequest) -> Result<Grant, ApiResponse> {
+        self.request_grant(request).await.map_err(|error| self.grant_error(&error))
     }
 
-    /// Asks managers for something, and takes it up. Nobody else waits for the daemon meanwhile.
-    pub(crate) async fn request(&self, ask: AllocRequest) -> Result<Grant, GrantError> {
+    /// Requests an allocation from the managers, and applies the grant locally. The daemon is not
+    /// borrowed while waiting.
+    pub(crate) async fn request_grant(&self, request: AllocRequest) -> Result<Grant, GrantError> {
         let waiting = self.daemon.borrow().wait();
-        let answer = self.daemon.borrow().cluster().ask(ask);
+        let reply = self.daemon.borrow().cluster().ask(request);
         let ended = || GrantError::Unanswered("the cluster thread has exited".to_owned());
-        let grant = answer.await.unwrap_or_else(|_| Err(ended()))?;
+        let grant = reply.await.unwrap_or_else(|_| Err(ended()))?;
         self.daemon.borrow_mut().take(grant.clone(), &waiting);
         Ok(grant)
     }
 
-    pub(crate) fn refusal(&self, denied: &GrantError) -> ApiResponse {
-        match denied {
-            GrantError::Refused(refusal) => {
-                ApiResponse::refusal(StatusCode::CONFLICT, self.daemon.borrow().reason(refusal))
+    pub(crate) fn grant_error(&self, error: &GrantError) -> ApiResponse {
+        match error {
+            GrantError::Refused(error) => {
+                ApiResponse::error(StatusCode::CONFLICT, self.daemon.borrow().reason(error))
             }
-            GrantError::Unanswered(why) => {
-                ApiResponse::refusal(StatusCode::SERVICE_UNAVAILABLE, why)
+            GrantError::Unanswered(reason) => {
+                ApiResponse::error(StatusCode::SERVICE_UNAVAILABLE, reason)
             }
         }
     }

@@ -23,14 +23,14 @@ where
     let bytes = match collected {
         Err(_) => {
             let late = format!("request body not received within {CLIENT_TIMEOUT:?}");
-            return Err(ApiResponse::refusal(StatusCode::REQUEST_TIMEOUT, late));
+            return Err(ApiResponse::error(StatusCode::REQUEST_TIMEOUT, late));
         }
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
             let long = format!("request body exceeds {limit_bytes} bytes");
-            return Err(ApiResponse::refusal(StatusCode::PAYLOAD_TOO_LARGE, long));
+            return Err(ApiResponse::error(StatusCode::PAYLOAD_TOO_LARGE, long));
         }
         Ok(Err(error)) => {
-            return Err(ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()));
+            return Err(ApiResponse::error(StatusCode::BAD_REQUEST, error.to_string()));
         }
         Ok(Ok(collected)) => collected.to_bytes(),
     };
@@ -39,12 +39,12 @@ where
     }
     serde_json::from_slice(&bytes).map_err(|error| {
         let message = format!("the body is not JSON: {error}");
-        ApiResponse::refusal(StatusCode::BAD_REQUEST, message)
+        ApiResponse::error(StatusCode::BAD_REQUEST, message)
     })
 }
 
 /// Converts a body to the request's type; a mismatch is status 400.
 pub(crate) fn parse<T: DeserializeOwned>(body: Value) -> Result<T, ApiResponse> {
     serde_json::from_value(body)
-        .map_err(|error| ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()))
+        .map_err(|error| ApiResponse::error(StatusCode::BAD_REQUEST, error.to_string()))
 }

@@ -5,7 +5,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::str::FromStr;
 use std::time::Duration;
 
 use daemon::Daemon;
@@ -22,17 +21,17 @@ use super::{Api, CLIENT_TIMEOUT, query};
 /// The state of the API's single capture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum CaptureState {
-    /// Nobody captures.
+    /// No capture is running.
     #[default]
     Off,
     /// Frames are captured.
     On,
-    /// No more are, but some wait to be sent.
+    /// The capture has stopped, but queued frames are still being sent.
     Ending,
 }
 
 impl CaptureState {
-    /// The stage that comes next when somebody wants the end.
+    /// The state after a request to stop.
     pub(crate) fn ending(self) -> Self {
         if self == Self::Off { Self::Off } else { Self::Ending }
     }
@@ -48,32 +47,32 @@ const QUEUE_LEN: usize = 8;
 /// A running capture. Dropping it stops the capture.
 struct ActiveCapture {
     daemon: Rc<RefCell<Daemon>>,
-    stage: Rc<Cell<CaptureState>>,
+    state: Rc<Cell<CaptureState>>,
     capture: Option<Capture>,
-    pieces: Sender<Bytes>,
+    chunks: Sender<Bytes>,
 }
 
 impl Api {
-    /// Captures what is asked for.
-    pub(crate) fn capture(&self, asked: Option<&str>) -> Result<ApiResponse, ApiResponse> {
-        let request = request(asked)?;
+    /// Starts the capture that the query describes.
+    pub(crate) fn capture(&self, query_string: Option<&str>) -> Result<ApiResponse, ApiResponse> {
+        let request = parse_request(query_string)?;
         if self.capturing.get() != CaptureState::Off {
             let error = "a capture is already running; only one can run at a time";
-            return Err(ApiResponse::refusal(StatusCode::CONFLICT, error));
+            return Err(ApiResponse::error(StatusCode::CONFLICT, error));
         }
         let capture = Capture::start(self.daemon.borrow().switch(), &request)?;
         self.capturing.set(CaptureState::On);
-        let (daemon, stage) = (Rc::clone(&self.daemon), Rc::clone(&self.capturing));
-        let (pieces, client) = channel(QUEUE_LEN);
-        let going = ActiveCapture { daemon, stage, capture: Some(capture), pieces };
-        tokio::task::spawn_local(going.go_on());
+        let (daemon, state) = (Rc::clone(&self.daemon), Rc::clone(&self.capturing));
+        let (chunks, client) = channel(QUEUE_LEN);
+        let active = ActiveCapture { daemon, state, capture: Some(capture), chunks };
+        tokio::task::spawn_local(active.run());
         Ok(ApiResponse::pcapng(client))
     }
 
-    /// Ends the capture that goes on.
+    /// Stops the running capture.
     pub(crate) fn end_capture(&self) -> Result<ApiResponse, ApiResponse> {
         if self.capturing.get() == CaptureState::Off {
-            return Err(ApiResponse::refusal(StatusCode::NOT_FOUND, "no capture is running"));
+            return Err(ApiResponse::error(StatusCode::NOT_FOUND, "no capture is running"));
         }
         self.capturing.set(self.capturing.get().ending());
         Ok(ApiResponse::ok(json!({})))
@@ -81,19 +80,19 @@ impl Api {
 }
 
 impl ActiveCapture {
-    async fn go_on(mut self) {
+    async fn run(mut self) {
         loop {
-            let ending = self.stage.get() == CaptureState::Ending;
-            let (blocks, over) = self.look(ending);
+            let ending = self.state.get() == CaptureState::Ending;
+            let (blocks, is_over) = self.poll(ending);
             if !blocks.is_empty() {
                 if !self.send(blocks).await {
                     return;
                 }
-                // There is other work on this thread.
+                // Lets the control thread's other tasks run.
                 tokio::task::yield_now().await;
-            } else if ending || over {
+            } else if ending || is_over {
                 break;
-            } else if timeout(POLL_INTERVAL, self.pieces.closed()).await.is_ok() {
+            } else if timeout(POLL_INTERVAL, self.chunks.closed()).await.is_ok() {
                 return;
             }
         }
@@ -102,8 +101,8 @@ impl ActiveCapture {
         self.send(end.unwrap_or_default()).await;
     }
 
-    /// The next blocks, and whether there can be no more.
-    fn look(&mut self, ending: bool) -> (Vec<u8>, bool) {
+    /// Returns the next pcapng blocks, and whether the capture is over.
+    fn poll(&mut self, ending: bool) -> (Vec<u8>, bool) {
         let Some(capture) = &mut self.capture else { return (Vec::new(), true) };
         let daemon = self.daemon.borrow();
         if ending {
@@ -112,20 +111,20 @@ impl ActiveCapture {
         (capture.look(daemon.switch(), CHUNK_BYTES), capture.is_over())
     }
 
-    /// Sends a piece. Answers whether the client takes more.
-    async fn send(&self, piece: Vec<u8>) -> bool {
-        // A client that takes nothing for so long is as good as gone.
-        matches!(timeout(CLIENT_TIMEOUT, self.pieces.send(piece.into())).await, Ok(Ok(())))
+    /// Sends a chunk. Returns whether the client is still reading.
+    async fn send(&self, chunk: Vec<u8>) -> bool {
+        // A client that stops reading for this long is disconnected.
+        matches!(timeout(CLIENT_TIMEOUT, self.chunks.send(chunk.into())).await, Ok(Ok(())))
     }
 
-    /// Has the workers copy nothing more, and makes place for another capture.
+    /// Stops the workers' copying, and allows the next capture to start.
     fn stop(&mut self) -> Option<Capture> {
         let capture = self.capture.take()?;
-        // Nobody has the daemon while a task is run or dropped.
+        // The daemon is never borrowed while a task is polled or dropped.
         if let Ok(daemon) = self.daemon.try_borrow() {
             capture.stop(daemon.switch());
         }
-        self.stage.set(CaptureState::Off);
+        self.state.set(CaptureState::Off);
         Some(capture)
     }
 }
@@ -136,24 +135,14 @@ impl Drop for ActiveCapture {
     }
 }
 
-/// What the request's target asks for.
-fn request(asked: Option<&str>) -> Result<Request, ApiResponse> {
+fn parse_request(query_string: Option<&str>) -> Result<Request, ApiResponse> {
     Ok(Request {
-        port: query::value(asked, "port").unwrap_or_default(),
-        filter: query::value(asked, "filter").unwrap_or_default(),
-        snaplen: number(asked, "snaplen")?.unwrap_or(FULL_SNAPLEN),
-        buffer: number(asked, "buffer")?.unwrap_or(DEFAULT_BUFFER_BYTES),
-        count: number(asked, "count")?,
+        port: query::value(query_string, "port").unwrap_or_default(),
+        filter: query::value(query_string, "filter").unwrap_or_default(),
+        snaplen: query::number(query_string, "snaplen")?.unwrap_or(FULL_SNAPLEN),
+        buffer: query::number(query_string, "buffer")?.unwrap_or(DEFAULT_BUFFER_BYTES),
+        count: query::number(query_string, "count")?,
     })
-}
-
-fn number<T: FromStr>(asked: Option<&str>, key: &str) -> Result<Option<T>, ApiResponse> {
-    let Some(text) = query::value(asked, key) else { return Ok(None) };
-    let refused = |_| {
-        let error = format!("{key}={text:?}: expected a number");
-        ApiResponse::refusal(StatusCode::BAD_REQUEST, error)
-    };
-    text.parse().map(Some).map_err(refused)
 }
 
 impl From<Error> for ApiResponse {
@@ -162,6 +151,6 @@ impl From<Error> for ApiResponse {
             Error::Filter(_) | Error::Buffer { .. } => StatusCode::BAD_REQUEST,
             Error::Worker(_) | Error::Write(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::refusal(status, error.to_string())
+        Self::error(status, error.to_string())
     }
 }

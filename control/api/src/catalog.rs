@@ -22,11 +22,11 @@ const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Api {
     pub(crate) async fn create_service(&self, mut body: Value) -> Result<ApiResponse, ApiResponse> {
-        self.provide(Kind::Service, &mut body).await?;
+        self.allocate_for(Kind::Service, &mut body).await?;
         let name = self.daemon.borrow_mut().create(Kind::Service, body)?;
-        if let Err(refusal) = self.hand_over(&name).await {
+        if let Err(error) = self.transfer_to_cluster(&name).await {
             self.daemon.borrow_mut().remove(Kind::Service, &name)?;
-            return Err(self.refusal(&refusal));
+            return Err(self.grant_error(&error));
         }
         let json = self.daemon.borrow().inspect(Kind::Service, &name)?;
         Ok(ApiResponse::with(StatusCode::CREATED, json))
@@ -41,10 +41,10 @@ impl Api {
         for _ in 0..MAX_ATTEMPTS {
             let revision = self.daemon.borrow().catalog_revision(kind, name);
             let body = self.daemon.borrow().patch_defined_service(name, &patch)?;
-            let Some(mut body) = body else { return self.update_own_service(name, patch).await };
-            self.provide(kind, &mut body).await?;
+            let Some(mut body) = body else { return self.update_local_service(name, patch).await };
+            self.allocate_for(kind, &mut body).await?;
             let change = self.daemon.borrow_mut().service_update(body, revision)?;
-            if self.commit(&change, (kind, name), revision).await.map_err(|e| self.refusal(&e))? {
+            if self.commit(&change, kind, name, revision).await.map_err(|e| self.grant_error(&e))? {
                 return Ok(ApiResponse::ok(self.daemon.borrow().inspect(kind, name)?));
             }
         }
@@ -59,7 +59,7 @@ impl Api {
                 self.daemon.borrow_mut().remove(kind, name)?;
                 return Ok(ApiResponse::ok(json!({})));
             };
-            if self.commit(&change, (kind, name), revision).await.map_err(|e| self.refusal(&e))? {
+            if self.commit(&change, kind, name, revision).await.map_err(|e| self.grant_error(&e))? {
                 return Ok(ApiResponse::ok(json!({})));
             }
         }
@@ -78,21 +78,21 @@ impl Api {
             let Some(change) = self.daemon.borrow().network_update(name, patch)? else {
                 return Ok(None);
             };
-            if self.commit(&change, (kind, name), revision).await.map_err(|e| self.refusal(&e))? {
+            if self.commit(&change, kind, name, revision).await.map_err(|e| self.grant_error(&e))? {
                 return Ok(Some(ApiResponse::ok(self.daemon.borrow().inspect(kind, name)?)));
             }
         }
         Err(contended(kind, name))
     }
 
-    async fn update_own_service(
+    async fn update_local_service(
         &self,
         name: &str,
         mut patch: Value,
     ) -> Result<ApiResponse, ApiResponse> {
-        self.supply(&Method::PATCH, Kind::Service, Some(name), &mut patch).await?;
+        self.prepare_in_cluster(&Method::PATCH, Kind::Service, Some(name), &mut patch).await?;
         self.daemon.borrow_mut().update(Kind::Service, name, patch)?;
-        if let Err(error) = self.hand_over(name).await {
+        if let Err(error) = self.transfer_to_cluster(name).await {
             tracing::warn!(name, %error, "the service still belongs to this host");
         }
         Ok(ApiResponse::ok(self.daemon.borrow().inspect(Kind::Service, name)?))
@@ -100,9 +100,9 @@ impl Api {
 
     /// Hands a service of this host over to the cluster, if it belongs there. Without a quorum it
     /// works as this host's own, and the request stays queued.
-    async fn hand_over(&self, name: &str) -> Result<(), GrantError> {
+    async fn transfer_to_cluster(&self, name: &str) -> Result<(), GrantError> {
         let Some(change) = self.daemon.borrow().service_handover(name) else { return Ok(()) };
-        match self.commit(&change, (Kind::Service, name), None).await {
+        match self.commit(&change, Kind::Service, name, None).await {
             Err(GrantError::Unanswered(error)) => {
                 tracing::warn!(name, error, "the service still belongs to this host");
                 Ok(())
@@ -112,15 +112,16 @@ impl Api {
         }
     }
 
-    /// Has the managers apply a change of an object with this `revision`. Returns false if the
-    /// object had another one. Either way, this host then has the object's new revision.
+    /// Asks the managers to apply a change to an object with this `revision`. Returns false if the
+    /// object had another revision. Either way, this host then has the object's new revision.
     async fn commit(
         &self,
         change: &CatalogChange,
-        (kind, name): (Kind, &str),
+        kind: Kind,
+        name: &str,
         revision: Option<u64>,
     ) -> Result<bool, GrantError> {
-        let is_applied = match self.request(change.to_request()).await {
+        let is_applied = match self.request_grant(change.to_request()).await {
             Ok(_) => true,
             Err(GrantError::Refused(AllocError::NotHeld)) => false,
             Err(error) => return Err(error),
@@ -138,5 +139,5 @@ impl Api {
 
 fn contended(kind: Kind, name: &str) -> ApiResponse {
     let error = format!("other hosts keep changing the {kind} `{name}`: try again");
-    ApiResponse::refusal(StatusCode::CONFLICT, error)
+    ApiResponse::error(StatusCode::CONFLICT, error)
 }

@@ -69,7 +69,7 @@ pub(crate) struct Dismiss {
 }
 
 impl Api {
-    /// Does what is asked of the cluster: `action` is the rest of the path.
+    /// Handles `/v1/cluster/ACTION`.
     pub(crate) async fn cluster(
         &self,
         method: &Method,
@@ -77,35 +77,35 @@ impl Api {
         body: Value,
         role: Role,
     ) -> Result<ApiResponse, ApiResponse> {
-        let order = match (method, action) {
+        let command = match (method, action) {
             (&Method::GET, "health") => return self.cluster_health().await,
             (&Method::POST, "backup") => return self.back_up_cluster().await,
             (&Method::POST, "rotate-ca") => return self.rotate_ca().await,
             (&Method::POST, "recover") => return self.recover_cluster(body).await,
-            _ => self.order(method, action, body)?,
+            _ => self.parse_command(method, action, body)?,
         };
-        // A manager knows all that the others do, their secrets too.
+        // A manager has all of the cluster's secrets.
         let makes_manager =
-            matches!(order, AdminCommand::Token(Manager, _) | AdminCommand::Appoint(_, Manager));
+            matches!(command, AdminCommand::Token(Manager, _) | AdminCommand::Appoint(_, Manager));
         if makes_manager && role < Role::Root {
-            let sentence = "permission denied: adding a manager requires root";
-            return Err(ApiResponse::refusal(StatusCode::FORBIDDEN, sentence));
+            let message = "permission denied: adding a manager requires root";
+            return Err(ApiResponse::error(StatusCode::FORBIDDEN, message));
         }
-        let membership = match order {
+        let membership = match command {
             AdminCommand::Found(_) | AdminCommand::Join(..) => Some(true),
             AdminCommand::Leave(_) => Some(false),
             _ => None,
         };
-        let (is_join, begun) = (matches!(order, AdminCommand::Join(..)), Instant::now());
-        // Nobody else waits for the daemon meanwhile.
-        let outcome = self.daemon.borrow().cluster().order(order);
+        let (is_join, start) = (matches!(command, AdminCommand::Join(..)), Instant::now());
+        // The daemon must not stay borrowed across the await.
+        let outcome = self.daemon.borrow().cluster().order(command);
         match outcome.await.unwrap_or(Err(Error::Ended)) {
             Ok(AdminReply::Done) => {
                 if let Some(is_member) = membership {
                     self.wait_for_membership(is_member).await;
                 }
                 if is_join {
-                    self.wait_for_vote(begun + JOIN_TIMEOUT).await?;
+                    self.wait_for_vote(start + JOIN_TIMEOUT).await?;
                 }
                 Ok(ApiResponse::ok(json!({})))
             }
@@ -119,17 +119,17 @@ impl Api {
                     Error::System(..) | Error::Ended => StatusCode::INTERNAL_SERVER_ERROR,
                     _ => StatusCode::CONFLICT,
                 };
-                Err(ApiResponse::refusal(status, error.to_string()))
+                Err(ApiResponse::error(status, error.to_string()))
             }
         }
     }
 
     async fn cluster_health(&self) -> Result<ApiResponse, ApiResponse> {
         // Each request connects to other members.
-        let _turn = self.doctor.lock().await;
+        let _guard = self.doctor.lock().await;
         let health = self.daemon.borrow().cluster().health();
         let health = health.await.map_err(|_| {
-            ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, Error::Ended.to_string())
+            ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, Error::Ended.to_string())
         })?;
         Ok(ApiResponse::ok(doctor::Node::new(self.daemon.borrow().host(), Some(health))))
     }
@@ -158,9 +158,9 @@ impl Api {
         };
         while is_pending() {
             if Instant::now() >= deadline {
-                let sentence = "this host has joined as a manager, but cannot vote yet: it will \
+                let message = "this host has joined as a manager, but cannot vote yet: it will \
                                 when the leader reaches its cluster port";
-                return Err(ApiResponse::refusal(StatusCode::CONFLICT, sentence));
+                return Err(ApiResponse::error(StatusCode::CONFLICT, message));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -168,12 +168,12 @@ impl Api {
     }
 
     pub(crate) fn node_info(&self) -> Result<NodeInfo, ApiResponse> {
-        let sentence = "a cluster needs an [underlay] with an address that other hosts can reach";
-        let own = self.daemon.borrow().introduction();
-        own.ok_or_else(|| ApiResponse::refusal(StatusCode::CONFLICT, sentence))
+        let message = "a cluster needs an [underlay] with an address that other hosts can reach";
+        let node_info = self.daemon.borrow().introduction();
+        node_info.ok_or_else(|| ApiResponse::error(StatusCode::CONFLICT, message))
     }
 
-    fn order(
+    fn parse_command(
         &self,
         method: &Method,
         action: &str,
@@ -184,16 +184,16 @@ impl Api {
             (&Method::POST, "join") => {
                 let Join { token, manager } = body::parse(body)?;
                 let token = token.parse();
-                let bad = |error: cluster::pki::token::BadToken| {
-                    ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string())
+                let bad_request = |error: cluster::pki::token::BadToken| {
+                    ApiResponse::error(StatusCode::BAD_REQUEST, error.to_string())
                 };
-                let own_table = self.daemon.borrow().config().cluster.clone();
-                let seeds = manager.map_or(own_table.join.clone(), |one| own_table.seeds_for(one));
+                let settings = self.daemon.borrow().config().cluster.clone();
+                let seeds = manager.map_or(settings.join.clone(), |seed| settings.seeds_for(seed));
                 if seeds.is_empty() {
-                    let sentence = "no manager given: name one, or set `join` in [cluster]";
-                    return Err(ApiResponse::refusal(StatusCode::BAD_REQUEST, sentence));
+                    let message = "no manager given: name one, or set `join` in [cluster]";
+                    return Err(ApiResponse::error(StatusCode::BAD_REQUEST, message));
                 }
-                AdminCommand::Join(self.node_info()?, token.map_err(bad)?, seeds)
+                AdminCommand::Join(self.node_info()?, token.map_err(bad_request)?, seeds)
             }
             (&Method::POST, "leave") => AdminCommand::Leave(body::parse::<Leave>(body)?.force),
             (&Method::POST, "token") => {

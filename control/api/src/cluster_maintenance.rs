@@ -33,8 +33,8 @@ impl Api {
 
     pub(crate) async fn recover_cluster(&self, body: Value) -> Result<ApiResponse, ApiResponse> {
         let Recover { backup } = body::parse(body)?;
-        let (own, seeds) = (self.node_info()?, self.daemon.borrow().seeds().to_vec());
-        let outcome = self.daemon.borrow().cluster().recover(own, seeds, backup);
+        let (node_info, seeds) = (self.node_info()?, self.daemon.borrow().seeds().to_vec());
+        let outcome = self.daemon.borrow().cluster().recover(node_info, seeds, backup);
         let response = respond(outcome).await?;
         self.wait_for_membership(true).await;
         Ok(response)
@@ -51,6 +51,6 @@ async fn respond(
             | MaintenanceError::Log(_) => StatusCode::INTERNAL_SERVER_ERROR,
             _ => StatusCode::CONFLICT,
         };
-        ApiResponse::refusal(status, error.to_string())
+        ApiResponse::error(status, error.to_string())
     })
 }

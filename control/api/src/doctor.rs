@@ -41,19 +41,19 @@ impl Api {
         let spoofing = self.daemon.borrow().switch().spoofing.findings().map(Into::into).collect();
         let netns = self.daemon.borrow().host().netns.clone();
         // Finding the owner of a port reads all of /proc, so requests take turns.
-        let _turn = self.doctor.lock().await;
+        let _guard = self.doctor.lock().await;
         let completed = tokio::task::spawn_blocking(move || {
             doctor::find_conflicts(&mut setup.ports, &netns);
             DoctorInput { setup, spoofing }
         });
         completed.await.map(ApiResponse::ok).map_err(|error| {
-            ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+            ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
         })
     }
 
     /// Probes the paths to all peers, which takes up to three seconds.
     pub(crate) async fn probe_paths(&self) -> ApiResponse {
-        let _turn = self.probing.lock().await;
+        let _guard = self.probing.lock().await;
         self.daemon.borrow_mut().start_path_probes();
         loop {
             let results = self.daemon.borrow_mut().tick_path_probes();
@@ -69,7 +69,7 @@ fn setup(daemon: &Daemon) -> Setup {
     let (switch, cluster) = (daemon.switch(), show::cluster::View::of(daemon));
     let ports = show::ports::View::of(switch).ports.into_iter();
     let devices = ports.filter_map(device).collect();
-    // `[host]` is in force as it was at the start. The objects come from the model.
+    // `[host]` keeps its values from the start of the process. The objects come from the model.
     let Config { outside, encryption, cluster: listen, sas, .. } = daemon.config();
     let config = Config {
         host: daemon.host().clone(),
@@ -81,7 +81,8 @@ fn setup(daemon: &Daemon) -> Setup {
     };
     let mut setup = Setup::of_switch(&config, switch, devices, cluster.host.is_some());
     setup.note_unrouted(|subnet| switch.host_network.conflict(&subnet.network, subnet.prefix));
-    let members: HashMap<_, _> = cluster.members.iter().map(|one| (&one.name, one)).collect();
+    let members: HashMap<_, _> =
+        cluster.members.iter().map(|member| (&member.name, member)).collect();
     let keys = show::keys::View::of(daemon).peers.into_iter();
     let mut failures: HashMap<_, _> = keys.map(|peer| (peer.name, peer.failure)).collect();
     // Both are in the model's order.

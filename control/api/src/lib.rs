@@ -82,11 +82,11 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Api {
     daemon: Rc<RefCell<Daemon>>,
     /// Limits read-only clients, so that they cannot lock out administrators.
-    places: Semaphore,
+    viewer_slots: Semaphore,
     /// Limits the clients that watch plugin data.
     watchers: Arc<Semaphore>,
     /// Whether a trace is running.
-    followed: Rc<Cell<bool>>,
+    is_tracing: Rc<Cell<bool>>,
     /// Whether a capture is running.
     capturing: Rc<Cell<capture::CaptureState>>,
     /// Held while port conflicts are searched for.
@@ -102,9 +102,9 @@ impl Api {
     pub fn new(daemon: Rc<RefCell<Daemon>>) -> Self {
         Self {
             daemon,
-            places: Semaphore::new(MAX_CLIENTS / 2),
+            viewer_slots: Semaphore::new(MAX_CLIENTS / 2),
             watchers: Arc::new(Semaphore::new(records::MAX_WATCHERS)),
-            followed: Rc::default(),
+            is_tracing: Rc::default(),
             capturing: Rc::default(),
             doctor: Mutex::default(),
             probing: Mutex::default(),
@@ -120,25 +120,25 @@ impl Api {
     /// Serves clients until `end` is notified, lets pending responses finish and returns the socket.
     /// Must run in a [`LocalSet`](tokio::task::LocalSet).
     pub async fn serve(self, socket: Socket, end: Rc<Notify>) -> Socket {
-        let this = Rc::new(self);
-        let places = Arc::new(Semaphore::new(MAX_CLIENTS));
+        let api = Rc::new(self);
+        let client_slots = Arc::new(Semaphore::new(MAX_CLIENTS));
         let mut clients = JoinSet::new();
         loop {
             let accepted = async {
-                let place = Arc::clone(&places).acquire_owned().await;
-                (socket.accept().await, place)
+                let permit = Arc::clone(&client_slots).acquire_owned().await;
+                (socket.accept().await, permit)
             };
             tokio::select! {
                 biased;
                 // Checked first: after a hot restart, later clients belong to the new process.
                 () = end.notified() => break,
                 Some(_) = clients.join_next() => {}
-                (accepted, place) = accepted => match accepted {
+                (accepted, permit) = accepted => match accepted {
                     Ok(stream) => {
-                        let this = Rc::clone(&this);
+                        let api = Rc::clone(&api);
                         clients.spawn_local(async move {
-                            this.serve_connection(stream).await;
-                            drop(place);
+                            api.serve_connection(stream).await;
+                            drop(permit);
                         });
                     }
                     Err(error) => {
@@ -149,7 +149,7 @@ impl Api {
             }
         }
         // A running capture ends with a complete file.
-        this.capturing.set(this.capturing.get().ending());
+        api.capturing.set(api.capturing.get().ending());
         let drained = async { while clients.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, drained).await;
         socket
@@ -158,17 +158,17 @@ impl Api {
     /// Serves one connection, which carries one request.
     async fn serve_connection(self: Rc<Self>, stream: UnixStream) {
         let role = role(&stream, &self.daemon.borrow().host().viewers);
-        let place = (role < Role::Admin).then(|| self.places.try_acquire());
-        if let Some(Err(_)) = place {
+        let permit = (role < Role::Admin).then(|| self.viewer_slots.try_acquire());
+        if let Some(Err(_)) = permit {
             return;
         }
         let streaming = Rc::new(Cell::new(false));
         let service = service_fn(|request: Request<Incoming>| {
-            let (this, streaming) = (Rc::clone(&self), Rc::clone(&streaming));
+            let (api, streaming) = (Rc::clone(&self), Rc::clone(&streaming));
             async move {
-                let answer = this.answer(request, role).await;
-                streaming.set(answer.is_stream());
-                Ok::<_, Infallible>(answer.into_response())
+                let response = api.handle(request, role).await;
+                streaming.set(response.is_stream());
+                Ok::<_, Infallible>(response.into_response())
             }
         });
         let mut http = http1::Builder::new();

@@ -1,6 +1,11 @@
 //! Percent-encoding and decoding of URL query strings.
 
+use std::str::FromStr;
+
+use hyper::StatusCode;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+use super::response::ApiResponse;
 
 /// Everything but the unreserved characters (RFC 3986, 2.3).
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -22,6 +27,14 @@ pub(crate) fn value(query: Option<&str>, key: &str) -> Option<String> {
     Some(percent_decode_str(&text).decode_utf8().ok()?.into_owned())
 }
 
+/// The numeric value of `key`, if it is present. Any other value is status 400.
+pub(crate) fn number<T: FromStr>(query: Option<&str>, key: &str) -> Result<Option<T>, ApiResponse> {
+    let Some(text) = value(query, key) else { return Ok(None) };
+    text.parse().map(Some).map_err(|_| {
+        ApiResponse::error(StatusCode::BAD_REQUEST, format!("{key}={text:?}: expected a number"))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -29,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_found_by_their_key() {
+    fn query_values_are_decoded_and_malformed_escapes_rejected() {
         let query = Some("filter=port%20a+and%2bb&count=7&bad=%G0&cut=%4");
         assert_eq!(value(query, "filter").as_deref(), Some("port a and+b"));
         assert_eq!(value(query, "count").as_deref(), Some("7"));
@@ -45,7 +58,7 @@ mod tests {
         }
 
         #[test]
-        fn nothing_panics(query in ".*", key in ".*") {
+        fn decoding_arbitrary_queries_does_not_panic(query in ".*", key in ".*") {
             let _ = value(Some(&query), &key);
         }
     }

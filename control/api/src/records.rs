@@ -88,12 +88,12 @@ impl Api {
         &self,
         method: &Method,
         RecordPath { network, table, key }: RecordPath<'_>,
-        asked: Option<&str>,
+        query_string: Option<&str>,
         body: Value,
     ) -> Result<ApiResponse, ApiResponse> {
         let id =
             |key: &str| DataKey { network: network.into(), table: table.into(), key: key.into() };
-        match (method, key, query::value(asked, "watch").as_deref()) {
+        match (method, key, query::value(query_string, "watch").as_deref()) {
             (&Method::GET, None, None | Some("false")) => {
                 let records = self.daemon.borrow().table(network, table)?;
                 let records = records.iter().map(Record::of).collect();
@@ -102,7 +102,7 @@ impl Api {
             (&Method::GET, None, Some("true")) => return self.watch(network, table),
             (&Method::GET, None, Some(_)) => {
                 let error = "watch: expected true or false";
-                return Err(ApiResponse::refusal(StatusCode::BAD_REQUEST, error));
+                return Err(ApiResponse::error(StatusCode::BAD_REQUEST, error));
             }
             (&Method::PUT, Some(key), _) => {
                 let Put { value } = body::parse(body)?;
@@ -116,15 +116,15 @@ impl Api {
 
     fn watch(&self, network: &str, table: &str) -> Result<ApiResponse, ApiResponse> {
         self.daemon.borrow().table(network, table)?;
-        let place = Arc::clone(&self.watchers).try_acquire_owned().map_err(|_| {
+        let permit = Arc::clone(&self.watchers).try_acquire_owned().map_err(|_| {
             let error = format!("at most {MAX_WATCHERS} clients can watch records");
-            ApiResponse::refusal(StatusCode::CONFLICT, error)
+            ApiResponse::error(StatusCode::CONFLICT, error)
         })?;
         let (lines, client) = channel(QUEUE_LEN);
         let (daemon, network, table) = (Rc::downgrade(&self.daemon), network.into(), table.into());
         tokio::task::spawn_local(async move {
             Watch { daemon, network, table, lines }.run().await;
-            drop(place);
+            drop(permit);
         });
         Ok(ApiResponse::lines(client))
     }
@@ -155,8 +155,8 @@ impl Watch {
 
     async fn send_changes(&self, known: &Table) -> Option<Table> {
         let table = self.daemon.upgrade()?.borrow().table(&self.network, &self.table).ok()?;
-        for gone in known.iter().filter(|(id, _)| !table.contains_key(id)) {
-            self.send(Event::Delete(Record::of(gone))).await?;
+        for deleted in known.iter().filter(|(id, _)| !table.contains_key(id)) {
+            self.send(Event::Delete(Record::of(deleted))).await?;
         }
         for new in table.iter().filter(|(id, value)| known.get(id) != Some(value)) {
             self.send(Event::Put(Record::of(new))).await?;
@@ -184,6 +184,6 @@ impl From<DataError> for ApiResponse {
             DataError::Full => StatusCode::CONFLICT,
             DataError::NoRecord(_) | DataError::NoNetwork(_) => StatusCode::NOT_FOUND,
         };
-        Self::refusal(status, error.to_string())
+        Self::error(status, error.to_string())
     }
 }

@@ -40,7 +40,7 @@ impl ApiResponse {
     pub(crate) fn with(status: StatusCode, body: impl Serialize) -> Self {
         match serde_json::to_value(body) {
             Ok(body) => Self { status, contents: Contents::Json(body) },
-            Err(error) => Self::refusal(
+            Err(error) => Self::error(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 format!("cannot encode response: {error}"),
             ),
@@ -60,14 +60,14 @@ impl ApiResponse {
     }
 
     /// An error status with its message.
-    pub(crate) fn refusal(status: StatusCode, error: impl Into<String>) -> Self {
+    pub(crate) fn error(status: StatusCode, error: impl Into<String>) -> Self {
         Self::problems(status, error.into(), &[])
     }
 
     /// Status 405.
     pub(crate) fn method_not_allowed(method: &Method) -> Self {
         let error = format!("method {method} is not allowed for this path");
-        Self::refusal(StatusCode::METHOD_NOT_ALLOWED, error)
+        Self::error(StatusCode::METHOD_NOT_ALLOWED, error)
     }
 
     /// Status 403, naming the role that the request requires.
@@ -82,7 +82,7 @@ impl ApiResponse {
                 "permission denied: the API requires root or the group heddle or heddle-view"
             }
         };
-        Self::refusal(StatusCode::FORBIDDEN, error)
+        Self::error(StatusCode::FORBIDDEN, error)
     }
 
     fn problems(status: StatusCode, error: String, problems: &[Problem]) -> Self {
@@ -124,7 +124,7 @@ impl From<Error> for ApiResponse {
                 Self::problems(StatusCode::CONFLICT, text, std::slice::from_ref(&**problem))
             }
             Error::NotFound { .. } | Error::NoBackend { .. } => {
-                Self::refusal(StatusCode::NOT_FOUND, text)
+                Self::error(StatusCode::NOT_FOUND, text)
             }
             Error::Exists { .. }
             | Error::Occupied { .. }
@@ -135,14 +135,14 @@ impl From<Error> for ApiResponse {
             | Error::Renamed { .. }
             | Error::InUse { .. }
             | Error::Keys(_)
-            | Error::Plan(_) => Self::refusal(StatusCode::CONFLICT, text),
+            | Error::Plan(_) => Self::error(StatusCode::CONFLICT, text),
             Error::Store(_)
             | Error::Switch(_)
             | Error::Identity(_)
             | Error::Agreement(_)
             | Error::Cluster(_) => {
                 tracing::error!(error = text, "a request failed");
-                Self::refusal(StatusCode::INTERNAL_SERVER_ERROR, text)
+                Self::error(StatusCode::INTERNAL_SERVER_ERROR, text)
             }
         }
     }
@@ -156,6 +156,6 @@ impl Body for Stream {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0.poll_recv(context).map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
+        self.0.poll_recv(context).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 }

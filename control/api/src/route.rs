@@ -43,7 +43,7 @@ use super::secrets::Secrets;
 use super::{Api, body, query};
 use crate::show::{self, Topic};
 
-/// What a path stands for.
+/// The resource that a path refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Target<'a> {
     Topic(Topic),
@@ -51,7 +51,7 @@ enum Target<'a> {
     Objects(Kind),
     Object(Kind, &'a str),
     Records(RecordPath<'a>),
-    /// What is asked of the cluster.
+    /// The action after `/v1/cluster/`.
     Cluster(&'a str),
     /// The rest of the path after `/v1/swarm`.
     Swarm(Option<&'a str>),
@@ -74,34 +74,34 @@ pub(crate) struct Stop {
 }
 
 impl Api {
-    /// Does what a request asks for, if its client may ask for it.
-    pub(crate) async fn answer<B>(&self, request: Request<B>, role: Role) -> ApiResponse
+    /// Authorizes and handles a request.
+    pub(crate) async fn handle<B>(&self, request: Request<B>, role: Role) -> ApiResponse
     where
         B: Body,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
-        // Who may nothing learns nothing.
+        // Unauthorized clients must not learn which paths exist.
         if role == Role::Stranger {
             return ApiResponse::forbidden(Role::Viewer);
         }
         let Some(target) = Target::of(path) else {
             let status = StatusCode::NOT_FOUND;
-            return ApiResponse::refusal(status, format!("unknown API path `{path}`"));
+            return ApiResponse::error(status, format!("unknown API path `{path}`"));
         };
-        let needed = target.role(&head.method);
-        if role < needed {
-            return ApiResponse::forbidden(needed);
+        let required_role = target.role(&head.method);
+        if role < required_role {
+            return ApiResponse::forbidden(required_role);
         }
-        // Read first, so that the daemon is taken and given back in one go.
+        // The body is read first, so that the daemon is not borrowed across an await.
         let mut body = match body::json(body, target.max_body_bytes()).await {
             Ok(body) => body,
-            Err(refusal) => return refusal,
+            Err(error) => return error,
         };
-        let done = match target {
+        let result = match target {
             Target::Cluster(action) => self.cluster(&head.method, action, body, role).await,
-            Target::Swarm(part) => self.swarm(&head.method, part, body).await,
+            Target::Swarm(resource) => self.swarm(&head.method, resource, body).await,
             Target::Objects(Kind::Service) if head.method == Method::POST => {
                 self.create_service(body).await
             }
@@ -117,15 +117,15 @@ impl Api {
             Target::Records(path) => self.records(&head.method, path, head.uri.query(), body),
             Target::Upgrade => self.upgrade(&head.method, body).await,
             target => match self.prepare(&head.method, &target, &mut body).await {
-                Ok(None) => self.act(&head.method, target, head.uri.query(), body),
-                Ok(Some(answer)) => Ok(answer),
-                Err(refusal) => Err(refusal),
+                Ok(None) => self.dispatch(&head.method, target, head.uri.query(), body),
+                Ok(Some(response)) => Ok(response),
+                Err(error) => Err(error),
             },
         };
-        done.unwrap_or_else(|refusal| refusal)
+        result.unwrap_or_else(|error| error)
     }
 
-    /// Does the part of it that is the cluster's to do. The answer, if that is all.
+    /// Performs the cluster's part of a request. Returns the response if no local part remains.
     async fn prepare(
         &self,
         method: &Method,
@@ -133,37 +133,47 @@ impl Api {
         body: &mut Value,
     ) -> Result<Option<ApiResponse>, ApiResponse> {
         match target {
-            Target::Objects(kind) => self.supply(method, *kind, None, body).await,
-            Target::Object(kind, name) => self.supply(method, *kind, Some(name), body).await,
+            Target::Objects(kind) => self.prepare_in_cluster(method, *kind, None, body).await,
+            Target::Object(kind, name) => {
+                self.prepare_in_cluster(method, *kind, Some(name), body).await
+            }
             _ => Ok(None),
         }
     }
 
-    fn act(
+    fn dispatch(
         &self,
         method: &Method,
         target: Target<'_>,
-        asked: Option<&str>,
+        query_string: Option<&str>,
         body: Value,
     ) -> Result<ApiResponse, ApiResponse> {
-        // What goes on for longer takes the daemon by itself.
+        // Streaming handlers borrow the daemon themselves.
         match (method, &target) {
-            (&Method::GET, Target::Trace) => return self.trace(asked),
-            (&Method::GET, Target::Capture) => return self.capture(asked),
+            (&Method::GET, Target::Trace) => return self.trace(query_string),
+            (&Method::GET, Target::Capture) => return self.capture(query_string),
             (&Method::DELETE, Target::Capture) => return self.end_capture(),
             _ => {}
         }
         let daemon = &mut *self.daemon.borrow_mut();
         match (method, target) {
-            (&Method::GET, Target::Topic(topic)) => show(daemon, topic, asked),
+            (&Method::GET, Target::Topic(topic)) => show(daemon, topic, query_string),
             (&Method::GET, Target::Secrets) => {
                 Ok(ApiResponse::ok(Secrets::of(daemon.switch().ways())))
             }
-            (&Method::GET, Target::Objects(Kind::Network)) => show(daemon, Topic::Networks, asked),
-            (&Method::GET, Target::Objects(Kind::Endpoint)) => show(daemon, Topic::Ports, asked),
-            (&Method::GET, Target::Objects(Kind::Peer)) => show(daemon, Topic::Peers, asked),
-            (&Method::GET, Target::Objects(Kind::Remote)) => show(daemon, Topic::Neighbors, asked),
-            (&Method::GET, Target::Objects(Kind::Service)) => show(daemon, Topic::Services, asked),
+            (&Method::GET, Target::Objects(Kind::Network)) => {
+                show(daemon, Topic::Networks, query_string)
+            }
+            (&Method::GET, Target::Objects(Kind::Endpoint)) => {
+                show(daemon, Topic::Ports, query_string)
+            }
+            (&Method::GET, Target::Objects(Kind::Peer)) => show(daemon, Topic::Peers, query_string),
+            (&Method::GET, Target::Objects(Kind::Remote)) => {
+                show(daemon, Topic::Neighbors, query_string)
+            }
+            (&Method::GET, Target::Objects(Kind::Service)) => {
+                show(daemon, Topic::Services, query_string)
+            }
             (&Method::GET, Target::Object(kind, name)) => {
                 daemon.inspect(kind, name).map(ApiResponse::ok).map_err(ApiResponse::from)
             }
@@ -183,10 +193,10 @@ impl Api {
 }
 
 impl<'a> Target<'a> {
-    /// Who may ask for it. What packets hold, and keys to read them, is not for who may only look.
+    /// The minimum role. Read-only clients must not see packet contents or keys.
     fn role(&self, method: &Method) -> Role {
         match self {
-            // A member's node can make it a manager.
+            // Binding a member to a swarm node can make it a manager.
             Self::Secrets | Self::Upgrade | Self::Swarm(Some("nodes")) => Role::Root,
             Self::Cluster("backup" | "recover" | "rotate-ca") => Role::Root,
             Self::Topic(_)
@@ -231,8 +241,8 @@ impl<'a> Target<'a> {
             (
                 "swarm",
                 None,
-                part @ (None | Some("services" | "tasks" | "nodes" | "address" | "network")),
-            ) => Some(Self::Swarm(part)),
+                resource @ (None | Some("services" | "tasks" | "nodes" | "address" | "network")),
+            ) => Some(Self::Swarm(resource)),
             ("reload", None, None) => Some(Self::Reload),
             ("stop", None, None) => Some(Self::Stop),
             ("upgrade", None, None) => Some(Self::Upgrade),
@@ -247,46 +257,44 @@ impl<'a> Target<'a> {
     }
 }
 
-fn show(daemon: &Daemon, topic: Topic, asked: Option<&str>) -> Result<ApiResponse, ApiResponse> {
+fn show(
+    daemon: &Daemon,
+    topic: Topic,
+    query_string: Option<&str>,
+) -> Result<ApiResponse, ApiResponse> {
     let switch = daemon.switch();
     switch.plane.sweep_flows();
     Ok(match topic {
-        Topic::Flows => ApiResponse::ok(show::flows::View::of(switch, limit(asked)?)),
+        Topic::Flows => ApiResponse::ok(show::flows::View::of(switch, limit(query_string)?)),
         Topic::Ports => ApiResponse::ok(show::ports::View::of(switch)),
         Topic::Networks => ApiResponse::ok(show::networks::View::of(daemon)),
-        Topic::Fdb => ApiResponse::ok(show::fdb::View::of(switch, limit(asked)?)),
-        Topic::Neighbors => {
-            ApiResponse::ok(show::neighbors::View::of(switch.inventory.model(), limit(asked)?))
-        }
-        Topic::Groups => ApiResponse::ok(show::groups::View::of(switch, limit(asked)?)),
-        Topic::Rules => ApiResponse::ok(show::rules::View::of(switch, limit(asked)?)),
+        Topic::Fdb => ApiResponse::ok(show::fdb::View::of(switch, limit(query_string)?)),
+        Topic::Neighbors => ApiResponse::ok(show::neighbors::View::of(
+            switch.inventory.model(),
+            limit(query_string)?,
+        )),
+        Topic::Groups => ApiResponse::ok(show::groups::View::of(switch, limit(query_string)?)),
+        Topic::Rules => ApiResponse::ok(show::rules::View::of(switch, limit(query_string)?)),
         Topic::Peers => ApiResponse::ok(show::peers::View::of(switch)),
         Topic::Sas => ApiResponse::ok(show::sas::View::of(switch)),
         Topic::Keys => ApiResponse::ok(show::keys::View::of(daemon)),
         Topic::Cluster => ApiResponse::ok(show::cluster::View::of(daemon)),
         Topic::Services => ApiResponse::ok(show::services::View::of(switch)),
-        Topic::Connections => ApiResponse::ok(show::connections::View::of(switch, limit(asked)?)),
+        Topic::Connections => {
+            ApiResponse::ok(show::connections::View::of(switch, limit(query_string)?))
+        }
         Topic::Duplicates => ApiResponse::ok(show::duplicates::View::of(switch)),
-        Topic::Dns => ApiResponse::ok(show::dns::View::of(switch, limit(asked)?)),
+        Topic::Dns => ApiResponse::ok(show::dns::View::of(switch, limit(query_string)?)),
         Topic::Drops => ApiResponse::ok(show::drops::View::of(switch)),
         Topic::Counters => ApiResponse::ok(show::counters::View::of(switch)),
-        Topic::Workers => match show::workers::View::of(switch) {
-            Ok(view) => ApiResponse::ok(view),
-            Err(error) => {
-                return Err(ApiResponse::refusal(
-                    StatusCode::INTERNAL_SERVER_ERROR,
-                    error.to_string(),
-                ));
-            }
-        },
+        Topic::Workers => ApiResponse::ok(show::workers::View::of(switch).map_err(|error| {
+            ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+        })?),
     })
 }
 
-fn limit(asked: Option<&str>) -> Result<usize, ApiResponse> {
-    let Some(text) = query::value(asked, "limit") else { return Ok(show::fdb::LIMIT) };
-    text.parse().map_err(|_| {
-        ApiResponse::refusal(StatusCode::BAD_REQUEST, format!("limit={text:?}: expected a number"))
-    })
+fn limit(query_string: Option<&str>) -> Result<usize, ApiResponse> {
+    Ok(query::number(query_string, "limit")?.unwrap_or(show::fdb::LIMIT))
 }
 
 fn create(daemon: &mut Daemon, kind: Kind, body: Value) -> Result<ApiResponse, ApiResponse> {
@@ -315,14 +323,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_have_targets() {
+    fn known_paths_resolve_to_targets_and_others_do_not() {
         assert_eq!(Target::of("/v1/ports"), Some(Target::Topic(Topic::Ports)));
         assert_eq!(Target::of("/v1/networks"), Some(Target::Objects(Kind::Network)));
         let object = Target::Object(Kind::Endpoint, "web-1");
         assert_eq!(Target::of("/v1/endpoints/web-1"), Some(object));
         assert_eq!(Target::of("/v1/reload"), Some(Target::Reload));
-        for nothing in ["/", "/v1", "/v1/", "/v2/ports", "/v1/ports/web-1", "/v1/stop/now"] {
-            assert_eq!(Target::of(nothing), None);
+        for unknown in ["/", "/v1", "/v1/", "/v2/ports", "/v1/ports/web-1", "/v1/stop/now"] {
+            assert_eq!(Target::of(unknown), None);
         }
     }
 }

@@ -28,8 +28,8 @@ pub(crate) struct Association {
 }
 
 impl Secrets {
-    pub(crate) fn of(ways: &PeerPaths) -> Self {
-        Self { associations: ways.secrets().map(Association::from).collect() }
+    pub(crate) fn of(paths: &PeerPaths) -> Self {
+        Self { associations: paths.secrets().map(Association::from).collect() }
     }
 }
 
@@ -45,7 +45,7 @@ impl From<Secret<'_>> for Association {
     }
 }
 
-/// As Wireshark's table of ESP associations has them (`esp_sa` in a profile's directory).
+/// The format of Wireshark's ESP SA table (`esp_sa` in a profile's directory).
 impl fmt::Display for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for Association { spi, cipher, key, esn, esn_high } in &self.associations {

@@ -57,10 +57,10 @@ impl Api {
     pub(crate) async fn swarm(
         &self,
         method: &Method,
-        part: Option<&str>,
+        resource: Option<&str>,
         body: Value,
     ) -> Result<ApiResponse, ApiResponse> {
-        match (method, part) {
+        match (method, resource) {
             (&Method::GET, None) => {
                 return Ok(ApiResponse::ok(self.daemon.borrow().swarm_status()));
             }
@@ -76,19 +76,19 @@ impl Api {
             (&Method::PUT, Some("nodes")) => {
                 let Binding { host, node } = body::parse(body)?;
                 let request = CatalogChange::BindNode { host, node }.to_request();
-                self.request(request).await.map_err(|denied| match denied {
+                self.request_grant(request).await.map_err(|error| match error {
                     GrantError::Refused(AllocError::NotHeld) => {
                         let error = "only a manager can bind a member of the cluster to a node";
-                        ApiResponse::refusal(StatusCode::CONFLICT, error)
+                        ApiResponse::error(StatusCode::CONFLICT, error)
                     }
-                    other => self.refusal(&other),
+                    other => self.grant_error(&other),
                 })?;
             }
             (&Method::PUT, Some("address")) => {
                 let Address { address } = body::parse(body)?;
                 self.daemon.borrow_mut().set_swarm_address(address).map_err(|error| {
                     let error = format!("cannot store the swarm's address: {error}");
-                    ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, error)
+                    ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, error)
                 })?;
             }
             _ => return Err(ApiResponse::method_not_allowed(method)),
@@ -106,14 +106,14 @@ impl Api {
                 response.complete = false;
                 break;
             }
-            match self.request(change.to_request()).await {
+            match self.request_grant(change.to_request()).await {
                 Ok(_) => applied += 1,
                 // Another manager's watcher was first.
                 Err(GrantError::Refused(AllocError::NotHeld)) => response.complete = false,
-                Err(GrantError::Refused(refusal)) => {
-                    response.errors.insert(name, self.daemon.borrow().reason(&refusal));
+                Err(GrantError::Refused(reason)) => {
+                    response.errors.insert(name, self.daemon.borrow().reason(&reason));
                 }
-                Err(unanswered) => return Err(self.refusal(&unanswered)),
+                Err(unanswered) => return Err(self.grant_error(&unanswered)),
             }
         }
         Ok(ApiResponse::ok(response))

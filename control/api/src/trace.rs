@@ -38,123 +38,123 @@ struct TraceGuard(Rc<Cell<bool>>);
 struct RingReader {
     worker: u8,
     ring: Consumer<TraceEvent>,
-    /// What was told of the packet that is being told of.
-    open: Vec<TraceEvent>,
+    /// The events of the packet that may still be incomplete.
+    pending: Vec<TraceEvent>,
 }
 
-/// A trace that goes on.
+/// A running trace.
 struct Trace {
     daemon: Rc<RefCell<Daemon>>,
-    ears: Vec<RingReader>,
-    /// Packets that are still to be told of; `None` goes on for ever.
-    left: Option<u64>,
+    readers: Vec<RingReader>,
+    /// The number of packets still to report; `None` is unlimited.
+    remaining: Option<u64>,
     lines: Sender<Bytes>,
-    _following: TraceGuard,
+    _guard: TraceGuard,
 }
 
 impl Api {
-    /// Follows the packets that meet `?filter`, at most `?count` of them.
-    pub(crate) fn trace(&self, asked: Option<&str>) -> Result<ApiResponse, ApiResponse> {
-        let refused = |error: String| ApiResponse::refusal(StatusCode::BAD_REQUEST, error);
-        let words = query::value(asked, "filter").unwrap_or_default();
-        let left = match query::value(asked, "count").map(|count| count.parse()) {
+    /// Traces the packets that match `?filter`, at most `?count` of them.
+    pub(crate) fn trace(&self, query_string: Option<&str>) -> Result<ApiResponse, ApiResponse> {
+        let bad_request = |error: String| ApiResponse::error(StatusCode::BAD_REQUEST, error);
+        let filter_text = query::value(query_string, "filter").unwrap_or_default();
+        let remaining = match query::value(query_string, "count").map(|count| count.parse()) {
             None => None,
             Some(Ok(count)) => Some(count),
-            Some(Err(_)) => return Err(refused("count: expected a number".to_owned())),
+            Some(Err(_)) => return Err(bad_request("count: expected a number".to_owned())),
         };
         let filter = {
             let daemon = self.daemon.borrow();
             let model = daemon.switch().inventory.model();
-            parse_filter(&[words], model).map_err(|error| refused(error.to_string()))?
+            parse_filter(&[filter_text], model).map_err(|error| bad_request(error.to_string()))?
         };
-        if self.followed.replace(true) {
+        if self.is_tracing.replace(true) {
             let error = "a trace is already running; only one can run at a time";
-            return Err(ApiResponse::refusal(StatusCode::CONFLICT, error));
+            return Err(ApiResponse::error(StatusCode::CONFLICT, error));
         }
-        let following = TraceGuard(Rc::clone(&self.followed));
-        let ears = listen(&self.daemon.borrow(), filter)?;
+        let guard = TraceGuard(Rc::clone(&self.is_tracing));
+        let readers = install_tracers(&self.daemon.borrow(), filter)?;
         let (lines, client) = channel(QUEUE_LEN);
         let daemon = Rc::clone(&self.daemon);
-        let trace = Trace { daemon, ears, left, lines, _following: following };
-        tokio::task::spawn_local(trace.go_on());
+        let trace = Trace { daemon, readers, remaining, lines, _guard: guard };
+        tokio::task::spawn_local(trace.run());
         Ok(ApiResponse::lines(client))
     }
 }
 
-/// Has every worker tell of what meets `filter`.
-fn listen(daemon: &Daemon, filter: Filter) -> Result<Vec<RingReader>, ApiResponse> {
+/// Installs a tracer on every worker.
+fn install_tracers(daemon: &Daemon, filter: Filter) -> Result<Vec<RingReader>, ApiResponse> {
     let workers = daemon.switch().plane.workers().iter();
-    let ears = workers.map(|worker| {
-        let (told, ring) = RingBuffer::new(RING_CAPACITY);
-        let teller = Tracer::new(filter, told);
+    let readers = workers.map(|worker| {
+        let (producer, ring) = RingBuffer::new(RING_CAPACITY);
+        let tracer = Tracer::new(filter, producer);
         worker
-            .ask(move |worker| worker.engine().pipeline().follow(Some(teller)))
-            .map_err(|e| ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
-        Ok(RingReader { worker: worker.id().0, ring, open: Vec::new() })
+            .ask(move |worker| worker.engine().pipeline().follow(Some(tracer)))
+            .map_err(|e| ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
+        Ok(RingReader { worker: worker.id().0, ring, pending: Vec::new() })
     });
-    ears.collect()
+    readers.collect()
 }
 
 impl Trace {
-    /// Tells until the client is gone, or has had what it asked for. The workers notice that
-    /// their rings have no reader any more.
-    async fn go_on(mut self) {
+    /// Streams traces until the client disconnects or the count is reached. The workers stop
+    /// tracing when their rings lose their reader.
+    async fn run(mut self) {
         let mut names = Names::default();
-        let mut named: Option<Instant> = None;
-        while self.left != Some(0) {
+        let mut names_updated: Option<Instant> = None;
+        while self.remaining != Some(0) {
             if timeout(POLL_INTERVAL, self.lines.closed()).await.is_ok() {
                 return;
             }
-            if named.is_none_or(|at| at.elapsed() > NAMES_TTL) {
+            if names_updated.is_none_or(|time| time.elapsed() > NAMES_TTL) {
                 names = Names::of(self.daemon.borrow().switch().inventory.model());
-                named = Some(Instant::now());
+                names_updated = Some(Instant::now());
             }
-            for packet in self.hear(&names) {
-                if !self.tell(packet).await {
+            for packet in self.poll(&names) {
+                if !self.send(packet).await {
                     return;
                 }
             }
         }
     }
 
-    fn hear(&mut self, names: &Names) -> Vec<Value> {
+    fn poll(&mut self, names: &Names) -> Vec<Value> {
         let mut packets = Vec::new();
-        for ear in &mut self.ears {
-            let worker = ear.worker;
-            packets.extend(ear.hear().iter().map(|packet| body(worker, packet, names)));
+        for reader in &mut self.readers {
+            let worker = reader.worker;
+            packets.extend(reader.poll().iter().map(|packet| to_json(worker, packet, names)));
         }
         packets
     }
 
-    /// Tells of a packet. Answers whether there may be more.
-    async fn tell(&mut self, packet: Value) -> bool {
-        if self.left == Some(0) {
+    /// Sends one packet's trace. Returns whether to continue.
+    async fn send(&mut self, packet: Value) -> bool {
+        if self.remaining == Some(0) {
             return false;
         }
-        self.left = self.left.map(|left| left - 1);
+        self.remaining = self.remaining.map(|remaining| remaining - 1);
         let line = Bytes::from(format!("{packet}\n"));
-        // A client that takes nothing for so long is as good as gone.
+        // A client that stops reading for this long is disconnected.
         matches!(timeout(CLIENT_TIMEOUT, self.lines.send(line)).await, Ok(Ok(())))
     }
 }
 
 impl RingReader {
-    /// The packets that all has been told of: another one has begun, or nothing more has come
-    /// since the last look.
-    fn hear(&mut self) -> Vec<Vec<TraceEvent>> {
-        let mut whole = Vec::new();
+    /// Returns the complete packets. A packet is complete when the next one starts, or when no
+    /// event has arrived since the last poll.
+    fn poll(&mut self) -> Vec<Vec<TraceEvent>> {
+        let mut complete = Vec::new();
         let waiting = self.ring.slots();
-        if waiting == 0 && !self.open.is_empty() {
-            whole.push(std::mem::take(&mut self.open));
+        if waiting == 0 && !self.pending.is_empty() {
+            complete.push(std::mem::take(&mut self.pending));
         }
         for _ in 0..waiting {
-            let Ok(told) = self.ring.pop() else { break };
-            if matches!(told, TraceEvent::Entered { .. }) && !self.open.is_empty() {
-                whole.push(std::mem::take(&mut self.open));
+            let Ok(event) = self.ring.pop() else { break };
+            if matches!(event, TraceEvent::Entered { .. }) && !self.pending.is_empty() {
+                complete.push(std::mem::take(&mut self.pending));
             }
-            self.open.push(told);
+            self.pending.push(event);
         }
-        whole
+        complete
     }
 }
 
@@ -164,9 +164,9 @@ impl Drop for TraceGuard {
     }
 }
 
-/// One packet: its steps for programs, and the same as a text for people.
-fn body(worker: u8, packet: &[TraceEvent], names: &Names) -> Value {
-    let lines = || packet.iter().map(|told| TraceLine { told, names });
+/// One packet's trace, as structured steps and as text.
+fn to_json(worker: u8, packet: &[TraceEvent], names: &Names) -> Value {
+    let lines = || packet.iter().map(|event| TraceLine { told: event, names });
     let text: Vec<String> = lines().map(|line| line.to_string()).collect();
     let steps: Vec<Value> = lines().map(|line| line.to_json()).collect();
     json!({ "worker": worker, "steps": steps, "text": text.join("\n") })
@@ -182,21 +182,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_are_told_of_whole() {
-        let (mut told, ring) = RingBuffer::new(67);
-        let mut ear = RingReader { worker: 0, ring, open: Vec::new() };
+    fn ring_reader_returns_only_complete_packets() {
+        let (mut producer, ring) = RingBuffer::new(67);
+        let mut reader = RingReader { worker: 0, ring, pending: Vec::new() };
         let (at, port) = (Nanos(7), PortId(1));
         let entered =
             TraceEvent::Entered { at, port, len: 60, layers: Layers::default(), head: [0; HEAD] };
         let unknown = TraceEvent::Unknown(MacAddr([2; 6]));
         for record in [entered, TraceEvent::Admitted, unknown, entered] {
-            told.push(record).unwrap();
+            producer.push(record).unwrap();
         }
-        assert_eq!(ear.hear(), [[entered, TraceEvent::Admitted, unknown]]);
-        // Of the second one there may be more to come.
-        told.push(TraceEvent::Admitted).unwrap();
-        assert!(ear.hear().is_empty());
-        assert_eq!(ear.hear(), [[entered, TraceEvent::Admitted]]);
-        assert!(ear.hear().is_empty());
+        assert_eq!(reader.poll(), [[entered, TraceEvent::Admitted, unknown]]);
+        // The second packet may still get more events.
+        producer.push(TraceEvent::Admitted).unwrap();
+        assert!(reader.poll().is_empty());
+        assert_eq!(reader.poll(), [[entered, TraceEvent::Admitted]]);
+        assert!(reader.poll().is_empty());
     }
 }

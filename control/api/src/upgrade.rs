@@ -20,7 +20,8 @@ pub(crate) struct Upgrade {
 }
 
 impl Api {
-    /// Has it done, and answers when it is, or why this heddle goes on. Whoever chooses the program does what root can.
+    /// Performs the upgrade, and responds with its report or with the reason why this process
+    /// continues. Choosing the executable is equivalent to root access.
     pub(crate) async fn upgrade(
         &self,
         method: &Method,
@@ -31,13 +32,13 @@ impl Api {
         }
         let Upgrade { binary } = body::parse(body)?;
         let (answer, outcome) = oneshot::channel();
-        // Without anybody who does it, the answer is that nobody will.
+        // Without an event loop the request is dropped, which fails the wait below.
         let upgrades = self.upgrades.as_ref();
         let _ = upgrades.map(|upgrades| upgrades.send(UpgradeRequest { binary, answer }));
         match outcome.await {
             Ok(Ok(report)) => Ok(ApiResponse::ok(report)),
-            Ok(Err(error)) => Err(ApiResponse::refusal(StatusCode::CONFLICT, error.to_string())),
-            Err(_) => Err(ApiResponse::refusal(StatusCode::CONFLICT, "heddle is shutting down")),
+            Ok(Err(error)) => Err(ApiResponse::error(StatusCode::CONFLICT, error.to_string())),
+            Err(_) => Err(ApiResponse::error(StatusCode::CONFLICT, "heddle is shutting down")),
         }
     }
 }

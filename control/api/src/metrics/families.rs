@@ -53,40 +53,40 @@ const DNS_COUNTERS: [DnsCounter; 9] = [
     ("dns_strange_answers_total", "Upstream responses that matched no query.", |q| q.strange),
 ];
 
-/// The page of a reading.
-pub(super) fn page(reading: &MetricsSnapshot) -> String {
+/// Formats a snapshot.
+pub(super) fn page(snapshot: &MetricsSnapshot) -> String {
     let mut page = Page::default();
-    host(&mut page, reading);
-    workers(&mut page, reading);
-    ports(&mut page, reading);
-    networks(&mut page, reading);
-    peers(&mut page, reading);
-    services(&mut page, reading);
-    names(&mut page, reading);
-    cluster(&mut page, reading);
+    host(&mut page, snapshot);
+    workers(&mut page, snapshot);
+    ports(&mut page, snapshot);
+    networks(&mut page, snapshot);
+    peers(&mut page, snapshot);
+    services(&mut page, snapshot);
+    dns(&mut page, snapshot);
+    cluster(&mut page, snapshot);
     page.into_text()
 }
 
-fn host(page: &mut Page, reading: &MetricsSnapshot) {
-    let own = std::process::id();
-    let cpu = dataplane::procfs::cpu_time(own).unwrap_or_default().as_secs_f64();
-    let memory = dataplane::procfs::own_memory(own).unwrap_or_default();
+fn host(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let pid = std::process::id();
+    let cpu = dataplane::procfs::cpu_time(pid).unwrap_or_default().as_secs_f64();
+    let memory = dataplane::procfs::own_memory(pid).unwrap_or_default();
     let version = [([("version", env!("CARGO_PKG_VERSION"))], 1)];
     page.gauges("build_info", "The running version.", version);
     let help = "Start time of the process, in seconds since the Unix epoch.";
-    page.gauges("start_time_seconds", help, [(NONE, reading.started.as_secs_f64())]);
+    page.gauges("start_time_seconds", help, [(NONE, snapshot.started.as_secs_f64())]);
     page.counters("cpu_seconds_total", "CPU time of all threads.", [(NONE, cpu)]);
     let help = "Private memory of the process, excluding packet memory and shared tables.";
     page.gauges("memory_bytes", help, [(NONE, memory)]);
     let help = "Time that the control thread spent collecting these metrics.";
-    page.gauges("metrics_reading_seconds", help, [(NONE, reading.took.as_secs_f64())]);
+    page.gauges("metrics_reading_seconds", help, [(NONE, snapshot.read_duration.as_secs_f64())]);
     let help = "Objects that have no series because their kind exceeds the series limit.";
-    let omitted = reading.omitted.iter().map(|(kind, count)| ([("kind", *kind)], count));
+    let omitted = snapshot.omitted.iter().map(|(kind, count)| ([("kind", *kind)], count));
     page.gauges("metrics_omitted", help, omitted);
 }
 
-fn workers(page: &mut Page, reading: &MetricsSnapshot) {
-    let named = reading.workers.iter().map(|worker| (worker.worker.to_string(), worker));
+fn workers(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let named = snapshot.workers.iter().map(|worker| (worker.worker.to_string(), worker));
     let all: Vec<(String, &Worker)> = named.collect();
     let each = || all.iter().map(|(name, worker)| ([("worker", &**name)], worker));
     let help = "Batches processed by the pipeline.";
@@ -103,80 +103,91 @@ fn labels(row: &Row) -> [Label<'_>; 2] {
     [("port", &row.port), ("network", &row.network)]
 }
 
-fn ports(page: &mut Page, reading: &MetricsSnapshot) {
-    let served = reading.ports.iter().map(|row| (labels(row), row.served));
+fn ports(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let served = snapshot.ports.iter().map(|row| (labels(row), row.served));
     let help = "Whether the port forwards frames: 0 while its container or device is missing.";
     page.gauges("port_served", help, served);
-    let rows = reading.ports.iter().map(|row| (labels(row), &row.counts));
-    counted(page, "port", &rows.collect::<Vec<_>>());
+    let rows = snapshot.ports.iter().map(|row| (labels(row), &row.counts));
+    port_counters(page, "port", &rows.collect::<Vec<_>>());
 }
 
-/// What was counted at ports or tunnels.
-fn counted<'r, L: AsRef<[Label<'r>]>>(page: &mut Page, of: &str, rows: &[(L, &'r Counts)]) {
-    for (name, meaning, count) in PORT_COUNTERS {
+/// Adds the counter families of ports or tunnels.
+fn port_counters<'r, L: AsRef<[Label<'r>]>>(
+    page: &mut Page,
+    prefix: &str,
+    rows: &[(L, &'r Counts)],
+) {
+    for (name, counter_name, count) in PORT_COUNTERS {
         let samples = rows.iter().filter_map(|(labels, c)| Some((labels.as_ref(), count(c)?)));
-        page.counters(&format!("{of}_{name}"), descriptions::of(meaning), samples);
+        page.counters(&format!("{prefix}_{name}"), descriptions::of(counter_name), samples);
     }
     let drops = rows.iter().flat_map(|(labels, counts)| {
-        counts.drops.iter().map(move |(reason, count)| (with(labels.as_ref(), reason), count))
+        counts
+            .drops
+            .iter()
+            .map(move |(reason, count)| (with_reason(labels.as_ref(), reason), count))
     });
-    page.counters(&format!("{of}_dropped_packets_total"), DROPPED, drops);
+    page.counters(&format!("{prefix}_dropped_packets_total"), DROPPED, drops);
 }
 
-/// Labels of which the last is a reason.
-fn with<'r>(labels: &[Label<'r>], reason: &'r str) -> Vec<Label<'r>> {
+/// Appends the label `reason`.
+fn with_reason<'r>(labels: &[Label<'r>], reason: &'r str) -> Vec<Label<'r>> {
     labels.iter().copied().chain([("reason", reason)]).collect()
 }
 
-fn networks(page: &mut Page, reading: &MetricsSnapshot) {
-    let each = || reading.networks.iter().map(|one| ([("network", &*one.name)], one));
-    let endpoints = each().map(|(labels, one)| (labels, one.endpoints));
+fn networks(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let each = || snapshot.networks.iter().map(|network| ([("network", &*network.name)], network));
+    let endpoints = each().map(|(labels, network)| (labels, network.endpoints));
     page.gauges("network_endpoints", "Endpoints of this host in the network.", endpoints);
-    let left = reading.networks.iter().flat_map(|one| {
-        let left = one.left.iter();
-        left.map(|(range, left)| ([("network", &*one.name), ("range", &**range)], left))
+    let left = snapshot.networks.iter().flat_map(|network| {
+        let left = network.left.iter();
+        left.map(|(range, left)| ([("network", &*network.name), ("range", &**range)], left))
     });
     let help = "Free addresses in an allocation range.";
     page.gauges("network_free_addresses", help, left);
-    let received = each().map(|(labels, one)| (labels, one.received));
+    let received = each().map(|(labels, network)| (labels, network.received));
     let help = "Packets received by heddle's host stack.";
     page.counters("host_stack_received_packets_total", help, received);
-    let sent = each().map(|(labels, one)| (labels, one.sent));
+    let sent = each().map(|(labels, network)| (labels, network.sent));
     let help = "Packets sent by heddle's host stack.";
     page.counters("host_stack_transmitted_packets_total", help, sent);
-    let drops = each().flat_map(|(labels, one)| {
-        one.drops.iter().map(move |(reason, count)| (with(&labels, reason), count))
+    let drops = each().flat_map(|(labels, network)| {
+        network.drops.iter().map(move |(reason, count)| (with_reason(&labels, reason), count))
     });
     page.counters("host_stack_dropped_packets_total", DROPPED, drops);
-    let stations = [(NONE, reading.stations)];
-    page.gauges("learned_addresses", descriptions::of("stations"), stations);
-    let outcomes = reading.learning.named().map(|(name, count)| ([("outcome", name)], count));
+    let learned = [(NONE, snapshot.learned_macs)];
+    page.gauges("learned_addresses", descriptions::of("stations"), learned);
+    let outcomes = snapshot.learning.named().map(|(name, count)| ([("outcome", name)], count));
     let help = "MAC learning events by outcome.";
     page.counters("address_learning_total", help, outcomes);
     let help = "MAC addresses recently seen on more than one port.";
-    page.gauges("duplicate_addresses", help, [(NONE, reading.duplicates)]);
+    page.gauges("duplicate_addresses", help, [(NONE, snapshot.duplicates)]);
     let help = "Multicast memberships of ports and peers, summed over all groups.";
-    page.gauges("multicast_listeners", help, [(NONE, reading.listeners)]);
+    page.gauges("multicast_listeners", help, [(NONE, snapshot.listeners)]);
 }
 
-fn peers(page: &mut Page, reading: &MetricsSnapshot) {
-    let each = || reading.peers.iter().map(|(peer, _)| ([("peer", &*peer.name)], peer));
+fn peers(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let each = || snapshot.peers.iter().map(|(peer, _)| ([("peer", &*peer.name)], peer));
     let reached = each().map(|(labels, peer)| (labels, u8::from(peer.reason.is_none())));
     page.gauges("peer_routed", "Whether there is a route to the peer.", reached);
     let mtus = each().map(|(labels, peer)| (labels, peer.mtu));
     page.gauges("peer_mtu_bytes", "The largest inner packet sent to the peer.", mtus);
-    let trips = each().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
-    let trips = trips.map(|(l, us)| (l, Duration::from_micros(us).as_secs_f64()));
-    page.gauges("peer_round_trip_seconds", "The smoothed round-trip time to the peer.", trips);
-    let rows = reading.peers.iter().map(|(peer, counts)| ([("peer", &*peer.name)], counts));
-    counted(page, "peer", &rows.collect::<Vec<_>>());
-    associations(page, reading);
-    keys(page, reading);
+    let round_trips = each().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
+    let round_trips = round_trips.map(|(l, us)| (l, Duration::from_micros(us).as_secs_f64()));
+    page.gauges(
+        "peer_round_trip_seconds",
+        "The smoothed round-trip time to the peer.",
+        round_trips,
+    );
+    let rows = snapshot.peers.iter().map(|(peer, counts)| ([("peer", &*peer.name)], counts));
+    port_counters(page, "peer", &rows.collect::<Vec<_>>());
+    associations(page, snapshot);
+    keys(page, snapshot);
 }
 
-fn associations(page: &mut Page, reading: &MetricsSnapshot) {
+fn associations(page: &mut Page, snapshot: &MetricsSnapshot) {
     let each = || {
-        reading
+        snapshot
             .sas
             .iter()
             .map(|sa| ([("peer", &*sa.peer), ("direction", &*sa.direction), ("spi", &*sa.spi)], sa))
@@ -187,8 +198,8 @@ fn associations(page: &mut Page, reading: &MetricsSnapshot) {
     page.counters("sa_bytes_total", help, each().map(|(labels, sa)| (labels, sa.bytes)));
 }
 
-fn keys(page: &mut Page, reading: &MetricsSnapshot) {
-    let each = || reading.keys.iter().map(|peer| ([("peer", &*peer.name)], peer));
+fn keys(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let each = || snapshot.keys.iter().map(|peer| ([("peer", &*peer.name)], peer));
     let ages = each().filter_map(|(labels, peer)| Some((labels, peer.age?)));
     let help = "Age of the keys shared with the peer.";
     page.gauges("key_age_seconds", help, ages);
@@ -200,16 +211,17 @@ fn keys(page: &mut Page, reading: &MetricsSnapshot) {
     page.gauges("key_agreement_failing", help, failing);
 }
 
-fn services(page: &mut Page, reading: &MetricsSnapshot) {
-    // One that several ports lead to has all of their connections.
+fn services(page: &mut Page, snapshot: &MetricsSnapshot) {
+    // A backend of several listeners gets the sum of their connections.
     let mut backends: BTreeMap<[Label<'_>; 3], (u8, usize)> = BTreeMap::new();
-    for listener in &reading.services.services {
-        for one in &listener.backends {
+    for listener in &snapshot.services.services {
+        for backend in &listener.backends {
             let (network, service) = (&*listener.network, &*listener.service);
-            let labels = [("network", network), ("service", service), ("backend", &*one.backend)];
+            let labels =
+                [("network", network), ("service", service), ("backend", &*backend.backend)];
             let (serves, connections) = backends.entry(labels).or_default();
-            *serves |= u8::from(one.serves());
-            *connections += one.connections;
+            *serves |= u8::from(backend.serves());
+            *connections += backend.connections;
         }
     }
     let serves = backends.iter().map(|(labels, (serves, _))| (labels, serves));
@@ -218,40 +230,40 @@ fn services(page: &mut Page, reading: &MetricsSnapshot) {
     let connections = backends.iter().map(|(labels, (_, connections))| (labels, connections));
     let help = "Connections from this host's clients to the backend.";
     page.gauges("service_backend_connections", help, connections);
-    let connections = reading.connections.iter();
+    let connections = snapshot.connections.iter();
     let connections = connections
         .map(|((protocol, state), count)| ([("protocol", *protocol), ("state", *state)], count));
     let help = "Tracked connections to services and external hosts.";
     page.gauges("connections", help, connections);
-    let limit = [(NONE, reading.connections_limit)];
+    let limit = [(NONE, snapshot.connections_limit)];
     page.gauges("connections_limit", "Capacity of the connection table.", limit);
-    for (name, count) in reading.balancing.named() {
+    for (name, count) in snapshot.balancing.named() {
         let help = descriptions::of(&format!("balancing.{name}"));
         page.counters(&format!("connections_{name}_total"), help, [(NONE, count)]);
     }
 }
 
-fn names(page: &mut Page, reading: &MetricsSnapshot) {
+fn dns(page: &mut Page, snapshot: &MetricsSnapshot) {
     for (name, help, count) in DNS_COUNTERS {
-        page.counters(name, help, [(NONE, count(&reading.questions))]);
+        page.counters(name, help, [(NONE, count(&snapshot.dns_queries))]);
     }
-    let [cached, under_way, containers] = reading.names.map(|count| [(NONE, count)]);
+    let [cached, in_flight, containers] = snapshot.dns_gauges.map(|count| [(NONE, count)]);
     page.gauges("dns_cache_entries", "Upstream responses in the DNS cache.", cached);
-    page.gauges("dns_under_way", "Queries in flight to upstream resolvers.", under_way);
+    page.gauges("dns_under_way", "Queries in flight to upstream resolvers.", in_flight);
     let help = "Containers in which heddle serves DNS on 127.0.0.11.";
     page.gauges("dns_containers", help, containers);
 }
 
-fn cluster(page: &mut Page, reading: &MetricsSnapshot) {
-    let View { host, members, refused, convergence } = &reading.cluster;
-    let Some(own) = host else { return };
+fn cluster(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let View { host, members, refused, convergence } = &snapshot.cluster;
+    let Some(local_host) = host else { return };
     let mut hosts: BTreeMap<[Label<'_>; 2], usize> = BTreeMap::new();
     for member in members {
         let labels = [("role", member.role.name()), ("state", member.state.name())];
         *hosts.entry(labels).or_default() += 1;
     }
     page.gauges("cluster_hosts", "Cluster members, as seen from this host.", &hosts);
-    let leads = members.iter().any(|member| member.host == *own && member.leads);
+    let leads = members.iter().any(|member| member.host == *local_host && member.leads);
     let help = "Whether this host is the Raft leader.";
     page.gauges("cluster_leads", help, [(NONE, u8::from(leads))]);
     let help = "Gossip datagrams that failed authentication or were malformed.";
@@ -265,7 +277,7 @@ fn cluster(page: &mut Page, reading: &MetricsSnapshot) {
     page.gauges("cluster_convergence_slowest_seconds", help, seconds(convergence.slowest_us));
     let help = "New endpoints on live hosts that were not reached within ten seconds.";
     page.counters("cluster_unreached_endpoints_total", help, [(NONE, convergence.unreached)]);
-    let pools = || reading.pools.iter().map(|pool| ([("pool", &*pool.of)], pool));
+    let pools = || snapshot.pools.iter().map(|pool| ([("pool", &*pool.of)], pool));
     let help = "Allocated entries of a pool. Reported by managers only.";
     page.gauges("cluster_pool_taken", help, pools().map(|(labels, pool)| (labels, pool.taken)));
     let help = "Total entries of a pool.";

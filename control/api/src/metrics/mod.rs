@@ -33,41 +33,41 @@ use snapshot::{DeferredReads, MetricsSnapshot, Reader};
 /// A request from the metrics thread for a snapshot.
 pub struct ScrapeRequest(oneshot::Sender<(MetricsSnapshot, DeferredReads)>);
 
-/// The thread, as control sees it. Dropping it ends the thread.
+/// The control thread's handle to the exporter. Dropping it stops the metrics thread.
 pub struct Metrics {
-    wishes: UnboundedReceiver<ScrapeRequest>,
+    requests: UnboundedReceiver<ScrapeRequest>,
     reader: Reader,
     _thread: Option<ServiceThread<Infallible>>,
 }
 
 impl Metrics {
-    /// Serves metrics at an address, from the namespace of the calling thread; nowhere, if there is none. Who asks from
-    /// now on is answered, unless somebody else has the address.
+    /// Starts serving metrics on `address`, if there is one, in the calling thread's network
+    /// namespace. On return the listener accepts connections, unless the address is in use.
     ///
     /// # Errors
     ///
-    /// Those of the system, when it has no thread left.
+    /// If the thread can't be started.
     pub fn start(address: Option<SocketAddr>) -> io::Result<Self> {
-        let (wish, wishes) = unbounded_channel();
-        let thread = address.map(|address| serve(address, wish)).transpose()?;
-        Ok(Self { wishes, reader: Reader::new(), _thread: thread })
+        let (sender, requests) = unbounded_channel();
+        let thread = address.map(|address| serve(address, sender)).transpose()?;
+        Ok(Self { requests, reader: Reader::new(), _thread: thread })
     }
 
-    /// The next one who waits for numbers; `None` if nobody ever will.
+    /// Waits for the next scrape request; `None` if the exporter is disabled or has stopped.
     pub async fn wish(&mut self) -> Option<ScrapeRequest> {
-        self.wishes.recv().await
+        self.requests.recv().await
     }
 
-    /// Gives somebody the numbers of this moment.
+    /// Answers a scrape request with a new snapshot.
     pub fn fulfil(&mut self, ScrapeRequest(client): ScrapeRequest, daemon: &Daemon) {
-        // Whoever has gone away meanwhile needs none.
+        // The client may have disconnected meanwhile.
         let _ = client.send(self.reader.read(daemon));
     }
 }
 
 fn serve(
     address: SocketAddr,
-    wish: UnboundedSender<ScrapeRequest>,
+    sender: UnboundedSender<ScrapeRequest>,
 ) -> io::Result<ServiceThread<Infallible>> {
     let listener = TcpListener::bind(address).and_then(|listener| {
         listener.set_nonblocking(true)?;
@@ -75,18 +75,18 @@ fn serve(
     });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (confined, is_confined) = mpsc::channel();
-    let servant =
-        ServiceThread::start("metrics", move |mut end: UnboundedReceiver<Infallible>| {
+    let thread =
+        ServiceThread::start("metrics", move |mut shutdown: UnboundedReceiver<Infallible>| {
             confine(SandboxProfile::Serve);
             let _ = confined.send(());
             LocalSet::new().block_on(&runtime, async {
                 tokio::select! {
-                    _ = end.recv() => {}
-                    () = server::serve(address, listener, wish) => {}
+                    _ = shutdown.recv() => {}
+                    () = server::serve(address, listener, sender) => {}
                 }
             });
         })?;
-    // Whoever is told that heddle is ready finds no thread that may do more than it needs.
+    // heddle must not report readiness before this thread is sandboxed.
     let _ = is_confined.recv();
-    Ok(servant)
+    Ok(thread)
 }

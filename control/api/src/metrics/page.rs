@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Write};
 
-/// Its content type.
+/// The HTTP content type of a page.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// A label and its value.
@@ -11,13 +11,13 @@ pub(super) type Label<'t> = (&'static str, &'t str);
 /// The labels of a family that has one sample.
 pub(super) const NONE: [Label<'static>; 0] = [];
 
-/// The text so far.
+/// A page that is being written.
 #[derive(Debug, Default)]
 pub(super) struct Page(String);
 
 impl Page {
-    /// Adds numbers that only grow, but for new starts: their name without `heddle_`, a sentence about them, and each
-    /// with its labels, which no two have in common. Nothing is added for no numbers.
+    /// Adds a counter family: its name without `heddle_`, its HELP text, and samples with distinct
+    /// labels. A family without samples is omitted.
     pub(super) fn counters<'t, L: AsRef<[Label<'t>]>, V: Display>(
         &mut self,
         name: &str,
@@ -27,7 +27,7 @@ impl Page {
         self.add("counter", name, help, samples);
     }
 
-    /// The same of numbers that go up and down.
+    /// Adds a gauge family, like [`Self::counters`].
     pub(super) fn gauges<'t, L: AsRef<[Label<'t>]>, V: Display>(
         &mut self,
         name: &str,
@@ -37,7 +37,6 @@ impl Page {
         self.add("gauge", name, help, samples);
     }
 
-    /// The whole text.
     pub(super) fn into_text(self) -> String {
         self.0
     }
@@ -58,20 +57,20 @@ impl Page {
         let _ = writeln!(text, "# HELP heddle_{name} {help}\n# TYPE heddle_{name} {kind}");
         for (labels, value) in samples {
             let _ = write!(text, "heddle_{name}");
-            let mut before = '{';
+            let mut separator = '{';
             for (label, value) in labels.as_ref() {
-                let _ = write!(text, "{before}{label}=\"");
-                value.chars().for_each(|c| push(text, c));
+                let _ = write!(text, "{separator}{label}=\"");
+                value.chars().for_each(|c| push_escaped(text, c));
                 text.push('"');
-                before = ',';
+                separator = ',';
             }
-            let _ = writeln!(text, "{} {value}", if before == ',' { "}" } else { "" });
+            let _ = writeln!(text, "{} {value}", if separator == ',' { "}" } else { "" });
         }
     }
 }
 
-/// Adds a character as it stands in a label's value.
-fn push(text: &mut String, c: char) {
+/// Appends a character of a label value, escaped.
+fn push_escaped(text: &mut String, c: char) {
     match c {
         '\n' => text.push_str("\\n"),
         '\\' | '"' => text.extend(['\\', c]),

@@ -12,32 +12,33 @@ use super::snapshot::MAX_OBJECTS_PER_KIND;
 use crate::show::counters::{Counts, counts, of_port};
 use crate::show::ports::networks;
 
-/// A port, or all of a network.
+/// The counters of a port, or the sum over a network's ports.
 #[derive(Debug, Default)]
 pub(super) struct Row {
-    /// The port's name; empty for all of the network.
+    /// The port's name; empty for a sum.
     pub(super) port: String,
-    /// Its network's name, or those of all that are plugged into it.
+    /// The port's network, or all networks of an uplink.
     pub(super) network: String,
-    /// How many of them are served.
+    /// The number of ports that forward frames.
     pub(super) served: usize,
-    /// What they have counted.
     pub(super) counts: Counts,
 }
 
-/// By network, what ports have counted. It never falls: what those had that are gone stays in it.
+/// The port counters summed by network. The sums are monotonic, because they retain the counts of
+/// removed ports.
 #[derive(Debug, Default)]
 pub(super) struct Sums(BTreeMap<String, Sum>);
 
 #[derive(Debug, Default)]
 struct Sum {
-    gone: Arc<PortCounters>,
-    /// Those that there were when they were last looked at.
+    removed: Arc<PortCounters>,
+    /// The ports that existed at the last scrape.
     ports: Vec<CountersByWorker>,
     served: usize,
 }
 
-/// Reads all ports. Once there were too many, they stay summed, so that series don't come and go.
+/// Reads all ports. Once the limit has been exceeded they stay summed, so that the set of series is
+/// stable.
 pub(super) fn read<'p>(
     sums: &mut Option<Sums>,
     model: &Model,
@@ -54,7 +55,7 @@ pub(super) fn read<'p>(
     }
     let ports =
         ports.map(|port| (networks(&port.owner, model), is_served(port), port.counters.clone()));
-    sums.get_or_insert_default().follow(ports)
+    sums.get_or_insert_default().update(ports)
 }
 
 /// The underlay has the XDP series in every I/O mode, since it changes its mode at run time.
@@ -68,27 +69,27 @@ fn series(port: &Port) -> Counts {
 }
 
 impl Sums {
-    fn follow(
+    fn update(
         &mut self,
         ports: impl Iterator<Item = (String, bool, CountersByWorker)>,
     ) -> Vec<Row> {
         let before = self.0.values_mut().map(|sum| {
             sum.served = 0;
-            (Arc::clone(&sum.gone), mem::take(&mut sum.ports))
+            (Arc::clone(&sum.removed), mem::take(&mut sum.ports))
         });
         let before: Vec<_> = before.collect();
-        let mut there = HashSet::new();
+        let mut present = HashSet::new();
         for (network, is_served, counters) in ports {
-            there.extend(counters.first().map(Arc::as_ptr));
+            present.extend(counters.first().map(Arc::as_ptr));
             let sum = self.0.entry(network).or_default();
             sum.served += usize::from(is_served);
             sum.ports.push(counters);
         }
-        let is_there = |port: &CountersByWorker| {
-            port.first().is_some_and(|first| there.contains(&Arc::as_ptr(first)))
+        let is_present = |port: &CountersByWorker| {
+            port.first().is_some_and(|first| present.contains(&Arc::as_ptr(first)))
         };
         for (sum, ports) in before {
-            for port in ports.iter().filter(|port| !is_there(port)) {
+            for port in ports.iter().filter(|port| !is_present(port)) {
                 port.iter().for_each(|counters| sum.absorb(counters));
             }
         }
@@ -99,7 +100,7 @@ impl Sums {
 
 impl Sum {
     fn row(&self, network: &str) -> Row {
-        let all = self.ports.iter().flatten().chain([&self.gone]).cloned().collect::<Vec<_>>();
+        let all = self.ports.iter().flatten().chain([&self.removed]).cloned().collect::<Vec<_>>();
         let (port, network) = (String::new(), network.to_owned());
         Row { port, network, served: self.served, counts: counts(&all) }
     }
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_keep_what_ports_had_that_are_gone() {
+    fn sums_retain_the_counts_of_removed_ports() {
         let port = |packets: u64| {
             let counters: CountersByWorker = vec![Arc::default(), Arc::default()];
             counters.iter().for_each(|counters| counters.rx_packets.add(packets));
@@ -122,17 +123,17 @@ mod tests {
         };
         let (one, other, third) = (port(67), port(257), port(1));
         let mut sums = Sums::default();
-        let mut follow = |ports: &[(&str, &CountersByWorker)]| {
+        let mut update = |ports: &[(&str, &CountersByWorker)]| {
             let ports = ports.iter().map(|&(name, port)| (name.to_owned(), true, port.clone()));
-            let rows = sums.follow(ports);
+            let rows = sums.update(ports);
             let row = |row: Row| (row.network, row.served, row.counts.rx_packets);
             rows.into_iter().map(row).collect::<Vec<_>>()
         };
         let row = |network: &str, served, packets| (network.to_owned(), served, packets);
-        assert_eq!(follow(&[("a", &one), ("b", &other)]), [row("a", 1, 134), row("b", 1, 514)]);
-        // What was counted after the last look is not lost either.
+        assert_eq!(update(&[("a", &one), ("b", &other)]), [row("a", 1, 134), row("b", 1, 514)]);
+        // Packets counted between the last scrape and the removal are included.
         one[1].rx_packets.add(3);
-        assert_eq!(follow(&[("a", &third), ("b", &other)]), [row("a", 1, 139), row("b", 1, 514)]);
-        assert_eq!(follow(&[("a", &third)]), [row("a", 1, 139)]);
+        assert_eq!(update(&[("a", &third), ("b", &other)]), [row("a", 1, 139), row("b", 1, 514)]);
+        assert_eq!(update(&[("a", &third)]), [row("a", 1, 139)]);
     }
 }

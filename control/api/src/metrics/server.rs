@@ -19,10 +19,9 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::page::CONTENT_TYPE as TEXT;
+use super::page::CONTENT_TYPE as PAGE_CONTENT_TYPE;
 use super::{ScrapeRequest, families};
 
-/// Where the metrics are.
 const PATH: &str = "/metrics";
 /// How long a page is served from the cache.
 const PAGE_TTL: Duration = Duration::from_secs(1);
@@ -35,27 +34,28 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The cached page and the time it was requested.
 struct PageCache {
-    wish: UnboundedSender<ScrapeRequest>,
+    scrape_requests: UnboundedSender<ScrapeRequest>,
     latest: Mutex<Option<(Instant, Bytes)>>,
 }
 
-/// Serves clients at an address, as soon as that can be had. Whoever started this has tried it once.
+/// Serves clients on `address`. `first_attempt` is the result of the caller's bind, which is
+/// retried if it failed.
 pub(super) async fn serve(
     address: SocketAddr,
-    tried: io::Result<std::net::TcpListener>,
-    wish: UnboundedSender<ScrapeRequest>,
+    first_attempt: io::Result<std::net::TcpListener>,
+    scrape_requests: UnboundedSender<ScrapeRequest>,
 ) {
-    let listener = listen(address, tried).await;
-    let pages = Rc::new(PageCache { wish, latest: Mutex::default() });
-    let places = Arc::new(Semaphore::new(MAX_CLIENTS));
+    let listener = listen(address, first_attempt).await;
+    let pages = Rc::new(PageCache { scrape_requests, latest: Mutex::default() });
+    let client_slots = Arc::new(Semaphore::new(MAX_CLIENTS));
     loop {
-        let place = Arc::clone(&places).acquire_owned().await;
+        let permit = Arc::clone(&client_slots).acquire_owned().await;
         match listener.accept().await {
             Ok((stream, _)) => {
                 let pages = Rc::clone(&pages);
                 tokio::task::spawn_local(async move {
                     serve_client(&pages, stream).await;
-                    drop(place);
+                    drop(permit);
                 });
             }
             Err(error) => {
@@ -66,16 +66,20 @@ pub(super) async fn serve(
     }
 }
 
-/// Another heddle may have the address, or the host not yet.
-async fn listen(address: SocketAddr, tried: io::Result<std::net::TcpListener>) -> TcpListener {
-    let mut is_told = false;
-    let mut tried = tried.and_then(TcpListener::from_std);
+/// Retries until the bind succeeds: another process may have the port, or the address may not be
+/// assigned yet.
+async fn listen(
+    address: SocketAddr,
+    first_attempt: io::Result<std::net::TcpListener>,
+) -> TcpListener {
+    let mut has_warned = false;
+    let mut attempt = first_attempt.and_then(TcpListener::from_std);
     loop {
-        let error = match tried {
+        let error = match attempt {
             Ok(listener) => return listener,
             Err(error) => error,
         };
-        if !std::mem::replace(&mut is_told, true) {
+        if !std::mem::replace(&mut has_warned, true) {
             let advice = match error.kind() {
                 ErrorKind::AddrInUse => {
                     "the port is in use: set `metrics` in [host] to another address, or to \"off\""
@@ -85,13 +89,13 @@ async fn listen(address: SocketAddr, tried: io::Result<std::net::TcpListener>) -
             tracing::warn!(%address, %error, advice, "cannot bind the metrics listener");
         }
         sleep(RETRY_INTERVAL).await;
-        tried = TcpListener::bind(address).await;
+        attempt = TcpListener::bind(address).await;
     }
 }
 
 async fn serve_client(pages: &PageCache, stream: TcpStream) {
     let service = service_fn(|request: Request<Incoming>| async move {
-        Ok::<_, Infallible>(pages.answer(request.method(), request.uri().path()).await)
+        Ok::<_, Infallible>(pages.respond(request.method(), request.uri().path()).await)
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).keep_alive(false);
@@ -102,46 +106,49 @@ async fn serve_client(pages: &PageCache, stream: TcpStream) {
 }
 
 impl PageCache {
-    async fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    async fn respond(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         if path != PATH {
             return error_response(StatusCode::NOT_FOUND, "the metrics are at /metrics\n");
         }
         if ![Method::GET, Method::HEAD].contains(method) {
-            let mut refusal = error_response(StatusCode::METHOD_NOT_ALLOWED, "use GET or HEAD\n");
-            refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-            return refusal;
+            let mut response = error_response(StatusCode::METHOD_NOT_ALLOWED, "use GET or HEAD\n");
+            response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+            return response;
         }
         match self.latest().await {
             Some(page) => {
                 let mut response = Response::new(Full::new(page));
-                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
+                response
+                    .headers_mut()
+                    .insert(CONTENT_TYPE, HeaderValue::from_static(PAGE_CONTENT_TYPE));
                 response
             }
             None => error_response(StatusCode::SERVICE_UNAVAILABLE, "heddle is shutting down\n"),
         }
     }
 
-    /// A page that is fresh enough; nothing when control is gone. Who comes while one is made waits for it.
+    /// The cached page, or a new one if it has expired; `None` if the control thread has exited.
+    /// Concurrent requests wait for the same page.
     async fn latest(&self) -> Option<Bytes> {
         let mut latest = self.latest.lock().await;
-        if let Some((at, page)) = &*latest
-            && at.elapsed() < PAGE_TTL
+        if let Some((created, page)) = &*latest
+            && created.elapsed() < PAGE_TTL
         {
             return Some(page.clone());
         }
-        let (client, numbers) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let now = Instant::now();
-        self.wish.send(ScrapeRequest(client)).ok()?;
-        let (mut reading, rest) = numbers.await.ok()?;
-        reading.complete(rest).await;
-        let page = Bytes::from(families::page(&reading));
+        self.scrape_requests.send(ScrapeRequest(sender)).ok()?;
+        let (mut snapshot, deferred) = receiver.await.ok()?;
+        snapshot.complete(deferred).await;
+        let page = Bytes::from(families::page(&snapshot));
         *latest = Some((now, page.clone()));
         Some(page)
     }
 }
 
-fn error_response(status: StatusCode, sentence: &'static str) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(Bytes::from_static(sentence.as_bytes())));
+fn error_response(status: StatusCode, message: &'static str) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(Bytes::from_static(message.as_bytes())));
     *response.status_mut() = status;
     response
 }

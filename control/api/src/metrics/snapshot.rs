@@ -28,8 +28,8 @@ pub(super) const MAX_OBJECTS_PER_KIND: usize = 2000;
 pub(super) struct MetricsSnapshot {
     /// When heddle started, since the Unix epoch.
     pub(super) started: Duration,
-    /// For how long control did nothing else.
-    pub(super) took: Duration,
+    /// How long the snapshot blocked the control thread.
+    pub(super) read_duration: Duration,
     pub(super) ports: Vec<ports::Row>,
     pub(super) peers: Vec<(peers::Peer, Counts)>,
     pub(super) networks: Vec<Network>,
@@ -37,43 +37,43 @@ pub(super) struct MetricsSnapshot {
     pub(super) sas: Vec<sas::Sa>,
     pub(super) keys: Vec<keys::Peer>,
     pub(super) services: services::View,
-    /// What has no series of its own, by kind.
+    /// The number of objects without their own series, by kind.
     pub(super) omitted: BTreeMap<&'static str, usize>,
     pub(super) learning: Learned,
-    pub(super) stations: usize,
+    pub(super) learned_macs: usize,
     pub(super) duplicates: usize,
     pub(super) listeners: usize,
     pub(super) balancing: Balanced,
     pub(super) connections_limit: usize,
     /// Connections, by protocol and state.
     pub(super) connections: BTreeMap<(&'static str, &'static str), usize>,
-    pub(super) questions: Questions,
-    /// Answers that are kept, questions under way, and containers that are served.
-    pub(super) names: [usize; 3],
-    /// Nobody, if this host belongs to no cluster.
+    pub(super) dns_queries: Questions,
+    /// Cached DNS responses, queries in flight, and containers with a DNS listener.
+    pub(super) dns_gauges: [usize; 3],
+    /// Empty if this host is not in a cluster.
     pub(super) cluster: cluster::View,
-    /// What managers hand out, if this host is one.
+    /// The usage of the cluster's pools; empty unless this host is a manager.
     pub(super) pools: Vec<Usage>,
 }
 
-/// A network, and heddle's own host stack in it.
+/// The metrics of a network and of heddle's host stack in it.
 #[derive(Debug, Default)]
 pub(super) struct Network {
     pub(super) name: String,
     pub(super) endpoints: usize,
-    /// Addresses that can still be had, by range.
+    /// The number of free addresses in each range.
     pub(super) left: Vec<(String, u128)>,
-    /// Packets that the host stack got.
+    /// Packets that the host stack received.
     pub(super) received: u64,
-    /// Packets that it sent.
+    /// Packets that the host stack sent.
     pub(super) sent: u64,
-    /// What it was given or sent and went no further, by reason.
+    /// The host stack's drops, by reason.
     pub(super) drops: BTreeMap<String, u64>,
 }
 
 /// The slow parts of a snapshot, which the metrics thread completes.
 pub(super) struct DeferredReads {
-    /// The table, if there were connections.
+    /// The conntrack table, unless it has never had an entry.
     connections: Option<(Arc<Table>, Tick)>,
     pools: Option<oneshot::Receiver<Result<AdminReply, Error>>>,
 }
@@ -81,7 +81,7 @@ pub(super) struct DeferredReads {
 /// Timeout for the managers' report of pool usage.
 const POOL_USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Who reads.
+/// Takes snapshots, and keeps the state that spans scrapes.
 #[derive(Debug)]
 pub(super) struct Reader {
     started: Duration,
@@ -93,22 +93,21 @@ impl Reader {
         Self { started: since_epoch(), sums: None }
     }
 
-    /// Reads what is there now.
     pub(super) fn read(&mut self, daemon: &Daemon) -> (MetricsSnapshot, DeferredReads) {
-        let begun = Instant::now();
+        let start = Instant::now();
         let switch = daemon.switch();
         let model = switch.inventory.model();
-        let mut reading = MetricsSnapshot { started: self.started, ..MetricsSnapshot::default() };
-        reading.ports = ports::read(&mut self.sums, model, switch.ports.iter().map(|(_, p)| p));
-        reading.read_objects(daemon);
-        reading.read_host(switch);
-        reading.cluster = cluster::View::of(daemon);
-        let pools = reading.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
+        let mut snapshot = MetricsSnapshot { started: self.started, ..MetricsSnapshot::default() };
+        snapshot.ports = ports::read(&mut self.sums, model, switch.ports.iter().map(|(_, p)| p));
+        snapshot.read_objects(daemon);
+        snapshot.read_host(switch);
+        snapshot.cluster = cluster::View::of(daemon);
+        let pools = snapshot.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
         let was_used = switch.plane.entries_created()[0] > 0;
         let connections = || (Arc::clone(switch.plane.connections()), switch.plane.now().tick());
-        let rest = DeferredReads { connections: was_used.then(connections), pools };
-        reading.took = begun.elapsed();
-        (reading, rest)
+        let deferred = DeferredReads { connections: was_used.then(connections), pools };
+        snapshot.read_duration = start.elapsed();
+        (snapshot, deferred)
     }
 }
 
@@ -121,29 +120,31 @@ impl MetricsSnapshot {
             *endpoints.entry(&endpoint.spec.network).or_default() += 1;
         }
         let count = |name: &str| endpoints.get(name).copied().unwrap_or_default();
-        let network = |one: &Arc<model::Network>| network(switch, one, count(&one.spec.name));
-        self.networks = self.some("networks", model.networks.values(), network);
+        let network =
+            |object: &Arc<model::Network>| network(switch, object, count(&object.spec.name));
+        self.networks = self.limited_rows("networks", model.networks.values(), network);
         let peer = |peer: &Arc<model::Peer>| {
             let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
-            (peers::counted(switch, peer), counters::counts(counters))
+            (peers::with_counters(switch, peer), counters::counts(counters))
         };
-        self.peers = self.some("peers", model.peers.values(), peer);
-        self.sas = self.some("sas", sas::all(switch), |sa| sa);
-        self.keys = self.some("keys", keys::View::of(daemon).peers.into_iter(), |peer| peer);
+        self.peers = self.limited_rows("peers", model.peers.values(), peer);
+        self.sas = self.limited_rows("sas", sas::all(switch), |sa| sa);
+        self.keys =
+            self.limited_rows("keys", keys::View::of(daemon).peers.into_iter(), |peer| peer);
         // A service has as many series as it has backends.
-        let mut room = MAX_OBJECTS_PER_KIND;
+        let mut remaining_series = MAX_OBJECTS_PER_KIND;
         let fits = |service: &&Arc<model::Service>| {
-            let is_next = room > 0;
-            room = room.saturating_sub(service.backends().count().max(1));
-            is_next
+            let has_room = remaining_series > 0;
+            remaining_series = remaining_series.saturating_sub(service.backends().count().max(1));
+            has_room
         };
-        let chosen: Vec<_> = model.services.values().take_while(fits).collect();
-        self.omitted.insert("services", model.services.len() - chosen.len());
-        self.services = services::View::among(switch, chosen.into_iter());
+        let included: Vec<_> = model.services.values().take_while(fits).collect();
+        self.omitted.insert("services", model.services.len() - included.len());
+        self.services = services::View::of_services(switch, included.into_iter());
     }
 
-    /// Rows of the first objects of a kind; of the others it is said how many they are.
-    fn some<T, R>(
+    /// Converts the first `MAX_OBJECTS_PER_KIND` objects to rows, and counts the others as omitted.
+    fn limited_rows<T, R>(
         &mut self,
         kind: &'static str,
         mut all: impl Iterator<Item = T>,
@@ -156,33 +157,36 @@ impl MetricsSnapshot {
 
     fn read_host(&mut self, switch: &Switch) {
         let plane = &switch.plane;
-        // If one is gone, heddle ends soon.
+        // A worker that has exited terminates heddle soon, so an empty list will do.
         self.workers = workers::View::of(switch).map(|view| view.workers).unwrap_or_default();
         self.learning = counters::learned(plane.learning());
-        self.stations = plane.fdb().len();
+        self.learned_macs = plane.fdb().len();
         self.duplicates = switch.duplicates().rows().count();
         self.listeners = switch.snooper().rows().count();
         self.balancing = counters::balanced(plane.balancing());
         self.connections_limit = plane.connections().capacity();
-        self.questions = plane.names().counters().into();
-        self.names = plane.names().counters().now();
+        self.dns_queries = plane.names().counters().into();
+        self.dns_gauges = plane.names().counters().now();
     }
 
     fn is_manager(&self) -> bool {
         let mut members = self.cluster.members.iter();
-        members.any(|one| Some(one.host) == self.cluster.host && one.role == Role::Manager)
+        members.any(|member| Some(member.host) == self.cluster.host && member.role == Role::Manager)
     }
 
-    /// Takes up what took longer.
-    pub(super) async fn complete(&mut self, rest: DeferredReads) {
-        if let Some((table, now)) = rest.connections {
-            let all = table.iter(now).inspect(|(one, phase)| {
-                let kind = (connections::name(one.protocol), connections::state(*phase));
+    /// Adds the slow parts, on the metrics thread.
+    pub(super) async fn complete(&mut self, deferred: DeferredReads) {
+        if let Some((table, now)) = deferred.connections {
+            let all = table.iter(now).inspect(|(connection, phase)| {
+                let kind = (
+                    connections::protocol_label(connection.protocol),
+                    connections::state_label(*phase),
+                );
                 *self.connections.entry(kind).or_default() += 1;
             });
             self.services.count(all);
         }
-        if let Some(pools) = rest.pools
+        if let Some(pools) = deferred.pools
             && let Ok(Ok(Ok(AdminReply::Usage(usage)))) =
                 tokio::time::timeout(POOL_USAGE_TIMEOUT, pools).await
         {

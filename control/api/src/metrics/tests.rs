@@ -14,8 +14,8 @@ use crate::show::counters::{AfXdp, Counts, Xdp};
 use crate::show::peers::Peer;
 use crate::show::{cluster, keys, sas, services, workers};
 
-/// One of everything.
-fn full() -> MetricsSnapshot {
+/// A snapshot with one object of each kind.
+fn full_snapshot() -> MetricsSnapshot {
     let drops = BTreeMap::from([("runt".to_owned(), 67)]);
     let counts = || Counts {
         rx_packets: 257,
@@ -41,7 +41,7 @@ fn full() -> MetricsSnapshot {
     });
     let left = vec![("10.0.9.0/24".to_owned(), 251)];
     MetricsSnapshot {
-        took: Duration::from_micros(257),
+        read_duration: Duration::from_micros(257),
         ports: vec![ports::Row { port, network: network.clone(), served: 1, counts: counts() }],
         peers: vec![(peer, counts())],
         networks: vec![Network { name: network, left, drops: drops.clone(), ..Network::default() }],
@@ -77,15 +77,16 @@ fn read<T: serde::de::DeserializeOwned>(body: Value) -> T {
     serde_json::from_value(body).unwrap()
 }
 
-/// The families of a page, of which each has its help and type before its samples, and no sample twice.
+/// Returns a page's families, after checking that each has HELP and TYPE before its samples, and no
+/// duplicates.
 fn families_of(page: &str) -> BTreeSet<&str> {
     let (mut families, mut samples) = (BTreeSet::new(), BTreeSet::new());
     let mut lines = page.lines();
     let mut family = "";
     while let Some(line) = lines.next() {
         if let Some(help) = line.strip_prefix("# HELP ") {
-            let (name, sentence) = help.split_once(' ').unwrap();
-            assert!(sentence.ends_with('.'), "{line}");
+            let (name, text) = help.split_once(' ').unwrap();
+            assert!(text.ends_with('.'), "{line}");
             let kind = lines.next().and_then(|line| line.strip_prefix("# TYPE ")).unwrap();
             let kind = kind.strip_prefix(name).unwrap().trim();
             assert_eq!(kind == "counter", name.ends_with("_total"), "{name} is a {kind}");
@@ -102,8 +103,8 @@ fn families_of(page: &str) -> BTreeSet<&str> {
 }
 
 #[test]
-fn everything_that_is_known_has_a_family() {
-    let page = families::page(&full());
+fn page_has_a_well_formed_family_for_every_metric() {
+    let page = families::page(&full_snapshot());
     let families = families_of(&page);
     assert!(families.len() > 80, "{families:?}");
     for line in [
@@ -118,12 +119,13 @@ fn everything_that_is_known_has_a_family() {
     }
 }
 
-/// The expressions anywhere in a dashboard.
+/// Collects all query expressions of a dashboard.
 fn expressions<'d>(json: &'d Value, found: &mut Vec<&'d str>) {
     match json {
         Value::Object(members) => {
-            let of = ["expr", "definition"].iter().filter_map(|key| members.get(*key)?.as_str());
-            found.extend(of);
+            let queries =
+                ["expr", "definition"].iter().filter_map(|key| members.get(*key)?.as_str());
+            found.extend(queries);
             members.values().for_each(|value| expressions(value, found));
         }
         Value::Array(values) => values.iter().for_each(|value| expressions(value, found)),
@@ -132,10 +134,10 @@ fn expressions<'d>(json: &'d Value, found: &mut Vec<&'d str>) {
 }
 
 #[test]
-fn the_dashboard_asks_for_metrics_that_there_are() {
+fn grafana_dashboard_uses_only_existing_metrics() {
     let dashboard: Value =
         serde_json::from_str(include_str!("../../../grafana/heddle.json")).unwrap();
-    let page = families::page(&full());
+    let page = families::page(&full_snapshot());
     let families = families_of(&page);
     let mut found = Vec::new();
     expressions(&dashboard, &mut found);
@@ -151,22 +153,22 @@ fn the_dashboard_asks_for_metrics_that_there_are() {
 }
 
 #[test]
-fn a_running_heddle_is_read() {
-    let mut world = TestDaemon::new(
+fn metrics_reflect_a_running_daemon() {
+    let mut fixture = TestDaemon::new(
         "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/29\"]\n\
          [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n",
     );
     let mut reader = Reader::new();
-    let mut page = |world: &TestDaemon| families::page(&reader.read(&world.daemon).0);
-    let first = page(&world);
+    let mut page = |fixture: &TestDaemon| families::page(&reader.read(&fixture.daemon).0);
+    let first = page(&fixture);
     families_of(&first);
     let free = "heddle_network_free_addresses{network=\"web\",range=\"10.0.9.0/29\"} 4";
     assert!(first.contains(free), "{first}");
     assert!(first.contains("heddle_port_served{port=\"web-1\",network=\"web\"} 1"), "{first}");
     assert!(!first.contains("heddle_cluster"), "{first}");
-    let more = json!({ "network": "web", "name": "x", "kind": "memory" });
-    world.daemon.create(Kind::Endpoint, more).unwrap();
-    let second = page(&world);
+    let endpoint = json!({ "network": "web", "name": "x", "kind": "memory" });
+    fixture.daemon.create(Kind::Endpoint, endpoint).unwrap();
+    let second = page(&fixture);
     assert!(second.contains("heddle_network_endpoints{network=\"web\"} 2"), "{second}");
     assert!(second.contains(&free.replace("} 4", "} 3")), "{second}");
 }

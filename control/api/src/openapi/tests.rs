@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use super::super::tests::{ask, serving};
+use super::super::tests::{http_request, with_server};
 use super::document;
 
 const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
@@ -14,8 +14,9 @@ const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = 
                     [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/24\"]\n\
                     [cluster]\nlisten = \"127.0.0.67:46768\"\n";
 
-/// Every call, in an order in which they succeed: as the document has its path, with what is asked, and the body.
-const TALK: &[(&str, &str, &str, &str)] = &[
+/// Every call, in an order in which all succeed: the method, the documented path, the object's name
+/// or the query, and the body.
+const SUCCESSFUL_CALLS: &[(&str, &str, &str, &str)] = &[
     ("post", "/v1/networks", "", r#"{"name": "n", "driver": "bridge", "subnets": "10.8.0.0/24"}"#),
     ("get", "/v1/networks/{name}", "n", ""),
     ("patch", "/v1/networks/{name}", "n", r#"{"isolated": false, "mtu": null}"#),
@@ -104,8 +105,9 @@ const TALK: &[(&str, &str, &str, &str)] = &[
     ("post", "/v1/stop", "", r#"{"detach": false}"#),
 ];
 
-/// Calls that succeed only with another host, or while another one goes on: what they are refused with.
-const REFUSED: &[(&str, &str, &str, u16)] = &[
+/// Calls that need another host or a running capture to succeed, with their expected error
+/// statuses.
+const FAILING_CALLS: &[(&str, &str, &str, u16)] = &[
     ("post", "/v1/cluster/join", r#"{"token": "heddle", "manager": "127.0.0.68"}"#, 400),
     ("post", "/v1/cluster/appoint", r#"{"host": "x", "role": "worker"}"#, 409),
     ("post", "/v1/cluster/dismiss", r#"{"host": "x"}"#, 409),
@@ -115,30 +117,31 @@ const REFUSED: &[(&str, &str, &str, u16)] = &[
 ];
 
 #[test]
-fn every_call_is_as_it_is_described() {
+fn every_route_matches_the_openapi_document() {
     let document = document();
-    let mut made = BTreeSet::new();
-    serving(FILE, async |socket, _| {
-        for &(method, path, asked, body) in TALK {
-            let status = call(&document, &socket, (method, path), asked, body).await;
+    let mut tested = BTreeSet::new();
+    with_server(FILE, async |socket, _| {
+        for &(method, path, name_or_query, body) in SUCCESSFUL_CALLS {
+            let status = call(&document, &socket, method, path, name_or_query, body).await;
             assert!((200..300).contains(&status), "{method} {path}: {status}");
-            made.insert((path, method));
+            tested.insert((path, method));
         }
-        for &(method, path, body, expected) in REFUSED {
-            let status = call(&document, &socket, (method, path), "", body).await;
+        for &(method, path, body, expected) in FAILING_CALLS {
+            let status = call(&document, &socket, method, path, "", body).await;
             assert_eq!(status, expected, "{method} {path}");
-            made.insert((path, method));
+            tested.insert((path, method));
         }
         let described = document["paths"].as_object().unwrap().iter();
         let described = described.flat_map(|(path, item)| {
             item.as_object().unwrap().keys().map(|method| (path.as_str(), method.as_str()))
         });
-        assert_eq!(described.collect::<BTreeSet<_>>(), made);
-        for &(path, _) in &made {
+        assert_eq!(described.collect::<BTreeSet<_>>(), tested);
+        for &(path, _) in &tested {
             for method in ["get", "post", "patch", "delete", "put"] {
-                if !made.contains(&(path, method)) {
+                if !tested.contains(&(path, method)) {
                     let path = path.replace(['{', '}'], "");
-                    let (status, body) = ask(&socket, &method.to_uppercase(), &path, "").await;
+                    let (status, body) =
+                        http_request(&socket, &method.to_uppercase(), &path, "").await;
                     assert_eq!(status, 405, "{method} {path} is not described: {body}");
                 }
             }
@@ -146,40 +149,41 @@ fn every_call_is_as_it_is_described() {
     });
 }
 
-/// Makes a call that fits its description, whose answer fits it too.
+/// Makes a call, and validates its request and response against the document.
 async fn call(
     document: &Value,
     socket: &PathBuf,
-    (method, path): (&str, &str),
-    asked: &str,
+    method: &str,
+    path: &str,
+    name_or_query: &str,
     body: &str,
 ) -> u16 {
     let described = &document["paths"][path][method];
     if !body.is_empty() {
         let schema = &described["requestBody"]["content"]["application/json"]["schema"];
-        fits(document, schema, &serde_json::from_str(body).unwrap(), path);
+        assert_valid(document, schema, &serde_json::from_str(body).unwrap(), path);
     }
     let target = match path.contains("{name}") {
-        true => path.replace("{name}", asked).replace(['{', '}'], ""),
-        false => format!("{path}{asked}"),
+        true => path.replace("{name}", name_or_query).replace(['{', '}'], ""),
+        false => format!("{path}{name_or_query}"),
     };
-    let (status, answer) = ask(socket, &method.to_uppercase(), &target, body).await;
+    let (status, response_body) = http_request(socket, &method.to_uppercase(), &target, body).await;
     let response = &described["responses"][status.to_string()];
-    assert!(response.is_object(), "{method} {path}: {status} {answer}");
+    assert!(response.is_object(), "{method} {path}: {status} {response_body}");
     let schema = match response.get("$ref") {
         Some(_) => &document["components"]["schemas"]["Refusal"],
         None => &response["content"]["application/json"]["schema"],
     };
-    // What goes on is no JSON.
+    // Streamed responses have no JSON schema.
     if !schema.is_null() {
-        fits(document, schema, &answer, path);
+        assert_valid(document, schema, &response_body, path);
     }
     status
 }
 
-fn fits(document: &Value, schema: &Value, value: &Value, path: &str) {
-    assert!(schema.is_object(), "{path}: nothing is said of {value}");
-    // It refers to what others have, too.
+fn assert_valid(document: &Value, schema: &Value, value: &Value, path: &str) {
+    assert!(schema.is_object(), "{path}: no schema for {value}");
+    // The schema may refer to shared components.
     let schema = json!({ "allOf": [schema], "components": document["components"] });
     let validator = jsonschema::draft202012::new(&schema).unwrap();
     let errors: Vec<String> =

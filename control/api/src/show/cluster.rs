@@ -73,24 +73,24 @@ impl Convergence {
         let mut all: Vec<_> =
             delays.map(|delay| u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)).collect();
         all.sort_unstable();
-        let at = |index: usize| all.get(index).copied().unwrap_or_default();
+        let delay_at = |index: usize| all.get(index).copied().unwrap_or_default();
         let changes = all.len();
         Self {
             changes,
-            median_us: at(changes / 2),
-            slowest_us: at(changes.saturating_sub(1)),
+            median_us: delay_at(changes / 2),
+            slowest_us: delay_at(changes.saturating_sub(1)),
             unreached,
         }
     }
 }
 
 impl View {
-    /// What managers last said.
+    /// Builds the view from the last state received from the managers.
     pub fn of(daemon: &Daemon) -> Self {
-        let (known, own) = (daemon.known_of_cluster(), daemon.fingerprint());
+        let (known, local_fingerprint) = (daemon.known_of_cluster(), daemon.fingerprint());
         let members = known.members.iter().map(|(&host, member)| {
             let (state, state_for) = match daemon.liveness(host) {
-                _ if member.fingerprint == own => (Liveness::Alive, None),
+                _ if member.fingerprint == local_fingerprint => (Liveness::Alive, None),
                 Some((liveness, since)) => (liveness, Some(since.elapsed().as_secs())),
                 None => (Liveness::Suspect, None),
             };
@@ -109,37 +109,40 @@ impl View {
             }
         });
         let members: Vec<_> = members.collect();
-        let host = members.iter().find(|member| member.fingerprint == own).map(|own| own.host);
+        let host = members
+            .iter()
+            .find(|member| member.fingerprint == local_fingerprint)
+            .map(|member| member.host);
         let convergence =
             Convergence::of(daemon.delays_of_cluster(), daemon.unreached_in_cluster());
         Self { host, members, refused: daemon.refused_by_cluster(), convergence }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
         let columns = ["host", "name", "role", "state", "address", "fingerprint"];
         let columns = columns.map(|column| (column, Align::Left));
         let mut table = Table::new(&columns, "this host is not in a cluster");
         let is_dead = |member: &Member| member.state == Liveness::Dead;
-        let deciding = self.members.iter().filter(|member| member.decides);
-        let (dead, others): (Vec<_>, Vec<_>) = deciding.partition(|member| is_dead(member));
-        let can_decide = others.len() > dead.len();
+        let voters = self.members.iter().filter(|member| member.decides);
+        let (dead, others): (Vec<_>, Vec<_>) = voters.partition(|member| is_dead(member));
+        let has_quorum = others.len() > dead.len();
         for member in &self.members {
-            let own = if self.host == Some(member.host) { " (this host)" } else { "" };
+            let marker = if self.host == Some(member.host) { " (this host)" } else { "" };
             let role = match (member.role, member.decides, member.leads) {
                 (Role::Worker, false, _) => "worker",
                 (Role::Worker, true, _) => "worker (demoting)",
                 (Role::Manager, false, _) => "manager (promoting)",
-                (Role::Manager, true, _) if !can_decide && !is_dead(member) => "manager, no quorum",
+                (Role::Manager, true, _) if !has_quorum && !is_dead(member) => "manager, no quorum",
                 (Role::Manager, true, false) => "manager",
                 (Role::Manager, true, true) => "manager, leader",
             };
-            let lasting = member.state_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
+            let duration = member.state_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
             table.row([
                 member.host.to_string(),
-                format!("{}{own}", member.name),
+                format!("{}{marker}", member.name),
                 role.to_owned(),
-                format!("{}{lasting}", member.state.name()),
+                format!("{}{duration}", member.state.name()),
                 member.address.to_string(),
                 member.fingerprint.to_string(),
             ]);
@@ -185,19 +188,19 @@ mod tests {
             "3     host-3              worker               dead 67s   192.0.2.3:7946",
         ];
         assert_eq!(lines, expected);
-        let mut parted = view.clone();
-        parted.members[1].decides = true;
-        parted.members[1].state = Liveness::Dead;
-        let text = parted.table().to_string();
+        let mut partitioned = view.clone();
+        partitioned.members[1].decides = true;
+        partitioned.members[1].state = Liveness::Dead;
+        let text = partitioned.table().to_string();
         assert!(text.contains("manager, no quorum  alive") && !text.contains("leader"), "{text}");
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(serde_json::from_value::<View>(json).unwrap(), view);
-        let alone = View {
+        let standalone = View {
             host: None,
             members: Vec::new(),
             refused: 0,
             convergence: Convergence::default(),
         };
-        assert_eq!(alone.table().to_string(), "this host is not in a cluster\n");
+        assert_eq!(standalone.table().to_string(), "this host is not in a cluster\n");
     }
 }

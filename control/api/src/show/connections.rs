@@ -59,32 +59,32 @@ pub struct Connection {
 }
 
 impl View {
-    /// At most `limit` of the connections that there are now.
+    /// Builds the view, with at most `limit` connections.
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let (table, now) = (switch.plane.connections(), switch.plane.now().tick());
         let names = switch.inventory.model().segments();
         let tables = switch.plane.tables();
-        let connection = |(one, phase): (pipelines::tables::conntrack::Connection, Phase)| {
-            // There it is the host outside that takes a client's place in the table.
-            let (client, backend) = match tables.is_turned(&one) {
-                true => (one.backend, one.client),
-                false => (one.client, one.backend),
+        let connection = |(entry, phase): (pipelines::tables::conntrack::Connection, Phase)| {
+            // For an egress connection, the table stores the external host as the client.
+            let (client, backend) = match tables.is_turned(&entry) {
+                true => (entry.backend, entry.client),
+                false => (entry.client, entry.backend),
             };
             Connection {
-                network: names.get(&one.segment).cloned().unwrap_or_default(),
-                protocol: name(one.protocol).to_owned(),
+                network: names.get(&entry.segment).cloned().unwrap_or_default(),
+                protocol: protocol_label(entry.protocol).to_owned(),
                 client: client.into(),
-                service: one.service.into(),
+                service: entry.service.into(),
                 backend: backend.into(),
-                state: state(phase).to_owned(),
+                state: state_label(phase).to_owned(),
             }
         };
         let (mut connections, mut omitted) = (Vec::new(), 0);
         let mut counts: HashMap<Neighbor, usize> = HashMap::new();
-        for one in table.iter(now) {
-            *counts.entry(tables.client_of(&one.0)).or_default() += 1;
+        for entry in table.iter(now) {
+            *counts.entry(tables.client_of(&entry.0)).or_default() += 1;
             if connections.len() < limit {
-                connections.push(connection(one));
+                connections.push(connection(entry));
             } else {
                 omitted += 1;
             }
@@ -102,18 +102,18 @@ impl View {
         Self { connections, omitted, capacity: table.capacity(), clients }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn text(&self) -> String {
         let columns = ["network", "protocol", "client", "service", "backend", "state"];
         let mut table = Table::new(&columns.map(|name| (name, Align::Left)), "no connections");
-        for one in &self.connections {
+        for entry in &self.connections {
             table.row([
-                one.network.clone(),
-                one.protocol.clone(),
-                one.client.to_string(),
-                one.service.to_string(),
-                one.backend.to_string(),
-                one.state.clone(),
+                entry.network.clone(),
+                entry.protocol.clone(),
+                entry.client.to_string(),
+                entry.service.to_string(),
+                entry.backend.to_string(),
+                entry.state.clone(),
             ]);
         }
         let more = match self.omitted {
@@ -132,16 +132,14 @@ impl View {
     }
 }
 
-/// What a protocol is called.
-pub(crate) fn name(protocol: u8) -> &'static str {
+pub(crate) fn protocol_label(protocol: u8) -> &'static str {
     match protocol {
         protocol::ICMP | protocol::ICMPV6 => "icmp",
         other => protocol_name(other),
     }
 }
 
-/// How far a connection is, in words.
-pub(crate) const fn state(phase: Phase) -> &'static str {
+pub(crate) const fn state_label(phase: Phase) -> &'static str {
     match phase {
         Phase::Vacant | Phase::Filling => "-",
         Phase::Opening | Phase::Answered | Phase::Doubted | Phase::DoneDoubted => "opening",

@@ -124,7 +124,7 @@ pub struct Balanced {
 }
 
 impl View {
-    /// The counters as they are now.
+    /// Builds the view from the switch's current counters.
     pub fn of(switch: &Switch) -> Self {
         let ports = switch
             .ports
@@ -143,15 +143,15 @@ impl View {
         }
     }
 
-    /// The same for people: one counter that is not zero per line.
+    /// Formats the non-zero counters for the terminal, one per line.
     pub fn table(&self) -> Table {
         use Align::{Count, Left};
         let columns = [("counter", Left), ("value", Count), ("description", Left)];
         let mut table = Table::new(&columns, "all counters are zero");
         let mut add = |port: &str, name: String, value: u64| {
             if value > 0 {
-                let meaning = self.meanings.get(&name).cloned().unwrap_or_default();
-                table.row([format!("{port}{name}"), value.to_string(), meaning]);
+                let description = self.meanings.get(&name).cloned().unwrap_or_default();
+                table.row([format!("{port}{name}"), value.to_string(), description]);
             }
         };
         for (port, counts) in &self.ports {
@@ -171,7 +171,7 @@ impl View {
 
 impl Counts {
     fn named(&self) -> Vec<(String, u64)> {
-        let own = [
+        let traffic = [
             ("rx_packets", self.rx_packets),
             ("rx_bytes", self.rx_bytes),
             ("tx_packets", self.tx_packets),
@@ -180,9 +180,10 @@ impl Counts {
             ("segments", self.segments),
             ("punted", self.punted),
         ];
-        let below = self.xdp.map(Xdp::named).into_iter().flatten();
-        let below = below.chain(self.af_xdp.map(AfXdp::named).into_iter().flatten());
-        let named = own.into_iter().chain(below).map(|(name, value)| (name.to_owned(), value));
+        let xdp_counters = self.xdp.map(Xdp::named).into_iter().flatten();
+        let xdp_counters = xdp_counters.chain(self.af_xdp.map(AfXdp::named).into_iter().flatten());
+        let named =
+            traffic.into_iter().chain(xdp_counters).map(|(name, value)| (name.to_owned(), value));
         let drops = self.drops.iter().map(|(reason, &value)| (format!("drops.{reason}"), value));
         named.chain(drops).collect()
     }
@@ -213,7 +214,6 @@ impl AfXdp {
 }
 
 impl Learned {
-    /// Each with its name.
     pub(crate) fn named(&self) -> [(&'static str, u64); 5] {
         [
             ("learned", self.learned),
@@ -226,7 +226,6 @@ impl Learned {
 }
 
 impl Balanced {
-    /// Each with its name.
     pub(crate) fn named(&self) -> [(&'static str, u64); 5] {
         [
             ("begun", self.begun),
@@ -238,13 +237,12 @@ impl Balanced {
     }
 }
 
-/// What was counted at a port.
 pub(crate) fn of_port(port: &Port) -> Counts {
     let (xdp, af_xdp) = (port.program().map(Xdp::from), port.sockets().map(AfXdp::from));
     Counts { xdp, af_xdp, ..counts(&port.counters) }
 }
 
-/// What was counted by these together.
+/// Sums the workers' counters.
 pub(crate) fn counts(counters: &[Arc<PortCounters>]) -> Counts {
     let of = |counter: fn(&PortCounters) -> &Counter| sum(counters, |c| counter(c).read());
     Counts {
@@ -261,7 +259,7 @@ pub(crate) fn counts(counters: &[Arc<PortCounters>]) -> Counts {
     }
 }
 
-/// Drops by their reasons' names, of those that occurred.
+/// The non-zero drop counts, by reason name.
 pub(crate) fn drops(count: impl Fn(Reason) -> u64) -> BTreeMap<String, u64> {
     let counted = pipelines::drops::explanations().map(|known| (known, count(known.reason)));
     let counted = counted.filter(|(_, count)| *count > 0);
@@ -282,7 +280,7 @@ impl From<XskStats> for AfXdp {
     }
 }
 
-/// What sharing connections out came to.
+/// Sums the workers' load-balancing counters.
 pub(crate) fn balanced(workers: &[Arc<Balancing>]) -> Balanced {
     let of = |counter: fn(&Balancing) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
     Balanced {
@@ -294,7 +292,7 @@ pub(crate) fn balanced(workers: &[Arc<Balancing>]) -> Balanced {
     }
 }
 
-/// What learning of addresses came to.
+/// Sums the workers' MAC learning counters.
 pub(crate) fn learned(workers: &[Arc<Learning>]) -> Learned {
     let of = |counter: fn(&Learning) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
     Learned {
@@ -321,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_are_not_shown_to_people() {
+    fn table_omits_zero_counters() {
         let drops = BTreeMap::from([("runt".to_owned(), 67)]);
         let xdp = Some(Xdp { passed: 17, ..Xdp::default() });
         let af_xdp = Some(AfXdp { foreign: 3, ..AfXdp::default() });
@@ -341,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn every_counter_has_a_meaning() {
+    fn every_counter_has_a_description() {
         let counts = Counts {
             xdp: Some(Xdp::default()),
             af_xdp: Some(AfXdp::default()),
@@ -352,12 +350,15 @@ mod tests {
         let names = counts.named().into_iter().map(|(name, _)| name).chain(learned).chain(balanced);
         let meanings = descriptions::all();
         for name in names.chain(["stations".to_owned()]) {
-            assert!(meanings.get(&name).is_some_and(|meaning| meaning.ends_with('.')), "{name}");
+            assert!(
+                meanings.get(&name).is_some_and(|description| description.ends_with('.')),
+                "{name}"
+            );
         }
     }
 
     #[test]
-    fn bodies_of_an_earlier_version_are_read() {
+    fn counters_response_of_an_earlier_version_parses() {
         let body = serde_json::json!({
             "ports": {}, "stations": 67,
             "learning": { "learned": 0, "moved": 0, "evicted": 0, "refused": 0, "full": 0 },

@@ -68,16 +68,17 @@ const DESCRIPTIONS: [(&str, &str); 28] = [
     ("stations", "Current number of learned MAC addresses."),
 ];
 
-/// What a counter counts that is no drop.
+/// The description of a counter other than a drop reason.
 pub(crate) fn of(name: &str) -> &'static str {
-    DESCRIPTIONS.iter().find(|(known, _)| *known == name).map_or("", |(_, meaning)| meaning)
+    DESCRIPTIONS.iter().find(|(known, _)| *known == name).map_or("", |(_, description)| description)
 }
 
-/// All of them, by the counter's name.
+/// All descriptions, including those of drop reasons, by counter name.
 pub(super) fn all() -> BTreeMap<String, String> {
-    let own = DESCRIPTIONS.map(|(name, meaning)| (name.to_owned(), meaning.to_owned()));
+    let counters =
+        DESCRIPTIONS.map(|(name, description)| (name.to_owned(), description.to_owned()));
     let drops = pipelines::drops::explanations().map(|explanation| {
         (format!("drops.{}", explanation.symbol), explanation.sentence.to_owned())
     });
-    own.into_iter().chain(drops).collect()
+    counters.into_iter().chain(drops).collect()
 }

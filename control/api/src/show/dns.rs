@@ -64,7 +64,7 @@ pub struct Questions {
 }
 
 impl View {
-    /// What there is now, with so many names at most.
+    /// Builds the view, with at most `limit` names.
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let mut all = dns::list(switch.inventory.model());
         let name = |(network, name, addresses)| Name { network, name, addresses };
@@ -76,7 +76,7 @@ impl View {
         Self { names, more: all.next().is_some(), questions, cached, under_way, containers }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn text(&self) -> String {
         let columns = [("network", Align::Left), ("name", Align::Left), ("addresses", Align::Left)];
         let mut table = Table::new(&columns, "no names");
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_stand_above_what_was_asked() {
+    fn dns_names_are_listed_above_the_query_counters() {
         let name = |name: &str, addresses: &[&str]| Name {
             network: "web".to_owned(),
             name: name.to_owned(),

@@ -41,12 +41,12 @@ pub struct AtPort {
 const MAX_PORTS_PER_REASON: usize = 3;
 
 impl View {
-    /// The drops as they are now.
+    /// Builds the view from the switch's current counters.
     pub fn of(switch: &Switch) -> Self {
         let explanations = pipelines::drops::explanations();
         let mut drops: Vec<Drop> = explanations
             .map(|explanation| {
-                let (count, ports) = at_ports(switch, explanation.reason);
+                let (count, ports) = count_by_port(switch, explanation.reason);
                 let reason = explanation.symbol.to_owned();
                 Drop { reason, count, ports, sentence: explanation.sentence.to_owned() }
             })
@@ -56,7 +56,7 @@ impl View {
         Self { drops }
     }
 
-    /// The reasons that occurred, for people.
+    /// Formats the reasons with a non-zero count for the terminal.
     pub fn table(&self) -> Table {
         let columns = [
             ("reason", Align::Left),
@@ -66,7 +66,7 @@ impl View {
         ];
         let mut table = Table::new(&columns, "nothing was dropped");
         for drop in self.drops.iter().filter(|drop| drop.count > 0) {
-            let ports = drop.ports.iter().map(|at| format!("{} ({})", at.port, at.count));
+            let ports = drop.ports.iter().map(|entry| format!("{} ({})", entry.port, entry.count));
             table.row([
                 drop.reason.clone(),
                 drop.count.to_string(),
@@ -78,8 +78,8 @@ impl View {
     }
 }
 
-/// All drops of one reason, and the ports with most of them.
-fn at_ports(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
+/// The total drops for one reason, and the ports with the most.
+fn count_by_port(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
     let counted = switch.ports.iter().map(|(_, port)| {
         let count = sum(&port.counters, |c| c.drops.of(reason).read());
         (count, port.label(switch.inventory.model()))
@@ -95,8 +95,8 @@ fn at_ports(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
     let mut ports: Vec<(u64, String)> = counted.collect();
     let total = ports.iter().map(|(count, _)| count).sum();
     ports.sort_by(|a, b| b.cmp(a));
-    let most = ports.into_iter().take(MAX_PORTS_PER_REASON);
-    (total, most.map(|(count, port)| AtPort { port, count }).collect())
+    let top_ports = ports.into_iter().take(MAX_PORTS_PER_REASON);
+    (total, top_ports.map(|(count, port)| AtPort { port, count }).collect())
 }
 
 #[cfg(test)]
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_occurred_is_shown_to_people() {
+    fn table_omits_reasons_without_drops() {
         let view = View { drops: vec![drop("spoofed_mac", 67), drop("runt", 0)] };
         let expected = "\
 REASON       COUNT  PORTS       DESCRIPTION

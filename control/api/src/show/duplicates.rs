@@ -56,17 +56,17 @@ pub enum State {
 }
 
 impl View {
-    /// What is known now.
+    /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
         let now = switch.plane.now().tick();
         let mut duplicates: Vec<_> =
             switch.duplicates().rows().map(|row| Duplicate::of(row, now)).collect();
         duplicates.sort();
-        let missed = switch.plane.duplicates().map(|notes| notes.missed()).sum();
+        let missed = switch.plane.duplicates().map(|events| events.missed()).sum();
         Self { duplicates, missed }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn text(&self) -> String {
         let columns = [
             ("network", Align::Left),
@@ -114,7 +114,7 @@ impl Duplicate {
         Self {
             network: row.network.clone(),
             mac: row.key.mac().to_string(),
-            belongs: row.belongs.as_ref().map(|place| place.name().to_owned()),
+            belongs: row.belongs.as_ref().map(|port| port.name().to_owned()),
             seen_at: row.seen_at.name().to_owned(),
             state,
             count: row.count,
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_shown_with_both_places() {
+    fn duplicates_show_the_home_port_and_the_other_port() {
         let duplicate = |mac: &str, state, belongs: Option<&str>, held| Duplicate {
             network: "web".to_owned(),
             mac: mac.to_owned(),

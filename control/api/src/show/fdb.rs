@@ -50,7 +50,7 @@ pub enum Kind {
 }
 
 impl View {
-    /// At most `limit` stations, as they are now.
+    /// Builds the view, with at most `limit` entries.
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let networks = switch.inventory.model().segments();
         let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
@@ -62,7 +62,7 @@ impl View {
         Self { fdb, omitted }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn text(&self) -> String {
         let columns = [
             ("network", Align::Left),
@@ -72,29 +72,30 @@ impl View {
             ("age", Align::Right),
         ];
         let mut table = Table::new(&columns, "no MAC addresses");
-        for station in &self.fdb {
-            let kind = match station.kind {
+        for entry in &self.fdb {
+            let kind = match entry.kind {
                 Kind::Configured => "configured",
                 Kind::Learned => "learned",
             };
             table.row([
-                station.network.clone(),
-                station.mac.clone(),
-                station.port.clone(),
+                entry.network.clone(),
+                entry.mac.clone(),
+                entry.port.clone(),
                 kind.to_owned(),
-                station.age.map_or("-".to_owned(), |age| format!("{age}s")),
+                entry.age.map_or("-".to_owned(), |age| format!("{age}s")),
             ]);
         }
         table.text(self.omitted)
     }
 }
 
-/// Where an endpoint of a trunk is, frames say. Those on other hosts are behind their peers.
+/// Endpoints of trunks are left out, because their addresses are learned. A remote's port is its
+/// peer.
 fn configured(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
-    here(switch).chain(elsewhere(switch))
+    local_entries(switch).chain(remote_entries(switch))
 }
 
-fn elsewhere(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
+fn remote_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     let model = switch.inventory.model();
     let peers: HashMap<PortId, &str> =
         model.peers.values().map(|peer| (peer.id, &*peer.spec.name)).collect();
@@ -107,7 +108,7 @@ fn elsewhere(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     })
 }
 
-fn here(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
+fn local_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     let endpoints = switch.inventory.model().members();
     let located = endpoints.filter(|endpoint| endpoint.segment != SegmentId::NONE);
     located.map(|endpoint| Station {
@@ -119,7 +120,7 @@ fn here(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     })
 }
 
-/// What is outdated and only waits to be removed is left out.
+/// Skips entries of an earlier port generation, which are only waiting for removal.
 fn learned<'a>(
     switch: &'a Switch,
     networks: &'a HashMap<SegmentId, String>,
@@ -143,8 +144,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stations_are_shown_with_their_age() {
-        let station = |mac: &str, kind, age| Station {
+    fn learned_entries_are_shown_with_their_age() {
+        let entry = |mac: &str, kind, age| Station {
             network: "web".to_owned(),
             mac: mac.to_owned(),
             port: "web-1".to_owned(),
@@ -152,8 +153,8 @@ mod tests {
             age,
         };
         let fdb = vec![
-            station("02:42:0a:00:09:41", Kind::Configured, None),
-            station("02:42:0a:00:09:42", Kind::Learned, Some(257)),
+            entry("02:42:0a:00:09:41", Kind::Configured, None),
+            entry("02:42:0a:00:09:42", Kind::Learned, Some(257)),
         ];
         let expected = "\
 NETWORK  MAC                PORT   KIND         AGE

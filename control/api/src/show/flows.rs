@@ -55,7 +55,7 @@ pub struct FlowEnd {
 }
 
 impl View {
-    /// What there is now, with so many flows at most.
+    /// Builds the view, with at most `limit` flows.
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let unavailable = switch.plane.backstage().offload().obstacle().map(str::to_owned);
         let (flows, ports) = Default::default();
@@ -73,7 +73,7 @@ impl View {
         view
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn text(&self) -> String {
         if let Some(reason) = &self.unavailable {
             return format!("no flows are offloaded: {reason}\n");

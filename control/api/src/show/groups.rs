@@ -55,7 +55,7 @@ pub enum Reason {
 }
 
 impl View {
-    /// At most `limit` rows, as they are now.
+    /// Builds the view, with at most `limit` rows.
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let networks = switch.inventory.model().segments();
         let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
@@ -67,7 +67,7 @@ impl View {
         Self { groups, omitted }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn text(&self) -> String {
         let columns = [
             ("network", Align::Left),
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_group_is_one_word() {
+    fn wildcard_group_is_shown_as_all() {
         let row = |group: Option<&str>, expires, why| Listener {
             network: "web".to_owned(),
             group: group.map(str::to_owned),

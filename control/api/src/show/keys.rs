@@ -37,7 +37,7 @@ pub struct Peer {
 }
 
 impl View {
-    /// The keys as they are.
+    /// Builds the view from the daemon's current state.
     pub fn of(daemon: &Daemon) -> Self {
         let keys: HashMap<_, _> = daemon.keys().into_iter().map(|key| (key.peer, key)).collect();
         let peers = daemon.switch().inventory.model().peers.values();
@@ -48,7 +48,7 @@ impl View {
         Self { fingerprint: daemon.fingerprint().to_string(), peers: peers.collect() }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn text(&self) -> String {
         let columns = [
             ("peer", Align::Left),
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_what_is_wrong_with_them_are_shown() {
+    fn keys_are_shown_with_their_age_or_negotiation_error() {
         let good = Peer {
             name: "host-b".to_owned(),
             cipher: Some("aes-128-gcm".to_owned()),

@@ -31,18 +31,18 @@ use serde::de::DeserializeOwned;
 
 pub use table::{Align, Table};
 
-/// What can be shown.
+/// A topic of `heddle show`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topic {
     /// Endpoints' ports.
     Ports,
     /// Networks.
     Networks,
-    /// Station addresses and the ports that they are behind.
+    /// MAC addresses and their ports.
     Fdb,
-    /// The addresses in overlay networks and who has them.
+    /// IP-to-MAC bindings in overlay networks.
     Neighbors,
-    /// Who gets which multicast group.
+    /// Multicast group memberships.
     Groups,
     /// Access rules.
     Rules,
@@ -50,23 +50,23 @@ pub enum Topic {
     Peers,
     /// Security associations with other hosts.
     Sas,
-    /// How others know this host, and the keys that it has agreed on with them.
+    /// This host's fingerprint, and the state of key negotiation with each peer.
     Keys,
-    /// Hosts that know each other.
+    /// Cluster members.
     Cluster,
-    /// What listens at virtual IP addresses.
+    /// Services and their backends.
     Services,
-    /// Who has connections to services.
+    /// The conntrack table.
     Connections,
-    /// MAC addresses that were seen in two places.
+    /// MAC addresses that were seen on two ports.
     Duplicates,
-    /// Names, and what happened to questions for them.
+    /// DNS names and query counters.
     Dns,
-    /// Why frames went no further.
+    /// Drop counts by reason.
     Drops,
-    /// Everything that is counted.
+    /// All counters.
     Counters,
-    /// How the workers' time goes.
+    /// The load of the worker threads.
     Workers,
     /// Flows that the kernel forwards.
     Flows,
@@ -124,11 +124,11 @@ impl Topic {
         Self::ALL.into_iter().find(|topic| topic.name() == name)
     }
 
-    /// The API's body, as people read it.
+    /// Formats the topic's API response for the terminal.
     ///
     /// # Errors
     ///
-    /// When the body is not this topic's: the two ends are of different versions.
+    /// If the body does not match the topic, as when client and daemon versions differ.
     pub fn shown(self, body: serde_json::Value) -> Result<Shown, serde_json::Error> {
         use Shown::{Counts, Text};
         Ok(match self {
@@ -157,9 +157,9 @@ impl Topic {
 /// A topic formatted for the terminal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Shown {
-    /// Something is counted in it.
+    /// A table with counters, for which `--watch` shows rates.
     Counts(Table),
-    /// Nothing is.
+    /// Plain text.
     Text(String),
 }
 

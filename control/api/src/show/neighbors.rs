@@ -40,14 +40,14 @@ pub struct Neighbor {
 impl View {
     /// At most `limit` neighbours of the model.
     pub fn of(model: &Model, limit: usize) -> Self {
-        let all = || here(model).chain(elsewhere(model));
+        let all = || local_neighbors(model).chain(remote_neighbors(model));
         let mut neighbors: Vec<_> = all().take(limit).collect();
         let omitted = all().count() - neighbors.len();
         neighbors.sort();
         Self { neighbors, omitted }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn text(&self) -> String {
         let columns = ["network", "address", "mac", "port", "location"];
         let columns = columns.map(|heading| (heading, Align::Left));
@@ -65,7 +65,7 @@ impl View {
     }
 }
 
-fn here(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
+fn local_neighbors(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
     let of_overlay = |endpoint: &&Arc<Endpoint>| {
         let network = model.networks.get(&endpoint.spec.network);
         network.is_some_and(|network: &Arc<Network>| network.spec.overlay.is_some())
@@ -82,7 +82,7 @@ fn here(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
     })
 }
 
-fn elsewhere(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
+fn remote_neighbors(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
     let peers: HashMap<PortId, &str> =
         model.peers.values().map(|peer| (peer.id, &*peer.spec.name)).collect();
     let of = move |remote: &Remote, address: &IpNet| Neighbor {
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_of_overlays_are_shown_with_who_has_them() {
+    fn neighbours_show_their_endpoint_or_peer() {
         let text = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                     [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
                     [[network]]\nname = \"web\"\ndriver = \"overlay\"\nsubnets = [\"10.0.9.0/24\"]\n\

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::ports::origin;
 use super::table::{Align, Table, or_dash};
 
-/// Whom a network belongs to that managers hand out.
+/// The origin of a network that the cluster manages.
 const CLUSTER: &str = "cluster";
 
 /// The body of `/v1/networks`.
@@ -78,7 +78,7 @@ pub struct Subnet {
 }
 
 impl View {
-    /// The networks as they are now, and those of the cluster that this host does not have.
+    /// Builds the view, including the cluster's networks that this host has not joined.
     pub fn of(daemon: &Daemon) -> Self {
         let model = daemon.switch().inventory.model();
         let mut endpoints: HashMap<&str, usize> = HashMap::new();
@@ -87,31 +87,34 @@ impl View {
         }
         let count = |name: &str| endpoints.get(name).copied().unwrap_or(0);
         let networks = model.networks.iter().map(|(name, network)| {
-            let is_clusters = network.origin == Origin::Api && daemon.definition(name).is_some();
-            let origin = if is_clusters { CLUSTER.to_owned() } else { origin(network.origin) };
+            let is_cluster_managed =
+                network.origin == Origin::Api && daemon.definition(name).is_some();
+            let origin =
+                if is_cluster_managed { CLUSTER.to_owned() } else { origin(network.origin) };
             let mut row = row(&network.spec, origin, count(name));
             let host = &daemon.switch().host_network;
             for (shown, subnet) in row.subnets.iter_mut().zip(&network.spec.subnets) {
-                let conflict = host.conflict(name, subnet.prefix).map(|why| format!("no: {why}"));
+                let conflict =
+                    host.conflict(name, subnet.prefix).map(|reason| format!("no: {reason}"));
                 let route = host.has_route(name, subnet.prefix).then(|| "yes".to_owned());
                 shown.host_route = route.or(conflict);
             }
             row
         });
-        let elsewhere = daemon.networks_elsewhere();
-        let elsewhere = elsewhere.iter().map(|spec| {
+        let not_joined = daemon.networks_elsewhere();
+        let not_joined = not_joined.iter().map(|spec| {
             let overlay = spec.overlay.filter(|overlay| overlay.derives_mtu);
             let mtu = overlay.zip(model.underlay.as_ref()).and_then(|(overlay, underlay)| {
                 overlay_mtu(underlay.mtu, underlay.address.is_ipv6(), overlay.encrypted)
             });
             Network { mtu: mtu.unwrap_or(spec.mtu).bytes(), ..row(spec, CLUSTER.to_owned(), 0) }
         });
-        let mut networks: Vec<_> = networks.chain(elsewhere).collect();
-        networks.sort_by(|one, other| one.name.cmp(&other.name));
+        let mut networks: Vec<_> = networks.chain(not_joined).collect();
+        networks.sort_by(|left, other| left.name.cmp(&other.name));
         Self { networks }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
         use Align::{Left, Right};
         let columns = [
@@ -134,12 +137,12 @@ impl View {
                 network.name.clone(),
                 network.origin.clone(),
                 network.driver.clone(),
-                or_dash(network.outside().as_deref()),
+                or_dash(network.parent_cell().as_deref()),
                 or_dash(Some(&join(|subnet| Some(&subnet.prefix)))),
                 or_dash(Some(&join(|subnet| subnet.gateway.as_deref()))),
                 network.mtu.to_string(),
                 network.endpoints.to_string(),
-                or_dash(Some(&network.traits())),
+                or_dash(Some(&network.flags_cell())),
             ]);
         }
         table
@@ -147,26 +150,26 @@ impl View {
 }
 
 impl Network {
-    /// What it is plugged into: `eth1`, `eth1 vlan 10`, or `eth1 vlans 10 20 native 1`.
-    fn outside(&self) -> Option<String> {
-        let mut words = self.parent.clone()?;
+    /// The parent and its VLANs: `eth1`, `eth1 vlan 10`, or `eth1 vlans 10 20 native 1`.
+    fn parent_cell(&self) -> Option<String> {
+        let mut text = self.parent.clone()?;
         let is_trunk = self.vlans.iter().any(|vlan| vlan.tagged);
         let (tagged, untagged): (Vec<_>, Vec<_>) = self.vlans.iter().partition(|vlan| vlan.tagged);
-        words += if is_trunk { " vlans" } else { "" };
-        words.extend(tagged.iter().map(|vlan| format!(" {}", vlan.id)));
+        text += if is_trunk { " vlans" } else { "" };
+        text.extend(tagged.iter().map(|vlan| format!(" {}", vlan.id)));
         let untagged_word = if is_trunk { "native" } else { "vlan" };
-        words.extend(untagged.iter().map(|vlan| format!(" {untagged_word} {}", vlan.id)));
-        Some(words)
+        text.extend(untagged.iter().map(|vlan| format!(" {untagged_word} {}", vlan.id)));
+        Some(text)
     }
 
-    fn traits(&self) -> String {
+    fn flags_cell(&self) -> String {
         let all = [
             (self.encrypted, "encrypted"),
             (self.internal, "internal"),
             (self.isolated, "isolated"),
             (!self.anti_spoof, "any source"),
         ];
-        let flags = all.iter().filter(|(on, _)| *on).map(|(_, word)| (*word).to_owned());
+        let flags = all.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| (*word).to_owned());
         let unrouted = self.subnets.iter().filter_map(|subnet| {
             let reason = subnet.host_route.as_ref()?.strip_prefix("no: ")?;
             Some(format!("no host route to {}: {reason}", subnet.prefix))

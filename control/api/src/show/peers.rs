@@ -50,7 +50,7 @@ pub struct Peer {
 }
 
 impl View {
-    /// The peers as they are now.
+    /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
         let model = switch.inventory.model();
         let mut endpoints: HashMap<PortId, usize> = HashMap::new();
@@ -62,12 +62,12 @@ impl View {
         let row = |peer: &Planned| Peer {
             networks: peer.segments.iter().filter_map(|s| names.get(s).cloned()).collect(),
             endpoints: endpoints(peer),
-            ..counted(switch, peer)
+            ..with_counters(switch, peer)
         };
         Self { peers: model.peers.values().map(|peer| row(peer)).collect() }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
         let columns = [
             ("peer", Align::Left),
@@ -105,7 +105,7 @@ impl View {
 }
 
 impl Peer {
-    /// The state of the path, in words.
+    /// The path's state in the table.
     fn state(&self) -> String {
         let path = match self.path.map(|path| path.state) {
             None => "-",
@@ -119,8 +119,8 @@ impl Peer {
     }
 }
 
-/// What the underlay waits for.
-fn waits(switch: &Switch) -> Option<&str> {
+/// The reason why the underlay is not ready, if any.
+fn underlay_wait_reason(switch: &Switch) -> Option<&str> {
     let underlay = switch.inventory.model().underlay.as_ref()?;
     match &switch.ports.port(underlay.id)?.device {
         Device::Waiting { reason, .. } => Some(reason),
@@ -128,18 +128,20 @@ fn waits(switch: &Switch) -> Option<&str> {
     }
 }
 
-/// What a peer is, and what its tunnel has counted.
-pub(crate) fn counted(switch: &Switch, peer: &Planned) -> Peer {
+/// A peer's row with its path state and tunnel counters, but without its networks and endpoints.
+pub(crate) fn with_counters(switch: &Switch, peer: &Planned) -> Peer {
     let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
-    let way = switch.ways().way(peer.id);
-    let waits = waits(switch).map(|reason| format!("underlay not ready: {reason}"));
+    let route = switch.ways().way(peer.id);
+    let not_ready =
+        underlay_wait_reason(switch).map(|reason| format!("underlay not ready: {reason}"));
     Peer {
         name: peer.spec.name.clone(),
         address: peer.spec.address.to_string(),
         mtu: switch.plane.tables().port(peer.id).mtu.bytes(),
         path: switch.prober().and_then(|prober| prober.status(peer.id)),
-        next_hops: way.and_then(|way| Some(way.as_ref().ok()?.len())),
-        reason: waits.or_else(|| way.and_then(|way| Some(way.as_ref().err()?.to_string()))),
+        next_hops: route.and_then(|route| Some(route.as_ref().ok()?.len())),
+        reason: not_ready
+            .or_else(|| route.and_then(|route| Some(route.as_ref().err()?.to_string()))),
         rx_packets: sum(counters, |c| c.rx_packets.read()),
         rx_bytes: sum(counters, |c| c.rx_bytes.read()),
         tx_packets: sum(counters, |c| c.tx_packets.read()),

@@ -67,14 +67,14 @@ pub enum State {
 }
 
 impl View {
-    /// The ports as they are now.
+    /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
         let mut ports: Vec<Port> = switch.ports.iter().map(|(_, port)| row(switch, port)).collect();
         ports.sort_by(|a, b| (&a.network, &a.name).cmp(&(&b.network, &b.name)));
         Self { ports }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
         use Align::{Count, Left};
         let columns = [
@@ -97,7 +97,7 @@ impl View {
                 port.name.clone(),
                 port.network.clone(),
                 port.origin.clone(),
-                port.place(),
+                port.device_cell(),
                 port.mac.clone(),
                 or_dash(Some(&port.addresses.join(" "))),
                 port.rx_packets.to_string(),
@@ -105,7 +105,7 @@ impl View {
                 port.tx_packets.to_string(),
                 port.tx_bytes.to_string(),
                 port.drops.to_string(),
-                port.condition(),
+                port.state_cell(),
             ]);
         }
         table
@@ -113,7 +113,7 @@ impl View {
 }
 
 impl Port {
-    fn place(&self) -> String {
+    fn device_cell(&self) -> String {
         match (&self.device, &self.netns) {
             (Some(device), Some(netns)) => format!("{device} in {netns}"),
             (Some(device), None) => device.clone(),
@@ -121,12 +121,12 @@ impl Port {
         }
     }
 
-    fn condition(&self) -> String {
+    fn state_cell(&self) -> String {
         match (self.state, &self.reason) {
             (State::Serving, reason) => {
-                let by = self.io.as_ref().map(|io| format!(" by {io}"));
-                let but = reason.as_ref().map(|reason| format!(", but {reason}"));
-                format!("serving{}{}", by.unwrap_or_default(), but.unwrap_or_default())
+                let backend = self.io.as_ref().map(|io| format!(" by {io}"));
+                let problem = reason.as_ref().map(|reason| format!(", but {reason}"));
+                format!("serving{}{}", backend.unwrap_or_default(), problem.unwrap_or_default())
             }
             (State::Waiting, None) => "waiting".to_owned(),
             (State::Waiting, Some(reason)) => format!("waiting: {reason}"),
@@ -134,7 +134,7 @@ impl Port {
     }
 }
 
-/// How `origin` is called for people and programs.
+/// The name of an origin in views.
 pub(super) fn origin(origin: Origin) -> String {
     match origin {
         Origin::File => "file",
@@ -192,15 +192,15 @@ fn of_endpoint(row: Port, endpoint: &Endpoint) -> Port {
     }
 }
 
-/// The network that a port is in, or all that are plugged into it.
+/// The network of a port, or all networks of an uplink.
 pub(crate) fn networks(owner: &Owner, model: &Model) -> String {
     match owner {
         Owner::Endpoint(endpoint) => endpoint.spec.network.clone(),
         Owner::Uplink(uplink) => {
-            let is_plugged = |network: &&Arc<Network>| {
+            let uses_uplink = |network: &&Arc<Network>| {
                 network.spec.parent.as_ref().is_some_and(|parent| parent.device == uplink.device)
             };
-            let names = model.networks.values().filter(is_plugged).map(|n| &*n.spec.name);
+            let names = model.networks.values().filter(uses_uplink).map(|n| &*n.spec.name);
             names.collect::<Vec<_>>().join(" ")
         }
         Owner::Underlay(_) => String::new(),
@@ -212,17 +212,17 @@ fn of_uplink(row: Port, device: &Device) -> Port {
 }
 
 fn of_underlay(row: Port, underlay: &Underlay, device: &Device) -> Port {
-    let own = Some(underlay.address).filter(|address| !address.is_unspecified()).into_iter();
+    let address = Some(underlay.address).filter(|address| !address.is_unspecified()).into_iter();
     Port {
         origin: origin(Origin::File),
         kind: "underlay".to_owned(),
         mac: mac(device),
-        addresses: own.map(|address| address.to_string()).collect(),
+        addresses: address.map(|address| address.to_string()).collect(),
         ..row
     }
 }
 
-/// What the host has on a device.
+/// The MAC address of a host device.
 fn mac(device: &Device) -> String {
     match device {
         Device::Driven { link, .. } => link.mac.to_string(),
@@ -266,9 +266,9 @@ mod tests {
             netns: None,
             ..port("b")
         };
-        let driven = Port { io: Some("af_packet".to_owned()), ..port("c") };
-        let narrow = Port { reason: Some("its MTU is 67".to_owned()), ..driven.clone() };
-        let view = View { ports: vec![port("web-1"), waiting, driven, narrow] };
+        let with_backend = Port { io: Some("af_packet".to_owned()), ..port("c") };
+        let small_mtu = Port { reason: Some("its MTU is 67".to_owned()), ..with_backend.clone() };
+        let view = View { ports: vec![port("web-1"), waiting, with_backend, small_mtu] };
         let expected = "\
 PORT   NETWORK  ORIGIN  DEVICE       MAC                ADDRESSES                   RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS  STATE
 web-1  web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving
@@ -280,7 +280,7 @@ c      web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/
     }
 
     #[test]
-    fn programs_read_what_they_are_given() {
+    fn ports_view_round_trips_through_json() {
         let view = View { ports: vec![port("a")] };
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(json["ports"][0]["state"], "serving");

@@ -1,9 +1,6 @@
 //! `show rules`: the access rules (ACLs) of endpoints and networks, with hit counts.
 
-use dataplane::ids::SegmentId;
-use model::Model;
 use model::check::unknown_names;
-use pipelines::tables::policy::Rules;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
@@ -47,52 +44,37 @@ impl Row {
 }
 
 impl View {
-    /// At most `limit` rows, as they are now.
+    /// Builds the view, with at most `limit` rows.
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let (model, tables) = (switch.inventory.model(), switch.plane.tables());
+        let of_endpoints = model.endpoints.values().filter_map(|endpoint| {
+            let compiled = tables.port(endpoint.id).policy.as_ref()?.rules.as_deref()?;
+            let spec = &endpoint.spec;
+            Some((endpoint.segment, &spec.network, Some(&spec.name), spec.acl.as_ref()?, compiled))
+        });
+        let of_networks = model.networks.values().filter_map(|network| {
+            let compiled = tables.rules.row(network.id.index())?.as_deref()?;
+            Some((network.id, &network.spec.name, None, network.spec.acl.as_ref()?, compiled))
+        });
         let mut view = Self { rules: Vec::new(), omitted: 0 };
-        for endpoint in model.endpoints.values() {
-            let policy = tables.port(endpoint.id).policy.as_ref();
-            let rules = policy.and_then(|policy| policy.rules.as_deref());
-            let owner = (&*endpoint.spec.network, Some(&*endpoint.spec.name));
-            view.add(
-                (model, endpoint.segment),
-                owner,
-                endpoint.spec.acl.as_deref().zip(rules),
-                limit,
-            );
-        }
-        for network in model.networks.values() {
-            let rules = tables.rules.row(network.id.index()).and_then(Option::as_deref);
-            let owner = (&*network.spec.name, None);
-            view.add((model, network.id), owner, network.spec.acl.as_deref().zip(rules), limit);
+        for (segment, network, endpoint, acl, compiled) in of_endpoints.chain(of_networks) {
+            let room = limit - view.rules.len();
+            view.omitted += acl.len().saturating_sub(room);
+            let rows = (1..).zip(acl.iter().zip(compiled.iter())).take(room);
+            view.rules.extend(rows.map(|(number, (rule, (_, hits)))| Row {
+                network: network.clone(),
+                endpoint: endpoint.cloned(),
+                number,
+                rule: rule.to_string(),
+                hits,
+                unknown_names:
+                    unknown_names(model, segment, rule).into_iter().map(str::to_owned).collect(),
+            }));
         }
         view
     }
 
-    fn add(
-        &mut self,
-        (model, segment): (&Model, SegmentId),
-        (network, endpoint): (&str, Option<&str>),
-        rules: Option<(&[config::Rule], &Rules)>,
-        limit: usize,
-    ) {
-        let Some((written, rules)) = rules else { return };
-        let room = limit - self.rules.len();
-        self.omitted += written.len().saturating_sub(room);
-        let rows = (1..).zip(written.iter().zip(rules.iter())).take(room);
-        self.rules.extend(rows.map(|(number, (rule, (_, hits)))| Row {
-            network: network.to_owned(),
-            endpoint: endpoint.map(str::to_owned),
-            number,
-            rule: rule.to_string(),
-            hits,
-            unknown_names:
-                unknown_names(model, segment, rule).into_iter().map(str::to_owned).collect(),
-        }));
-    }
-
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn text(&self) -> String {
         let columns = [
             ("network", Align::Left),

@@ -37,12 +37,12 @@ pub struct Sa {
 }
 
 impl View {
-    /// The associations as they are now.
+    /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
         Self { sas: all(switch).collect() }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
         let columns = [
             ("peer", Align::Left),
@@ -71,40 +71,40 @@ impl View {
     }
 }
 
-/// All associations, one after the other.
+/// All SAs, by peer.
 pub(crate) fn all(switch: &Switch) -> impl Iterator<Item = Sa> {
-    let (peers, ways) = (switch.inventory.model().peers.values(), switch.ways());
+    let (peers, paths) = (switch.inventory.model().peers.values(), switch.ways());
     peers.flat_map(|peer| {
-        let inbound = ways.inbound(peer.id).map(|end| received(&peer.spec.name, end));
-        let outbound = ways.sealing(peer.id).into_iter().flat_map(|sealing| sealing.iter());
-        inbound.chain(outbound.map(|end| sent(&peer.spec.name, end)))
+        let inbound = paths.inbound(peer.id).map(|sa| inbound_row(&peer.spec.name, sa));
+        let outbound = paths.sealing(peer.id).into_iter().flat_map(|sealing| sealing.iter());
+        inbound.chain(outbound.map(|sa| outbound_row(&peer.spec.name, sa)))
     })
 }
 
-fn received(peer: &str, end: &Inbound) -> Sa {
+fn inbound_row(peer: &str, sa: &Inbound) -> Sa {
     Sa {
         peer: peer.to_owned(),
         direction: Direction::In.to_string(),
-        spi: end.spi.to_string(),
-        cipher: end.cipher().to_string(),
+        spi: sa.spi.to_string(),
+        cipher: sa.cipher().to_string(),
         udp_encap: None,
-        packets: end.packets(),
-        bytes: end.bytes(),
-        sequence_number: end.top(),
+        packets: sa.packets(),
+        bytes: sa.bytes(),
+        sequence_number: sa.top(),
     }
 }
 
-fn sent(peer: &str, end: &Outbound) -> Sa {
+fn outbound_row(peer: &str, sa: &Outbound) -> Sa {
     Sa {
         peer: peer.to_owned(),
         direction: Direction::Out.to_string(),
-        spi: end.spi.to_string(),
-        cipher: end.cipher().to_string(),
-        udp_encap: Some(end.in_udp.is_some()),
-        packets: end.packets(),
-        bytes: end.bytes(),
-        // They count packets from one on.
-        sequence_number: end.packets(),
+        spi: sa.spi.to_string(),
+        cipher: sa.cipher().to_string(),
+        udp_encap: Some(sa.in_udp.is_some()),
+        packets: sa.packets(),
+        bytes: sa.bytes(),
+        // Sequence numbers start at 1, so the last one equals the packet count.
+        sequence_number: sa.packets(),
     }
 }
 

@@ -34,9 +34,9 @@ pub struct View {
 pub struct Listener {
     /// The service's network.
     pub network: String,
-    /// Its number here, and that of the protocol: what connections know it by.
+    /// The segment and protocol, which identify the listener's conntrack entries.
     #[serde(skip)]
-    pub(crate) numbers: (SegmentId, u8),
+    pub(crate) conntrack_key: (SegmentId, u8),
     /// The service's name.
     pub service: String,
     /// `file`, `api`, or `cluster` for a service of the cluster or of another host.
@@ -82,9 +82,9 @@ pub struct Backend {
 }
 
 impl View {
-    /// The services as they are now.
+    /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
-        let mut view = Self::among(switch, switch.inventory.model().services.values());
+        let mut view = Self::of_services(switch, switch.inventory.model().services.values());
         if !view.services.is_empty() {
             let now = switch.plane.now().tick();
             view.count(switch.plane.connections().iter(now));
@@ -92,23 +92,21 @@ impl View {
         view
     }
 
-    /// Some services as they are now, but for their connections.
-    pub(crate) fn among<'s>(
+    /// Builds the view of some services, without connection counts.
+    pub(crate) fn of_services<'s>(
         switch: &Switch,
         services: impl Iterator<Item = &'s Arc<Service>>,
     ) -> Self {
-        let scene = ViewBuilder { switch, model: switch.inventory.model(), now: since_epoch() };
-        Self { services: services.flat_map(|one| scene.listeners(one)).collect() }
+        let builder = ViewBuilder { switch, model: switch.inventory.model(), now: since_epoch() };
+        Self { services: services.flat_map(|service| builder.listeners(service)).collect() }
     }
 
-    /// Says how many of these connections each backend has.
+    /// Adds these conntrack entries to the backends' connection counts.
     pub fn count(&mut self, all: impl Iterator<Item = (Connection, Phase)>) {
         let live = all.filter(|(_, phase)| !phase.is_over());
-        self.count_sockets(
-            live.map(|(one, _)| {
-                ((one.segment, one.protocol), one.service.into(), one.backend.into())
-            }),
-        );
+        self.count_sockets(live.map(|(entry, _)| {
+            ((entry.segment, entry.protocol), entry.service.into(), entry.backend.into())
+        }));
     }
 
     /// Counts connections, each given by its segment and protocol, service socket and backend
@@ -119,15 +117,15 @@ impl View {
         all: impl Iterator<Item = ((SegmentId, u8), SocketAddr, SocketAddr)>,
     ) {
         // Within a range, the backend's port is at a constant distance from the service's.
-        let path = |numbers, service: SocketAddr, backend: SocketAddr| {
-            (numbers, backend.ip(), backend.port().wrapping_sub(service.port()))
+        let path = |conntrack_key, service: SocketAddr, backend: SocketAddr| {
+            (conntrack_key, backend.ip(), backend.port().wrapping_sub(service.port()))
         };
         let mut ranges = BTreeMap::new();
         for (row, listener) in self.services.iter().enumerate() {
             let Some(service) = listener.address else { continue };
             for (index, backend) in listener.backends.iter().enumerate() {
                 let Some(backend) = backend.address else { continue };
-                let path = path(listener.numbers, service, backend);
+                let path = path(listener.conntrack_key, service, backend);
                 let range = (listener.last_port(service), row, index);
                 ranges.insert((path, Some(service.ip()), service.port()), range);
                 if listener.published.is_some() {
@@ -135,8 +133,8 @@ impl View {
                 }
             }
         }
-        for (numbers, service, backend) in all {
-            let (path, port) = (path(numbers, service, backend), service.port());
+        for (conntrack_key, service, backend) in all {
+            let (path, port) = (path(conntrack_key, service, backend), service.port());
             let find = |address: Option<IpAddr>| {
                 let (_, range) =
                     ranges.range((path, address, 0)..=(path, address, port)).next_back()?;
@@ -148,7 +146,7 @@ impl View {
         }
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
         let columns = [
             ("network", Align::Left),
@@ -164,17 +162,19 @@ impl View {
             ("connections", Align::Right),
         ];
         let mut table = Table::new(&columns, "no services");
-        for one in &self.services {
-            let mode = match (&one.published, &one.taken_by) {
+        for listener in &self.services {
+            let mode = match (&listener.published, &listener.taken_by) {
                 (Some(_), Some(program)) => format!(" (in use by {program})"),
                 (Some(mode), None) => format!(" {mode}"),
                 (None, _) => String::new(),
             };
-            let address = one.address.map(|address| format!("{}{mode}", one.with_range(address)));
-            let row = |[backend, at, weight, state, health, connections]: [String; 6]| {
-                let (network, service) = (one.network.clone(), one.service.clone());
-                let host = one.host.as_ref().map_or(String::new(), |host| format!(": {host}"));
-                let (from, protocol) = (format!("{}{host}", one.origin), one.protocol.clone());
+            let address =
+                listener.address.map(|address| format!("{}{mode}", listener.with_range(address)));
+            let row = |[backend, target, weight, state, health, connections]: [String; 6]| {
+                let (network, service) = (listener.network.clone(), listener.service.clone());
+                let host = listener.host.as_ref().map_or(String::new(), |host| format!(": {host}"));
+                let (from, protocol) =
+                    (format!("{}{host}", listener.origin), listener.protocol.clone());
                 let address = or_dash(address.as_deref());
                 [
                     network,
@@ -183,18 +183,18 @@ impl View {
                     address,
                     protocol,
                     backend,
-                    at,
+                    target,
                     weight,
                     state,
                     health,
                     connections,
                 ]
             };
-            if one.backends.is_empty() {
+            if listener.backends.is_empty() {
                 table.row(row(["none", "-", "-", "-", "-", "-"].map(str::to_owned)));
             }
-            for backend in &one.backends {
-                table.row(row(backend.cells(one)));
+            for backend in &listener.backends {
+                table.row(row(backend.cells(listener)));
             }
         }
         table
@@ -217,20 +217,20 @@ impl Listener {
 }
 
 impl Backend {
-    /// Whether it gets new connections.
+    /// Whether the backend accepts new connections.
     pub(crate) fn serves(&self) -> bool {
         self.state == "active" && self.weight > 0 && self.health.as_ref().is_none_or(|h| h.is_up)
     }
 
-    /// What it is called, where it is, its weight, its state, its health and its connections.
+    /// The table cells for name, address, weight, state, health and connections.
     fn cells(&self, listener: &Listener) -> [String; 6] {
-        let at = self.address.map(|address| listener.with_range(address));
+        let target = self.address.map(|address| listener.with_range(address));
         let since = self.draining_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
         let (weight, connections) = (self.weight.to_string(), self.connections.to_string());
         let state = format!("{}{since}", self.state);
         let health = self.health.as_ref().map(ToString::to_string);
-        let (at, health) = (or_dash(at.as_deref()), or_dash(health.as_deref()));
-        [self.backend.clone(), at, weight, state, health, connections]
+        let (target, health) = (or_dash(target.as_deref()), or_dash(health.as_deref()));
+        [self.backend.clone(), target, weight, state, health, connections]
     }
 }
 
@@ -243,25 +243,29 @@ struct ViewBuilder<'s> {
 }
 
 impl ViewBuilder<'_> {
-    /// Where a service is reached. One without addresses has a row for each IP version of its network.
+    /// One row for each address and port of a service. A service without VIPs has a row for each IP
+    /// version of its network.
     fn listeners(&self, service: &Service) -> Vec<Listener> {
         let spec = &service.spec;
         let network = self.model.networks.get(&spec.network);
         let subnets = network.map_or(&[][..], |network| &network.spec.subnets);
-        let has = |v4: &bool| subnets.iter().any(|subnet| subnet.is_v4() == *v4);
-        let places: Vec<_> = match spec.mode {
+        let has_family = |v4: &bool| subnets.iter().any(|subnet| subnet.is_v4() == *v4);
+        let vips: Vec<_> = match spec.mode {
             Mode::Vip => service.vips.iter().map(|vip| (vip.is_ipv4(), Some(*vip))).collect(),
-            Mode::Dnsrr => [true, false].into_iter().filter(has).map(|v4| (v4, None)).collect(),
+            Mode::Dnsrr => {
+                [true, false].into_iter().filter(has_family).map(|v4| (v4, None)).collect()
+            }
         };
-        let outside = self.model.underlay.iter().flat_map(|underlay| underlay.addresses());
-        let mut outside: Vec<_> = outside.filter(|own| has(&own.is_ipv4())).collect();
-        if outside.is_empty() {
-            outside.extend([true, false].into_iter().filter(has).map(unspecified));
+        let host_addresses = self.model.underlay.iter().flat_map(|underlay| underlay.addresses());
+        let mut host_addresses: Vec<_> =
+            host_addresses.filter(|ip| has_family(&ip.is_ipv4())).collect();
+        if host_addresses.is_empty() {
+            host_addresses.extend([true, false].into_iter().filter(has_family).map(unspecified));
         }
         let listener =
             |port: &service::Listener, (v4, address), published: Option<Published>| Listener {
                 network: spec.network.clone(),
-                numbers: (service.segment, port.protocol),
+                conntrack_key: (service.segment, port.protocol),
                 service: spec.name.clone(),
                 origin: origin(service.origin),
                 host: spec.host.clone().filter(|host| host != daemon::CLUSTER_OWNER),
@@ -275,21 +279,21 @@ impl ViewBuilder<'_> {
             };
         let ports = if service.ports.is_empty() { &[NO_PORT] } else { &service.ports[..] };
         let listeners = ports.iter().flat_map(|port| {
-            let inside = places.iter().map(|&(v4, vip)| {
+            let internal_rows = vips.iter().map(|&(v4, vip)| {
                 let address = vip.map(|vip| SocketAddr::new(vip, port.port));
                 listener(port, (v4, address), None)
             });
-            let entrances = port.published.into_iter().flat_map(|published| {
-                let address = move |own| published.port.map(|port| SocketAddr::new(own, port));
-                let entrance = |own: &IpAddr| {
+            let published_rows = port.published.into_iter().flat_map(|published| {
+                let address = move |ip| published.port.map(|port| SocketAddr::new(ip, port));
+                let published_row = |ip: &IpAddr| {
                     // The proxy serves an IP version that the network lacks from the other one.
-                    let v4 = if has(&own.is_ipv4()) { own.is_ipv4() } else { own.is_ipv6() };
-                    listener(port, (v4, address(*own)), Some(published))
+                    let v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
+                    listener(port, (v4, address(*ip)), Some(published))
                 };
                 let named = published.address.as_ref().map(std::slice::from_ref);
-                named.unwrap_or(&outside).iter().map(entrance).collect::<Vec<_>>()
+                named.unwrap_or(&host_addresses).iter().map(published_row).collect::<Vec<_>>()
             });
-            inside.chain(entrances).collect::<Vec<_>>()
+            internal_rows.chain(published_rows).collect::<Vec<_>>()
         });
         listeners.collect()
     }
@@ -310,35 +314,35 @@ impl ViewBuilder<'_> {
     ) -> Vec<Backend> {
         let segment = service.segment;
         let all = self.model.weighted_backends(service).zip(&service.standings);
-        let backend = |((backend, share, weight), standing): (
+        let backend = |((backend, eligibility, weight), status): (
             (&service::Backend, BackendEligibility, u16),
             &BackendStatus,
         )| {
             let resident = self.model.backend(segment, &backend.place, (v4, port.port));
-            let at = resident.map(|(address, _)| address);
-            let is_elsewhere = resident.is_some_and(|(_, resident)| resident.endpoint.is_none());
-            if is_elsewhere && published.is_some_and(|published| published.is_local) {
+            let target = resident.map(|(address, _)| address);
+            let is_remote = resident.is_some_and(|(_, resident)| resident.endpoint.is_none());
+            if is_remote && published.is_some_and(|published| published.is_local) {
                 return None;
             }
-            // It is there for the other IP version.
-            if at.is_none() && self.model.resident(segment, &backend.place).is_some() {
+            // The backend has only an address of the other IP version.
+            if target.is_none() && self.model.resident(segment, &backend.place).is_some() {
                 return None;
             }
-            let since = standing.drains_since.map(|since| self.now.saturating_sub(since).as_secs());
+            let since = status.drains_since.map(|since| self.now.saturating_sub(since).as_secs());
             Some(Backend {
                 backend: backend.place.to_string(),
-                address: at,
+                address: target,
                 weight,
-                state: if share == BackendEligibility::Rest {
+                state: if eligibility == BackendEligibility::Rest {
                     "drained"
-                } else if at.is_none() && backend.state == service::State::Active {
+                } else if target.is_none() && backend.state == service::State::Active {
                     "missing"
                 } else {
                     backend.state.name()
                 }
                 .to_owned(),
                 draining_for: since,
-                health: self.switch.backend_health(service, &backend.place, *standing),
+                health: self.switch.backend_health(service, &backend.place, *status),
                 connections: 0,
             })
         };
@@ -405,7 +409,7 @@ mod tests {
         };
         let listener = |service: &str, address: Option<&str>, backends| Listener {
             network: "web".to_owned(),
-            numbers: Default::default(),
+            conntrack_key: Default::default(),
             service: service.to_owned(),
             origin: "file".to_owned(),
             host: None,

@@ -22,7 +22,7 @@ pub enum Align {
 pub struct Table {
     columns: Vec<(&'static str, Align)>,
     rows: Vec<Vec<String>>,
-    /// What is printed when there is no row.
+    /// The text that replaces a table without rows.
     empty: &'static str,
 }
 
@@ -56,10 +56,10 @@ impl Table {
         let old: HashMap<_, _> = old.map(|row| (&row[..names.min(row.len())], row)).collect();
         let row = |row: &Vec<String>| {
             let old = old.get(&row[..names]);
-            let cells = self.columns.iter().enumerate().flat_map(|(at, column)| {
-                let rate = || rate(&row[at], old?.get(at)?, elapsed?);
+            let cells = self.columns.iter().enumerate().flat_map(|(index, column)| {
+                let rate = || rate(&row[index], old?.get(index)?, elapsed?);
                 let rate = counts(column).then(|| rate().unwrap_or_else(|| "-".to_owned()));
-                [Some(row[at].clone()), rate].into_iter().flatten()
+                [Some(row[index].clone()), rate].into_iter().flatten()
             });
             cells.collect()
         };

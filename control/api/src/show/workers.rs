@@ -43,12 +43,12 @@ pub struct Worker {
 }
 
 impl View {
-    /// The workers as they are now. Each is woken, since one that sleeps has not counted its
-    /// present sleep yet.
+    /// Builds the view. This wakes each worker, because a sleeping one has not counted its current
+    /// sleep yet.
     ///
     /// # Errors
     ///
-    /// [`WorkerError::Ended`] when one is gone.
+    /// [`WorkerError::Ended`] if a worker has exited.
     pub fn of(switch: &Switch) -> Result<Self, WorkerError> {
         let elapsed = Nanos::from(switch.plane.uptime()).0;
         let workers = switch.plane.workers().iter().zip(switch.cores());
@@ -65,9 +65,9 @@ impl View {
                 core,
                 batches,
                 packets,
-                packets_per_batch: share(packets, batches),
+                packets_per_batch: ratio(packets, batches),
                 sleeps: counters.sleeps.read(),
-                asleep_share: share(asleep, elapsed).min(1.0),
+                asleep_share: ratio(asleep, elapsed).min(1.0),
                 asleep_seconds: Duration::from_nanos(asleep).as_secs_f64(),
                 tracing,
                 capturing,
@@ -76,7 +76,7 @@ impl View {
         Ok(Self { workers: workers.collect::<Result<_, WorkerError>>()? })
     }
 
-    /// The same for people.
+    /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
         use Align::{Count, Right};
         let columns = [
@@ -117,9 +117,10 @@ impl Worker {
     }
 }
 
-/// `part / whole`, zero of nothing, to four digits: no more of it is known.
+/// `part / whole` rounded to four decimals, which is all the precision it has; zero if `whole` is
+/// zero.
 #[expect(clippy::cast_precision_loss, reason = "the ratio is rounded far above that error")]
-fn share(part: u64, whole: u64) -> f64 {
+fn ratio(part: u64, whole: u64) -> f64 {
     if whole == 0 { 0.0 } else { (part as f64 / whole as f64 * 1e4).round() / 1e4 }
 }
 
@@ -134,9 +135,9 @@ mod tests {
             core: None,
             batches: 67,
             packets: 257,
-            packets_per_batch: share(0, 0),
+            packets_per_batch: ratio(0, 0),
             sleeps: 9,
-            asleep_share: share(999, 1000),
+            asleep_share: ratio(999, 1000),
             asleep_seconds: 9.99,
             tracing: false,
             capturing: false,
@@ -144,7 +145,7 @@ mod tests {
         let pinned = Worker {
             worker: 0,
             core: Some(3),
-            packets_per_batch: share(257, 67),
+            packets_per_batch: ratio(257, 67),
             capturing: true,
             ..idle.clone()
         };

@@ -1,0 +1,209 @@
+//! The description of every route.
+
+use cluster::ipam::allocator::Usage;
+use cluster::{Backup, Recovered, Rotated};
+use daemon::hot_restart::Report;
+use daemon::{Kind, Reloaded, SwarmServices, SwarmStatus};
+use diagnostics::explain::{Explanation, Question};
+use serde_json::json;
+
+use super::operation::Operation;
+use super::schemas::{KINDS, collection, component, object, patch, request, response, unsigned};
+use crate::cluster::{Appoint, Dismiss, Join, Leave, Pools, Token};
+use crate::cluster_maintenance::Recover;
+use crate::doctor::{DoctorInput, ProbedPaths};
+use crate::records::{Event, Put, Records};
+use crate::route::Stop;
+use crate::secrets::Secrets;
+use crate::show::Topic;
+use crate::swarm::{Address, Binding, Submitted, SwarmNetwork, Tasks};
+use crate::upgrade::Upgrade;
+
+pub(super) fn all() -> impl Iterator<Item = Operation> {
+    let topics = Topic::ALL.into_iter().map(|topic| show(topic, &format!("/v1/{}", topic.name())));
+    let others = [records(), cluster(), swarm(), process(), diagnostics()];
+    topics.chain(KINDS.into_iter().flat_map(objects)).chain(others.into_iter().flatten())
+}
+
+fn show(topic: Topic, path: &str) -> Operation {
+    let summary = format!("Get the data of `heddle show {}`.", topic.name());
+    let operation = Operation::new("get", path, &summary).returns(component(topic.name()));
+    match topic {
+        Topic::Fdb
+        | Topic::Neighbors
+        | Topic::Groups
+        | Topic::Rules
+        | Topic::Connections
+        | Topic::Dns
+        | Topic::Flows => {
+            operation.query("limit", "Maximum number of rows. Default: 10000.", unsigned())
+        }
+        Topic::Workers => operation.errors(&[500]),
+        _ => operation,
+    }
+}
+
+fn objects(kind: Kind) -> Vec<Operation> {
+    let (segment, keys) = collection(kind);
+    let (list_path, item_path) = (format!("/v1/{segment}"), format!("/v1/{segment}/{{name}}"));
+    let object = || component(&kind.to_string());
+    let mut new_object = keys.to_json();
+    // In the API, a remote needs a name for its path.
+    if let (Kind::Remote, Some(required)) = (kind, new_object["required"].as_array_mut()) {
+        required.push("name".into());
+    }
+    let mut operations = vec![
+        Operation::new("post", &list_path, &format!("Create a persistent {kind}."))
+            .body(new_object)
+            .status(201)
+            .returns(object())
+            .errors(&[409, 422, 500, 503]),
+        Operation::new("get", &item_path, &format!("Get one {kind}, with defaults."))
+            .returns(object())
+            .errors(&[404]),
+        Operation::new("patch", &item_path, &format!("Update one {kind} (RFC 7396)."))
+            .body(patch(kind, keys))
+            .returns(object())
+            .errors(&[404, 409, 422, 500, 503]),
+        Operation::new("delete", &item_path, &format!("Remove one {kind}."))
+            .errors(&[404, 409, 500, 503]),
+    ];
+    // The other kinds are listed by the topic of the same name.
+    match kind {
+        Kind::Endpoint => operations.push(show(Topic::Ports, &list_path)),
+        Kind::Remote => operations.push(show(Topic::Neighbors, &list_path)),
+        _ => {}
+    }
+    operations
+}
+
+fn records() -> Vec<Operation> {
+    let table = "/v1/networks/{name}/records/{table}";
+    let record = &format!("{table}/{{key}}");
+    let watch = "Stream the records and then their changes, one event per line.";
+    vec![
+        Operation::new("get", table, "List a table of plugin data, from all live hosts.")
+            .query("watch", watch, json!({ "type": "boolean" }))
+            .returns(json!({ "anyOf": [response::<Records>(), response::<Event>()] }))
+            .errors(&[404, 409, 422]),
+        Operation::new("put", record, "Put a record that this host owns.")
+            .body(request::<Put>())
+            .errors(&[404, 409, 422, 500]),
+        Operation::new("delete", record, "Delete a record that this host owns.")
+            .errors(&[404, 500]),
+    ]
+}
+
+fn cluster() -> Vec<Operation> {
+    let operation = |method, action: &str, summary: &str| {
+        Operation::new(method, &format!("/v1/cluster/{action}"), summary).errors(&[404, 409, 500])
+    };
+    let post = |action, summary| operation("post", action, summary);
+    vec![
+        post("init", "Create a cluster with this host as its first manager."),
+        post("join", "Join a cluster with a token.").body(request::<Join>()),
+        post("leave", "Leave the cluster.").body(request::<Leave>()),
+        post("token", "Get or rotate a role's join token.")
+            .body(request::<Token>())
+            .returns(object("token", json!({ "type": "string" }))),
+        post("appoint", "Promote or demote a host.").body(request::<Appoint>()),
+        post("dismiss", "Remove a host that is permanently gone.").body(request::<Dismiss>()),
+        post("rotate-keys", "Rotate the gossip encryption keys."),
+        post("backup", "Get the managers' replicated state, with the CA's key.")
+            .returns(response::<Backup>()),
+        post("recover", "Become the only manager after a lost quorum.")
+            .body(request::<Recover>())
+            .returns(response::<Recovered>()),
+        post("rotate-ca", "Replace the cluster's CA and its join tokens.")
+            .returns(response::<Rotated>()),
+        post("pools", "Set the subnet pools for new networks.").body(request::<Pools>()),
+        operation("get", "pools", "Get the usage of the cluster's pools.")
+            .returns(object("usage", response::<Vec<Usage>>())),
+        operation("get", "health", "Examine this host's membership, for `heddle doctor`.")
+            .returns(response::<doctor::Node>()),
+    ]
+}
+
+fn swarm() -> Vec<Operation> {
+    let put = |resource: &str, summary: &str| {
+        Operation::new("put", &format!("/v1/swarm/{resource}"), summary).errors(&[409, 500, 503])
+    };
+    vec![
+        Operation::new(
+            "get",
+            "/v1/swarm",
+            "Get what the cluster has recorded about Docker swarms.",
+        )
+        .returns(response::<SwarmStatus>()),
+        put("services", "Make the cluster's services match those of a swarm.")
+            .body(request::<SwarmServices>())
+            .returns(response::<Submitted>()),
+        put("tasks", "Replace the swarm tasks of this host.").body(request::<Tasks>()),
+        put("network", "Report a network whose addresses the swarm assigns.")
+            .body(request::<SwarmNetwork>()),
+        put("nodes", "Record a member's swarm node. Requires root.").body(request::<Binding>()),
+        put("address", "Set the address that the swarm advertises.").body(request::<Address>()),
+    ]
+}
+
+fn process() -> Vec<Operation> {
+    let upgrade = "Replace the daemon with a new process without packet loss. Requires root.";
+    let secrets = "Get the keys of all security associations. Requires root.";
+    vec![
+        Operation::new("post", "/v1/reload", "Reload the configuration file.")
+            .returns(response::<Reloaded>())
+            .errors(&[409, 422, 500]),
+        Operation::new(
+            "post",
+            "/v1/stop",
+            "Stop the daemon; with `detach`, also remove its devices.",
+        )
+        .body(request::<Stop>())
+        .status(202)
+        .returns(object("detach", json!({ "type": "boolean" }))),
+        Operation::new("post", "/v1/upgrade", upgrade)
+            .body(request::<Upgrade>())
+            .returns(response::<Report>())
+            .errors(&[409]),
+        Operation::new("get", "/v1/secrets", secrets).returns(response::<Secrets>()),
+        Operation::new("get", "/v1/doctor", "Get what heddle needs from its host.")
+            .returns(response::<DoctorInput>())
+            .errors(&[500]),
+        Operation::new("post", "/v1/doctor", "Probe the VXLAN and ESP paths to all peers.")
+            .returns(response::<ProbedPaths>()),
+    ]
+}
+
+fn diagnostics() -> Vec<Operation> {
+    let text = || json!({ "type": "string" });
+    let with_filter = |operation: Operation| {
+        operation
+            .query("filter", "Conditions that must all match, as for `heddle trace`.", text())
+            .query("count", "Stop after this many packets.", unsigned())
+            .errors(&[409, 500])
+    };
+    let trace_line = json!({
+        "type": "object",
+        "description": "One packet per line.",
+        "properties": {
+            "worker": unsigned(),
+            "steps": { "type": "array", "items": object("step", text()) },
+            "text": text(),
+        },
+        "required": ["worker", "steps", "text"],
+    });
+    let capture = Operation::new("get", "/v1/capture", "Capture frames. One client at a time.");
+    vec![
+        Operation::new("post", "/v1/explain", "Simulate a packet without sending it.")
+            .body(request::<Question>())
+            .returns(response::<Explanation>())
+            .errors(&[422, 500]),
+        with_filter(Operation::new("get", "/v1/trace", "Trace packets. One client at a time."))
+            .streams("application/x-ndjson", trace_line),
+        with_filter(capture.query("port", "A port's name, or `all`.", text()))
+            .query("snaplen", "Maximum bytes per frame.", unsigned())
+            .query("buffer", "Capture buffer size per worker, in bytes.", unsigned())
+            .streams("application/x-pcapng", json!({})),
+        Operation::new("delete", "/v1/capture", "End the running capture cleanly.").errors(&[404]),
+    ]
+}
