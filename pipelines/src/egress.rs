@@ -12,38 +12,37 @@ use crate::drops;
 use crate::packet::headers::layer4;
 use crate::tables::{Port, Role};
 
-/// A port of one segment must still be in the one in which it was chosen: a number that is used
-/// again can't carry a frame into another network.
+/// Drops a frame if its egress port has left the segment, so that a reused port number cannot leak it into another
+/// network.
 #[inline(always)]
-pub fn confine(segment: SegmentId, way: Egress) -> Step {
-    if segment == way.segment { Continue(()) } else { Break(Verdict::Drop(drops::STALE_EGRESS)) }
+pub fn confine(segment: SegmentId, egress: Egress) -> Step {
+    if segment == egress.segment { Continue(()) } else { Break(Verdict::Drop(drops::STALE_EGRESS)) }
 }
 
-/// The packet, or each segment of a super-packet, must fit the port's MTU. Of what has one way out
-/// the walk has seen to it; copies of a flood come here first.
+/// Drops a packet that exceeds the port's MTU, or a GSO packet whose segments do. The walk has already checked
+/// unicast packets, but not the copies of a flood.
 #[inline(always)]
-pub fn fit(port: &Port, way: Egress, packet: &Packet) -> Step {
-    let fits = fits(port, way.segment, packet);
+pub fn fit(port: &Port, egress: Egress, packet: &Packet) -> Step {
+    let fits = fits(port, egress.segment, packet);
     if fits { Continue(()) } else { Break(Verdict::Drop(drops::TOO_BIG)) }
 }
 
-/// Whether they do, in this segment.
+/// Whether a packet, or each of its GSO segments, fits the port's MTU in this segment.
 #[inline(always)]
 pub fn fits(port: &Port, segment: SegmentId, packet: &Packet) -> bool {
     let mtu = usize::from(port.mtu.bytes());
     packet.len() <= mtu + ethernet::HEADER_LEN
-        || each_fits(room(port, segment, packet).bytes(), packet)
+        || each_segment_fits(room(port, segment, packet).bytes(), packet)
 }
 
-/// The same for a known [`room`].
+/// As [`fits`], for a known result of [`room`].
 #[inline(always)]
-pub(crate) fn is_within(room: u16, packet: &Packet) -> bool {
-    packet.len() <= usize::from(room) + ethernet::HEADER_LEN || each_fits(room, packet)
+pub(crate) fn is_within(mtu: u16, packet: &Packet) -> bool {
+    packet.len() <= usize::from(mtu) + ethernet::HEADER_LEN || each_segment_fits(mtu, packet)
 }
 
-/// The largest packet with the tags of this one that may leave by the port. On a link tags come on
-/// top of the MTU; in a tunnel they are in the outer packet like all else, and what is not encrypted
-/// leaves more room.
+/// The port's effective MTU for this packet. On a link, VLAN tags do not count against the MTU. In a tunnel they do,
+/// and cleartext networks have a larger MTU than encrypted ones.
 pub fn room(port: &Port, segment: SegmentId, packet: &Packet) -> Mtu {
     let l3 = usize::from(packet.layers.l3).max(ethernet::HEADER_LEN);
     let Role::Tunnel(tunnel) = &port.role else { return port.mtu };
@@ -52,9 +51,9 @@ pub fn room(port: &Port, segment: SegmentId, packet: &Packet) -> Mtu {
     Mtu::new(mtu.bytes().saturating_sub(tags)).unwrap_or(Mtu::LEAST)
 }
 
-/// The long way, for tagged frames and super-packets.
+/// The slow path, for tagged frames and GSO packets.
 #[inline(never)]
-fn each_fits(room: u16, packet: &Packet) -> bool {
+fn each_segment_fits(mtu: u16, packet: &Packet) -> bool {
     let l3 = usize::from(packet.layers.l3).max(ethernet::HEADER_LEN);
     let longest = match packet.offload.gso {
         Gso::None => packet.len(),
@@ -64,7 +63,7 @@ fn each_fits(room: u16, packet: &Packet) -> bool {
             usize::from(packet.layers.l4) + header.unwrap_or(packet.len()) + gso_size(packet)
         }
     };
-    longest <= usize::from(room) + l3
+    longest <= usize::from(mtu) + l3
 }
 
 fn gso_size(packet: &Packet) -> usize {

@@ -20,34 +20,34 @@ use crate::drops;
 use crate::nat::published::RELAY_MAC;
 use crate::overlay::decap;
 use crate::packet::address::Address;
+use crate::packet::headers::split;
 use crate::packet::outer::{self, Decap};
-use crate::packet::parse::{MacAddresses, plain_ipv4, plain_ipv6, split};
+use crate::packet::parse::{MacAddresses, plain_ipv4, plain_ipv6};
 use crate::stateful::{self, Ports, Selection};
 use crate::tables::fdb::{Entry, Key};
 use crate::tables::{Role, Tables};
 
-/// What the later steps need of a frame.
+/// The fields of a frame that the later steps need.
 #[derive(Clone, Copy)]
 pub(crate) struct Frame {
     destination: Key,
     sender: Sender,
-    /// Bytes, without outer headers.
+    /// The frame's length without outer headers, in bytes.
     len: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Sender {
-    station: Key,
+    mac_key: Key,
     address: Address,
 }
 
 impl Frame {
-    /// Fills an array.
-    pub(crate) const NONE: Self = Self { destination: Key::NOBODY, sender: Sender::NONE, len: 0 };
+    pub(crate) const NONE: Self = Self { destination: Key::NONE, sender: Sender::NONE, len: 0 };
 }
 
 impl Sender {
-    const NONE: Self = Self { station: Key::NOBODY, address: Address::UNSPECIFIED };
+    const NONE: Self = Self { mac_key: Key::NONE, address: Address::UNSPECIFIED };
 }
 
 /// How many packets, from the first on, have passed the first step and all steps.
@@ -62,12 +62,14 @@ pub(crate) struct Progress {
 #[inline(always)]
 pub(crate) fn decide(
     state: &WorkerState,
-    (tables, from): (&Tables, &Origin<'_>),
-    (packets, frames): (&mut [Packet], &mut [Frame]),
+    tables: &Tables,
+    from: &Origin<'_>,
+    packets: &mut [Packet],
+    frames: &mut [Frame],
     verdicts: &mut Vec<Verdict>,
     confirm: impl FnOnce(&[Packet], &[Verdict]) -> usize,
 ) -> Progress {
-    let parsed = parse_run(state, (tables, from), packets, frames);
+    let parsed = parse_run(state, tables, from, packets, frames);
     if parsed == 0 {
         return Progress::default();
     }
@@ -86,7 +88,8 @@ pub(crate) fn decide(
 #[inline(always)]
 fn parse_run(
     state: &WorkerState,
-    (tables, from): (&Tables, &Origin<'_>),
+    tables: &Tables,
+    from: &Origin<'_>,
     packets: &mut [Packet],
     frames: &mut [Frame],
 ) -> usize {
@@ -96,20 +99,22 @@ fn parse_run(
         Selection::Some(ports) => Some(ports),
         Selection::None => None,
     };
-    let context = (state, from, selected);
-    match (&from.port.role, decap::underlay_of(tables, from.entry()), from.outer_mark()) {
-        (Role::Endpoint(_), ..) => parse(context, packets, frames, |packet| Some(packet.data())),
+
+    match (&from.port.role, decap::underlay_of(tables, from.receiving_port()), from.outer_mark()) {
+        (Role::Endpoint(_), ..) => {
+            parse(state, from, selected, packets, frames, |packet| Some(packet.data()))
+        }
         (Role::Tunnel(_), Some((underlay, was_sealed)), Some(mark))
             if was_sealed || !from.sealed =>
         {
             // One loop per IP version, in which the offsets are constants.
             let port = underlay.port;
             match underlay.address {
-                IpAddr::V4(own) => parse(context, packets, frames, move |packet| {
-                    inner_frame((own.into(), port), mark, packet)
+                IpAddr::V4(local) => parse(state, from, selected, packets, frames, move |packet| {
+                    inner_frame(local.into(), port, mark, packet)
                 }),
-                IpAddr::V6(own) => parse(context, packets, frames, move |packet| {
-                    inner_frame((own.into(), port), mark, packet)
+                IpAddr::V6(local) => parse(state, from, selected, packets, frames, move |packet| {
+                    inner_frame(local.into(), port, mark, packet)
                 }),
             }
         }
@@ -117,18 +122,21 @@ fn parse_run(
     }
 }
 
-/// Accepts untagged frames for other stations with plain IP headers that no stateful stage reads, except TCP SYNs, whose MSS
-/// may have to be clamped.
+/// Accepts untagged unicast frames with plain IP headers that are not for the gateway and that no stateful stage
+/// reads. Refuses TCP SYNs, whose MSS may have to be clamped.
 #[inline(never)]
 fn parse(
-    (state, from, selected): (&WorkerState, &Origin<'_>, Option<Ports<'_>>),
+    state: &WorkerState,
+    from: &Origin<'_>,
+    selected: Option<Ports<'_>>,
     packets: &mut [Packet],
     frames: &mut [Frame],
     bytes_of: impl Fn(&Packet) -> Option<&[u8]>,
 ) -> usize {
-    let (entry, segment, gateway) = (from.entry(), from.segment, from.gateway_mac);
+    let (receiving_port, segment, gateway) =
+        (from.receiving_port(), from.segment, from.gateway_mac);
     let accept = |packet: &mut Packet, frame: &mut Frame| {
-        if packet.in_port != entry {
+        if packet.in_port != receiving_port {
             return None;
         }
         let bytes = bytes_of(packet)?;
@@ -138,11 +146,11 @@ fn parse(
             return None;
         }
         let (layers, address, transport) = ip_header(bytes, header.ethertype.get())?;
-        let sender = Sender { station: Key::of_unicast(segment, source), address };
+        let sender = Sender { mac_key: Key::of_unicast(segment, source), address };
         *frame =
             Frame { destination: Key::of_unicast(segment, destination), sender, len: bytes.len() };
         let is_read = || stateful::reads_packet(state, from, bytes, layers);
-        let may_be_read = |ports| selected.is_some_and(|own| own.select(ports));
+        let may_be_read = |ports| selected.is_some_and(|filter| filter.select(ports));
         let is_refused = match layers.protocol {
             protocol::TCP => {
                 let (tcp, _) = split::<tcp::Header>(transport)?;
@@ -178,11 +186,7 @@ fn ip_header(frame: &[u8], ethertype: u16) -> Option<(Layers, Address, &[u8])> {
 
 /// The frame in a VXLAN packet with this mark, if nothing but its outer headers has to be removed.
 #[inline(always)]
-fn inner_frame(
-    (address, port): (IpAddr, u16),
-    mark: outer::Mark,
-    packet: &Packet,
-) -> Option<&[u8]> {
+fn inner_frame(address: IpAddr, port: u16, mark: outer::Mark, packet: &Packet) -> Option<&[u8]> {
     if packet.offload.checksum == Checksum::Partial {
         return None;
     }
@@ -200,41 +204,41 @@ fn prefetch(state: &WorkerState, tables: &Tables, from: &Origin<'_>, frames: &[F
     if from.port.learns {
         let fdb = state.fdb.view();
         for frame in frames {
-            fdb.prefetch(frame.sender.station);
+            fdb.prefetch(frame.sender.mac_key);
             fdb.prefetch(frame.destination);
         }
     }
-    if tables.stations.len() > CACHED_STATIONS {
+    if tables.stations.len() > MAX_CACHED_MACS {
         frames.iter().for_each(|frame| tables.stations.prefetch(frame.destination));
     }
 }
 
 /// Accepts frames whose sender passes anti-spoofing, and has nothing new to be learned.
 fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[Frame]) -> usize {
-    if let Some(own) = from.port.identity.as_deref() {
-        let mac = own.mac.to_u64();
-        frames = by_sender(frames, |sender| {
-            sender.station.mac_word() == mac && own.owns(sender.address.into())
+    if let Some(identity) = from.port.identity.as_deref() {
+        let mac = identity.mac.to_u64();
+        frames = while_sender(frames, |sender| {
+            sender.mac_key.mac_word() == mac && identity.owns(sender.address.into())
         });
     }
     if from.outer > 0 {
-        frames = by_sender(frames, |sender| {
-            // NAT takes this address for a peer's own, even if a remote has it.
-            sender.station.mac_word() != RELAY_MAC.to_u64()
-                && decap::has_station(tables, from, sender.station, Some(sender.address))
+        frames = while_sender(frames, |sender| {
+            // NAT treats this MAC address as a peer's own, even if a remote endpoint has it.
+            sender.mac_key.mac_word() != RELAY_MAC.to_u64()
+                && decap::is_peer_endpoint(tables, from, sender.mac_key, Some(sender.address))
         });
     }
     if from.port.learns {
         let (fdb, now) = (state.fdb.view(), state.tick);
-        let here = Entry { port: from.id, generation: from.port.generation };
-        frames = by_sender(frames, move |sender| fdb.knows(sender.station, here, now));
+        let entry = Entry { port: from.id, generation: from.port.generation };
+        frames = while_sender(frames, move |sender| fdb.knows(sender.mac_key, entry, now));
     }
     frames.len()
 }
 
-/// The first frames whose senders are accepted.
+/// The leading frames whose senders `accepts` approves.
 #[inline(never)]
-fn by_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[Frame] {
+fn while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[Frame] {
     let mut last = &Sender::NONE;
     let refused = frames.iter().position(|Frame { sender, .. }| {
         std::mem::replace(&mut last, sender) != sender && !accepts(sender)
@@ -251,30 +255,30 @@ fn forward(
     frames: &[Frame],
     verdicts: &mut Vec<Verdict>,
 ) -> usize {
-    let fdb = (state.fdb.view(), state.tick, from.ageing);
-    let (mut destination, mut location) = (Key::NOBODY, Location::NONE);
-    let (mut way, mut longest) = (Egress { port: from.id, segment: from.segment }, 0);
+    let (fdb, now, ageing) = (state.fdb.view(), state.tick, from.ageing);
+    let (mut destination, mut location) = (Key::NONE, Location::NONE);
+    let (mut egress, mut max_len) = (Egress { port: from.id, segment: from.segment }, 0);
     let mut decide = |frame: &Frame| {
         if frame.destination != destination {
             destination = frame.destination;
-            let found = Location::of(tables, fdb, destination)?;
+            let found = Location::of(tables, fdb, now, ageing, destination)?;
             if found != location {
                 let (port, to) = found.port(tables, from.segment)?;
                 if port == from.id || from.port.bars.between(to.bars).is_some() {
                     return None;
                 }
-                (location, way.port) = (found, port);
-                longest = usize::from(to.mtu.bytes()) + ethernet::HEADER_LEN;
+                (location, egress.port) = (found, port);
+                max_len = usize::from(to.mtu.bytes()) + ethernet::HEADER_LEN;
             }
         }
-        (frame.len <= longest).then_some(way)
+        (frame.len <= max_len).then_some(egress)
     };
     // Writing into place is cheaper than pushing.
     let start = verdicts.len();
     verdicts.resize(start + frames.len(), Verdict::Drop(drops::NO_NETWORK));
-    let places = verdicts[start..].iter_mut().zip(frames);
-    let accepted = places
-        .map_while(|(place, frame)| decide(frame).map(|way| *place = Verdict::Forward(way)))
+    let slots = verdicts[start..].iter_mut().zip(frames);
+    let accepted = slots
+        .map_while(|(slot, frame)| decide(frame).map(|egress| *slot = Verdict::Forward(egress)))
         .count();
     verdicts.truncate(start + accepted);
     accepted
@@ -289,4 +293,4 @@ fn decapsulate(from: &Origin<'_>, packets: &mut [Packet]) {
 }
 
 /// A static FDB up to this size stays in the second-level cache.
-const CACHED_STATIONS: usize = 4096;
+const MAX_CACHED_MACS: usize = 4096;

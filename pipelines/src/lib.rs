@@ -19,11 +19,11 @@
 //! | [`nat`] | load balancing, published ports and SNAT |
 //! | [`bridge`] | VLANs, anti-spoofing, MAC learning, forwarding, ARP suppression, multicast |
 //! | [`icmp`], [`egress`] | ICMP errors and TCP resets; the MTU check |
-//! | [`context`] | the worker's state, a packet's origin, the parse pass |
+//! | [`context`] | the worker's state and flow cache entries, a packet's origin, the parse pass |
 //! | [`observe`] | tracing and capture |
 //! | [`tables`] | the configured snapshot, the FDB, conntrack, security associations |
 //! | [`packet`] | parsing, header access and rewriting |
-//! | [`drops`] | drop reasons and their remedies |
+//! | [`drops`] | drop reasons and their hints |
 #![forbid(unsafe_code)]
 
 pub mod acl;

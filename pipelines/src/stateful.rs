@@ -18,14 +18,14 @@ use zerocopy::network_endian::U16;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::packet::address::Address;
-use crate::packet::parse::split;
+use crate::packet::headers::split;
 use crate::packet::rewrite::{Ends, Headers, has_ports};
 use crate::tables::Tables;
 use crate::tables::conntrack::{Lookup, Target};
 use crate::tables::port_filter::{self, PortFilter};
 use crate::tables::services::Listener;
 
-/// What one stage reads.
+/// A stage's declaration of the packets that it reads.
 struct Stage {
     /// Which bridged packets of an origin it may read.
     selection: for<'a> fn(&'a WorkerState, &Origin<'a>) -> Selection<'a>,
@@ -47,7 +47,7 @@ const HOST: Stage = Stage {
     reads_pair: |_, tables, &Pair { ports: [_, to], segment, addresses: [_, destination], .. }| {
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let has_reserved_ports = || {
-            gateway.is_some_and(|own| own.owns(destination.into()))
+            gateway.is_some_and(|gateway| gateway.owns(destination.into()))
                 || tables.peers.find(destination).is_some()
         };
         tables.port(to).bars.is_host_port() && has_reserved_ports()
@@ -80,8 +80,8 @@ const NAT: Stage = Stage {
             return has_ports(protocol) || matches!(protocol, protocol::ICMP | protocol::ICMPV6);
         }
         let Ends { source, destination: client } = ends;
-        let way = Target::FromBackend(source);
-        let reply = Lookup { segment: from.segment, protocol, client, way };
+        let target = Target::FromBackend(source);
+        let reply = Lookup { segment: from.segment, protocol, client, way: target };
         [source, client]
             .into_iter()
             .any(|socket| services.has_backend(Listener { protocol, socket }))
@@ -91,8 +91,9 @@ const NAT: Stage = Stage {
     reads_pair: |state, tables, &Pair { segment, protocol, addresses, .. }| {
         let services = tables.segment(segment).and_then(|row| row.services.as_deref());
         services.is_some_and(|all| {
-            addresses.into_iter().any(|one| {
-                all.has_backend_at(protocol, one) || state.connections.has_aborted(one, state.tick)
+            addresses.into_iter().any(|address| {
+                all.has_backend_at(protocol, address)
+                    || state.connections.has_aborted(address, state.tick)
             })
         })
     },
@@ -109,7 +110,7 @@ const RETURN_PATH: Stage = Stage {
         state.connections.is_tracked(flow.ends.destination.address, state.tick)
     },
     reads_pair: |state, _, pair| {
-        pair.addresses.iter().any(|one| state.connections.is_tracked(*one, state.tick))
+        pair.addresses.iter().any(|address| state.connections.is_tracked(*address, state.tick))
     },
     is_witnessed: false,
 };
@@ -118,7 +119,7 @@ const RETURN_PATH: Stage = Stage {
 #[derive(Clone, Copy)]
 pub(crate) enum Selection<'a> {
     None,
-    /// All but the whole TCP and UDP packets whose ports these filters lack.
+    /// Every packet, except unfragmented TCP and UDP whose ports are not in these filters.
     Some(Ports<'a>),
     All,
 }
@@ -131,7 +132,7 @@ pub(crate) struct Ports<'a> {
 
 /// The packets of one protocol from one address to another.
 pub(crate) struct Pair {
-    /// Where they arrive, and where they leave.
+    /// The ingress and egress ports.
     pub(crate) ports: [PortId; 2],
     /// The network that they arrive in.
     pub(crate) segment: SegmentId,
@@ -139,21 +140,20 @@ pub(crate) struct Pair {
     pub(crate) addresses: [Address; 2],
 }
 
-/// The headers of one packet.
 struct Flow {
     protocol: u8,
     ends: Ends,
-    /// Whether it has ports, and is no fragment.
+    /// Whether the packet has ports and is not a fragment.
     has_whole_ports: bool,
 }
 
-/// Which bridged packets of an origin any stage may read.
 #[inline(always)]
 pub(crate) fn selection<'a>(state: &'a WorkerState, from: &Origin<'a>) -> Selection<'a> {
-    STAGES.iter().fold(Selection::None, |all, stage| all.or((stage.selection)(state, from)))
+    STAGES
+        .iter()
+        .fold(Selection::None, |combined, stage| combined.or((stage.selection)(state, from)))
 }
 
-/// Whether any stage reads a bridged frame.
 #[cold]
 #[inline(never)]
 pub(crate) fn reads_packet(
@@ -175,7 +175,6 @@ pub(crate) fn has_witnessed_stage(state: &WorkerState, from: &Origin<'_>) -> boo
     STAGES.iter().any(|stage| stage.is_witnessed && stage.selects(state, from))
 }
 
-/// Whether a stage reads a bridged frame without a witness.
 #[inline(always)]
 pub(crate) fn reads_unwitnessed(
     state: &WorkerState,

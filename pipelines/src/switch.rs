@@ -24,12 +24,12 @@ use crate::packet::rewrite::has_ports;
 use crate::tables::{Role, Tables, conntrack};
 use crate::{bridge, cache, egress, fast_path, ipsec, nat, overlay, stateful, walk};
 
-/// Packets to be walked, and behind them one whose way has ended, with those that follow it.
+/// A run of packets to walk. If a packet was refused after them, also its verdict and the remaining packets.
 type Run<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
 
 type SharedTable = std::sync::Arc<conntrack::Table>;
 
-/// The decisions of one worker.
+/// One worker's pipeline.
 pub struct Switch {
     state: WorkerState,
     tables: Subscriber<Tables>,
@@ -43,14 +43,14 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Decides by `tables` from now on.
+    /// Creates a pipeline that reads the snapshots of `tables`.
     pub fn new(state: WorkerState, tables: Subscriber<Tables>) -> Self {
         let state = WorkerState { worker: tables.worker(), cache: Some(Box::default()), ..state };
         let frames = [fast_path::Frame::NONE; BATCH].into();
         Self { state, tables, installer: None, frames, stride: 1, fast_path_packets: 0 }
     }
 
-    /// What offloads flows to the kernel, if anything does.
+    /// The flow offload installer, if offload is on.
     pub fn installer(&mut self) -> &mut Option<Box<Installer>> {
         &mut self.installer
     }
@@ -74,26 +74,26 @@ impl Switch {
         ]
     }
 
-    /// What the worker keeps.
+    /// The worker's state.
     pub fn state(&self) -> &WorkerState {
         &self.state
     }
 
-    /// Follows packets, or no longer.
-    pub fn follow(&mut self, teller: Option<Tracer>) {
-        self.watch(|watch| watch.teller = teller);
+    /// Attaches or removes the tracer.
+    pub fn follow(&mut self, tracer: Option<Tracer>) {
+        self.change_observers(|observers| observers.teller = tracer);
     }
 
-    /// Takes copies of packets, or no longer; gives back what took them before, so that its memory
-    /// is freed elsewhere.
+    /// Attaches or removes the capture recorder. Returns the previous one, so that another thread can free its
+    /// memory.
     pub fn record(&mut self, recorder: Option<Recorder>) -> Option<Recorder> {
-        self.watch(|watch| std::mem::replace(&mut watch.recorder, recorder))
+        self.change_observers(|observers| std::mem::replace(&mut observers.recorder, recorder))
     }
 
-    fn watch<R>(&mut self, change: impl FnOnce(&mut Observers) -> R) -> R {
-        let watch = self.state.watch.get_or_insert_default();
-        let result = change(watch);
-        self.state.watch.take_if(|watch| watch.is_empty());
+    fn change_observers<R>(&mut self, change: impl FnOnce(&mut Observers) -> R) -> R {
+        let observers = self.state.watch.get_or_insert_default();
+        let result = change(observers);
+        self.state.watch.take_if(|observers| observers.is_empty());
         if let Some(installer) = self.installer.as_mut().filter(|_| self.state.watch.is_some()) {
             installer.revoke_observed(&mut self.state, self.tables.current());
         }
@@ -111,8 +111,9 @@ impl Switch {
         let Some(mut installer) = self.installer.take() else { return };
         for packet in part {
             let missed = installer.before_walk(&mut self.state, self.tables.current(), packet);
-            self.open_and_walk::<T>(
-                (packet.in_port, false),
+            self.decrypt_and_walk::<T>(
+                packet.in_port,
+                false,
                 std::slice::from_mut(packet),
                 verdicts,
             );
@@ -121,7 +122,8 @@ impl Switch {
                     &mut self.state,
                     self.tables.current(),
                     missed,
-                    (*verdict, packet),
+                    *verdict,
+                    packet,
                 );
             }
         }
@@ -129,15 +131,16 @@ impl Switch {
     }
 
     #[inline(always)]
-    fn open_and_walk<T: Trace>(
+    fn decrypt_and_walk<T: Trace>(
         &mut self,
-        (port, has_offload): (PortId, bool),
+        port: PortId,
+        has_offload: bool,
         mut part: &mut [Packet],
         verdicts: &mut Vec<Verdict>,
     ) {
         let sealed = self.tables.current().opens(port);
         loop {
-            let (run, refused) = if sealed { self.open::<T>(part) } else { (part, None) };
+            let (run, refused) = if sealed { self.decrypt::<T>(part) } else { (part, None) };
             self.walk::<T>(has_offload.then_some(port), run, verdicts);
             let Some((verdict, rest)) = refused else { return };
             verdicts.push(verdict);
@@ -145,26 +148,26 @@ impl Switch {
         }
     }
 
-    /// Opens what came in sealed, up to the first packet that is refused. Answers the packets before
-    /// that, its verdict, and those behind it, which are still to be opened.
+    /// Decrypts ESP packets, up to the first one that is refused. Returns the packets before it, its verdict, and the
+    /// packets after it, which are still encrypted.
     #[inline(never)]
-    fn open<'p, T: Trace>(&mut self, part: &'p mut [Packet]) -> Run<'p> {
-        for open in 0..part.len() {
-            if let Some(later) = part.get(open + 2) {
+    fn decrypt<'p, T: Trace>(&mut self, part: &'p mut [Packet]) -> Run<'p> {
+        for index in 0..part.len() {
+            if let Some(later) = part.get(index + 2) {
                 later.prefetch_ends();
             }
             let tables = self.tables.current();
-            let step = ipsec::open::<T>(&mut self.state, tables, &mut part[open]);
+            let step = ipsec::open::<T>(&mut self.state, tables, &mut part[index]);
             if let ControlFlow::Break(verdict) = step {
-                let (run, rest) = part.split_at_mut(open);
+                let (run, rest) = part.split_at_mut(index);
                 return (run, Some((verdict, &mut rest[1..])));
             }
         }
         (part, None)
     }
 
-    /// Decides about cleartext packets, by turns on the fast path and by the walk. Those that still have the port
-    /// `offloaded` have been missed by its program.
+    /// Decides about cleartext packets, alternating between the fast path and the walk. Those that still have the
+    /// port `offloaded` were missed by its offload program.
     #[inline(always)]
     fn walk<T: Trace>(
         &mut self,
@@ -175,26 +178,31 @@ impl Switch {
         let (state, tables) = (&mut self.state, &**self.tables.current());
         // Costs 4 cycles per packet with warm caches, and saves 50 to 100 with cold ones.
         part.iter().for_each(Packet::prefetch);
-        if state.seals {
-            // ESP's header and trailer go into cold cache lines, which the cipher then reads. For
-            // cleartext this prefetch only costs cycles.
-            part.iter().for_each(Packet::prefetch_surroundings);
-        }
+
         let mut installer = self.installer.as_deref_mut().filter(|_| offloaded.is_some());
         // The most packets that the fast path is offered. It bounds the parsing that a later refusal wastes.
         let mut window = BATCH;
         while let Some(first) = part.first() {
             let origin = Origin::of(tables, first);
             if T::ON {
-                return walk_run::<T>(state, (tables, origin), part, verdicts);
+                return walk_run::<T>(state, tables, origin, part, verdicts);
             }
             let (length, missed) = (part.len(), installer.as_deref_mut());
-            let offered = (&mut part[..window.min(length)], &mut *self.frames);
-            let confirm = |packets: &[Packet], ways: &[Verdict]| {
-                missed.map_or(packets.len(), |own| own.keep(tables, origin.id, packets, ways))
+            let offered = &mut part[..window.min(length)];
+            let confirm = |packets: &[Packet], verdicts: &[Verdict]| {
+                missed.map_or(packets.len(), |installer| {
+                    installer.keep(tables, origin.id, packets, verdicts)
+                })
             };
-            let fast_path::Progress { parsed, decided } =
-                fast_path::decide(state, (tables, &origin), offered, verdicts, confirm);
+            let fast_path::Progress { parsed, decided } = fast_path::decide(
+                state,
+                tables,
+                &origin,
+                offered,
+                &mut self.frames,
+                verdicts,
+                confirm,
+            );
             window = if parsed > decided { 2 * decided + 1 } else { BATCH.min(window + decided) };
             if decided > 0 {
                 self.fast_path_packets += decided as u64;
@@ -207,7 +215,7 @@ impl Switch {
                 Some(installer) if run.iter().any(|packet| Some(packet.in_port) == offloaded) => {
                     installer.decide(state, tables, run, verdicts);
                 }
-                _ => walk_run::<T>(state, (tables, origin), run, verdicts),
+                _ => walk_run::<T>(state, tables, origin, run, verdicts),
             }
         }
     }
@@ -217,7 +225,8 @@ impl Switch {
 #[inline(never)]
 fn walk_run<'t, T: Trace>(
     state: &mut WorkerState,
-    (tables, mut origin): (&'t Tables, Origin<'t>),
+    tables: &'t Tables,
+    mut origin: Origin<'t>,
     part: &mut [Packet],
     verdicts: &mut Vec<Verdict>,
 ) {
@@ -235,47 +244,48 @@ fn walk_run<'t, T: Trace>(
     };
     let has_flows = part.iter().zip(&addresses).any(is_flow);
     let is_cached = !T::ON && has_flows && cache::admits(state, &origin, part.len());
-    let looks = has_flows && !is_cached && origin.services.is_some() && !origin.has_turned();
-    if looks {
+    let has_hints = has_flows && !is_cached && origin.services.is_some() && !origin.has_turned();
+    if has_hints {
         nat::prefetch(state, &origin, part, &addresses);
     }
-    let packets = (part, &*addresses, looks);
+    let packets = (part, &*addresses, has_hints);
     if is_cached {
-        walk_each::<T, true>(state, (tables, &mut origin), packets, verdicts);
+        walk_each::<T, true>(state, tables, &mut origin, packets, verdicts);
     } else {
-        walk_each::<T, false>(state, (tables, &mut origin), packets, verdicts);
+        walk_each::<T, false>(state, tables, &mut origin, packets, verdicts);
     }
     state.addresses = addresses;
 }
 
-/// Packets with what classifying has left of them, and whether hints for their connections are there.
+/// Parsed packets, their MAC addresses, and whether they have conntrack hints.
 type Classified<'p> = (&'p mut [Packet], &'p [MacAddresses], bool);
 
 /// Not inlined, so that each kind of walk has the registers to itself.
 #[inline(never)]
 fn walk_each<'t, T: Trace, const CACHED: bool>(
     state: &mut WorkerState,
-    (tables, origin): (&'t Tables, &mut Origin<'t>),
-    (part, addresses, looks): Classified<'_>,
+    tables: &'t Tables,
+    origin: &mut Origin<'t>,
+    (part, addresses, has_hints): Classified<'_>,
     verdicts: &mut Vec<Verdict>,
 ) {
-    let mixed = origin.has_turned();
+    let has_mixed_origins = origin.has_turned();
     let packets = part.iter_mut().zip(addresses).enumerate();
     verdicts.extend(packets.map(|(index, (packet, &addresses))| {
-        if mixed {
+        if has_mixed_origins {
             origin.follow(tables, packet);
         }
-        if looks {
+        if has_hints {
             state.hint = state.hints[index];
         }
-        state.watched::<T>(|watch, now| watch.enter(packet, origin.id, now));
+        state.watched::<T>(|observers, now| observers.enter(packet, origin.id, now));
         let end = if CACHED {
             walk::walk_cached(state, tables, origin, addresses, packet)
         } else {
             walk::walk::<T, true>(state, tables, origin, addresses, packet)
         };
         let (ControlFlow::Continue(verdict) | ControlFlow::Break(verdict)) = end;
-        state.watched::<T>(|watch, _| watch.decided(verdict));
+        state.watched::<T>(|observers, _| observers.decided(verdict));
         verdict
     }));
 }
@@ -290,9 +300,9 @@ impl Pipeline for Switch {
         if let Some(cache) = &mut self.state.cache {
             cache.begin((self.tables.generation(), self.state.tick, unwitnessed));
         }
-        if let Some(watch) = &mut self.state.watch {
-            watch.begin();
-            self.state.watch.take_if(|watch| watch.is_empty());
+        if let Some(observers) = &mut self.state.watch {
+            observers.begin();
+            self.state.watch.take_if(|observers| observers.is_empty());
         }
     }
 
@@ -305,11 +315,11 @@ impl Pipeline for Switch {
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         // All packets of a part come in by one port.
         let Some(port) = part.first().map(|first| first.in_port) else { return };
-        let has_offload = self.installer.as_ref().is_some_and(|own| own.covers(port));
+        let has_offload = self.installer.as_ref().is_some_and(|installer| installer.covers(port));
         if has_offload && T::ON {
             self.decide_missed::<T>(part, verdicts);
         } else {
-            self.open_and_walk::<T>((port, has_offload), part, verdicts);
+            self.decrypt_and_walk::<T>(port, has_offload, part, verdicts);
         }
         if let Some(installer) = &mut self.installer {
             installer.follow_tracking(&self.state);
@@ -320,31 +330,23 @@ impl Pipeline for Switch {
     fn emit<T: Trace>(&mut self, egress: Egress, packet: &mut Packet) -> Step {
         let (state, tables) = (&mut self.state, &**self.tables.current());
         let step = walk::emit::<T>(state, tables, egress, packet);
-        state.watched::<T>(|watch, now| watch.emitted(egress, step, packet, now));
+        state.watched::<T>(|observers, now| observers.emitted(egress, step, packet, now));
         step
     }
 
     #[inline(never)]
-    fn emit_run(&mut self, way: Egress, packets: &mut [Packet]) -> Emitted {
+    fn emit_run(&mut self, egress: Egress, packets: &mut [Packet]) -> Emitted {
         let (state, tables) = (&mut self.state, &**self.tables.current());
-        let port = tables.port(way.port);
+        let port = tables.port(egress.port);
         match &port.role {
-            Role::Endpoint(own) if *own == way.segment => match &port.policy {
-                None => Emitted::of(packets, |packet| egress::fit(port, way, packet)),
-                Some(policy) => cache::deliver(state, tables, (policy, way), packets),
+            Role::Endpoint(installer) if *installer == egress.segment => match &port.policy {
+                None => Emitted::of(packets, |packet| egress::fit(port, egress, packet)),
+                Some(policy) => cache::deliver(state, tables, policy, egress, packets),
             },
-            Role::Tunnel(tunnel) => overlay::encap::run(state, (port, tunnel), way, packets),
-            _ => Emitted::of(packets, |packet| walk::emit::<Untraced>(state, tables, way, packet)),
-        }
-    }
-
-    #[inline(always)]
-    fn complete(&mut self, packets: &mut [Packet]) {
-        self.state.seals = !self.state.unsealed.is_empty();
-        if self.state.seals {
-            // Encrypting after the whole batch has its headers saves about 75 cycles per short
-            // packet: the cipher does not wait for stores that are still in flight.
-            overlay::complete(&mut self.state, self.tables.current(), packets);
+            Role::Tunnel(tunnel) => overlay::encap::run(state, port, tunnel, egress, packets),
+            _ => {
+                Emitted::of(packets, |packet| walk::emit::<Untraced>(state, tables, egress, packet))
+            }
         }
     }
 
@@ -364,7 +366,7 @@ impl Pipeline for Switch {
     }
 
     fn lost<T: Trace>(&mut self, reason: Reason, packet: &Packet) {
-        self.state.watched::<T>(|watch, now| watch.lost(reason, packet, now));
+        self.state.watched::<T>(|observers, now| observers.lost(reason, packet, now));
     }
 
     #[inline(always)]

@@ -23,7 +23,7 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::{Role, Tables};
 use crate::{acl, bridge, cache, drops, egress, gateway, nat, overlay};
 
-/// Decides, once per packet. Only if `RULED` may its port have a policy.
+/// Decides what to do with a packet. `RULED` has no effect, and stays for compatibility.
 #[inline(always)]
 pub fn walk<T: Trace, const RULED: bool>(
     state: &mut WorkerState,
@@ -33,10 +33,10 @@ pub fn walk<T: Trace, const RULED: bool>(
     packet: &mut Packet,
 ) -> Step<Verdict> {
     identify::<T>(state, tables, from, addresses, packet)?;
-    decide::<T, RULED>(state, tables, from, addresses, packet)
+    decide::<T>(state, tables, from, addresses, packet)
 }
 
-/// The same, with the decision from the [`cache`] if that has one.
+/// As [`walk`], with the decision from the [`cache`] if that has one.
 #[inline(always)]
 pub(crate) fn walk_cached(
     state: &mut WorkerState,
@@ -49,7 +49,6 @@ pub(crate) fn walk_cached(
     decide_cached(state, tables, from, addresses, packet)
 }
 
-/// [`decide`] with the [`cache`].
 #[inline(always)]
 pub(crate) fn decide_cached(
     state: &mut WorkerState,
@@ -60,8 +59,8 @@ pub(crate) fn decide_cached(
 ) -> Step<Verdict> {
     match cache::forward(state, from, packet, |_| true) {
         Some(egress) => Continue(Verdict::Forward(egress)),
-        None => cache::record(state, tables, (from, addresses), packet, |state, packet| {
-            decide::<Untraced, true>(state, tables, from, addresses, packet)
+        None => cache::record(state, tables, from, addresses, packet, |state, packet| {
+            decide::<Untraced>(state, tables, from, addresses, packet)
         }),
     }
 }
@@ -75,8 +74,7 @@ pub(crate) fn identify<T: Trace>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step {
-    // 1. Where does the frame come from, and which network does it belong to? From here on it has
-    //    no tag and no outer headers that say so.
+    // 1. Find the frame's origin and network, and remove the VLAN tag or outer headers that identify them.
     match from.port.role {
         Role::Endpoint(_) => vlan::accept::<T>(state, from, packet),
         Role::Trunk(_) => vlan::enter::<T>(state, from, packet),
@@ -90,20 +88,21 @@ pub(crate) fn identify<T: Trace>(
     }
 }
 
-/// The other steps.
+/// The steps of the walk after [`identify`].
 #[inline(always)]
-pub(crate) fn decide<T: Trace, const RULED: bool>(
+pub(crate) fn decide<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<Verdict> {
-    // 2. May its sender send it, and where is that? A host's kernel has steps of its own.
+    // 2. Check that the sender may send the frame, and learn its MAC address. Frames from a host's kernel have their
+    // own steps.
     anti_spoof::admit::<T>(state, tables, from, addresses, packet)?;
     host_port::enter::<T>(state, tables, from, addresses, packet)?;
     bridge::learn::<T>(state, tables, from, addresses)?;
-    if RULED && let Some(policy) = &from.port.policy {
+    if let Some(policy) = &from.port.policy {
         acl::send::<T>(state, tables, (from, policy), packet)?;
     }
 
@@ -116,29 +115,29 @@ pub(crate) fn decide<T: Trace, const RULED: bool>(
     neighbor::answer::<T>(state, tables, from, addresses, packet)?;
     let (egress, to) = bridge::forward::<T>(state, tables, from, addresses, packet)?;
 
-    // 4. Does it fit there?
+    // 4. Check the egress port's MTU.
     too_big::answer::<T>(state, from, (egress, to), packet)?;
     Continue(Verdict::Forward(egress))
 }
 
-/// Prepares one copy or one segment for its way out.
+/// Prepares one copy or one segment for transmission.
 #[inline(always)]
 pub fn emit<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
-    way: Egress,
+    egress: Egress,
     packet: &mut Packet,
 ) -> Step {
-    let port = tables.port(way.port);
-    egress::fit(port, way, packet)?;
+    let port = tables.port(egress.port);
+    egress::fit(port, egress, packet)?;
     match &port.role {
         Role::Endpoint(segment) | Role::Host(segment) => {
-            egress::confine(*segment, way)?;
+            egress::confine(*segment, egress)?;
             match &port.policy {
                 None => Continue(()),
-                Some(policy) if T::ON => acl::deliver::<T>(state, tables, (policy, way), packet),
+                Some(policy) if T::ON => acl::deliver::<T>(state, tables, (policy, egress), packet),
                 Some(policy) => {
-                    cache::deliver(state, tables, (policy, way), slice::from_mut(packet))
+                    cache::deliver(state, tables, policy, egress, slice::from_mut(packet))
                         .refused
                         .map_or(Continue(()), Break)
                 }
@@ -146,10 +145,10 @@ pub fn emit<T: Trace>(
         }
         Role::Trunk(trunk) => {
             if let Some(policy) = &port.policy {
-                acl::deliver::<T>(state, tables, (policy, way), packet)?;
+                acl::deliver::<T>(state, tables, (policy, egress), packet)?;
             }
-            vlan::leave::<T>(state, trunk, way, packet)
+            vlan::leave::<T>(state, trunk, egress, packet)
         }
-        other => overlay::leave::<T>(state, other, way, packet),
+        other => overlay::leave::<T>(state, other, egress, packet),
     }
 }

@@ -21,14 +21,14 @@ use crate::switch::Switch;
 /// [`WorkerError::Start`] when the system has no thread or descriptor left.
 #[inline(never)]
 pub fn start(
-    seat: WorkerSlot,
+    slot: WorkerSlot,
     switch: Switch,
     pool: Pool,
-    neighbours: Rings,
+    rings: Rings,
     policy: Policy,
     origin: Instant,
 ) -> Result<Handle<Switch>, WorkerError> {
-    Handle::start(seat, switch, pool, neighbours, policy, origin)
+    Handle::start(slot, switch, pool, rings, policy, origin)
 }
 
 /// Takes one batch through the pipeline as a worker does: [`Engine::process`].

@@ -12,24 +12,27 @@ use zerocopy::FromBytes;
 /// sender's own if that is missing too. The sender is the endpoint at `port`, or else the one with the source address.
 pub(crate) fn complete(model: &Model, port: Option<PortId>, frame: &mut [u8]) {
     let Ok((header, packet)) = ethernet::Header::mut_from_prefix(frame) else { return };
-    let ends = ends(header.ethertype.get(), packet).filter(|_| header.destination.is_zero());
-    let Some((source, destination)) = ends else { return };
+    let addresses =
+        addresses(header.ethertype.get(), packet).filter(|_| header.destination.is_zero());
+    let Some((source, destination)) = addresses else { return };
     let is_sender = |endpoint: &&Endpoint| match port {
         Some(port) => endpoint.id == port,
-        None => endpoint.addresses.iter().any(|own| own.addr() == source),
+        None => endpoint.addresses.iter().any(|prefix| prefix.addr() == source),
     };
-    let Some(sender) = model.members().map(|one| &**one).find(is_sender) else { return };
+    let Some(sender) = model.members().map(|endpoint| &**endpoint).find(is_sender) else { return };
     if header.source.is_zero() {
         header.source = sender.mac;
     }
     let neighbor = || model.resident(sender.segment, &BackendTarget::Address(destination, None));
     let gateway = || Some(model.networks.get(&sender.spec.network)?.gateway_mac);
-    let mac = group(sender, destination).or_else(|| Some(neighbor()?.mac)).or_else(gateway);
+    let is_broadcast = sender.addresses.iter().any(|prefix| prefix.broadcast() == destination);
+    let mac =
+        group_mac(destination, is_broadcast).or_else(|| Some(neighbor()?.mac)).or_else(gateway);
     header.destination = mac.unwrap_or_default();
 }
 
-/// The source and destination address. An ARP request is for the broadcast address.
-fn ends(ethertype: u16, packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
+/// The source and destination IP addresses. An ARP request counts as broadcast.
+fn addresses(ethertype: u16, packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     match ethertype {
         ethernet::IPV4 => ipv4::Header::ref_from_prefix(packet)
             .ok()
@@ -46,19 +49,16 @@ fn ends(ethertype: u16, packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     }
 }
 
-/// The MAC address of a broadcast or multicast address (RFC 1112, 6.4; RFC 2464, 7).
-fn group(sender: &Endpoint, address: IpAddr) -> Option<MacAddr> {
-    let is_of_subnet = sender.addresses.iter().any(|own| own.broadcast() == address);
+/// The MAC address of a multicast address (RFC 1112, 6.4; RFC 2464, 7), the limited broadcast address, or one
+/// that `is_subnet_broadcast`.
+pub(crate) fn group_mac(address: IpAddr, is_subnet_broadcast: bool) -> Option<MacAddr> {
     match address {
-        IpAddr::V4(v4) if v4.is_broadcast() || is_of_subnet => Some(MacAddr::BROADCAST),
+        IpAddr::V4(v4) if v4.is_broadcast() || is_subnet_broadcast => Some(MacAddr::BROADCAST),
         IpAddr::V4(v4) if v4.is_multicast() => {
             let [_, b, c, d] = v4.octets();
             Some(MacAddr([1, 0, 0x5e, b & 0x7f, c, d]))
         }
-        IpAddr::V6(v6) if v6.is_multicast() => {
-            let [.., a, b, c, d] = v6.octets();
-            Some(MacAddr([0x33, 0x33, a, b, c, d]))
-        }
+        IpAddr::V6(v6) if v6.is_multicast() => Some(ipv6::multicast_mac(v6)),
         _ => None,
     }
 }

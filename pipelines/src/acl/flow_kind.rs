@@ -9,25 +9,25 @@ use crate::packet::headers::{layer3, layer4};
 use crate::packet::icmp_error::IcmpError;
 use crate::packet::rewrite::{Ends, Headers, has_ports};
 
-/// How ACLs classify a packet.
 pub(super) enum FlowKind {
-    /// What a link needs to work at all: who has which address, and who listens to which group.
-    OfTheLink,
-    /// A later fragment.
-    Rest,
-    /// An error about a packet of this protocol with these ends.
-    About(u8, Ends),
-    /// A piece of a packet whose ports are behind more than is looked through, or whose TCP header is not whole (RFC 1858, 3): no honest one is such.
-    Hidden,
+    /// ARP, neighbour discovery, IGMP or MLD, without which a link does not work.
+    LinkControl,
+    /// A non-first fragment.
+    LaterFragment,
+    /// An ICMP error that quotes a packet with this protocol and these sockets.
+    IcmpError(u8, Ends),
+    /// A fragment whose ports are behind further extension headers, or whose TCP header is incomplete (RFC 1858, 3).
+    /// Legitimate senders produce neither.
+    HiddenPorts,
     /// Neither IP nor ARP.
-    Foreign,
-    /// Any other packet.
+    NonIp,
+    /// Any other IP packet.
     Flow {
-        /// Its transport protocol.
+        /// The transport protocol.
         protocol: u8,
-        /// Of an echo, the identifier is the port of who has asked.
+        /// For an ICMP echo, the identifier serves as the requester's port.
         ends: Ends,
-        /// TCP's.
+        /// The TCP flags; zero for other protocols.
         flags: u8,
     },
 }
@@ -35,22 +35,22 @@ pub(super) enum FlowKind {
 impl FlowKind {
     pub(super) fn of(packet: &Packet) -> Self {
         match packet.layers.kind {
-            Kind::Arp => return Self::OfTheLink,
-            Kind::Other | Kind::Malformed => return Self::Foreign,
+            Kind::Arp => return Self::LinkControl,
+            Kind::Other | Kind::Malformed => return Self::NonIp,
             Kind::Ipv4 | Kind::Ipv6 => {}
         }
         if packet.layers.l4 == 0 && !packet.layers.are_plain() {
-            return Self::Hidden;
+            return Self::HiddenPorts;
         }
-        if is_of_link(packet) {
-            return Self::OfTheLink;
+        if is_link_control(packet) {
+            return Self::LinkControl;
         }
         if let Some(error) = IcmpError::of(packet) {
-            return Self::About(error.inner.protocol, error.quoted);
+            return Self::IcmpError(error.inner.protocol, error.quoted);
         }
-        let Some(headers) = headers(packet) else { return Self::Rest };
+        let Some(headers) = headers(packet) else { return Self::LaterFragment };
         if headers.kind == Kind::Ipv6 && ipv6::is_extension(headers.protocol) {
-            return Self::Hidden;
+            return Self::HiddenPorts;
         }
         let frame = packet.data();
         let is_echo = matches!(headers.protocol, protocol::ICMP | protocol::ICMPV6);
@@ -64,15 +64,15 @@ impl FlowKind {
                 let protocol = headers.protocol;
                 let flags =
                     if protocol == protocol::TCP { flags(packet, &headers) } else { Some(0) };
-                flags.map_or(Self::Hidden, |flags| Self::Flow { protocol, ends, flags })
+                flags.map_or(Self::HiddenPorts, |flags| Self::Flow { protocol, ends, flags })
             }
-            // Too short for its ports.
-            None => Self::Foreign,
+            // The packet is too short to hold its ports.
+            None => Self::NonIp,
         }
     }
 }
 
-/// Both ends of an IP packet, without ports.
+/// The addresses of an IP packet, with zero ports.
 pub(super) fn ends(packet: &Packet) -> Option<Ends> {
     let layers = &packet.layers;
     let is_ip = matches!(layers.kind, Kind::Ipv4 | Kind::Ipv6);
@@ -81,14 +81,14 @@ pub(super) fn ends(packet: &Packet) -> Option<Ends> {
     is_ip.then(|| Ends::read(packet.data(), &headers)).flatten()
 }
 
-/// Where the headers are, tags in front of them or not; `None` in later fragments.
+/// The header offsets, with or without VLAN tags; `None` in non-first fragments.
 fn headers(packet: &Packet) -> Option<Headers> {
     let layers = &packet.layers;
     let (kind, l3) = (layers.kind, layers.l3.into());
     match layers.l4 {
         0 => match Fragment::any(packet) {
-            Some(piece) => piece.headers.l4.is_some().then_some(piece.headers),
-            // Of IPv4 all others have a transport header.
+            Some(fragment) => fragment.headers.l4.is_some().then_some(fragment.headers),
+            // Every IPv4 packet but a non-first fragment has a transport header.
             None if kind == Kind::Ipv4 => None,
             None => Some(Headers { kind, l3, l4: None, protocol: protocol::NO_NEXT_HEADER }),
         },
@@ -96,11 +96,11 @@ fn headers(packet: &Packet) -> Option<Headers> {
     }
 }
 
-/// Neighbour discovery (RFC 4861), and what is said of groups (RFC 3376, RFC 3810).
-fn is_of_link(packet: &Packet) -> bool {
+/// Whether a packet is neighbour discovery (RFC 4861), IGMP (RFC 3376) or MLD (RFC 3810).
+fn is_link_control(packet: &Packet) -> bool {
     let kind = || layer4::<icmpv6::Header>(packet).map(|(header, _)| header.kind);
     match packet.layers.protocol {
-        // To nobody alone (RFC 3376, 4).
+        // IGMP is sent only to multicast addresses (RFC 3376, 4).
         protocol::IGMP => packet.data().first().is_some_and(|first| first & 1 == 1),
         protocol::ICMPV6 => kind().is_some_and(|kind| {
             (icmpv6::ROUTER_SOLICITATION..=icmpv6::REDIRECT).contains(&kind)
@@ -110,7 +110,8 @@ fn is_of_link(packet: &Packet) -> bool {
     }
 }
 
-/// Those of a TCP header that is whole in this packet or fragment. What lies behind its end is nobody's.
+/// The flags of a TCP header that lies wholly within this packet or fragment. Bytes after the IP packet's end do not
+/// count.
 fn flags(packet: &Packet, headers: &Headers) -> Option<u8> {
     let length = match headers.kind {
         Kind::Ipv4 => layer3::<ipv4::Header>(packet)?.0.total_length.get().into(),

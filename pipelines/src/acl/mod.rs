@@ -29,18 +29,18 @@ use crate::tables::services::{Listener, Services};
 use crate::tables::{Role, Tables};
 use flow_kind::FlowKind;
 
-/// Ends the walk of what the endpoint may not send, and marks the rest.
+/// Applies the sender's ACLs and DSCP marking to a packet. Drops it if it is denied.
 pub fn send<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     (from, policy): (&Origin<'_>, &Policy),
     packet: &mut Packet,
 ) -> Step {
-    let lists = Lists::of(tables, policy, from.segment);
-    if let Some(lists) = lists
+    let acls = Acls::of(tables, policy, from.segment);
+    if let Some(acls) = acls
         && (!is_for_gateway(from, packet) || host::takes(tables, from, packet))
     {
-        judge::<T>(state, lists, (from.id, Direction::Sent), packet)?;
+        check_packet::<T>(state, acls, from.id, Direction::Sent, packet)?;
     }
     if let Some(marking) = policy.marking {
         marking.mark(packet);
@@ -48,70 +48,73 @@ pub fn send<T: Trace>(
     Continue(())
 }
 
-/// Refuses to give an endpoint what it may not get.
+/// Applies the receiver's ACLs to a packet. Drops it if it is denied.
 #[cold]
 #[inline(never)]
 pub fn deliver<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
-    (policy, way): (&Policy, Egress),
+    (policy, egress): (&Policy, Egress),
     packet: &Packet,
 ) -> Step {
-    // What heddle says itself, in its own name or as an answer in place, is not another's.
-    let is_heddles =
-        packet.in_port == way.port || matches!(tables.port(packet.in_port).role, Role::Host(_));
-    match Lists::of(tables, policy, way.segment) {
-        Some(lists) if !is_heddles => {
-            judge::<T>(state, lists, (way.port, Direction::Received), packet)
+    // Packets from heddle's host stack and replies made in place are exempt.
+    let is_from_heddle =
+        packet.in_port == egress.port || matches!(tables.port(packet.in_port).role, Role::Host(_));
+    match Acls::of(tables, policy, egress.segment) {
+        Some(acls) if !is_from_heddle => {
+            check_packet::<T>(state, acls, egress.port, Direction::Received, packet)
         }
         _ => Continue(()),
     }
 }
 
-/// Whether heddle itself is asked, and no service at one of its addresses. What a backend answers to itself, by a
-/// service's address, is such.
+/// Whether a packet is for heddle itself, and not for a service at one of the gateway's addresses. That includes a
+/// backend's hairpin replies to a VIP.
 fn is_for_gateway(from: &Origin<'_>, packet: &Packet) -> bool {
     let Some((gateway, ends)) = from.gateway.zip(flow_kind::ends(packet)) else { return false };
     let address = ends.destination.address;
-    let services = from.services.filter(|all| all.listens_at(address));
-    let asks = |all: &Services| {
+    let services = from.services.filter(|services| services.listens_at(address));
+    let is_for_service = |services: &Services| {
         let headers = Headers::of(packet);
         let socket = headers.and_then(|headers| Ends::read(packet.data(), &headers));
         headers.zip(socket).is_none_or(|(Headers { protocol, .. }, ends)| {
-            all.find(Listener { protocol, socket: ends.destination }).is_some()
+            services.find(Listener { protocol, socket: ends.destination }).is_some()
         })
     };
     packet.data().starts_with(&gateway.mac.0)
-        && services.map_or_else(|| gateway.owns(address.into()), |all| !asks(all))
+        && services
+            .map_or_else(|| gateway.owns(address.into()), |services| !is_for_service(services))
 }
 
-/// The rules that count for an endpoint, in the order in which they are asked.
+/// The ACLs that apply to an endpoint, in the order of evaluation.
 #[derive(Clone, Copy)]
-struct Lists<'t> {
-    own: Option<&'t Rules>,
-    networks: Option<&'t Rules>,
+struct Acls<'t> {
+    endpoint: Option<&'t Rules>,
+    network: Option<&'t Rules>,
     tables: &'t Tables,
 }
 
-impl<'t> Lists<'t> {
-    /// `None` if there are no rules at all, and everything is allowed.
+impl<'t> Acls<'t> {
+    /// `None` if there are no rules, so that everything is allowed.
     fn of(tables: &'t Tables, policy: &'t Policy, segment: SegmentId) -> Option<Self> {
-        let networks = tables.rules.row(segment.index()).and_then(Option::as_deref);
-        let own = policy.rules.as_deref();
-        (own.is_some() || networks.is_some()).then_some(Self { own, networks, tables })
+        let network = tables.rules.row(segment.index()).and_then(Option::as_deref);
+        let endpoint = policy.rules.as_deref();
+        (endpoint.is_some() || network.is_some()).then_some(Self { endpoint, network, tables })
     }
 
-    /// What stands for all of them, in the place of a station, for flows that have begun in a direction: addresses do not
-    /// say which end is the endpoint's, where others can forge them.
-    fn edition(self, begun: Direction) -> MacAddr {
-        let of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
-        let both = of(self.own) ^ of(self.networks).rotate_left(24);
-        MacAddr::from_u64((both << 1 | u64::from(begun == Direction::Sent)) & 0xffff_ffff_ffff)
+    /// A hash of both rule sets and of the flow's initial direction, which an entry stores in its MAC address field.
+    /// The direction is included because addresses can be forged, and so do not show which end is the endpoint.
+    fn edition(self, initial_direction: Direction) -> MacAddr {
+        let edition_of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
+        let combined = edition_of(self.endpoint) ^ edition_of(self.network).rotate_left(24);
+        MacAddr::from_u64(
+            (combined << 1 | u64::from(initial_direction == Direction::Sent)) & 0xffff_ffff_ffff,
+        )
     }
 
-    /// Whether the first rule that a flow meets allows it. Without one it is not allowed.
+    /// Whether the first matching rule allows a flow. The default is to deny.
     fn allow<T: Trace>(self, state: &mut WorkerState, flow: &Flow) -> bool {
-        for (rules, of_network) in [(self.own, false), (self.networks, true)] {
+        for (rules, of_network) in [(self.endpoint, false), (self.network, true)] {
             if let Some((number, allows)) = rules.and_then(|rules| rules.judge(flow)) {
                 state.tell::<T>(|| TraceEvent::Ruled { number: Some(number), of_network, allows });
                 return allows;
@@ -122,91 +125,97 @@ impl<'t> Lists<'t> {
     }
 }
 
-/// Lets a packet pass that belongs to an allowed flow, or begins one.
-fn judge<T: Trace>(
+/// Passes a packet that belongs to an allowed flow or starts one, and drops any other.
+fn check_packet<T: Trace>(
     state: &mut WorkerState,
-    lists: Lists<'_>,
-    (port, direction): (PortId, Direction),
+    acls: Acls<'_>,
+    port: PortId,
+    direction: Direction,
     packet: &Packet,
 ) -> Step {
     let passes = match FlowKind::of(packet) {
-        // Without addresses nobody could ask for anything; later fragments are nothing without their first.
-        FlowKind::OfTheLink | FlowKind::Rest => true,
-        FlowKind::Hidden => false,
-        FlowKind::Foreign => lists.allow::<T>(state, &Flow::foreign(direction)),
-        FlowKind::About(protocol, quoted) => {
-            is_allowed::<T>(state, lists, (port, direction.opposite()), (protocol, quoted))
+        // Address resolution must always work, and later fragments are useless without their first one.
+        FlowKind::LinkControl | FlowKind::LaterFragment => true,
+        FlowKind::HiddenPorts => false,
+        FlowKind::NonIp => acls.allow::<T>(state, &Flow::foreign(direction)),
+        FlowKind::IcmpError(protocol, quoted) => {
+            is_allowed::<T>(state, acls, port, direction.opposite(), protocol, quoted)
         }
         FlowKind::Flow { protocol, ends, flags } => {
             let flow = Flow::new(direction, protocol, &ends);
-            follow::<T>(state, lists, (port, &flow), (protocol, ends, flags))
+            track_flow::<T>(state, acls, port, &flow, protocol, ends, flags)
         }
     };
     if passes { Continue(()) } else { Break(Verdict::Drop(drops::DENIED)) }
 }
 
-/// Whether a packet that went in this direction is of a flow that is known, and that the rules allow by now.
+/// Whether a packet that travelled in this direction belongs to a tracked flow that the current rules allow.
 fn is_allowed<T: Trace>(
     state: &mut WorkerState,
-    lists: Lists<'_>,
-    (port, direction): (PortId, Direction),
-    (protocol, ends): (u8, Ends),
+    acls: Acls<'_>,
+    port: PortId,
+    direction: Direction,
+    protocol: u8,
+    ends: Ends,
 ) -> bool {
-    let Some((found, is_asked)) = find(state, port, protocol, &ends) else { return false };
-    let (begun, first) = beginning(direction, ends, is_asked);
-    found.connection.station == lists.edition(begun)
-        || lists.allow::<T>(state, &Flow::new(begun, protocol, &first))
+    let Some((found, is_original)) = find(state, port, protocol, &ends) else { return false };
+    let (initial_direction, first) = first_packet(direction, ends, is_original);
+    found.connection.station == acls.edition(initial_direction)
+        || acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first))
 }
 
-/// Direction and ends of a flow's first packet, by those of one that goes its way, or the other.
-fn beginning(direction: Direction, ends: Ends, is_asked: bool) -> (Direction, Ends) {
-    if is_asked { (direction, ends) } else { (direction.opposite(), ends.reversed()) }
+/// The direction and sockets of a flow's first packet, given those of a packet in its original or reply direction.
+fn first_packet(direction: Direction, ends: Ends, is_original: bool) -> (Direction, Ends) {
+    if is_original { (direction, ends) } else { (direction.opposite(), ends.reversed()) }
 }
 
-/// Whether a packet is of a flow that is allowed, or would begin such a one as `flow`.
+/// Whether a packet belongs to an allowed flow or starts one. Updates the flow's entry.
 #[inline(always)]
-fn follow<T: Trace>(
+fn track_flow<T: Trace>(
     state: &mut WorkerState,
-    lists: Lists<'_>,
-    (port, flow): (PortId, &Flow),
-    (protocol, ends, flags): (u8, Ends, u8),
+    acls: Acls<'_>,
+    port: PortId,
+    flow: &Flow,
+    protocol: u8,
+    ends: Ends,
+    flags: u8,
 ) -> bool {
-    let edition = |is_asked| lists.edition(beginning(flow.direction, ends, is_asked).0);
-    let begins = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
-    let is_asked = match find(state, port, protocol, &ends) {
-        // A SYN is nobody's answer: else a stranger opens his way by a segment that looks like one.
-        Some((found, is_asked))
-            if found.connection.station == edition(is_asked) && (is_asked || !begins) =>
+    let edition = |is_original| acls.edition(first_packet(flow.direction, ends, is_original).0);
+    let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
+    let is_original = match find(state, port, protocol, &ends) {
+        // A SYN is never a reply. Otherwise an attacker could open a connection with a segment that looks like one.
+        Some((found, is_original))
+            if found.connection.station == edition(is_original) && (is_original || !is_syn) =>
         {
-            found.note(Event::of(flags, is_asked), state.tick);
+            found.note(Event::of(flags, is_original), state.tick);
             state.tell::<T>(|| TraceEvent::Followed);
             return true;
         }
         // Only a real packet creates an entry, or counts in a rule.
         found if probe::is_inspecting() || probe::is_running() && found.is_none() => return false,
-        // The rules have changed: who has begun the flow is judged by the new ones. One that they deny stays known, so that
-        // nobody's answer is taken for a beginning.
-        Some((_, is_asked)) if !begins => is_asked,
-        // It has begun before anybody knew of rules, or of it: services have lower ports than their clients.
-        None if protocol == protocol::TCP && !begins => ends.source.port >= ends.destination.port,
+        // The rules have changed, so evaluate the flow again from its initiator's side. A denied flow stays tracked,
+        // so that a reply is not taken for a new flow.
+        Some((_, is_original)) if !is_syn => is_original,
+        // The connection predates the rules or its entry. Assume that the end with the lower port is the server.
+        None if protocol == protocol::TCP && !is_syn => ends.source.port >= ends.destination.port,
         _ => true,
     };
-    let (begun, first) = beginning(flow.direction, ends, is_asked);
-    if !lists.allow::<T>(state, &Flow::new(begun, protocol, &first)) {
+    let (initial_direction, first) = first_packet(flow.direction, ends, is_original);
+    if !acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first)) {
         return false;
     }
     match find(state, port, protocol, &ends) {
-        Some((found, known)) if known == is_asked => {
-            found.move_to(edition(is_asked));
-            found.note(Event::of(flags, is_asked), state.tick);
+        Some((found, was_original)) if was_original == is_original => {
+            found.move_to(edition(is_original));
+            found.note(Event::of(flags, is_original), state.tick);
         }
         other => {
             if let Some((found, _)) = other {
                 found.end();
             }
-            if lists.tables.remembers_more_of(port) {
-                // What there is no room for, or no time, is judged again with the next packet.
-                let new = remembered(port, protocol, &first, edition(is_asked));
+            if acls.tables.remembers_more_of(port) {
+                // If the table is full or busy, the flow's next packet is evaluated again.
+                let new = flow_entry(port, protocol, &first, edition(is_original));
                 let inserted = state.flows.insert(&new, state.tick);
                 state.balancing.allowed.add(u64::from(matches!(inserted, Inserted::New(_))));
             }
@@ -215,8 +224,8 @@ fn follow<T: Trace>(
     true
 }
 
-/// A flow as it is remembered: an endpoint's number is in the place of a network.
-fn remembered(port: PortId, protocol: u8, ends: &Ends, edition: MacAddr) -> Connection {
+/// The conntrack entry of an allowed flow. Its segment field holds the endpoint's port number.
+fn flow_entry(port: PortId, protocol: u8, ends: &Ends, edition: MacAddr) -> Connection {
     let Ends { source: client, destination } = *ends;
     Connection {
         segment: SegmentId(port.0),
@@ -230,7 +239,7 @@ fn remembered(port: PortId, protocol: u8, ends: &Ends, edition: MacAddr) -> Conn
     }
 }
 
-/// The flow that a packet belongs to, and whether it goes the way of the first one.
+/// The flow that a packet belongs to, and whether the packet is in the original direction.
 fn find<'s>(
     state: &'s WorkerState,
     port: PortId,
@@ -239,13 +248,14 @@ fn find<'s>(
 ) -> Option<(Found<'s>, bool)> {
     let segment = SegmentId(port.0);
     // Entries are not translated, so a reply's tuple is the request's, reversed.
-    let from = |client, other| {
+    let find_from = |client, other| {
         state
             .flows
             .find(&Lookup { segment, protocol, client, way: Target::ToService(other) }, state.tick)
     };
-    let found = from(ends.source, ends.destination).map(|found| (found, true));
-    let found = found.or_else(|| from(ends.destination, ends.source).map(|found| (found, false)));
+    let found = find_from(ends.source, ends.destination).map(|found| (found, true));
+    let found =
+        found.or_else(|| find_from(ends.destination, ends.source).map(|found| (found, false)));
     Reads::note(&state.flow_reads, found.as_ref().map(|(found, _)| found));
     found
 }

@@ -2,6 +2,7 @@
 //! other layer 2 steps.
 
 pub mod anti_spoof;
+pub(crate) mod host_port;
 pub mod mss;
 pub mod multicast;
 pub mod neighbor;
@@ -17,15 +18,15 @@ use dataplane::time::Tick;
 use crate::context::origin::Origin;
 use crate::context::state::{Learning, WorkerState};
 use crate::drops;
-use crate::gateway::host_port;
+
 use crate::observe::trace::TraceEvent;
 use crate::packet::parse::MacAddresses;
 use crate::tables::duplicates::{DuplicateEvent, Outcome};
 use crate::tables::fdb::{Entry, Key, Learned, View};
 use crate::tables::{Port, Role, Tables};
 
-/// Notes behind which port the source is (IEEE 802.1Q-2018, 8.7), where that is not configured. Ends the
-/// walk of a frame whose source is elsewhere.
+/// Learns the source MAC address (IEEE 802.1Q-2018, 8.7) on ports that learn. Drops a frame whose source belongs to
+/// another port.
 #[inline(always)]
 pub fn learn<T: Trace>(
     state: &mut WorkerState,
@@ -37,35 +38,37 @@ pub fn learn<T: Trace>(
         return Continue(());
     }
     let Some(key) = Key::of_word(from.segment, addresses.source) else { return Continue(()) };
-    let at = Entry { port: from.id, generation: from.port.generation };
-    if !state.fdb.knows(key, at, state.tick) {
-        return hear::<T>(state, tables, from, (key, at));
+    let entry = Entry { port: from.id, generation: from.port.generation };
+    if !state.fdb.knows(key, entry, state.tick) {
+        return learn_slow::<T>(state, tables, from, key, entry);
     }
     state.tell::<T>(|| TraceEvent::Learned(Learned::Known));
     Continue(())
 }
 
-/// Hears a source that was not heard there in this second.
+/// The slow path, for a source that has not been seen on this port in this second.
 #[cold]
 #[inline(never)]
-fn hear<T: Trace>(
+fn learn_slow<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    (key, at): (Key, Entry),
+    key: Key,
+    entry: Entry,
 ) -> Step {
     if let Some((_, owner)) = owner(tables, from, key.mac().to_u64()) {
         state.note(misplaced(key, from, Some(owner)));
         return Break(Verdict::Drop(drops::MISPLACED));
     }
-    let learned = state.fdb.learn(key, at, state.tick, from.port.mac_limit);
+    let learned = state.fdb.learn(key, entry, state.tick, from.port.mac_limit);
     count(&state.learning, learned);
     state.tell::<T>(|| TraceEvent::Learned(learned));
-    let sighting = |belongs, outcome| DuplicateEvent { key, seen_at: from.id, belongs, outcome };
+    let event =
+        |previous, outcome| DuplicateEvent { key, seen_at: from.id, belongs: previous, outcome };
     match learned {
-        Learned::Moved { from } => state.note(sighting(Some(from), Outcome::Moved)),
-        Learned::Damped { at, until } => {
-            state.note(sighting(Some(at), Outcome::Damped(until)));
+        Learned::Moved { from } => state.note(event(Some(from), Outcome::Moved)),
+        Learned::Damped { at: entry, until } => {
+            state.note(event(Some(entry), Outcome::Damped(until)));
             return Break(Verdict::Drop(drops::DAMPED));
         }
         _ => {}
@@ -73,8 +76,8 @@ fn hear<T: Trace>(
     Continue(())
 }
 
-/// The port to which an address belongs that is not this one's: a configured station's, or the
-/// gateway's. Behind a trunk there may be another host's gateway of the same address.
+/// The other port to which a source MAC address belongs: a configured endpoint's, or the gateway's. On a trunk the
+/// gateway's address is allowed, since it may be another host's gateway.
 #[cold]
 pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, PortId)> {
     let key = Key::of_word(from.segment, source)?;
@@ -82,18 +85,18 @@ pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, Po
         (Role::Endpoint(_), Some(host)) if source == from.gateway_mac => Some(host.port),
         _ => None,
     };
-    let station = || tables.stations.find(key).filter(|_| source != from.gateway_mac);
-    let owner = gateway().or_else(station)?;
+    let configured = || tables.stations.find(key).filter(|_| source != from.gateway_mac);
+    let owner = gateway().or_else(configured)?;
     (owner != from.id).then_some((key, owner))
 }
 
-/// That an address was seen which belongs elsewhere, or nowhere.
-pub fn misplaced(key: Key, from: &Origin<'_>, belongs: Option<PortId>) -> DuplicateEvent {
-    DuplicateEvent { key, seen_at: from.id, belongs, outcome: Outcome::Misplaced }
+/// The event for a MAC address that is configured on another port, or on none.
+pub fn misplaced(key: Key, from: &Origin<'_>, owner: Option<PortId>) -> DuplicateEvent {
+    DuplicateEvent { key, seen_at: from.id, belongs: owner, outcome: Outcome::Misplaced }
 }
 
-/// Finds the way out inside the segment: one port, with its row, or all for groups and unknown stations. Never
-/// back out of the port that the frame came in by.
+/// Finds the egress port in the segment, with its row. Floods multicast, broadcast and unknown unicast. Never returns
+/// the ingress port.
 #[inline(always)]
 pub fn forward<'t, T: Trace>(
     state: &mut WorkerState,
@@ -102,13 +105,13 @@ pub fn forward<'t, T: Trace>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<(Egress, &'t Port)> {
-    let all = Break(Verdict::Flood(from.segment, List::ALL));
+    let flood = Break(Verdict::Flood(from.segment, List::ALL));
     if addresses.is_to_group() {
         return multicast::forward::<_, T>(state, tables, from, addresses, packet);
     }
-    let Some(key) = Key::of_word(from.segment, addresses.destination) else { return all };
-    let located = Location::of(tables, (state.fdb.view(), state.tick, from.ageing), key).and_then(
-        |location| {
+    let Some(key) = Key::of_word(from.segment, addresses.destination) else { return flood };
+    let located =
+        Location::of(tables, state.fdb.view(), state.tick, from.ageing, key).and_then(|location| {
             let (port, row) = location.port(tables, from.segment)?;
             state.tell::<T>(|| {
                 if location.is_learned() {
@@ -118,8 +121,7 @@ pub fn forward<'t, T: Trace>(
                 }
             });
             Some((port, row))
-        },
-    );
+        });
     match located {
         Some((port, _)) if port == from.id => Break(Verdict::Drop(drops::HAIRPIN)),
         Some((port, to)) => {
@@ -131,13 +133,13 @@ pub fn forward<'t, T: Trace>(
         None => {
             state.tell::<T>(|| TraceEvent::Unknown(key.mac()));
             anti_spoof::storm_control(state, from.port)?;
-            all
+            flood
         }
     }
 }
 
-/// Ends the walk of a frame between ports that have a bar in common. All tunnels have one, so what
-/// else is done there is done here.
+/// Drops a frame between ports that share an isolation group. Every tunnel is in a group, so this also clamps the MSS
+/// for tunnels.
 #[inline(never)]
 pub fn pass<T: Trace>(
     state: &mut WorkerState,
@@ -152,7 +154,7 @@ pub fn pass<T: Trace>(
     Continue(())
 }
 
-/// Whether a flooded packet leaves by `port` as well.
+/// Whether a flood sends a copy of the packet to `port`.
 #[inline]
 pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
     let [to, from] = [port, packet.in_port].map(|port| tables.port(port).bars);
@@ -161,26 +163,27 @@ pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
         && (!to.is_host_port() && !from.is_host_port() || host_port::floods(tables, port, packet))
 }
 
-/// Where a MAC address is: its port in the upper half of a word. The lower half has the port's generation
-/// for a learned address, and zero for a configured one.
+/// The result of an FDB lookup, with the port in the upper 16 bits. The lower 16 have the port's generation for a
+/// learned address, and zero for a configured one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Location(u32);
 
 impl Location {
-    /// That of no port.
     pub(crate) const NONE: Self = Self(u32::MAX);
 
-    /// Learned addresses count if they were heard in the last `ageing` seconds.
+    /// Looks up a MAC address among the configured ones, then among those learned in the last `ageing` seconds.
     #[inline(always)]
     pub(crate) fn of(
         tables: &Tables,
-        (fdb, now, ageing): (View<'_>, Tick, u32),
-        station: Key,
+        fdb: View<'_>,
+        now: Tick,
+        ageing: u32,
+        key: Key,
     ) -> Option<Self> {
-        if let Some(port) = tables.stations.find(station) {
+        if let Some(port) = tables.stations.find(key) {
             return Some(Self(u32::from(port.0) << 16));
         }
-        let Entry { port, generation } = fdb.lookup(station, now, ageing)?;
+        let Entry { port, generation } = fdb.lookup(key, now, ageing)?;
         Some(Self(u32::from(port.0) << 16 | u32::from(generation.number())))
     }
 
@@ -207,7 +210,7 @@ fn count(learning: &Learning, learned: Learned) {
         Learned::Evicted { .. } => learning.evicted.add(1),
         Learned::Refused => learning.refused.add(1),
         Learned::Full => learning.full.add(1),
-        // What is damped is counted as a drop.
+        // Damped frames are counted as drops.
         Learned::Known | Learned::Refreshed | Learned::Busy | Learned::Damped { .. } => {}
     }
 }

@@ -23,8 +23,8 @@ use crate::tables::{Role, Tables};
 /// on every host, since it identifies frames from another heddle.
 pub const SNOOPING_MAC: MacAddr = MacAddr([0x02, 0x68, 0x65, 0x64, 0x64, 0x6c]);
 
-/// Ends the walk of a frame for a group: it reaches who wants the group, or all; what listeners say
-/// is heard by heddle alone, which speaks for them to others.
+/// Floods a multicast frame to its group's members, or to all ports. With snooping, IGMP and MLD messages go only to
+/// heddle, which proxies them.
 #[inline(never)]
 pub fn forward<R, T: Trace>(
     state: &mut WorkerState,
@@ -37,19 +37,19 @@ pub fn forward<R, T: Trace>(
     if addresses.destination & !0xf == 0x0180_c200_0000 {
         return Break(Verdict::Drop(drops::RESERVED_GROUP));
     }
-    let all = Break(Verdict::Flood(from.segment, List::ALL));
-    let Some(row) = tables.segment(from.segment) else { return all };
-    let Some(snooping) = &row.snooping else { return all };
+    let flood = Break(Verdict::Flood(from.segment, List::ALL));
+    let Some(row) = tables.segment(from.segment) else { return flood };
+    let Some(snooping) = &row.snooping else { return flood };
     if is_message(packet) && !matches!(from.port.role, Role::Host(_)) {
         return Break(punt(state, from, snooping.host));
     }
-    let Some(group) = group(packet) else { return all };
+    let Some(group) = group(packet) else { return flood };
     let list = tables.groups.find(Neighbor { segment: from.segment, address: group.into() });
     state.tell::<T>(|| TraceEvent::Group { group: group.into(), known: list != NO_MEMBERS });
     Break(Verdict::Flood(from.segment, list))
 }
 
-/// Gives what a listener or another heddle says to this one, by its port in the network, within the limit of the sender's.
+/// Punts an IGMP or MLD message or a convergence probe to the host stack, within the ingress port's rate limit.
 pub(crate) fn punt(state: &WorkerState, from: &Origin<'_>, host: PortId) -> Verdict {
     match &from.port.messages {
         Some(limit) if limit.admits(state.now) => Verdict::Punt(host),
@@ -58,7 +58,7 @@ pub(crate) fn punt(state: &WorkerState, from: &Origin<'_>, host: PortId) -> Verd
     }
 }
 
-/// The group that an IP packet is for, if it may leave its link. Behind a tag there is another link.
+/// The destination group of an untagged IP multicast packet, unless it is link-scoped.
 #[inline]
 fn group(packet: &Packet) -> Option<IpAddr> {
     let group: IpAddr = match packet.layers.kind {
@@ -70,7 +70,7 @@ fn group(packet: &Packet) -> Option<IpAddr> {
     (group.is_multicast() && !membership::is_link_scoped(group)).then_some(group)
 }
 
-/// Whether a packet says who listens, or asks (IGMP, MLD).
+/// Whether a packet is an IGMP or MLD query or report.
 #[inline]
 pub fn is_message(packet: &Packet) -> bool {
     let kind = match (packet.layers.kind, packet.layers.protocol) {
@@ -86,7 +86,7 @@ pub fn is_message(packet: &Packet) -> bool {
     kind.unwrap_or(false)
 }
 
-/// Whether a packet says so to heddle, and reaches nobody else.
+/// Whether a packet is an IGMP or MLD message that snooping consumes.
 #[cold]
 pub fn is_heard(
     tables: &Tables,
@@ -98,8 +98,8 @@ pub fn is_heard(
     snooped && addresses.is_to_group() && is_message(packet)
 }
 
-/// Whether a peer may say so although its source is none of the peer's stations: another heddle speaks
-/// for its listeners, and bridges ask.
+/// Whether a peer may send this IGMP or MLD message from a MAC address that is not one of its endpoints. Another
+/// heddle sends proxy reports, and bridges send queries.
 pub fn is_of_switch(
     tables: &Tables,
     segment: SegmentId,

@@ -17,14 +17,14 @@ use crate::context::state::WorkerState;
 use crate::drops;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Address;
-use crate::packet::headers::{at, layer3, layer4, turn_around};
+use crate::packet::headers::{address_to_sender, at, layer3, layer4};
 use crate::packet::parse::MacAddresses;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables, Unknown};
 
-/// Ends the walk of a question for an address: known ones are answered in place, unknown ones
-/// flooded or dropped, as the network has it. Whoever asks for its own address announces it, and
-/// is not answered. What comes from a peer goes on: there it has not been known.
+/// Answers an ARP or ND request for a known address in place. A request for an unknown address is flooded or dropped,
+/// as configured. One for the sender's own address is an announcement, and gets no answer. Requests from peers pass,
+/// since the peer did not know the address.
 #[inline(always)]
 pub fn answer<T: Trace>(
     state: &mut WorkerState,
@@ -72,7 +72,7 @@ fn resolve<T: Trace>(
     }
 }
 
-/// The address that the packet asks for, if it asks for one. Behind a tag there is another link.
+/// The target address of an untagged ARP request or neighbour solicitation.
 pub(crate) fn target(packet: &Packet) -> Option<Address> {
     match packet.layers.kind {
         _ if !packet.layers.are_plain() => None,
@@ -83,8 +83,8 @@ pub(crate) fn target(packet: &Packet) -> Option<Address> {
         Kind::Ipv6 if packet.layers.protocol == protocol::ICMPV6 => {
             let (icmp, body) = layer4::<icmpv6::Header>(packet)?;
             let (solicitation, _) = icmpv6::Neighbor::ref_from_prefix(body).ok()?;
-            let asks = icmp.kind == icmpv6::NEIGHBOR_SOLICITATION;
-            asks.then_some(Address::v6(solicitation.target_address))
+            let is_solicitation = icmp.kind == icmpv6::NEIGHBOR_SOLICITATION;
+            is_solicitation.then_some(Address::v6(solicitation.target_address))
         }
         _ => None,
     }
@@ -97,38 +97,37 @@ pub(crate) fn reply(mac: MacAddr, packet: &mut Packet) -> Option<()> {
     }
 }
 
-/// Turns a request into the answer of the station at `mac` (RFC 826): the sides are swapped.
+/// Rewrites an ARP request into the reply from `mac` (RFC 826).
 pub fn reply_arp(mac: MacAddr, packet: &mut Packet) -> Option<()> {
     let l3 = packet.layers.l3;
     let request: &mut arp::Packet = at(packet, l3)?;
     *request = request.reply(mac);
-    turn_around(mac, packet)
+    address_to_sender(mac, packet)
 }
 
-/// Turns a solicitation into the advertisement of the station at `mac`, in the same frame (RFC
-/// 4861, 7.2.4), with these flags beside those of every answer. `None`, and nothing changed, if it
-/// is not valid.
+/// Rewrites a neighbour solicitation into the advertisement from `mac` (RFC 4861, 7.2.4), with these extra flags.
+/// Returns `None`, and changes nothing, if the solicitation is invalid.
 pub fn reply_solicitation(mac: MacAddr, flags: u32, packet: &mut Packet) -> Option<()> {
     let (l3, l4) = (usize::from(packet.layers.l3), usize::from(packet.layers.l4));
     let (ip, _) = layer3::<ipv6::Header>(packet)?;
-    let (asker, hop_limit) = (ip.source(), ip.hop_limit);
+    let (requester, hop_limit) = (ip.source(), ip.hop_limit);
     let (icmp, body) = layer4::<icmpv6::Header>(packet)?;
     let (solicitation, _) = icmpv6::Neighbor::ref_from_prefix(body).ok()?;
     let target = solicitation.target();
     // RFC 4861, 7.1.1: anything else did not come from this link.
     let valid = hop_limit == icmpv6::NEIGHBOR_HOP_LIMIT && icmp.code == 0;
-    let direct = l4 == l3 + ipv6::HEADER_LEN;
-    if !valid || !direct {
+    let has_no_extensions = l4 == l3 + ipv6::HEADER_LEN;
+    if !valid || !has_no_extensions {
         return None;
     }
-    let advertisement = Advertisement::new(mac, flags, asker, target);
+    let advertisement = Advertisement::new(mac, flags, requester, target);
     if !packet.set_len(l3 + size_of::<Advertisement>()) {
         return None;
     }
     advertisement.write_to(packet.data_mut().get_mut(l3..)?).ok()?;
     packet.offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
-    turn_around(mac, packet)?;
-    if asker.is_unspecified() {
+    address_to_sender(mac, packet)?;
+    if requester.is_unspecified() {
         let l2: &mut ethernet::Header = at(packet, 0)?;
         l2.destination = ipv6::multicast_mac(ALL_NODES);
     }
@@ -146,15 +145,18 @@ struct Advertisement {
 }
 
 impl Advertisement {
-    /// Says that `target` is at `mac`, to whom has asked; to all nodes if that had no address.
-    fn new(mac: MacAddr, flags: u32, asker: Ipv6Addr, target: Ipv6Addr) -> Self {
-        let (destination, solicited) =
-            if asker.is_unspecified() { (ALL_NODES, 0) } else { (asker, icmpv6::SOLICITED) };
+    /// Advertises that `target` is at `mac`: to the requester, or to all nodes if the requester has no address.
+    fn new(mac: MacAddr, flags: u32, requester: Ipv6Addr, target: Ipv6Addr) -> Self {
+        let (destination, solicited) = if requester.is_unspecified() {
+            (ALL_NODES, 0)
+        } else {
+            (requester, icmpv6::SOLICITED)
+        };
         let flags = flags | icmpv6::OVERRIDE | solicited;
-        let mut this = Self {
+        let mut message = Self {
             ip: ipv6::Header {
                 version_class_flow: (6 << 28).into(),
-                payload_length: PAYLOAD.into(),
+                payload_length: ADVERTISEMENT_LEN.into(),
                 next_header: protocol::ICMPV6,
                 hop_limit: icmpv6::NEIGHBOR_HOP_LIMIT,
                 source_address: target.octets(),
@@ -169,18 +171,18 @@ impl Advertisement {
             option: icmpv6::LinkLayerAddress::new(icmpv6::TARGET_LINK_LAYER_ADDRESS, mac),
         };
         let pseudo = checksum::pseudo_v6(
-            &this.ip.source_address,
-            &this.ip.destination_address,
+            &message.ip.source_address,
+            &message.ip.destination_address,
             protocol::ICMPV6,
-            u32::from(PAYLOAD),
+            u32::from(ADVERTISEMENT_LEN),
         );
-        let body = Sum::of(&this.as_bytes()[ipv6::HEADER_LEN..]);
-        this.icmp.checksum = pseudo.combine(body).checksum();
-        this
+        let body = Sum::of(&message.as_bytes()[ipv6::HEADER_LEN..]);
+        message.icmp.checksum = pseudo.combine(body).checksum();
+        message
     }
 }
 
-const PAYLOAD: u16 = 32;
-const _: () = assert!(size_of::<Advertisement>() == ipv6::HEADER_LEN + PAYLOAD as usize);
+const ADVERTISEMENT_LEN: u16 = 32;
+const _: () = assert!(size_of::<Advertisement>() == ipv6::HEADER_LEN + ADVERTISEMENT_LEN as usize);
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);

@@ -5,11 +5,12 @@ use dataplane::wire::ethernet;
 
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
-use crate::packet::parse::{MALFORMED, MacAddresses, layers, plain_ipv4, split};
+use crate::packet::headers::split;
+use crate::packet::parse::{MALFORMED, MacAddresses, layers, plain_ipv4};
 use crate::tables::fdb::Key;
 use crate::tables::{Role, Tables};
 
-/// Classifies one packet of the batch; answers its addresses, zero if it has none.
+/// Parses one packet of the batch. Returns its MAC addresses, or zeros if the frame is too short.
 #[inline(always)]
 pub fn classify(
     state: &WorkerState,
@@ -17,12 +18,12 @@ pub fn classify(
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> MacAddresses {
-    let (addresses, layers) = look(state, tables, from, packet.data());
+    let (addresses, layers) = parse_and_prefetch(state, tables, from, packet.data());
     packet.layers = layers;
     addresses
 }
 
-/// The same for a packet of a port that others share: it may have outer headers.
+/// As [`classify`], for a packet that may have outer headers.
 #[inline(never)]
 pub fn classify_inside(
     state: &WorkerState,
@@ -30,15 +31,15 @@ pub fn classify_inside(
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> MacAddresses {
-    // They are still there: offsets are those of the frame without.
+    // The outer headers are still present, but the offsets are relative to the inner frame.
     let frame = packet.data().get(usize::from(from.outer)..).unwrap_or_default();
-    let (addresses, layers) = look(state, tables, from, frame);
+    let (addresses, layers) = parse_and_prefetch(state, tables, from, frame);
     packet.layers = Layers { outer: from.outer, ..layers };
     addresses
 }
 
 #[inline(always)]
-fn look(
+fn parse_and_prefetch(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -50,7 +51,7 @@ fn look(
     let addresses = MacAddresses::of(header);
     if let Some(key) = Key::of_word(from.segment, addresses.destination) {
         tables.stations.prefetch(key);
-        // Where addresses are configured, none will be looked for among the learned ones.
+        // A port that does not learn has only static MAC addresses as destinations.
         if from.port.learns {
             state.fdb.prefetch(key);
         }
@@ -61,7 +62,7 @@ fn look(
         state.fdb.prefetch(key);
     }
     let ethertype = header.ethertype.get();
-    // Nearly every frame is one of these, and then the offsets are constants.
+    // Nearly every frame is plain IPv4, whose offsets are constants.
     let layers = match plain_ipv4(frame, ethertype) {
         Some(layers) => layers,
         None => layers(frame, ethertype, || matches!(from.port.role, Role::Trunk(_))),

@@ -12,56 +12,54 @@ use crate::packet::outer;
 use crate::tables::services::Services;
 use crate::tables::{HostStack, Identity, Port, Role, Segment, Tables, Unknown};
 
-/// A port and a segment with what their rows say. Batches come from one port, so this seldom
-/// changes, but for trunks.
+/// The ingress port and segment of a packet, with their table rows. A batch comes from one port, so this seldom
+/// changes within a batch, except on trunks.
 #[derive(Debug, Clone, Copy)]
 pub struct Origin<'t> {
-    /// The port.
+    /// The ingress port, or the peer's port for a tunnelled packet.
     pub id: PortId,
-    /// Its row.
+    /// That port's row in the port table.
     pub port: &'t Port,
-    /// The segment that it is in, of a trunk the one that the packet's tag stands for;
-    /// [`SegmentId::NONE`] if there is none.
+    /// The packet's segment; on a trunk, the one that its VLAN tag maps to. [`SegmentId::NONE`] if it has none.
     pub segment: SegmentId,
-    /// heddle itself in that segment, if it has an address there.
+    /// The gateway's addresses in the segment, if it has any.
     pub gateway: Option<&'t Identity>,
-    /// The gateway's MAC as a word, one that no frame has if there is none.
+    /// The gateway's MAC address as a word. Without a gateway, a value that matches no MAC address.
     pub gateway_mac: u64,
-    /// heddle's own host stack there, if it has one.
+    /// The segment's port to heddle's host stack, if it has one.
     pub host: Option<&'t HostStack>,
-    /// How long addresses learned there live, in seconds.
+    /// The segment's MAC ageing time, in seconds.
     pub ageing: u32,
-    /// What becomes of questions for unknown addresses, where known ones are answered at the
-    /// source; `None` where they are not.
+    /// The action for ARP and ND requests for unknown addresses; `None` if ARP and ND suppression is off.
     pub unknown_neighbor: Option<Unknown>,
-    /// Whether addresses are checked there.
+    /// Whether the segment checks source IP addresses.
     pub guarded: bool,
-    /// What listens at virtual IP addresses there.
+    /// The segment's load-balanced services.
     pub services: Option<&'t Services>,
-    /// Whether it has to come encrypted.
+    /// Whether packets must arrive encrypted.
     pub sealed: bool,
-    /// Bytes of outer headers in front of its frames.
+    /// The length of the outer headers, in bytes.
     pub outer: u8,
-    /// By which port the packets come in.
-    entry: PortId,
-    /// What else the packets that come from here have in common.
+    /// The port that received the packets: the underlay's, for a peer.
+    receiving_port: PortId,
+    /// The VLAN or the outer headers that all packets of this origin share.
     mark: Mark,
-    /// The entry again, if all its packets come from here.
-    settled: PortId,
-    /// Whether another place was looked up before.
-    turned: bool,
-    /// Whether a port that was looked up has a policy.
-    ruled: bool,
+    /// Equal to `receiving_port` if all packets of that port have this origin, otherwise [`NO_PORT`].
+    uniform_port: PortId,
+    /// Whether the origin has changed within the run.
+    has_changed: bool,
+    /// Whether any port of the run has a policy.
+    has_policy: bool,
 }
 
-/// What tells packets of one port that come from different segments or peers.
+/// The header fields that distinguish the segments or peers behind one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mark {
-    /// Nothing does.
+    /// The port has only one segment.
     None,
-    /// The VLAN of a trunk's packets, zero for none.
+    /// The VLAN ID on a trunk; zero if untagged.
     Vid(u16),
-    /// Outer headers.
+    /// The outer source address and VNI.
     Outer(outer::Mark),
 }
 
@@ -75,7 +73,6 @@ impl Mark {
         }
     }
 
-    /// Whether a packet that came in by the same port has this mark.
     #[inline(always)]
     fn is_on(self, packet: &Packet) -> bool {
         match self {
@@ -87,27 +84,26 @@ impl Mark {
 }
 
 impl<'t> Origin<'t> {
-    /// What the tables say about where a packet comes from that still has its tag and its outer
-    /// headers.
+    /// Looks up the origin of a packet that still has its VLAN tag and outer headers.
     #[inline(never)]
     pub fn of(tables: &'t Tables, packet: &Packet) -> Self {
-        let entry = packet.in_port;
-        let port = tables.port(entry);
+        let receiving_port = packet.in_port;
+        let port = tables.port(receiving_port);
         let mark = Mark::of(&port.role, packet);
         let (id, port, segment, outer) = match (&port.role, mark) {
-            (Role::Trunk(trunk), Mark::Vid(vid)) => (entry, port, trunk.segment(vid), 0),
+            (Role::Trunk(trunk), Mark::Vid(vid)) => (receiving_port, port, trunk.segment(vid), 0),
             (Role::Underlay(_), Mark::Outer(mark)) => match peer(tables, mark) {
                 Some((id, segment)) => (id, tables.port(id), segment, mark.len),
-                None => (entry, port, SegmentId::NONE, 0),
+                None => (receiving_port, port, SegmentId::NONE, 0),
             },
-            // What came sealed by a peer is the peer's, from wherever its packets seem to come.
+            // A decrypted packet belongs to the SA's peer, whatever its outer source address is.
             (Role::Tunnel(_), Mark::Outer(mark)) => match network(tables, port, mark) {
-                Some(segment) => (entry, port, segment, mark.len),
-                None => (entry, port, SegmentId::NONE, 0),
+                Some(segment) => (receiving_port, port, segment, mark.len),
+                None => (receiving_port, port, SegmentId::NONE, 0),
             },
-            (role, _) => (entry, port, role.segment(), 0),
+            (role, _) => (receiving_port, port, role.segment(), 0),
         };
-        let settled = if mark == Mark::None { entry } else { NO_PORT };
+        let uniform_port = if mark == Mark::None { receiving_port } else { NO_PORT };
         let row = tables.segment(segment);
         let gateway = row.and_then(|row: &Segment| row.gateway.as_deref());
         Self {
@@ -123,20 +119,19 @@ impl<'t> Origin<'t> {
             services: row.and_then(|row| row.services.as_deref()),
             sealed: port.role.seals(segment),
             outer,
-            entry,
+            receiving_port,
             mark,
-            settled,
-            turned: false,
-            ruled: port.policy.is_some(),
+            uniform_port,
+            has_changed: false,
+            has_policy: port.policy.is_some(),
         }
     }
 
-    /// The port by which the packets come in.
-    pub(crate) fn entry(&self) -> PortId {
-        self.entry
+    pub(crate) fn receiving_port(&self) -> PortId {
+        self.receiving_port
     }
 
-    /// What their outer headers have in common, if they have any.
+    /// The outer source address and VNI, if the packets are tunnelled.
     pub(crate) fn outer_mark(&self) -> Option<outer::Mark> {
         match self.mark {
             Mark::Outer(mark) => Some(mark),
@@ -144,53 +139,52 @@ impl<'t> Origin<'t> {
         }
     }
 
-    /// Whether packets have come from more than one place since it was first looked up.
+    /// Whether [`Origin::follow`] has seen more than one origin.
     pub fn has_turned(&self) -> bool {
-        self.turned
+        self.has_changed
     }
 
-    /// Whether any of them comes from a port with a [policy](crate::acl).
+    /// Whether any of the ports seen so far has a [policy](crate::acl).
     pub fn is_ruled(&self) -> bool {
-        self.ruled
+        self.has_policy
     }
 
-    /// Looks up where the next packet comes from, unless that is the same. Answers whether all of its
-    /// port's packets come from there, which then have no outer headers.
+    /// Updates the origin for the next packet. Returns whether all packets of its port share one origin; such packets
+    /// have no outer headers.
     #[inline(always)]
     pub fn follow(&mut self, tables: &'t Tables, packet: &Packet) -> bool {
-        let settled = self.settled == packet.in_port;
-        if !settled {
-            self.turn(tables, packet);
+        let is_uniform = self.uniform_port == packet.in_port;
+        if !is_uniform {
+            self.update(tables, packet);
         }
-        settled
-    }
-
-    /// The long way, for other ports, for trunks and for the underlay.
-    #[inline(never)]
-    fn turn(&mut self, tables: &'t Tables, packet: &Packet) {
-        if self.entry != packet.in_port || !self.mark.is_on(packet) {
-            self.turn_away(tables, packet);
-        }
+        is_uniform
     }
 
     #[inline(never)]
-    fn turn_away(&mut self, tables: &'t Tables, packet: &Packet) {
+    fn update(&mut self, tables: &'t Tables, packet: &Packet) {
+        if self.receiving_port != packet.in_port || !self.mark.is_on(packet) {
+            self.look_up_again(tables, packet);
+        }
+    }
+
+    #[inline(never)]
+    fn look_up_again(&mut self, tables: &'t Tables, packet: &Packet) {
         let next = Self::of(tables, packet);
-        *self = Self { turned: true, ruled: self.ruled || next.ruled, ..next };
+        *self = Self { has_changed: true, has_policy: self.has_policy || next.has_policy, ..next };
     }
 }
 
-/// The tunnel port of a peer and the segment of a network that both have.
+/// The sending peer's tunnel port and the VNI's segment, if the peer is in that network.
 fn peer(tables: &Tables, mark: outer::Mark) -> Option<(PortId, SegmentId)> {
     let peer = tables.peers.find(mark.source)?;
     Some((peer, network(tables, tables.port(peer), mark)?))
 }
 
-/// The segment of a network that a peer has as well.
+/// The VNI's segment, if the peer is in that network.
 fn network(tables: &Tables, peer: &Port, mark: outer::Mark) -> Option<SegmentId> {
     let segment = tables.vnis.find(Some(mark.vni?))?;
     peer.role.carries(segment).then_some(segment)
 }
 
-/// A number that no port has: control gives lower ones.
+/// A port number that the control plane never assigns.
 const NO_PORT: PortId = PortId(u16::MAX);

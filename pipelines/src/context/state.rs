@@ -10,7 +10,7 @@ use dataplane::pipeline::Trace;
 use dataplane::shm::SharedLines;
 use dataplane::time::{Nanos, Tick};
 
-use crate::cache::FlowCache;
+use crate::context::flow_cache::FlowCache;
 use crate::context::undo::Translated;
 use crate::observe::observers::Observers;
 use crate::observe::trace::TraceEvent;
@@ -20,96 +20,96 @@ use crate::tables::duplicates::{DuplicateEvent, DuplicateLog};
 use crate::tables::fdb;
 use crate::tables::fragments::Fragments;
 
-/// The state of one worker: written by it alone, but for the tables that all workers share.
+/// The state of one worker. Only that worker writes it, except for the shared tables.
 pub struct WorkerState {
-    /// Whose it is.
+    /// The worker's ID.
     pub worker: WorkerId,
-    /// The learned addresses, shared by all workers.
+    /// The learned MAC addresses, shared by all workers.
     pub fdb: Arc<fdb::Table>,
-    /// The connections that are translated, shared by all workers.
+    /// The NAT conntrack table, shared by all workers.
     pub connections: Arc<conntrack::Table>,
-    /// The flows that rules have allowed, shared by all workers.
+    /// The conntrack table of flows that ACLs have allowed, shared by all workers.
     pub flows: Arc<conntrack::Table>,
-    /// What balancing came to.
+    /// The load-balancing and conntrack counters.
     pub balancing: Arc<Balancing>,
-    /// Packets for services that come in fragments.
+    /// The NAT translations of fragmented packets.
     pub fragments: Fragments,
-    /// What was translated last.
+    /// The last NAT rewrite, so that it can be undone.
     pub translated: Option<Translated>,
     /// The time of the batch.
     pub now: Nanos,
-    /// The time of the batch, for ageing.
+    /// The time of the batch in seconds, for ageing.
     pub tick: Tick,
-    /// What learning came to.
+    /// The MAC learning counters.
     pub learning: Arc<Learning>,
-    /// Addresses that were seen in two places.
+    /// The log of duplicate MAC addresses.
     pub duplicates: Arc<DuplicateLog>,
-    /// The addresses of the packets at hand: what classifying leaves to walking.
+    /// The MAC addresses of each packet in the run, from the parse pass.
     pub addresses: Vec<MacAddresses>,
-    /// Hashes of the connections that those belong to, where there are services.
+    /// The conntrack hash of each packet in the run, in networks with services.
     pub hashes: Vec<u64>,
-    /// Where these connections probably are.
+    /// The probable conntrack slot of each packet in the run.
     pub hints: Vec<Hint>,
-    /// That of the packet at hand.
+    /// The probable conntrack slot of the current packet.
     pub hint: Hint,
-    /// The peers of packets that are emitted and not encrypted yet, in the order of those.
+    /// Always empty: packets are encrypted when they are emitted.
     pub unsealed: Vec<PortId>,
-    /// Whether the last packets that left by tunnels were encrypted: the next will probably be, too.
+    /// Unused; kept for compatibility.
     pub seals: bool,
-    /// The decisions of recent flows. Only a [`Switch`](crate::switch::Switch) has them.
+    /// The flow cache. Only a [`Switch`](crate::switch::Switch) has one.
     pub cache: Option<Box<FlowCache>>,
     /// The lookups in `connections` since the cache began to record a decision.
     pub connection_reads: Cell<Reads>,
-    /// Those in `flows`.
+    /// The lookups in `flows` during the same time.
     pub flow_reads: Cell<Reads>,
-    /// Whoever watches at the moment.
+    /// The active tracer and capture recorder, if any.
     pub watch: Option<Box<Observers>>,
 }
 
-/// How often each outcome of learning other than "known" came up.
+/// Counters of MAC learning outcomes.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct Learning {
-    /// Addresses inserted.
+    /// MAC addresses that were inserted.
     pub learned: Counter,
-    /// Addresses that appeared behind another port.
+    /// MAC addresses that moved to another port.
     pub moved: Counter,
-    /// Entries that gave way to a port with fewer.
+    /// Entries that were evicted for a port with fewer entries.
     pub evicted: Counter,
-    /// Addresses not learned: the port has as many as it may have.
+    /// MAC addresses that were not learned because the port was at its limit.
     pub refused: Counter,
-    /// Addresses not learned: no room.
+    /// MAC addresses that were not learned because the FDB was full.
     pub full: Counter,
 }
 
-/// New connections, and how often they were special.
+/// Counters of new connections.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct Balancing {
-    /// Connections begun, of services and others.
+    /// NAT connections that were created.
     pub begun: Counter,
-    /// Connections whose backend sees another port of the client, since its own is in use there.
+    /// Connections whose source port was remapped because it was in use at the backend.
     pub other_ports: Counter,
-    /// Connections from outside whose backend sees the gateway in place of the client.
+    /// External connections whose source was translated to the gateway's address.
     pub masqueraded: Counter,
-    /// Connections for which there is no backend.
+    /// Connections that found no backend.
     pub without_backend: Counter,
-    /// Flows that access rules have allowed.
+    /// Flows that ACLs have allowed.
     pub allowed: Counter,
-    /// Segments of connections that have ended.
+    /// Packets of connections that have already ended.
     pub late: Counter,
 }
 
 impl WorkerState {
-    /// The state of a worker that has seen nothing. Whose it is it learns with its tables.
+    /// Creates an empty state. The worker's ID is set when it subscribes to the tables.
     pub fn new(fdb: Arc<fdb::Table>) -> Self {
         let (learning, duplicates, balancing) = Default::default();
-        // Room for a few: control gives workers a common one.
-        let few = |count| {
+        // Small placeholders: the control plane replaces them with tables that all workers share.
+        let small_table = |count| {
             let lines = SharedLines::heap(conntrack::lines_for(count));
             Arc::new(conntrack::Table::new(lines, 0))
         };
-        let (connections, flows) = (few(64), few(1024));
+        let (connections, flows) = (small_table(64), small_table(1024));
         Self {
             worker: WorkerId::default(),
             fdb,
@@ -126,7 +126,7 @@ impl WorkerState {
             hashes: Vec::with_capacity(BATCH),
             hints: Vec::with_capacity(BATCH),
             hint: Hint::NONE,
-            unsealed: Vec::with_capacity(BATCH),
+            unsealed: Vec::new(),
             seals: false,
             cache: None,
             connection_reads: Cell::default(),
@@ -135,10 +135,10 @@ impl WorkerState {
         }
     }
 
-    /// The connection that the packet at hand belongs to.
+    /// Looks up the current packet's connection, and records the read for the flow cache.
     #[inline(always)]
-    pub fn find(&self, question: &Lookup) -> Option<Found<'_>> {
-        let found = self.connections.find_near(self.hint, question, self.tick);
+    pub fn find(&self, lookup: &Lookup) -> Option<Found<'_>> {
+        let found = self.connections.find_near(self.hint, lookup, self.tick);
         Reads::note(&self.connection_reads, found.as_ref());
         found
     }
@@ -150,25 +150,25 @@ impl WorkerState {
         inserted
     }
 
-    /// Notes an address that was seen in another place than its own.
+    /// Records a duplicate MAC address.
     #[cold]
-    pub fn note(&self, sighting: DuplicateEvent) {
-        self.duplicates.note(sighting, self.tick);
+    pub fn note(&self, event: DuplicateEvent) {
+        self.duplicates.note(event, self.tick);
     }
 
-    /// Tells what a step did, in walks that are watched.
+    /// Emits a trace event, if tracing is on.
     #[inline(always)]
-    pub fn tell<T: Trace>(&mut self, told: impl FnOnce() -> TraceEvent) {
-        self.watched::<T>(|watch, _| watch.tell(told));
+    pub fn tell<T: Trace>(&mut self, event: impl FnOnce() -> TraceEvent) {
+        self.watched::<T>(|observers, _| observers.tell(event));
     }
 
-    /// Lets whoever watches see something, in walks that are watched.
+    /// Calls `notify` with the observers, if tracing or capture is on.
     #[inline(always)]
-    pub fn watched<T: Trace>(&mut self, see: impl FnOnce(&mut Observers, Nanos)) {
+    pub fn watched<T: Trace>(&mut self, notify: impl FnOnce(&mut Observers, Nanos)) {
         if T::ON
-            && let Some(watch) = &mut self.watch
+            && let Some(observers) = &mut self.watch
         {
-            see(watch, self.now);
+            notify(observers, self.now);
         }
     }
 }

@@ -8,16 +8,16 @@ use crate::context::state::WorkerState;
 use crate::packet::headers::at;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
 
-/// What was translated last, in a network with services.
+/// The state of a packet before its last NAT rewrite.
 #[derive(Clone, Copy)]
 pub struct Translated {
     pub(crate) headers: Headers,
-    /// As it was.
+    /// The original Ethernet header.
     pub(crate) l2: ethernet::Header,
     pub(crate) old: Ends,
 }
 
-/// Makes the packet that was translated last what it was, so that its sender knows it again.
+/// Undoes the packet's last NAT rewrite, so that its sender recognises it in an ICMP error.
 #[cold]
 pub fn restore(state: &mut WorkerState, from: &Origin<'_>, packet: &mut Packet) {
     let translated = state.translated.take().filter(|_| from.services.is_some());

@@ -4,7 +4,7 @@ use dataplane::drops::*;
 
 use crate::drops::*;
 
-/// In the order of the reasons.
+/// The hint for each drop reason, in the order of the reasons' numbers.
 const HINTS: &[(Reason, &str)] = &[
     (NO_MEMORY, "Raise `memory` in [host], or reduce the load."),
     (NO_QUEUE, "The egress port must be active: `heddle show ports` shows what it is waiting for."),
@@ -134,7 +134,7 @@ const HINTS: &[(Reason, &str)] = &[
     (BAD_MEMBERSHIP, "Listeners must send valid reports on the link itself."),
 ];
 
-/// What would have to change for what is dropped for this reason; nothing if there is no such reason.
+/// The hint for a drop reason; empty for an unknown reason.
 pub fn remedy(reason: Reason) -> &'static str {
     HINTS.iter().find(|(known, _)| *known == reason).map_or("", |(_, remedy)| remedy)
 }
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_has_a_remedy() {
+    fn every_drop_reason_has_a_hint() {
         for explanation in explanations() {
             let remedy = remedy(explanation.reason);
             assert!(remedy.ends_with('.'), "{} has no line among the remedies", explanation.symbol);

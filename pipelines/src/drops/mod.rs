@@ -2,7 +2,10 @@
 
 pub mod hints;
 
+use std::ops::ControlFlow::Break;
+
 use dataplane::drops::{Explanation, OF_THE_LOOP, Reason};
+use dataplane::pipeline::{Step, Verdict};
 
 dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     /// The reasons of the walk, in the order of their numbers.
@@ -63,15 +66,20 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
 const HOST_STACK_BASE: u8 = 88;
 
 dataplane::drop_reasons! { HOST_STACK_BASE,
-    /// The reasons of heddle's own host stack, beside those that it shares with the others.
+    /// The drop reasons of heddle's host stack, apart from those that it shares with the walk.
     OF_THE_HOST_STACK,
     UNANSWERABLE = "unanswerable", "The frame was for heddle itself but cannot be answered: it is malformed, tagged, or from an address outside the network.";
     BAD_MEMBERSHIP = "bad_membership", "An IGMP or MLD message was malformed, or came from beyond the link.";
 }
 
-/// All explanations: the loop's, the walk's and the host stack's.
+/// The descriptions of all drop reasons: the worker loop's, the walk's and the host stack's.
 pub fn explanations() -> impl Iterator<Item = &'static Explanation> {
     OF_THE_LOOP.iter().chain(OF_THE_WALK).chain(OF_THE_HOST_STACK)
+}
+
+#[inline(always)]
+pub(crate) fn drop<T>(reason: Reason) -> Step<T> {
+    Break(Verdict::Drop(reason))
 }
 
 #[cfg(test)]
@@ -81,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn symbols_and_numbers_are_unique() {
+    fn drop_symbols_and_numbers_are_unique() {
         let symbols: HashSet<_> = explanations().map(|e| e.symbol).collect();
         let numbers: HashSet<_> = explanations().map(|e| e.reason).collect();
         assert_eq!(symbols.len(), explanations().count());

@@ -10,17 +10,16 @@ use std::net::IpAddr;
 use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::ids::MacAddr;
-use dataplane::memory::{Kind, Packet};
+use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::{icmp, icmpv6, protocol};
 
-use super::host_port;
-use crate::bridge::mss;
+use crate::bridge::{host_port, mss};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::icmp::{error, too_big};
-use crate::nat::published::{address, locate};
+use crate::nat::published::{locate, set_macs};
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::{Address, Socket};
 use crate::packet::fragment::Fragment;
@@ -35,7 +34,7 @@ use crate::tables::{Role, Tables};
 
 const DNS: u16 = 53;
 
-/// Delivers a packet from the shared link to a local endpoint of a routed subnet. Other destinations go on.
+/// Delivers a packet from the shared link to a local endpoint of a routed subnet. Other packets continue.
 #[inline(never)]
 pub fn enter<T: Trace>(
     state: &mut WorkerState,
@@ -53,9 +52,9 @@ pub fn enter<T: Trace>(
     // A remote endpoint would reply to its own host, which has the same address.
     let local = locate(tables, Neighbor { segment, address })
         .filter(|(_, port)| !matches!(tables.port(*port).role, Role::Tunnel(_)));
-    if let Some((gateway, (station, port))) = gateway.zip(local) {
-        let way = Egress { port, segment };
-        return forward::<T>(state, tables, from, (way, [gateway.mac, station]), packet);
+    if let Some((gateway, (mac, port))) = gateway.zip(local) {
+        let egress = Egress { port, segment };
+        return forward::<T>(state, tables, from, egress, [gateway.mac, mac], packet);
     }
     if error::answer(from, None, IcmpCause::NoHost, packet).is_none() {
         return Break(Verdict::Drop(drops::NO_ROUTE));
@@ -67,11 +66,11 @@ pub fn enter<T: Trace>(
 /// Whether the kernel has routed an endpoint's packet back. Its rules forbid that, but networks stay
 /// apart without them too.
 fn is_from_endpoint(tables: &Tables, packet: &Packet) -> bool {
-    addresses(packet).is_none_or(|Ends { source, .. }| {
-        let own = IpAddr::from(source.address);
+    Ends::of_addresses(packet).is_none_or(|Ends { source, .. }| {
+        let sender = IpAddr::from(source.address);
         match tables.host.route(source.address) {
-            Some((subnet, _)) => subnet.gateway != Some(own),
-            None => tables.exit.as_ref().is_some_and(|exit| exit.addresses.contains(&own)),
+            Some((subnet, _)) => subnet.gateway != Some(sender),
+            None => tables.exit.as_ref().is_some_and(|exit| exit.addresses.contains(&sender)),
         }
     })
 }
@@ -87,8 +86,8 @@ pub fn leave<T: Trace>(
     if is_on_link(tables, from, packet) {
         return Break(host_port::leave::<T>(state, tables, from, packet));
     }
-    let way = Egress { port: exit.port, segment: exit.segment };
-    forward::<T>(state, tables, from, (way, [exit.station, exit.next_hop]), packet)
+    let egress = Egress { port: exit.port, segment: exit.segment };
+    forward::<T>(state, tables, from, egress, [exit.station, exit.next_hop], packet)
 }
 
 #[inline(always)]
@@ -96,23 +95,24 @@ fn forward<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    (way, stations): (Egress, [MacAddr; 2]),
+    egress: Egress,
+    macs: [MacAddr; 2],
     packet: &mut Packet,
 ) -> Step {
-    let to = tables.port(way.port);
-    too_big::answer::<T>(state, from, (way, to), packet)?;
-    if from.port.mtu != to.mtu {
-        mss::limit::<T>(state, from.port.mtu.min(to.mtu), packet);
-    }
-    state.tell::<T>(|| TraceEvent::Routed(stations[1]));
-    address(packet, stations);
-    Break(Verdict::Forward(way))
+    let to = tables.port(egress.port);
+    too_big::answer::<T>(state, from, (egress, to), packet)?;
+    mss::clamp_if_mtus_differ::<T>(state, from.port, to, packet);
+    state.tell::<T>(|| TraceEvent::Routed(macs[1]));
+    set_macs(packet, macs);
+    Break(Verdict::Forward(egress))
 }
 
-/// Whether a packet's sender is behind the network's host port, as the kernel sees it. That includes addresses
-/// outside the network's subnets: the host may have a route to them through an endpoint.
+/// Whether the kernel sees a packet's sender behind the network's host port. That includes addresses outside the
+/// network's subnets: the host may have a route to them through an endpoint.
 fn is_on_link(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
-    let Some(Ends { source: Socket { address, .. }, .. }) = addresses(packet) else { return false };
+    let Some(Ends { source: Socket { address, .. }, .. }) = Ends::of_addresses(packet) else {
+        return false;
+    };
     let routes = tables.segment(from.segment).and_then(|row| row.routes.as_deref());
     let is_routed = |subnet: &Subnet| tables.host.is_on_link(from.segment, subnet.first());
     routes.is_some_and(|routes| match routes.subnet(address.into()) {
@@ -120,16 +120,16 @@ fn is_on_link(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
         None => routes
             .subnets
             .iter()
-            .any(|own| own.first().is_v4() == address.is_v4() && is_routed(own)),
+            .any(|subnet| subnet.first().is_v4() == address.is_v4() && is_routed(subnet)),
     })
 }
 
 /// Whether the host's replies to a packet would reach its sender. By the shared link, that has to be a configured
 /// endpoint of a routed subnet, with its own MAC address.
 pub fn is_routed_back(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
-    let Some(Ends { source, .. }) = addresses(packet) else { return false };
+    let Some(Ends { source, .. }) = Ends::of_addresses(packet) else { return false };
     let neighbor = Neighbor { segment: from.segment, address: source.address };
-    let is_sender = |station: MacAddr| packet.data().get(6..12) == Some(&station.0);
+    let is_sender = |mac: MacAddr| packet.data().get(6..12) == Some(&mac.0);
     !matches!(from.port.role, Role::Tunnel(_))
         && (is_on_link(tables, from, packet)
             || tables.host.routes_to(from.segment, source.address)
@@ -145,15 +145,16 @@ pub fn takes(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
         })
     };
     let is_link_local = |Ends { destination, .. }| {
-        matches!(destination.address.into(), IpAddr::V6(own) if own.is_unicast_link_local())
+        matches!(destination.address.into(), IpAddr::V6(ip) if ip.is_unicast_link_local())
             && is_on_link(tables, from, packet)
     };
     !is_for_own_stack(from, packet)
-        && addresses(packet).is_some_and(|ends| is_gateway(ends) || is_link_local(ends))
+        && Ends::of_addresses(packet).is_some_and(|ends| is_gateway(ends) || is_link_local(ends))
         && is_routed_back(tables, from, packet)
 }
 
-/// heddle keeps DNS, the source ports of health checks, echo requests and neighbour discovery.
+/// Whether heddle's own stack handles a packet: DNS, the source ports of health checks, echo requests and neighbour
+/// discovery.
 fn is_for_own_stack(from: &Origin<'_>, packet: &Packet) -> bool {
     let is_own = |protocol, port| {
         matches!(protocol, protocol::TCP | protocol::UDP)
@@ -175,13 +176,4 @@ fn is_for_own_stack(from: &Origin<'_>, packet: &Packet) -> bool {
         protocol::ICMPV6 => kind.is_none_or(|kind| kind >= 128 && kind != icmpv6::ECHO_REPLY),
         _ => false,
     }
-}
-
-/// The addresses of an untagged IP packet.
-pub(crate) fn addresses(packet: &Packet) -> Option<Ends> {
-    let layers = packet.layers;
-    let headers =
-        Headers { kind: layers.kind, l3: layers.l3.into(), l4: None, protocol: layers.protocol };
-    let is_ip = matches!(layers.kind, Kind::Ipv4 | Kind::Ipv6) && layers.are_plain();
-    is_ip.then(|| Ends::read(packet.data(), &headers))?
 }

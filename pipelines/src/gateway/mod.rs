@@ -19,20 +19,22 @@ use dataplane::wire::{arp, icmp, icmpv6, ipv4, ipv6, protocol, udp};
 use zerocopy::FromBytes;
 use zerocopy::network_endian::U16;
 
-use crate::bridge::neighbor;
+use crate::bridge::{self, neighbor};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::nat::{snat, via_kernel};
 use crate::observe::trace::TraceEvent;
 use crate::packet::fragment::Fragment;
-use crate::packet::headers::{HOP_LIMIT, at, layer3, layer4, turn_around};
+use crate::packet::headers::{
+    HOP_LIMIT, address_to_sender, at, has_bad_ipv4_header, layer3, layer4,
+};
 use crate::packet::parse::MacAddresses;
 use crate::tables::conntrack::snat::SnatAddress;
 use crate::tables::{Identity, Limits, Tables};
 
-/// Ends the walk of what is for the gateway's station: with a reply, a punt to the host stack, or on its way to
-/// where it is routed. Everything else goes on.
+/// Handles a frame for the gateway's MAC address: replies in place, punts it to the host stack, or routes it. Other
+/// frames continue.
 #[inline(always)]
 pub fn answer<T: Trace>(
     state: &mut WorkerState,
@@ -41,16 +43,16 @@ pub fn answer<T: Trace>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step {
-    let mine = addresses.destination == from.gateway_mac;
-    if !mine && !addresses.is_to_group() {
+    let is_for_gateway = addresses.destination == from.gateway_mac;
+    if !is_for_gateway && !addresses.is_to_group() {
         return Continue(());
     }
     let Some(gateway) = from.gateway else { return Continue(()) };
-    // The kernel answers for the stations of a Linux bridge.
-    if !mine && from.port.bars.is_host_port() {
+    // On a Linux bridge, the kernel answers for the gateway's addresses.
+    if !is_for_gateway && from.port.bars.is_host_port() {
         return Continue(());
     }
-    if mine && has_bad_checksum(gateway, packet) {
+    if is_for_gateway && has_bad_checksum(gateway, packet) {
         return Break(Verdict::Drop(drops::BAD_CHECKSUM));
     }
     if reply(gateway, packet).is_some() {
@@ -58,7 +60,7 @@ pub fn answer<T: Trace>(
         state.tell::<T>(|| TraceEvent::Answered(kind));
         return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
     }
-    if mine { receive::<T>(state, tables, from, gateway, packet) } else { Continue(()) }
+    if is_for_gateway { receive::<T>(state, tables, from, gateway, packet) } else { Continue(()) }
 }
 
 /// Checks the IPv4 header (RFC 1812, 5.2.2), and an ICMP message that is addressed to the gateway.
@@ -79,18 +81,11 @@ fn has_bad_checksum(gateway: &Identity, packet: &Packet) -> bool {
     };
     is_own_icmp
         && packet.offload.checksum == Checksum::Unverified
-        && Layers::of(frame).is_some_and(|all| !all.fragment && !checksum::verify(frame, &all))
+        && Layers::of(frame)
+            .is_some_and(|layers| !layers.fragment && !checksum::verify(frame, &layers))
 }
 
-/// Whether it is IPv4 with a wrong header checksum.
-#[inline]
-pub(crate) fn has_bad_ipv4_header(packet: &Packet) -> bool {
-    let (l3, ip) = (usize::from(packet.layers.l3), layer3::<ipv4::Header>(packet));
-    let header = || packet.data().get(l3..l3 + ip?.0.length()?);
-    packet.layers.kind == Kind::Ipv4 && header().is_some_and(|header| !Sum::of(header).is_right())
-}
-
-/// What becomes of a packet for the gateway's station that has no answer in place.
+/// Handles a packet for the gateway's MAC address that cannot be answered in place.
 #[inline(never)]
 fn receive<T: Trace>(
     state: &mut WorkerState,
@@ -109,7 +104,7 @@ fn receive<T: Trace>(
     let (is_ip, exit) = (packet.layers.kind != Kind::Arp, tables.exit.as_deref());
     let is_from_host = exit.is_some_and(|exit| exit.segment == from.segment);
     if is_neighbor_reply(packet) && tables.host_port(from.segment).is_some() {
-        return Break(host_port::leave::<T>(state, tables, from, packet));
+        return Break(bridge::host_port::leave::<T>(state, tables, from, packet));
     }
     if gateway.owns(address) {
         if is_from_host {
@@ -133,7 +128,8 @@ fn receive<T: Trace>(
     route::pass::<T>(state, tables, from, address, packet)
 }
 
-/// Whether it answers a request of the host's kernel. heddle's own stack resolves no addresses.
+/// Whether a packet is an ARP reply or a neighbour advertisement. Those are for the host's kernel, since heddle's own
+/// stack resolves no addresses.
 fn is_neighbor_reply(packet: &Packet) -> bool {
     let is_advertisement =
         |(icmp, _): (&icmpv6::Header, _)| icmp.kind == icmpv6::NEIGHBOR_ADVERTISEMENT;
@@ -151,24 +147,24 @@ fn is_neighbor_reply(packet: &Packet) -> bool {
 /// Gives the packet to the host stack, within the limits of the network and the sender.
 fn punt(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> Verdict {
     let Some(host) = from.host else { return Verdict::Drop(NO_HOST_STACK) };
-    let Limits { questions, rest, senders, .. } = &*host.limits;
-    let is_admitted = if asks_for_name(packet) {
-        questions.admits(state.now)
+    let Limits { questions: dns_limit, rest: other_limit, senders, .. } = &*host.limits;
+    let is_admitted = if is_dns_query(packet) {
+        dns_limit.admits(state.now)
     } else {
-        let share = from.id.index().checked_rem(senders.len()).map(|place| &senders[place]);
-        share.is_none_or(|share| share.admits(state.now)) && rest.admits(state.now)
+        let sender_limit = from.id.index().checked_rem(senders.len()).map(|index| &senders[index]);
+        sender_limit.is_none_or(|sender_limit| sender_limit.admits(state.now))
+            && other_limit.admits(state.now)
     };
     if is_admitted { Verdict::Punt(host.port) } else { Verdict::Drop(drops::PUNT_LIMIT) }
 }
 
-/// Whether it is a datagram for the port of DNS (RFC 1035, 4.2.1).
-fn asks_for_name(packet: &Packet) -> bool {
+/// Whether a packet is UDP for the DNS port (RFC 1035, 4.2.1).
+fn is_dns_query(packet: &Packet) -> bool {
     packet.layers.protocol == protocol::UDP
         && layer4::<udp::Header>(packet).is_some_and(|(udp, _)| udp.destination_port == 53)
 }
 
-/// Rewrites a request to the gateway into its answer; `None`, and nothing changed, if it is not
-/// one that can be answered so.
+/// Rewrites a request to the gateway into its reply. Returns `None`, and changes nothing, for any other packet.
 fn reply(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     match packet.layers.kind {
         Kind::Arp => reply_arp(gateway, packet),
@@ -184,21 +180,21 @@ fn reply(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     }
 }
 
-/// Whether the request asks for one of the gateway's addresses, and then its answer.
 fn reply_arp(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     let (request, _) = layer3::<arp::Packet>(packet)?;
-    let asked = request.operation == arp::REQUEST && gateway.v4.contains(&request.target());
-    if asked { neighbor::reply_arp(gateway.mac, packet) } else { None }
+    let is_for_gateway =
+        request.operation == arp::REQUEST && gateway.v4.contains(&request.target());
+    if is_for_gateway { neighbor::reply_arp(gateway.mac, packet) } else { None }
 }
 
 /// RFC 792: an echo reply is the echo with the addresses swapped and another type.
 fn reply_echo(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     let (ip, _) = layer3::<ipv4::Header>(packet)?;
-    let asked = packet.layers.protocol == protocol::ICMP
+    let is_for_gateway = packet.layers.protocol == protocol::ICMP
         && gateway.v4.contains(&ip.destination())
         && !ip.is_fragment();
     let (echo, _) = layer4::<icmp::Header>(packet)?;
-    if !asked || echo.kind != icmp::ECHO || echo.code != 0 {
+    if !is_for_gateway || echo.kind != icmp::ECHO || echo.code != 0 {
         return None;
     }
     let (l3, l4) = (packet.layers.l3, packet.layers.l4);
@@ -210,11 +206,11 @@ fn reply_echo(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     ipv4::fill_checksum(bytes);
     let partial = packet.offload.checksum == Checksum::Partial;
     let echo: &mut icmp::Header = at(packet, l4)?;
-    retype(&mut echo.kind, icmp::ECHO_REPLY, &mut echo.checksum, partial);
-    turn_around(gateway.mac, packet)
+    set_icmp_type(&mut echo.kind, icmp::ECHO_REPLY, &mut echo.checksum, partial);
+    address_to_sender(gateway.mac, packet)
 }
 
-/// RFC 4443, 4.2: as for IPv4. Swapped addresses leave the pseudo-header's sum as it is.
+/// Answers an ICMPv6 echo request (RFC 4443, 4.2). Swapping the addresses does not change the pseudo-header's sum.
 fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     let (l3, l4) = (packet.layers.l3, packet.layers.l4);
     let partial = packet.offload.checksum == Checksum::Partial;
@@ -226,8 +222,8 @@ fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
         (header.destination_address, header.source_address);
     header.hop_limit = HOP_LIMIT;
     let echo: &mut icmpv6::Header = at(packet, l4)?;
-    retype(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, partial);
-    turn_around(gateway.mac, packet)
+    set_icmp_type(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, partial);
+    address_to_sender(gateway.mac, packet)
 }
 
 /// Answers an IPv6 echo request fragment by fragment, since the host stack does not reassemble IPv6. Later
@@ -242,26 +238,30 @@ fn reply_fragment(gateway: &Identity, packet: &mut Packet) -> Option<()> {
         if echo.kind != icmpv6::ECHO_REQUEST {
             return None;
         }
-        retype(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, false);
+        set_icmp_type(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, false);
     }
     let header: &mut ipv6::Header = at(packet, u8::try_from(headers.l3).ok()?)?;
     (header.source_address, header.destination_address) =
         (header.destination_address, header.source_address);
     header.hop_limit = HOP_LIMIT;
-    turn_around(gateway.mac, packet)
+    address_to_sender(gateway.mac, packet)
 }
 
-/// As for ARP.
+/// Answers a neighbour solicitation for one of the gateway's addresses.
 fn reply_solicitation(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     let (_, body) = layer4::<icmpv6::Header>(packet)?;
     let (solicitation, _) = icmpv6::Neighbor::ref_from_prefix(body).ok()?;
-    let asked = gateway.v6.contains(&solicitation.target());
-    if asked { neighbor::reply_solicitation(gateway.mac, icmpv6::ROUTER, packet) } else { None }
+    let is_for_gateway = gateway.v6.contains(&solicitation.target());
+    if is_for_gateway {
+        neighbor::reply_solicitation(gateway.mac, icmpv6::ROUTER, packet)
+    } else {
+        None
+    }
 }
 
-/// Changes an ICMP type and takes that into the checksum, unless that is still to be computed.
+/// Changes an ICMP type, and updates the checksum unless that is partial.
 #[inline(always)]
-fn retype(kind: &mut u8, to: u8, sum: &mut U16, partial: bool) {
+fn set_icmp_type(kind: &mut u8, to: u8, sum: &mut U16, partial: bool) {
     let (old, new) = (Sum::word(u16::from(*kind) << 8), Sum::word(u16::from(to) << 8));
     *kind = to;
     if !partial {

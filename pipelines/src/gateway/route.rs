@@ -17,13 +17,13 @@ use crate::nat::published::locate;
 use crate::nat::snat;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::is_routed;
-use crate::packet::headers::{at, count_hop, layer3};
+use crate::packet::headers::{at, decrement_ttl, layer3};
 use crate::packet::icmp_error::IcmpCause;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables};
 use crate::{bridge, drops};
 
-/// Passes on what the gateway was given for somebody else, or says why not.
+/// Routes a packet that was sent to the gateway's MAC address, or answers it with an ICMP error.
 #[inline(never)]
 pub fn pass<T: Trace>(
     state: &mut WorkerState,
@@ -39,16 +39,16 @@ pub fn pass<T: Trace>(
     if !(is_routed(sender) && is_routed(destination)) {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     }
-    let refuse = |state: &mut WorkerState, offence, packet: &mut Packet| {
+    let refuse = |state: &mut WorkerState, cause, packet: &mut Packet| {
         let source = routes.subnet(sender).and_then(|subnet| subnet.gateway);
-        refuse::<T>(state, from, (source, offence), packet)
+        refuse::<T>(state, from, source, cause, packet)
     };
-    if hops(packet) <= 1 {
+    if hop_limit(packet) <= 1 {
         return refuse(state, IcmpCause::Expired, packet);
     }
     let neighbor = Neighbor { segment: from.segment, address: destination.into() };
     match locate(tables, neighbor) {
-        Some(next) => hand_over::<T>(state, tables, from, next, packet),
+        Some((mac, port)) => forward_routed::<T>(state, tables, from, mac, port, packet),
         None if routes.subnet(destination).is_some() => refuse(state, IcmpCause::NoHost, packet),
         None => match tables.exit.as_deref().filter(|exit| routes.lead_out && exit.has_egress()) {
             Some(exit) if host::is_routed_back(tables, from, packet) => {
@@ -61,7 +61,8 @@ pub fn pass<T: Trace>(
     }
 }
 
-/// Who sends the packet, if it may be routed: a peer's are routed by that, and what has tags is of another link.
+/// The source address of a packet that may be routed. A peer routes its own packets, and tagged frames belong to
+/// another link.
 fn sender(from: &Origin<'_>, packet: &Packet) -> Option<IpAddr> {
     if matches!(from.port.role, Role::Tunnel(_)) || !packet.layers.are_plain() {
         return None;
@@ -73,54 +74,54 @@ fn sender(from: &Origin<'_>, packet: &Packet) -> Option<IpAddr> {
     }
 }
 
-/// Gives a packet to the station that it is for.
-fn hand_over<T: Trace>(
+fn forward_routed<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    (station, port): (MacAddr, PortId),
+    mac: MacAddr,
+    port: PortId,
     packet: &mut Packet,
 ) -> Step {
     if port == from.id {
         return Break(Verdict::Drop(drops::HAIRPIN));
     }
-    let (to, way) = (tables.port(port), Egress { port, segment: from.segment });
+    let (to, egress) = (tables.port(port), Egress { port, segment: from.segment });
     if from.port.bars.any(to.bars) {
         bridge::pass::<T>(state, from.port, to, packet)?;
     }
-    too_big::answer::<T>(state, from, (way, to), packet)?;
-    state.tell::<T>(|| TraceEvent::Routed(station));
-    count_hop(packet);
+    too_big::answer::<T>(state, from, (egress, to), packet)?;
+    state.tell::<T>(|| TraceEvent::Routed(mac));
+    decrement_ttl(packet);
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
-        l2.destination = station;
-        // Peers take packets from their senders' stations only.
+        l2.destination = mac;
+        // Peers accept only the sending endpoint's own source MAC address.
         if !matches!(to.role, Role::Tunnel(_)) {
             l2.source = MacAddr::from_u64(from.gateway_mac);
         }
     }
-    Break(Verdict::Forward(way))
+    Break(Verdict::Forward(egress))
 }
 
-/// Returns a packet to its sender with the reason, or drops it where it gets no answer.
+/// Returns an ICMP error to the sender, or drops the packet if no error may be sent.
 #[cold]
 fn refuse<T: Trace>(
     state: &mut WorkerState,
     from: &Origin<'_>,
-    (source, offence): (Option<IpAddr>, IcmpCause),
+    source: Option<IpAddr>,
+    cause: IcmpCause,
     packet: &mut Packet,
 ) -> Step {
-    if error::answer(from, source, offence, packet).is_none() {
+    if error::answer(from, source, cause, packet).is_none() {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     }
-    state.tell::<T>(|| TraceEvent::Returned(offence));
+    state.tell::<T>(|| TraceEvent::Returned(cause));
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
-/// How many routers the packet may still pass, this one included.
-fn hops(packet: &Packet) -> u8 {
-    let left = match packet.layers.kind {
+fn hop_limit(packet: &Packet) -> u8 {
+    let limit = match packet.layers.kind {
         Kind::Ipv4 => layer3::<ipv4::Header>(packet).map(|(ip, _)| ip.time_to_live),
         _ => layer3::<ipv6::Header>(packet).map(|(ip, _)| ip.hop_limit),
     };
-    left.unwrap_or_default()
+    limit.unwrap_or_default()
 }

@@ -9,14 +9,15 @@ use crate::icmp::error::finish;
 use crate::packet::headers::{HOP_LIMIT, at};
 use crate::packet::rewrite::Headers;
 
-/// Makes a segment the reset for its sender. `None`, and nothing changed, if it is a reset itself, or damaged.
+/// Rewrites a TCP segment into a RST for its sender. Returns `None`, and changes nothing, if it is itself a RST or is
+/// malformed.
 pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
     let reset = reset(packet.data(), headers)?;
     let l3 = packet.layers.l3;
-    // The headers that were there are no shorter.
+    // The original headers are at least as long as the new ones.
     let (length, pseudo) = match headers.kind {
-        Kind::Ipv4 => turn_v4(at(packet, l3)?),
-        _ => turn_v6(at(packet, l3)?),
+        Kind::Ipv4 => reverse_ipv4(at(packet, l3)?),
+        _ => reverse_ipv6(at(packet, l3)?),
     };
     let (ip, segment) = (usize::from(l3), usize::from(l3) + length);
     packet.set_len(segment + tcp::HEADER_LEN).then_some(())?;
@@ -30,8 +31,8 @@ pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
     finish(packet, length, protocol::TCP)
 }
 
-/// The reset, without its checksum. It has the number that its receiver expects; without one, it acknowledges all of
-/// the segment.
+/// The RST's header, without its checksum. Its sequence number is the segment's acknowledgment number. If the segment
+/// has none, the RST acknowledges the whole segment.
 fn reset(frame: &[u8], headers: &Headers) -> Option<tcp::Header> {
     let l4 = headers.l4?;
     let (segment, _) = tcp::Header::ref_from_prefix(frame.get(l4..)?).ok()?;
@@ -60,7 +61,7 @@ fn reset(frame: &[u8], headers: &Headers) -> Option<tcp::Header> {
     })
 }
 
-/// Where the IP packet ends: behind it a short frame is filled up.
+/// The end of the IP packet in the frame, which may be padded after it.
 fn end(frame: &[u8], headers: &Headers) -> Option<usize> {
     let packet = frame.get(headers.l3..)?;
     let length = match headers.kind {
@@ -73,14 +74,13 @@ fn end(frame: &[u8], headers: &Headers) -> Option<usize> {
     Some(headers.l3 + length)
 }
 
-/// Makes the IP header that of a reset for the sender, without its checksum. Answers its length, and the sum of the
-/// pseudo-header.
-fn turn_v4(ip: &mut ipv4::Header) -> (usize, Sum) {
+/// Rewrites the IPv4 header for a RST, without its checksum. Returns its length and the pseudo-header's sum.
+fn reverse_ipv4(ip: &mut ipv4::Header) -> (usize, Sum) {
     let (source, destination) = (ip.destination_address, ip.source_address);
     *ip = ipv4::Header {
         version_ihl: 0x45,
         type_of_service: 0,
-        total_length: (IPV4_HEADER + LENGTH).into(),
+        total_length: (IPV4_HEADER + SEGMENT_LEN).into(),
         identification: 0.into(),
         flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
         time_to_live: HOP_LIMIT,
@@ -89,26 +89,26 @@ fn turn_v4(ip: &mut ipv4::Header) -> (usize, Sum) {
         source_address: source,
         destination_address: destination,
     };
-    (ipv4::HEADER_LEN, checksum::pseudo_v4(source, destination, protocol::TCP, LENGTH))
+    (ipv4::HEADER_LEN, checksum::pseudo_v4(source, destination, protocol::TCP, SEGMENT_LEN))
 }
 
-/// The same over IPv6.
-fn turn_v6(ip: &mut ipv6::Header) -> (usize, Sum) {
+/// As [`reverse_ipv4`], for IPv6.
+fn reverse_ipv6(ip: &mut ipv6::Header) -> (usize, Sum) {
     let (source, destination) = (ip.destination_address, ip.source_address);
     *ip = ipv6::Header {
         version_class_flow: (6 << 28).into(),
-        payload_length: LENGTH.into(),
+        payload_length: SEGMENT_LEN.into(),
         next_header: protocol::TCP,
         hop_limit: HOP_LIMIT,
         source_address: source,
         destination_address: destination,
     };
-    let pseudo = checksum::pseudo_v6(&source, &destination, protocol::TCP, LENGTH.into());
+    let pseudo = checksum::pseudo_v6(&source, &destination, protocol::TCP, SEGMENT_LEN.into());
     (ipv6::HEADER_LEN, pseudo)
 }
 
 const IPV4_HEADER: u16 = 20;
-/// Bytes of a segment without options and data.
-const LENGTH: u16 = 20;
+/// The length of a segment without options and data, in bytes.
+const SEGMENT_LEN: u16 = 20;
 const _: () =
-    assert!(tcp::HEADER_LEN == LENGTH as usize && ipv4::HEADER_LEN == IPV4_HEADER as usize);
+    assert!(tcp::HEADER_LEN == SEGMENT_LEN as usize && ipv4::HEADER_LEN == IPV4_HEADER as usize);

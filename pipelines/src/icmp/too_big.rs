@@ -15,26 +15,26 @@ use dataplane::wire::{ipv4, ipv6, protocol, tcp};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::context::undo;
-use crate::icmp::error;
+use crate::icmp::error::{self, IPV6_HEADER};
 use crate::observe::trace::TraceEvent;
 use crate::packet::headers::{layer3, layer4};
 use crate::packet::icmp_error::IcmpCause;
 use crate::tables::{Port, Role};
 use crate::{drops, egress};
 
-/// Ends the walk of a packet of which a part would not fit the port that it is to leave by: with an
-/// answer to its sender where one may be given, else with a drop.
+/// Stops a packet that exceeds the egress port's MTU. Returns an ICMP error to its sender if that is allowed, and
+/// otherwise drops it.
 #[inline(always)]
 pub fn answer<T: Trace>(
     state: &mut WorkerState,
     from: &Origin<'_>,
-    (way, to): (Egress, &Port),
+    (egress, to): (Egress, &Port),
     packet: &mut Packet,
 ) -> Step {
-    if egress::fits(to, way.segment, packet) {
+    if egress::fits(to, egress.segment, packet) {
         Continue(())
     } else {
-        refuse::<T>(state, from, way, egress::room(to, way.segment, packet), packet)
+        refuse::<T>(state, from, egress, egress::room(to, egress.segment, packet), packet)
     }
 }
 
@@ -43,33 +43,33 @@ pub fn answer<T: Trace>(
 fn refuse<T: Trace>(
     state: &mut WorkerState,
     from: &Origin<'_>,
-    way: Egress,
+    egress: Egress,
     mtu: Mtu,
     packet: &mut Packet,
 ) -> Step {
     if matches!(from.port.role, Role::Tunnel(_))
-        && let Some(offload) = as_super_packet(packet, mtu)
+        && let Some(offload) = as_gso_packet(packet, mtu)
     {
         packet.offload = offload;
         return Continue(());
     }
     undo::restore(state, from, packet);
-    // heddle's own host stack knows the MTU of its network. What is longer than its IP packet says has
-    // something else behind it.
-    let told = !matches!(from.port.role, Role::Host(_)) && length(packet) > mtu.bytes();
-    if !told || error::answer(from, None, IcmpCause::TooBig(mtu), packet).is_none() {
+    // heddle's host stack already knows its network's MTU. A frame whose IP packet fits is too long only because of
+    // trailing bytes.
+    let sends_error = !matches!(from.port.role, Role::Host(_)) && ip_length(packet) > mtu.bytes();
+    if !sends_error || error::answer(from, None, IcmpCause::TooBig(mtu), packet).is_none() {
         return Break(Verdict::Drop(drops::TOO_BIG));
     }
-    state.tell::<T>(|| TraceEvent::TooBig { port: way.port, mtu });
+    state.tell::<T>(|| TraceEvent::TooBig { port: egress.port, mtu });
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
-/// The state of a TCP packet with a partial checksum as a super-packet whose segments fit `mtu`.
+/// The offload state that turns a TCP packet with a partial checksum into a GSO packet whose segments fit `mtu`.
 ///
 /// A kernel VXLAN peer behind a veth or virtio-net sends TSO packets unsegmented, and a UDP socket
 /// delivers them without their segment size. They have not crossed a wire, or their checksum would
 /// be complete.
-fn as_super_packet(packet: &Packet, mtu: Mtu) -> Option<Offload> {
+fn as_gso_packet(packet: &Packet, mtu: Mtu) -> Option<Offload> {
     let (offload, layers) = (packet.offload, packet.layers);
     if offload.checksum != Checksum::Partial || layers.protocol != protocol::TCP {
         return None;
@@ -82,15 +82,13 @@ fn as_super_packet(packet: &Packet, mtu: Mtu) -> Option<Offload> {
     Some(Offload { gso, gso_size, ..offload })
 }
 
-/// Bytes of an IP packet, as it says; zero of what is none.
-fn length(packet: &Packet) -> u16 {
-    let length = match packet.layers.kind {
+/// The length of an IP packet according to its header; zero for other frames.
+fn ip_length(packet: &Packet) -> u16 {
+    let ip_length = match packet.layers.kind {
         Kind::Ipv4 => layer3::<ipv4::Header>(packet).map(|(ip, _)| ip.total_length.get()),
         Kind::Ipv6 => layer3::<ipv6::Header>(packet)
             .map(|(ip, _)| ip.payload_length.get().saturating_add(IPV6_HEADER)),
         Kind::Arp | Kind::Other | Kind::Malformed => None,
     };
-    length.unwrap_or_default()
+    ip_length.unwrap_or_default()
 }
-
-const IPV6_HEADER: u16 = 40;

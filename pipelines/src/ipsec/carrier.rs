@@ -10,28 +10,25 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 pub(crate) trait OuterHeaders:
     Copy + FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned
 {
-    /// An address of the IP version.
     type Address: PartialEq;
 
-    /// Bytes of the headers.
     const LEN: u16;
 
-    /// What the IP header is to a trailer in front of it.
+    /// The ESP next-header value of this IP version, for tunnel mode.
     const IP: u8;
 
-    /// The protocol and the length in bytes of what is behind; `None` if the packet is not for
-    /// `address`, or is a piece of one.
-    fn carried(&self, address: &Self::Address) -> Option<(u8, usize)>;
+    /// The protocol and length of the IP payload; `None` for a fragment or a packet that is not for `address`.
+    fn payload(&self, address: &Self::Address) -> Option<(u8, usize)>;
 
-    /// Says that so many bytes of `protocol` are behind, in which a checksum remains right. `None` if
-    /// that is more than an IP packet holds.
-    fn carry(&mut self, protocol: u8, bytes: usize) -> Option<()>;
+    /// Sets the protocol and length of the IP payload, and keeps the header checksum valid. `None` if the length
+    /// exceeds an IP packet's.
+    fn set_payload(&mut self, protocol: u8, bytes: usize) -> Option<()>;
 
     /// The sum of the pseudo-header for a UDP datagram of this length.
     fn pseudo(&self, datagram: u16) -> Sum;
 }
 
-/// Over IPv4: 34 bytes.
+/// Ethernet and IPv4 headers: 34 bytes.
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(crate) struct V4 {
@@ -39,7 +36,7 @@ pub(crate) struct V4 {
     ip: ipv4::Header,
 }
 
-/// Over IPv6: 54 bytes.
+/// Ethernet and IPv6 headers: 54 bytes.
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(crate) struct V6 {
@@ -56,17 +53,17 @@ impl OuterHeaders for V4 {
     const IP: u8 = protocol::IPV4;
 
     #[inline(always)]
-    fn carried(&self, address: &Self::Address) -> Option<(u8, usize)> {
-        let ours = self.ethernet.ethertype == ethernet::IPV4
+    fn payload(&self, address: &Self::Address) -> Option<(u8, usize)> {
+        let is_for_this_host = self.ethernet.ethertype == ethernet::IPV4
             && self.ip.version_ihl == 0x45
             && !self.ip.is_fragment()
             && self.ip.destination_address == *address;
         let bytes = usize::from(self.ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
-        ours.then_some((self.ip.protocol, bytes))
+        is_for_this_host.then_some((self.ip.protocol, bytes))
     }
 
     #[inline(always)]
-    fn carry(&mut self, protocol: u8, bytes: usize) -> Option<()> {
+    fn set_payload(&mut self, protocol: u8, bytes: usize) -> Option<()> {
         let ip = &mut self.ip;
         let total = u16::try_from(ipv4::HEADER_LEN + bytes).ok()?;
         let words =
@@ -91,15 +88,15 @@ impl OuterHeaders for V6 {
     const IP: u8 = protocol::IPV6;
 
     #[inline(always)]
-    fn carried(&self, address: &Self::Address) -> Option<(u8, usize)> {
-        let ours = self.ethernet.ethertype == ethernet::IPV6
+    fn payload(&self, address: &Self::Address) -> Option<(u8, usize)> {
+        let is_for_this_host = self.ethernet.ethertype == ethernet::IPV6
             && self.ip.is_version_6()
             && self.ip.destination_address == *address;
-        ours.then_some((self.ip.next_header, self.ip.payload_length.get().into()))
+        is_for_this_host.then_some((self.ip.next_header, self.ip.payload_length.get().into()))
     }
 
     #[inline(always)]
-    fn carry(&mut self, protocol: u8, bytes: usize) -> Option<()> {
+    fn set_payload(&mut self, protocol: u8, bytes: usize) -> Option<()> {
         self.ip.payload_length = u16::try_from(bytes).ok()?.into();
         self.ip.next_header = protocol;
         Some(())
@@ -111,18 +108,18 @@ impl OuterHeaders for V6 {
     }
 }
 
-/// Where the UDP datagram lies in an IPv4 packet; `None` if it has options, or no whole one.
+/// The range of the UDP datagram in an IPv4 packet; `None` if it has options or no complete datagram.
 pub(crate) fn datagram_v4(packet: &[u8]) -> Option<Range<usize>> {
     let (ip, rest) = ipv4::Header::ref_from_prefix(packet).ok()?;
     let bytes = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
-    let has_one = ip.version_ihl == 0x45 && !ip.is_fragment() && ip.protocol == protocol::UDP;
-    (has_one && bytes <= rest.len()).then_some(ipv4::HEADER_LEN..ipv4::HEADER_LEN + bytes)
+    let is_udp = ip.version_ihl == 0x45 && !ip.is_fragment() && ip.protocol == protocol::UDP;
+    (is_udp && bytes <= rest.len()).then_some(ipv4::HEADER_LEN..ipv4::HEADER_LEN + bytes)
 }
 
-/// The same in an IPv6 packet; `None` if it has extension headers.
+/// The range of the UDP datagram in an IPv6 packet; `None` if it has extension headers.
 pub(crate) fn datagram_v6(packet: &[u8]) -> Option<Range<usize>> {
     let (ip, rest) = ipv6::Header::ref_from_prefix(packet).ok()?;
     let bytes = usize::from(ip.payload_length.get());
-    let has_one = ip.is_version_6() && ip.next_header == protocol::UDP;
-    (has_one && bytes <= rest.len()).then_some(ipv6::HEADER_LEN..ipv6::HEADER_LEN + bytes)
+    let is_udp = ip.is_version_6() && ip.next_header == protocol::UDP;
+    (is_udp && bytes <= rest.len()).then_some(ipv6::HEADER_LEN..ipv6::HEADER_LEN + bytes)
 }

@@ -19,34 +19,32 @@ use crate::packet::parse::parse;
 use crate::tables::sa::{Aad, Inbound};
 use crate::tables::{Role, Tables};
 
-/// Makes of an ESP packet that came in by the underlay the packet that it carries, as if that had come
-/// by the port of the peer whose it is: from then on this says that it came sealed. What is not ESP for
-/// this host is left as it is.
+/// Decrypts an ESP packet from the underlay in place, and sets its ingress port to the SA's peer, which marks it as
+/// authenticated. Packets that are not ESP for this host are left unchanged.
 ///
-/// Ends the way of what is to be dropped, and of what is another worker's to open.
+/// Breaks with a drop for an invalid packet, and with a handoff if another worker owns the SA.
 #[inline(always)]
 pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Packet) -> Step {
     let Role::Underlay(underlay) = &tables.port(packet.in_port).role else { return Continue(()) };
-    let Some(place) = locate(underlay.address, packet) else { return Continue(()) };
+    let Some(offsets) = locate(underlay.address, packet) else { return Continue(()) };
     if T::ON {
         packet.layers = parse(packet.data());
-        let sealed = packet.data().get(place.sealed.clone()).unwrap_or_default();
-        let from = association(tables, sealed).map_or(packet.in_port, |found| found.peer);
-        state.watched::<T>(|watch, now| watch.enter(packet, from, now));
+        let sealed = packet.data().get(offsets.sealed.clone()).unwrap_or_default();
+        let from = find_sa(tables, sealed).map_or(packet.in_port, |found| found.peer);
+        state.watched::<T>(|observers, now| observers.enter(packet, from, now));
     }
-    match open_at(tables, state.worker, &place, packet) {
+    match open_at(tables, state.worker, &offsets, packet) {
         Ok(peer) => {
-            state.watched::<T>(|watch, _| watch.opened(peer));
+            state.watched::<T>(|observers, _| observers.opened(peer));
             Continue(())
         }
         Err(verdict) => {
-            state.watched::<T>(|watch, _| watch.decided(verdict));
+            state.watched::<T>(|observers, _| observers.decided(verdict));
             Break(verdict)
         }
     }
 }
 
-/// Whether it is an ESP packet for this address.
 #[cold]
 pub(crate) fn is_esp(address: IpAddr, packet: &Packet) -> bool {
     locate(address, packet).is_some()
@@ -55,24 +53,23 @@ pub(crate) fn is_esp(address: IpAddr, packet: &Packet) -> bool {
 #[inline(always)]
 fn locate(address: IpAddr, packet: &Packet) -> Option<Offsets> {
     match address {
-        IpAddr::V4(own) => find::<V4>(packet.data(), &own.octets()),
-        IpAddr::V6(own) => find::<V6>(packet.data(), &own.octets()),
+        IpAddr::V4(local) => find::<V4>(packet.data(), &local.octets()),
+        IpAddr::V6(local) => find::<V6>(packet.data(), &local.octets()),
     }
 }
 
-/// Where an ESP packet lies in its frame, which may end before.
+/// The position of an ESP packet according to its IP header. The frame may be shorter.
 struct Offsets {
-    /// Bytes of Ethernet and IP headers.
+    /// The length of the Ethernet and IP headers.
     carrier: u16,
-    /// From the ESP header to the ICV.
+    /// The range from the ESP header to the end of the ICV.
     sealed: Range<usize>,
 }
 
-/// The ESP packet that `frame` has for this host, if it has one.
 #[inline(always)]
-fn find<C: OuterHeaders>(frame: &[u8], own: &C::Address) -> Option<Offsets> {
+fn find<C: OuterHeaders>(frame: &[u8], local: &C::Address) -> Option<Offsets> {
     let (headers, rest) = C::ref_from_prefix(frame).ok()?;
-    let (protocol, bytes) = headers.carried(own)?;
+    let (protocol, bytes) = headers.payload(local)?;
     let start = usize::from(C::LEN);
     let udp = match protocol {
         protocol::ESP => 0,
@@ -82,7 +79,7 @@ fn find<C: OuterHeaders>(frame: &[u8], own: &C::Address) -> Option<Offsets> {
     Some(Offsets { carrier: C::LEN, sealed: start + udp..start + bytes.max(udp) })
 }
 
-/// Whether a datagram has ESP in it: where that has its SPI, others have zeros (RFC 3948, 2.2).
+/// Whether a UDP datagram carries ESP. IKE has zeros in place of the SPI (RFC 3948, 2.2).
 #[inline(always)]
 fn is_in_udp(datagram: &[u8]) -> bool {
     udp::Header::ref_from_prefix(datagram).is_ok_and(|(udp, rest)| {
@@ -91,55 +88,55 @@ fn is_in_udp(datagram: &[u8]) -> bool {
     })
 }
 
-/// Answers whose packet it was.
+/// Decrypts the packet, and returns the peer that sent it.
 #[inline(always)]
 fn open_at(
     tables: &Tables,
     worker: WorkerId,
-    place: &Offsets,
+    offsets: &Offsets,
     packet: &mut Packet,
 ) -> Result<PortId, Verdict> {
     let malformed = Verdict::Drop(drops::MALFORMED_ESP);
-    let sealed = packet.data_mut().get_mut(place.sealed.clone()).ok_or(malformed)?;
-    let association = association(tables, sealed).map_err(Verdict::Drop)?;
-    association.claim(worker).map_err(Verdict::Handoff)?;
-    let datagram = decrypt(association, sealed).map_err(|reason| {
-        association.disappoint();
+    let sealed = packet.data_mut().get_mut(offsets.sealed.clone()).ok_or(malformed)?;
+    let sa = find_sa(tables, sealed).map_err(Verdict::Drop)?;
+    sa.claim(worker).map_err(Verdict::Handoff)?;
+    let datagram = decrypt(sa, sealed).map_err(|reason| {
+        sa.release_if_unauthenticated();
         Verdict::Drop(reason)
     })?;
-    unwrap(packet, place, datagram).ok_or(malformed)?;
-    packet.in_port = association.peer;
-    // An inner UDP checksum is one over addresses that may have been translated since (RFC 3948,
-    // 3.1.2), and says less than the ICV.
+    unwrap(packet, offsets, datagram).ok_or(malformed)?;
+    packet.in_port = sa.peer;
+    // The inner UDP checksum may cover addresses that a NAT has changed since (RFC 3948, 3.1.2), and the ICV is the
+    // stronger check.
     packet.offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
-    Ok(association.peer)
+    Ok(sa.peer)
 }
 
-/// The association that a packet says it belongs to.
 #[inline(always)]
-fn association<'t>(tables: &'t Tables, sealed: &[u8]) -> Result<&'t Inbound, Reason> {
+fn find_sa<'t>(tables: &'t Tables, sealed: &[u8]) -> Result<&'t Inbound, Reason> {
     let (header, _) = esp::Header::ref_from_prefix(sealed).map_err(|_| drops::MALFORMED_ESP)?;
-    let association = Spi::new(header.spi.get()).and_then(|spi| tables.inbound.find(spi));
-    // A peer that is gone has left its port to nobody, or to somebody else.
-    let of_peer = |found: &&Inbound| matches!(tables.port(found.peer).role, Role::Tunnel(_));
-    association.map(|found| &**found).filter(of_peer).ok_or(drops::UNKNOWN_SPI)
+    let sa = Spi::new(header.spi.get()).and_then(|spi| tables.inbound.find(spi));
+    // A removed peer's port may be vacant or reused.
+    let has_peer = |found: &&Inbound| matches!(tables.port(found.peer).role, Role::Tunnel(_));
+    sa.map(|found| &**found).filter(has_peer).ok_or(drops::UNKNOWN_SPI)
 }
 
-/// Decrypts an ESP packet that is new and authentic. Answers where its UDP datagram lies behind the
-/// header: at once, or behind the IP header of a tunnel, which has nothing to say.
+/// Authenticates and decrypts an ESP packet. Returns the range of its UDP datagram after the ESP header. In tunnel
+/// mode, the inner IP header is skipped and ignored.
 ///
-/// Nothing is believed before the ICV holds, so the window is asked twice (RFC 4303, 3.4.3).
+/// The sequence number is untrusted until the ICV is verified, so the window is checked before and after (RFC 4303,
+/// 3.4.3).
 #[inline(always)]
-fn decrypt(association: &Inbound, sealed: &mut [u8]) -> Result<Range<usize>, Reason> {
+fn decrypt(sa: &Inbound, sealed: &mut [u8]) -> Result<Range<usize>, Reason> {
     let malformed = drops::MALFORMED_ESP;
     let (header, rest) = esp::Header::mut_from_prefix(sealed).map_err(|_| malformed)?;
     let (text, icv) = rest.split_last_chunk_mut::<{ esp::ICV_LEN }>().ok_or(malformed)?;
-    let number = association.number(header.sequence_number.get())?;
-    let covered = Aad::new(association.spi, number, association.extended);
+    let number = sa.number(header.sequence_number.get())?;
+    let aad = Aad::new(sa.spi, number, sa.extended);
     let iv = header.initialization_vector.to_bytes();
-    let opened = association.key().open(iv, covered.bytes(), text, icv);
-    opened.map_err(|_| association.suspicion(number))?;
-    association.accept(number, text.len())?;
+    let opened = sa.key().open(iv, aad.bytes(), text, icv);
+    opened.map_err(|_| sa.icv_failure_reason(number))?;
+    sa.accept(number, text.len())?;
     let [payload @ .., pad_length, next_header] = text else { return Err(malformed) };
     let bytes = payload.len().checked_sub((*pad_length).into()).ok_or(malformed)?;
     let datagram = match *next_header {
@@ -151,24 +148,24 @@ fn decrypt(association: &Inbound, sealed: &mut [u8]) -> Result<Range<usize>, Rea
     datagram.ok_or(malformed)
 }
 
-/// Leaves Ethernet and IP headers with the datagram behind them, and nothing else.
+/// Strips ESP, which leaves the Ethernet and IP headers followed by the datagram.
 #[inline(always)]
-fn unwrap(packet: &mut Packet, place: &Offsets, datagram: Range<usize>) -> Option<()> {
-    let start = place.sealed.start + esp::HEADER_LEN + datagram.start;
+fn unwrap(packet: &mut Packet, offsets: &Offsets, datagram: Range<usize>) -> Option<()> {
+    let start = offsets.sealed.start + esp::HEADER_LEN + datagram.start;
     packet.set_len(start + datagram.len()).then_some(())?;
-    match place.carrier {
-        V4::LEN => advance::<V4>(packet, start, datagram.len()),
-        _ => advance::<V6>(packet, start, datagram.len()),
+    match offsets.carrier {
+        V4::LEN => move_headers::<V4>(packet, start, datagram.len()),
+        _ => move_headers::<V6>(packet, start, datagram.len()),
     }
 }
 
-/// Moves Ethernet and IP headers on to the payload at `start`.
+/// Moves the Ethernet and IP headers up to the payload at `start`.
 #[inline(always)]
-fn advance<C: OuterHeaders>(packet: &mut Packet, start: usize, payload: usize) -> Option<()> {
+fn move_headers<C: OuterHeaders>(packet: &mut Packet, start: usize, payload: usize) -> Option<()> {
     let front = start.checked_sub(C::LEN.into())?;
     let frame = packet.data_mut();
     let (&(mut headers), _) = C::ref_from_prefix(frame).ok()?;
-    headers.carry(protocol::UDP, payload)?;
+    headers.set_payload(protocol::UDP, payload)?;
     *C::mut_from_prefix(frame.get_mut(front..)?).ok()?.0 = headers;
     packet.pull_front(u16::try_from(front).ok()?)
 }

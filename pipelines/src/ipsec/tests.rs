@@ -29,9 +29,8 @@ const WORKER: WorkerId = WorkerId(0);
 const SPI: u32 = 0x0123_4567;
 const PORTS: UdpEncap = UdpEncap { source_port: 50_001, destination_port: 4500 };
 
-/// What can differ between associations.
 #[derive(Debug, Clone, Copy)]
-struct Kind {
+struct Params {
     cipher: Cipher,
     v6: bool,
     in_udp: bool,
@@ -39,11 +38,11 @@ struct Kind {
     tunnel: bool,
 }
 
-const PLAIN: Kind =
-    Kind { cipher: Cipher::Aes128Gcm, v6: false, in_udp: false, extended: true, tunnel: false };
+const PLAIN: Params =
+    Params { cipher: Cipher::Aes128Gcm, v6: false, in_udp: false, extended: true, tunnel: false };
 
-fn kinds() -> impl Iterator<Item = Kind> {
-    (0..48).map(|bits| Kind {
+fn all_params() -> impl Iterator<Item = Params> {
+    (0..48).map(|bits| Params {
         cipher: Cipher::ALL[bits % 3],
         v6: (bits / 3) & 1 == 1,
         in_udp: (bits / 3) & 2 == 2,
@@ -52,9 +51,9 @@ fn kinds() -> impl Iterator<Item = Kind> {
     })
 }
 
-/// Both ends of one association: what is sealed here comes back in.
-struct Loop {
-    kind: Kind,
+/// Both ends of one SA, so that an encrypted packet can be decrypted again.
+struct SaPair {
+    params: Params,
     pool: Pool,
     state: WorkerState,
     tables: Tables,
@@ -62,10 +61,11 @@ struct Loop {
     underlay: Arc<Underlay>,
 }
 
-impl Loop {
-    fn new(kind: Kind) -> Self {
-        let address: IpAddr = if kind.v6 { "2001:db8::11" } else { "192.0.2.11" }.parse().unwrap();
-        let underlay = Underlay { id: UNDERLAY, address, port: 4789, checksum: kind.v6 };
+impl SaPair {
+    fn new(params: Params) -> Self {
+        let address: IpAddr =
+            if params.v6 { "2001:db8::11" } else { "192.0.2.11" }.parse().unwrap();
+        let underlay = Underlay { id: UNDERLAY, address, port: 4789, checksum: params.v6 };
         let underlay = Arc::new(underlay);
         let tunnel = Tunnel {
             underlay: Arc::clone(&underlay),
@@ -83,15 +83,17 @@ impl Loop {
             *tables.ports.row_mut(port.index()) = Port { role, ..Port::default() };
         }
         let spi = Spi::new(SPI).unwrap();
-        let (mut inbound, mut outbound) =
-            (Inbound::new(spi, key(kind.cipher), PEER), Outbound::new(spi, key(kind.cipher), 67));
-        if !kind.extended {
+        let (mut inbound, mut outbound) = (
+            Inbound::new(spi, key(params.cipher), PEER),
+            Outbound::new(spi, key(params.cipher), 67),
+        );
+        if !params.extended {
             (inbound, outbound) = (inbound.short(), outbound.short());
         }
-        if kind.tunnel {
+        if params.tunnel {
             outbound = outbound.in_tunnel();
         }
-        if kind.in_udp {
+        if params.in_udp {
             outbound = outbound.in_udp(PORTS);
         }
         tables.inbound.insert(Arc::new(inbound));
@@ -99,22 +101,22 @@ impl Loop {
         let pool = Arena::create(geometry).unwrap().remove(0);
         let lines = SharedLines::create("esp-fdb", fdb::LAYOUT, 16).unwrap();
         let state = WorkerState::new(Arc::new(fdb::Table::new(lines, 64, [67, 257]).unwrap()));
-        Self { kind, pool, state, tables, outbound, underlay }
+        Self { params, pool, state, tables, outbound, underlay }
     }
 
-    /// A VXLAN packet for this host, with this inside and so many bytes free behind the IP header.
+    /// A VXLAN packet for this host with this inner frame, and `gap` free bytes after the IP header.
     fn packet(&mut self, inner: &[u8], gap: u16) -> Packet {
-        let source = if self.kind.v6 { "2001:db8::12" } else { "192.0.2.12" }.parse().unwrap();
+        let source = if self.params.v6 { "2001:db8::12" } else { "192.0.2.12" }.parse().unwrap();
         let macs = (MacAddr([2, 0, 0, 0, 0, 12]), MacAddr([2, 0, 0, 0, 0, 11]));
         let ends = Ends { macs, source, destination: self.underlay.address, port: 4789 };
         let mut packet = Packet::holding(&mut self.pool, UNDERLAY, inner).unwrap();
         let (vni, checksum) = (Vni::new(4097).unwrap(), self.underlay.checksum);
-        let fill = PerPacket { vni, class: 0xb8, source_port: 50_000, checksum };
-        Template::new(&ends).unwrap().write(&mut packet, fill, gap).unwrap();
+        let fields = PerPacket { vni, class: 0xb8, source_port: 50_000, checksum };
+        Template::new(&ends).unwrap().write(&mut packet, fields, gap).unwrap();
         packet
     }
 
-    /// A VXLAN packet, and the same sealed.
+    /// A VXLAN packet in clear and encrypted.
     fn sealed(&mut self, inner: &[u8]) -> (Vec<u8>, Vec<u8>) {
         let packet = self.packet(inner, 0);
         let clear = packet.data().to_vec();
@@ -139,15 +141,18 @@ impl Loop {
         }
     }
 
-    /// What a frame that comes in becomes.
     fn open(&mut self, frame: &[u8]) -> Outcome {
         let mut packet = Packet::holding(&mut self.pool, UNDERLAY, frame).unwrap();
         let outcome = match open::<Untraced>(&mut self.state, &self.tables, &mut packet) {
-            Break(Verdict::Drop(reason)) => Outcome::Refused(reason),
+            Break(Verdict::Drop(reason)) => Outcome::Dropped(reason),
             Break(other) => panic!("{other:?}"),
             Continue(()) if packet.in_port == UNDERLAY => {
-                assert_eq!(packet.data(), frame, "what is not ours is left alone");
-                Outcome::Left
+                assert_eq!(
+                    packet.data(),
+                    frame,
+                    "a frame that is not ESP for this host is unchanged"
+                );
+                Outcome::Unchanged
             }
             Continue(()) => {
                 assert_eq!((packet.in_port, packet.offload.checksum), (PEER, Checksum::Verified));
@@ -158,9 +163,9 @@ impl Loop {
         outcome
     }
 
-    /// Where the ESP header is.
+    /// The offset of the ESP header.
     fn start(&self) -> usize {
-        (if self.kind.v6 { 54 } else { 34 }) + if self.kind.in_udp { 8 } else { 0 }
+        (if self.params.v6 { 54 } else { 34 }) + if self.params.in_udp { 8 } else { 0 }
     }
 
     fn inbound(&self) -> &Inbound {
@@ -170,9 +175,9 @@ impl Loop {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
-    Left,
+    Unchanged,
     Opened(Vec<u8>),
-    Refused(Reason),
+    Dropped(Reason),
 }
 
 fn key(cipher: Cipher) -> Key {
@@ -185,25 +190,25 @@ fn counting(len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_sealed_opens_to_what_it_was() {
-    for kind in kinds() {
-        let mut both = Loop::new(kind);
+fn encrypted_packet_decrypts_to_the_original() {
+    for params in all_params() {
+        let mut pair = SaPair::new(params);
         for len in (0..67).chain([257, 1_434, 1_435]) {
-            let (clear, sealed) = both.sealed(&counting(len));
-            assert_eq!(both.open(&sealed), Outcome::Opened(clear), "{kind:?}, {len} bytes");
+            let (clear, sealed) = pair.sealed(&counting(len));
+            assert_eq!(pair.open(&sealed), Outcome::Opened(clear), "{params:?}, {len} bytes");
         }
-        let (inbound, outbound) = (both.inbound(), &both.outbound);
+        let (inbound, outbound) = (pair.inbound(), &pair.outbound);
         assert_eq!((inbound.packets(), inbound.top()), (70, 70));
         assert_eq!((inbound.packets(), inbound.bytes()), (outbound.packets(), outbound.bytes()));
     }
 }
 
 #[test]
-fn a_sealed_packet_has_the_shape_of_the_figure() {
-    for kind in kinds() {
-        let mut both = Loop::new(kind);
-        both.sealed(&[]);
-        let (clear, sealed) = both.sealed(&counting(67));
+fn esp_packet_has_the_layout_of_rfc_4303() {
+    for params in all_params() {
+        let mut pair = SaPair::new(params);
+        pair.sealed(&[]);
+        let (clear, sealed) = pair.sealed(&counting(67));
         let packet = SlicedPacket::from_ethernet(&sealed).unwrap();
         let (protocol, class) = match &packet.net {
             Some(NetSlice::Ipv4(ip)) => {
@@ -216,24 +221,24 @@ fn a_sealed_packet_has_the_shape_of_the_figure() {
             }
             other => panic!("no IP: {other:?}"),
         };
-        assert_eq!((protocol, class), (if kind.in_udp { 17 } else { 50 }, 0xb8 >> 2));
+        assert_eq!((protocol, class), (if params.in_udp { 17 } else { 50 }, 0xb8 >> 2));
         if let Some(TransportSlice::Udp(udp)) = packet.transport {
             assert_eq!((udp.source_port(), udp.destination_port()), (50_001, 4500));
             assert_eq!(usize::from(udp.length()), udp.payload().len() + 8);
-            assert_eq!(udp.checksum() != 0, kind.v6, "over IPv6 there must be one");
+            assert_eq!(udp.checksum() != 0, params.v6, "IPv6 requires a UDP checksum");
         }
-        // Read by hand, as RFC 4303 and RFC 4106 have it.
-        let (header, rest) = sealed[both.start()..].split_at(16);
+        // Parsed independently, following RFC 4303 and RFC 4106.
+        let (header, rest) = sealed[pair.start()..].split_at(16);
         assert_eq!(header[..8], [1, 0x23, 0x45, 0x67, 0, 0, 0, 2]);
-        assert_eq!(header[8..], 68u64.to_be_bytes(), "the second vector from 67 on");
+        assert_eq!(header[8..], 68u64.to_be_bytes(), "the second IV, counting from 67");
         assert_eq!(rest.len() % 4, 0);
         let (text, icv) = rest.split_last_chunk().unwrap();
         let mut text = text.to_vec();
         let extended = [1, 0x23, 0x45, 0x67, 0, 0, 0, 0, 0, 0, 0, 2];
-        let covered = if kind.extended { &extended[..] } else { &header[..8] };
+        let aad = if params.extended { &extended[..] } else { &header[..8] };
         let iv = header[8..].try_into().unwrap();
-        key(kind.cipher).open(iv, covered, &mut text, icv).unwrap();
-        let (start, next_header) = match (kind.tunnel, kind.v6) {
+        key(params.cipher).open(iv, aad, &mut text, icv).unwrap();
+        let (start, next_header) = match (params.tunnel, params.v6) {
             (false, false) => (34, 17),
             (false, true) => (54, 17),
             (true, false) => (14, 4),
@@ -244,10 +249,10 @@ fn a_sealed_packet_has_the_shape_of_the_figure() {
 }
 
 #[test]
-fn an_outer_checksum_over_ipv6_is_right() {
-    let mut both = Loop::new(Kind { v6: true, in_udp: true, ..PLAIN });
+fn outer_udp_checksum_over_ipv6_is_valid() {
+    let mut pair = SaPair::new(Params { v6: true, in_udp: true, ..PLAIN });
     for len in [66, 67] {
-        let (_, sealed) = both.sealed(&counting(len));
+        let (_, sealed) = pair.sealed(&counting(len));
         let length = u16::try_from(sealed.len() - 54).unwrap();
         let pseudo = Sum::of(&sealed[22..54]).combine(Sum::word(17)).combine(Sum::word(length));
         assert!(pseudo.combine(Sum::of(&sealed[54..])).is_right());
@@ -255,95 +260,95 @@ fn an_outer_checksum_over_ipv6_is_right() {
 }
 
 #[test]
-fn a_packet_that_is_cut_short_is_refused() {
-    for kind in kinds() {
-        let mut both = Loop::new(kind);
-        let (clear, sealed) = both.sealed(&counting(67));
+fn truncated_packet_is_dropped() {
+    for params in all_params() {
+        let mut pair = SaPair::new(params);
+        let (clear, sealed) = pair.sealed(&counting(67));
         for length in 0..sealed.len() {
-            // Of less than an SPI in UDP nobody knows that it is one.
-            let known = both.start() + if kind.in_udp { 4 } else { 0 };
-            let refused = Outcome::Refused(drops::MALFORMED_ESP);
-            let expected = if length < known { Outcome::Left } else { refused };
-            assert_eq!(both.open(&sealed[..length]), expected, "{kind:?}, {length} bytes");
+            // A UDP payload that is shorter than an SPI is not recognised as ESP.
+            let known = pair.start() + if params.in_udp { 4 } else { 0 };
+            let refused = Outcome::Dropped(drops::MALFORMED_ESP);
+            let expected = if length < known { Outcome::Unchanged } else { refused };
+            assert_eq!(pair.open(&sealed[..length]), expected, "{params:?}, {length} bytes");
         }
-        // Behind the IP packet there may be padding.
+        // The frame may be padded after the IP packet.
         let longer = [&sealed[..], &[7; 9]].concat();
-        assert_eq!(both.open(&longer), Outcome::Opened(clear));
+        assert_eq!(pair.open(&longer), Outcome::Opened(clear));
     }
 }
 
 #[test]
-fn every_bit_behind_the_ip_header_counts() {
-    for kind in kinds() {
-        let mut both = Loop::new(kind);
-        let (clear, sealed) = both.sealed(&counting(67));
-        let start = both.start();
+fn bit_flip_in_the_esp_packet_is_detected() {
+    for params in all_params() {
+        let mut pair = SaPair::new(params);
+        let (clear, sealed) = pair.sealed(&counting(67));
+        let start = pair.start();
         for at in start..sealed.len() {
             let mut damaged = sealed.clone();
             damaged[at] ^= 1 << (at % 8);
             let reason = if at < start + 4 { drops::UNKNOWN_SPI } else { drops::BAD_ICV };
-            assert_eq!(both.open(&damaged), Outcome::Refused(reason), "{kind:?}, byte {at}");
+            assert_eq!(pair.open(&damaged), Outcome::Dropped(reason), "{params:?}, byte {at}");
         }
-        assert_eq!(both.open(&sealed), Outcome::Opened(clear), "none of them moved the window");
+        assert_eq!(pair.open(&sealed), Outcome::Opened(clear), "none of them moved the window");
     }
 }
 
 #[test]
-fn damage_in_front_opens_nothing_else() {
-    for kind in kinds() {
-        for at in 0..Loop::new(kind).start() {
-            let mut both = Loop::new(kind);
-            let (clear, sealed) = both.sealed(&counting(67));
+fn corrupt_outer_header_never_changes_the_payload() {
+    for params in all_params() {
+        for at in 0..SaPair::new(params).start() {
+            let mut pair = SaPair::new(params);
+            let (clear, sealed) = pair.sealed(&counting(67));
             let mut damaged = sealed.clone();
             damaged[at] ^= 1 << (at % 8);
-            let ip = if kind.v6 { 54 } else { 34 };
-            if let Outcome::Opened(opened) = both.open(&damaged) {
-                assert_eq!(opened[ip..], clear[ip..], "{kind:?}, byte {at}");
+            let ip = if params.v6 { 54 } else { 34 };
+            if let Outcome::Opened(opened) = pair.open(&damaged) {
+                assert_eq!(opened[ip..], clear[ip..], "{params:?}, byte {at}");
             }
         }
     }
 }
 
 #[test]
-fn what_has_come_does_not_come_again() {
-    let mut both = Loop::new(PLAIN);
-    let packets: Vec<_> = (0..1_100).map(|_| both.sealed(&counting(67))).collect();
+fn replayed_and_too_old_packets_are_dropped() {
+    let mut pair = SaPair::new(PLAIN);
+    let packets: Vec<_> = (0..1_100).map(|_| pair.sealed(&counting(67))).collect();
     let (clear, sealed) = &packets[1_099];
-    assert_eq!(both.open(sealed), Outcome::Opened(clear.clone()));
+    assert_eq!(pair.open(sealed), Outcome::Opened(clear.clone()));
     for (number, (clear, sealed)) in packets.iter().enumerate() {
         let expected = match number {
-            0..76 => Outcome::Refused(drops::TOO_OLD),
-            1_099 => Outcome::Refused(drops::REPLAYED),
+            0..76 => Outcome::Dropped(drops::TOO_OLD),
+            1_099 => Outcome::Dropped(drops::REPLAYED),
             _ => Outcome::Opened(clear.clone()),
         };
-        assert_eq!(both.open(sealed), expected, "packet {number}");
+        assert_eq!(pair.open(sealed), expected, "packet {number}");
     }
-    assert_eq!(both.open(&packets[500].1), Outcome::Refused(drops::REPLAYED));
+    assert_eq!(pair.open(&packets[500].1), Outcome::Dropped(drops::REPLAYED));
 }
 
 #[test]
-fn a_forged_number_far_ahead_is_a_bad_icv_without_extended_numbers() {
-    let mut both = Loop::new(Kind { extended: false, ..PLAIN });
-    let (_, mut sealed) = both.sealed(&counting(67));
+fn forged_high_sequence_number_is_a_bad_icv_without_esn() {
+    let mut pair = SaPair::new(Params { extended: false, ..PLAIN });
+    let (_, mut sealed) = pair.sealed(&counting(67));
     sealed[38..42].copy_from_slice(&0xf000_0000_u32.to_be_bytes());
-    assert_eq!(both.open(&sealed), Outcome::Refused(drops::BAD_ICV));
+    assert_eq!(pair.open(&sealed), Outcome::Dropped(drops::BAD_ICV));
 }
 
 #[test]
-fn extended_numbers_go_on_beyond_32_bits_and_short_ones_end() {
+fn esn_continues_beyond_32_bits_and_plain_numbers_run_out() {
     const LAST: u64 = u32::MAX as u64;
     for extended in [true, false] {
-        let mut both = Loop::new(Kind { extended, ..PLAIN });
-        both.outbound.sealed.add(LAST - 3);
+        let mut pair = SaPair::new(Params { extended, ..PLAIN });
+        pair.outbound.sealed.add(LAST - 3);
         for number in LAST - 2..=LAST {
-            let (clear, sealed) = both.sealed(&[]);
-            assert_eq!(both.open(&sealed), Outcome::Opened(clear), "number {number}");
+            let (clear, sealed) = pair.sealed(&[]);
+            assert_eq!(pair.open(&sealed), Outcome::Opened(clear), "number {number}");
         }
-        match both.seal(&[]) {
+        match pair.seal(&[]) {
             Ok(packet) => {
-                assert!(extended && matches!(both.open(packet.data()), Outcome::Opened(_)));
-                assert_eq!(both.inbound().top(), LAST + 1);
-                both.pool.give(packet.into_frame());
+                assert!(extended && matches!(pair.open(packet.data()), Outcome::Opened(_)));
+                assert_eq!(pair.inbound().top(), LAST + 1);
+                pair.pool.give(packet.into_frame());
             }
             Err(reason) => assert_eq!((extended, reason), (false, drops::SEQUENCE_EXHAUSTED)),
         }
@@ -351,86 +356,85 @@ fn extended_numbers_go_on_beyond_32_bits_and_short_ones_end() {
 }
 
 #[test]
-fn a_jump_by_half_of_the_numbers_is_followed_and_one_by_all_is_not() {
-    let mut both = Loop::new(PLAIN);
+fn esn_follows_jumps_below_2_to_the_32() {
+    let mut pair = SaPair::new(PLAIN);
     for (ahead, opens) in [(1 << 31, true), ((1 << 32) - 2_000, true), (1 << 32, false)] {
-        both.outbound.sealed.add(ahead);
-        let (clear, sealed) = both.sealed(&[]);
+        pair.outbound.sealed.add(ahead);
+        let (clear, sealed) = pair.sealed(&[]);
         let expected =
-            if opens { Outcome::Opened(clear) } else { Outcome::Refused(drops::BAD_ICV) };
-        assert_eq!(both.open(&sealed), expected, "{ahead} ahead");
+            if opens { Outcome::Opened(clear) } else { Outcome::Dropped(drops::BAD_ICV) };
+        assert_eq!(pair.open(&sealed), expected, "{ahead} ahead");
     }
 }
 
 #[test]
-fn strays_go_to_the_owner() {
-    let mut both = Loop::new(PLAIN);
-    let (_, first) = both.sealed(&[]);
-    let (_, second) = both.sealed(&[]);
-    assert!(matches!(both.open(&first), Outcome::Opened(_)));
-    let mut packet = Packet::holding(&mut both.pool, UNDERLAY, &second).unwrap();
-    both.state.worker = WorkerId(1);
-    let step = open::<Untraced>(&mut both.state, &both.tables, &mut packet);
+fn packet_on_another_worker_is_handed_to_the_sa_owner() {
+    let mut pair = SaPair::new(PLAIN);
+    let (_, first) = pair.sealed(&[]);
+    let (_, second) = pair.sealed(&[]);
+    assert!(matches!(pair.open(&first), Outcome::Opened(_)));
+    let mut packet = Packet::holding(&mut pair.pool, UNDERLAY, &second).unwrap();
+    pair.state.worker = WorkerId(1);
+    let step = open::<Untraced>(&mut pair.state, &pair.tables, &mut packet);
     assert_eq!(step, Break(Verdict::Handoff(WORKER)));
-    assert_eq!(packet.data(), second, "as it came");
-    both.pool.give(packet.into_frame());
-    both.state.worker = WORKER;
-    assert!(matches!(both.open(&second), Outcome::Opened(_)));
+    assert_eq!(packet.data(), second, "a handed-off packet is unchanged");
+    pair.pool.give(packet.into_frame());
+    pair.state.worker = WORKER;
+    assert!(matches!(pair.open(&second), Outcome::Opened(_)));
 }
 
 #[test]
-fn what_else_an_authentic_packet_may_hold_is_refused() {
-    let mut both = Loop::new(PLAIN);
-    let (_, good) = both.sealed(&[]);
-    let start = both.start();
+fn dummy_packet_and_bad_padding_are_dropped() {
+    let mut pair = SaPair::new(PLAIN);
+    let (_, good) = pair.sealed(&[]);
+    let start = pair.start();
     for (number, trailer) in [(2, [0, 59]), (3, [19, 17]), (4, [255, 17])] {
-        // A dummy (RFC 4303, 2.6), and more padding than there are bytes.
+        // A dummy packet (RFC 4303, 2.6), and pad lengths that exceed the payload.
         let mut text = [&[7; 18][..], &trailer].concat();
-        let covered = [SPI.to_be_bytes(), [0; 4], u32::to_be_bytes(number)].concat();
-        let icv = key(PLAIN.cipher).seal([9; 8], &covered, &mut text);
+        let aad = [SPI.to_be_bytes(), [0; 4], u32::to_be_bytes(number)].concat();
+        let icv = key(PLAIN.cipher).seal([9; 8], &aad, &mut text);
         let mut frame = good[..start].to_vec();
         frame.extend([SPI, number].map(u32::to_be_bytes).concat());
         frame.extend([&[9; 8][..], &text, &icv].concat());
         frame[16..18].copy_from_slice(&u16::to_be_bytes(20 + 16 + 20 + 16));
-        assert_eq!(both.open(&frame), Outcome::Refused(drops::MALFORMED_ESP), "{trailer:?}");
+        assert_eq!(pair.open(&frame), Outcome::Dropped(drops::MALFORMED_ESP), "{trailer:?}");
     }
 }
 
 #[test]
-fn the_packets_of_a_peer_that_is_gone_are_nobodys() {
-    let mut both = Loop::new(PLAIN);
-    let (_, sealed) = both.sealed(&[]);
-    both.tables.ports.row_mut(PEER.index()).role = Role::Vacant;
-    assert_eq!(both.open(&sealed), Outcome::Refused(drops::UNKNOWN_SPI));
+fn packet_of_a_removed_peer_has_an_unknown_spi() {
+    let mut pair = SaPair::new(PLAIN);
+    let (_, sealed) = pair.sealed(&[]);
+    pair.tables.ports.row_mut(PEER.index()).role = Role::Vacant;
+    assert_eq!(pair.open(&sealed), Outcome::Dropped(drops::UNKNOWN_SPI));
 }
 
 #[test]
-fn without_room_nothing_is_sealed() {
-    let mut both = Loop::new(PLAIN);
-    let mut packet = both.packet(&[], both.outbound.gap(&both.underlay));
+fn missing_tailroom_fails_without_using_a_sequence_number() {
+    let mut pair = SaPair::new(PLAIN);
+    let mut packet = pair.packet(&[], pair.outbound.gap(&pair.underlay));
     assert!(packet.set_len(packet.capacity() - 15));
-    assert_eq!(wrap(&both.outbound, &both.underlay, &mut packet), Err(BAD_OFFLOAD));
-    assert_eq!(both.outbound.packets(), 0, "no number is lost");
-    both.pool.give(packet.into_frame());
+    assert_eq!(wrap(&pair.outbound, &pair.underlay, &mut packet), Err(BAD_OFFLOAD));
+    assert_eq!(pair.outbound.packets(), 0, "no number is lost");
+    pair.pool.give(packet.into_frame());
 }
 
 proptest! {
-    /// Whatever comes in, nothing but what was sealed is opened.
     #[test]
-    fn forged_packets_are_not_opened(
+    fn forged_packets_are_not_decrypted(
         bits in 0usize..24,
         changes in prop::collection::vec((0usize..150, any::<u8>()), 1..9),
         length in 0usize..190,
     ) {
-        let kind = kinds().nth(bits).unwrap();
-        let mut both = Loop::new(kind);
-        let (clear, mut frame) = both.sealed(&counting(67));
+        let params = all_params().nth(bits).unwrap();
+        let mut pair = SaPair::new(params);
+        let (clear, mut frame) = pair.sealed(&counting(67));
         for (at, value) in changes {
             frame[at] = value;
         }
         frame.truncate(length.max(14));
-        let ip = if kind.v6 { 54 } else { 34 };
-        if let Outcome::Opened(opened) = both.open(&frame) {
+        let ip = if params.v6 { 54 } else { 34 };
+        if let Outcome::Opened(opened) = pair.open(&frame) {
             prop_assert_eq!(&opened[ip..], &clear[ip..]);
         }
     }

@@ -30,14 +30,14 @@ use crate::tables::maps::Neighbor;
 use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 
-/// A frame that the host stack's port of a network sends.
+/// A reset probe, which is sent from a network's host stack port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
-    /// The network.
+    /// The connection's network.
     pub segment: SegmentId,
-    /// Where it leaves; `None` if it takes the walk.
+    /// The egress; `None` if the frame has to take the walk.
     pub to: Option<Egress>,
-    /// Its bytes.
+    /// The Ethernet frame.
     pub frame: Vec<u8>,
 }
 
@@ -64,7 +64,8 @@ pub(super) fn of_backend(
 pub(super) fn or_reset<T: Trace, C>(
     step: Step<C>,
     state: &mut WorkerState,
-    (from, flow): (&Origin<'_>, &Flow),
+    from: &Origin<'_>,
+    flow: &Flow,
     packet: &mut Packet,
 ) -> Step<C> {
     match step {
@@ -91,7 +92,7 @@ pub(super) fn answer<T: Trace>(
         return Verdict::Drop(drops::CONNECTION_ENDED);
     }
     if is_relayed && matches!(from.port.role, Role::Tunnel(_)) {
-        published::address(packet, [RELAY_MAC; 2]);
+        published::set_macs(packet, [RELAY_MAC; 2]);
     }
     state.tell::<T>(|| TraceEvent::Reset);
     Verdict::Reply(Egress { port: from.id, segment: from.segment })
@@ -105,31 +106,36 @@ pub fn probes<'a>(
 ) -> impl Iterator<Item = Probe> + 'a {
     ended.iter().flat_map(move |(connection, phase)| {
         let Connection { segment, protocol, client, service, backend, .. } = *connection;
-        let again = Lookup { segment, protocol, client, way: Target::ToService(service) };
+        let request = Lookup { segment, protocol, client, way: Target::ToService(service) };
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let probes = gateway.filter(|_| !connection.is_direct()).map(|gateway| {
             if tables.disguise(segment, service.address) == Some(service.address) {
                 // The entry of a masqueraded client has the backend in the client's place.
                 return [None, to_backend(tables, segment, None, [service, client])];
             }
-            if tables.is_turned(connection) || connections.find(&again, now).is_some() {
+            if tables.is_turned(connection) || connections.find(&request, now).is_some() {
                 return [None, None];
             }
             let is_inside = gateway.owns(service.address.into());
-            let station = tables.neighbors.find(Neighbor { segment, address: client.address });
-            let seen = Socket { port: connection.source, ..client };
-            let for_backend = match station {
-                _ if !is_inside => client_snat::seen(tables, connections, connection, now)
-                    .and_then(|seen| to_backend(tables, segment, None, [seen, backend])),
+            let mac = tables.neighbors.find(Neighbor { segment, address: client.address });
+            let translated = Socket { port: connection.source, ..client };
+            let for_backend = match mac {
+                _ if !is_inside => {
+                    client_snat::translated_source(tables, connections, connection, now).and_then(
+                        |translated| to_backend(tables, segment, None, [translated, backend]),
+                    )
+                }
                 None => return [None, None],
-                Some(own) if own == connection.station => {
-                    let hairpin = Socket { address: service.address, ..seen };
+                Some(client_mac) if client_mac == connection.station => {
+                    let hairpin = Socket { address: service.address, ..translated };
                     to_backend(tables, segment, None, [hairpin, backend])
                 }
-                Some(own) => to_backend(tables, segment, Some(own), [seen, backend]),
+                Some(client_mac) => {
+                    to_backend(tables, segment, Some(client_mac), [translated, backend])
+                }
             };
-            // It is translated like a reply. A client that has had a FIN waits for nothing.
-            let frame = syn([gateway.mac; 2], [backend, seen], tcp::SYN | tcp::ACK);
+            // This probe is translated like a reply. A client that has received a FIN needs no probe.
+            let frame = syn([gateway.mac; 2], [backend, translated], tcp::SYN | tcp::ACK);
             let for_client = frame.filter(|_| *phase != Phase::BackendDone);
             [for_client.map(|frame| Probe { segment, to: None, frame }), for_backend]
         });
@@ -137,18 +143,19 @@ pub fn probes<'a>(
     })
 }
 
-/// A probe from a client's MAC address, or else from the gateway's, which a peer would not accept.
+/// A probe for a backend, from the client's MAC address or else from the gateway's. A peer would not accept the
+/// gateway's.
 fn to_backend(
     tables: &Tables,
     segment: SegmentId,
     client: Option<MacAddr>,
     ends @ [_, backend]: [Socket; 2],
 ) -> Option<Probe> {
-    let (station, port) = locate(tables, Neighbor { segment, address: backend.address })?;
+    let (mac, port) = locate(tables, Neighbor { segment, address: backend.address })?;
     let is_local = !matches!(tables.port(port).role, Role::Tunnel(_));
     let gateway = tables.segment(segment)?.gateway.as_ref().filter(|_| is_local);
     let source = client.or(gateway.map(|gateway| gateway.mac))?;
-    let frame = syn([source, station], ends, tcp::SYN)?;
+    let frame = syn([source, mac], ends, tcp::SYN)?;
     Some(Probe { segment, to: Some(Egress { port, segment }), frame })
 }
 

@@ -18,19 +18,19 @@ use crate::tables::conntrack::snat::{SnatAddress, SnatLookup};
 use crate::tables::conntrack::{Connection, Event, Inserted, Table};
 use crate::tables::published::Frontend;
 
-/// As whom a backend sees the client of a connection.
+/// The client's socket as the backend sees it. Creates the SNAT entry if one is needed.
 #[inline(always)]
 pub(crate) fn client(
     state: &WorkerState,
     tables: &Tables,
     connection: &Connection,
-    turn: Event,
+    event: Event,
 ) -> Step<Socket> {
-    let own = Socket { port: connection.source, ..connection.client };
+    let client_socket = Socket { port: connection.source, ..connection.client };
     if is_needed(tables, connection) {
-        disguised(state, tables, (connection, own), turn)
+        masquerade(state, tables, connection, client_socket, event)
     } else {
-        Continue(own)
+        Continue(client_socket)
     }
 }
 
@@ -38,42 +38,34 @@ pub(crate) fn client(
 fn is_needed(tables: &Tables, connection: &Connection) -> bool {
     let Connection { segment, protocol, client, service, .. } = *connection;
     let Some(row) = tables.segment(segment) else { return false };
-    let is_asked =
-        row.services.as_ref().filter(|services| services.masquerade).is_some_and(|all| {
-            let service = all.published(Frontend::at(protocol, service));
+    let is_configured =
+        row.services.as_ref().filter(|services| services.masquerade).is_some_and(|services| {
+            let service = services.published(Frontend::at(protocol, service));
             service.is_some_and(|service| service.settings().masquerade)
         });
     let routes = row.routes.as_ref();
-    is_asked || routes.is_some_and(|routes| routes.subnet(client.address.into()).is_some())
+    is_configured || routes.is_some_and(|routes| routes.subnet(client.address.into()).is_some())
 }
 
 #[cold]
 #[inline(never)]
-fn disguised(
+fn masquerade(
     state: &WorkerState,
     tables: &Tables,
-    (connection, own): (&Connection, Socket),
-    turn: Event,
+    connection: &Connection,
+    client_socket: Socket,
+    event: Event,
 ) -> Step<Socket> {
     let Connection { segment, protocol, backend, idle, .. } = *connection;
-    let asked = SnatLookup { segment, protocol, own, remote: backend };
-    if let Some(found) = state.connections.outward(&asked, SnatAddress::Own, state.tick) {
-        found.note(turn, state.tick);
+    let lookup = SnatLookup { segment, protocol, own: client_socket, remote: backend };
+    if let Some(found) = state.connections.outward(&lookup, SnatAddress::Own, state.tick) {
+        found.note(event, state.tick);
         return Continue(found.connection.service);
     }
     let Some(address) = tables.disguise(segment, backend.address) else {
         return Break(Verdict::Drop(drops::SPOOFED_IP));
     };
-    let new = Connection {
-        segment,
-        protocol,
-        client: backend,
-        source: backend.port,
-        service: Socket { address, port: 0 },
-        backend: own,
-        station: MacAddr::default(),
-        idle,
-    };
+    let new = lookup.entry(address, MacAddr::default(), idle);
     let inserted = if tables.host.routes_to(segment, address) {
         state.connections.insert_below_ephemeral(&new, state.tick)
     } else {
@@ -91,47 +83,48 @@ fn disguised(
     }
 }
 
-/// As whom a backend has seen a client, if it was not as himself.
-pub(crate) fn known(state: &WorkerState, connection: &Connection) -> Option<Socket> {
-    masqueraded(&state.connections, connection, state.tick)
+/// The client's translated socket, if the connection has an SNAT entry.
+pub(crate) fn masqueraded_source(state: &WorkerState, connection: &Connection) -> Option<Socket> {
+    find_masqueraded(&state.connections, connection, state.tick)
 }
 
-fn masqueraded(connections: &Table, connection: &Connection, now: Tick) -> Option<Socket> {
+fn find_masqueraded(connections: &Table, connection: &Connection, now: Tick) -> Option<Socket> {
     let Connection { segment, protocol, client, source, backend, .. } = *connection;
-    let own = Socket { port: source, ..client };
-    let asked = SnatLookup { segment, protocol, own, remote: backend };
-    Some(connections.outward(&asked, SnatAddress::Own, now)?.connection.service)
+    let client_socket = Socket { port: source, ..client };
+    let lookup = SnatLookup { segment, protocol, own: client_socket, remote: backend };
+    Some(connections.outward(&lookup, SnatAddress::Own, now)?.connection.service)
 }
 
-/// The source that a backend sees; `None` if that is the gateway's, and no longer tracked.
-pub(super) fn seen(
+/// The source that the backend sees; `None` if it needs SNAT and that entry is gone.
+pub(super) fn translated_source(
     tables: &Tables,
     connections: &Table,
     connection: &Connection,
     now: Tick,
 ) -> Option<Socket> {
-    let own = Socket { port: connection.source, ..connection.client };
+    let client_socket = Socket { port: connection.source, ..connection.client };
     if is_needed(tables, connection) {
-        masqueraded(connections, connection, now)
+        find_masqueraded(connections, connection, now)
     } else {
-        Some(own)
+        Some(client_socket)
     }
 }
 
-/// The client that a backend sees as `seen`, if SNAT was applied.
+/// The original client behind the socket `translated`, if SNAT was applied.
 #[inline(always)]
 pub(crate) fn original_client(
     state: &WorkerState,
     tables: &Tables,
-    (segment, protocol): (SegmentId, u8),
-    [backend, seen]: [Socket; 2],
-    turn: Option<Event>,
+    segment: SegmentId,
+    protocol: u8,
+    [backend, translated]: [Socket; 2],
+    event: Option<Event>,
 ) -> Option<Socket> {
-    if tables.disguise(segment, backend.address) != Some(seen.address) {
+    if tables.disguise(segment, backend.address) != Some(translated.address) {
         return None;
     }
     let found =
-        state.connections.inward(protocol, backend, (seen, SnatAddress::Own), state.tick)?;
-    turn.inspect(|turn| found.note(*turn, state.tick));
+        state.connections.inward(protocol, backend, (translated, SnatAddress::Own), state.tick)?;
+    event.inspect(|event| found.note(*event, state.tick));
     Some(found.connection.backend)
 }

@@ -14,61 +14,61 @@ use crate::tables::conntrack::{Connection, Event, Inserted, Lookup, Phase, Targe
 use crate::tables::maps::Neighbor;
 use crate::tables::services::{Backend, Service};
 
-/// What a client's packet asks for.
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'q> {
     pub(crate) tables: &'q Tables,
-    pub(crate) question: &'q Lookup,
-    pub(crate) turn: Event,
-    /// Which station another host has given a new connection, if one has.
+    pub(crate) lookup: &'q Lookup,
+    pub(crate) event: Event,
+    /// The MAC address of the backend that another host has selected, if any.
     pub(crate) chosen: Option<MacAddr>,
-    /// By whom the client is reached, where that is remembered.
+    /// The MAC address by which replies reach the client, if the entry is to store it.
     pub(crate) next_hop: Option<MacAddr>,
 }
 
-/// The connection that a client's packet belongs to. `station` says which backends a new one may have, and which
-/// station is remembered with it. `None` if there is no service, or nobody who answers.
+/// Finds or creates the connection of a client's packet. `mac_of` returns the MAC address to store for an eligible
+/// backend, and `None` for any other. The result is `None` if there is no service or no backend.
 #[inline(always)]
 pub(crate) fn connect<'s>(
     state: &WorkerState,
     service: impl Fn() -> Option<&'s Arc<Service>>,
     request: Request<'_>,
-    station: impl Fn(&Backend) -> Option<MacAddr>,
+    mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
-    let Request { question, turn, .. } = request;
-    let found = state.find(question).filter(|found| {
-        // Who begins anew from the same port is a new client.
-        let anew = turn == Event::Asked && found.phase() != Phase::Opening;
-        let stays = !anew || service().is_some_and(|service| service.takes(&found.connection));
-        stays || !found.end()
+    let Request { lookup, event, .. } = request;
+    let found = state.find(lookup).filter(|found| {
+        // A new SYN from the same port starts a new connection, unless the old backend still accepts it.
+        let is_new_syn = event == Event::Asked && found.phase() != Phase::Opening;
+        let is_kept =
+            !is_new_syn || service().is_some_and(|service| service.accepts_new(&found.connection));
+        is_kept || !found.end()
     });
     if let Some(found) = found {
-        found.note(turn, state.tick);
+        found.note(event, state.tick);
         if let Some(next_hop) = request.next_hop {
             found.move_to(next_hop);
         }
         return Continue(Some(found.connection));
     }
-    let is_stream = question.protocol == protocol::TCP && turn != Event::Asked;
-    if is_stream && state.connections.find_ended(question, state.tick).is_some() {
+    let is_mid_stream = lookup.protocol == protocol::TCP && event != Event::Asked;
+    if is_mid_stream && state.connections.find_ended(lookup, state.tick).is_some() {
         return Break(Verdict::Drop(drops::CONNECTION_ENDED));
     }
     match service() {
-        Some(service) => begin(state, service, request, station),
+        Some(service) => create(state, service, request, mac_of),
         None => Continue(None),
     }
 }
 
-/// Gives a new connection a backend: the one that it should have, unless the client's connections there can't
-/// be told apart any more.
+/// Selects a backend for a new connection, and inserts its entry. If the client's tuple clashes at one backend, tries
+/// the next.
 #[inline(never)]
-fn begin(
+fn create(
     state: &WorkerState,
     service: &Service,
-    Request { tables, question, chosen, next_hop, .. }: Request<'_>,
-    station: impl Fn(&Backend) -> Option<MacAddr>,
+    Request { tables, lookup, chosen, next_hop, .. }: Request<'_>,
+    mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
-    let Lookup { segment, protocol, client, way: Target::ToService(listener) } = *question else {
+    let Lookup { segment, protocol, client, way: Target::ToService(listener) } = *lookup else {
         return Continue(None);
     };
     probe::refuse_new_entry()?;
@@ -76,10 +76,10 @@ fn begin(
         return Break(Verdict::Drop(drops::CLIENT_LIMIT));
     }
     let settings = service.settings();
-    let last = settings.affinity.and_then(|_| state.connections.last(question, state.tick));
+    let last = settings.affinity.and_then(|_| state.connections.last(lookup, state.tick));
     let mut clash = false;
-    for backend in service.choices([client, listener], (last, next_hop.is_some()), chosen) {
-        let Some(station) = station(backend) else { continue };
+    for backend in service.choices([client, listener], last, next_hop.is_some(), chosen) {
+        let Some(mac) = mac_of(backend) else { continue };
         let connection = Connection {
             segment,
             protocol,
@@ -87,17 +87,17 @@ fn begin(
             source: client.port,
             service: listener,
             backend: service.socket(backend, listener.port),
-            station,
+            station: mac,
             idle: settings.idle,
         };
         match state.count(state.connections.insert(&connection, state.tick)) {
             Inserted::New(connection) => {
-                note(state, service, &connection);
+                record_new(state, service, &connection);
                 return Continue(Some(connection));
             }
             Inserted::Known(connection) => return Continue(Some(connection)),
             Inserted::Clash => clash = true,
-            // The client asks again.
+            // The client will retransmit.
             Inserted::Full | Inserted::Busy => {
                 return Break(Verdict::Drop(drops::CONNECTIONS_FULL));
             }
@@ -110,9 +110,9 @@ fn begin(
     Continue(None)
 }
 
-/// Remembers what the choice for the next one depends on.
-fn note(state: &WorkerState, service: &Service, connection: &Connection) {
-    service.note(connection.backend);
+/// Updates the load count, the affinity entry and the counters for a new connection.
+fn record_new(state: &WorkerState, service: &Service, connection: &Connection) {
+    service.count_connection(connection.backend);
     if let Some(idle) = service.settings().affinity {
         state.connections.remember(connection, idle, state.tick);
     }

@@ -10,11 +10,11 @@ use dataplane::wire::ethernet;
 
 use super::client_snat;
 use super::published::{self, RELAY_MAC};
-use super::translate::{is_elsewhere, is_of_host_port};
+use super::translate::{came_by_host_port, is_remote};
+use crate::bridge::host_port;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
-use crate::gateway::host_port;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Socket;
 use crate::packet::headers::at;
@@ -26,7 +26,7 @@ use crate::tables::maps::Neighbor;
 use crate::tables::published::{Frontend, Published};
 use crate::tables::{Role, Tables};
 
-/// Translates an error, if the packet is one that is about a translated packet. Answers where it goes now.
+/// Translates an ICMP error that quotes a translated packet. Returns the frame's new MAC addresses.
 #[inline(never)]
 pub(crate) fn translate<T: Trace>(
     state: &mut WorkerState,
@@ -39,32 +39,32 @@ pub(crate) fn translate<T: Trace>(
     let for_gateway = addresses.destination == from.gateway_mac;
     let found = if published::is_from_host(from, addresses) {
         if addresses.destination == RELAY_MAC.to_u64() {
-            return depart(state, tables, from, &error, packet);
+            return relay_to_client(state, tables, from, &error, packet);
         }
-        of_client(state, from, &error)
+        client_error(state, from, &error)
     } else if for_gateway {
-        let found = of_client(state, from, &error);
+        let found = client_error(state, from, &error);
         if found.is_none()
-            && let Some((connection, ends, quoted)) = of_backend(state, tables, from, &error)
+            && let Some((connection, ends, quoted)) = backend_error(state, tables, from, &error)
         {
             error.rewrite(packet, &ends, &quoted);
             let client = Neighbor { segment: from.segment, address: connection.client.address };
-            let is_himself = ends.destination == error.ends.destination;
-            let Some(station) = tables.neighbors.find(client).filter(|_| is_himself) else {
-                if is_of_host_port(from, &connection) {
+            let is_unmasqueraded = ends.destination == error.ends.destination;
+            let Some(mac) = tables.neighbors.find(client).filter(|_| is_unmasqueraded) else {
+                if came_by_host_port(from, &connection) {
                     return Break(host_port::leave::<T>(state, tables, from, packet));
                 }
                 return published::send_back(tables, from, &connection, packet);
             };
-            // He is in another subnet.
-            published::address(packet, [MacAddr::from_u64(from.gateway_mac), station]);
-            return Continue(MacAddresses { destination: station.to_u64(), ..addresses });
+            // The client is in another subnet.
+            published::set_macs(packet, [MacAddr::from_u64(from.gateway_mac), mac]);
+            return Continue(MacAddresses { destination: mac.to_u64(), ..addresses });
         }
         found
-    } else if is_elsewhere(tables, from, addresses.destination) {
+    } else if is_remote(tables, from, addresses.destination) {
         None
     } else {
-        of_backend(state, tables, from, &error)
+        backend_error(state, tables, from, &error)
     };
     let Some((connection, ends, quoted)) = found else { return Continue(addresses) };
     let Connection { service, backend, .. } = connection;
@@ -79,48 +79,49 @@ pub(crate) fn translate<T: Trace>(
     Continue(MacAddresses { destination: l2.destination.to_u64(), ..addresses })
 }
 
-/// Brings an error from outside, about what a published port has answered, to the backend that did.
+/// Forwards an external ICMP error about a published port's reply to the backend that sent the reply.
 #[cold]
 #[inline(never)]
 pub(crate) fn enter<T: Trace>(
     state: &mut WorkerState,
-    (tables, published): (&Tables, &Published),
+    tables: &Tables,
+    published: &Published,
     packet: &mut Packet,
 ) -> Step {
     let Some(error) = IcmpError::of(packet) else { return Continue(()) };
     let Ends { source: service, destination: client } = error.quoted;
     let protocol = error.inner.protocol;
-    let entrance = Frontend::at(protocol, service);
-    let Some(segment) = published.find(entrance).filter(|_| tables.is_entry(service.address))
+    let frontend = Frontend::at(protocol, service);
+    let Some(segment) = published.find(frontend).filter(|_| tables.is_entry(service.address))
     else {
         return Continue(());
     };
-    let question = Lookup { segment, protocol, client, way: Target::ToService(service) };
-    let found = state.connections.find(&question, state.tick).map(|found| found.connection);
+    let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
+    let found = state.connections.find(&lookup, state.tick).map(|found| found.connection);
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_ref());
-    let place = found.and_then(|connection| {
+    let located = found.and_then(|connection| {
         let neighbor = Neighbor { segment, address: connection.backend.address };
         Some((connection, gateway?, published::locate(tables, neighbor)?))
     });
-    let Some((connection, gateway, (station, port))) = place else {
+    let Some((connection, gateway, (mac, port))) = located else {
         return Break(Verdict::Drop(drops::NO_BACKEND));
     };
     let Connection { service, backend, source, .. } = connection;
     state.tell::<T>(|| TraceEvent::Balanced { service, backend });
     if matches!(tables.port(port).role, Role::Tunnel(_)) {
-        published::address(packet, [RELAY_MAC, station]);
+        published::set_macs(packet, [RELAY_MAC, mac]);
     } else {
         let ends = Ends { destination: Socket { port: 0, ..backend }, ..error.ends };
         let client = Socket { port: source, ..client };
-        let destination = client_snat::known(state, &connection).unwrap_or(client);
+        let destination = client_snat::masqueraded_source(state, &connection).unwrap_or(client);
         error.rewrite(packet, &ends, &Ends { source: backend, destination });
-        published::address(packet, [gateway.mac, station]);
+        published::set_macs(packet, [gateway.mac, mac]);
     }
     Break(Verdict::Forward(Egress { port, segment }))
 }
 
-/// Sends an error that another host has translated to the client, who came to this one.
-fn depart(
+/// Sends an error that another host has translated to the external client, which entered at this host.
+fn relay_to_client(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -129,13 +130,13 @@ fn depart(
 ) -> Step<MacAddresses> {
     let Ends { source: client, destination: service } = error.quoted;
     match find(state, from, error, client, Target::ToService(service)) {
-        Some(connection) => published::outside(tables, (from, connection.station), packet),
+        Some(connection) => published::send_external(tables, from, connection.station, packet),
         None => Break(Verdict::Drop(drops::NO_BACKEND)),
     }
 }
 
-/// A client's, about an answer that seemed to come from a service: it is for the backend.
-fn of_client(
+/// Translates a client's error about a reply from a service, for the backend.
+fn client_error(
     state: &WorkerState,
     from: &Origin<'_>,
     error: &IcmpError,
@@ -145,26 +146,33 @@ fn of_client(
     let Connection { source, backend, .. } = connection;
     let ends = Ends { destination: Socket { port: 0, ..backend }, ..error.ends };
     let client = Socket { port: source, ..client };
-    let destination = client_snat::known(state, &connection).unwrap_or(client);
+    let destination = client_snat::masqueraded_source(state, &connection).unwrap_or(client);
     Some((connection, ends, Ends { source: backend, destination }))
 }
 
-/// One about what a client has sent to a backend, for the client; perhaps from that backend.
-fn of_backend(
+/// Translates an error about a client's packet to a backend, for the client. The backend itself may have sent it.
+fn backend_error(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     error: &IcmpError,
 ) -> Option<(Connection, Ends, Ends)> {
-    let Ends { source: seen, destination: backend } = error.quoted;
-    let way = (from.segment, error.inner.protocol);
-    let client = client_snat::original_client(state, tables, way, [backend, seen], None);
-    let way = Target::FromBackend(backend);
-    let connection = find(state, from, error, client.unwrap_or(seen), way)?;
-    let destination = client.map_or(error.ends.destination, |own| Socket { port: 0, ..own });
+    let Ends { source: translated, destination: backend } = error.quoted;
+
+    let client = client_snat::original_client(
+        state,
+        tables,
+        from.segment,
+        error.inner.protocol,
+        [backend, translated],
+        None,
+    );
+    let target = Target::FromBackend(backend);
+    let connection = find(state, from, error, client.unwrap_or(translated), target)?;
+    let destination = client.map_or(error.ends.destination, |socket| Socket { port: 0, ..socket });
     let Connection { client, service, .. } = connection;
     let source = match error.ends.source {
-        own if own.address == backend.address => Socket { port: 0, ..service },
+        socket if socket.address == backend.address => Socket { port: 0, ..service },
         other => other,
     };
     let ends = Ends { source, destination };
@@ -176,9 +184,10 @@ fn find(
     from: &Origin<'_>,
     error: &IcmpError,
     client: Socket,
-    way: Target,
+    target: Target,
 ) -> Option<Connection> {
     let (segment, protocol) = (from.segment, error.inner.protocol);
-    let found = state.connections.find(&Lookup { segment, protocol, client, way }, state.tick);
+    let found =
+        state.connections.find(&Lookup { segment, protocol, client, way: target }, state.tick);
     found.map(|found| found.connection)
 }

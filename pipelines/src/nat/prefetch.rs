@@ -41,10 +41,10 @@ fn lookup(from: &Origin<'_>, packet: &Packet, is_request: bool) -> Option<Lookup
     let (l3, l4) = (layers.l3.into(), Some(layers.l4.into()));
     let headers = Headers { kind: layers.kind, l3, l4, protocol: layers.protocol };
     let Ends { source, destination } = Ends::read(frame, &headers)?;
-    let (client, way) = if is_request {
+    let (client, target) = if is_request {
         (source, Target::ToService(destination))
     } else {
         (destination, Target::FromBackend(source))
     };
-    Some(Lookup { segment: from.segment, protocol: layers.protocol, client, way })
+    Some(Lookup { segment: from.segment, protocol: layers.protocol, client, way: target })
 }

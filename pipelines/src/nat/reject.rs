@@ -8,7 +8,7 @@ use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::{protocol, tcp};
 
-use super::published::{RELAY_MAC, address};
+use super::published::{RELAY_MAC, set_macs};
 use super::translate::Flow;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -18,40 +18,42 @@ use crate::observe::trace::TraceEvent;
 use crate::packet::icmp_error::IcmpCause;
 use crate::tables::{Role, Tables};
 
-/// Returns a client's packet with a refusal, within the limit of the service's network. Answers get none.
+/// Answers a client's packet with a TCP RST or an ICMP port unreachable, within the network's rate limit. A RST gets
+/// no answer.
 #[cold]
 #[inline(never)]
 pub(crate) fn refuse<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
-    (from, segment): (&Origin<'_>, SegmentId),
+    from: &Origin<'_>,
+    segment: SegmentId,
     flow: &Flow,
     packet: &mut Packet,
 ) -> Verdict {
     let host = tables.segment(segment).and_then(|row| row.host.as_ref());
-    let is_answer = flow.flags & tcp::RST != 0;
-    if is_answer || !host.is_some_and(|host| host.limits.refusals.admits(state.now)) {
+    let is_rst = flow.flags & tcp::RST != 0;
+    if is_rst || !host.is_some_and(|host| host.limits.refusals.admits(state.now)) {
         return Verdict::Drop(drops::NO_BACKEND);
     }
-    let (refused, told) = match flow.protocol() {
+    let (reply, event) = match flow.protocol() {
         protocol::TCP => (reset::answer(packet, &flow.headers), TraceEvent::Reset),
         _ => {
-            let (asked, offence) = (flow.ends.destination.address.into(), IcmpCause::NoPort);
-            (error::answer(from, Some(asked), offence, packet), TraceEvent::Returned(offence))
+            let (destination, cause) = (flow.ends.destination.address.into(), IcmpCause::NoPort);
+            (error::answer(from, Some(destination), cause, packet), TraceEvent::Returned(cause))
         }
     };
-    if refused.is_none() {
+    if reply.is_none() {
         return Verdict::Drop(drops::NO_BACKEND);
     }
     if matches!(from.port.role, Role::Tunnel(_)) {
-        // The host that the client came to takes it from there to him.
-        address(packet, [RELAY_MAC; 2]);
+        // The entry host forwards the rejection to the client.
+        set_macs(packet, [RELAY_MAC; 2]);
     }
-    state.tell::<T>(|| told);
+    state.tell::<T>(|| event);
     Verdict::Reply(Egress { port: from.id, segment: from.segment })
 }
 
-/// The same for a packet of the host's kernel that no service has taken, if it has ports.
+/// Rejects a packet with ports from the host's kernel that no service has accepted.
 pub(crate) fn refuse_flow<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
@@ -59,7 +61,7 @@ pub(crate) fn refuse_flow<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     match Flow::of(packet) {
-        Some(flow) => Break(refuse::<T>(state, tables, (from, from.segment), &flow, packet)),
+        Some(flow) => Break(refuse::<T>(state, tables, from, from.segment, &flow, packet)),
         None => Continue(()),
     }
 }

@@ -7,9 +7,10 @@ use std::ops::ControlFlow::{Break, Continue};
 use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, List, Step, Trace, Verdict};
-use dataplane::wire::{ethernet, protocol, tcp};
+use dataplane::wire::{ethernet, protocol};
 use zerocopy::FromBytes;
 
+use super::translate::Flow;
 use crate::bridge::{anti_spoof, mss};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -18,9 +19,9 @@ use crate::icmp::too_big;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Socket;
 use crate::packet::fragment::Fragment;
-use crate::packet::headers::{at, count_hop};
+use crate::packet::headers::{at, decrement_ttl};
 use crate::packet::icmp_error::IcmpError;
-use crate::packet::rewrite::{Ends, Headers, has_ports, rewrite};
+use crate::packet::rewrite::{Ends, Headers, rewrite};
 use crate::tables::conntrack::snat::{SnatAddress, SnatLookup};
 use crate::tables::conntrack::{Connection, Event, Found, IdleTimeout, Inserted, probe};
 use crate::tables::fdb::Key;
@@ -30,71 +31,59 @@ use crate::tables::snat::KernelEgress;
 use crate::tables::{Role, Tables};
 
 impl KernelEgress {
-    /// The way there.
-    fn way(&self) -> Adjacency {
+    /// The adjacency of the host's kernel on the shared link.
+    fn adjacency(&self) -> Adjacency {
         let egress = Egress { port: self.port, segment: self.segment };
-        Adjacency { stations: [self.station, self.next_hop], egress, floods: false }
+        Adjacency { macs: [self.station, self.next_hop], egress, floods: false }
     }
 }
 
-/// What a packet says of the connection that it belongs to: an echo's identifier is the port of who has asked.
-#[derive(Clone, Copy)]
-pub(super) struct Flow {
-    pub(super) headers: Headers,
-    pub(super) ends: Ends,
-    pub(super) flags: u8,
-}
-
-impl Flow {
-    fn of(packet: &Packet, headers: Headers) -> Option<Self> {
-        let frame = packet.data();
-        let ends = match headers.protocol {
-            protocol::ICMP | protocol::ICMPV6 => Ends::of_echo(frame, &headers)?,
-            // Its ports can't be changed: its checksum covers them all.
-            protocol::SCTP => return None,
-            other if has_ports(other) => Ends::read(frame, &headers)?,
-            _ => return None,
-        };
-        let flags = match headers.protocol {
-            protocol::TCP => tcp::Header::ref_from_prefix(frame.get(headers.l4?..)?).ok()?.0.flags,
-            _ => 0,
-        };
-        Some(Self { headers, ends, flags })
+/// The flow of a packet that SNAT can translate. An echo's identifier serves as the requester's port.
+fn translatable_flow(packet: &Packet, headers: Headers) -> Option<Flow> {
+    match headers.protocol {
+        protocol::TCP | protocol::UDP => Flow::read(packet, headers),
+        protocol::ICMP | protocol::ICMPV6 => {
+            Some(Flow { headers, ends: Ends::of_echo(packet.data(), &headers)?, flags: 0 })
+        }
+        // SCTP's ports cannot be rewritten, since its checksum covers the whole packet.
+        _ => None,
     }
 }
 
-/// What a packet for or from outside is.
-pub(super) enum Part {
-    /// All of it, or the first piece.
+/// The kind of a packet to or from an external host.
+pub(super) enum Classified {
+    /// An unfragmented packet, or a first fragment.
     Flow(Flow, Option<Fragment>),
-    /// A later piece.
-    Piece(Fragment),
-    /// Something else.
+    /// A non-first fragment.
+    LaterFragment(Fragment),
+    /// Any other packet, such as an ICMP error.
     Other,
 }
 
-impl Part {
+impl Classified {
     pub(super) fn of(packet: &Packet) -> Self {
-        let piece = Fragment::any(packet);
-        let headers = match &piece {
-            Some(piece) if piece.headers.l4.is_none() => return Self::Piece(*piece),
-            Some(piece) => piece.headers,
+        let fragment = Fragment::any(packet);
+        let headers = match &fragment {
+            Some(fragment) if fragment.headers.l4.is_none() => {
+                return Self::LaterFragment(*fragment);
+            }
+            Some(fragment) => fragment.headers,
             None => {
                 let layers = &packet.layers;
                 let l4 = (layers.l4 != 0).then_some(layers.l4.into());
                 Headers { kind: layers.kind, l3: layers.l3.into(), l4, protocol: layers.protocol }
             }
         };
-        Flow::of(packet, headers).map_or(Self::Other, |flow| Self::Flow(flow, piece))
+        translatable_flow(packet, headers).map_or(Self::Other, |flow| Self::Flow(flow, fragment))
     }
 }
 
 /// The port and MAC addresses with which a packet is forwarded.
 pub(super) struct Adjacency {
-    /// From which, and to which.
-    pub(super) stations: [MacAddr; 2],
+    /// The source and destination MAC addresses.
+    pub(super) macs: [MacAddr; 2],
     pub(super) egress: Egress,
-    /// Whether the station may be behind other ports of the segment as well as behind that one.
+    /// Whether the destination's port is unknown, so that the frame is flooded.
     pub(super) floods: bool,
 }
 
@@ -108,7 +97,7 @@ impl Adjacency {
     }
 }
 
-/// Sends a network's packet outside.
+/// Applies SNAT to a packet for an external host, and sends it by the shared link.
 #[inline(never)]
 pub fn leave<T: Trace>(
     state: &mut WorkerState,
@@ -117,30 +106,32 @@ pub fn leave<T: Trace>(
     exit: &KernelEgress,
     packet: &mut Packet,
 ) -> Step {
-    match Part::of(packet) {
-        Part::Flow(flow, piece) => {
-            let connection = begin(state, tables, from, (exit, flow), packet)?;
+    match Classified::of(packet) {
+        Classified::Flow(flow, fragment) => {
+            let connection = connect(state, tables, from, exit, flow, packet)?;
             state.connections.track(&connection, state.tick);
-            let way = exit.way();
-            fit::<T>(state, tables, from, &way, packet)?;
+            let adjacency = exit.adjacency();
+            fit::<T>(state, tables, from, &adjacency, packet)?;
             let ends = Ends { source: connection.service, ..flow.ends };
-            exchange::<T>(state, from, (flow, piece), (ends, &way), packet)
+            apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
         }
-        Part::Piece(piece) => follow(state, from, &piece, packet),
-        Part::Other => {
-            let Some((error, connection)) = complaint(state, from, packet) else {
+        Classified::LaterFragment(fragment) => {
+            translate_later_fragment(state, from, &fragment, packet)
+        }
+        Classified::Other => {
+            let Some((error, connection)) = outbound_error(state, from, packet) else {
                 return Break(Verdict::Drop(drops::NO_ROUTE));
             };
-            let outside = connection.service;
-            let ends = Ends { source: Socket { port: 0, ..outside }, ..error.ends };
-            error.rewrite(packet, &ends, &Ends { destination: outside, ..error.quoted });
-            hand_over(&exit.way(), packet)
+            let translated = connection.service;
+            let ends = Ends { source: Socket { port: 0, ..translated }, ..error.ends };
+            error.rewrite(packet, &ends, &Ends { destination: translated, ..error.quoted });
+            forward_to(&exit.adjacency(), packet)
         }
     }
 }
 
-/// The same for an endpoint that the host has a route to, if the packet's connection began without that
-/// route. Everything else goes on.
+/// As [`leave`], for an endpoint that the host has a route to, if the packet's connection began without that route.
+/// Other packets continue.
 #[inline(never)]
 pub(crate) fn leave_if_needed<T: Trace>(
     state: &mut WorkerState,
@@ -149,39 +140,39 @@ pub(crate) fn leave_if_needed<T: Trace>(
     exit: &KernelEgress,
     packet: &mut Packet,
 ) -> Step {
-    let is_needed = match Part::of(packet) {
-        Part::Flow(Flow { headers: Headers { protocol, .. }, ends, .. }, _) => {
-            let Ends { source: own, destination: remote } = ends;
-            let asked = SnatLookup { segment: from.segment, protocol, own, remote };
-            // `leave` refuses what a peer would take for a tunnel's packet.
-            is_tunnel(tables, protocol, remote) || find(state, &asked).is_some()
+    let is_needed = match Classified::of(packet) {
+        Classified::Flow(Flow { headers: Headers { protocol, .. }, ends, .. }, _) => {
+            let Ends { source: endpoint, destination: remote } = ends;
+            let lookup = SnatLookup { segment: from.segment, protocol, own: endpoint, remote };
+            // `leave` drops packets that a peer would mistake for tunnel packets.
+            is_tunnel(tables, protocol, remote) || find(state, &lookup).is_some()
         }
-        Part::Piece(piece) => is_followed(state, from, &piece),
+        Classified::LaterFragment(fragment) => has_first_fragment(state, from, &fragment),
         // A first fragment may hide that port behind extension headers.
-        Part::Other => match Fragment::any(packet) {
+        Classified::Other => match Fragment::any(packet) {
             Some(first) => tables.peers.find(first.ends.destination.address).is_some(),
-            None => complaint(state, from, packet).is_some(),
+            None => outbound_error(state, from, packet).is_some(),
         },
     };
     if is_needed { leave::<T>(state, tables, from, exit, packet) } else { Continue(()) }
 }
 
-/// The connection of a packet for outside, perhaps a new one.
 #[inline(always)]
-fn begin(
+fn connect(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    (exit, flow): (&KernelEgress, Flow),
+    exit: &KernelEgress,
+    flow: Flow,
     packet: &Packet,
 ) -> Step<Connection> {
-    let Ends { source: own, destination: remote } = flow.ends;
+    let Ends { source: endpoint, destination: remote } = flow.ends;
     let (segment, protocol) = (from.segment, flow.headers.protocol);
-    let asked = SnatLookup { segment, protocol, own, remote };
-    let station = stations(packet).map_or(MacAddr([0; 6]), |l2| l2.source);
-    if let Some(found) = find(state, &asked) {
+    let lookup = SnatLookup { segment, protocol, own: endpoint, remote };
+    let mac = ethernet_header(packet).map_or(MacAddr([0; 6]), |l2| l2.source);
+    if let Some(found) = find(state, &lookup) {
         found.note(Event::of(flow.flags, true), state.tick);
-        found.move_to(station);
+        found.move_to(mac);
         return Continue(found.connection);
     }
     probe::refuse_new_entry()?;
@@ -189,19 +180,10 @@ fn begin(
     let Some(service) = service.filter(|_| !is_tunnel(tables, protocol, remote)) else {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     };
-    if !tables.admits(Neighbor { segment, address: own.address }) {
+    if !tables.admits(Neighbor { segment, address: endpoint.address }) {
         return Break(Verdict::Drop(drops::CLIENT_LIMIT));
     }
-    let connection = Connection {
-        segment,
-        protocol,
-        client: remote,
-        source: remote.port,
-        service,
-        backend: own,
-        station,
-        idle: IdleTimeout::of(protocol),
-    };
+    let connection = lookup.entry(service.address, mac, IdleTimeout::of(protocol));
     match state.count(state.connections.insert_outward(&connection, SnatAddress::Own, state.tick)) {
         Inserted::New(connection) | Inserted::Known(connection) => Continue(connection),
         Inserted::Clash | Inserted::Full | Inserted::Busy => {
@@ -210,18 +192,21 @@ fn begin(
     }
 }
 
-/// The connection that an endpoint's packet belongs to.
 #[inline(always)]
-fn find<'s>(state: &'s WorkerState, asked: &SnatLookup) -> Option<Found<'s>> {
-    state.connections.outward(asked, SnatAddress::Own, state.tick)
+fn find<'s>(state: &'s WorkerState, lookup: &SnatLookup) -> Option<Found<'s>> {
+    state.connections.outward(lookup, SnatAddress::Own, state.tick)
 }
 
 /// Whether the first fragment of a packet has been translated.
-pub(super) fn is_followed(state: &mut WorkerState, from: &Origin<'_>, piece: &Fragment) -> bool {
-    state.fragments.follow(beyond(from.segment), piece, None, state.now).is_some()
+pub(super) fn has_first_fragment(
+    state: &mut WorkerState,
+    from: &Origin<'_>,
+    fragment: &Fragment,
+) -> bool {
+    state.fragments.find(fragment_key_segment(from.segment), fragment, None, state.now).is_some()
 }
 
-/// Whether a peer would take it for a packet of this host's tunnels, which have this host's address as well.
+/// Whether a peer would mistake the packet for one of this host's tunnel packets, which have the same source address.
 fn is_tunnel(tables: &Tables, protocol: u8, remote: Socket) -> bool {
     let peer = tables.peers.find(remote.address).filter(|_| protocol == protocol::UDP);
     peer.is_some_and(|peer| match &tables.port(peer).role {
@@ -230,16 +215,17 @@ fn is_tunnel(tables: &Tables, protocol: u8, remote: Socket) -> bool {
     })
 }
 
-/// An endpoint's error about what came from outside, and the connection by which that did.
-fn complaint(
+/// Parses an endpoint's ICMP error about an inbound packet, and finds that packet's connection.
+fn outbound_error(
     state: &WorkerState,
     from: &Origin<'_>,
     packet: &Packet,
 ) -> Option<(IcmpError, Connection)> {
     let error = IcmpError::of(packet)?;
-    let Ends { source: remote, destination: own } = error.quoted;
-    let asked = SnatLookup { segment: from.segment, protocol: error.inner.protocol, own, remote };
-    Some((error, find(state, &asked)?.connection))
+    let Ends { source: remote, destination: endpoint } = error.quoted;
+    let lookup =
+        SnatLookup { segment: from.segment, protocol: error.inner.protocol, own: endpoint, remote };
+    Some((error, find(state, &lookup)?.connection))
 }
 
 /// Passes every packet: no reply to an endpoint's connection comes by the underlay.
@@ -248,58 +234,62 @@ pub fn enter<T: Trace>(_: &mut WorkerState, _: &Tables, _: &Origin<'_>, _: &mut 
     Continue(())
 }
 
-/// Brings what comes from outside to the endpoint that has asked for it. What nobody has asked for goes on, to heddle
-/// itself.
+/// Reverses SNAT for an inbound packet, and forwards it to the endpoint. Packets without a connection continue to
+/// heddle itself.
 #[inline(never)]
 pub fn arrive<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
-    (from, by): (&Origin<'_>, SnatAddress),
+    (from, snat_address): (&Origin<'_>, SnatAddress),
     packet: &mut Packet,
 ) -> Step {
-    match Part::of(packet) {
-        Part::Flow(flow, piece) => {
-            let Ends { source: remote, destination: outside } = flow.ends;
+    match Classified::of(packet) {
+        Classified::Flow(flow, fragment) => {
+            let Ends { source: remote, destination: translated } = flow.ends;
             let protocol = flow.headers.protocol;
-            let found = state.connections.inward(protocol, remote, (outside, by), state.tick);
+            let found =
+                state.connections.inward(protocol, remote, (translated, snat_address), state.tick);
             let Some(found) = found else { return Continue(()) };
             found.note(Event::of(flow.flags, false), state.tick);
             let connection = found.connection;
-            let way = way_in::<T>(state, tables, from, &connection, packet)?;
+            let adjacency = endpoint_adjacency::<T>(state, tables, from, &connection, packet)?;
             let ends = Ends { destination: connection.backend, ..flow.ends };
-            exchange::<T>(state, from, (flow, piece), (ends, &way), packet)
+            apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
         }
-        Part::Piece(piece) => follow(state, from, &piece, packet),
-        Part::Other => {
+        Classified::LaterFragment(fragment) => {
+            translate_later_fragment(state, from, &fragment, packet)
+        }
+        Classified::Other => {
             let Some(error) = IcmpError::of(packet) else { return Continue(()) };
-            let Ends { source: outside, destination: remote } = error.quoted;
+            let Ends { source: translated, destination: remote } = error.quoted;
             let protocol = error.inner.protocol;
-            let found = state.connections.inward(protocol, remote, (outside, by), state.tick);
+            let found =
+                state.connections.inward(protocol, remote, (translated, snat_address), state.tick);
             let Some(connection) = found.map(|found| found.connection) else {
                 return Continue(());
             };
-            let way = way_in::<T>(state, tables, from, &connection, packet)?;
-            let own = connection.backend;
-            let ends = Ends { destination: Socket { port: 0, ..own }, ..error.ends };
-            error.rewrite(packet, &ends, &Ends { source: own, ..error.quoted });
-            hand_over(&way, packet)
+            let adjacency = endpoint_adjacency::<T>(state, tables, from, &connection, packet)?;
+            let endpoint = connection.backend;
+            let ends = Ends { destination: Socket { port: 0, ..endpoint }, ..error.ends };
+            error.rewrite(packet, &ends, &Ends { source: endpoint, ..error.quoted });
+            forward_to(&adjacency, packet)
         }
     }
 }
 
-/// The way to the endpoint of a connection. A station that was only learned may have been silent for too long, and is
-/// looked for as a bridge does it; where nothing is learned, one that is not known is gone.
-fn way_in<T: Trace>(
+/// The adjacency of a connection's endpoint. A learned MAC address may have aged out, and the frame is then flooded.
+/// In a network that does not learn, an unknown MAC address means that the endpoint is gone.
+fn endpoint_adjacency<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     connection: &Connection,
     packet: &mut Packet,
 ) -> Step<Adjacency> {
-    let Connection { segment, station, .. } = *connection;
+    let Connection { segment, station: mac, .. } = *connection;
     let row = tables.segment(segment);
     let gateway = row.and_then(|row| row.gateway.as_ref());
-    let port = Key::new(segment, station).and_then(|key| {
+    let port = Key::new(segment, mac).and_then(|key| {
         tables.stations.find(key).or_else(|| {
             let entry = state.fdb.lookup(key, state.tick, row?.ageing)?;
             (tables.port(entry.port).generation == entry.generation).then_some(entry.port)
@@ -312,94 +302,101 @@ fn way_in<T: Trace>(
     };
     let floods = known.is_none();
     if floods {
-        state.tell::<T>(|| TraceEvent::Unknown(station));
+        state.tell::<T>(|| TraceEvent::Unknown(mac));
         anti_spoof::storm_control(state, from.port)?;
     }
-    let way =
-        Adjacency { stations: [gateway.mac, station], egress: Egress { port, segment }, floods };
-    fit::<T>(state, tables, from, &way, packet)?;
-    Continue(way)
+    let adjacency =
+        Adjacency { macs: [gateway.mac, mac], egress: Egress { port, segment }, floods };
+    fit::<T>(state, tables, from, &adjacency, packet)?;
+    Continue(adjacency)
 }
 
-/// Ends the walk of what does not fit the way, and sees to it that TCP sends nothing that would not.
+/// Stops a packet that exceeds the egress MTU, and clamps the MSS of a SYN.
 #[inline(always)]
 pub(super) fn fit<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    way: &Adjacency,
+    adjacency: &Adjacency,
     packet: &mut Packet,
 ) -> Step {
-    let to = tables.port(way.egress.port);
-    too_big::answer::<T>(state, from, (way.egress, to), packet)?;
-    if from.port.mtu != to.mtu {
-        mss::limit::<T>(state, from.port.mtu.min(to.mtu), packet);
-    }
+    let to = tables.port(adjacency.egress.port);
+    too_big::answer::<T>(state, from, (adjacency.egress, to), packet)?;
+    mss::clamp_if_mtus_differ::<T>(state, from.port, to, packet);
     Continue(())
 }
 
-/// Gives a packet its new ends and sends it on. Later pieces will follow it.
+/// Rewrites a packet's sockets and forwards it. Records the translation if it is a first fragment.
 #[inline(always)]
-pub(super) fn exchange<T: Trace>(
+pub(super) fn apply_translation<T: Trace>(
     state: &mut WorkerState,
     from: &Origin<'_>,
-    (flow, piece): (Flow, Option<Fragment>),
-    (ends, way): (Ends, &Adjacency),
+    flow: Flow,
+    fragment: Option<Fragment>,
+    ends: Ends,
+    adjacency: &Adjacency,
     packet: &mut Packet,
 ) -> Step {
     state.tell::<T>(|| TraceEvent::Masqueraded { old: flow.ends, new: ends });
     rewrite(packet, &flow.headers, &flow.ends, &ends);
-    let step = hand_over(way, packet);
-    if let (Some(piece), Some(l2)) = (piece, stations(packet)) {
-        let (ends, leaves) = (ends.without_ports(), Some(way.verdict()));
-        let way = fragments::Translation { ends, l2, returned: false, reached: 0, leaves };
-        state.fragments.lead(beyond(from.segment), &piece, way, state.now);
+    let step = forward_to(adjacency, packet);
+    if let (Some(fragment), Some(l2)) = (fragment, ethernet_header(packet)) {
+        let (ends, verdict) = (ends.without_ports(), Some(adjacency.verdict()));
+        let translation =
+            fragments::Translation { ends, l2, returned: false, first_len: 0, verdict };
+        state.fragments.record_first(
+            fragment_key_segment(from.segment),
+            &fragment,
+            translation,
+            state.now,
+        );
     }
     step
 }
 
-/// Has a later piece go the way of the first. One that comes early waits for it by coming in again.
+/// Gives a non-first fragment the translation of the first. One that arrives early is held and processed again.
 #[inline(never)]
-pub(super) fn follow(
+pub(super) fn translate_later_fragment(
     state: &mut WorkerState,
     from: &Origin<'_>,
-    piece: &Fragment,
+    fragment: &Fragment,
     packet: &mut Packet,
 ) -> Step {
-    let waits = matches!(from.port.role, Role::Endpoint(_)).then_some(from.id);
-    let known = state.fragments.follow(beyond(from.segment), piece, waits, state.now);
-    let (way, verdict) = match known {
-        Some(FragmentState::Way(way)) if way.overlaps(piece) => {
+    let wait_port = matches!(from.port.role, Role::Endpoint(_)).then_some(from.id);
+    let known =
+        state.fragments.find(fragment_key_segment(from.segment), fragment, wait_port, state.now);
+    let (translation, verdict) = match known {
+        Some(FragmentState::Translated(translation)) if translation.overlaps(fragment) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
         }
-        Some(FragmentState::Way(way @ fragments::Translation { leaves: Some(verdict), .. })) => {
-            (way, verdict)
-        }
-        Some(FragmentState::Waits) => return Break(Verdict::Handoff(state.worker)),
+        Some(FragmentState::Translated(
+            translation @ fragments::Translation { verdict: Some(verdict), .. },
+        )) => (translation, verdict),
+        Some(FragmentState::Waiting) => return Break(Verdict::Handoff(state.worker)),
         _ => return Break(Verdict::Drop(drops::EARLY_FRAGMENT)),
     };
-    rewrite(packet, &piece.headers, &piece.ends, &way.ends);
-    count_hop(packet);
+    rewrite(packet, &fragment.headers, &fragment.ends, &translation.ends);
+    decrement_ttl(packet);
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
-        *l2 = way.l2;
+        *l2 = translation.l2;
     }
     Break(verdict)
 }
 
 #[inline(always)]
-pub(super) fn hand_over(way: &Adjacency, packet: &mut Packet) -> Step {
-    count_hop(packet);
+pub(super) fn forward_to(adjacency: &Adjacency, packet: &mut Packet) -> Step {
+    decrement_ttl(packet);
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
-        [l2.source, l2.destination] = way.stations;
+        [l2.source, l2.destination] = adjacency.macs;
     }
-    Break(way.verdict())
+    Break(adjacency.verdict())
 }
 
-fn stations(packet: &Packet) -> Option<ethernet::Header> {
+fn ethernet_header(packet: &Packet) -> Option<ethernet::Header> {
     ethernet::Header::ref_from_prefix(packet.data()).ok().map(|(l2, _)| *l2)
 }
 
-/// Stands for a network where pieces are followed that go outside: inside of it they may be a service's.
-const fn beyond(segment: SegmentId) -> SegmentId {
+/// The key of a network's SNAT fragments in the fragment table. It differs from the key of its service fragments.
+const fn fragment_key_segment(segment: SegmentId) -> SegmentId {
     SegmentId(!segment.0)
 }

@@ -12,14 +12,15 @@ use zerocopy::FromBytes;
 use super::connect::{Request, connect};
 use super::published::RELAY_MAC;
 use super::{abort, client_snat, errors, published};
+use crate::bridge::host_port;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::context::undo::Translated;
-use crate::gateway::host_port;
+use crate::drops;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Socket;
 use crate::packet::fragment::Fragment;
-use crate::packet::headers::{at, layer4};
+use crate::packet::headers::{at, has_bad_ipv4_header, layer4};
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
 use crate::tables::conntrack::{
@@ -30,9 +31,8 @@ use crate::tables::fragments::{self, FragmentState};
 use crate::tables::maps::Neighbor;
 use crate::tables::services::{Listener, Services};
 use crate::tables::{Identity, Role, Tables};
-use crate::{drops, gateway};
 
-/// Translates what is for a service, and what comes back from its backends. Answers where the packet goes now.
+/// Translates packets for a service, and its backends' replies. Returns the frame's new MAC addresses.
 #[inline(always)]
 pub fn translate<T: Trace>(
     state: &mut WorkerState,
@@ -42,15 +42,18 @@ pub fn translate<T: Trace>(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     match from.services {
-        Some(services) => in_network::<T>(state, (tables, services), from, addresses, packet),
+        Some(services) => {
+            translate_with_services::<T>(state, tables, services, from, addresses, packet)
+        }
         None => Continue(addresses),
     }
 }
 
 #[inline(never)]
-fn in_network<T: Trace>(
+fn translate_with_services<T: Trace>(
     state: &mut WorkerState,
-    (tables, services): (&Tables, &Services),
+    tables: &Tables,
+    services: &Services,
     from: &Origin<'_>,
     addresses: MacAddresses,
     packet: &mut Packet,
@@ -59,18 +62,18 @@ fn in_network<T: Trace>(
     if addresses.is_to_group() || is_echo_request(packet) {
         return Continue(addresses);
     }
-    if addresses.destination == from.gateway_mac && gateway::has_bad_ipv4_header(packet) {
+    if addresses.destination == from.gateway_mac && has_bad_ipv4_header(packet) {
         return Break(Verdict::Drop(drops::BAD_CHECKSUM));
     }
     match Flow::of(packet) {
-        Some(flow) => whole::<T>(state, (tables, services), from, (addresses, flow), packet),
-        None => other::<T>(state, (tables, services), from, addresses, packet),
+        Some(flow) => translate_flow::<T>(state, tables, services, from, addresses, flow, packet),
+        None => translate_error_or_fragment::<T>(state, tables, services, from, addresses, packet),
     }
 }
 
 #[inline(always)]
 fn is_echo_request(packet: &Packet) -> bool {
-    let has_type = |kind| layer4::<icmp::Header>(packet).is_some_and(|(own, _)| own.kind == kind);
+    let has_type = |kind| layer4::<icmp::Header>(packet).is_some_and(|(icmp, _)| icmp.kind == kind);
     match packet.layers.protocol {
         protocol::ICMP => has_type(icmp::ECHO),
         protocol::ICMPV6 => has_type(icmpv6::ECHO_REQUEST),
@@ -79,208 +82,236 @@ fn is_echo_request(packet: &Packet) -> bool {
 }
 
 #[inline(always)]
-fn whole<T: Trace>(
+fn translate_flow<T: Trace>(
     state: &mut WorkerState,
-    (tables, services): (&Tables, &Services),
+    tables: &Tables,
+    services: &Services,
     from: &Origin<'_>,
-    (addresses, flow): (MacAddresses, Flow),
+    addresses: MacAddresses,
+    flow: Flow,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     if published::is_from_host(from, addresses) {
-        published::arrive::<T>(state, (tables, services), from, (addresses, flow), packet)
+        published::arrive::<T>(state, tables, services, from, addresses, flow, packet)
     } else if addresses.destination == from.gateway_mac {
-        to_service::<T>(state, (tables, services), from, (addresses, flow), packet)
+        to_service::<T>(state, tables, services, from, addresses, flow, packet)
     } else {
-        between::<T>(state, (tables, services), from, (addresses, flow), packet)?;
+        translate_bridged::<T>(state, tables, services, from, addresses, flow, packet)?;
         Continue(addresses)
     }
 }
 
-/// What has no ports, or not all of them: an error, or a fragment.
+/// Handles a packet without ports of its own: an ICMP error or a fragment.
 #[cold]
 #[inline(never)]
-fn other<T: Trace>(
+fn translate_error_or_fragment<T: Trace>(
     state: &mut WorkerState,
-    (tables, services): (&Tables, &Services),
+    tables: &Tables,
+    services: &Services,
     from: &Origin<'_>,
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    let Some(piece) = Fragment::of(packet) else {
+    let Some(fragment) = Fragment::of(packet) else {
         return errors::translate::<T>(state, tables, from, addresses, packet);
     };
     let for_gateway = addresses.destination == from.gateway_mac;
-    let may_be_reply = services.has_backend_at(piece.headers.protocol, piece.ends.source.address)
-        && !is_elsewhere(tables, from, addresses.destination);
-    if piece.headers.l4.is_none() {
-        let needs_nat = for_gateway && services.listens_at(piece.ends.destination.address)
+    let may_be_reply = services
+        .has_backend_at(fragment.headers.protocol, fragment.ends.source.address)
+        && !is_remote(tables, from, addresses.destination);
+    if fragment.headers.l4.is_none() {
+        let needs_nat = for_gateway && services.listens_at(fragment.ends.destination.address)
             || published::is_from_host(from, addresses);
-        return follow(state, from, (addresses, piece), (needs_nat, may_be_reply), packet);
+        return translate_later_fragment(
+            state,
+            from,
+            addresses,
+            fragment,
+            needs_nat,
+            may_be_reply,
+            packet,
+        );
     }
-    let Some(flow) = Flow::read(packet, piece.headers) else { return Continue(addresses) };
-    let step = whole::<T>(state, (tables, services), from, (addresses, flow), packet);
-    let leaves = match step {
+    let Some(flow) = Flow::read(packet, fragment.headers) else { return Continue(addresses) };
+    let step = translate_flow::<T>(state, tables, services, from, addresses, flow, packet);
+    let verdict = match step {
         Break(verdict @ Verdict::Forward(_)) => Some(verdict),
         _ => None,
     };
-    if (for_gateway || may_be_reply || leaves.is_some() || state.translated.is_some())
+    if (for_gateway || may_be_reply || verdict.is_some() || state.translated.is_some())
         && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
-        let ends = Ends::read(packet.data(), &piece.headers).unwrap_or(flow.ends);
+        let ends = Ends::read(packet.data(), &fragment.headers).unwrap_or(flow.ends);
         let returned = matches!(step, Break(Verdict::Reply(_)));
-        let way =
-            fragments::Translation { ends: ends.without_ports(), l2, returned, reached: 0, leaves };
-        state.fragments.lead(from.segment, &piece, way, state.now);
+        let translation = fragments::Translation {
+            ends: ends.without_ports(),
+            l2,
+            returned,
+            first_len: 0,
+            verdict,
+        };
+        state.fragments.record_first(from.segment, &fragment, translation, state.now);
     }
     step
 }
 
 /// Gives a later fragment the translation of the first. An early one waits if it `needs_nat`, or if it
 /// `may_be_reply` of a backend. Only the former is dropped if the first does not come.
-fn follow(
+fn translate_later_fragment(
     state: &mut WorkerState,
     from: &Origin<'_>,
-    (addresses, piece): (MacAddresses, Fragment),
-    (needs_nat, may_be_reply): (bool, bool),
+    addresses: MacAddresses,
+    fragment: Fragment,
+    needs_nat: bool,
+    may_be_reply: bool,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     let can_wait = matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_));
-    let waits = (can_wait && (needs_nat || may_be_reply)).then_some(from.id);
-    let way = match state.fragments.follow(from.segment, &piece, waits, state.now) {
-        Some(FragmentState::Way(way)) if way.overlaps(&piece) => {
+    let wait_port = (can_wait && (needs_nat || may_be_reply)).then_some(from.id);
+    let translation = match state.fragments.find(from.segment, &fragment, wait_port, state.now) {
+        Some(FragmentState::Translated(translation)) if translation.overlaps(&fragment) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
         }
-        Some(FragmentState::Way(way)) => way,
-        Some(FragmentState::Waits) => return Break(hold(state, from, packet)),
+        Some(FragmentState::Translated(translation)) => translation,
+        Some(FragmentState::Waiting) => return Break(hold(state, from, packet)),
         None | Some(FragmentState::Lost) if needs_nat => {
             return Break(Verdict::Drop(drops::EARLY_FRAGMENT));
         }
         None | Some(FragmentState::Lost) => return Continue(addresses),
     };
-    rewrite(packet, &piece.headers, &piece.ends, &way.ends);
+    rewrite(packet, &fragment.headers, &fragment.ends, &translation.ends);
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
-        *l2 = way.l2;
+        *l2 = translation.l2;
     }
-    if let Some(verdict) = way.leaves {
+    if let Some(verdict) = translation.verdict {
         return Break(verdict);
     }
-    if way.returned {
+    if translation.returned {
         return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
     }
-    Continue(MacAddresses { destination: way.l2.destination.to_u64(), ..addresses })
+    Continue(MacAddresses { destination: translation.l2.destination.to_u64(), ..addresses })
 }
 
-/// Has the engine walk a packet again later. One from a peer gets back its outer headers, which are still in
-/// the headroom.
+/// Makes the engine hold a packet and process it again later. A peer's packet gets back its outer headers, which are
+/// still in the headroom.
 fn hold(state: &WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Verdict {
     if from.outer > 0 {
         if packet.push_front(from.outer.into()).is_none() {
             return Verdict::Drop(drops::EARLY_FRAGMENT);
         }
-        packet.in_port = from.entry();
+        packet.in_port = from.receiving_port();
         packet.offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
     }
     Verdict::Handoff(state.worker)
 }
 
-/// Leads a client's packet to its backend.
+/// Applies DNAT to a client's packet for a service.
 #[inline(always)]
 fn to_service<T: Trace>(
     state: &mut WorkerState,
-    (tables, services): (&Tables, &Services),
+    tables: &Tables,
+    services: &Services,
     from: &Origin<'_>,
-    (addresses, flow): (MacAddresses, Flow),
+    addresses: MacAddresses,
+    flow: Flow,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     let Ends { source: client, destination } = flow.ends;
-    let question = flow.question(from.segment, client, Target::ToService(destination));
+    let lookup = flow.lookup(from.segment, client, Target::ToService(destination));
     let listener = Listener { protocol: flow.protocol(), socket: destination };
-    let turn = Event::of(flow.flags, true);
+    let event = Event::of(flow.flags, true);
     // A hairpin reply goes to the VIP at the client's port, which a port range can include.
     let is_syn = flow.flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_reply = || !is_syn && hairpin(state, from, &flow).is_some();
     let service = || services.find(listener).filter(|_| !is_reply());
-    let is_own = |station: MacAddr| station.to_u64() == addresses.source;
-    let request = Request { tables, question: &question, turn, chosen: None, next_hop: None };
+    let is_own = |mac: MacAddr| mac.to_u64() == addresses.source;
+    let request = Request { tables, lookup: &lookup, event, chosen: None, next_hop: None };
     let connection = connect(state, service, request, |backend| {
-        // Of several addresses at one station only one can lead to itself.
-        let other = is_own(backend.station) && backend.socket.address != client.address;
-        (!other).then_some(backend.station)
+        // An endpoint with several addresses can hairpin only to the address that it sends from.
+        let is_other_address = is_own(backend.station) && backend.socket.address != client.address;
+        (!is_other_address).then_some(backend.station)
     });
-    let connection = abort::or_reset::<T, _>(connection, state, (from, &flow), packet)?;
+    let connection = abort::or_reset::<T, _>(connection, state, from, &flow, packet)?;
     let Some(connection) = connection else {
-        return back::<T>(state, tables, from, (addresses, flow), packet);
+        return translate_reply::<T>(state, tables, from, addresses, flow, packet);
     };
-    let Connection { source, service, backend, station, .. } = connection;
-    // Nobody takes a packet that seems to come from himself.
-    let address = if is_own(station) { service.address } else { client.address };
+    let Connection { source, service, backend, station: mac, .. } = connection;
+    // A hairpinned packet needs SNAT, since a host discards packets from its own address.
+    let address = if is_own(mac) { service.address } else { client.address };
     let ends = Ends { source: Socket { address, port: source }, destination: backend };
-    exchange::<T>(state, &connection, (flow, ends), packet);
-    if is_own(station) {
-        return turn_around(from, packet);
+    apply_translation::<T>(state, &connection, flow, ends, packet);
+    if is_own(mac) {
+        return reflect(from, packet);
     }
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
-        l2.destination = station;
+        l2.destination = mac;
     }
-    Continue(MacAddresses { destination: station.to_u64(), ..addresses })
+    Continue(MacAddresses { destination: mac.to_u64(), ..addresses })
 }
 
-/// The answer of a backend that sends it to the gateway: its client came from outside, is in another subnet, or is
-/// itself. Whatever else is for the gateway goes on.
+/// Translates a backend's reply that is sent to the gateway, because the client is external, in another subnet, or
+/// the backend itself. Other packets for the gateway continue.
 #[inline(never)]
-fn back<T: Trace>(
+fn translate_reply<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    (addresses, flow): (MacAddresses, Flow),
+    addresses: MacAddresses,
+    flow: Flow,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     let Ends { source: backend, destination } = flow.ends;
-    let turn = Event::of(flow.flags, false);
-    let way = (from.segment, flow.protocol());
-    let client =
-        client_snat::original_client(state, tables, way, [backend, destination], Some(turn));
-    let question =
-        flow.question(from.segment, client.unwrap_or(destination), Target::FromBackend(backend));
-    let found = state.find(&question);
-    let ended = || abort::of_backend(state, from, &question);
+    let event = Event::of(flow.flags, false);
+
+    let client = client_snat::original_client(
+        state,
+        tables,
+        from.segment,
+        flow.protocol(),
+        [backend, destination],
+        Some(event),
+    );
+    let lookup =
+        flow.lookup(from.segment, client.unwrap_or(destination), Target::FromBackend(backend));
+    let found = state.find(&lookup);
+    let ended = || abort::of_backend(state, from, &lookup);
     if let Some(connection) = found.map(|found| found.connection).or_else(ended) {
         let neighbor = Neighbor { segment: from.segment, address: connection.client.address };
-        // Who has that address here is somebody else.
-        let station = tables.neighbors.find(neighbor).filter(|_| client.is_none());
-        // As in `between`.
-        if station.is_some_and(|station| is_elsewhere(tables, from, station.to_u64())) {
+        // A local endpoint with a masqueraded client's address is not that client.
+        let mac = tables.neighbors.find(neighbor).filter(|_| client.is_none());
+        // A client that has moved to another host is served by that host.
+        if mac.is_some_and(|mac| is_remote(tables, from, mac.to_u64())) {
             return Continue(addresses);
         }
         match found {
-            Some(found) => found.note(turn, state.tick),
-            // A probe for the client.
+            Some(found) => found.note(event, state.tick),
+            // This is a reset probe for the client.
             None if matches!(from.port.role, Role::Host(_)) => {}
             None => return Break(abort::answer::<T>(state, from, &flow, packet)),
         }
-        if station.is_none() && !is_of_host_port(from, &connection) {
-            return published::leave::<T>(state, tables, from, (&connection, flow), packet);
+        if mac.is_none() && !came_by_host_port(from, &connection) {
+            return published::leave::<T>(state, tables, from, &connection, flow, packet);
         }
         let ends = Ends { source: connection.service, destination: connection.client };
-        exchange::<T>(state, &connection, (flow, ends), packet);
-        let Some(station) = station else {
-            published::address(packet, [RELAY_MAC, MacAddr::from_u64(from.gateway_mac)]);
+        apply_translation::<T>(state, &connection, flow, ends, packet);
+        let Some(mac) = mac else {
+            published::set_macs(packet, [RELAY_MAC, MacAddr::from_u64(from.gateway_mac)]);
             return Break(host_port::leave::<T>(state, tables, from, packet));
         };
-        published::address(packet, [MacAddr::from_u64(from.gateway_mac), station]);
-        return Continue(MacAddresses { destination: station.to_u64(), ..addresses });
+        published::set_macs(packet, [MacAddr::from_u64(from.gateway_mac), mac]);
+        return Continue(MacAddresses { destination: mac.to_u64(), ..addresses });
     }
     let Some(found) = hairpin(state, from, &flow) else { return Continue(addresses) };
-    found.note(turn, state.tick);
+    found.note(event, state.tick);
     let connection = found.connection;
     let ends = Ends { source: connection.service, destination: connection.client };
-    exchange::<T>(state, &connection, (flow, ends), packet);
-    turn_around(from, packet)
+    apply_translation::<T>(state, &connection, flow, ends, packet);
+    reflect(from, packet)
 }
 
 /// Whether a connection whose client is no endpoint has come by the host port: it leads to an address of the network,
 /// and not to a published port.
-pub(super) fn is_of_host_port(from: &Origin<'_>, connection: &Connection) -> bool {
+pub(super) fn came_by_host_port(from: &Origin<'_>, connection: &Connection) -> bool {
     let is_to_vip = |gateway: &Identity| gateway.owns(connection.service.address.into());
     connection.is_direct() || from.gateway.is_some_and(is_to_vip)
 }
@@ -289,35 +320,36 @@ pub(super) fn is_of_host_port(from: &Origin<'_>, connection: &Connection) -> boo
 #[inline(never)]
 fn hairpin<'s>(state: &'s WorkerState, from: &Origin<'_>, flow: &Flow) -> Option<Found<'s>> {
     let Ends { source: backend, destination } = flow.ends;
-    let itself = Socket { port: destination.port, ..backend };
-    let found = state.find(&flow.question(from.segment, itself, Target::FromBackend(backend)))?;
+    let client = Socket { port: destination.port, ..backend };
+    let found = state.find(&flow.lookup(from.segment, client, Target::FromBackend(backend)))?;
     (found.connection.service.address == destination.address).then_some(found)
 }
 
-/// Sends a packet back by the port that it came in by, from the gateway's station.
-fn turn_around(from: &Origin<'_>, packet: &mut Packet) -> Step<MacAddresses> {
+/// Sends a packet back out of its ingress port, from the gateway's MAC address.
+fn reflect(from: &Origin<'_>, packet: &mut Packet) -> Step<MacAddresses> {
     let gateway = MacAddr::from_u64(from.gateway_mac);
-    // It has an Ethernet header: its ends were read behind that.
-    let _ = crate::packet::headers::turn_around(gateway, packet);
+    // This cannot fail: the packet's IP header was read behind an Ethernet header.
+    let _ = crate::packet::headers::address_to_sender(gateway, packet);
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
-/// What passes between stations: answers of backends, and connections that lead to backends' own addresses, which
-/// must not look like those to services.
+/// Handles packets between endpoints: backends' replies, and direct connections to backends, whose tuples must not
+/// clash with those of balanced connections.
 #[inline(always)]
-fn between<T: Trace>(
+fn translate_bridged<T: Trace>(
     state: &mut WorkerState,
-    (tables, services): (&Tables, &Services),
+    tables: &Tables,
+    services: &Services,
     from: &Origin<'_>,
-    (addresses, flow): (MacAddresses, Flow),
+    addresses: MacAddresses,
+    flow: Flow,
     packet: &mut Packet,
 ) -> Step {
     let Ends { source, destination } = flow.ends;
-    let question = flow.question(from.segment, destination, Target::FromBackend(source));
-    // A client that has moved to another host is served by that one.
-    let has_moved =
-        || !tables.peers.is_empty() && is_elsewhere(tables, from, addresses.destination);
-    if let Some(found) = state.find(&question) {
+    let lookup = flow.lookup(from.segment, destination, Target::FromBackend(source));
+    // A client that has moved to another host is served by that host.
+    let has_moved = || !tables.peers.is_empty() && is_remote(tables, from, addresses.destination);
+    if let Some(found) = state.find(&lookup) {
         if has_moved() {
             return Continue(());
         }
@@ -325,7 +357,7 @@ fn between<T: Trace>(
         let connection = found.connection;
         let ends = Ends { source: connection.service, destination: connection.client };
         if ends != flow.ends {
-            exchange::<T>(state, &connection, (flow, ends), packet);
+            apply_translation::<T>(state, &connection, flow, ends, packet);
         }
         if !connection.is_direct()
             && let Some(l2) = at::<ethernet::Header>(packet, 0)
@@ -336,40 +368,41 @@ fn between<T: Trace>(
     }
     if flow.flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
         // A direct connection takes the ports of one that has ended.
-        let reply = flow.question(from.segment, source, Target::FromBackend(destination));
+        let reply = flow.lookup(from.segment, source, Target::FromBackend(destination));
         state.connections.forget_ended(&reply, state.tick);
-    } else if abort::of_backend(state, from, &question).is_some() && !has_moved() {
+    } else if abort::of_backend(state, from, &lookup).is_some() && !has_moved() {
         return Break(abort::answer::<T>(state, from, &flow, packet));
     }
     let listener = Listener { protocol: flow.protocol(), socket: destination };
-    // A peer has done so already, and no service's client has the gateway's address.
+    // A peer tracks its own clients, and no service's client has the gateway's address.
     let is_client = !matches!(from.port.role, Role::Tunnel(_) | Role::Host(_));
     if is_client && services.has_backend(listener) {
-        directly::<T>(state, tables, from, (addresses, flow), packet)?;
+        track_direct::<T>(state, tables, from, addresses, flow, packet)?;
     }
     Continue(())
 }
 
-/// Whether a station is on another host.
+/// Whether a MAC address belongs to an endpoint on another host.
 #[inline(always)]
-pub(crate) fn is_elsewhere(tables: &Tables, from: &Origin<'_>, station: u64) -> bool {
-    let station = Key::of_word(from.segment, station);
-    let port = station.and_then(|station| tables.stations.find(station));
+pub(crate) fn is_remote(tables: &Tables, from: &Origin<'_>, mac: u64) -> bool {
+    let mac = Key::of_word(from.segment, mac);
+    let port = mac.and_then(|mac| tables.stations.find(mac));
     port.is_some_and(|port| matches!(tables.port(port).role, Role::Tunnel(_)))
 }
 
-/// A client's packet for a backend's own address. What can't be remembered goes as it is.
+/// Tracks a client's direct connection to a backend. If it cannot be tracked, the packet passes unchanged.
 #[inline(never)]
-fn directly<T: Trace>(
+fn track_direct<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    (addresses, flow): (MacAddresses, Flow),
+    addresses: MacAddresses,
+    flow: Flow,
     packet: &mut Packet,
 ) -> Step {
     let Ends { source: client, destination: backend } = flow.ends;
-    let question = flow.question(from.segment, client, Target::ToService(backend));
-    let connection = match state.find(&question) {
+    let lookup = flow.lookup(from.segment, client, Target::ToService(backend));
+    let connection = match state.find(&lookup) {
         Some(found) => {
             found.note(Event::of(flow.flags, true), state.tick);
             found.connection
@@ -398,17 +431,18 @@ fn directly<T: Trace>(
     if connection.source != client.port {
         let source = Socket { port: connection.source, ..client };
         let ends = Ends { source, destination: backend };
-        exchange::<T>(state, &connection, (flow, ends), packet);
+        apply_translation::<T>(state, &connection, flow, ends, packet);
     }
     Continue(())
 }
 
-/// Gives a packet its new ends, and notes how to undo it.
+/// Rewrites a packet's sockets, and records how to undo that.
 #[inline(always)]
-pub(crate) fn exchange<T: Trace>(
+pub(crate) fn apply_translation<T: Trace>(
     state: &mut WorkerState,
     connection: &Connection,
-    (flow, ends): (Flow, Ends),
+    flow: Flow,
+    ends: Ends,
     packet: &mut Packet,
 ) {
     let Connection { service, backend, .. } = *connection;
@@ -418,17 +452,16 @@ pub(crate) fn exchange<T: Trace>(
     state.translated = l2.map(|l2| Translated { headers: flow.headers, l2, old: flow.ends });
 }
 
-/// What a packet says of the connection that it belongs to.
 #[derive(Clone, Copy)]
 pub(crate) struct Flow {
     pub(crate) headers: Headers,
     pub(crate) ends: Ends,
-    /// TCP's.
+    /// The TCP flags; zero for other protocols.
     pub(crate) flags: u8,
 }
 
 impl Flow {
-    /// That of a whole packet with ports.
+    /// Reads the flow of an unfragmented packet with ports.
     #[inline(always)]
     pub(crate) fn of(packet: &Packet) -> Option<Self> {
         Self::read(packet, Headers::of(packet)?)
@@ -453,7 +486,7 @@ impl Flow {
     }
 
     #[inline(always)]
-    pub(crate) fn question(&self, segment: SegmentId, client: Socket, way: Target) -> Lookup {
-        Lookup { segment, protocol: self.protocol(), client, way }
+    pub(crate) fn lookup(&self, segment: SegmentId, client: Socket, target: Target) -> Lookup {
+        Lookup { segment, protocol: self.protocol(), client, way: target }
     }
 }

@@ -17,7 +17,7 @@ use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::ethernet;
 
-use super::published::{self, RELAY_MAC, address};
+use super::published::{self, RELAY_MAC, set_macs};
 use super::translate::Flow;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -35,7 +35,7 @@ use crate::tables::published::Frontend;
 use crate::tables::services::Listener;
 use crate::tables::snat::KernelEgress;
 
-/// Sends a packet for a DNAT target to its backend. Everything else goes on.
+/// Sends a packet for a DNAT target to its backend. Other packets continue.
 #[inline(never)]
 pub fn enter<T: Trace>(
     state: &mut WorkerState,
@@ -43,8 +43,8 @@ pub fn enter<T: Trace>(
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Step {
-    let Some(subject) = Subject::of(packet) else { return Continue(()) };
-    let target = subject.ends().destination.address;
+    let Some(parsed) = NatPacket::of(packet) else { return Continue(()) };
+    let target = parsed.ends().destination.address;
     let (Some(slot), Some(exit)) = (Frontend::slot_of(target), &tables.exit) else {
         return Continue(());
     };
@@ -53,16 +53,16 @@ pub fn enter<T: Trace>(
         return Break(Verdict::Drop(drops::NO_BACKEND));
     };
     if slot == 0 && entry.address != target {
-        subject.set_destination(entry.address, packet);
+        parsed.set_destination(entry.address, packet);
     }
-    match published::lead::<T>(state, (tables, published), from, packet) {
+    match published::balance::<T>(state, tables, published, from, packet) {
         Continue(()) => Break(Verdict::Drop(drops::NO_BACKEND)),
         Break(Verdict::Reply(_)) => Break(leave(tables, exit, packet)),
         decided => decided,
     }
 }
 
-/// Sends a packet for the VIP and port of a published service to its backend. Everything else goes on.
+/// Sends a packet for the VIP and port of a published service to its backend. Other packets continue.
 #[inline(never)]
 pub(crate) fn enter_at_vip<T: Trace>(
     state: &mut WorkerState,
@@ -70,51 +70,55 @@ pub(crate) fn enter_at_vip<T: Trace>(
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Step {
-    let locate = |subject: Subject| {
-        let (protocol, vip) = subject.request();
+    let locate = |parsed: NatPacket| {
+        let (protocol, vip) = parsed.request();
         let frontend = from.services?.frontend_of(Listener { protocol, socket: vip })?;
         let address = tables.host.entry(vip.address)?.address_of(frontend.slot);
-        Some((subject, Socket { address, port: frontend.port }, tables.published.as_deref()?))
+        Some((parsed, Socket { address, port: frontend.port }, tables.published.as_deref()?))
     };
-    let Some((subject, entry, published)) = Subject::of(packet).and_then(locate) else {
+    let Some((parsed, entry, published)) = NatPacket::of(packet).and_then(locate) else {
         return Continue(());
     };
     let first = Fragment::of(packet);
-    subject.change(|ends| Ends { destination: like(ends.destination, entry), ..ends }, packet);
-    let verdict = match published::lead::<T>(state, (tables, published), from, packet) {
+    parsed.change(
+        |ends| Ends { destination: with_port_if_any(ends.destination, entry), ..ends },
+        packet,
+    );
+    let verdict = match published::balance::<T>(state, tables, published, from, packet) {
         Continue(()) => Verdict::Drop(drops::NO_BACKEND),
         Break(Verdict::Reply(_)) => leave_at_vip(tables, from.segment, packet),
         Break(verdict) => verdict,
     };
-    // Later fragments have no ports, and follow as those for any VIP do.
-    if let (Some(first), Some(now), Verdict::Forward(_)) = (first, Fragment::of(packet), verdict)
+    // Later fragments have no ports, so they reuse this translation, as for any VIP.
+    if let (Some(first), Some(translated), Verdict::Forward(_)) =
+        (first, Fragment::of(packet), verdict)
         && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
-        let (ends, leaves) = (now.ends, Some(verdict));
-        let way = Translation { ends, l2, returned: false, reached: 0, leaves };
-        state.fragments.lead(from.segment, &first, way, state.now);
+        let (ends, verdict) = (translated.ends, Some(verdict));
+        let translation = Translation { ends, l2, returned: false, first_len: 0, verdict };
+        state.fragments.record_first(from.segment, &first, translation, state.now);
     }
     Break(verdict)
 }
 
 /// Hands a reply from a published port to the kernel as one from its VIP.
 pub(crate) fn leave_at_vip(tables: &Tables, segment: SegmentId, packet: &mut Packet) -> Verdict {
-    let locate = |subject: Subject| {
+    let locate = |parsed: NatPacket| {
         let row = tables.segment(segment)?;
-        let (protocol, entry) = subject.reply();
+        let (protocol, entry) = parsed.reply();
         let vip = row.services.as_ref()?.vip_of(Frontend::at(protocol, entry))?;
-        Some((subject, vip, row.gateway.as_ref()?.mac, tables.host_port(segment)?))
+        Some((parsed, vip, row.gateway.as_ref()?.mac, tables.host_port(segment)?))
     };
-    let Some((subject, vip, gateway, port)) = Subject::of(packet).and_then(locate) else {
+    let Some((parsed, vip, gateway, port)) = NatPacket::of(packet).and_then(locate) else {
         return Verdict::Drop(drops::STALE_EGRESS);
     };
-    subject.change(|ends| Ends { source: like(ends.source, vip), ..ends }, packet);
-    address(packet, [RELAY_MAC, gateway]);
+    parsed.change(|ends| Ends { source: with_port_if_any(ends.source, vip), ..ends }, packet);
+    set_macs(packet, [RELAY_MAC, gateway]);
     Verdict::Forward(Egress { port, segment })
 }
 
-/// Ends the entry of a container's published port whose client the kernel now translates to the container itself. It
-/// would take the replies.
+/// Ends the entry of a container's published port whose client the kernel now translates to the container itself. The
+/// old entry would capture the replies.
 pub(crate) fn end_replaced(
     state: &WorkerState,
     tables: &Tables,
@@ -127,36 +131,36 @@ pub(crate) fn end_replaced(
     if is_balanced || !state.connections.is_tracked(socket.address, state.tick) {
         return None;
     }
-    let reply = flow.question(from.segment, client, Target::FromBackend(socket));
+    let reply = flow.lookup(from.segment, client, Target::FromBackend(socket));
     state.connections.forget_ended(&reply, state.tick);
     let found = state.connections.find(&reply, state.tick)?;
     tables.is_entry(found.connection.service.address).then(|| found.end())
 }
 
-/// `new`, without its port if `old` has none.
-const fn like(old: Socket, new: Socket) -> Socket {
+/// The socket `new`, with a zero port if `old` has none, as in a later fragment.
+const fn with_port_if_any(old: Socket, new: Socket) -> Socket {
     Socket { port: if old.port == 0 { 0 } else { new.port }, ..new }
 }
 
 /// Hands a reply from a published port to the kernel by the shared link. The kernel undoes its DNAT.
 pub(crate) fn leave(tables: &Tables, exit: &KernelEgress, packet: &mut Packet) -> Verdict {
-    if let Some(subject) = Subject::of(packet) {
-        let service = subject.reply().1.address;
+    if let Some(parsed) = NatPacket::of(packet) {
+        let service = parsed.reply().1.address;
         let default = tables.host.entry(service).map(|Entry { target, .. }| target);
         let target = default.filter(|_| Frontend::slot_of(service).is_none());
-        subject.set_source(target.unwrap_or(service), packet);
+        parsed.set_source(target.unwrap_or(service), packet);
     }
-    address(packet, [exit.station, exit.next_hop]);
+    set_macs(packet, [exit.station, exit.next_hop]);
     Verdict::Forward(Egress { port: exit.port, segment: exit.segment })
 }
 
 /// A packet with ports or a fragment of one, or an ICMP error about one.
-enum Subject {
+enum NatPacket {
     Packet(Headers, Ends),
     Error(IcmpError),
 }
 
-impl Subject {
+impl NatPacket {
     fn of(packet: &Packet) -> Option<Self> {
         let headers = Headers::of(packet).or_else(|| Some(Fragment::of(packet)?.headers));
         match headers {
@@ -179,7 +183,7 @@ impl Subject {
         }
     }
 
-    /// Those of a reply's request.
+    /// The protocol and the source of a reply, or of the connection that a backend's error is about.
     fn reply(&self) -> (u8, Socket) {
         match self {
             Self::Packet(headers, ends) => (headers.protocol, ends.source),
@@ -197,7 +201,7 @@ impl Subject {
         self.change(|ends| Ends { source: Socket { address, ..ends.source }, ..ends }, packet);
     }
 
-    /// An error's quoted packet went the other way, so it gets the mirrored change.
+    /// An error's quoted packet travelled in the opposite direction, so it gets the mirrored change.
     fn change(self, change: impl Fn(Ends) -> Ends, packet: &mut Packet) {
         match self {
             Self::Packet(_, ends) if change(ends) == ends => {}

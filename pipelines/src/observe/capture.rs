@@ -21,62 +21,61 @@ use rtrb::{Consumer, Producer, RingBuffer};
 
 use crate::observe::filter::Filter;
 
-/// What was seen of a frame at a port.
+/// The event that a capture record describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
-    /// It came in.
+    /// The frame was received.
     Received,
-    /// It came in, and the walk ended with a drop.
+    /// The frame was received, and the walk dropped it.
     Dropped(Reason),
-    /// It had come in, as a record of its own says; then it, a copy of it or a segment went no
-    /// further on the way out.
+    /// The frame, a copy or a segment was dropped on egress. Its reception has a separate record.
     Lost(Reason),
-    /// It left.
+    /// The frame was transmitted.
     Sent,
 }
 
-/// What is known of a frame besides its bytes.
+/// The metadata of a captured frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record {
-    /// The time of its batch.
+    /// The time of the frame's batch.
     pub at: Nanos,
-    /// The port that it came in or left by.
+    /// The ingress or egress port.
     pub port: PortId,
-    /// What was seen.
+    /// The event.
     pub event: Event,
-    /// What it still owed to the wire.
+    /// The frame's pending offloads.
     pub offload: Offload,
-    /// Its bytes, a super-packet whole.
+    /// The frame's length in bytes; for a GSO packet, the whole length.
     pub len: u32,
-    /// How many of them were copied.
+    /// The number of bytes captured.
     pub captured: u32,
 }
 
 /// Which frames are captured, and how many bytes of each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CaptureSpec {
-    /// Came in or left by this port; `None` for any.
+    /// The ingress or egress port; `None` for any.
     pub port: Option<PortId>,
-    /// Meet these conditions as well.
+    /// The filter that frames must also match.
     pub filter: Filter,
-    /// Bytes of each frame at most.
+    /// The maximum number of bytes per frame.
     pub snaplen: usize,
 }
 
-/// The recorder of one worker, for as long as a capture goes on.
+/// One worker's writing end of a capture.
 #[derive(Debug)]
 pub struct Recorder {
-    wanted: CaptureSpec,
+    spec: CaptureSpec,
     records: Producer<Record>,
     bytes: Producer<u8>,
     missed: Arc<[Counter]>,
-    /// The frame on its walk, whose bytes are on the ring as they came in: steps may change them.
-    open: Option<Record>,
-    /// Whether it was sealed, and enters again.
+    /// The record of the frame that is being walked. Its bytes are already on the ring, since steps may change them.
+    current: Option<Record>,
+    /// Whether the frame was just decrypted, and will enter again.
     opened: bool,
 }
 
-/// The other end of a [`Recorder`].
+/// The reading end of a [`Recorder`].
 #[derive(Debug)]
 pub struct Recording {
     records: Consumer<Record>,
@@ -84,53 +83,53 @@ pub struct Recording {
     missed: Arc<[Counter]>,
 }
 
-/// The smallest frames are about as long: there is a record for so many bytes of the ring.
+/// The ring has one record per this many bytes, which is about the size of a small frame.
 const BYTES_PER_RECORD: usize = 128;
-/// Port numbers that there can be: ports may come while a capture goes on.
+/// All possible port numbers, since ports may be added during a capture.
 const PORTS: usize = 1 << 16;
 
 impl CaptureSpec {
-    /// A recorder of what is wanted and what it records. Its rings hold so many `bytes` of frames,
-    /// and a record for every 128 of them.
+    /// Creates a recorder and its reading end. The rings hold `bytes` bytes of frames, and a record for every 128 of
+    /// them.
     pub fn recorder(self, bytes: usize) -> (Recorder, Recording) {
         let (records, bytes) = (ring(bytes / BYTES_PER_RECORD, BLANK), ring(bytes, 0));
         let missed: Arc<[Counter]> = (0..PORTS).map(|_| Counter::default()).collect();
         let recording =
             Recording { records: records.1, bytes: bytes.1, missed: Arc::clone(&missed) };
         let (records, bytes) = (records.0, bytes.0);
-        (Recorder { wanted: self, records, bytes, missed, open: None, opened: false }, recording)
+        (Recorder { spec: self, records, bytes, missed, current: None, opened: false }, recording)
     }
 }
 
 impl Recorder {
     pub(crate) const fn spec(&self) -> &CaptureSpec {
-        &self.wanted
+        &self.spec
     }
 
-    /// A packet begins its walk.
+    /// Records a packet that begins its walk.
     pub fn enter(&mut self, packet: &Packet, at: Nanos) {
-        // What it is between opening and unwrapping was on no wire.
+        // Skip the decrypted outer packet, which was never on a wire.
         if !std::mem::take(&mut self.opened) {
-            self.open = self.copy(packet, packet.in_port, Event::Received, at);
+            self.current = self.copy(packet, packet.in_port, Event::Received, at);
         }
     }
 
-    /// It came sealed. What is recorded of it is how it came, and then the frame inside.
+    /// Notes that the packet was decrypted. The capture shows the ESP packet, and then the inner frame.
     pub fn opened(&mut self) {
         self.opened = true;
     }
 
-    /// It has come in by a tunnel, whose outer headers are recorded, and now the frame inside.
+    /// Completes the record of a tunnel's outer packet, and starts that of the inner frame.
     pub fn unwrapped(&mut self, packet: &Packet, at: Nanos) {
-        if let Some(outside) = self.open.take() {
-            self.push(outside);
+        if let Some(outer) = self.current.take() {
+            self.push(outer);
         }
         self.enter(packet, at);
     }
 
-    /// Its walk has ended.
+    /// Completes the current record with the walk's verdict.
     pub fn decided(&mut self, verdict: Verdict) {
-        if let Some(mut record) = self.open.take() {
+        if let Some(mut record) = self.current.take() {
             if let Verdict::Drop(reason) = verdict {
                 record.event = Event::Dropped(reason);
             }
@@ -138,24 +137,26 @@ impl Recorder {
         }
     }
 
-    /// A packet, or a copy or segment of one, leaves.
+    /// Records a transmitted packet, copy or segment.
     pub fn sent(&mut self, port: PortId, packet: &Packet, at: Nanos) {
         if let Some(record) = self.copy(packet, port, Event::Sent, at) {
             self.push(record);
         }
     }
 
-    /// A packet, or a copy or segment of one, goes no further on its way out.
+    /// Records a packet, copy or segment that is dropped on egress.
     pub fn lost(&mut self, reason: Reason, packet: &Packet, at: Nanos) {
         if let Some(record) = self.copy(packet, packet.in_port, Event::Lost(reason), at) {
             self.push(record);
         }
     }
 
-    /// Copies a frame's bytes, if it is wanted and there is room for it and its record.
+    /// Copies a frame's bytes, if it matches and both rings have room.
     fn copy(&mut self, packet: &Packet, port: PortId, event: Event, at: Nanos) -> Option<Record> {
-        let CaptureSpec { port: wanted, filter, snaplen } = &self.wanted;
-        if wanted.is_some_and(|wanted| wanted != port) || !filter.matches(packet, packet.in_port) {
+        let CaptureSpec { port: selected, filter, snaplen } = &self.spec;
+        if selected.is_some_and(|selected| selected != port)
+            || !filter.matches(packet, packet.in_port)
+        {
             return None;
         }
         let captured = packet.len().min(*snaplen);
@@ -170,7 +171,7 @@ impl Recorder {
         Some(Record { at, port, event, offload: packet.offload, len, captured })
     }
 
-    /// There is room: it was looked for before the bytes were copied.
+    /// The ring has room, which was checked before the bytes were copied.
     fn push(&mut self, record: Record) {
         let pushed = self.records.push(record);
         debug_assert!(pushed.is_ok(), "bytes without a record");
@@ -183,7 +184,7 @@ impl Recording {
         self.records.peek().ok().map(|record| record.at)
     }
 
-    /// Takes the next record, and puts its frame's bytes in place of those in `frame`.
+    /// Takes the next record, and replaces the contents of `frame` with its bytes.
     pub fn take(&mut self, frame: &mut Vec<u8>) -> Option<Record> {
         let record = self.records.pop().ok()?;
         frame.clear();
@@ -196,13 +197,13 @@ impl Recording {
         Some(record)
     }
 
-    /// Records of frames at a port for which there was no room so far.
+    /// The number of a port's frames that were missed because the rings were full.
     pub fn missed(&self, port: PortId) -> u64 {
         self.missed[port.index()].read()
     }
 }
 
-/// A ring whose memory is there already, so that the worker does not wait for it page by page.
+/// Creates a ring and touches all its pages, so that the worker takes no page faults.
 fn ring<T: Copy>(capacity: usize, blank: T) -> (Producer<T>, Consumer<T>) {
     let capacity = capacity.max(1);
     let (mut producer, mut consumer) = RingBuffer::new(capacity);
@@ -233,13 +234,13 @@ mod tests {
     use crate::drops;
 
     const ANY: CaptureSpec = CaptureSpec { port: None, filter: Filter::ANY, snaplen: 257 };
-    const WAY: Egress = Egress { port: PortId(2), segment: SegmentId(1) };
+    const EGRESS: Egress = Egress { port: PortId(2), segment: SegmentId(1) };
 
     fn pool() -> Pool {
         Arena::create(Geometry { owners: 1, small: 8, runs: 1 }).unwrap().remove(0)
     }
 
-    /// What is on the rings: time, port, event, length and bytes of each record.
+    /// Takes the time, port, event, length and bytes of every record.
     fn drain(recording: &mut Recording) -> Vec<(u64, u16, Event, u32, Vec<u8>)> {
         let mut frame = Vec::new();
         let mut next = || {
@@ -251,20 +252,20 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_is_recorded_as_it_came_in() {
+    fn frame_is_recorded_as_it_was_received() {
         let mut pool = pool();
         let (mut recorder, mut recording) = ANY.recorder(4096);
         let mut packet = Packet::holding(&mut pool, PortId(1), &[7; 67]).unwrap();
         recorder.enter(&packet, Nanos(5));
-        assert_eq!(recording.next_at(), None, "the walk goes on");
+        assert_eq!(recording.next_at(), None, "the record waits for the verdict");
         packet.data_mut().fill(9);
-        recorder.decided(Verdict::Forward(WAY));
-        recorder.sent(WAY.port, &packet, Nanos(5));
+        recorder.decided(Verdict::Forward(EGRESS));
+        recorder.sent(EGRESS.port, &packet, Nanos(5));
         recorder.enter(&packet, Nanos(6));
         recorder.decided(Verdict::Drop(drops::SPOOFED_IP));
         recorder.lost(drops::TOO_BIG, &packet, Nanos(7));
-        // A packet whose walk another worker has done.
-        recorder.decided(Verdict::Forward(WAY));
+        // A verdict for a packet that another worker has walked.
+        recorder.decided(Verdict::Forward(EGRESS));
         assert_eq!(recording.next_at(), Some(Nanos(5)));
         let expected = [
             (5, 1, Event::Received, 67, vec![7; 67]),
@@ -277,17 +278,17 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_wanted_is_copied_and_no_further() {
+    fn only_the_selected_port_is_captured_up_to_the_snaplen() {
         let mut pool = pool();
-        let wanted = CaptureSpec { port: Some(PortId(2)), snaplen: 14, ..ANY };
-        let (mut recorder, mut recording) = wanted.recorder(4096);
+        let spec = CaptureSpec { port: Some(PortId(2)), snaplen: 14, ..ANY };
+        let (mut recorder, mut recording) = spec.recorder(4096);
         let packet = Packet::holding(&mut pool, PortId(1), &[7; 67]).unwrap();
         recorder.enter(&packet, Nanos(5));
         recorder.decided(Verdict::Drop(drops::SPOOFED_IP));
         recorder.sent(PortId(3), &packet, Nanos(5));
-        recorder.sent(WAY.port, &packet, Nanos(5));
+        recorder.sent(EGRESS.port, &packet, Nanos(5));
         assert_eq!(drain(&mut recording), [(5, 2, Event::Sent, 67, vec![7; 14])]);
-        assert_eq!(recording.missed(PortId(1)), 0, "it was not wanted");
+        assert_eq!(recording.missed(PortId(1)), 0, "unselected frames are not counted as missed");
         pool.give(packet.into_frame());
     }
 
@@ -298,16 +299,16 @@ mod tests {
         let (mut recorder, mut recording) = ANY.recorder(4 * BYTES_PER_RECORD);
         let small = Packet::holding(&mut pool, PortId(1), &[7; 67]).unwrap();
         let large = Packet::holding(&mut pool, PortId(1), &[8; 257]).unwrap();
-        // More often than the rings are long, so that frames lie across their ends.
+        // Enough rounds that frames wrap around the end of the ring.
         for round in 0..67 {
             for _ in 0..5 {
                 recorder.enter(&small, Nanos(round));
-                recorder.decided(Verdict::Forward(WAY));
+                recorder.decided(Verdict::Forward(EGRESS));
             }
             let frame = (round, 1, Event::Received, 67, vec![7; 67]);
             assert_eq!(drain(&mut recording), vec![frame; 4], "bound by the number");
             for _ in 0..3 {
-                recorder.sent(WAY.port, &large, Nanos(round));
+                recorder.sent(EGRESS.port, &large, Nanos(round));
             }
             let frame = (round, 2, Event::Sent, 257, vec![8; 257]);
             assert_eq!(drain(&mut recording), [frame], "bound by the bytes");

@@ -15,14 +15,14 @@ use crate::observe::trace::{TraceEvent, Tracer};
 /// The tracer and the capture recorder of one worker.
 #[derive(Debug, Default)]
 pub struct Observers {
-    /// Tells the steps.
+    /// The tracer.
     pub teller: Option<Tracer>,
-    /// Takes the copies.
+    /// The capture recorder.
     pub recorder: Option<Recorder>,
 }
 
 impl Observers {
-    /// Whether nobody watches.
+    /// Whether there is neither a tracer nor a recorder.
     pub fn is_empty(&self) -> bool {
         self.teller.is_none() && self.recorder.is_none()
     }
@@ -33,25 +33,24 @@ impl Observers {
         traced.chain(self.recorder.iter().map(Recorder::spec).map(|spec| (spec.port, &spec.filter)))
     }
 
-    /// A batch begins: who no longer listens is let go.
+    /// Starts a batch. Drops a tracer whose reader has gone.
     #[cold]
     pub fn begin(&mut self) {
-        self.teller.take_if(|teller| !teller.is_heard());
+        self.teller.take_if(|tracer| !tracer.is_heard());
         self.teller.iter_mut().for_each(Tracer::pause);
     }
 
-    /// A packet begins its walk, `from` the port that its origin is: a peer's, if it came in by the
-    /// underlay.
+    /// Reports a packet that begins its walk. `from` is its origin's port: the peer's, if it arrived by the underlay.
     pub fn enter(&mut self, packet: &Packet, from: PortId, now: Nanos) {
-        if let Some(teller) = &mut self.teller {
-            teller.enter(packet, from, now);
+        if let Some(tracer) = &mut self.teller {
+            tracer.enter(packet, from, now);
         }
         if let Some(recorder) = &mut self.recorder {
             recorder.enter(packet, now);
         }
     }
 
-    /// A packet that has entered came sealed by this peer. It is decrypted, and enters again.
+    /// Reports that the current packet was decrypted with this peer's SA. It then enters again.
     pub fn opened(&mut self, peer: PortId) {
         self.tell(|| TraceEvent::Opened(peer));
         if let Some(recorder) = &mut self.recorder {
@@ -59,28 +58,28 @@ impl Observers {
         }
     }
 
-    /// The outer headers of a packet are taken off: it has come in by a tunnel.
+    /// Reports that the current packet was decapsulated.
     pub fn unwrapped(&mut self, packet: &Packet, now: Nanos) {
         if let Some(recorder) = &mut self.recorder {
             recorder.unwrapped(packet, now);
         }
     }
 
-    /// A packet leaves by `port`, as it is now.
+    /// Reports a packet as it leaves by `port`.
     pub fn sent(&mut self, port: PortId, packet: &Packet, now: Nanos) {
         if let Some(recorder) = &mut self.recorder {
             recorder.sent(port, packet, now);
         }
     }
 
-    /// A step has done something.
-    pub fn tell(&mut self, told: impl FnOnce() -> TraceEvent) {
-        if let Some(teller) = &mut self.teller {
-            teller.tell(told());
+    /// Reports a trace event.
+    pub fn tell(&mut self, event: impl FnOnce() -> TraceEvent) {
+        if let Some(tracer) = &mut self.teller {
+            tracer.tell(event());
         }
     }
 
-    /// A packet's walk has ended.
+    /// Reports the verdict of a packet's walk.
     pub fn decided(&mut self, verdict: Verdict) {
         self.tell(|| TraceEvent::Decided(verdict));
         if let Some(recorder) = &mut self.recorder {
@@ -88,24 +87,24 @@ impl Observers {
         }
     }
 
-    /// A packet, or a copy or segment of one, leaves, or is stopped at the last moment.
-    pub fn emitted(&mut self, way: Egress, step: Step, packet: &Packet, now: Nanos) {
+    /// Reports that a packet, copy or segment is transmitted, or is dropped on egress.
+    pub fn emitted(&mut self, egress: Egress, step: Step, packet: &Packet, now: Nanos) {
         self.tell(|| match step {
-            Continue(()) => TraceEvent::Emitted(way),
-            Break(verdict) => TraceEvent::Refused(way, verdict),
+            Continue(()) => TraceEvent::Emitted(egress),
+            Break(verdict) => TraceEvent::Refused(egress, verdict),
         });
         if let Some(recorder) = &mut self.recorder {
             match step {
-                // By a tunnel it has left inside and outside.
+                // A tunnel has already recorded both the inner and the outer frame.
                 Continue(()) if packet.layers.outer > 0 => {}
-                Continue(()) => recorder.sent(way.port, packet, now),
+                Continue(()) => recorder.sent(egress.port, packet, now),
                 Break(Verdict::Drop(reason)) => recorder.lost(reason, packet, now),
                 Break(_) => {}
             }
         }
     }
 
-    /// A packet goes no further although its walk had ended otherwise.
+    /// Reports a packet that is dropped after its walk.
     pub fn lost(&mut self, reason: Reason, packet: &Packet, now: Nanos) {
         if let Some(recorder) = &mut self.recorder {
             recorder.lost(reason, packet, now);

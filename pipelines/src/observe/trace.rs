@@ -19,123 +19,122 @@ use crate::tables::trunk::Tagging;
 pub enum TraceEvent {
     /// A packet begins its walk.
     Entered {
-        /// When.
+        /// The time of the batch.
         at: Nanos,
-        /// Through which port.
+        /// The ingress port.
         port: PortId,
-        /// Its bytes, super-packets whole.
+        /// The length in bytes; for a GSO packet, the whole length.
         len: u32,
-        /// What parsing found.
+        /// The parsed layers.
         layers: Layers,
-        /// Its first bytes; zeroes beyond its end.
+        /// The first bytes of the frame, padded with zeros.
         head: [u8; HEAD],
     },
-    /// The outermost tag has told the segment, and is taken off.
+    /// The outermost VLAN tag has selected the segment, and was removed.
     Vlan {
-        /// The VLAN that the frame came in with, zero for none.
+        /// The frame's VLAN ID; zero if it was untagged.
         vid: u16,
-        /// Which segment that is at the port.
+        /// The VLAN's segment on this port.
         segment: SegmentId,
     },
-    /// The packet came encrypted by this peer. It is decrypted, and what it was begins a walk of its
-    /// own.
+    /// The packet was decrypted with this peer's SA. The cleartext packet begins a new walk.
     Opened(PortId),
-    /// The outer headers have told peer and segment, and are taken off.
+    /// The outer headers have selected the peer and the segment, and were removed.
     Decapsulated {
-        /// Whose they are.
+        /// The peer's tunnel port.
         tunnel: PortId,
-        /// The network's identifier.
+        /// The network's VNI.
         vni: Vni,
-        /// Which segment that is.
+        /// The VNI's segment.
         segment: SegmentId,
     },
-    /// The endpoint may send this.
+    /// The packet passed anti-spoofing.
     Admitted,
-    /// The first rule that a flow meets has decided about it, or none was met.
+    /// The ACLs were evaluated for the flow.
     Ruled {
-        /// Its place in the list, from zero.
+        /// The index of the first matching rule; `None` if no rule matched.
         number: Option<u32>,
-        /// Whether it is one of the network's, not the endpoint's own.
+        /// Whether the rule is the network's, not the endpoint's.
         of_network: bool,
         /// Whether the flow is allowed.
         allows: bool,
     },
-    /// The packet is of a flow that rules have allowed.
+    /// The packet belongs to a flow that the ACLs have already allowed.
     Followed,
-    /// The source address was learned, or not.
+    /// The result of learning the source MAC address.
     Learned(Learned),
     /// The destination is a configured endpoint.
     Station(PortId),
     /// The destination was learned behind this port.
     Heard(PortId),
-    /// Nobody knows the destination.
+    /// The destination MAC address is unknown.
     Unknown(MacAddr),
-    /// Who listens to a multicast group has been looked up.
+    /// A multicast group's members were looked up.
     Group {
-        /// The group.
+        /// The group address.
         group: Address,
-        /// Whether anybody does.
+        /// Whether the group has members.
         known: bool,
     },
     /// The gateway answers in place.
     Answered(Kind),
-    /// The question for an address is answered in place: the station there has this MAC.
+    /// An ARP or ND request was answered in place.
     Resolved {
-        /// What asked.
+        /// The protocol of the request.
         kind: Kind,
-        /// Who has the address.
+        /// The MAC address in the reply.
         mac: MacAddr,
     },
-    /// The packet belongs to a connection to a service, and has one of these addresses in place of the other.
+    /// The packet belongs to a service's connection, and was translated between these sockets.
     Balanced {
-        /// What the client knows.
+        /// The service's socket, which the client uses.
         service: Socket,
-        /// Who answers.
+        /// The backend's socket.
         backend: Socket,
     },
-    /// The packet does not fit the port that it was to leave by, and its sender is told so in place.
+    /// The packet exceeds the egress port's MTU, and its sender gets an ICMP error.
     TooBig {
-        /// That port.
+        /// The egress port.
         port: PortId,
-        /// What fits it.
+        /// The port's MTU.
         mtu: Mtu,
     },
-    /// The gateway passes the packet on, to this station.
+    /// The gateway routed the packet to this MAC address.
     Routed(MacAddr),
-    /// The packet goes outside or comes from there, and has these ends in place of the others.
+    /// SNAT, or its reverse, was applied.
     Masqueraded {
-        /// Those that it came with.
+        /// The original sockets.
         old: Ends,
-        /// Those that it has now.
+        /// The translated sockets.
         new: Ends,
     },
-    /// The gateway does not pass the packet on, and its sender is told why.
+    /// The gateway returned an ICMP error instead of routing the packet.
     Returned(IcmpCause),
-    /// Nobody serves the TCP connection that the packet is of, and its sender is told by a reset.
+    /// The packet's TCP connection has no backend, and its sender gets a RST.
     Reset,
-    /// The segments that a TCP connection asks for are to carry no more than so many bytes.
+    /// The MSS of a TCP SYN was clamped to this many bytes.
     Clamped(u16),
-    /// The walk has ended.
+    /// The walk has ended with this verdict.
     Decided(Verdict),
-    /// A copy, or a segment of one, looks like this on the trunk that it leaves by.
+    /// A copy or segment got this tagging on its egress trunk.
     Tagged(Tagging),
-    /// A copy, or a segment of one, has outer headers.
+    /// A copy or segment got VXLAN outer headers.
     Encapsulated {
-        /// The network's identifier.
+        /// The network's VNI.
         vni: Vni,
-        /// The flow's source port.
+        /// The outer UDP source port.
         source_port: u16,
     },
-    /// A copy, or a segment of one, is encrypted.
+    /// A copy or segment was encrypted.
     Sealed {
-        /// The security association.
+        /// The SPI of the security association.
         spi: Spi,
-        /// The sequence number in it.
+        /// The ESP sequence number.
         number: u64,
     },
-    /// A copy, or a segment of one, is on its way out.
+    /// A copy or segment was queued for transmission.
     Emitted(Egress),
-    /// A copy, or a segment of one, goes no further.
+    /// A copy or segment was dropped on egress.
     Refused(Egress, Verdict),
 }
 
@@ -147,34 +146,34 @@ pub const HEAD: usize = 80;
 pub struct Tracer {
     filter: Filter,
     ring: Producer<TraceEvent>,
-    /// Whether the packet on its walk is followed.
-    following: bool,
+    /// Whether the current packet is traced.
+    is_tracing: bool,
 }
 
 impl Tracer {
-    /// Follows the packets that meet `filter`. What the ring does not take is not told.
+    /// Creates a tracer for packets that match `filter`. Events that do not fit the ring are lost.
     pub fn new(filter: Filter, ring: Producer<TraceEvent>) -> Self {
-        Self { filter, ring, following: false }
+        Self { filter, ring, is_tracing: false }
     }
 
     pub(crate) const fn filter(&self) -> &Filter {
         &self.filter
     }
 
-    /// Whether someone still listens.
+    /// Whether the ring still has a reader.
     pub fn is_heard(&self) -> bool {
         !self.ring.is_abandoned()
     }
 
-    /// What is told from now on is not of the packet that was followed last.
+    /// Stops attributing events to the last traced packet.
     pub fn pause(&mut self) {
-        self.following = false;
+        self.is_tracing = false;
     }
 
-    /// A packet begins its walk, `from` the port that its origin is. Of a tunneled one the inner frame
-    /// is told; the outer headers are a step.
+    /// Starts the trace of a packet whose origin is the port `from`. For a tunnelled packet it shows the inner frame,
+    /// and decapsulation as a step.
     pub fn enter(&mut self, packet: &Packet, from: PortId, at: Nanos) {
-        self.following = self.filter.matches(packet, from);
+        self.is_tracing = self.filter.matches(packet, from);
         let mut head = [0; HEAD];
         let frame = packet.data().get(usize::from(packet.layers.outer)..).unwrap_or_default();
         let shown = frame.len().min(HEAD);
@@ -189,10 +188,9 @@ impl Tracer {
         });
     }
 
-    /// Tells, if the packet is followed.
-    pub fn tell(&mut self, told: TraceEvent) {
-        // A packet whose story has a gap is not followed further: its rest would be taken for
-        // another's.
-        self.following = self.following && self.ring.push(told).is_ok();
+    /// Pushes an event, if the current packet is traced.
+    pub fn tell(&mut self, event: TraceEvent) {
+        // After a lost event, stop tracing the packet: its remaining events could be attributed to another one.
+        self.is_tracing = self.is_tracing && self.ring.push(event).is_ok();
     }
 }

@@ -18,11 +18,11 @@ use crate::tables::{Role, Tables};
 /// The device of one port. That of the underlay is a VXLAN device, which serves all peers.
 #[derive(Debug, Clone)]
 pub struct Device {
-    /// The port.
+    /// The device's port.
     pub port: PortId,
-    /// The use of its number that this device belongs to.
+    /// The generation of the port number.
     pub generation: PortGeneration,
-    /// The device.
+    /// The device's ID in the flow table.
     pub id: DeviceId,
     /// Whether its packets may bypass the workers: not while it is rate-limited or mirrored.
     pub is_open: bool,
@@ -30,7 +30,7 @@ pub struct Device {
     pub counters: Arc<PortCounters>,
 }
 
-/// A snapshot of all such devices.
+/// A snapshot of all devices that have an offload program.
 #[derive(Debug, Default)]
 pub struct Devices {
     /// Sorted by port.
@@ -54,7 +54,7 @@ pub enum Obstacle {
     Learns(PortId),
     /// The flow leaves by the device that it arrives on.
     Hairpin,
-    /// It passes between hosts in an encrypted network.
+    /// The flow passes between hosts in an encrypted network.
     Encrypted,
     /// Neither end is a local endpoint, as between the host's kernel and a peer.
     Relayed,
@@ -65,13 +65,13 @@ pub enum Obstacle {
 
 impl PartialEq for Device {
     fn eq(&self, other: &Self) -> bool {
-        let key = |one: &Self| (one.port, one.generation, one.id, one.is_open);
+        let key = |device: &Self| (device.port, device.generation, device.id, device.is_open);
         key(self) == key(other)
     }
 }
 
 impl Devices {
-    /// The snapshot of these devices.
+    /// Creates a snapshot.
     pub fn new(mut rows: Vec<Device>) -> Self {
         rows.sort_by_key(|row| row.port);
         let mut by_id: Vec<_> = (0..rows.len()).collect();
@@ -86,7 +86,7 @@ impl Devices {
         Self { validates_checksums, ..self }
     }
 
-    /// All of them, sorted by port.
+    /// All devices, sorted by port.
     pub fn rows(&self) -> &[Device] {
         &self.rows
     }
@@ -102,33 +102,38 @@ impl Devices {
     /// Why they may not.
     pub fn open(&self, tables: &Tables, port: PortId) -> Result<&Device, Obstacle> {
         let row = tables.port(port);
-        let own = match &row.role {
+        let device = match &row.role {
             Role::Tunnel(tunnel) => return self.open(tables, tunnel.underlay.id),
             Role::Endpoint(_) | Role::Underlay(_) => self.of(port),
-            Role::Trunk(_) => self.of(port).filter(|own| own.id.is_parent()),
+            Role::Trunk(_) => self.of(port).filter(|device| device.id.is_parent()),
             _ => None,
         };
-        match own.filter(|own| own.generation == row.generation) {
+        match device.filter(|device| device.generation == row.generation) {
             None => Err(Obstacle::NoProgram(port)),
-            Some(own) if !own.is_open => Err(Obstacle::Closed(port)),
-            Some(own) if row.learns && !own.id.is_parent() && !row.bars.is_host_port() => {
+            Some(device) if !device.is_open => Err(Obstacle::Closed(port)),
+            Some(device) if row.learns && !device.id.is_parent() && !row.bars.is_host_port() => {
                 Err(Obstacle::Learns(port))
             }
-            Some(own) => Ok(own),
+            Some(device) => Ok(device),
         }
     }
 
-    /// Checks that flows from a port or a peer can be offloaded on this way.
+    /// Checks that flows from a port or a peer to this egress can be offloaded.
     ///
     /// # Errors
     /// Why they cannot.
-    pub fn check_path(&self, tables: &Tables, from: PortId, way: Egress) -> Result<(), Obstacle> {
-        let (ports, exit) = ([from, way.port], tables.exit.as_ref().map(|exit| exit.port));
+    pub fn check_path(
+        &self,
+        tables: &Tables,
+        from: PortId,
+        egress: Egress,
+    ) -> Result<(), Obstacle> {
+        let (ports, exit) = ([from, egress.port], tables.exit.as_ref().map(|exit| exit.port));
         let roles = ports.map(|port| &tables.port(port).role);
-        if roles.iter().any(|role| role.seals(way.segment)) {
+        if roles.iter().any(|role| role.seals(egress.segment)) {
             return Err(Obstacle::Encrypted);
         }
-        let devices = [self.open(tables, from)?.id, self.open(tables, way.port)?.id];
+        let devices = [self.open(tables, from)?.id, self.open(tables, egress.port)?.id];
         let [is_from_outside, is_to_outside] = ports.map(|port| {
             let row = tables.port(port);
             !matches!(row.role, Role::Endpoint(_)) || row.bars.is_host_port() || Some(port) == exit
@@ -144,7 +149,7 @@ impl Devices {
         }
     }
 
-    /// A frame that arrives by a port, as the port's program has seen it.
+    /// Parses a received frame as the port's offload program saw it.
     pub fn arriving(&self, tables: &Tables, port: PortId, frame: &[u8]) -> Option<Segment> {
         let device = self.of(port)?.id;
         let Role::Underlay(underlay) = &tables.port(port).role else {
@@ -155,16 +160,16 @@ impl Devices {
         Some(Segment { fields: inner.fields.through(outer.source.into(), outer.vni), ..inner })
     }
 
-    /// A frame without outer headers, as a program would send it this way.
-    pub(super) fn leaving(&self, tables: &Tables, way: Egress, frame: &[u8]) -> Option<Segment> {
-        let tunnel = match &tables.port(way.port).role {
+    /// Parses a frame without outer headers as an offload program would send it to this egress.
+    pub(super) fn leaving(&self, tables: &Tables, egress: Egress, frame: &[u8]) -> Option<Segment> {
+        let tunnel = match &tables.port(egress.port).role {
             Role::Endpoint(_) | Role::Trunk(_) => {
-                return Segment::parse(self.of(way.port)?.id, frame);
+                return Segment::parse(self.of(egress.port)?.id, frame);
             }
             Role::Tunnel(tunnel) => tunnel,
             _ => return None,
         };
-        let vni = tunnel.network(way.segment).filter(|network| !network.sealed)?.vni;
+        let vni = tunnel.network(egress.segment).filter(|network| !network.sealed)?.vni;
         let inner = Segment::parse(self.of(tunnel.underlay.id)?.id, frame)?;
         let fields = inner.fields.through(tunnel.hops.first()?.destination(), vni);
         Some(Segment { fields, ..inner })
@@ -196,7 +201,6 @@ impl Devices {
         self.index_of(port).is_some_and(|index| self.slots[index].load(Relaxed) < free / 2)
     }
 
-    /// Counts a slot that a flow from a port has taken.
     pub(super) fn take_slot(&self, port: PortId) {
         if let Some(index) = self.index_of(port) {
             self.slots[index].fetch_add(1, Relaxed);
@@ -206,7 +210,7 @@ impl Devices {
 
     /// Replaces the counts of slots: `slots` has one for each row.
     pub(super) fn set_slots(&self, slots: &[usize], total: usize) {
-        self.slots.iter().zip(slots).for_each(|(own, count)| own.store(*count, Relaxed));
+        self.slots.iter().zip(slots).for_each(|(counter, count)| counter.store(*count, Relaxed));
         self.total.store(total, Relaxed);
     }
 

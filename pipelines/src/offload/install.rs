@@ -53,7 +53,7 @@ impl Installer {
         self.devices = devices;
     }
 
-    /// Whether the packets of a port have passed an offload program.
+    /// Whether a port's device has an offload program.
     #[inline(never)]
     pub(crate) fn covers(&self, port: PortId) -> bool {
         self.devices.of(port).is_some()
@@ -71,8 +71,9 @@ impl Installer {
     ) -> usize {
         let mut last = None;
         let kept = verdicts.iter().take_while(|verdict| {
-            let Verdict::Forward(way) = **verdict else { return false };
-            last.replace(way) == Some(way) || self.devices.check_path(tables, from, way).is_err()
+            let Verdict::Forward(egress) = **verdict else { return false };
+            last.replace(egress) == Some(egress)
+                || self.devices.check_path(tables, from, egress).is_err()
         });
         let kept = kept.count();
         for packet in &packets[..kept] {
@@ -83,7 +84,8 @@ impl Installer {
         kept
     }
 
-    /// Decides about cleartext packets of such a port, one at a time, so that conntrack sees their flags in order.
+    /// Decides about cleartext packets of a port with offload, one at a time, so that conntrack sees their flags in
+    /// order.
     #[inline(never)]
     pub(crate) fn decide(
         &mut self,
@@ -96,12 +98,12 @@ impl Installer {
             let mut missed = self.devices.arriving(tables, packet.in_port, packet.data());
             let (Continue(verdict) | Break(verdict)) =
                 self.walk(state, tables, &mut missed, packet);
-            self.after_walk(state, tables, missed, (verdict, packet));
+            self.after_walk(state, tables, missed, verdict, packet);
             verdicts.push(verdict);
         }
     }
 
-    /// Takes `missed` if there is no flow to install or to revoke.
+    /// Walks a missed packet. Clears `missed` if there is no flow to install or to revoke.
     #[inline(always)]
     fn walk(
         &mut self,
@@ -113,13 +115,13 @@ impl Installer {
         let (from, addresses) = classify_one(state, tables, packet);
         walk::identify::<Untraced>(state, tables, &from, addresses, packet)?;
         let is_cached = cache::admits(state, &from, 1);
-        // On such a way a probe finds no decision. The walk that was recorded has checked the replies' flows.
-        let has_obstacle = |way| self.devices.check_path(tables, from.id, way).is_err();
-        if is_cached && let Some(way) = cache::forward(state, &from, packet, has_obstacle) {
+        // A probe finds no decision for such an egress. The recorded walk has already checked the replies' flows.
+        let has_obstacle = |egress| self.devices.check_path(tables, from.id, egress).is_err();
+        if is_cached && let Some(egress) = cache::forward(state, &from, packet, has_obstacle) {
             if let Some(missed) = missed.take() {
                 self.count_unsent(&missed.fields);
             }
-            return Continue(Verdict::Forward(way));
+            return Continue(Verdict::Forward(egress));
         }
         if let Some(missed) = *missed {
             self.replay(state, tables, missed);
@@ -127,7 +129,7 @@ impl Installer {
         if is_cached {
             walk::decide_cached(state, tables, &from, addresses, packet)
         } else {
-            walk::decide::<Untraced, true>(state, tables, &from, addresses, packet)
+            walk::decide::<Untraced>(state, tables, &from, addresses, packet)
         }
     }
 
@@ -147,21 +149,23 @@ impl Installer {
     #[inline(never)]
     fn replay(&mut self, state: &mut WorkerState, tables: &Tables, missed: Segment) {
         let Segment { fields, tcp_flags, .. } = missed;
-        let world = (tables, &*self.devices);
-        let own = self.table.of_connection(&fields);
-        let decision =
-            own.map(|own| own.decision()).or_else(|| self.prober.decide(state, world, fields));
+        let devices = &*self.devices;
+        let forward = self.table.of_connection(&fields);
+        let decision = forward
+            .map(|entry| entry.decision())
+            .or_else(|| self.prober.decide(state, tables, devices, fields));
         self.is_undecided = decision.is_none();
-        let result = decision.map(|own| own.result).filter(Fields::has_ports);
+        let result = decision.map(|decision| decision.result).filter(Fields::has_ports);
         let reverse = result.and_then(|result| self.table.of_connection(&result.reversed()));
-        for entry in [own, reverse].into_iter().flatten() {
-            entry
-                .take_events()
-                .map(|events| self.prober.replay(state, world, &entry.decision(), events));
+        for entry in [forward, reverse].into_iter().flatten() {
+            entry.take_events().map(|events| {
+                self.prober.replay(state, tables, devices, &entry.decision(), events)
+            });
         }
         let ends_connection = tcp_flags & RST != 0 || tcp_flags & (SYN | ACK) == SYN;
-        let is_replaced = |own: &Entry<'_>| ends_connection || own.decision().matched != fields;
-        own.filter(is_replaced)
+        let is_replaced = |entry: &Entry<'_>| ends_connection || entry.decision().matched != fields;
+        forward
+            .filter(is_replaced)
             .into_iter()
             .chain(reverse.filter(|_| ends_connection))
             .for_each(supersede);
@@ -174,14 +178,15 @@ impl Installer {
         state: &mut WorkerState,
         tables: &Tables,
         missed: Option<Segment>,
-        (verdict, packet): (Verdict, &Packet),
+        verdict: Verdict,
+        packet: &Packet,
     ) {
         let Some(Segment { fields, tcp_flags, .. }) = missed else { return };
         let hash = self.count_unsent(&fields);
-        let Verdict::Forward(way) = verdict else { return };
-        self.check_reply(tables, fields, way, packet);
+        let Verdict::Forward(egress) = verdict else { return };
+        self.check_reply(tables, fields, egress, packet);
         if tcp_flags & (FIN | RST) == 0
-            && self.devices.check_path(tables, packet.in_port, way).is_ok()
+            && self.devices.check_path(tables, packet.in_port, egress).is_ok()
             && self.table.find(&fields, hash).is_none()
         {
             self.install(state, tables, fields, tcp_flags);
@@ -229,33 +234,37 @@ impl Installer {
 
     /// Returns the flows that the worker's observers select to the workers.
     pub(crate) fn revoke_observed(&mut self, state: &mut WorkerState, tables: &Tables) {
-        let world = (tables, &*self.devices);
+        let devices = &*self.devices;
         for entry in self.table.entries().filter(Entry::is_live) {
             let decision = entry.decision();
-            if state.watch.as_ref().is_some_and(|own| is_selected(own, world, &decision)) {
+            if state
+                .watch
+                .as_ref()
+                .is_some_and(|observers| is_selected(observers, tables, devices, &decision))
+            {
                 entry.retire();
                 entry
                     .take_events()
-                    .map(|events| self.prober.replay(state, world, &decision, events));
+                    .map(|events| self.prober.replay(state, tables, devices, &decision, events));
             }
         }
     }
 
     /// Revokes the flows of a packet's replies if they would not undo the packet's translation: they then
     /// belong to another connection.
-    fn check_reply(&self, tables: &Tables, arrived: Fields, way: Egress, packet: &Packet) {
-        let left = self.devices.leaving(tables, way, packet.data());
-        let Some(Segment { fields: left, .. }) = left else { return };
+    fn check_reply(&self, tables: &Tables, arrived: Fields, egress: Egress, packet: &Packet) {
+        let sent = self.devices.leaving(tables, egress, packet.data());
+        let Some(Segment { fields: sent, .. }) = sent else { return };
         let differs = |entry: &Entry<'_>, arrived: Fields| {
             entry.decision().result.sockets() != arrived.reversed().sockets()
         };
-        let of_connection = self.table.of_connection(&left.reversed());
-        // Those packets have passed before the entry existed, and are no replies to it.
-        of_connection.filter(|_| self.is_undecided).map(|own| own.take_events());
-        of_connection.filter(|own| differs(own, arrived)).into_iter().for_each(supersede);
+        let of_connection = self.table.of_connection(&sent.reversed());
+        // Discard events from before the conntrack entry existed: they are not replies to it.
+        of_connection.filter(|_| self.is_undecided).map(|entry| entry.take_events());
+        of_connection.filter(|entry| differs(entry, arrived)).into_iter().for_each(supersede);
         // A new backend's flow for any ports is in the table until the revalidation.
-        let for_any_ports = self.table.get(&left.any_ports().reversed());
-        for_any_ports.filter(|own| differs(own, arrived.any_ports())).inspect(Entry::retire);
+        let for_any_ports = self.table.get(&sent.any_ports().reversed());
+        for_any_ports.filter(|entry| differs(entry, arrived.any_ports())).inspect(Entry::retire);
     }
 
     /// Probes a flow, and installs its decision if there is room.
@@ -266,15 +275,21 @@ impl Installer {
         fields: Fields,
         tcp_flags: u8,
     ) -> Option<()> {
-        let (from, world) = (self.devices.find(fields.device)?.port, (tables, &*self.devices));
+        let devices = &*self.devices;
+        let from = devices.find(fields.device)?.port;
         self.devices.has_room(from).then_some(())?;
         // A worker has to see the packet that proves a reset to be forged.
         let decision =
-            self.prober.decide(state, world, fields).filter(|_| !probe::has_met_closed())?;
-        if state.watch.as_ref().is_some_and(|own| is_selected(own, world, &decision)) {
+            self.prober.decide(state, tables, devices, fields).filter(|_| !probe::saw_closed())?;
+        if state
+            .watch
+            .as_ref()
+            .is_some_and(|observers| is_selected(observers, tables, devices, &decision))
+        {
             return None;
         }
-        // What follows a SYN is sent only after that has arrived. Other connections of a pair may have packets that wait.
+        // Packets after a SYN are sent only once it has arrived. Other connections of an address pair may have
+        // packets queued.
         let admission = if tcp_flags & SYN != 0 && decision.matched.has_ports() {
             AtOnce
         } else {

@@ -19,7 +19,8 @@ use crate::tables::services::Listener;
 pub(super) fn adopt(
     table: &Table,
     connections: &conntrack::Table,
-    world: (&Tables, &Devices),
+    tables: &Tables,
+    devices: &Devices,
     now: Tick,
 ) {
     let is_old =
@@ -29,7 +30,7 @@ pub(super) fn adopt(
         .filter(|entry| entry.decision().matched.is_template())
         .for_each(|entry| entry.retire());
     for entry in table.entries().filter(is_old).filter(|entry| entry.ending() == 0) {
-        if let Some(connection) = balanced(world, &entry.decision()) {
+        if let Some(connection) = balanced_connection(tables, devices, &entry.decision()) {
             insert_established(connections, connection, now);
         }
         entry.notes().flags.fetch_or(TRACKED, Relaxed);
@@ -47,15 +48,16 @@ fn insert_established(connections: &conntrack::Table, connection: Connection, no
 }
 
 /// The connection of a flow that leads from a client to a backend.
-fn balanced(
-    (tables, devices): (&Tables, &Devices),
+fn balanced_connection(
+    tables: &Tables,
+    devices: &Devices,
     Decision { matched, result, .. }: &Decision,
 ) -> Option<Connection> {
     let ([client, mut service], [_, backend]) =
         (matched.sockets().map(socket), result.sockets().map(socket));
     let segment = devices.end(tables, result)?.1;
     let (services, protocol) = (tables.segment(segment)?.services.as_deref()?, matched.protocol);
-    let (found, station) = match Frontend::slot_of(service.address) {
+    let (found, mac) = match Frontend::slot_of(service.address) {
         None => (services.find(Listener { protocol, socket: service })?, result.stations()[1]),
         // A published port: see `nat::via_kernel`.
         Some(slot) => {
@@ -67,7 +69,7 @@ fn balanced(
     };
     let (source, idle) = (client.port, found.settings().idle);
     let connection =
-        Connection { segment, protocol, client, source, service, backend, station, idle };
+        Connection { segment, protocol, client, source, service, backend, station: mac, idle };
     (!connection.is_direct() && tables.serves(&connection)).then_some(connection)
 }
 

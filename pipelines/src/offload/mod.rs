@@ -31,8 +31,7 @@ pub use sweep::Sweeper;
 mod flags {
     /// Conntrack has seen a later packet than any of the flow's, which must not be replayed.
     pub(super) const SUPERSEDED: u64 = 1;
-    /// The sweeper has seen it retired.
     pub(super) const SWEPT: u64 = 4;
-    /// Conntrack had its connection, if it needs one, when it was installed.
+    /// Conntrack had the flow's connection, if it needs one, when the flow was installed.
     pub(super) const TRACKED: u64 = 32;
 }

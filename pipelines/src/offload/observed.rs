@@ -16,21 +16,22 @@ const FIRST_SOURCE_PORT: u16 = 32_768;
 /// Whether an observer could select a packet of the flow, as it arrives or as it leaves.
 pub(super) fn is_selected(
     observers: &Observers,
-    world @ (tables, devices): (&Tables, &Devices),
+    tables: &Tables,
+    devices: &Devices,
     decision: &Decision,
 ) -> bool {
     let ends = [&decision.matched, &decision.result];
-    let is_passed = |port| {
+    let uses_port = |port| {
         ends.iter().any(|end| {
-            devices.find(end.device).is_some_and(|own| own.port == port)
-                || devices.end(tables, end).is_some_and(|(own, _)| own == port)
+            devices.find(end.device).is_some_and(|found| found.port == port)
+                || devices.end(tables, end).is_some_and(|(found, _)| found == port)
         })
     };
     observers.selections().any(|(port, filter)| {
-        [port, filter.port].into_iter().flatten().all(is_passed)
-            && ends
-                .iter()
-                .any(|end| may_match_frame(filter, end) || may_match_tunnel(filter, world, end))
+        [port, filter.port].into_iter().flatten().all(uses_port)
+            && ends.iter().any(|end| {
+                may_match_frame(filter, end) || may_match_tunnel(filter, tables, devices, end)
+            })
     })
 }
 
@@ -41,17 +42,13 @@ fn may_match_frame(filter: &Filter, fields: &Fields) -> bool {
 }
 
 /// The kernel chooses the outer MAC addresses and the source port, so any of them may match.
-fn may_match_tunnel(
-    filter: &Filter,
-    (tables, devices): (&Tables, &Devices),
-    fields: &Fields,
-) -> bool {
-    let role = devices.find(fields.device).map(|own| &tables.port(own.port).role);
+fn may_match_tunnel(filter: &Filter, tables: &Tables, devices: &Devices, fields: &Fields) -> bool {
+    let role = devices.find(fields.device).map(|value| &tables.port(value.port).role);
     let (Some((peer, _)), Some(Role::Underlay(underlay))) = (fields.tunnel(), role) else {
         return false;
     };
     filter.kind.is_none_or(|kind| kind == if peer.is_ipv4() { Kind::Ipv4 } else { Kind::Ipv6 })
-        && filter.protocol.is_none_or(|own| own == protocol::UDP)
+        && filter.protocol.is_none_or(|value| value == protocol::UDP)
         && filter.host.is_none_or(|host| host == peer || host == underlay.address)
         && filter.l4_port.is_none_or(|port| port == underlay.port || port >= FIRST_SOURCE_PORT)
 }

@@ -22,9 +22,9 @@ use crate::tables::{Role, Tables};
 use crate::{egress, walk};
 
 /// The ports of a probe for a flow of any ports.
-const SOME_PORTS: [u16; 2] = [49_152, 49_153];
+const PLACEHOLDER_PORTS: [u16; 2] = [49_152, 49_153];
 
-/// The memory for one probe at a time.
+/// Walks probes, with packet memory for one at a time.
 pub struct Prober(Pool);
 
 impl Prober {
@@ -37,23 +37,25 @@ impl Prober {
     pub(super) fn confirms(
         &mut self,
         state: &mut WorkerState,
-        world: (&Tables, &Devices),
+        tables: &Tables,
+        devices: &Devices,
         decision: &Decision,
     ) -> bool {
-        self.decide(state, world, decision.matched).as_ref() == Some(decision)
+        self.decide(state, tables, devices, decision.matched).as_ref() == Some(decision)
     }
 
     /// Shows conntrack the packets that a flow has forwarded. Returns whether its decision is still the pipeline's.
     pub(super) fn replay(
         &mut self,
         state: &mut WorkerState,
-        world: (&Tables, &Devices),
+        tables: &Tables,
+        devices: &Devices,
         decision: &Decision,
         events: Events,
     ) -> bool {
         let packets = [(events.has_data, tcp::ACK), (events.has_fin, tcp::FIN | tcp::ACK)];
         packets.into_iter().filter(|(has_passed, _)| *has_passed).all(|(_, flags)| {
-            self.walk(state, world, (decision.matched, flags), Mode::Replay).as_ref()
+            self.walk(state, tables, devices, decision.matched, flags, Mode::Replay).as_ref()
                 == Some(decision)
         })
     }
@@ -63,33 +65,41 @@ impl Prober {
     pub(super) fn decide(
         &mut self,
         state: &mut WorkerState,
-        world: (&Tables, &Devices),
+        tables: &Tables,
+        devices: &Devices,
         fields: Fields,
     ) -> Option<Decision> {
-        self.walk(state, world, (fields, tcp::ACK), Mode::Inspect)
+        self.walk(state, tables, devices, fields, tcp::ACK, Mode::Inspect)
     }
 
     fn walk(
         &mut self,
         state: &mut WorkerState,
-        world @ (tables, devices): (&Tables, &Devices),
-        (fields, tcp_flags): (Fields, u8),
+        tables: &Tables,
+        devices: &Devices,
+        fields: Fields,
+        tcp_flags: u8,
         mode: Mode,
     ) -> Option<Decision> {
         let from = devices.open(tables, devices.find(fields.device)?.port).ok()?.port;
-        let fields = if fields.has_ports() { fields } else { fields.with_ports(SOME_PORTS) };
+        let fields = if fields.has_ports() { fields } else { fields.with_ports(PLACEHOLDER_PORTS) };
         let mut buffer = [0; Segment::MAX_LEN];
         let probe = Segment { fields, ttl: HOP_LIMIT, tcp_flags };
         let frame = probe.write(&mut buffer);
         let mut packet = Packet::holding(&mut self.0, from, frame).ok()?;
         // The cache would record that the packets of this flow leave conntrack as it is.
         let cache = state.cache.take();
-        let decision = encapsulate(tables, fields, &mut packet)
-            .and_then(|()| probe::run(mode, || observe(state, world, &probe, &mut packet)));
+        let decision = encapsulate(tables, fields, &mut packet).and_then(|()| {
+            probe::run(mode, || observe(state, tables, devices, &probe, &mut packet))
+        });
         state.cache = cache;
         self.0.give(packet.into_frame());
-        decision.map(|own| {
-            if depends_on_ports(state, world, &own) { own } else { own.map(Fields::any_ports) }
+        decision.map(|decision| {
+            if depends_on_ports(state, tables, devices, &decision) {
+                decision
+            } else {
+                decision.map(Fields::any_ports)
+            }
         })
     }
 }
@@ -113,44 +123,51 @@ pub(super) fn classify_one<'t>(
 /// Gives the probe of a flow from a peer its outer headers.
 fn encapsulate(tables: &Tables, fields: Fields, packet: &mut Packet) -> Option<()> {
     let Some((source, vni)) = fields.tunnel() else { return Some(()) };
-    let Role::Underlay(own) = &tables.port(packet.in_port).role else { return None };
+    let Role::Underlay(underlay) = &tables.port(packet.in_port).role else { return None };
     let macs = (MacAddr::default(), MacAddr::default());
-    let headers = Template::new(&Ends { macs, source, destination: own.address, port: own.port })?;
-    headers.write(packet, PerPacket { vni, class: 0, source_port: own.port, checksum: false }, 0)
+    let headers =
+        Template::new(&Ends { macs, source, destination: underlay.address, port: underlay.port })?;
+    headers.write(
+        packet,
+        PerPacket { vni, class: 0, source_port: underlay.port, checksum: false },
+        0,
+    )
 }
 
-/// Walks a probe, and returns what has happened to it.
+/// Walks a probe, and returns the change of its headers as a decision.
 fn observe(
     state: &mut WorkerState,
-    (tables, devices): (&Tables, &Devices),
+    tables: &Tables,
+    devices: &Devices,
     probe: &Segment,
     packet: &mut Packet,
 ) -> Option<Decision> {
     let (origin, addresses) = classify_one(state, tables, packet);
     let (Continue(verdict) | Break(verdict)) =
         walk::walk::<Untraced, true>(state, tables, &origin, addresses, packet);
-    let Verdict::Forward(way) = verdict else { return None };
-    devices.check_path(tables, packet.in_port, way).ok()?;
-    let ports @ [from, to] = [packet.in_port, way.port].map(|port| tables.port(port));
+    let Verdict::Forward(egress) = verdict else { return None };
+    devices.check_path(tables, packet.in_port, egress).ok()?;
+    let ports @ [from, to] = [packet.in_port, egress.port].map(|port| tables.port(port));
     let [is_from_peer, is_to_peer] = ports.map(|port| matches!(port.role, Role::Tunnel(_)));
     // The kernel writes the outer headers.
     if !is_to_peer {
-        walk::emit::<Untraced>(state, tables, way, packet).continue_value()?;
+        walk::emit::<Untraced>(state, tables, egress, packet).continue_value()?;
     }
-    let left = devices.leaving(tables, way, packet.data())?;
+    let departed = devices.leaving(tables, egress, packet.data())?;
     let is_v4 = probe.fields.sockets()[0].is_ipv4();
     let headers = tcp::HEADER_LEN + if is_v4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
     let clamped = from.mtu.min(to.mtu).bytes().checked_sub(u16::try_from(headers).ok()?)?;
     Some(Decision {
         mss: if is_from_peer || is_to_peer || from.mtu != to.mtu { clamped } else { u16::MAX },
-        ..Decision::between(probe, &left, egress::room(to, way.segment, packet).bytes())
+        ..Decision::between(probe, &departed, egress::room(to, egress.segment, packet).bytes())
     })
 }
 
 /// Whether a stage on the way reads the ports or tracks the connection.
 fn depends_on_ports(
     state: &WorkerState,
-    (tables, devices): (&Tables, &Devices),
+    tables: &Tables,
+    devices: &Devices,
     decision: &Decision,
 ) -> bool {
     let ends = [&decision.matched, &decision.result].map(|end| devices.end(tables, end));

@@ -20,7 +20,7 @@ use crate::tables::fdb::Key;
 use crate::tables::{Tables, conntrack};
 
 const SECOND: u64 = Nanos::SECOND.0;
-/// How long the kernel forwards without a sweep.
+/// How long the kernel keeps forwarding offloaded flows without a sweep.
 const LEASE_NS: u64 = 30 * SECOND;
 /// The idle timeout of a connection's flow. It is below the shortest one of conntrack, whose entry
 /// therefore outlasts the flow.
@@ -30,7 +30,7 @@ const PAIR_IDLE_NS: u64 = 60 * SECOND;
 /// How long a flow stays after a FIN without a packet, and a retired slot stays untouched for
 /// programs that are still reading it.
 const LINGER_NS: u64 = SECOND / 10;
-/// A backlog that does not change for so long counts as lost.
+/// A backlog that does not change for this long counts as lost.
 const WRITE_OFF_NS: u64 = SECOND;
 
 /// The one thread that sweeps the flow table.
@@ -39,13 +39,12 @@ pub struct Sweeper {
     devices: Arc<Devices>,
     peers: BTreeMap<PortId, Arc<PortCounters>>,
     prober: Prober,
-    /// It shares the workers' conntrack tables.
+    /// A worker state for probes, which shares the workers' conntrack tables.
     state: WorkerState,
     backlogs: Vec<u64>,
     next_write_off: Nanos,
 }
 
-/// The circumstances of one sweep.
 #[derive(Clone, Copy)]
 struct Pass<'t> {
     tables: &'t Tables,
@@ -78,7 +77,7 @@ impl Sweeper {
         self.devices = devices;
     }
 
-    /// Where the offloaded packets of each peer are counted.
+    /// The counters for each peer's offloaded packets.
     pub fn peer_counters(&mut self) -> &mut BTreeMap<PortId, Arc<PortCounters>> {
         &mut self.peers
     }
@@ -90,7 +89,7 @@ impl Sweeper {
 
     /// Creates the conntrack entries of the flows that commit 713f164 has left. `now` is the workers' time.
     pub fn restore_connections(&mut self, tables: &Tables, now: Nanos) {
-        migrate::adopt(&self.table, &self.state.connections, (tables, &self.devices), now.tick());
+        migrate::adopt(&self.table, &self.state.connections, tables, &self.devices, now.tick());
     }
 
     /// Shows conntrack what the flows have forwarded. Call it before these tables are replaced.
@@ -100,7 +99,8 @@ impl Sweeper {
             if let Some(events) = take_events(entry)
                 && !self.prober.replay(
                     &mut self.state,
-                    (tables, &self.devices),
+                    tables,
+                    &self.devices,
                     &entry.decision(),
                     events,
                 )
@@ -116,7 +116,7 @@ impl Sweeper {
         self.run(Pass { tables, clock, has_changed: false }, now);
     }
 
-    /// The same, and revokes every flow that these tables decide differently. All workers must have
+    /// As [`Sweeper::sweep`], and revokes every flow that these tables decide differently. All workers must have
     /// switched to them.
     pub fn revalidate(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
         self.run(Pass { tables, clock, has_changed: true }, now);
@@ -151,7 +151,7 @@ impl Sweeper {
             notes.changed_ns.store(pass.clock.0, Relaxed);
         }
         let idle_ns = pass.clock.0.saturating_sub(notes.changed_ns.load(Relaxed));
-        let is_valid = if !self.has_same_stations(pass.tables, decision) {
+        let is_valid = if !self.has_same_mac_ports(pass.tables, decision) {
             false
         } else if decision.matched.has_ports() {
             let holds = match take_events(entry) {
@@ -183,24 +183,24 @@ impl Sweeper {
     /// Whether the end of a flow is a parent, or the host port of a Linux bridge.
     fn learns(&self, tables: &Tables, end: &Fields) -> bool {
         end.device.is_parent()
-            || self.devices.find(end.device).is_some_and(|own| tables.port(own.port).learns)
+            || self.devices.find(end.device).is_some_and(|device| tables.port(device.port).learns)
     }
 
-    /// Whether the FDB still has the station at such an end there.
-    fn has_same_stations(
+    /// Whether the FDB still has the MAC address of each learning end on the same port.
+    fn has_same_mac_ports(
         &self,
         tables: &Tables,
         Decision { matched, result, .. }: &Decision,
     ) -> bool {
-        let stays = |end: &Fields, station| {
+        let is_on_same_port = |end: &Fields, mac| {
             let (port, segment) = self.devices.end(tables, end)?;
-            let (key, ageing) = (Key::new(segment, station)?, tables.segment(segment)?.ageing);
+            let (key, ageing) = (Key::new(segment, mac)?, tables.segment(segment)?.ageing);
             let learned = || Some(self.state.fdb.lookup(key, self.state.tick, ageing)?.port);
             Some(tables.stations.find(key).or_else(learned)? == port)
         };
         let ends = [(matched, matched.stations()[0]), (result, result.stations()[1])];
         ends.into_iter()
-            .all(|(end, mac)| !self.learns(tables, end) || stays(end, mac) == Some(true))
+            .all(|(end, mac)| !self.learns(tables, end) || is_on_same_port(end, mac) == Some(true))
     }
 
     /// Replays a flow's events. If sweeps have been missed since `previous_ns`, as without a daemon, the packets
@@ -220,7 +220,7 @@ impl Sweeper {
         for time in steps.map(|offset| Nanos(now.0.saturating_sub(gap_ns - offset))).chain([now]) {
             self.set_time(time);
             holds =
-                self.prober.replay(&mut self.state, (pass.tables, &self.devices), decision, events);
+                self.prober.replay(&mut self.state, pass.tables, &self.devices, decision, events);
         }
         holds
     }
@@ -255,14 +255,14 @@ impl Sweeper {
         let address = end.tunnel().map(|(address, _)| address);
         let outer = address.map_or(0, |peer| if peer.is_ipv4() { V4_LEN } else { V6_LEN });
         let overhead = u64::from(outer) + end.tag().map_or(0, |_| TAG_LEN as u64);
-        let own = self.devices.find(end.device).map(|own| (&*own.counters, overhead));
+        let device = self.devices.find(end.device).map(|device| (&*device.counters, overhead));
         let peer = address.and_then(|peer| self.peers.get(&tables.peers.find(peer.into())?));
-        own.into_iter().chain(peer.map(|counters| (&**counters, 0)))
+        device.into_iter().chain(peer.map(|counters| (&**counters, 0)))
     }
 
     /// Probes a flow, and returns whether its decision is still the pipeline's.
     fn holds(&mut self, pass: Pass<'_>, decision: &Decision) -> bool {
-        self.prober.confirms(&mut self.state, (pass.tables, &self.devices), decision)
+        self.prober.confirms(&mut self.state, pass.tables, &self.devices, decision)
     }
 }
 

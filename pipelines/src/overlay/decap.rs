@@ -14,10 +14,10 @@ use dataplane::wire::{arp, ipv4, ipv6, partial};
 use crate::bridge::multicast;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
+use crate::drops::drop;
 use crate::gateway::host_port;
 use crate::nat::published;
 use crate::observe::trace::TraceEvent;
-use crate::overlay::drop;
 use crate::packet::address::{Address, is_unspecified};
 use crate::packet::class::{self, ECN};
 use crate::packet::headers::layer3;
@@ -29,8 +29,8 @@ use crate::tables::tunnels::Underlay;
 use crate::tables::{Role, Tables};
 use crate::{bridge, drops, ipsec};
 
-/// Frames of a peer: they lose their outer headers, and must be from one of its stations. The walk of
-/// what is no peer's ends.
+/// Decapsulates a peer's frame, and checks that its source is one of the peer's endpoints. Drops packets that are not
+/// from a peer.
 #[inline(never)]
 pub fn enter<T: Trace>(
     state: &mut WorkerState,
@@ -40,7 +40,7 @@ pub fn enter<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     decap::<T>(state, tables, from, packet)?;
-    vouch(state, tables, from, addresses, packet)
+    check_source(state, tables, from, addresses, packet)
 }
 
 #[inline(always)]
@@ -54,8 +54,8 @@ fn decap<T: Trace>(
         return drop(drops::NOT_TUNNELED);
     };
     let (address, port) = (underlay.address, underlay.port);
-    let arrival = match Decap::of(packet.data(), packet.offload, address, port) {
-        Ok(arrival) => arrival,
+    let outer = match Decap::of(packet.data(), packet.offload, address, port) {
+        Ok(outer) => outer,
         // Without any SA, nothing tries to decrypt it.
         Err(drops::NOT_TUNNELED) if ipsec::is_esp(address, packet) => {
             return drop(drops::UNKNOWN_SPI);
@@ -63,7 +63,7 @@ fn decap<T: Trace>(
         Err(reason) => return drop(reason),
     };
     if !matches!(from.port.role, Role::Tunnel(_)) || from.segment == SegmentId::NONE {
-        let known = sealed || tables.peers.find(arrival.source).is_some();
+        let known = sealed || tables.peers.find(outer.source).is_some();
         return drop(if known { drops::UNKNOWN_VNI } else { drops::UNKNOWN_PEER });
     }
     if from.sealed && !sealed {
@@ -71,18 +71,18 @@ fn decap<T: Trace>(
     }
     packet.in_port = from.id;
     packet.offload = match packet.offload.checksum {
-        Checksum::Partial => inner_offload(packet, arrival.len),
+        Checksum::Partial => inner_offload(packet, outer.len),
         _ => Offload::PLAIN,
     };
-    if unwrap(packet, arrival).is_none() {
+    if unwrap(packet, outer).is_none() {
         return drop(drops::MALFORMED);
     }
-    state.watched::<T>(|watch, now| watch.unwrapped(packet, now));
+    state.watched::<T>(|observers, now| observers.unwrapped(packet, now));
     parse::complete(packet)?;
-    if carry_congestion(arrival.class, packet).is_none() {
+    if propagate_ecn(outer.class, packet).is_none() {
         return drop(drops::CONGESTED);
     }
-    let (vni, segment) = (arrival.vni, from.segment);
+    let (vni, segment) = (outer.vni, from.segment);
     let tunnel = from.id;
     state.tell::<T>(|| TraceEvent::Decapsulated { tunnel, vni, segment });
     Continue(())
@@ -111,13 +111,13 @@ fn inner_offload(packet: &Packet, outer: u8) -> Offload {
     offload.filter(|&offload| partial::is_in_place(inner, offload)).unwrap_or(Offload::PLAIN)
 }
 
-/// Leaves the inner frame, without what may lie behind the datagram. `None` if there is less, which
+/// Strips the outer headers, and any padding after the datagram. `None` if the packet is too short, which
 /// [`Decap::of`] has excluded.
 #[inline(always)]
-fn unwrap(packet: &mut Packet, arrival: Decap) -> Option<()> {
-    packet.pull_front(arrival.len.into())?;
+fn unwrap(packet: &mut Packet, outer: Decap) -> Option<()> {
+    packet.pull_front(outer.len.into())?;
     packet.layers.outer = 0;
-    let inner = usize::from(arrival.inner);
+    let inner = usize::from(outer.inner);
     if packet.len() != inner {
         packet.set_len(packet.len().min(inner)).then_some(())?;
         packet.layers = parse::parse(packet.data());
@@ -125,9 +125,9 @@ fn unwrap(packet: &mut Packet, arrival: Decap) -> Option<()> {
     Some(())
 }
 
-/// Ends the walk of a frame that its peer may not send.
+/// Drops a frame with a source address that its peer may not use.
 #[inline(always)]
-fn vouch(
+fn check_source(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -137,11 +137,11 @@ fn vouch(
     if is_of_peer(tables, from, addresses, packet) {
         return Continue(());
     }
-    excuse(state, tables, from, addresses, packet)
+    check_other_source(state, tables, from, addresses, packet)
 }
 
-/// Whether the source is one of the peer's stations in the segment and, where addresses are guarded, every
-/// address that the frame claims is that station's.
+/// Whether the source MAC address is one of the peer's endpoints in the segment and, with anti-spoofing, the source
+/// IP address is that endpoint's.
 #[inline(always)]
 fn is_of_peer(
     tables: &Tables,
@@ -149,7 +149,7 @@ fn is_of_peer(
     addresses: MacAddresses,
     packet: &Packet,
 ) -> bool {
-    let Some(station) = Key::of_word(from.segment, addresses.source) else { return false };
+    let Some(key) = Key::of_word(from.segment, addresses.source) else { return false };
     let claimed = match packet.layers.kind {
         Kind::Ipv4 => layer3::<ipv4::Header>(packet).map(|(ip, _)| Address::v4(ip.source_address)),
         Kind::Ipv6 => layer3::<ipv6::Header>(packet).map(|(ip, _)| Address::v6(ip.source_address)),
@@ -158,37 +158,37 @@ fn is_of_peer(
             .map(|(arp, _)| Address::v4(arp.sender_protocol_address)),
         Kind::Other | Kind::Malformed => Some(Address::UNSPECIFIED),
     };
-    has_station(tables, from, station, claimed)
+    is_peer_endpoint(tables, from, key, claimed)
 }
 
-/// The same for a station that claims an IP address; `None` is a claim that no station may make.
+/// Whether a MAC address is an endpoint of the peer and may use the `claimed` IP address. `None` is an invalid claim.
 #[inline(always)]
-pub(crate) fn has_station(
+pub(crate) fn is_peer_endpoint(
     tables: &Tables,
     from: &Origin<'_>,
-    station: Key,
+    key: Key,
     claimed: Option<Address>,
 ) -> bool {
-    if tables.stations.find(station) != Some(from.id) {
+    if tables.stations.find(key) != Some(from.id) {
         return false;
     }
     let Some(address) = claimed.filter(|_| from.guarded) else { return !from.guarded };
     let owner = tables.neighbors.find(Neighbor { segment: from.segment, address });
-    owner.is_some_and(|mac| mac.to_u64() == station.mac_word()) || is_unspecified(address)
+    owner.is_some_and(|mac| mac.to_u64() == key.mac_word()) || is_unspecified(address)
 }
 
-/// What is not of the peer's stations may be of its kernel, of another heddle or a bridge, or say something of listeners.
-/// That goes no further than to heddle, and neither do greetings.
+/// Handles a frame that is not from one of the peer's endpoints. Frames from its kernel, relayed frames and snooped
+/// IGMP and MLD pass. Convergence probes are punted, and the rest is dropped.
 #[cold]
 #[inline(never)]
-fn excuse(
+fn check_other_source(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     addresses: MacAddresses,
     packet: &Packet,
 ) -> Step {
-    let Some(station) = Key::of_word(from.segment, addresses.source) else {
+    let Some(key) = Key::of_word(from.segment, addresses.source) else {
         return drop(drops::GROUP_SOURCE);
     };
     if addresses.source == multicast::SNOOPING_MAC.to_u64() && Greeting::of(packet.data()).is_some()
@@ -196,18 +196,20 @@ fn excuse(
         let Some(host) = from.host else { return drop(NO_HOST_STACK) };
         return Break(multicast::punt(state, from, host.port));
     }
-    let owner = tables.stations.find(station).filter(|_| addresses.source != from.gateway_mac);
-    let is_station = owner == Some(from.id);
-    let excused = if is_station { multicast::is_heard } else { multicast::is_of_switch };
-    let from_outside = addresses.source == published::RELAY_MAC.to_u64() && from.services.is_some();
+    let owner = tables.stations.find(key).filter(|_| addresses.source != from.gateway_mac);
+    let is_endpoint = owner == Some(from.id);
+    let is_allowed_snooping =
+        if is_endpoint { multicast::is_heard } else { multicast::is_of_switch };
+    let is_relayed = addresses.source == published::RELAY_MAC.to_u64() && from.services.is_some();
     let is_from_kernel = addresses.source == from.gateway_mac
         && matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6)
         && host_port::spans_hosts(tables, from);
-    if from_outside || is_from_kernel || excused(tables, from.segment, addresses, packet) {
+    if is_relayed || is_from_kernel || is_allowed_snooping(tables, from.segment, addresses, packet)
+    {
         return Continue(());
     }
-    if !is_station {
-        state.note(bridge::misplaced(station, from, owner));
+    if !is_endpoint {
+        state.note(bridge::misplaced(key, from, owner));
     }
     drop(drops::SPOOFED_REMOTE)
 }
@@ -221,10 +223,10 @@ const ECT_0: u8 = 0b10;
 
 const CE: u8 = 0b11;
 
-/// Carries what the outer header says of congestion into the inner one (RFC 6040, 4.2); `None`
-/// where the packet has to be dropped for it.
+/// Copies congestion marks from the outer header to the inner one (RFC 6040, 4.2). `None` if the packet has to be
+/// dropped instead.
 #[inline(always)]
-fn carry_congestion(outer: u8, packet: &mut Packet) -> Option<()> {
+fn propagate_ecn(outer: u8, packet: &mut Packet) -> Option<()> {
     if signals_congestion(outer) { mark(outer, packet) } else { Some(()) }
 }
 
@@ -243,7 +245,7 @@ fn mark(outer: u8, packet: &mut Packet) -> Option<()> {
         (ECT_1, ECT_0) => inner & !ECN | ECT_1,
         _ => inner,
     };
-    // What is not IP has no place for it.
+    // Fails only for non-IP frames, which have no ECN field.
     let _ = class::set(packet, marked);
     Some(())
 }

@@ -1,16 +1,16 @@
-//! VXLAN encapsulation: picks the next hop, writes the outer headers, and has packets of encrypted
-//! networks sealed.
+//! VXLAN encapsulation: picks the next hop, writes the outer headers, and encrypts packets of encrypted networks.
 
 use std::ops::ControlFlow::{Break, Continue};
+use std::slice;
 
 use dataplane::drops::BAD_OFFLOAD;
-use dataplane::ids::{PortId, SegmentId};
+use dataplane::ids::SegmentId;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Emitted, Step, Trace, Untraced};
 
 use crate::context::state::WorkerState;
+use crate::drops::drop;
 use crate::observe::trace::TraceEvent;
-use crate::overlay::drop;
 use crate::packet::flow;
 use crate::packet::outer::{PerPacket, Template};
 use crate::tables::sa::Outbound;
@@ -20,27 +20,33 @@ use crate::{drops, egress, ipsec};
 
 /// Packets of a run that get their headers before any of them is encrypted. The cipher then does not
 /// wait for those stores, and still finds them in the first-level cache.
-const GROUP: usize = 8;
+const GROUP_LEN: usize = 8;
 
 /// The headroom is prefetched this many packets ahead. That of a whole batch does not stay in the
 /// first-level cache.
 const PREFETCH_DISTANCE: usize = 24;
 
-/// Writes the outer headers in front of a copy or a segment that leaves for a peer; the way of what
-/// leaves by a port that is no peer's, nor anybody else's, ends.
+/// Encapsulates a copy or a segment for a peer, and encrypts it if its network requires that. Drops a packet whose
+/// port is no longer a tunnel.
 #[inline(never)]
 pub fn leave<T: Trace>(
     state: &mut WorkerState,
     role: &Role,
-    way: Egress,
+    egress: Egress,
     packet: &mut Packet,
 ) -> Step {
     match role {
-        Role::Tunnel(tunnel) => {
-            encap::<T>(state, (tunnel, tunnel.network(way.segment)), way, packet)
-        }
-        // What goes outside is in no network.
-        Role::Underlay(_) if way.segment == SegmentId::NONE => Continue(()),
+        Role::Tunnel(tunnel) => match tunnel.network(egress.segment) {
+            Some(network) if network.sealed => {
+                let packets = slice::from_mut(packet);
+                let emitted =
+                    encrypted_run::<T>(state, tunnel, network, egress, packets, |_| Continue(()));
+                emitted.refused.map_or(Continue(()), Break)
+            }
+            network => encap::<T>(state, tunnel, network, egress, packet),
+        },
+        // Packets for external hosts belong to no network.
+        Role::Underlay(_) if egress.segment == SegmentId::NONE => Continue(()),
         _ => drop(drops::STALE_EGRESS),
     }
 }
@@ -49,13 +55,15 @@ pub fn leave<T: Trace>(
 #[inline(never)]
 pub(crate) fn run(
     state: &mut WorkerState,
-    (port, tunnel): (&Port, &Tunnel),
-    way: Egress,
+    port: &Port,
+    tunnel: &Tunnel,
+    egress: Egress,
     packets: &mut [Packet],
 ) -> Emitted {
-    let network = tunnel.network(way.segment);
-    if let Some(network) = network.filter(|own| own.sealed) {
-        return encrypted_run(state, (port, tunnel, network), way, packets);
+    let network = tunnel.network(egress.segment);
+    if let Some(network) = network.filter(|network| network.sealed) {
+        let check_mtu = |packet: &Packet| egress::fit(port, egress, packet);
+        return encrypted_run::<Untraced>(state, tunnel, network, egress, packets, check_mtu);
     }
     let mut bytes = 0;
     packets.iter().take(PREFETCH_DISTANCE).for_each(Packet::prefetch_headroom);
@@ -66,8 +74,8 @@ pub(crate) fn run(
         let packet = &mut packets[index];
         let len = packet.len() as u64;
         let mut emit = || {
-            egress::fit(port, way, packet)?;
-            encap::<Untraced>(state, (tunnel, network), way, packet)
+            egress::fit(port, egress, packet)?;
+            encap::<Untraced>(state, tunnel, network, egress, packet)
         };
         if let Break(verdict) = emit() {
             return Emitted { packets: index, bytes, refused: Some(verdict) };
@@ -77,59 +85,62 @@ pub(crate) fn run(
     Emitted { packets: packets.len(), bytes, refused: None }
 }
 
-/// The cache misses of each group overlap with the encryption of the one before.
+/// The only place that encrypts: writes the VXLAN and ESP headers of a group of packets, then encrypts the group. The
+/// cache misses of each group overlap with the encryption of the one before.
 #[inline(never)]
-fn encrypted_run(
+fn encrypted_run<T: Trace>(
     state: &mut WorkerState,
-    (port, tunnel, network): (&Port, &Tunnel, Network),
-    way: Egress,
+    tunnel: &Tunnel,
+    network: Network,
+    egress: Egress,
     packets: &mut [Packet],
+    check: impl Fn(&Packet) -> Step,
 ) -> Emitted {
-    let (association, underlay) = (tunnel.association(state.worker), &*tunnel.underlay);
+    let (sa, underlay) = (tunnel.association(state.worker), &*tunnel.underlay);
     let mut total = Emitted { packets: 0, bytes: 0, refused: None };
-    packets.iter().take(GROUP).for_each(Packet::prefetch_surroundings);
+    packets.iter().take(GROUP_LEN).for_each(Packet::prefetch_surroundings);
     while total.refused.is_none() && total.packets < packets.len() {
         let rest = &mut packets[total.packets..];
-        let (group, later) = rest.split_at_mut(rest.len().min(GROUP));
+        let (group, later) = rest.split_at_mut(rest.len().min(GROUP_LEN));
         let Emitted { packets: count, bytes, refused } = Emitted::of(group, |packet| {
-            egress::fit(port, way, packet)?;
-            let headers = headers(tunnel, network, packet)?;
-            wrap::<Untraced>(state, (association, underlay), headers, packet).map_continue(|_| ())
+            check(packet)?;
+            let (hop, fields) = headers(tunnel, network, packet)?;
+            state.watched::<T>(|observers, now| observers.sent(egress.port, packet, now));
+            wrap::<T>(state, sa, underlay, hop, fields, packet)
         });
         for (index, packet) in group[..count].iter_mut().enumerate() {
             if let Some(next) = later.get(index) {
                 next.prefetch_ends();
                 next.prefetch_surroundings();
             }
-            if let Some(association) = association {
-                ipsec::encrypt(association, underlay, packet);
+            if let Some(sa) = sa {
+                ipsec::encrypt(sa, underlay, packet);
             }
+            state.watched::<T>(|observers, now| observers.sent(underlay.id, packet, now));
         }
         total = Emitted { packets: total.packets + count, bytes: total.bytes + bytes, refused };
     }
     total
 }
 
+/// Encapsulates a packet of a cleartext network.
 #[inline(always)]
 fn encap<T: Trace>(
     state: &mut WorkerState,
-    (tunnel, network): (&Tunnel, Option<Network>),
-    way: Egress,
+    tunnel: &Tunnel,
+    network: Option<Network>,
+    egress: Egress,
     packet: &mut Packet,
 ) -> Step {
     let Some(network) = network else { return drop(drops::STALE_EGRESS) };
-    let (hop, fill) = headers(tunnel, network, packet)?;
-    state.watched::<T>(|watch, now| watch.sent(way.port, packet, now));
-    if network.sealed {
-        seal::<T>(state, (way.port, tunnel), (hop, fill), packet)?;
-    } else {
-        write::<T>(state, hop, (fill, 0), packet)?;
-    }
-    state.watched::<T>(|watch, now| watch.sent(tunnel.underlay.id, packet, now));
+    debug_assert!(!network.sealed, "an encrypted network's packet would leave in clear");
+    let (hop, fields) = headers(tunnel, network, packet)?;
+    state.watched::<T>(|observers, now| observers.sent(egress.port, packet, now));
+    write::<T>(state, hop, fields, 0, packet)?;
+    state.watched::<T>(|observers, now| observers.sent(tunnel.underlay.id, packet, now));
     Continue(())
 }
 
-/// Chooses a packet's outer headers.
 #[inline(always)]
 fn headers<'t>(
     tunnel: &'t Tunnel,
@@ -149,77 +160,43 @@ fn headers<'t>(
 fn write<T: Trace>(
     state: &mut WorkerState,
     hop: &Template,
-    (fill, gap): (PerPacket, u16),
+    fields: PerPacket,
+    gap: u16,
     packet: &mut Packet,
 ) -> Step {
-    // Headroom there is: what can be wrong is the length.
-    if hop.write(packet, fill, gap).is_none() {
+    // There is always headroom, so only a bad length can fail.
+    if hop.write(packet, fields, gap).is_none() {
         return drop(BAD_OFFLOAD);
     }
     packet.layers.outer = hop.overhead();
-    state.tell::<T>(|| TraceEvent::Encapsulated { vni: fill.vni, source_port: fill.source_port });
+    state.tell::<T>(|| TraceEvent::Encapsulated {
+        vni: fields.vni,
+        source_port: fields.source_port,
+    });
     Continue(())
 }
 
-/// Makes an ESP packet of one that leaves for a peer, or ends its way: in clear it does not go. It is
-/// encrypted with others of its batch by [`complete`], but at once if somebody watches.
+/// Writes the VXLAN and ESP headers and the trailer. Without an SA the packet is dropped, never sent in clear.
 #[inline(always)]
-fn seal<T: Trace>(
+fn wrap<T: Trace>(
     state: &mut WorkerState,
-    (peer, tunnel): (PortId, &Tunnel),
-    (hop, fill): (&Template, PerPacket),
+    sa: Option<&Outbound>,
+    underlay: &Underlay,
+    hop: &Template,
+    fields: PerPacket,
     packet: &mut Packet,
 ) -> Step {
-    let (association, underlay) = (tunnel.association(state.worker), &*tunnel.underlay);
-    let association = wrap::<T>(state, (association, underlay), (hop, fill), packet)?;
-    if T::ON {
-        ipsec::encrypt(association, underlay, packet);
-    } else {
-        packet.layers.unsealed = true;
-        state.unsealed.push(peer);
+    let Some(sa) = sa else { return drop(drops::NO_SA) };
+    write::<T>(state, hop, fields, sa.gap(underlay), packet)?;
+    if let Err(reason) = ipsec::wrap(sa, underlay, packet) {
+        return drop(reason);
     }
-    state.tell::<T>(|| TraceEvent::Sealed { spi: association.spi, number: association.packets() });
+    state.tell::<T>(|| TraceEvent::Sealed { spi: sa.spi, number: sa.packets() });
     Continue(())
 }
 
-/// Writes the VXLAN and ESP headers and the trailer. Returns the SA that has to encrypt the packet.
-#[inline(always)]
-fn wrap<'t, T: Trace>(
-    state: &mut WorkerState,
-    (association, underlay): (Option<&'t Outbound>, &Underlay),
-    (hop, fill): (&Template, PerPacket),
-    packet: &mut Packet,
-) -> Step<&'t Outbound> {
-    let Some(association) = association else { return drop(drops::NO_SA) };
-    write::<T>(state, hop, (fill, association.gap(underlay)), packet)?;
-    match ipsec::wrap(association, underlay, packet) {
-        Ok(()) => Continue(association),
-        Err(reason) => drop(reason),
-    }
-}
-
-/// Encrypts those of `packets` that are not yet, for the peers in [`WorkerState::unsealed`].
-#[inline(never)]
-pub fn complete(state: &mut WorkerState, tables: &Tables, packets: &mut [Packet]) {
-    let worker = state.worker;
-    let mut peers = state.unsealed.drain(..);
-    for packet in packets.iter_mut().filter(|packet| packet.layers.unsealed) {
-        packet.layers.unsealed = false;
-        let role = peers.next().map(|peer| &tables.port(peer).role);
-        let tunnel = role.and_then(|role| match role {
-            Role::Tunnel(tunnel) => Some(tunnel),
-            _ => None,
-        });
-        match tunnel.and_then(|tunnel| Some((tunnel.association(worker)?, &tunnel.underlay))) {
-            Some((association, underlay)) => ipsec::encrypt(association, underlay, packet),
-            None => {
-                debug_assert!(false, "the tables are those by which it was wrapped");
-                // Rather nothing than in clear.
-                packet.data_mut().fill(0);
-            }
-        }
-    }
-}
+/// Does nothing: [`leave`] has already encrypted its packet.
+pub fn complete(_: &mut WorkerState, _: &Tables, _: &mut [Packet]) {}
 
 /// A flow's port in the dynamic range, 49,152 to 65,535 (RFC 7348, 5; RFC 6335, 6).
 #[inline(always)]

@@ -11,15 +11,5 @@
 pub(crate) mod decap;
 pub mod encap;
 
-use std::ops::ControlFlow::Break;
-
-use dataplane::drops::Reason;
-use dataplane::pipeline::{Step, Verdict};
-
 pub use decap::enter;
 pub use encap::{complete, leave};
-
-#[inline(always)]
-fn drop<T>(reason: Reason) -> Step<T> {
-    Break(Verdict::Drop(reason))
-}

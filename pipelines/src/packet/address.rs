@@ -16,13 +16,13 @@ impl Address {
     /// The unspecified address, which no host has.
     pub const UNSPECIFIED: Self = Self { high: 0, low: 0 };
 
-    /// The IPv4 address of these octets.
+    /// Creates an IPv4 address.
     #[inline(always)]
     pub const fn v4(octets: [u8; 4]) -> Self {
         Self { high: 0, low: 0xffff_0000_0000 | u32::from_be_bytes(octets) as u64 }
     }
 
-    /// The IPv6 address of these octets.
+    /// Creates an IPv6 address.
     #[inline(always)]
     pub const fn v6(octets: [u8; 16]) -> Self {
         let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p] = octets;
@@ -56,7 +56,8 @@ impl Address {
         Self { high, low }
     }
 
-    /// Its part in an internet checksum. What an IPv4 address has in front of it counts as nothing there: all ones.
+    /// The address's contribution to an internet checksum. The `::ffff` prefix of an IPv4 address adds nothing, since
+    /// all ones is zero in ones' complement.
     #[inline(always)]
     pub const fn sum(self) -> Sum {
         Sum::quad(self.high).combine(Sum::quad(self.low))
@@ -83,18 +84,18 @@ impl From<IpAddr> for Address {
     }
 }
 
-/// Whether this is an address that a host has before it has one: a probe's or a DHCP client's.
+/// Whether the address is `0.0.0.0` or `::`, as in address probes and DHCP requests.
 #[inline(always)]
 pub fn is_unspecified(address: Address) -> bool {
     address == Address::UNSPECIFIED || address == Address::v4(Ipv4Addr::UNSPECIFIED.octets())
 }
 
-/// One end of a connection.
+/// An IP address and a transport port.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Socket {
-    /// Its IP address.
+    /// The IP address.
     pub address: Address,
-    /// Its port, in the machine's byte order.
+    /// The port, in host byte order.
     pub port: u16,
 }
 
@@ -117,17 +118,17 @@ pub(crate) fn bits(address: Address) -> u128 {
     u128::from_be_bytes(address.to_v6())
 }
 
-/// What the addresses of a prefix have in common, and in which bits.
+/// The network bits and the mask of a prefix.
 pub(crate) fn prefix((address, length): (IpAddr, u8)) -> (u128, u128) {
-    let rest = if address.is_ipv4() { 32 } else { 128 } - u32::from(length);
-    let mask = u128::MAX.checked_shl(rest).unwrap_or(0);
+    let host_bits = if address.is_ipv4() { 32 } else { 128 } - u32::from(length);
+    let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
     (bits(address.into()) & mask, mask)
 }
 
-/// Whether an address is one host's, and known beyond a link (RFC 1812, 5.3.7; RFC 4291, 2.5.6).
+/// Whether an address is unicast and routable beyond its link (RFC 1812, 5.3.7; RFC 4291, 2.5.6).
 pub(crate) fn is_routed(address: IpAddr) -> bool {
     match address {
-        // Multicast, class E and the broadcast address are all that begins with three ones.
+        // 224 and above are multicast, class E and broadcast.
         IpAddr::V4(address) => {
             let first = address.octets()[0];
             first != 0 && first < 224 && !address.is_loopback()
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_come_back() {
+    fn addresses_round_trip() {
         for text in ["192.0.2.11", "2001:db8::1", "fe80::42:aff:fe00:941", "255.255.255.255"] {
             let address: IpAddr = text.parse().unwrap();
             assert_eq!(IpAddr::from(Address::from(address)), address);

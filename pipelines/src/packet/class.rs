@@ -7,7 +7,7 @@ use zerocopy::FromBytes;
 
 use crate::packet::headers::layer3;
 
-/// The bits that say whether a packet has met congestion.
+/// The mask of the ECN bits.
 pub const ECN: u8 = 3;
 
 /// A differentiated services codepoint.
@@ -15,28 +15,28 @@ pub const ECN: u8 = 3;
 pub struct Codepoint(u8);
 
 impl Codepoint {
-    /// The codepoint with this number; `None` if that has more than six bits.
+    /// Creates a codepoint; `None` if `number` has more than six bits.
     pub const fn new(number: u8) -> Option<Self> {
         if number < 64 { Some(Self(number)) } else { None }
     }
 
-    /// Its number, 0 to 63.
+    /// The DSCP value, 0 to 63.
     pub const fn number(self) -> u8 {
         self.0
     }
 
-    /// Marks an IP packet with it.
+    /// Sets the DSCP of an IP packet, and keeps its ECN bits.
     pub fn mark(self, packet: &mut Packet) {
         let class = of(packet);
         let marked = self.0 << 2 | class & ECN;
         if marked != class {
-            // Only what is not IP has no place for it.
+            // Fails only for non-IP frames, which have no DSCP.
             let _ = set(packet, marked);
         }
     }
 }
 
-/// The traffic class of an IP packet, zero of what is not IP.
+/// The traffic class of an IP packet; zero for other frames.
 #[inline(always)]
 pub fn of(packet: &Packet) -> u8 {
     let class = match packet.layers.kind {
@@ -47,7 +47,7 @@ pub fn of(packet: &Packet) -> u8 {
     class.unwrap_or(0)
 }
 
-/// Gives an IP packet another one. `None`, and nothing changed, if it is not IP.
+/// Sets the traffic class. Returns `None`, and changes nothing, if the packet is not IP.
 pub fn set(packet: &mut Packet, class: u8) -> Option<()> {
     let (kind, l3) = (packet.layers.kind, usize::from(packet.layers.l3));
     let bytes = packet.data_mut().get_mut(l3..)?;
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_leaves_congestion_and_checksums_as_they_should_be() {
+    fn dscp_marking_keeps_ecn_and_a_valid_checksum() {
         let geometry = Geometry { owners: 1, small: 8, runs: 1 };
         let mut pool = Arena::create(geometry).unwrap().remove(0);
         let (mut v4, mut v6) = (Vec::new(), Vec::new());

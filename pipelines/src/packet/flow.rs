@@ -5,25 +5,25 @@ use dataplane::wire::{ipv4, ipv6, protocol};
 
 use crate::packet::headers::layer3;
 
-/// A hash of a packet's flow: of addresses, and of ports where the packet is no fragment, so that
-/// all pieces of a packet have that of their addresses only. Of what is not IP, that of the stations.
+/// Hashes a packet's IP addresses and ports. Fragments hash without ports, so that all fragments of a packet agree.
+/// Non-IP frames hash their MAC addresses.
 #[inline(always)]
 pub fn hash(packet: &Packet) -> u32 {
     hash_and_class(packet).0
 }
 
-/// The same with the traffic class, which is zero for what is not IP.
+/// The flow hash and the traffic class, which is zero for non-IP frames.
 #[inline(always)]
 pub(crate) fn hash_and_class(packet: &Packet) -> (u32, u8) {
-    let both = match packet.layers.kind {
-        Kind::Ipv4 => of_v4(packet),
-        _ => of_other(packet),
+    let result = match packet.layers.kind {
+        Kind::Ipv4 => hash_ipv4(packet),
+        _ => hash_non_ipv4(packet),
     };
-    both.unwrap_or_default()
+    result.unwrap_or_default()
 }
 
 #[inline(always)]
-fn of_v4(packet: &Packet) -> Option<(u32, u8)> {
+fn hash_ipv4(packet: &Packet) -> Option<(u32, u8)> {
     let (ip, _) = layer3::<ipv4::Header>(packet)?;
     let (source, destination) = (u32::from(ip.source()), u32::from(ip.destination()));
     let ports = if ip.is_fragment() { 0 } else { ports(packet) };
@@ -31,15 +31,16 @@ fn of_v4(packet: &Packet) -> Option<(u32, u8)> {
 }
 
 #[inline(never)]
-fn of_other(packet: &Packet) -> Option<(u32, u8)> {
+fn hash_non_ipv4(packet: &Packet) -> Option<(u32, u8)> {
     if packet.layers.kind != Kind::Ipv6 {
-        return Some((of_stations(packet)?, 0));
+        return Some((hash_macs(packet)?, 0));
     }
     let (ip, _) = layer3::<ipv6::Header>(packet)?;
     let [a, b] = halves(ip.source_address);
     let [c, d] = halves(ip.destination_address);
-    // A fragment has no transport header here, the first one neither.
-    let addresses = a.wrapping_mul(ODD) ^ b.rotate_left(13) ^ c.rotate_left(31) ^ d.rotate_left(47);
+    // The parser gives IPv6 fragments no transport offset, not even the first one.
+    let addresses =
+        a.wrapping_mul(GOLDEN_RATIO) ^ b.rotate_left(13) ^ c.rotate_left(31) ^ d.rotate_left(47);
     Some((fold(addresses, ports(packet)), ip.class()))
 }
 
@@ -51,7 +52,7 @@ fn halves(octets: [u8; 16]) -> [u64; 2] {
     halves
 }
 
-/// Both ports, as one word; zero for protocols without.
+/// Both ports as one word; zero for protocols without ports.
 #[inline(always)]
 fn ports(packet: &Packet) -> u32 {
     let l4 = usize::from(packet.layers.l4);
@@ -64,21 +65,22 @@ fn ports(packet: &Packet) -> u32 {
     }
 }
 
-fn of_stations(packet: &Packet) -> Option<u32> {
-    let stations: &[u8; 12] = packet.data().first_chunk()?;
-    let [a, b, c, d, e, f, rest @ ..] = *stations;
+fn hash_macs(packet: &Packet) -> Option<u32> {
+    let macs: &[u8; 12] = packet.data().first_chunk()?;
+    let [a, b, c, d, e, f, rest @ ..] = *macs;
     let [g, h, i, j, k, l] = rest;
     let source = u64::from_be_bytes([0, 0, g, h, i, j, k, l]);
     Some(fold(u64::from_be_bytes([a, b, c, d, e, f, 0, 0]) ^ source, 0))
 }
 
-/// Mixed so that all bits depend on all.
+/// Mixes addresses and ports so that every output bit depends on every input bit.
 #[inline(always)]
 fn fold(addresses: u64, ports: u32) -> u32 {
-    let mixed = (addresses ^ u64::from(ports).wrapping_mul(ODD)).wrapping_mul(ODD);
-    let mixed = (mixed ^ mixed >> 32).wrapping_mul(ODD);
+    let mixed =
+        (addresses ^ u64::from(ports).wrapping_mul(GOLDEN_RATIO)).wrapping_mul(GOLDEN_RATIO);
+    let mixed = (mixed ^ mixed >> 32).wrapping_mul(GOLDEN_RATIO);
     (mixed >> 32) as u32
 }
 
 /// The golden ratio's fraction in 64 bits, odd.
-const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
+const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -7,27 +7,26 @@ use zerocopy::FromBytes;
 use crate::packet::headers::layer3;
 use crate::packet::rewrite::{Ends, Headers, has_ports};
 
-/// A fragment of a packet with ports.
 #[derive(Clone, Copy)]
 pub(crate) struct Fragment {
-    /// Layer 4 is there in the first one.
+    /// Only the first fragment has a layer 4 offset.
     pub(crate) headers: Headers,
-    /// Without ports.
+    /// The IP addresses, with zero ports.
     pub(crate) ends: Ends,
     pub(crate) identification: u32,
-    /// Where its data belong, in bytes.
+    /// The fragment offset, in bytes.
     pub(crate) offset: u16,
-    /// Bytes of its data.
+    /// The payload length, in bytes.
     pub(crate) length: u16,
 }
 
 impl Fragment {
-    /// What the packet says of itself, if it is a piece of one with ports.
+    /// Parses a fragment of a TCP, UDP or SCTP packet.
     pub(crate) fn of(packet: &Packet) -> Option<Self> {
-        Self::any(packet).filter(|piece| has_ports(piece.headers.protocol))
+        Self::any(packet).filter(|fragment| has_ports(fragment.headers.protocol))
     }
 
-    /// The same of any packet's piece.
+    /// Parses a fragment of any protocol.
     pub(crate) fn any(packet: &Packet) -> Option<Self> {
         let (kind, l3) = (packet.layers.kind, usize::from(packet.layers.l3));
         let (offset, identification, protocol, l4, end) = match kind {
@@ -40,12 +39,12 @@ impl Fragment {
             Kind::Ipv6 => {
                 let bytes = packet.data().get(l3..)?;
                 let (ip, _) = ipv6::Header::ref_from_prefix(bytes).ok()?;
-                let (piece, header) = ipv6::fragment(bytes)?;
+                let (fragment, header) = ipv6::fragment(bytes)?;
                 let l4 = l3 + header + size_of::<ipv6::Fragment>();
                 let end = l3 + ipv6::HEADER_LEN + usize::from(ip.payload_length.get());
-                let identification = piece.identification.get();
-                // Of a first one with further extension headers, layer 4 is the next of those.
-                (piece.offset_bytes(), identification, piece.next_header, l4, end)
+                let identification = fragment.identification.get();
+                // If more extension headers follow in a first fragment, `l4` points at the next of them.
+                (fragment.offset_bytes(), identification, fragment.next_header, l4, end)
             }
             Kind::Arp | Kind::Other | Kind::Malformed => return None,
         };

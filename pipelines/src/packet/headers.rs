@@ -10,29 +10,37 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 #[inline(always)]
 pub fn layer3<T>(packet: &Packet) -> Option<(&T, &[u8])>
 where
-    T: FromBytes + zerocopy::KnownLayout + zerocopy::Immutable + zerocopy::Unaligned,
+    T: FromBytes + KnownLayout + Immutable + Unaligned,
 {
-    view(packet.data().get(usize::from(packet.layers.l3)..)?)
+    split(packet.data().get(usize::from(packet.layers.l3)..)?)
 }
 
 /// The header at the packet's layer 4, if it has one, and what follows it.
 #[inline(always)]
 pub fn layer4<T>(packet: &Packet) -> Option<(&T, &[u8])>
 where
-    T: FromBytes + zerocopy::KnownLayout + zerocopy::Immutable + zerocopy::Unaligned,
+    T: FromBytes + KnownLayout + Immutable + Unaligned,
 {
     match packet.layers.l4 {
         0 => None,
-        offset => view(packet.data().get(usize::from(offset)..)?),
+        offset => split(packet.data().get(usize::from(offset)..)?),
     }
 }
 
 #[inline(always)]
-pub(crate) fn view<T>(bytes: &[u8]) -> Option<(&T, &[u8])>
+pub(crate) fn split<T>(bytes: &[u8]) -> Option<(&T, &[u8])>
 where
-    T: FromBytes + zerocopy::KnownLayout + zerocopy::Immutable + zerocopy::Unaligned,
+    T: FromBytes + KnownLayout + Immutable + Unaligned,
 {
     T::ref_from_prefix(bytes).ok()
+}
+
+#[inline(always)]
+pub(crate) fn header_at<T>(bytes: &[u8], offset: usize) -> Option<&T>
+where
+    T: FromBytes + KnownLayout + Immutable + Unaligned,
+{
+    split(bytes.get(offset..)?).map(|(header, _)| header)
 }
 
 /// The header at `offset`, writable.
@@ -44,19 +52,27 @@ where
     T::mut_from_prefix(bytes).ok().map(|(header, _)| header)
 }
 
-/// Sends the frame back to its source, from `mac`.
-pub(crate) fn turn_around(mac: MacAddr, packet: &mut Packet) -> Option<()> {
+pub(crate) fn address_to_sender(mac: MacAddr, packet: &mut Packet) -> Option<()> {
     let header: &mut ethernet::Header = at(packet, 0)?;
     header.destination = header.source;
     header.source = mac;
     Some(())
 }
 
-/// The hop limit of what the gateway sends (RFC 1700).
+/// Whether a packet is IPv4 with a wrong header checksum.
+#[inline]
+pub(crate) fn has_bad_ipv4_header(packet: &Packet) -> bool {
+    let (l3, ip) = (usize::from(packet.layers.l3), layer3::<ipv4::Header>(packet));
+    let header = || packet.data().get(l3..l3 + ip?.0.length()?);
+    packet.layers.kind == Kind::Ipv4 && header().is_some_and(|header| !Sum::of(header).is_right())
+}
+
+/// The TTL or hop limit of packets that the gateway originates (RFC 1700).
 pub(crate) const HOP_LIMIT: u8 = 64;
 
-/// Takes one off that, and for IPv4 out of the header's checksum, in which it is an upper byte (RFC 1624).
-pub(crate) fn count_hop(packet: &mut Packet) {
+/// Decrements the TTL or hop limit. The IPv4 checksum is updated incrementally, with the TTL as the upper byte of its
+/// word (RFC 1624).
+pub(crate) fn decrement_ttl(packet: &mut Packet) {
     let l3 = packet.layers.l3;
     if packet.layers.kind == Kind::Ipv6 {
         if let Some(ip) = at::<ipv6::Header>(packet, l3) {

@@ -14,20 +14,19 @@ use crate::packet::rewrite::{Ends, Headers, has_ports, replace};
 /// The cause of an ICMP error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IcmpCause {
-    /// It exceeds the MTU of the next hop (RFC 1191, 4; RFC 4443, 3.2).
+    /// The packet exceeds the MTU of the next hop (RFC 1191, 4; RFC 4443, 3.2).
     TooBig(Mtu),
-    /// It has passed as many routers as it may (RFC 792; RFC 4443, 3.3).
+    /// The TTL or hop limit has expired (RFC 792; RFC 4443, 3.3).
     Expired,
-    /// There is no way to the network that it is for.
+    /// The destination network is unreachable.
     NoRoute,
-    /// Nobody has the address that it is for.
+    /// The destination host is unreachable.
     NoHost,
-    /// Nobody listens to the port that it is for.
+    /// The destination port is unreachable.
     NoPort,
 }
 
 impl IcmpCause {
-    /// Type and code of the message over IPv4.
     pub(crate) const fn v4(self) -> (u8, u8) {
         match self {
             Self::TooBig(_) => (icmp::DESTINATION_UNREACHABLE, icmp::FRAGMENTATION_NEEDED),
@@ -38,7 +37,7 @@ impl IcmpCause {
         }
     }
 
-    /// The same over IPv6.
+    /// The ICMPv6 type and code.
     pub(crate) const fn v6(self) -> (u8, u8) {
         match self {
             Self::TooBig(_) => (icmpv6::PACKET_TOO_BIG, 0),
@@ -57,17 +56,16 @@ impl IcmpCause {
     }
 }
 
-/// Bytes in front of what an error quotes: the header, and what depends on its type.
-const QUOTED: usize = 8;
+const QUOTE_OFFSET: usize = 8;
 
-/// An ICMP error about a packet with ports, or about an echo.
+/// A parsed ICMP error that quotes a TCP, UDP, SCTP or echo packet.
 pub(crate) struct IcmpError {
     outer: Headers,
-    /// Where the message begins.
+    /// The offset of the ICMP header.
     message: usize,
-    /// Without ports.
+    /// The error's own IP addresses, with zero ports.
     pub(crate) ends: Ends,
-    /// Of what it quotes, of which there may be little.
+    /// The headers of the quoted packet, which may be truncated.
     pub(crate) inner: Headers,
     pub(crate) quoted: Ends,
 }
@@ -83,30 +81,30 @@ impl IcmpError {
                 kind,
                 icmp::DESTINATION_UNREACHABLE | icmp::TIME_EXCEEDED | icmp::PARAMETER_PROBLEM
             ),
-            // The lower half (RFC 4443, 2.1).
+            // ICMPv6 types below 128 are errors (RFC 4443, 2.1).
             protocol::ICMPV6 => kind < 128,
             _ => false,
         };
-        // No stack leaves the checksum of a message to a device.
+        // No IP stack offloads the checksum of an ICMP error.
         if !is_error || !layers.are_plain() || packet.offload.checksum == Checksum::Partial {
             return None;
         }
         let outer = Headers { kind: layers.kind, l3, l4: None, protocol: layers.protocol };
-        let inner = quoted(frame, layers.kind, message + QUOTED)?;
+        let inner = quoted(frame, layers.kind, message + QUOTE_OFFSET)?;
         let ends = Ends::read(frame, &outer)?;
         let quoted = match inner.protocol {
             protocol::ICMP | protocol::ICMPV6 => Ends::of_echo(frame, &inner)?,
             _ => Ends::read(frame, &inner)?,
         };
-        // What is not about its receiver's packet is none of anybody's business.
-        let about = quoted.source.address == ends.destination.address;
-        about.then_some(Self { outer, message, ends, inner, quoted })
+        // A valid error quotes a packet that its receiver sent.
+        let quotes_receiver = quoted.source.address == ends.destination.address;
+        quotes_receiver.then_some(Self { outer, message, ends, inner, quoted })
     }
 
-    /// Puts other ends around the message, and into what it quotes.
+    /// Rewrites the error's addresses and the quoted addresses and ports, and updates the ICMP checksum.
     pub(crate) fn rewrite(&self, packet: &mut Packet, ends: &Ends, quoted: &Ends) {
         let frame = packet.data_mut();
-        // All that can change: headers, with a checksum that is not always there.
+        // The range that can change: the quoted headers, whose transport checksum may be cut off.
         let end = self.inner.l4.unwrap_or(self.inner.l3) + tcp::HEADER_LEN;
         let changed = self.inner.l3..end.min(frame.len());
         let sum = |frame: &[u8]| Sum::of(frame.get(changed.clone()).unwrap_or_default());
@@ -116,7 +114,7 @@ impl IcmpError {
         replace(frame, &self.outer, (&self.ends, ends), false);
         let (old, new) = match self.outer.kind {
             Kind::Ipv4 => (before, after),
-            // With a pseudo-header (RFC 4443, 2.3).
+            // The ICMPv6 checksum covers a pseudo-header (RFC 4443, 2.3).
             _ => (before.combine(addresses(&self.ends)), after.combine(addresses(ends))),
         };
         if let Some(field) = frame.get_mut(self.message + 2..)
@@ -132,7 +130,7 @@ fn addresses(ends: &Ends) -> Sum {
     sum(ends.source).combine(sum(ends.destination))
 }
 
-/// The headers of a packet that is quoted there, with those of layer 4 if it may have ports or an identifier.
+/// Parses the quoted packet at `l3`. The layer 4 offset is set only for protocols with ports or an echo identifier.
 fn quoted(frame: &[u8], kind: Kind, l3: usize) -> Option<Headers> {
     let packet = frame.get(l3..)?;
     let (protocol, l4) = match kind {
@@ -145,6 +143,7 @@ fn quoted(frame: &[u8], kind: Kind, l3: usize) -> Option<Headers> {
             (upper.protocol, l3 + upper.offset)
         }
     };
-    let found = has_ports(protocol) || matches!(protocol, protocol::ICMP | protocol::ICMPV6);
-    Some(Headers { kind, l3, l4: found.then_some(l4), protocol })
+    let has_transport =
+        has_ports(protocol) || matches!(protocol, protocol::ICMP | protocol::ICMPV6);
+    Some(Headers { kind, l3, l4: has_transport.then_some(l4), protocol })
 }

@@ -12,8 +12,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::drops;
 use crate::packet::address::Address;
+use crate::packet::headers::HOP_LIMIT;
 
-/// Over IPv4, without options: 50 bytes.
+/// The outer headers over IPv4, without options: 50 bytes.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -25,7 +26,7 @@ pub struct V4 {
     vxlan: vxlan::Header,
 }
 
-/// Over IPv6, without extension headers: 70 bytes.
+/// The outer headers over IPv6, without extension headers: 70 bytes.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -37,29 +38,28 @@ pub struct V6 {
     vxlan: vxlan::Header,
 }
 
-/// Bytes of UDP and VXLAN headers.
-const ABOVE_IP: u16 = 16;
+const UDP_VXLAN_LEN: u16 = 16;
 pub(crate) const V4_LEN: u8 = 50;
 pub(crate) const V6_LEN: u8 = 70;
 const _: () = assert!(size_of::<V4>() == V4_LEN as usize && size_of::<V6>() == V6_LEN as usize);
 
-/// What tells the packets of one peer and network from others, where the headers seem to be VXLAN's:
-/// read without a check, so that the rows are only looked up when it changes.
+/// The outer source address and VNI of a VXLAN packet. They are read without validation, only to detect when the peer
+/// and the network have to be looked up again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mark {
-    /// Who sent the packet.
+    /// The outer source address.
     pub source: Address,
-    /// The network.
+    /// The VNI, if the header has a valid one.
     pub vni: Option<Vni>,
-    /// Bytes of the outer headers.
+    /// The length of the outer headers, in bytes.
     pub len: u8,
 }
 
 impl Mark {
-    /// That of a frame that can't be VXLAN.
+    /// The mark of a frame that cannot be VXLAN.
     pub const NONE: Self = Self { source: Address::UNSPECIFIED, vni: None, len: 0 };
 
-    /// The mark of a frame.
+    /// Reads a frame's mark.
     #[inline(always)]
     pub fn of(frame: &[u8]) -> Self {
         if let Ok((outer, _)) = V4::ref_from_prefix(frame)
@@ -88,62 +88,68 @@ impl Mark {
 /// The parsed outer headers of a received VXLAN packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Decap {
-    /// Who sent it.
+    /// The outer source address.
     pub source: Address,
     /// The network that the inner frame belongs to.
     pub vni: Vni,
     /// Traffic class: differentiated services and ECN.
     pub class: u8,
-    /// Bytes of the outer headers.
+    /// The length of the outer headers, in bytes.
     pub len: u8,
-    /// Bytes of the inner frame.
+    /// The length of the inner frame, in bytes.
     pub inner: u16,
 }
 
 impl Decap {
-    /// What the outer headers of `frame` say, if they are whole and right, and it is VXLAN for
-    /// `address` and UDP port `port`. The checksum is summed up unless `offload` vouches for it.
+    /// Parses and validates a VXLAN packet for `address` and UDP port `port`. The UDP checksum is verified unless
+    /// `offload` says that this is unnecessary.
     ///
     /// # Errors
     ///
     /// The reason for which the frame is to be dropped.
     #[inline(always)]
     pub fn of(frame: &[u8], offload: Offload, address: IpAddr, port: u16) -> Result<Self, Reason> {
-        let looked_at = offload.checksum != Checksum::Unverified;
+        let skips_checksum = offload.checksum != Checksum::Unverified;
         let (ethernet, _) =
             ethernet::Header::ref_from_prefix(frame).map_err(|_| drops::MALFORMED)?;
         match (ethernet.ethertype.get(), address) {
             (ethernet::IPV4, IpAddr::V4(address)) => {
-                Self::of_v4(frame, looked_at, address.octets(), port)
+                Self::of_v4(frame, skips_checksum, address.octets(), port)
             }
             (ethernet::IPV6, IpAddr::V6(address)) => {
-                Self::of_v6(frame, looked_at, address.octets(), port)
+                Self::of_v6(frame, skips_checksum, address.octets(), port)
             }
             _ => Err(drops::NOT_TUNNELED),
         }
     }
 
     #[inline(always)]
-    fn of_v4(frame: &[u8], looked_at: bool, address: [u8; 4], port: u16) -> Result<Self, Reason> {
+    fn of_v4(
+        frame: &[u8],
+        skips_checksum: bool,
+        address: [u8; 4],
+        port: u16,
+    ) -> Result<Self, Reason> {
         let (outer, _) = V4::ref_from_prefix(frame).map_err(|_| drops::NOT_TUNNELED)?;
         let ip = &outer.ip;
         if ip.is_fragment() {
             return Err(drops::OUTER_FRAGMENT);
         }
-        let ours = ip.version_ihl == 0x45
+        let is_for_this_host = ip.version_ihl == 0x45
             && ip.protocol == protocol::UDP
             && ip.destination_address == address
             && outer.udp.destination_port == port;
-        if !ours {
+        if !is_for_this_host {
             return Err(drops::NOT_TUNNELED);
         }
-        let room = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN);
-        let datagram = datagram(frame, ethernet::HEADER_LEN + ipv4::HEADER_LEN, room, &outer.udp)?;
+        let ip_payload_len = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN);
+        let datagram =
+            datagram(frame, ethernet::HEADER_LEN + ipv4::HEADER_LEN, ip_payload_len, &outer.udp)?;
         let pseudo = || {
             let length = outer.udp.length.get();
             checksum::pseudo_v4(ip.source_address, address, protocol::UDP, length)
         };
-        if !looked_at {
+        if !skips_checksum {
             verify(&outer.udp, datagram, pseudo)?;
         }
         Ok(Self {
@@ -151,31 +157,37 @@ impl Decap {
             vni: outer.vxlan.plain_vni().ok_or(drops::NOT_TUNNELED)?,
             class: ip.type_of_service,
             len: V4_LEN,
-            inner: outer.udp.length.get() - ABOVE_IP,
+            inner: outer.udp.length.get() - UDP_VXLAN_LEN,
         })
     }
 
     #[inline(always)]
-    fn of_v6(frame: &[u8], looked_at: bool, address: [u8; 16], port: u16) -> Result<Self, Reason> {
+    fn of_v6(
+        frame: &[u8],
+        skips_checksum: bool,
+        address: [u8; 16],
+        port: u16,
+    ) -> Result<Self, Reason> {
         let (outer, _) = V6::ref_from_prefix(frame).map_err(|_| drops::NOT_TUNNELED)?;
         let ip = &outer.ip;
         if ip.next_header == protocol::FRAGMENT {
             return Err(drops::OUTER_FRAGMENT);
         }
-        let ours = ip.is_version_6()
+        let is_for_this_host = ip.is_version_6()
             && ip.next_header == protocol::UDP
             && ip.destination_address == address
             && outer.udp.destination_port == port;
-        if !ours {
+        if !is_for_this_host {
             return Err(drops::NOT_TUNNELED);
         }
-        let room = Some(usize::from(ip.payload_length.get()));
-        let datagram = datagram(frame, ethernet::HEADER_LEN + ipv6::HEADER_LEN, room, &outer.udp)?;
+        let ip_payload_len = Some(usize::from(ip.payload_length.get()));
+        let datagram =
+            datagram(frame, ethernet::HEADER_LEN + ipv6::HEADER_LEN, ip_payload_len, &outer.udp)?;
         let pseudo = || {
             let length = u32::from(outer.udp.length.get());
             checksum::pseudo_v6(&ip.source_address, &address, protocol::UDP, length)
         };
-        if !looked_at {
+        if !skips_checksum {
             verify(&outer.udp, datagram, pseudo)?;
         }
         Ok(Self {
@@ -183,47 +195,48 @@ impl Decap {
             vni: outer.vxlan.plain_vni().ok_or(drops::NOT_TUNNELED)?,
             class: ip.class(),
             len: V6_LEN,
-            inner: outer.udp.length.get() - ABOVE_IP,
+            inner: outer.udp.length.get() - UDP_VXLAN_LEN,
         })
     }
 }
 
-/// The datagram at `start`, if there is `room` for it in the IP packet and in the frame.
+/// The UDP datagram at `start`, if its length fits both the frame and the IP payload of `ip_payload_len` bytes.
 #[inline(always)]
 fn datagram<'f>(
     frame: &'f [u8],
     start: usize,
-    room: Option<usize>,
+    ip_payload_len: Option<usize>,
     udp: &udp::Header,
 ) -> Result<&'f [u8], Reason> {
     let length = usize::from(udp.length.get());
-    let fits = length >= usize::from(ABOVE_IP) && room.is_some_and(|room| length <= room);
+    let fits = length >= usize::from(UDP_VXLAN_LEN)
+        && ip_payload_len.is_some_and(|ip_payload_len| length <= ip_payload_len);
     let datagram = frame.get(start..start + length);
     datagram.filter(|_| fits).ok_or(drops::MALFORMED)
 }
 
-/// A checksum of zero says that there is none: over IPv6 too, where tunnels may (RFC 6935, 5).
+/// A zero checksum means that there is none. Tunnels may do this over IPv6 too (RFC 6935, 5).
 #[inline(always)]
 fn verify(udp: &udp::Header, datagram: &[u8], pseudo: impl FnOnce() -> Sum) -> Result<(), Reason> {
-    let right = udp.checksum == 0 || pseudo().combine(Sum::of(datagram)).is_right();
-    if right { Ok(()) } else { Err(drops::OUTER_CHECKSUM) }
+    let is_valid = udp.checksum == 0 || pseudo().combine(Sum::of(datagram)).is_right();
+    if is_valid { Ok(()) } else { Err(drops::OUTER_CHECKSUM) }
 }
 
-/// The outer headers of what leaves for one next hop, to be completed for each packet.
+/// The prebuilt outer headers for one next hop. A few fields are filled in for each packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Template {
-    /// Over IPv4; the header checksum is right for what is zero still.
+    /// IPv4 headers. The header checksum is valid with the per-packet fields at zero.
     V4(V4),
-    /// Over IPv6.
+    /// IPv6 headers.
     V6(V6),
 }
 
-/// Between which hosts the outer packets go.
+/// The outer addresses of a tunnel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ends {
-    /// The device's own MAC address, and the next hop's; zero where a socket finds the way.
+    /// The source and next-hop MAC addresses; zero if a UDP socket does the routing.
     pub macs: (MacAddr, MacAddr),
-    /// The own address.
+    /// This host's address.
     pub source: IpAddr,
     /// The peer's address.
     pub destination: IpAddr,
@@ -234,18 +247,18 @@ pub struct Ends {
 /// The fields of the outer headers that differ from packet to packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PerPacket {
-    /// The network.
+    /// The VXLAN network identifier.
     pub vni: Vni,
     /// Traffic class: differentiated services and ECN.
     pub class: u8,
     /// The UDP source port.
     pub source_port: u16,
-    /// Whether the UDP checksum is to be right; else it is zero.
+    /// Whether to compute the UDP checksum; otherwise it is zero.
     pub checksum: bool,
 }
 
 impl Template {
-    /// The headers between these ends; `None` if the addresses are of different families.
+    /// Builds the headers; `None` if the addresses are of different IP versions.
     pub fn new(ends: &Ends) -> Option<Self> {
         let ethernet = |ethertype: u16| ethernet::Header {
             destination: ends.macs.1,
@@ -265,7 +278,7 @@ impl Template {
                     version_ihl: 0x45,
                     type_of_service: 0,
                     total_length: 0.into(),
-                    // Never fragmented, so it means nothing (RFC 6864, 4.1).
+                    // Unused, since the packet is never fragmented (RFC 6864, 4.1).
                     identification: 0.into(),
                     flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
                     time_to_live: HOP_LIMIT,
@@ -300,7 +313,7 @@ impl Template {
         }
     }
 
-    /// Bytes of the headers.
+    /// The length of the outer headers, in bytes.
     #[inline(always)]
     pub const fn overhead(&self) -> u8 {
         match self {
@@ -309,16 +322,16 @@ impl Template {
         }
     }
 
-    /// Writes the headers in front of `packet`, which is complete, and leaves `gap` bytes free between
-    /// IP and UDP; `None` if there is no headroom, or it is too long for an IP packet.
+    /// Prepends the headers to a finished frame, with `gap` free bytes between IP and UDP. Returns `None` if there is
+    /// no headroom or the result is too long for an IP packet.
     #[inline(always)]
-    pub fn write(&self, packet: &mut Packet, fill: PerPacket, gap: u16) -> Option<()> {
-        let datagram = u16::try_from(packet.len()).ok()?.checked_add(ABOVE_IP)?;
+    pub fn write(&self, packet: &mut Packet, fields: PerPacket, gap: u16) -> Option<()> {
+        let datagram = u16::try_from(packet.len()).ok()?.checked_add(UDP_VXLAN_LEN)?;
         packet.push_front(u16::from(self.overhead()) + gap)?;
         let (frame, gap) = (packet.data_mut(), gap.into());
         match self {
-            Self::V4(headers) => write_v4(headers, frame, (fill, gap), datagram),
-            Self::V6(headers) => write_v6(headers, frame, (fill, gap), datagram),
+            Self::V4(headers) => write_v4(headers, frame, fields, gap, datagram),
+            Self::V6(headers) => write_v6(headers, frame, fields, gap, datagram),
         }
     }
 }
@@ -327,37 +340,39 @@ impl Template {
 fn write_v4(
     template: &V4,
     frame: &mut [u8],
-    (fill, gap): (PerPacket, usize),
+    fields: PerPacket,
+    gap: usize,
     datagram: u16,
 ) -> Option<()> {
     let total = datagram.checked_add(20)?;
     let (ip, rest) = copy_to_ip::<ipv4::Header>(template.as_bytes(), frame)?;
-    ip.type_of_service = fill.class;
+    ip.type_of_service = fields.class;
     ip.total_length = total.into();
-    let filled = Sum::word(fill.class.into()).combine(Sum::word(total));
-    ip.header_checksum = checksum::update(template.ip.header_checksum, Sum::default(), filled);
+    let added = Sum::word(fields.class.into()).combine(Sum::word(total));
+    ip.header_checksum = checksum::update(template.ip.header_checksum, Sum::default(), added);
     let pseudo = || {
         let (source, destination) = (template.ip.source_address, template.ip.destination_address);
         checksum::pseudo_v4(source, destination, protocol::UDP, datagram)
     };
-    write_above(template.udp, rest.get_mut(gap..)?, fill, datagram, pseudo)
+    write_udp_vxlan(template.udp, rest.get_mut(gap..)?, fields, datagram, pseudo)
 }
 
 #[inline(always)]
 fn write_v6(
     template: &V6,
     frame: &mut [u8],
-    (fill, gap): (PerPacket, usize),
+    fields: PerPacket,
+    gap: usize,
     datagram: u16,
 ) -> Option<()> {
     let (ip, rest) = copy_to_ip::<ipv6::Header>(template.as_bytes(), frame)?;
-    ip.version_class_flow = (6 << 28 | u32::from(fill.class) << 20).into();
+    ip.version_class_flow = (6 << 28 | u32::from(fields.class) << 20).into();
     ip.payload_length = datagram.into();
     let pseudo = || {
         let (source, destination) = (&template.ip.source_address, &template.ip.destination_address);
         checksum::pseudo_v6(source, destination, protocol::UDP, datagram.into())
     };
-    write_above(template.udp, rest.get_mut(gap..)?, fill, datagram, pseudo)
+    write_udp_vxlan(template.udp, rest.get_mut(gap..)?, fields, datagram, pseudo)
 }
 
 /// Copies a template's Ethernet and IP headers in one piece. Returns the new IP header and what follows.
@@ -373,25 +388,22 @@ fn copy_to_ip<'f, Ip: FromBytes + IntoBytes + KnownLayout>(
 
 /// Writes UDP and VXLAN headers at the start of `datagram`, whose length is `length`.
 #[inline(always)]
-fn write_above(
+fn write_udp_vxlan(
     template: udp::Header,
     datagram: &mut [u8],
-    fill: PerPacket,
+    fields: PerPacket,
     length: u16,
     pseudo: impl FnOnce() -> Sum,
 ) -> Option<()> {
-    // As two words: field by field they take ten stores.
+    // Written as two words, because field by field takes ten stores.
     let [source, destination, length] =
-        [fill.source_port, template.destination_port.get(), length].map(u64::from);
+        [fields.source_port, template.destination_port.get(), length].map(u64::from);
     let udp = source << 48 | destination << 32 | length << 16;
-    let vxlan = u64::from(vxlan::VNI_IS_VALID) << 56 | u64::from(fill.vni.to_u32()) << 8;
+    let vxlan = u64::from(vxlan::VNI_IS_VALID) << 56 | u64::from(fields.vni.to_u32()) << 8;
     *datagram.first_chunk_mut()? = (u128::from(udp) << 64 | u128::from(vxlan)).to_be_bytes();
-    if fill.checksum {
+    if fields.checksum {
         let sum = pseudo().combine(Sum::of(datagram)).udp_checksum();
         udp::Header::mut_from_prefix(datagram).ok()?.0.checksum = sum;
     }
     Some(())
 }
-
-/// The hop limit of outer packets (RFC 1700).
-const HOP_LIMIT: u8 = 64;

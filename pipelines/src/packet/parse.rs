@@ -6,11 +6,12 @@ use dataplane::ids::GROUP_BIT;
 use dataplane::memory::{Kind, Layers, Packet};
 use dataplane::pipeline::{Step, Verdict};
 use dataplane::wire::{arp, ethernet, ipv4, ipv6, protocol};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::IntoBytes;
 
 use crate::drops;
+use crate::packet::headers::split;
 
-/// VLAN tags of a segment's frame that are stepped over: a service and a customer tag.
+/// The maximum number of VLAN tags inside a segment: a service tag and a customer tag.
 const MAX_TAGS: usize = 2;
 
 /// A frame's MAC addresses, as words: see [`MacAddr::to_u64`](dataplane::ids::MacAddr::to_u64).
@@ -35,14 +36,14 @@ impl MacAddresses {
         Self { destination: word(0) >> 16, source: word(4) & (u64::MAX >> 16) }
     }
 
-    /// Whether the destination is a group.
+    /// Whether the destination is multicast or broadcast.
     #[inline(always)]
     pub const fn is_to_group(self) -> bool {
         self.destination & GROUP_BIT != 0
     }
 }
 
-/// Ends the walk of a packet with damaged headers, or with less than an Ethernet header.
+/// Drops a packet that has malformed headers or is shorter than an Ethernet header.
 #[inline(always)]
 pub fn complete(packet: &Packet) -> Step {
     if packet.layers.kind != Kind::Malformed {
@@ -52,7 +53,7 @@ pub fn complete(packet: &Packet) -> Step {
     Break(Verdict::Drop(if runt { drops::RUNT } else { drops::MALFORMED }))
 }
 
-/// The layers of a frame that is on no walk, behind as many tags as an endpoint may send.
+/// Parses a frame outside the pipeline, allowing as many VLAN tags as an endpoint may send.
 pub fn parse(frame: &[u8]) -> Layers {
     match split::<ethernet::Header>(frame) {
         Some((header, _)) => layers(frame, header.ethertype.get(), || false),
@@ -65,11 +66,11 @@ pub fn parse(frame: &[u8]) -> Layers {
 #[inline(always)]
 pub(crate) fn layers(frame: &[u8], ethertype: u16, is_trunk: impl FnOnce() -> bool) -> Layers {
     match ethertype {
-        ethernet::IPV4 => of_ipv4(frame, ethernet::HEADER_LEN),
-        ethernet::IPV6 => of_ipv6(frame, ethernet::HEADER_LEN),
-        ethernet::ARP => of_arp(frame, ethernet::HEADER_LEN),
-        tag if ethernet::is_tag(tag) => behind_tags(frame, is_trunk),
-        _ => found(Kind::Other, ethernet::HEADER_LEN, 0, 0),
+        ethernet::IPV4 => parse_ipv4(frame, ethernet::HEADER_LEN),
+        ethernet::IPV6 => parse_ipv6(frame, ethernet::HEADER_LEN),
+        ethernet::ARP => parse_arp(frame, ethernet::HEADER_LEN),
+        tag if ethernet::is_tag(tag) => parse_tagged(frame, is_trunk),
+        _ => layers_at(Kind::Other, ethernet::HEADER_LEN, 0, 0),
     }
 }
 
@@ -79,11 +80,11 @@ pub(crate) fn plain_ipv4(frame: &[u8], ethertype: u16) -> Option<Layers> {
     const L3: usize = ethernet::HEADER_LEN;
     let (header, rest) = split::<ipv4::Header>(frame.get(L3..)?)?;
     let total = usize::from(header.total_length.get());
-    let plain = ethertype == ethernet::IPV4
+    let is_plain = ethertype == ethernet::IPV4
         && header.version_ihl == 0x45
         && (ipv4::HEADER_LEN..=ipv4::HEADER_LEN + rest.len()).contains(&total)
         && header.fragment_offset_bytes() == 0;
-    plain.then(|| found(Kind::Ipv4, L3, L3 + ipv4::HEADER_LEN, header.protocol))
+    is_plain.then(|| layers_at(Kind::Ipv4, L3, L3 + ipv4::HEADER_LEN, header.protocol))
 }
 
 /// The layers of an untagged IPv6 packet with TCP or UDP directly behind its header.
@@ -91,37 +92,37 @@ pub(crate) fn plain_ipv4(frame: &[u8], ethertype: u16) -> Option<Layers> {
 pub(crate) fn plain_ipv6(frame: &[u8], ethertype: u16) -> Option<Layers> {
     const L3: usize = ethernet::HEADER_LEN;
     let (header, rest) = split::<ipv6::Header>(frame.get(L3..)?)?;
-    let plain = ethertype == ethernet::IPV6
+    let is_plain = ethertype == ethernet::IPV6
         && header.is_version_6()
         && usize::from(header.payload_length.get()) <= rest.len()
         && matches!(header.next_header, protocol::TCP | protocol::UDP);
-    plain.then(|| found(Kind::Ipv6, L3, L3 + ipv6::HEADER_LEN, header.next_header))
+    is_plain.then(|| layers_at(Kind::Ipv6, L3, L3 + ipv6::HEADER_LEN, header.next_header))
 }
 
 #[inline(never)]
-fn behind_tags(frame: &[u8], is_trunk: impl FnOnce() -> bool) -> Layers {
-    // A trunk's own comes on top.
-    let most = MAX_TAGS + usize::from(is_trunk());
+fn parse_tagged(frame: &[u8], is_trunk: impl FnOnce() -> bool) -> Layers {
+    // A trunk adds a tag of its own.
+    let max_tags = MAX_TAGS + usize::from(is_trunk());
     let mut offset = ethernet::HEADER_LEN;
-    for _ in 0..most {
+    for _ in 0..max_tags {
         let Some((tag, _)) = frame.get(offset..).and_then(split::<ethernet::Tag>) else {
             return MALFORMED;
         };
         offset += ethernet::TAG_LEN;
         match tag.ethertype.get() {
-            ethernet::IPV4 => return of_ipv4(frame, offset),
-            ethernet::IPV6 => return of_ipv6(frame, offset),
-            ethernet::ARP => return of_arp(frame, offset),
+            ethernet::IPV4 => return parse_ipv4(frame, offset),
+            ethernet::IPV6 => return parse_ipv6(frame, offset),
+            ethernet::ARP => return parse_arp(frame, offset),
             tag if ethernet::is_tag(tag) => {}
-            _ => return found(Kind::Other, offset, 0, 0),
+            _ => return layers_at(Kind::Other, offset, 0, 0),
         }
     }
-    // Kernels strip any number of priority tags: what is behind more of them can't be let by.
+    // Kernels strip any number of priority tags, so a packet behind more tags must not pass unchecked.
     MALFORMED
 }
 
 #[inline(always)]
-fn of_ipv4(frame: &[u8], l3: usize) -> Layers {
+fn parse_ipv4(frame: &[u8], l3: usize) -> Layers {
     let Some((header, rest)) = split::<ipv4::Header>(&frame[l3..]) else { return MALFORMED };
     let Some(options) = header.length().map(|length| length - ipv4::HEADER_LEN) else {
         return MALFORMED;
@@ -130,15 +131,15 @@ fn of_ipv4(frame: &[u8], l3: usize) -> Layers {
     if total > ipv4::HEADER_LEN + rest.len() || total < ipv4::HEADER_LEN + options {
         return MALFORMED;
     }
-    // A later fragment begins in the middle of a payload.
+    // A non-first fragment has no transport header.
     if header.fragment_offset_bytes() != 0 {
-        return found(Kind::Ipv4, l3, 0, 0);
+        return layers_at(Kind::Ipv4, l3, 0, 0);
     }
-    found(Kind::Ipv4, l3, l3 + ipv4::HEADER_LEN + options, header.protocol)
+    layers_at(Kind::Ipv4, l3, l3 + ipv4::HEADER_LEN + options, header.protocol)
 }
 
 #[inline(always)]
-fn of_ipv6(frame: &[u8], l3: usize) -> Layers {
+fn parse_ipv6(frame: &[u8], l3: usize) -> Layers {
     let Some((header, rest)) = split::<ipv6::Header>(&frame[l3..]) else { return MALFORMED };
     let length = usize::from(header.payload_length.get());
     if !header.is_version_6() || length > rest.len() {
@@ -146,35 +147,35 @@ fn of_ipv6(frame: &[u8], l3: usize) -> Layers {
     }
     match header.next_header {
         next @ (protocol::TCP | protocol::UDP | protocol::ICMPV6) => {
-            found(Kind::Ipv6, l3, l3 + ipv6::HEADER_LEN, next)
+            layers_at(Kind::Ipv6, l3, l3 + ipv6::HEADER_LEN, next)
         }
-        _ => behind_extensions(&frame[l3..l3 + ipv6::HEADER_LEN + length], l3),
+        _ => parse_ipv6_extensions(&frame[l3..l3 + ipv6::HEADER_LEN + length], l3),
     }
 }
 
 #[inline(never)]
-fn behind_extensions(packet: &[u8], l3: usize) -> Layers {
+fn parse_ipv6_extensions(packet: &[u8], l3: usize) -> Layers {
     match ipv6::upper_layer(packet) {
         None => MALFORMED,
         Some(upper) if upper.fragment || upper.protocol == protocol::NO_NEXT_HEADER => {
-            found(Kind::Ipv6, l3, 0, 0)
+            layers_at(Kind::Ipv6, l3, 0, 0)
         }
-        Some(upper) => found(Kind::Ipv6, l3, l3 + upper.offset, upper.protocol),
+        Some(upper) => layers_at(Kind::Ipv6, l3, l3 + upper.offset, upper.protocol),
     }
 }
 
 #[inline(always)]
-fn of_arp(frame: &[u8], l3: usize) -> Layers {
+fn parse_arp(frame: &[u8], l3: usize) -> Layers {
     match split::<arp::Packet>(&frame[l3..]) {
-        Some((packet, _)) if packet.is_ethernet_ipv4() => found(Kind::Arp, l3, 0, 0),
+        Some((packet, _)) if packet.is_ethernet_ipv4() => layers_at(Kind::Arp, l3, 0, 0),
         _ => MALFORMED,
     }
 }
 
-/// Layers at these offsets. A transport header so far behind that nobody can check it is refused:
-/// receivers would read it.
+/// Builds the layers. Offsets above 255 count as malformed: a receiver would read such a transport header, but the
+/// pipeline could not check it.
 #[inline(always)]
-fn found(kind: Kind, l3: usize, l4: usize, protocol: u8) -> Layers {
+fn layers_at(kind: Kind, l3: usize, l4: usize, protocol: u8) -> Layers {
     let layers = |l3, l4, protocol| Layers { kind, l3, l4, protocol, ..Layers::UNKNOWN };
     match (u8::try_from(l3), u8::try_from(l4)) {
         (Ok(l3), Ok(l4)) if l4 > 0 => layers(l3, l4, protocol),
@@ -184,12 +185,3 @@ fn found(kind: Kind, l3: usize, l4: usize, protocol: u8) -> Layers {
 }
 
 pub(crate) const MALFORMED: Layers = Layers { kind: Kind::Malformed, ..Layers::UNKNOWN };
-
-#[inline(always)]
-pub(crate) fn split<
-    T: FromBytes + zerocopy::KnownLayout + zerocopy::Immutable + zerocopy::Unaligned,
->(
-    bytes: &[u8],
-) -> Option<(&T, &[u8])> {
-    T::ref_from_prefix(bytes).ok()
-}

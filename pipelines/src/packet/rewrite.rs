@@ -8,24 +8,25 @@ use zerocopy::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::packet::address::{Address, Socket};
+use crate::packet::headers::header_at;
 
-/// Both ends of a packet.
+/// The source and destination sockets of a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ends {
-    /// Who sends it.
+    /// The source address and port.
     pub source: Socket,
-    /// Whom it is for.
+    /// The destination address and port.
     pub destination: Socket,
 }
 
-/// Where the headers of an IP packet are in a frame, which has those of layer 3.
+/// The offsets of an IP packet's headers in a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Headers {
     /// [`Kind::Ipv4`] or [`Kind::Ipv6`].
     pub kind: Kind,
-    /// Where layer 3 is.
+    /// The offset of the IP header.
     pub l3: usize,
-    /// Where layer 4 is; `None` in later fragments.
+    /// The offset of the transport header; `None` in non-first fragments.
     pub l4: Option<usize>,
     /// The transport protocol.
     pub protocol: u8,
@@ -40,18 +41,21 @@ struct Ports {
 }
 
 impl Headers {
-    /// Those of a whole packet with ports behind an untagged Ethernet header, if it is one.
+    /// The headers of an untagged, unfragmented TCP, UDP or SCTP packet; otherwise `None`.
     #[inline(always)]
     pub fn of(packet: &Packet) -> Option<Self> {
         let layers = &packet.layers;
-        let whole = match layers.kind {
-            Kind::Ipv4 => !view::<ipv4::Header>(packet.data(), layers.l3.into())?.is_fragment(),
+        let is_unfragmented = match layers.kind {
+            Kind::Ipv4 => {
+                !header_at::<ipv4::Header>(packet.data(), layers.l3.into())?.is_fragment()
+            }
             Kind::Ipv6 => true,
             Kind::Arp | Kind::Other | Kind::Malformed => false,
         };
-        // No fragment of IPv6 has a transport header here.
-        let found = whole && layers.are_plain() && layers.l4 != 0 && has_ports(layers.protocol);
-        found.then(|| Self {
+        // The parser gives IPv6 fragments no transport offset.
+        let has_transport =
+            is_unfragmented && layers.are_plain() && layers.l4 != 0 && has_ports(layers.protocol);
+        has_transport.then(|| Self {
             kind: layers.kind,
             l3: layers.l3.into(),
             l4: Some(layers.l4.into()),
@@ -60,28 +64,28 @@ impl Headers {
     }
 }
 
-/// Whether a transport protocol has ports, at the same place as the others.
+/// Whether a transport protocol's header starts with a source and a destination port.
 #[inline(always)]
 pub const fn has_ports(protocol: u8) -> bool {
     matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP)
 }
 
 impl Ends {
-    /// Those of a packet; ports are zero where it has none.
+    /// Reads a packet's sockets. The ports are zero if it has no transport header.
     #[inline(always)]
     pub fn read(frame: &[u8], headers: &Headers) -> Option<Self> {
         let (source, destination) = match headers.kind {
             Kind::Ipv4 => {
-                let ip: &ipv4::Header = view(frame, headers.l3)?;
+                let ip: &ipv4::Header = header_at(frame, headers.l3)?;
                 (Address::v4(ip.source_address), Address::v4(ip.destination_address))
             }
             _ => {
-                let ip: &ipv6::Header = view(frame, headers.l3)?;
+                let ip: &ipv6::Header = header_at(frame, headers.l3)?;
                 (Address::v6(ip.source_address), Address::v6(ip.destination_address))
             }
         };
         let ports = match headers.l4 {
-            Some(l4) => *view::<Ports>(frame, l4)?,
+            Some(l4) => *header_at::<Ports>(frame, l4)?,
             None => Ports { source: 0.into(), destination: 0.into() },
         };
         Some(Self {
@@ -90,12 +94,25 @@ impl Ends {
         })
     }
 
-    /// Those of an echo or its reply, whose identifier stands for the port of who has asked.
+    /// The addresses of an untagged IP packet, with zero ports.
+    pub(crate) fn of_addresses(packet: &Packet) -> Option<Self> {
+        let layers = packet.layers;
+        let headers = Headers {
+            kind: layers.kind,
+            l3: layers.l3.into(),
+            l4: None,
+            protocol: layers.protocol,
+        };
+        let is_ip = matches!(layers.kind, Kind::Ipv4 | Kind::Ipv6) && layers.are_plain();
+        is_ip.then(|| Self::read(packet.data(), &headers))?
+    }
+
+    /// Reads the sockets of an echo request or reply. The identifier serves as the requester's port.
     pub fn of_echo(frame: &[u8], headers: &Headers) -> Option<Self> {
         let l4 = headers.l4?;
         let ends = Self::read(frame, &Headers { l4: None, ..*headers })?;
-        let port = view::<icmp::Echo>(frame, l4 + icmp::HEADER_LEN)?.identifier.get();
-        match (headers.protocol, view::<icmp::Header>(frame, l4)?.kind) {
+        let port = header_at::<icmp::Echo>(frame, l4 + icmp::HEADER_LEN)?.identifier.get();
+        match (headers.protocol, header_at::<icmp::Header>(frame, l4)?.kind) {
             (protocol::ICMP, icmp::ECHO) | (protocol::ICMPV6, icmpv6::ECHO_REQUEST) => {
                 Some(Self { source: Socket { port, ..ends.source }, ..ends })
             }
@@ -106,25 +123,23 @@ impl Ends {
         }
     }
 
-    /// The sum of its addresses.
     #[inline(always)]
     const fn addresses(&self) -> Sum {
         self.source.address.sum().combine(self.destination.address.sum())
     }
 
-    /// The sum of its ports.
     #[inline(always)]
     const fn ports(&self) -> Sum {
         Sum::word(self.source.port).combine(Sum::word(self.destination.port))
     }
 
-    /// Those of an answer.
+    /// The sockets of a reply.
     #[must_use]
     pub const fn reversed(self) -> Self {
         Self { source: self.destination, destination: self.source }
     }
 
-    /// Its addresses alone.
+    /// The same addresses with zero ports.
     #[must_use]
     pub const fn without_ports(self) -> Self {
         let Self { source, destination } = self;
@@ -135,18 +150,18 @@ impl Ends {
     }
 }
 
-/// Puts other ends in the place of those that a packet has.
+/// Replaces a packet's addresses and ports, and updates its checksums.
 #[inline(always)]
 pub fn rewrite(packet: &mut Packet, headers: &Headers, old: &Ends, new: &Ends) {
     let start = headers.l4.and_then(|l4| u16::try_from(l4).ok());
-    // What is still to be summed up may be of a packet inside this one.
+    // A partial checksum may belong to a packet that is tunnelled inside this one.
     let partial =
         packet.offload.checksum == Checksum::Partial && start == Some(packet.offload.csum_start);
     replace(packet.data_mut(), headers, (old, new), partial);
 }
 
-/// The same in bytes, of which some of layer 4 may be missing. A `partial` checksum has the pseudo-header in it and
-/// nothing else.
+/// As [`rewrite`], on a byte slice whose transport header may be truncated. A `partial` checksum covers only the
+/// pseudo-header.
 #[inline(always)]
 pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), partial: bool) {
     let addresses = [old.addresses(), new.addresses()];
@@ -162,11 +177,11 @@ pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), 
     }
     let Some(l4) = headers.l4 else { return };
     let Some(ports) = at::<Ports>(frame, l4) else { return };
-    // SCTP's checksum covers its ports, which stay therefore, and no addresses (RFC 9260, 6.8).
+    // SCTP's checksum covers the ports but no addresses (RFC 9260, 6.8), so its ports are left unchanged.
     let field = match headers.protocol {
         protocol::TCP => l4 + usize::from(tcp::CHECKSUM_OFFSET),
         protocol::UDP => l4 + usize::from(udp::CHECKSUM_OFFSET),
-        _ => return identify(frame, headers, addresses, (old, new), partial),
+        _ => return rewrite_echo_identifier(frame, headers, addresses, old, new, partial),
     };
     (ports.source, ports.destination) = (new.source.port.into(), new.destination.port.into());
     let Some(sum) = at::<U16>(frame, field) else { return };
@@ -175,7 +190,7 @@ pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), 
         return;
     }
     let (old, new) = (addresses[0].combine(old.ports()), addresses[1].combine(new.ports()));
-    // Zero says that UDP has none (RFC 768), and where there is one it is sent as all ones.
+    // A zero UDP checksum means none, and a computed zero is sent as all ones (RFC 768).
     if headers.protocol == protocol::TCP {
         *sum = checksum::update(*sum, old, new);
     } else if *sum != 0 {
@@ -186,20 +201,21 @@ pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), 
     }
 }
 
-/// Gives an echo another identifier. Over IPv6 the checksum covers addresses as well (RFC 4443, 2.3).
+/// Rewrites an echo's identifier. The ICMPv6 checksum also covers the addresses (RFC 4443, 2.3).
 #[inline(never)]
-fn identify(
+fn rewrite_echo_identifier(
     frame: &mut [u8],
     headers: &Headers,
     [before, after]: [Sum; 2],
-    (old, new): (&Ends, &Ends),
+    old: &Ends,
+    new: &Ends,
     partial: bool,
 ) {
     let (Some(l4), protocol::ICMP | protocol::ICMPV6) = (headers.l4, headers.protocol) else {
         return;
     };
     let Some(echo) = at::<icmp::Echo>(frame, l4 + icmp::HEADER_LEN) else { return };
-    // The other end has none.
+    // One of the two ports is the identifier, and the other is zero.
     let identifiers = [old, new].map(|ends| ends.source.port | ends.destination.port);
     echo.identifier = identifiers[1].into();
     let Some(header) = at::<icmp::Header>(frame, l4) else { return };
@@ -213,14 +229,6 @@ fn identify(
     let [old, new] = identifiers.map(Sum::word);
     let (old, new) = if is_v6 { (old.combine(before), new.combine(after)) } else { (old, new) };
     header.checksum = checksum::update(header.checksum, old, new);
-}
-
-#[inline(always)]
-fn view<T>(bytes: &[u8], offset: usize) -> Option<&T>
-where
-    T: FromBytes + KnownLayout + Immutable + Unaligned,
-{
-    T::ref_from_prefix(bytes.get(offset..)?).ok().map(|(header, _)| header)
 }
 
 #[inline(always)]

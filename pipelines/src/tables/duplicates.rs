@@ -7,7 +7,7 @@
 //!
 //! | word | writer | reader |
 //! |---|---|---|
-//! | all of a note | its worker | control |
+//! | every word of a slot | the log's worker | control |
 //!
 //! Each slot is a seqlock: the writer makes the sequence word odd, stores the other words, and
 //! makes it even again; the reader accepts what it read between two loads of the same even value.
@@ -22,36 +22,35 @@ use crate::tables::fdb::Key;
 /// A MAC address that was seen on a port where it does not belong, or has moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DuplicateEvent {
-    /// Segment and address.
+    /// The segment and the MAC address.
     pub key: Key,
-    /// Where frames from it came in.
+    /// The port on which the address was seen.
     pub seen_at: PortId,
-    /// Where it belongs: it is configured there, is held there, or was there before; `None` if no station
-    /// of the network has it.
+    /// The port where the address is configured, is held or was learned before; `None` if no endpoint has it.
     pub belongs: Option<PortId>,
-    /// What became of the frames.
+    /// The action taken.
     pub outcome: Outcome,
 }
 
-/// What became of frames from an address in another place.
+/// The action taken on a duplicate MAC address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The address is there now.
+    /// The address has moved to the new port.
     Moved,
-    /// They were dropped, since it moves too often. It is held until then.
+    /// The frames were dropped because the address is flapping. It is held until this time.
     Damped(Tick),
-    /// They were dropped, since it is configured elsewhere, or nowhere.
+    /// The frames were dropped because the address is configured on another port, or on none.
     Misplaced,
 }
 
 /// An event with its count and times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DuplicateRecord {
-    /// The latest of them.
+    /// The latest event.
     pub sighting: DuplicateEvent,
-    /// How many there were since it was noted first.
+    /// The number of events since the record was created.
     pub count: u64,
-    /// When the latest was.
+    /// The time of the latest event.
     pub last: Tick,
 }
 
@@ -68,7 +67,7 @@ struct Slot([AtomicU64; 5]);
 
 const SEQUENCE: usize = 0;
 const KEY: usize = 1;
-const PLACE: usize = 2;
+const PORTS: usize = 2;
 const COUNT: usize = 3;
 const TIMES: usize = 4;
 
@@ -76,7 +75,7 @@ const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
 const SETS: usize = if cfg!(loom) { 1 } else { 64 };
 /// How long an event keeps its slot after it last occurred: control reads every second.
 const RETENTION_SECONDS: u32 = 3;
-/// No port: control gives lower numbers.
+/// A port number that the control plane never assigns.
 const NO_PORT: PortId = PortId(u16::MAX);
 
 impl Default for DuplicateLog {
@@ -87,44 +86,45 @@ impl Default for DuplicateLog {
 }
 
 impl DuplicateLog {
-    /// Notes what was seen. Only the worker whose notes these are may call this.
+    /// Records an event. Only the worker that owns the log may call this.
     #[cold]
-    pub fn note(&self, sighting: DuplicateEvent, now: Tick) {
-        let set = self.set(&sighting);
-        let same = |note: &&Slot| note.read().is_some_and(|noted| noted.is_of(&sighting));
-        if let Some(note) = set.iter().find(same) {
-            return note.write(&sighting, note.word(COUNT) + 1, now);
+    pub fn note(&self, event: DuplicateEvent, now: Tick) {
+        let set = self.set(&event);
+        let is_same = |slot: &&Slot| slot.read().is_some_and(|record| record.matches(&event));
+        if let Some(slot) = set.iter().find(is_same) {
+            return slot.write(&event, slot.word(COUNT) + 1, now);
         }
-        let old =
-            |note: &&Slot| note.read().is_none_or(|noted| noted.last.age(now) >= RETENTION_SECONDS);
-        match set.iter().find(old) {
-            Some(note) => note.write(&sighting, 1, now),
+        let is_stale = |slot: &&Slot| {
+            slot.read().is_none_or(|record| record.last.age(now) >= RETENTION_SECONDS)
+        };
+        match set.iter().find(is_stale) {
+            Some(slot) => slot.write(&event, 1, now),
             None => self.missed.add(1),
         }
     }
 
-    /// Every note, by its place, which does not change while it is about the same address and port. One
-    /// that is being written is left out.
+    /// Every record with its slot index, which is stable for the same address and port. A record that is being
+    /// written is skipped.
     pub fn iter(&self) -> impl Iterator<Item = (usize, DuplicateRecord)> {
-        let notes = self.sets.iter().flatten().enumerate();
-        notes.filter_map(|(place, note)| Some((place, note.read()?)))
+        let slots = self.sets.iter().flatten().enumerate();
+        slots.filter_map(|(index, slot)| Some((index, slot.read()?)))
     }
 
-    /// Sightings that found no place.
+    /// The number of events that found no free slot.
     pub fn missed(&self) -> u64 {
         self.missed.read()
     }
 
-    fn set(&self, sighting: &DuplicateEvent) -> &[Slot; WAYS] {
-        let word = sighting.key.word() ^ u64::from(sighting.seen_at.0) << 32;
+    fn set(&self, event: &DuplicateEvent) -> &[Slot; WAYS] {
+        let word = event.key.word() ^ u64::from(event.seen_at.0) << 32;
         let hash = (word ^ word >> 29).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         &self.sets[usize::try_from(hash).unwrap_or(0) % self.sets.len()]
     }
 }
 
 impl DuplicateRecord {
-    fn is_of(&self, sighting: &DuplicateEvent) -> bool {
-        (self.sighting.key, self.sighting.seen_at) == (sighting.key, sighting.seen_at)
+    fn matches(&self, event: &DuplicateEvent) -> bool {
+        (self.sighting.key, self.sighting.seen_at) == (event.key, event.seen_at)
     }
 }
 
@@ -133,39 +133,39 @@ impl Slot {
         self.0[index].load(Ordering::Relaxed)
     }
 
-    fn write(&self, sighting: &DuplicateEvent, count: u64, now: Tick) {
-        let DuplicateEvent { key, seen_at, belongs, outcome } = *sighting;
+    fn write(&self, event: &DuplicateEvent, count: u64, now: Tick) {
+        let DuplicateEvent { key, seen_at, belongs: owner, outcome } = *event;
         let (kind, until) = match outcome {
             Outcome::Moved => (0, 0),
             Outcome::Damped(until) => (1, until.0),
             Outcome::Misplaced => (2, 0),
         };
-        let belongs = belongs.unwrap_or(NO_PORT);
-        let place = u64::from(seen_at.0) << 48 | u64::from(belongs.0) << 32 | kind;
+        let owner = owner.unwrap_or(NO_PORT);
+        let ports = u64::from(seen_at.0) << 48 | u64::from(owner.0) << 32 | kind;
         let times = u64::from(until) << 32 | u64::from(now.0);
-        let turn = self.word(SEQUENCE);
-        self.0[SEQUENCE].store(turn.wrapping_add(1), Ordering::Relaxed);
+        let sequence = self.word(SEQUENCE);
+        self.0[SEQUENCE].store(sequence.wrapping_add(1), Ordering::Relaxed);
         fence(Ordering::Release);
-        for (index, word) in [(KEY, key.word()), (PLACE, place), (COUNT, count), (TIMES, times)] {
+        for (index, word) in [(KEY, key.word()), (PORTS, ports), (COUNT, count), (TIMES, times)] {
             self.0[index].store(word, Ordering::Relaxed);
         }
-        self.0[SEQUENCE].store(turn.wrapping_add(2), Ordering::Release);
+        self.0[SEQUENCE].store(sequence.wrapping_add(2), Ordering::Release);
     }
 
-    /// What is noted; `None` if nothing is, or it is being written.
+    /// The slot's record; `None` if it is empty or being written.
     fn read(&self) -> Option<DuplicateRecord> {
-        let turn = self.0[SEQUENCE].load(Ordering::Acquire);
-        let [key, place, count, times] = [KEY, PLACE, COUNT, TIMES].map(|index| self.word(index));
+        let sequence = self.0[SEQUENCE].load(Ordering::Acquire);
+        let [key, ports, count, times] = [KEY, PORTS, COUNT, TIMES].map(|index| self.word(index));
         fence(Ordering::Acquire);
-        if !turn.is_multiple_of(2) || self.word(SEQUENCE) != turn {
+        if !sequence.is_multiple_of(2) || self.word(SEQUENCE) != sequence {
             return None;
         }
         Some(DuplicateRecord {
             sighting: DuplicateEvent {
                 key: Key::from_word(key)?,
-                seen_at: port(place >> 48),
-                belongs: Some(port(place >> 32)).filter(|port| *port != NO_PORT),
-                outcome: match place & 0xff {
+                seen_at: port(ports >> 48),
+                belongs: Some(port(ports >> 32)).filter(|port| *port != NO_PORT),
+                outcome: match ports & 0xff {
                     0 => Outcome::Moved,
                     1 => Outcome::Damped(tick(times >> 32)),
                     _ => Outcome::Misplaced,
@@ -195,26 +195,25 @@ mod loom_tests {
 
     use super::*;
 
-    /// All words of a note are of one sighting.
     #[test]
-    fn loom_a_note_is_read_whole() {
+    fn loom_record_is_never_torn() {
         loom::model(|| {
-            let notes = Arc::new(DuplicateLog::default());
-            let sighting = |n: u8| DuplicateEvent {
+            let log = Arc::new(DuplicateLog::default());
+            let event = |n: u8| DuplicateEvent {
                 key: Key::new(SegmentId(1), MacAddr([2, 0, 0, 0, 0, n])).unwrap(),
                 seen_at: PortId(n.into()),
                 belongs: Some(PortId(n.into())),
                 outcome: Outcome::Damped(Tick(n.into())),
             };
-            notes.note(sighting(1), Tick(1));
-            let theirs = notes.clone();
-            let writer = thread::spawn(move || theirs.note(sighting(9), Tick(9)));
-            if let Some((_, noted)) = notes.iter().next() {
-                let n = u8::try_from(noted.last.0).unwrap();
-                assert_eq!((noted.sighting, noted.count), (sighting(n), 1));
+            log.note(event(1), Tick(1));
+            let theirs = log.clone();
+            let writer = thread::spawn(move || theirs.note(event(9), Tick(9)));
+            if let Some((_, record)) = log.iter().next() {
+                let n = u8::try_from(record.last.0).unwrap();
+                assert_eq!((record.sighting, record.count), (event(n), 1));
             }
             writer.join().unwrap();
-            assert_eq!(notes.iter().next().map(|(_, noted)| noted.sighting), Some(sighting(9)));
+            assert_eq!(log.iter().next().map(|(_, record)| record.sighting), Some(event(9)));
         });
     }
 }
@@ -226,64 +225,62 @@ mod tests {
 
     use super::*;
 
-    fn sighting(station: u32, seen_at: u16, outcome: Outcome) -> DuplicateEvent {
-        let [a, b, c, d] = station.to_be_bytes();
+    fn event(mac: u32, seen_at: u16, outcome: Outcome) -> DuplicateEvent {
+        let [a, b, c, d] = mac.to_be_bytes();
         let key = Key::new(SegmentId(7), MacAddr([2, 0, a, b, c, d])).unwrap();
         DuplicateEvent { key, seen_at: PortId(seen_at), belongs: Some(PortId(9)), outcome }
     }
 
-    fn all(notes: &DuplicateLog) -> Vec<DuplicateRecord> {
-        notes.iter().map(|(_, noted)| noted).collect()
+    fn all(log: &DuplicateLog) -> Vec<DuplicateRecord> {
+        log.iter().map(|(_, record)| record).collect()
     }
 
     #[test]
-    fn the_latest_of_an_address_at_a_port_is_noted_with_their_number() {
-        let notes = DuplicateLog::default();
-        let moved = sighting(1, 3, Outcome::Moved);
-        notes.note(moved, Tick(5));
-        assert_eq!(all(&notes), [DuplicateRecord { sighting: moved, count: 1, last: Tick(5) }]);
-        let damped = sighting(1, 3, Outcome::Damped(Tick(67)));
-        notes.note(damped, Tick(6));
-        assert_eq!(all(&notes), [DuplicateRecord { sighting: damped, count: 2, last: Tick(6) }]);
-        let unknown = DuplicateEvent { belongs: None, ..sighting(1, 4, Outcome::Misplaced) };
-        notes.note(unknown, Tick(7));
-        assert!(all(&notes).contains(&DuplicateRecord {
+    fn record_keeps_the_latest_event_and_a_count() {
+        let log = DuplicateLog::default();
+        let moved = event(1, 3, Outcome::Moved);
+        log.note(moved, Tick(5));
+        assert_eq!(all(&log), [DuplicateRecord { sighting: moved, count: 1, last: Tick(5) }]);
+        let damped = event(1, 3, Outcome::Damped(Tick(67)));
+        log.note(damped, Tick(6));
+        assert_eq!(all(&log), [DuplicateRecord { sighting: damped, count: 2, last: Tick(6) }]);
+        let unknown = DuplicateEvent { belongs: None, ..event(1, 4, Outcome::Misplaced) };
+        log.note(unknown, Tick(7));
+        assert!(all(&log).contains(&DuplicateRecord {
             sighting: unknown,
             count: 1,
             last: Tick(7)
         }));
-        assert_eq!((all(&notes).len(), notes.missed()), (2, 0));
+        assert_eq!((all(&log).len(), log.missed()), (2, 0));
     }
 
     #[test]
-    fn a_million_addresses_find_no_more_places_than_there_are() {
-        let notes = DuplicateLog::default();
-        let first = sighting(0, 3, Outcome::Misplaced);
-        notes.note(first, Tick(5));
-        (1..1_000_000).for_each(|n| notes.note(sighting(n, 3, Outcome::Misplaced), Tick(6)));
-        let found = all(&notes);
+    fn log_stays_bounded_under_a_million_addresses() {
+        let log = DuplicateLog::default();
+        let first = event(0, 3, Outcome::Misplaced);
+        log.note(first, Tick(5));
+        (1..1_000_000).for_each(|n| log.note(event(n, 3, Outcome::Misplaced), Tick(6)));
+        let found = all(&log);
         assert_eq!(found.len(), SETS * WAYS);
-        assert!(found.iter().any(|noted| noted.sighting == first), "it is still to be read");
-        assert_eq!(notes.missed(), 1_000_000 - u64::try_from(found.len()).unwrap());
-        (0..67).for_each(|n| {
-            notes.note(sighting(n, 4, Outcome::Misplaced), Tick(6 + RETENTION_SECONDS))
-        });
-        assert!(all(&notes).iter().filter(|n| n.sighting.seen_at == PortId(4)).count() > 60);
+        assert!(found.iter().any(|record| record.sighting == first), "an unread record is kept");
+        assert_eq!(log.missed(), 1_000_000 - u64::try_from(found.len()).unwrap());
+        (0..67)
+            .for_each(|n| log.note(event(n, 4, Outcome::Misplaced), Tick(6 + RETENTION_SECONDS)));
+        assert!(all(&log).iter().filter(|n| n.sighting.seen_at == PortId(4)).count() > 60);
     }
 
     proptest! {
-        /// Nothing is counted twice or lost unsaid, whatever comes.
         #[test]
-        fn every_sighting_is_noted_or_missed(
+        fn every_event_is_recorded_or_counted_as_missed(
             seen in prop::collection::vec((0..1000u32, 0..3u16), 0..1000)
         ) {
-            let notes = DuplicateLog::default();
-            for &(station, port) in &seen {
-                notes.note(sighting(station, port, Outcome::Moved), Tick(u32::MAX));
+            let log = DuplicateLog::default();
+            for &(mac, port) in &seen {
+                log.note(event(mac, port, Outcome::Moved), Tick(u32::MAX));
             }
-            let noted: u64 = all(&notes).iter().map(|noted| noted.count).sum();
-            prop_assert_eq!(noted + notes.missed(), u64::try_from(seen.len()).unwrap());
-            prop_assert!(all(&notes).len() <= SETS * WAYS);
+            let record: u64 = all(&log).iter().map(|record| record.count).sum();
+            prop_assert_eq!(record + log.missed(), u64::try_from(seen.len()).unwrap());
+            prop_assert!(all(&log).len() <= SETS * WAYS);
         }
     }
 }

@@ -7,12 +7,12 @@ use dataplane::cpu::prefetch;
 
 use crate::tables::pages::Pages;
 
-/// What a [`Map`] is looked up by.
+/// The key type of a [`Map`].
 pub trait Key: Copy + Eq + fmt::Debug {
-    /// The key of a free place, which nothing has.
+    /// The key of a free slot. No entry may use it.
     const VACANT: Self;
 
-    /// The key mixed with a random odd number, so that the upper bits depend on all of it.
+    /// Hashes the key with a random odd `seed`, so that the upper bits depend on the whole key.
     fn mix(self, seed: u64) -> u64;
 
     /// A cheaper test than equality for long keys: true for equal ones, and seldom for others.
@@ -22,34 +22,31 @@ pub trait Key: Copy + Eq + fmt::Debug {
     }
 }
 
-/// What a [`Map`] leads to.
+/// The value type of a [`Map`].
 pub trait Value: Copy + fmt::Debug {
-    /// The value of a free place.
+    /// The value of a free slot.
     const VACANT: Self;
 }
 
-/// A hash table over shared pages: small changes copy small parts. A bucket of `WAYS` places is a
-/// row, filled from the front. What has no room in its bucket goes into the next one that has, and
-/// those that it passes count it, so that nearly every search ends in the first bucket. The table
-/// doubles when three quarters are taken.
+/// A hash table over copy-on-write pages. Each bucket has `WAYS` slots and is filled from the front. An entry that
+/// does not fit goes to the next bucket with room, and each bucket that it skips counts it, so nearly every search
+/// ends in the first bucket. The table doubles at a load of 75 %.
 #[derive(Debug, Clone)]
 pub struct Map<K, V, const WAYS: usize> {
     buckets: Pages<Bucket<K, V, WAYS>>,
-    /// There are two to this power of them, at least two.
+    /// The base-2 logarithm of the number of buckets; at least 1.
     bits: u32,
     seed: u64,
     len: usize,
 }
 
-/// Keys whose hashes agree in their upper bits, or that have spilled over from buckets before. No
-/// free place is followed by a taken one.
+/// Entries with the same upper hash bits, and overflow from earlier buckets. Occupied slots come first.
 #[derive(Debug, Clone, Copy)]
 #[repr(C, align(64))]
 struct Bucket<K, V, const WAYS: usize> {
     keys: [K; WAYS],
     values: [V; WAYS],
-    /// How many entries found no room here and in buckets before, and went on; 255 means that or
-    /// more, and stays.
+    /// The number of entries that have overflowed past this bucket. It saturates at 255, and then stays there.
     spilled: u8,
 }
 
@@ -60,12 +57,12 @@ impl<K: Key, V: Value, const WAYS: usize> Default for Bucket<K, V, WAYS> {
 }
 
 impl<K: Key, V: Value, const WAYS: usize> Bucket<K, V, WAYS> {
-    /// The place of `key`, be it the vacant one for the first free place.
-    fn place(&self, key: K) -> Option<usize> {
+    /// The slot that holds `key`. `K::VACANT` finds the first free slot.
+    fn slot(&self, key: K) -> Option<usize> {
         self.keys.iter().position(|&other| other == key)
     }
 
-    /// The first place whose key resembles `key`. Without branches, since it cannot be predicted.
+    /// The first slot whose key resembles `key`. Branch-free, since the result cannot be predicted.
     #[inline(always)]
     fn candidate(&self, key: K) -> Option<usize> {
         let select =
@@ -73,11 +70,11 @@ impl<K: Key, V: Value, const WAYS: usize> Bucket<K, V, WAYS> {
         Some((0..WAYS).rev().fold(WAYS, select)).filter(|&way| way < WAYS)
     }
 
-    /// Takes an entry out; the last one comes in its place.
-    fn take(&mut self, place: usize) -> V {
-        let last = self.place(K::VACANT).unwrap_or(WAYS) - 1;
-        let value = self.values[place];
-        (self.keys[place], self.values[place]) = (self.keys[last], self.values[last]);
+    /// Removes an entry, and moves the last one into its slot.
+    fn take(&mut self, slot: usize) -> V {
+        let last = self.slot(K::VACANT).unwrap_or(WAYS) - 1;
+        let value = self.values[slot];
+        (self.keys[slot], self.values[slot]) = (self.keys[last], self.values[last]);
         (self.keys[last], self.values[last]) = (K::VACANT, V::VACANT);
         value
     }
@@ -88,33 +85,32 @@ impl<K: Key, V: Value, const WAYS: usize> Bucket<K, V, WAYS> {
 }
 
 impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
-    /// Bytes of a bucket.
+    /// The size of a bucket, in bytes.
     pub const BUCKET: usize = size_of::<Bucket<K, V, WAYS>>();
 
-    /// An empty table. The seed is to be random: whoever may name keys must not be able to choose
-    /// ones that share a bucket.
-    /// It must also use all 64 bits, in tests too. Keys are multiplied by it, so a small seed makes
-    /// insertion quadratic.
+    /// Creates an empty table. The seed must be random, so that an attacker cannot choose keys that share a bucket.
+    /// It must also use all 64 bits, in tests too: keys are multiplied by it, so a small seed makes insertion
+    /// quadratic.
     pub fn new(seed: u64) -> Self {
         Self { buckets: Pages::default(), bits: 1, seed: seed | 1, len: 0 }
     }
 
-    /// How many entries there are.
+    /// The number of entries.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are none.
+    /// Whether the table has no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// How many buckets there are: two to this power.
+    /// The base-2 logarithm of the number of buckets.
     pub fn bits(&self) -> u32 {
         self.bits
     }
 
-    /// Brings the bucket of `key` into the cache.
+    /// Prefetches the bucket of `key`.
     #[inline(always)]
     pub fn prefetch(&self, key: K) {
         if !self.is_empty()
@@ -124,7 +120,7 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         }
     }
 
-    /// What `key`, which is not the vacant one, leads to.
+    /// Looks up `key`, which must not be [`Key::VACANT`].
     #[inline(always)]
     pub fn find(&self, key: K) -> Option<V> {
         if self.is_empty() {
@@ -132,42 +128,42 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         }
         let bucket = self.buckets.row(self.bucket(key))?;
         match bucket.candidate(key) {
-            Some(place) if bucket.keys[place] == key => Some(bucket.values[place]),
+            Some(slot) if bucket.keys[slot] == key => Some(bucket.values[slot]),
             None if bucket.spilled == 0 => None,
-            _ => self.find_further(key),
+            _ => self.find_overflowed(key),
         }
     }
 
     #[cold]
     #[inline(never)]
-    fn find_further(&self, key: K) -> Option<V> {
-        let (index, place) = self.locate(key)?;
-        Some(self.buckets.row(index)?.values[place])
+    fn find_overflowed(&self, key: K) -> Option<V> {
+        let (index, slot) = self.locate(key)?;
+        Some(self.buckets.row(index)?.values[slot])
     }
 
-    /// Adds an entry, or changes what its key leads to.
+    /// Inserts an entry, or replaces its value.
     pub fn insert(&mut self, key: K, value: V) {
-        if let Some((index, place)) = self.locate(key) {
-            self.buckets.row_mut(index).values[place] = value;
+        if let Some((index, slot)) = self.locate(key) {
+            self.buckets.row_mut(index).values[slot] = value;
             return;
         }
         if (self.len + 1) * 4 > (WAYS << self.bits) * 3 {
             self.grow();
         }
-        self.put(key, value);
+        self.insert_new(key, value);
     }
 
-    /// Removes an entry; answers what its key led to.
+    /// Removes an entry, and returns its value.
     pub fn remove(&mut self, key: K) -> Option<V> {
-        let (index, place) = self.locate(key)?;
-        let mut passed = self.bucket(key);
-        while passed != index {
-            let bucket = self.buckets.row_mut(passed);
+        let (index, slot) = self.locate(key)?;
+        let mut skipped = self.bucket(key);
+        while skipped != index {
+            let bucket = self.buckets.row_mut(skipped);
             bucket.spilled -= u8::from(bucket.spilled < u8::MAX);
-            passed = self.next(passed);
+            skipped = self.next(skipped);
         }
         self.len -= 1;
-        Some(self.buckets.row_mut(index).take(place))
+        Some(self.buckets.row_mut(index).take(slot))
     }
 
     /// All entries, in no order.
@@ -175,14 +171,13 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         self.buckets.iter().flat_map(Bucket::entries)
     }
 
-    /// Where the entry of `key` is: bucket and place.
     fn locate(&self, key: K) -> Option<(usize, usize)> {
         let mut index = self.bucket(key);
-        // No further than once around, should every bucket have spilled.
+        // Visit each bucket at most once, even if all have overflowed.
         for _ in 0..1usize << self.bits {
             let bucket = self.buckets.row(index)?;
-            if let Some(place) = bucket.place(key) {
-                return Some((index, place));
+            if let Some(slot) = bucket.slot(key) {
+                return Some((index, slot));
             }
             if bucket.spilled == 0 {
                 return None;
@@ -192,13 +187,12 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         None
     }
 
-    /// Puts an entry that is not there into the first bucket with room for it.
-    fn put(&mut self, key: K, value: V) {
+    fn insert_new(&mut self, key: K, value: V) {
         let mut index = self.bucket(key);
         loop {
             let bucket = self.buckets.row_mut(index);
-            if let Some(place) = bucket.place(K::VACANT) {
-                (bucket.keys[place], bucket.values[place]) = (key, value);
+            if let Some(slot) = bucket.slot(K::VACANT) {
+                (bucket.keys[slot], bucket.values[slot]) = (key, value);
                 self.len += 1;
                 return;
             }
@@ -209,7 +203,7 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
 
     fn grow(&mut self) {
         let mut larger = Self { bits: self.bits + 1, ..Self::new(self.seed) };
-        self.iter().for_each(|(key, value)| larger.put(key, value));
+        self.iter().for_each(|(key, value)| larger.insert_new(key, value));
         *self = larger;
     }
 
@@ -217,7 +211,7 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         (index + 1) & ((1 << self.bits) - 1)
     }
 
-    /// Mixing goes upwards, so the bucket is in the upper bits.
+    /// Multiplication mixes towards the upper bits, so those select the bucket.
     #[inline(always)]
     fn bucket(&self, key: K) -> usize {
         #[expect(clippy::cast_possible_truncation, reason = "at most `bits` bits are left")]

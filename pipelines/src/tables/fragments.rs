@@ -12,21 +12,21 @@ use crate::packet::fragment::Fragment;
 use crate::packet::rewrite::Ends;
 use crate::tables::maglev::mix;
 
-/// Packets whose fragments are followed at a time. A newer one takes the place of an older one.
+/// The number of fragmented packets that are tracked at a time. On a collision the newer one wins.
 const ROWS: usize = 256;
-/// How long fragments are waited for (RFC 1122, 3.3.2).
+/// The reassembly timeout (RFC 1122, 3.3.2).
 const LIFETIME: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// How long a fragment that arrives before the first one waits for it.
 const REORDER_TIMEOUT: Nanos = Nanos::SECOND;
-/// The most datagrams that wait for their first fragments, and the most of one port.
+/// The maximum number of datagrams that wait for their first fragments, in total and per port.
 const MAX_WAITING: usize = 128;
 const MAX_WAITING_PER_PORT: usize = 16;
 
-/// What one worker knows of packets that come in fragments.
+/// One worker's table of fragmented packets and their NAT translations.
 pub struct Fragments {
     rows: Box<[Option<Row>]>,
     waiting: Vec<Waiting>,
-    /// When the engine is to walk the fragments that it holds.
+    /// When the engine must process its held fragments again.
     due: Nanos,
 }
 
@@ -34,7 +34,7 @@ pub struct Fragments {
 struct Row {
     key: Key,
     since: Nanos,
-    way: Translation,
+    translation: Translation,
 }
 
 /// A datagram without its first fragment.
@@ -45,7 +45,7 @@ struct Waiting {
     deadline: Nanos,
 }
 
-/// What the fragments of one packet have in common: addresses without ports.
+/// The fields that identify the fragments of one packet. The ports in `ends` are zero.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Key {
     segment: SegmentId,
@@ -54,28 +54,26 @@ struct Key {
     protocol: u8,
 }
 
-/// What was done to the first fragment.
 #[derive(Clone, Copy)]
 pub(crate) struct Translation {
-    /// Its addresses.
+    /// The translated IP addresses.
     pub(crate) ends: Ends,
-    /// Its stations.
+    /// The rewritten Ethernet header.
     pub(crate) l2: ethernet::Header,
-    /// Whether it went back to where it came from.
+    /// Whether the fragment was sent back out of its ingress port.
     pub(crate) returned: bool,
-    /// Bytes of layer 4 in it: others begin behind them.
-    pub(crate) reached: u16,
-    /// How it left, if it went outside or came from there.
-    pub(crate) leaves: Option<Verdict>,
+    /// The payload length of the first fragment. Later fragments must start at or beyond it.
+    pub(crate) first_len: u16,
+    /// The final verdict, for a packet to or from an external host.
+    pub(crate) verdict: Option<Verdict>,
 }
 
-/// What is known of a packet's other fragments.
 pub(crate) enum FragmentState {
-    /// They go this way.
-    Way(Translation),
-    /// The first one may still come.
-    Waits,
-    /// It has not come.
+    /// The first fragment had this translation.
+    Translated(Translation),
+    /// The first fragment may still arrive.
+    Waiting,
+    /// The first fragment did not arrive in time.
     Lost,
 }
 
@@ -90,16 +88,16 @@ impl Default for Fragments {
 }
 
 impl Fragments {
-    /// Notes what has become of the first one.
-    pub(crate) fn lead(
+    pub(crate) fn record_first(
         &mut self,
         segment: SegmentId,
         first: &Fragment,
-        way: Translation,
+        translation: Translation,
         now: Nanos,
     ) {
-        let (key, way) = (first.key(segment), Translation { reached: first.length, ..way });
-        self.rows[key.row()] = Some(Row { key, since: now, way });
+        let (key, translation) =
+            (first.key(segment), Translation { first_len: first.length, ..translation });
+        self.rows[key.row()] = Some(Row { key, since: now, translation });
         let key = first.key(SegmentId::NONE);
         if let Some(index) = self.waiting.iter().position(|waiting| waiting.key == key) {
             self.waiting.swap_remove(index);
@@ -107,34 +105,33 @@ impl Fragments {
         }
     }
 
-    /// The translation of a later one. If there is none yet, it `waits` within the quota of that port.
-    pub(crate) fn follow(
+    /// Looks up a non-first fragment. Without a translation yet, it may wait within the quota of `wait_port`.
+    pub(crate) fn find(
         &mut self,
         segment: SegmentId,
-        piece: &Fragment,
-        waits: Option<PortId>,
+        fragment: &Fragment,
+        wait_port: Option<PortId>,
         now: Nanos,
     ) -> Option<FragmentState> {
-        let key = piece.key(segment);
+        let key = fragment.key(segment);
         let row =
             self.rows[key.row()].filter(|row| row.key == key && now.since(row.since) < LIFETIME);
         if let Some(row) = row {
-            return Some(FragmentState::Way(row.way));
+            return Some(FragmentState::Translated(row.translation));
         }
-        let deadline = self.deadline(piece.key(SegmentId::NONE), waits?, now);
+        let deadline = self.deadline(fragment.key(SegmentId::NONE), wait_port?, now);
         let Some(deadline) = deadline.filter(|deadline| now < *deadline) else {
             return Some(FragmentState::Lost);
         };
         self.due = self.due.min(deadline);
-        Some(FragmentState::Waits)
+        Some(FragmentState::Waiting)
     }
 
-    /// When the held fragments are to be walked again.
     pub(crate) const fn due(&self) -> Nanos {
         self.due
     }
 
-    /// Notes that they are walked now. Those that wait on set the next time.
+    /// Notes that the held fragments are being processed. Those that keep waiting set the next due time.
     pub(crate) fn release(&mut self, now: Nanos) {
         self.due = Nanos(now.0 + REORDER_TIMEOUT.0);
     }
@@ -146,9 +143,9 @@ impl Fragments {
         if let Some(waiting) = self.waiting.iter().find(|waiting| waiting.key == key) {
             return Some(waiting.deadline);
         }
-        let of_port = self.waiting.iter().filter(|waiting| waiting.port == port).count();
+        let port_count = self.waiting.iter().filter(|waiting| waiting.port == port).count();
         let deadline = Nanos(now.0 + REORDER_TIMEOUT.0);
-        (self.waiting.len() < MAX_WAITING && of_port < MAX_WAITING_PER_PORT).then(|| {
+        (self.waiting.len() < MAX_WAITING && port_count < MAX_WAITING_PER_PORT).then(|| {
             self.waiting.push(Waiting { key, port, deadline });
             deadline
         })
@@ -156,9 +153,8 @@ impl Fragments {
 }
 
 impl Translation {
-    /// Whether a later piece claims bytes that the first one has.
-    pub(crate) const fn overlaps(&self, piece: &Fragment) -> bool {
-        piece.offset < self.reached
+    pub(crate) const fn overlaps(&self, fragment: &Fragment) -> bool {
+        fragment.offset < self.first_len
     }
 }
 

@@ -13,16 +13,16 @@ use crate::tables::maps::Neighbor;
 use crate::tables::pages::Pages;
 use crate::tables::{Segment, Tables, exact};
 
-/// What prunes the multicast of a segment.
+/// The IGMP and MLD snooping state of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snooping {
-    /// Where heddle hears listeners: its host stack's port there.
+    /// The host stack's port, which receives membership reports.
     pub host: PortId,
-    /// The ports that get every group, in the order of their numbers.
+    /// The sorted ports that receive every group.
     pub open: Vec<PortId>,
 }
 
-/// The groups that somebody listens to.
+/// The port list of each group that has members.
 pub type Keys = exact::Map<Neighbor, List, 4>;
 
 const _: () = assert!(Keys::BUCKET == 128);
@@ -31,28 +31,28 @@ impl exact::Value for List {
     const VACANT: Self = NO_MEMBERS;
 }
 
-/// The list of groups without members: only open ports get them.
+/// The list of a group without members, which only open ports receive.
 pub const NO_MEMBERS: List = List(u16::MAX - 1);
 
 /// The maximum number of port lists.
 pub const MAX_LISTS: usize = 65_000;
 
-/// Who wants which group: lists of ports, by segment and group. A copy shares what is not changed.
+/// The member ports of each multicast group, by segment and group address. Clones share unchanged pages.
 #[derive(Debug, Clone)]
 pub struct Groups {
     keys: Keys,
     lists: Pages<Slot>,
-    /// The free place that is used next.
+    /// The head of the free list.
     free: Option<u16>,
-    /// Places that were used at some time.
+    /// The number of slots that have ever been allocated.
     used: u16,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Slot {
-    /// The ports of a group, in the order of their numbers.
+    /// The sorted member ports of a group.
     Taken(Arc<[PortId]>),
-    /// Nothing, and which place is free as well.
+    /// A free slot, with the next one in the free list.
     Free(Option<u16>),
 }
 
@@ -63,12 +63,12 @@ impl Default for Slot {
 }
 
 impl Groups {
-    /// No group. The seed is to be random: see [`Map::new`](exact::Map::new).
+    /// Creates an empty table. The seed must be random: see [`Map::new`](exact::Map::new).
     pub fn new(seed: u64) -> Self {
         Self { keys: Keys::new(seed), lists: Pages::default(), free: None, used: 0 }
     }
 
-    /// The list of a group; [`NO_MEMBERS`] if nobody has asked for it.
+    /// The port list of a group; [`NO_MEMBERS`] if it has no members.
     #[inline]
     pub fn find(&self, group: Neighbor) -> List {
         self.keys.find(group).unwrap_or(NO_MEMBERS)
@@ -83,10 +83,10 @@ impl Groups {
         }
     }
 
-    /// Says who wants a group, in the order of their numbers; nobody takes it out. Answers whether
-    /// there was room: without, only open ports get it.
+    /// Sets a group's sorted member ports; an empty slice removes the group. Returns false if the table is full, in
+    /// which case only open ports receive the group.
     pub fn set(&mut self, group: Neighbor, ports: &[PortId]) -> bool {
-        let place = match (self.keys.find(group), ports) {
+        let slot = match (self.keys.find(group), ports) {
             (None, []) => return true,
             (Some(List(list)), []) => {
                 self.keys.remove(group);
@@ -99,12 +99,12 @@ impl Groups {
                 None => return false,
             },
         };
-        *self.lists.row_mut(place.into()) = Slot::Taken(ports.into());
-        self.keys.insert(group, List(place));
+        *self.lists.row_mut(slot.into()) = Slot::Taken(ports.into());
+        self.keys.insert(group, List(slot));
         true
     }
 
-    /// All groups with who wants them, in no order.
+    /// All groups with their member ports, in no order.
     pub fn iter(&self) -> impl Iterator<Item = (Neighbor, &[PortId])> {
         self.keys.iter().map(|(group, list)| (group, self.ports(list)))
     }
@@ -124,7 +124,7 @@ impl Groups {
 }
 
 impl Tables {
-    /// How many ways out a flood may have.
+    /// An upper bound on the number of egress ports of a flood.
     #[inline]
     pub fn ways(&self, (segment, list): (SegmentId, List)) -> usize {
         match (self.segment(segment), list) {
@@ -134,19 +134,19 @@ impl Tables {
         }
     }
 
-    /// One of them; each port is named once.
+    /// The egress port at `index` of a flood. Each port occurs at most once.
     #[inline(always)]
     pub fn way(&self, (segment, list): (SegmentId, List), index: usize) -> Option<PortId> {
         let row = self.segment(segment)?;
         if list == List::ALL {
             row.members.get(index).copied()
         } else {
-            self.wanted(row, list, index)
+            self.member_port(row, list, index)
         }
     }
 
     #[inline(never)]
-    fn wanted(&self, row: &Segment, list: List, index: usize) -> Option<PortId> {
+    fn member_port(&self, row: &Segment, list: List, index: usize) -> Option<PortId> {
         let open = row.open();
         if let Some(port) = open.get(index) {
             return Some(*port);
@@ -179,7 +179,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lists_agree_with_a_map(
+        fn group_table_agrees_with_a_hash_map(
             steps in prop::collection::vec(
                 (1u16..4, 0u16..67, prop::collection::btree_set(0u16..9, 0..4)), 0..1000)
         ) {
@@ -195,17 +195,17 @@ mod tests {
             }
             let all: HashMap<_, _> = groups.iter().map(|(key, ports)| (key, ports.to_vec())).collect();
             prop_assert_eq!(&all, &model);
-            prop_assert!(usize::from(groups.used) <= 3 * 67, "places are used again");
+            prop_assert!(usize::from(groups.used) <= 3 * 67, "slots are reused");
         }
     }
 
     #[test]
-    fn there_is_an_end_of_lists() {
+    fn full_table_refuses_new_groups_until_one_is_removed() {
         let mut groups = Groups::new(0x9e37_79b9_7f4a_7c15);
-        let most = u16::try_from(MAX_LISTS).unwrap();
-        assert!((0..most).all(|group| groups.set(key(1, group), &[PortId(3)])));
+        let max = u16::try_from(MAX_LISTS).unwrap();
+        assert!((0..max).all(|group| groups.set(key(1, group), &[PortId(3)])));
         assert!(!groups.set(key(2, 0), &[PortId(3)]));
-        assert!(groups.set(key(1, 67), &[PortId(4)]), "who is there may change");
+        assert!(groups.set(key(1, 67), &[PortId(4)]), "an existing group can still change");
         assert!(groups.set(key(1, 257), &[]) && groups.set(key(2, 0), &[PortId(3)]));
         assert_eq!(groups.ports(groups.find(key(2, 0))), [PortId(3)]);
         assert_eq!(groups.find(key(1, 257)), NO_MEMBERS);

@@ -9,12 +9,13 @@ use crate::packet::address::Address;
 use crate::tables::maglev::mix;
 use crate::tables::routes::Subnet;
 
-/// What the host's kernel exchanges with networks, beside [`KernelEgress`](super::snat::KernelEgress).
+/// The host kernel's routes into networks and its entries for published ports. See also
+/// [`KernelEgress`](super::snat::KernelEgress).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostLink {
     /// The subnets that the host has routes to. They do not overlap, and are sorted.
     pub routes: Arc<Vec<(Subnet, SegmentId)>>,
-    /// One for each IP version.
+    /// The published-port entry for each IP version.
     pub entries: Vec<Entry>,
     /// Whether replies of published ports go to the kernel even if their requests came by AF_XDP:
     /// the underlay has switched to sockets since.
@@ -48,17 +49,18 @@ impl HostLink {
 
     /// Whether the host's route to an address leads into this network.
     pub fn routes_to(&self, segment: SegmentId, address: Address) -> bool {
-        self.route(address).is_some_and(|(_, own)| *own == segment)
+        self.route(address).is_some_and(|(_, route_segment)| *route_segment == segment)
     }
 
-    /// Whether that route leads to the network's host port.
+    /// Whether the host's route to an address leads to this network's host port.
     pub(crate) fn is_on_link(&self, segment: SegmentId, address: Address) -> bool {
-        self.route(address).is_some_and(|(subnet, own)| *own == segment && subnet.is_on_link)
+        self.route(address)
+            .is_some_and(|(subnet, route_segment)| *route_segment == segment && subnet.is_on_link)
     }
 
     /// The entry of an address's IP version.
-    pub(crate) fn entry(&self, like: Address) -> Option<Entry> {
-        self.entries.iter().copied().find(|entry| entry.target.is_v4() == like.is_v4())
+    pub(crate) fn entry(&self, address: Address) -> Option<Entry> {
+        self.entries.iter().copied().find(|entry| entry.target.is_v4() == address.is_v4())
     }
 }
 
@@ -76,7 +78,6 @@ pub fn alias(host: Address, is_v4: bool) -> Address {
     Address::from_words(if is_v4 { [0, ALIASES_V4 | bits & 0xff_ffff] } else { [ALIASES_V6, bits] })
 }
 
-/// Whether an address is an [`alias`].
 pub(crate) fn is_alias(address: Address) -> bool {
     let [high, low] = address.to_words();
     high == ALIASES_V6 || high == 0 && low >> 24 == ALIASES_V4 >> 24

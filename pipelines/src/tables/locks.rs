@@ -2,7 +2,6 @@
 
 use dataplane::sync::{AtomicU64, Ordering};
 
-/// A lock bit per bucket.
 pub(crate) struct Locks(Box<[AtomicU64]>);
 
 impl Locks {
@@ -10,7 +9,6 @@ impl Locks {
         Self((0..buckets.div_ceil(64)).map(|_| AtomicU64::new(0)).collect())
     }
 
-    /// Locks a bucket, unless somebody else has it.
     pub(crate) fn try_one(&self, bucket: usize) -> Option<Locked<'_>> {
         let word = &self.0[bucket / 64];
         let bit = 1 << (bucket % 64);
@@ -19,15 +17,14 @@ impl Locks {
 
     /// Locks two buckets, which may be the same.
     pub(crate) fn try_both(&self, first: usize, second: usize) -> Option<[Option<Locked<'_>>; 2]> {
-        let one = self.try_one(first)?;
+        let first_guard = self.try_one(first)?;
         if first == second {
-            return Some([Some(one), None]);
+            return Some([Some(first_guard), None]);
         }
-        Some([Some(one), Some(self.try_one(second)?)])
+        Some([Some(first_guard), Some(self.try_one(second)?)])
     }
 }
 
-/// A bucket's lock, given back when dropped.
 pub(crate) struct Locked<'a> {
     word: &'a AtomicU64,
     bit: u64,

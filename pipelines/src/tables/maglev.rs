@@ -20,16 +20,16 @@ pub struct Ring(Storage);
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Storage {
     Compact(Compact),
-    /// 128 KiB.
+    /// The full table: 128 KiB.
     Whole(Arc<[u16]>),
 }
 
-/// What a ring is made for.
+/// A backend, as the input of a Maglev table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
-    /// A hash of what makes it the same backend everywhere and always.
+    /// A hash that identifies the backend on every host and across restarts.
     pub identity: u64,
-    /// Its share beside others'; zero for none.
+    /// The relative weight; zero gets no slots.
     pub weight: u16,
 }
 
@@ -44,13 +44,14 @@ struct Permutation {
 const FREE: u16 = u16::MAX;
 
 impl Ring {
-    /// The table of these candidates; `None` if none has a share.
+    /// Builds the table; `None` if no candidate has a weight.
     pub fn new(candidates: &[Candidate]) -> Option<Self> {
         (candidates.len() < usize::from(FREE)).then_some(())?;
-        let mut sharing: Vec<_> = (0..).zip(candidates).filter(|(_, one)| one.weight > 0).collect();
-        // Turns go by identity, so that the order of the list does not matter.
-        sharing.sort_by_key(|(_, one)| one.identity);
-        let permutations: Vec<_> = sharing.into_iter().map(Permutation::of).collect();
+        let mut weighted: Vec<_> =
+            (0..).zip(candidates).filter(|(_, candidate)| candidate.weight > 0).collect();
+        // Sort by identity, so that the order of the list does not matter.
+        weighted.sort_by_key(|(_, candidate)| candidate.identity);
+        let permutations: Vec<_> = weighted.into_iter().map(Permutation::of).collect();
         let owners = fill(&permutations)?;
         let number = |index: &u16| permutations[usize::from(*index)].number;
         Some(Self(match Compact::of(&permutations, &owners) {
@@ -62,7 +63,7 @@ impl Ring {
     /// The number of the candidate that a flow goes to.
     #[inline(always)]
     pub fn pick(&self, flow: u64) -> usize {
-        self.owner(below(flow, SIZE)).into()
+        self.owner(scale_hash(flow, SIZE)).into()
     }
 
     #[inline(always)]
@@ -78,8 +79,8 @@ impl Permutation {
     fn of((number, candidate): (u16, &Candidate)) -> Self {
         Self {
             number,
-            offset: below(mix(candidate.identity), SIZE),
-            step: 1 + below(mix(candidate.identity ^ u64::MAX), SIZE - 1),
+            offset: scale_hash(mix(candidate.identity), SIZE),
+            step: 1 + scale_hash(mix(candidate.identity ^ u64::MAX), SIZE - 1),
             weight: candidate.weight.into(),
         }
     }
@@ -93,22 +94,25 @@ impl Permutation {
 
 /// The index of each slot's owner: in turn, each permutation takes its first free slot. `None` if there is none.
 fn fill(permutations: &[Permutation]) -> Option<Vec<u16>> {
-    let heaviest = permutations.iter().map(|one| one.weight).max()?;
-    let mut progress: Vec<_> = permutations.iter().map(|one| (one.offset, 0)).collect();
+    let heaviest = permutations.iter().map(|permutation| permutation.weight).max()?;
+    let mut progress: Vec<_> =
+        permutations.iter().map(|permutation| (permutation.offset, 0)).collect();
     let (mut owners, mut free) = (vec![FREE; RING_SIZE], RING_SIZE);
     loop {
-        for (index, (one, (next, credit))) in (0..).zip(permutations.iter().zip(&mut progress)) {
-            // Those of less weight miss turns.
-            *credit += one.weight;
+        for (index, (permutation, (next, credit))) in
+            (0..).zip(permutations.iter().zip(&mut progress))
+        {
+            // Candidates with a lower weight skip turns.
+            *credit += permutation.weight;
             if *credit < heaviest {
                 continue;
             }
             *credit -= heaviest;
             let mut slot = *next;
             while owners[slot as usize] != FREE {
-                slot = one.after(slot);
+                slot = permutation.after(slot);
             }
-            (owners[slot as usize], *next) = (index, one.after(slot));
+            (owners[slot as usize], *next) = (index, permutation.after(slot));
             free -= 1;
             if free == 0 {
                 return Some(owners);
@@ -119,12 +123,12 @@ fn fill(permutations: &[Permutation]) -> Option<Vec<u16>> {
 
 /// Maps a hash to the numbers below `limit`.
 #[inline(always)]
-fn below(hash: u64, limit: u32) -> u32 {
+fn scale_hash(hash: u64, limit: u32) -> u32 {
     u32::try_from(((hash >> 32) * u64::from(limit)) >> 32).unwrap_or_default()
 }
 
-/// All bits depend on all (G. Steele and others: Fast splittable pseudorandom number generators,
-/// 2014, with D. Stafford's constants).
+/// The SplitMix64 finaliser (G. Steele and others: Fast splittable pseudorandom number generators, 2014, with D.
+/// Stafford's constants).
 pub const fn mix(word: u64) -> u64 {
     let word = (word ^ word >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ word >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -143,47 +147,54 @@ mod tests {
         (0..SIZE).map(|slot| ring.owner(slot)).collect()
     }
 
-    /// The table of release 713f164, by its code.
+    /// The table as the code of release 713f164 builds it.
     fn released(candidates: &[Candidate]) -> Vec<u16> {
-        let below = |hash: u64, limit| usize::try_from(((hash >> 32) * limit) >> 32).unwrap();
-        let heaviest = candidates.iter().map(|one| u32::from(one.weight)).max().unwrap();
-        let start = |(number, one): (u16, &Candidate)| {
-            let next = below(mix(one.identity), 65_537);
-            (number, *one, next, 1 + below(mix(one.identity ^ u64::MAX), 65_536), 0)
+        let scale_hash = |hash: u64, limit| usize::try_from(((hash >> 32) * limit) >> 32).unwrap();
+        let heaviest =
+            candidates.iter().map(|candidate| u32::from(candidate.weight)).max().unwrap();
+        let start = |(number, candidate): (u16, &Candidate)| {
+            let next = scale_hash(mix(candidate.identity), 65_537);
+            (
+                number,
+                *candidate,
+                next,
+                1 + scale_hash(mix(candidate.identity ^ u64::MAX), 65_536),
+                0,
+            )
         };
         let mut walks: Vec<_> = (0..).zip(candidates).map(start).collect();
-        walks.sort_by_key(|(_, one, ..)| one.identity);
-        let (mut places, mut free) = (vec![u16::MAX; 65_537], 65_537);
+        walks.sort_by_key(|(_, candidate, ..)| candidate.identity);
+        let (mut slots, mut free) = (vec![u16::MAX; 65_537], 65_537);
         loop {
-            for (number, one, next, step, credit) in &mut walks {
-                *credit += u32::from(one.weight);
+            for (number, candidate, next, step, credit) in &mut walks {
+                *credit += u32::from(candidate.weight);
                 if *credit < heaviest {
                     continue;
                 }
                 *credit -= heaviest;
-                while places[*next] != u16::MAX {
+                while slots[*next] != u16::MAX {
                     *next = (*next + *step) % 65_537;
                 }
-                places[*next] = *number;
+                slots[*next] = *number;
                 free -= 1;
                 if free == 0 {
-                    return places;
+                    return slots;
                 }
             }
         }
     }
 
     #[test]
-    fn every_slot_has_the_owner_that_the_release_chooses() {
+    fn table_is_identical_to_that_of_the_last_release() {
         let weights: [&[u16]; 5] = [&[1], &[7], &[1, 2, 5], &[3, 0, 3], &[1, u16::MAX, 100]];
         for (case, count) in (0..).zip([1, 2, 2, 2, 2, 3, 3, 5, 17, 32, 33, 67]) {
             for (weights, seed) in weights.iter().zip(0..) {
-                let identities = (0..count).map(|own| mix(case) ^ seed << 32 ^ own);
+                let identities = (0..count).map(|identity| mix(case) ^ seed << 32 ^ identity);
                 let pairs = identities.zip(weights.iter().copied().cycle());
                 assert_released(pairs.map(|(identity, weight)| Candidate { identity, weight }));
             }
         }
-        // The formula cannot tell these apart.
+        // Identical candidates, which the compact formula cannot distinguish.
         for copies in [2, 3] {
             assert_released(std::iter::repeat_n(Candidate { identity: 67, weight: 1 }, copies));
         }
@@ -202,8 +213,8 @@ mod tests {
     #[test]
     fn tables_of_two_candidates_take_a_few_hundred_bytes() {
         for weight in [1, 3] {
-            let bytes = |own| {
-                let pair = [(own, 1), (own + 1000, weight)];
+            let bytes = |identity| {
+                let pair = [(identity, 1), (identity + 1000, weight)];
                 match Ring::new(&pair.map(|(identity, weight)| Candidate { identity, weight })) {
                     Some(Ring(Storage::Compact(compact))) => compact.bytes(),
                     _ => 2 * RING_SIZE,
@@ -228,9 +239,9 @@ mod tests {
 
     #[test]
     fn shares_follow_weights() {
-        let mut some = candidates(4);
-        (some[0].weight, some[1].weight, some[2].weight) = (6, 3, 0);
-        let shares = shares(&Ring::new(&some).unwrap(), 4);
+        let mut weighted = candidates(4);
+        (weighted[0].weight, weighted[1].weight, weighted[2].weight) = (6, 3, 0);
+        let shares = shares(&Ring::new(&weighted).unwrap(), 4);
         assert_eq!(shares[2], 0);
         for (share, expected) in shares.iter().zip([0.6, 0.3, 0.0, 0.1]) {
             assert!((*share as f64 / RING_SIZE as f64 - expected).abs() < 0.001, "{shares:?}");
@@ -238,16 +249,16 @@ mod tests {
     }
 
     #[test]
-    fn one_of_a_hundred_that_goes_moves_few_others() {
+    fn removing_one_backend_moves_few_other_flows() {
         let all = candidates(100);
         let (before, after) = (Ring::new(&all).unwrap(), Ring::new(&all[..99]).unwrap());
         let kept = |(before, after): &(&u16, &u16)| **before == 99 || before == after;
         let moved = RING_SIZE - owners(&before).iter().zip(&owners(&after)).filter(kept).count();
-        assert!(moved * 50 < RING_SIZE, "{moved} places");
+        assert!(moved * 50 < RING_SIZE, "{moved} slots");
     }
 
     #[test]
-    fn the_order_of_the_list_does_not_matter() {
+    fn backend_order_does_not_affect_the_table() {
         let identities = |all: Vec<Candidate>| -> Vec<u64> {
             owners(&Ring::new(&all).unwrap())
                 .iter()
@@ -259,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_picked_of_none() {
+    fn ring_needs_a_weighted_backend_and_picks_each() {
         assert_eq!(Ring::new(&[]), None);
         assert_eq!(Ring::new(&[Candidate { identity: 1, weight: 0 }]), None);
         let ring = Ring::new(&candidates(3)).unwrap();

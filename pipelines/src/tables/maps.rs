@@ -38,7 +38,7 @@ const _: () = assert!(Neighbors::BUCKET == 128);
 pub struct Neighbor {
     /// The segment.
     pub segment: SegmentId,
-    /// The address in it.
+    /// The IP address.
     pub address: Address,
 }
 
@@ -62,7 +62,7 @@ impl exact::Value for MacAddr {
     const VACANT: Self = Self([0; 6]);
 }
 
-/// The segment of each VXLAN network; `None` is nobody's.
+/// The segment of each VNI. `None` marks a free slot.
 pub type Vnis = exact::Map<Option<Vni>, SegmentId, 6>;
 
 const _: () = assert!(Vnis::BUCKET == 64);
@@ -98,7 +98,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn neighbors_agree_with_a_map(
+        fn neighbor_table_agrees_with_a_hash_map(
             steps in prop::collection::vec(
                 (1u16..4, 0u32..257, any::<bool>(), any::<bool>(), 0u64..9), 0..1000)
         ) {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_are_found_by_their_identifier() {
+    fn segments_are_found_by_vni() {
         let mut vnis = Vnis::new(0x9e37_79b9_7f4a_7c15);
         for number in 0..2000u16 {
             vnis.insert(Vni::new(4096 + u32::from(number)), SegmentId(number + 1));

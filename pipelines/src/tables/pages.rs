@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-/// Rows of one page.
+/// Rows per page.
 const ROWS: usize = 64;
 
-/// An array of rows, cheap to copy and to change in few places: one load more than a flat one.
+/// An array that is cheap to clone and to change in a few places. A read costs one load more than in a flat array.
 #[derive(Debug, Clone)]
 pub struct Pages<T> {
     pages: Vec<Arc<[T; ROWS]>>,
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_copies_one_page() {
+    fn write_copies_only_one_page() {
         let mut old = Pages::default();
         for index in 0..257 {
             *old.row_mut(index) = index;

@@ -14,7 +14,7 @@ pub(crate) static ALL: PortFilter = PortFilter([const { AtomicU8::new(1) }; SLOT
 impl PortFilter {
     #[inline(always)]
     pub(crate) fn insert(&self, port: u16) {
-        // Other workers keep the cache line if nothing is stored.
+        // Avoid the store if possible, so that other workers keep the cache line.
         if !self.may_contain(port) {
             self.slot(port).store(1, Relaxed);
         }
@@ -40,7 +40,7 @@ impl Default for PortFilter {
 
 impl PartialEq for PortFilter {
     fn eq(&self, other: &Self) -> bool {
-        self.0.iter().zip(&other.0).all(|(own, other)| own.load(Relaxed) == other.load(Relaxed))
+        self.0.iter().zip(&other.0).all(|(slot, other)| slot.load(Relaxed) == other.load(Relaxed))
     }
 }
 

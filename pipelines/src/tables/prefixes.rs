@@ -11,11 +11,11 @@ use crate::packet::address::{self, Address};
 /// The next hop's MAC address for external destinations; `None` where the host's kernel routes.
 pub type NextHops = Prefixes<Option<MacAddr>>;
 
-/// Values by prefix, of IPv6 and of IPv4.
+/// A longest-prefix-match table for IPv6 and IPv4.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prefixes<T>([Vec<Length<T>>; 2]);
 
-/// The prefixes of one length, in order. Longer ones come first.
+/// The sorted prefixes of one length. Longer lengths come first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Length<T> {
     mask: u128,
@@ -23,7 +23,8 @@ struct Length<T> {
 }
 
 impl<T: Copy> Prefixes<T> {
-    /// Those of prefixes, each with an address of it and its length in bits. Of two for one prefix the later one counts.
+    /// Builds the table from prefixes, each an address and a length in bits. For a repeated prefix, the last value
+    /// wins.
     pub fn new(values: impl IntoIterator<Item = ((IpAddr, u8), T)>) -> Self {
         let key = |prefix: (IpAddr, u8)| {
             let (network, mask) = address::prefix(prefix);
@@ -31,24 +32,24 @@ impl<T: Copy> Prefixes<T> {
         };
         let sorted: BTreeMap<_, _> =
             values.into_iter().map(|(prefix, value)| (key(prefix), value)).collect();
-        let mut both = [Vec::<Length<T>>::new(), Vec::new()];
+        let mut by_version = [Vec::<Length<T>>::new(), Vec::new()];
         for ((is_v4, Reverse(mask), network), value) in sorted {
-            let lengths = &mut both[usize::from(is_v4)];
+            let lengths = &mut by_version[usize::from(is_v4)];
             match lengths.last_mut().filter(|length| length.mask == mask) {
                 Some(length) => length.values.push((network, value)),
                 None => lengths.push(Length { mask, values: vec![(network, value)] }),
             }
         }
-        Self(both)
+        Self(by_version)
     }
 
-    /// What the longest prefix has that an address is of.
+    /// The value of the longest prefix that contains `address`.
     #[inline]
     pub fn find(&self, address: Address) -> Option<T> {
         let bits = address::bits(address);
         let value = |Length { mask, values }: &Length<T>| {
-            let place = values.binary_search_by_key(&(bits & mask), |(network, _)| *network);
-            place.ok().map(|place| values[place].1)
+            let index = values.binary_search_by_key(&(bits & mask), |(network, _)| *network);
+            index.ok().map(|index| values[index].1)
         };
         self.0[usize::from(address.is_v4())].iter().find_map(value)
     }
@@ -62,7 +63,7 @@ mod tests {
 
     use super::*;
 
-    /// Few bits that differ, so that prefixes have each other.
+    /// Few distinct bits, so that prefixes nest.
     fn address() -> impl Strategy<Value = IpAddr> {
         (any::<bool>(), 0_u8..8, 0_u8..8).prop_map(|(is_v4, first, last)| match is_v4 {
             true => Ipv4Addr::new(first << 5, 0, 0, last).into(),
@@ -79,10 +80,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_longest_prefix_counts(
+        fn longest_prefix_wins(
             prefixes in prop::collection::vec(prefix(), 0..20), address in address()
         ) {
-            let has = |(_, (network, length)): &(usize, &(IpAddr, u8))| {
+            let contains = |(_, (network, length)): &(usize, &(IpAddr, u8))| {
                 let is_same = |a: u128, b: u128, bits: u32| {
                     a.checked_shr(bits - u32::from(*length)) == b.checked_shr(bits - u32::from(*length))
                 };
@@ -96,8 +97,8 @@ mod tests {
                     _ => false,
                 }
             };
-            let with = prefixes.iter().enumerate().filter(has);
-            let longest = with.max_by_key(|(_, (_, length))| *length).map(|(number, _)| number);
+            let matching = prefixes.iter().enumerate().filter(contains);
+            let longest = matching.max_by_key(|(_, (_, length))| *length).map(|(number, _)| number);
             let numbered = (0..).zip(&prefixes).map(|(number, prefix)| (*prefix, number));
             prop_assert_eq!(Prefixes::new(numbered).find(address.into()), longest);
         }

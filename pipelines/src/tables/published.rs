@@ -10,7 +10,7 @@ use crate::tables::maglev::mix;
 pub struct Frontend {
     /// TCP or UDP.
     pub protocol: u8,
-    /// Whether it is one of IPv4 addresses.
+    /// Whether the port is published on IPv4, not IPv6.
     pub is_v4: bool,
     /// Stands for the host address of a port that is published there alone, and only to local
     /// backends; see [`Frontend::slot_for`]. Zero for every other port.
@@ -27,7 +27,7 @@ const SLOT_BITS: u32 = 20;
 const SLOT_MASK: u64 = (1 << SLOT_BITS) - 1;
 
 impl Frontend {
-    /// That at a host's address and port.
+    /// The frontend at a host's address and port.
     #[inline(always)]
     pub fn at(protocol: u8, socket: Socket) -> Self {
         let slot = Self::slot_of(socket.address).unwrap_or(0);
@@ -60,23 +60,22 @@ impl Frontend {
     }
 }
 
-/// What this host has published.
+/// The published ports of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Published {
-    /// The underlay's port, by which clients come if AF_XDP drives it; no port's number without one.
+    /// The underlay's port, on which clients arrive if it uses AF_XDP; an unused number if there is no underlay.
     pub underlay: PortId,
-    /// The station of its device.
+    /// The MAC address of the underlay's device.
     pub station: MacAddr,
-    /// Its addresses: at most one of each IP version.
+    /// The underlay's addresses: at most one of each IP version.
     pub addresses: Vec<Address>,
-    /// The network that each leads to, in order.
+    /// The network of each published port, sorted by port.
     pub entrances: Vec<(Frontend, SegmentId)>,
 }
 
 impl Published {
-    /// The network that a published port leads to.
-    pub(crate) fn find(&self, entrance: Frontend) -> Option<SegmentId> {
-        let place = self.entrances.binary_search_by_key(&entrance, |(own, _)| *own).ok()?;
-        Some(self.entrances[place].1)
+    pub(crate) fn find(&self, frontend: Frontend) -> Option<SegmentId> {
+        let index = self.entrances.binary_search_by_key(&frontend, |(key, _)| *key).ok()?;
+        Some(self.entrances[index].1)
     }
 }

@@ -10,8 +10,8 @@ use crate::tables::conntrack::probe;
 /// form): the time at which the next frame is due moves on by one interval per frame, and may run
 /// ahead of the clock by the burst.
 ///
-/// One per port, shared by the workers: what it limits is flooded to every port, so that one
-/// compare-and-swap is the least of it.
+/// All workers share a port's limiter. It limits flooded frames, whose copies cost far more than its
+/// compare-and-swap.
 #[derive(Debug)]
 pub struct RateLimiter {
     interval_ns: u64,
@@ -20,7 +20,7 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// At most `per_second` frames a second, and a burst of a tenth of a second's, at least one.
+    /// Allows `per_second` frames a second, with a burst of a tenth of that, and at least one.
     pub fn new(per_second: u64) -> Self {
         let interval_ns = 1_000_000_000 / per_second.max(1);
         let burst = (per_second / 10).max(1);
@@ -33,7 +33,7 @@ impl RateLimiter {
             let conforms = due <= now.0.saturating_add(self.tolerance_ns);
             conforms.then(|| due.max(now.0).saturating_add(self.interval_ns))
         };
-        // Another worker's frame counts first when it was faster; both are counted.
+        // `fetch_update` retries if another worker's frame came first, so both are counted.
         probe::is_running()
             || self.due_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, step).is_ok()
     }
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_holds_over_any_second_after_the_burst() {
+    fn sustained_rate_is_enforced_after_the_burst() {
         let storm = RateLimiter::new(1000);
         let admitted = |from: u64, to: u64| {
             (from..to).step_by(10_000).filter(|&ns| storm.admits(Nanos(ns))).count()
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_frame_always_passes_after_a_pause() {
+    fn one_frame_passes_after_an_idle_interval() {
         let storm = RateLimiter::new(1);
         assert!(storm.admits(Nanos(1_000_000_000)));
         assert!(!storm.admits(Nanos(1_500_000_000)));

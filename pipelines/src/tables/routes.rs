@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use crate::packet::address::{Address, bits, prefix};
 
-/// What the gateway of a network passes on.
+/// The routing configuration of a network's gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Routes {
     /// The network's subnets.
     pub subnets: Vec<Subnet>,
-    /// Whether endpoints reach what is outside of them.
+    /// Whether endpoints may reach addresses outside these subnets.
     pub lead_out: bool,
 }
 
@@ -19,7 +19,7 @@ impl Routes {
     }
 }
 
-/// A subnet, and who heddle is there.
+/// A subnet and the gateway's address in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subnet {
     network: u128,
@@ -30,19 +30,19 @@ pub struct Subnet {
 }
 
 impl Subnet {
-    /// That of an address and the length of its prefix.
+    /// Creates a subnet from an address and a prefix length.
     pub fn new(subnet: (IpAddr, u8), gateway: Option<IpAddr>) -> Self {
         let (network, mask) = prefix(subnet);
         Self { network, mask, gateway, is_on_link: false }
     }
 
-    /// The same as a route of the host that leads to the network's host port.
+    /// Marks the subnet as a host route that leads to the network's host port.
     #[must_use]
     pub const fn on_link(self) -> Self {
         Self { is_on_link: true, ..self }
     }
 
-    /// Its lowest address.
+    /// The lowest address of the subnet.
     pub const fn first(&self) -> Address {
         Address::v6(self.network.to_be_bytes())
     }

@@ -13,109 +13,108 @@ use crate::tables::maglev::{Candidate, Ring, mix};
 use crate::tables::port_filter::PortFilter;
 use crate::tables::published::Frontend;
 
-/// What listens in one network, in order.
+/// The services of one network. All lists are sorted.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Services {
     listeners: Vec<(Listener, Arc<Service>)>,
-    /// What those of them that are published lead to from outside, in order.
+    /// The service behind each published port.
     published: Vec<(Frontend, Arc<Service>)>,
-    /// Where backends are, in order.
+    /// The sockets of all backends.
     backends: Vec<Listener>,
-    /// Their ports, with those of ranges. Most packets are for others.
+    /// The backends' ports, including ranges. It quickly excludes most packets.
     ports: Arc<PortFilter>,
     /// The backends of port ranges, each with the number of ports after its first.
     ranges: Vec<(Listener, u16)>,
-    /// Whether backends of any see the gateway in place of clients from outside.
+    /// Whether any service SNATs external clients to the gateway's address.
     pub(crate) masquerade: bool,
-    /// The listeners that are published, in order, each with the first of its published ports.
+    /// The published listeners, each with its first published port.
     frontends: Vec<(Listener, Frontend)>,
-    /// The same in the order of those.
+    /// The same pairs, sorted by published port.
     vips: Vec<(Frontend, Listener)>,
 }
 
-/// Where a service is reached.
+/// The protocol, VIP and port of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Listener {
     /// TCP, UDP or SCTP.
     pub protocol: u8,
-    /// Its virtual IP address, and its port.
+    /// The virtual IP address and port.
     pub socket: Socket,
 }
 
-/// Who answers, and how flows are shared out among them.
+/// A service's backends and its load-balancing state.
 pub struct Service {
     backends: Vec<Backend>,
     settings: Settings,
-    /// Of a port range: its first port, and how many follow. Each leads to the port that is as far
-    /// from a backend's own.
+    /// For a port range: the first port, and how many follow. Each maps to the backend's port at the same offset.
     first: u16,
-    more: u16,
-    /// `None` if at most one of them takes new connections.
+    extra_ports: u16,
+    /// `None` if at most one backend accepts new connections.
     ring: Option<Ring>,
-    /// Whether it is that of another port.
+    /// Whether the ring is shared with another port of the service.
     is_shared: bool,
-    /// How many connections each has: what control has counted, and those that have begun since.
+    /// The connections of each backend: the control plane's last count, plus those started since.
     loads: Box<[AtomicU32]>,
 }
 
-/// One that answers.
+/// A backend of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backend {
-    /// Its own address and port, of the service's IP version.
+    /// The backend's address and port, of the service's IP version.
     pub socket: Socket,
-    /// Its station.
+    /// The backend's MAC address.
     pub station: MacAddr,
-    /// Its share beside others'; zero for no new connections.
+    /// The relative weight; zero for no new connections.
     pub weight: u16,
 }
 
 /// How a service treats connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
-    /// Which backend a new one goes to.
+    /// The load-balancing algorithm.
     pub balance: Balance,
-    /// How long a client's next one goes where its last one went; `None` if that does not count.
+    /// The session affinity timeout; `None` turns affinity off.
     pub affinity: Option<IdleTimeout>,
-    /// How long one lives without a packet.
+    /// The idle timeout of connections.
     pub idle: IdleTimeout,
-    /// Whether backends see the gateway in place of clients from outside.
+    /// Whether external clients are SNATed to the gateway's address.
     pub masquerade: bool,
 }
 
 impl Settings {
-    /// Those of a protocol where nothing else is said.
+    /// The default settings for a protocol.
     pub const fn of(protocol: u8) -> Self {
         let (balance, idle) = (Balance::Maglev, IdleTimeout::of(protocol));
         Self { balance, affinity: None, idle, masquerade: false }
     }
 }
 
-/// Which backend a new connection goes to.
+/// The algorithm that selects a backend for a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Balance {
-    /// The one that follows from the client's address and port, and from those that he asks.
+    /// Consistent hashing of the client's and the service's address and port.
     #[default]
     Maglev,
-    /// The one with the fewest connections from this host, beside its weight.
+    /// The backend with the fewest connections from this host, relative to its weight.
     LeastConnections,
 }
 
 impl Listener {
-    /// Whether `other` is this one, or at one of the `more` ports after it.
+    /// Whether `other` is this listener, or at one of the `extra_ports` ports after it.
     #[inline(always)]
-    fn spans(self, more: u16, other: Self) -> bool {
-        self.protocol == other.protocol && self.socket.spans(more, other.socket)
+    fn spans(self, extra_ports: u16, other: Self) -> bool {
+        self.protocol == other.protocol && self.socket.spans(extra_ports, other.socket)
     }
 }
 
 impl Services {
-    /// These, of which no two listen at the same place, and what is published of them.
+    /// Builds the table from services with distinct listeners, and their published ports.
     pub fn new(
         services: impl IntoIterator<Item = (Listener, Arc<Service>)>,
         published: impl IntoIterator<Item = (Frontend, Arc<Service>)>,
     ) -> Self {
         let mut published: Vec<_> = published.into_iter().collect();
-        published.sort_by_key(|(entrance, _)| *entrance);
+        published.sort_by_key(|(frontend, _)| *frontend);
         let mut listeners: Vec<_> = services.into_iter().collect();
         listeners.sort_by_key(|(listener, _)| *listener);
         let backends = listeners.iter().flat_map(|(Listener { protocol, .. }, service)| {
@@ -126,22 +125,26 @@ impl Services {
         let mut backends: Vec<_> = backends.collect();
         backends.sort();
         backends.dedup();
-        let ranges = listeners.iter().filter(|(_, service)| service.more > 0);
+        let ranges = listeners.iter().filter(|(_, service)| service.extra_ports > 0);
         let ranges = ranges.flat_map(|(Listener { protocol, .. }, service)| {
-            let first = |one: &Backend| Listener { protocol: *protocol, socket: one.socket };
-            service.backends.iter().map(move |backend| (first(backend), service.more))
+            let first =
+                |backend: &Backend| Listener { protocol: *protocol, socket: backend.socket };
+            service.backends.iter().map(move |backend| (first(backend), service.extra_ports))
         });
         let ranges: Vec<_> = ranges.collect();
         let ports = Arc::<PortFilter>::default();
-        for (first, more) in backends.iter().map(|one| (*one, 0)).chain(ranges.iter().copied()) {
-            (0..=more).for_each(|offset| ports.insert(first.socket.port.wrapping_add(offset)));
+        for (first, extra_ports) in
+            backends.iter().map(|backend| (*backend, 0)).chain(ranges.iter().copied())
+        {
+            (0..=extra_ports)
+                .for_each(|offset| ports.insert(first.socket.port.wrapping_add(offset)));
         }
         let masquerade = published.iter().any(|(_, service)| service.settings.masquerade);
         let (frontends, vips) = Default::default();
         Self { listeners, published, backends, ports, ranges, masquerade, frontends, vips }
     }
 
-    /// The same, where the kernel translates each of these published ports, or ranges, to its listener.
+    /// Sets the published ports, or ranges, that the kernel translates to each listener.
     #[must_use]
     pub fn with_frontends(self, pairs: impl IntoIterator<Item = (Listener, Frontend)>) -> Self {
         let mut frontends: Vec<_> = pairs.into_iter().collect();
@@ -157,43 +160,45 @@ impl Services {
 
     /// The published port that the kernel translates to a listener, if that has a backend.
     pub(crate) fn frontend_of(&self, listener: Listener) -> Option<Frontend> {
-        let after = self.frontends.partition_point(|(own, _)| *own <= listener);
-        let &(own, first) = self.frontends[..after].last()?;
+        let after = self.frontends.partition_point(|(key, _)| *key <= listener);
+        let &(key, first) = self.frontends[..after].last()?;
         let service = self.published(first).filter(|service| !service.backends.is_empty())?;
-        let port = || first.port + (listener.socket.port - own.socket.port);
-        own.spans(service.more, listener).then(|| Frontend { port: port(), ..first })
+        let port = || first.port + (listener.socket.port - key.socket.port);
+        key.spans(service.extra_ports, listener).then(|| Frontend { port: port(), ..first })
     }
 
     /// The VIP and the port that the kernel translates a published port to.
     pub(crate) fn vip_of(&self, frontend: Frontend) -> Option<Socket> {
-        let after = self.vips.partition_point(|(own, _)| *own <= frontend);
+        let after = self.vips.partition_point(|(key, _)| *key <= frontend);
         let &(first, Listener { socket, .. }) = self.vips[..after].last()?;
         let is_in_range = Frontend { port: first.port, ..frontend } == first
-            && frontend.port - first.port <= self.published(first)?.more;
+            && frontend.port - first.port <= self.published(first)?.extra_ports;
         is_in_range.then(|| Socket { port: socket.port + (frontend.port - first.port), ..socket })
     }
 
-    /// What listens there.
+    /// The service at a listener.
     pub fn find(&self, listener: Listener) -> Option<&Arc<Service>> {
-        let after = self.listeners.partition_point(|(own, _)| *own <= listener);
-        let (own, service) = self.listeners[..after].last()?;
-        own.spans(service.more, listener).then_some(service)
+        let after = self.listeners.partition_point(|(key, _)| *key <= listener);
+        let (key, service) = self.listeners[..after].last()?;
+        key.spans(service.extra_ports, listener).then_some(service)
     }
 
-    /// What a published port leads to.
-    pub fn published(&self, entrance: Frontend) -> Option<&Arc<Service>> {
-        let after = self.published.partition_point(|(own, _)| *own <= entrance);
-        let (own, service) = self.published[..after].last()?;
-        let is_same = Frontend { port: own.port, ..entrance } == *own;
-        (is_same && entrance.port - own.port <= service.more).then_some(service)
+    /// The service behind a published port.
+    pub fn published(&self, frontend: Frontend) -> Option<&Arc<Service>> {
+        let after = self.published.partition_point(|(key, _)| *key <= frontend);
+        let (key, service) = self.published[..after].last()?;
+        let is_same = Frontend { port: key.port, ..frontend } == *key;
+        (is_same && frontend.port - key.port <= service.extra_ports).then_some(service)
     }
 
-    /// Whether one of the backends is there.
     #[inline(always)]
-    pub(crate) fn has_backend(&self, at: Listener) -> bool {
-        self.ports.may_contain(at.socket.port)
-            && (self.backends.binary_search(&at).is_ok()
-                || self.ranges.iter().any(|(first, more)| first.spans(*more, at)))
+    pub(crate) fn has_backend(&self, listener: Listener) -> bool {
+        self.ports.may_contain(listener.socket.port)
+            && (self.backends.binary_search(&listener).is_ok()
+                || self
+                    .ranges
+                    .iter()
+                    .any(|(first, extra_ports)| first.spans(*extra_ports, listener)))
     }
 
     /// The ports at which it [has a backend](Self::has_backend).
@@ -202,41 +207,42 @@ impl Services {
         &self.ports
     }
 
-    /// Whether a backend has this address, at any port.
     pub(crate) fn has_backend_at(&self, protocol: u8, address: Address) -> bool {
         let first = Listener { protocol, socket: Socket { address, port: 0 } };
-        let next = self.backends.get(self.backends.partition_point(|one| *one < first));
-        next.is_some_and(|one| (one.protocol, one.socket.address) == (protocol, address))
+        let next = self.backends.get(self.backends.partition_point(|backend| *backend < first));
+        next.is_some_and(|backend| {
+            (backend.protocol, backend.socket.address) == (protocol, address)
+        })
     }
 
-    /// Whether these are the same objects at the same places.
+    /// Whether both have the same service objects, by pointer, at the same listeners and published ports.
     pub fn is_same(&self, other: &Self) -> bool {
         let listener =
             |(listener, service): &(Listener, Arc<Service>)| (*listener, Arc::as_ptr(service));
-        let entrance =
-            |(entrance, service): &(Frontend, Arc<Service>)| (*entrance, Arc::as_ptr(service));
+        let frontend =
+            |(frontend, service): &(Frontend, Arc<Service>)| (*frontend, Arc::as_ptr(service));
         self.listeners.iter().map(listener).eq(other.listeners.iter().map(listener))
-            && self.published.iter().map(entrance).eq(other.published.iter().map(entrance))
+            && self.published.iter().map(frontend).eq(other.published.iter().map(frontend))
             && self.frontends == other.frontends
     }
 
     /// Whether it has a listener or a published port that `other` lacks.
     pub(crate) fn has_more_than(&self, other: &Self) -> bool {
         self.listeners.iter().any(|(listener, _)| other.find(*listener).is_none())
-            || self.published.iter().any(|(entrance, _)| other.published(*entrance).is_none())
+            || self.published.iter().any(|(frontend, _)| other.published(*frontend).is_none())
     }
 
-    /// Whether anything listens at an address.
+    /// Whether an address is the VIP of any service.
     pub(crate) fn listens_at(&self, address: Address) -> bool {
         self.listeners.iter().any(|(listener, _)| listener.socket.address == address)
     }
 
-    /// All of them, with their protocols: those at virtual addresses, and those that are published.
+    /// All services with their protocols: those at VIPs, then those at published ports.
     pub fn all(&self) -> impl Iterator<Item = (u8, &Arc<Service>)> {
         let listeners =
             self.listeners.iter().map(|(listener, service)| (listener.protocol, service));
         let published = self.published.iter();
-        listeners.chain(published.map(|(entrance, service)| (entrance.protocol, service)))
+        listeners.chain(published.map(|(frontend, service)| (frontend.protocol, service)))
     }
 }
 
@@ -246,8 +252,8 @@ impl Service {
         Self::beside([], backends, settings)
     }
 
-    /// The same beside the service's other ports. It shares the ring of one that has the same
-    /// backend addresses and weights.
+    /// As [`Service::new`], but shares the Maglev table of one of `others` that has the same backend addresses and
+    /// weights.
     pub fn beside<'s>(
         others: impl IntoIterator<Item = &'s Self>,
         backends: Vec<Backend>,
@@ -257,22 +263,31 @@ impl Service {
             identity: backend.socket.identity(),
             weight: backend.weight,
         };
-        let alike = Self::alike(others, &backends);
-        let ring = match alike {
+        let with_same_backends = Self::with_same_backends(others, &backends);
+        let ring = match with_same_backends {
             Some(other) => other.ring.clone(),
             None if backends.iter().filter(|backend| backend.weight > 0).count() < 2 => None,
             None => Ring::new(&backends.iter().map(candidate).collect::<Vec<_>>()),
         };
         let loads = backends.iter().map(|_| AtomicU32::new(0)).collect();
-        Self { backends, settings, first: 0, more: 0, ring, is_shared: alike.is_some(), loads }
+        Self {
+            backends,
+            settings,
+            first: 0,
+            extra_ports: 0,
+            ring,
+            is_shared: with_same_backends.is_some(),
+            loads,
+        }
     }
 
-    /// Whether [`Service::beside`] would give it the ring that it has.
+    /// Whether [`Service::beside`] would give this service the Maglev table that it has.
     pub fn has_ring_beside<'s>(&self, others: impl IntoIterator<Item = &'s Self>) -> bool {
-        Self::alike(others, &self.backends).map_or(!self.is_shared, |other| other.ring == self.ring)
+        Self::with_same_backends(others, &self.backends)
+            .map_or(!self.is_shared, |other| other.ring == self.ring)
     }
 
-    fn alike<'s>(
+    fn with_same_backends<'s>(
         others: impl IntoIterator<Item = &'s Self>,
         backends: &[Backend],
     ) -> Option<&'s Self> {
@@ -282,13 +297,17 @@ impl Service {
             .find(|other| other.backends.iter().map(share).eq(backends.iter().map(share)))
     }
 
-    /// The same for a range of ports, of which backends' own ports stand for the first.
+    /// Extends the service to a port range. Each backend's port corresponds to the first port.
     #[must_use]
     pub fn for_ports(self, ports: &RangeInclusive<u16>) -> Self {
-        Self { first: *ports.start(), more: ports.end().saturating_sub(*ports.start()), ..self }
+        Self {
+            first: *ports.start(),
+            extra_ports: ports.end().saturating_sub(*ports.start()),
+            ..self
+        }
     }
 
-    /// Whether it is the service that these would make.
+    /// Whether the service has exactly these backends, settings and ports.
     pub fn is_made_of(
         &self,
         backends: &[Backend],
@@ -297,63 +316,65 @@ impl Service {
     ) -> bool {
         self.backends == backends
             && self.settings == settings
-            && (self.first..=self.first + self.more) == *ports
+            && (self.first..=self.first + self.extra_ports) == *ports
     }
 
-    /// The addresses and ports at which a backend serves it.
+    /// The sockets at which a backend serves this service.
     pub fn sockets(&self, backend: &Backend) -> impl Iterator<Item = Socket> {
-        (self.first..=self.first + self.more).map(|port| self.socket(backend, port))
+        (self.first..=self.first + self.extra_ports).map(|port| self.socket(backend, port))
     }
 
     /// The backend that has this address and port.
     pub fn backend_at(&self, socket: Socket) -> Option<&Backend> {
-        self.backends.get(self.number(socket)?)
+        self.backends.get(self.backend_index(socket)?)
     }
 
-    /// Where a backend serves one of the service's ports.
+    /// The backend's socket for one of the service's ports.
     #[inline(always)]
     pub(crate) fn socket(&self, backend: &Backend, port: u16) -> Socket {
-        let offset = port.wrapping_sub(self.first).min(self.more);
+        let offset = port.wrapping_sub(self.first).min(self.extra_ports);
         Socket { port: backend.socket.port.wrapping_add(offset), ..backend.socket }
     }
 
-    /// Who answers.
+    /// The service's backends.
     pub fn backends(&self) -> &[Backend] {
         &self.backends
     }
 
-    /// How it treats connections.
+    /// The service's settings.
     pub fn settings(&self) -> Settings {
         self.settings
     }
 
-    /// Takes up how many connections each backend has, in their order.
+    /// Sets the connection count of each backend, in the order of [`Service::backends`].
     pub fn load(&self, counts: impl IntoIterator<Item = u32>) {
         let pairs = self.loads.iter().zip(counts);
         pairs.for_each(|(load, count)| load.store(count, Ordering::Relaxed));
     }
 
-    /// Takes up what each backend has by another copy of the same service.
+    /// Copies the connection counts from another instance of the same service.
     pub fn load_like(&self, other: &Self) {
         self.load(other.loads.iter().map(|load| load.load(Ordering::Relaxed)));
     }
 
-    /// Whether a new connection may go where this one went.
-    pub(crate) fn takes(&self, connection: &Connection) -> bool {
-        self.number(connection.backend).is_some_and(|number| self.backends[number].weight > 0)
+    /// Whether the connection's backend still accepts new connections.
+    pub(crate) fn accepts_new(&self, connection: &Connection) -> bool {
+        self.backend_index(connection.backend)
+            .is_some_and(|backend_index| self.backends[backend_index].weight > 0)
     }
 
-    fn number(&self, backend: Socket) -> Option<usize> {
-        self.backends.iter().position(|own| own.socket.spans(self.more, backend))
+    fn backend_index(&self, backend: Socket) -> Option<usize> {
+        self.backends.iter().position(|candidate| candidate.socket.spans(self.extra_ports, backend))
     }
 
-    /// The backends for a client's new connection to `own`, the one that it should have first. One that takes no new
-    /// ones is among them if it is at the station that another host has `chosen`, which may know of that later.
-    /// An external client with affinity gets the same backend on every host.
+    /// The candidate backends for a client's new connection to `listener`, preferred one first. A draining backend is
+    /// included if it has the MAC address that another host has `chosen`, since that host may learn of the drain
+    /// later. An external client with affinity gets the same backend on every host.
     pub(crate) fn choices(
         &self,
-        [client, own]: [Socket; 2],
-        (last, is_external): (Option<Socket>, bool),
+        [client, listener]: [Socket; 2],
+        last: Option<Socket>,
+        is_external: bool,
         chosen: Option<MacAddr>,
     ) -> impl Iterator<Item = &Backend> {
         let has_affinity = self.settings.affinity.is_some();
@@ -361,14 +382,14 @@ impl Service {
             Socket { port: 0, ..client }.identity()
         } else {
             // A client that uses one port towards several hosts should not look the same to one backend.
-            client.identity() ^ own.identity()
+            client.identity() ^ listener.identity()
         };
-        let follows = || self.ring.as_ref().map_or(0, |ring| ring.pick(flow));
-        let first = last.and_then(|last| self.number(last)).unwrap_or_else(|| {
+        let hashed = || self.ring.as_ref().map_or(0, |ring| ring.pick(flow));
+        let first = last.and_then(|last| self.backend_index(last)).unwrap_or_else(|| {
             match self.settings.balance {
-                Balance::Maglev => follows(),
-                Balance::LeastConnections if has_affinity && is_external => follows(),
-                Balance::LeastConnections => self.idlest().unwrap_or_else(follows),
+                Balance::Maglev => hashed(),
+                Balance::LeastConnections if has_affinity && is_external => hashed(),
+                Balance::LeastConnections => self.least_loaded().unwrap_or_else(hashed),
             }
         });
         let (before, rest) =
@@ -377,30 +398,30 @@ impl Service {
         rotated.filter(move |backend| backend.weight > 0 || Some(backend.station) == chosen)
     }
 
-    /// The one with the fewest connections for its weight.
-    fn idlest(&self) -> Option<usize> {
+    /// The backend with the fewest connections relative to its weight.
+    fn least_loaded(&self) -> Option<usize> {
         let loads = self.loads.iter().map(|load| u64::from(load.load(Ordering::Relaxed)));
         let all = (0..).zip(self.backends.iter().zip(loads));
-        let taking = all.filter(|(_, (backend, _))| backend.weight > 0);
-        // In 2^16ths, so that weights count from the first connection on.
+        let accepting = all.filter(|(_, (backend, _))| backend.weight > 0);
+        // Fixed point with 16 fraction bits, so that weights matter from the first connection on.
         let share = |load: u64, weight: u16| ((load + 1) << 16) / u64::from(weight);
-        taking.min_by_key(|(_, (backend, load))| share(*load, backend.weight)).map(|(n, _)| n)
+        accepting.min_by_key(|(_, (backend, load))| share(*load, backend.weight)).map(|(n, _)| n)
     }
 
-    /// Notes that a new connection has gone there.
-    pub(crate) fn note(&self, backend: Socket) {
+    pub(crate) fn count_connection(&self, backend: Socket) {
         if self.settings.balance == Balance::LeastConnections
-            && let Some(number) = self.number(backend)
+            && let Some(backend_index) = self.backend_index(backend)
         {
-            self.loads[number].fetch_add(1, Ordering::Relaxed);
+            self.loads[backend_index].fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-/// What it was made of is all that counts.
+/// Services are equal if their configuration is; connection counts are ignored.
 impl PartialEq for Service {
     fn eq(&self, other: &Self) -> bool {
-        (&self.backends, self.settings, self.more) == (&other.backends, other.settings, other.more)
+        (&self.backends, self.settings, self.extra_ports)
+            == (&other.backends, other.settings, other.extra_ports)
     }
 }
 
@@ -411,16 +432,16 @@ impl fmt::Debug for Service {
         f.debug_tuple("Service")
             .field(&self.backends)
             .field(&self.settings)
-            .field(&self.more)
+            .field(&self.extra_ports)
             .finish()
     }
 }
 
 impl Socket {
-    /// Whether `other` is this one, or one of the `more` ports after it.
+    /// Whether `other` is this socket, or at one of the `extra_ports` ports after it.
     #[inline(always)]
-    fn spans(self, more: u16, other: Self) -> bool {
-        self.address == other.address && other.port.wrapping_sub(self.port) <= more
+    fn spans(self, extra_ports: u16, other: Self) -> bool {
+        self.address == other.address && other.port.wrapping_sub(self.port) <= extra_ports
     }
 
     /// A hash that all hosts agree on.
@@ -436,7 +457,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_external_client_with_affinity_has_one_backend_on_all_hosts() {
+    fn external_client_with_affinity_gets_the_same_backend_on_all_hosts() {
         let socket = |host, port| Socket { address: Address::v4([10, 0, 9, host]), port };
         let backend =
             |host| Backend { socket: socket(host, 80), station: MacAddr::default(), weight: 1 };
@@ -448,7 +469,7 @@ mod tests {
             for client in 100..200 {
                 let pick = |service: &Service, entry, port| {
                     let ends = [socket(client, port), socket(entry, 8080)];
-                    service.choices(ends, (None, true), None).next().copied()
+                    service.choices(ends, None, true, None).next().copied()
                 };
                 assert_eq!(pick(&first, 1, 1_000), pick(&second, 2, 2_000));
             }

@@ -1,4 +1,4 @@
-//! The shared link to the host's kernel, and the underlay as the way out for direct server return.
+//! The shared link to the host's kernel, and the underlay as the egress for direct server return.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,24 +13,25 @@ use crate::tables::prefixes::NextHops;
 /// The port by which packets for external hosts go to the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelEgress {
-    /// The network that leads there.
+    /// The segment of the shared link.
     pub segment: SegmentId,
-    /// The port there behind which the host is.
+    /// The port of the shared link.
     pub port: PortId,
-    /// The host's station there.
+    /// The host's MAC address on the link.
     pub next_hop: MacAddr,
-    /// heddle's.
+    /// heddle's MAC address on the link.
     pub station: MacAddr,
-    /// As whom endpoints are known, for each IP version that leads outside.
+    /// The SNAT address for each IP version that has egress.
     pub addresses: Vec<IpAddr>,
-    /// The host's own addresses there.
+    /// The host's IP addresses on the link.
     pub host: Vec<IpAddr>,
 }
 
 impl KernelEgress {
-    /// As whom endpoints are known by packets of this kind.
+    /// The SNAT address for packets of this IP version.
     pub(crate) fn address(&self, kind: Kind) -> Option<Socket> {
-        let address = self.addresses.iter().find(|own| own.is_ipv4() == (kind == Kind::Ipv4))?;
+        let address =
+            self.addresses.iter().find(|address| address.is_ipv4() == (kind == Kind::Ipv4))?;
         Some(Socket { address: (*address).into(), port: 0 })
     }
 
@@ -39,31 +40,30 @@ impl KernelEgress {
         !self.addresses.is_empty()
     }
 
-    /// Whether a connection leads outside this way.
+    /// Whether a connection uses one of the SNAT addresses.
     pub(crate) fn has(&self, connection: &Connection) -> bool {
-        self.addresses.iter().any(|&own| connection.service.address == own.into())
+        self.addresses.iter().any(|&address| connection.service.address == address.into())
     }
 }
 
 /// The underlay's port, by which replies of published ports bypass the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectEgress {
-    /// The port.
+    /// The underlay's port.
     pub underlay: PortId,
-    /// The station of its device.
+    /// The MAC address of the underlay's device.
     pub station: MacAddr,
-    /// The host's own addresses there: one, or one of each IP version.
+    /// The host's underlay addresses: one, or one of each IP version.
     pub addresses: Vec<Address>,
-    /// Who is reached by it.
+    /// The next hops of external destinations.
     pub hops: Arc<NextHops>,
-    /// Has no effect: endpoints leave through the kernel.
+    /// Unused: endpoints leave through the kernel.
     pub masquerades: bool,
-    /// Whether answers for clients of published ports do that have come to another host: direct server return.
+    /// Whether direct server return is on: replies to clients that entered at another host leave by this port.
     pub returns: bool,
 }
 
 impl DirectEgress {
-    /// The station by which a host outside is reached.
     pub(crate) fn next_hop(&self, remote: Address) -> Option<MacAddr> {
         self.hops.find(remote)?
     }

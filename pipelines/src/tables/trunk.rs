@@ -4,25 +4,23 @@ use dataplane::ids::SegmentId;
 use dataplane::wire::vlan::Vid;
 use thiserror::Error;
 
-/// The segments of a port that carries more than one, or one by tag: the uplink of networks to a
-/// parent device, or an endpoint that gets VLANs tagged. Each segment is at most one VLAN, and
-/// each VLAN one segment: a frame that comes in has no way back out.
+/// The segments of a trunk port: an uplink to a parent device, or an endpoint that receives VLANs tagged. Segments
+/// and VLANs map one to one, so a frame can never return by the trunk that it arrived on.
 ///
-/// What comes in for another VLAN, or untagged without a native segment, is dropped. Frames of
-/// the native segment that carry a tag of their own don't leave here: see
-/// [`leave`](crate::bridge::vlan::leave). So an uplink without tags carries one network, and no VLAN of the
-/// wire in either direction.
+/// Frames of other VLANs are dropped, as are untagged frames without a native segment. Frames of the native segment
+/// that carry their own tag are not sent: see [`leave`](crate::bridge::vlan::leave). So an untagged uplink carries
+/// one network, and none of the link's VLANs in either direction.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Trunk {
-    /// What frames without a VLAN belong to; [`SegmentId::NONE`] if they belong to nothing.
+    /// The segment of untagged frames; [`SegmentId::NONE`] if they are dropped.
     native: SegmentId,
-    /// The segment of each VLAN, by VLAN.
-    inwards: Vec<(Vid, SegmentId)>,
-    /// How each segment looks here, by segment.
-    outwards: Vec<(SegmentId, Tagging)>,
+    /// The segment of each VLAN, sorted by VLAN.
+    by_vlan: Vec<(Vid, SegmentId)>,
+    /// The tagging of each segment, sorted by segment.
+    by_segment: Vec<(SegmentId, Tagging)>,
 }
 
-/// How the frames of a segment look on a trunk.
+/// How a segment's frames are tagged on a trunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tagging {
     /// Tagged with this VLAN.
@@ -44,49 +42,49 @@ impl Tagging {
 /// Why a segment can't be on a trunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TrunkError {
-    /// It is the segment of ports without one.
+    /// The segment is [`SegmentId::NONE`].
     #[error("segment 0 is reserved for ports without a network")]
     NoSegment,
-    /// It is there already.
+    /// The segment is already on the trunk.
     #[error("segment {0} is on the trunk already")]
     Twice(SegmentId),
-    /// Its VLAN is another's there.
+    /// The VLAN belongs to another segment.
     #[error("VLAN {vid} of the trunk is segment {taken} already, not {segment}")]
     VlanTaken {
         /// The VLAN.
         vid: Vid,
-        /// Whose it is.
+        /// The segment that has the VLAN.
         taken: SegmentId,
-        /// Which was to be added.
+        /// The segment that was to be added.
         segment: SegmentId,
     },
-    /// Another is native there.
+    /// Another segment is already native.
     #[error("segment {taken} is native on the trunk already, not {segment}")]
     NativeTaken {
-        /// The native one.
+        /// The native segment.
         taken: SegmentId,
-        /// Which was to be added.
+        /// The segment that was to be added.
         segment: SegmentId,
     },
 }
 
 impl Trunk {
-    /// The trunk with one more segment.
+    /// Adds a segment to the trunk.
     ///
     /// # Errors
     ///
-    /// [`TrunkError`] if the segment, its VLAN or the native place is taken.
+    /// [`TrunkError`] if the segment, its VLAN or the native VLAN is already in use.
     pub fn with(mut self, segment: SegmentId, tagging: Tagging) -> Result<Self, TrunkError> {
-        let place = self.place_of(segment)?;
+        let position = self.insertion_index(segment)?;
         if let Some(vid) = tagging.vid() {
-            let at = match self.inwards.binary_search_by_key(&vid, |&(vid, _)| vid) {
-                Ok(at) => {
-                    let taken = self.inwards[at].1;
+            let index = match self.by_vlan.binary_search_by_key(&vid, |&(vid, _)| vid) {
+                Ok(index) => {
+                    let taken = self.by_vlan[index].1;
                     return Err(TrunkError::VlanTaken { vid, taken, segment });
                 }
-                Err(at) => at,
+                Err(index) => index,
             };
-            self.inwards.insert(at, (vid, segment));
+            self.by_vlan.insert(index, (vid, segment));
         }
         if let Tagging::Native(_) = tagging {
             if self.native != SegmentId::NONE {
@@ -94,15 +92,15 @@ impl Trunk {
             }
             self.native = segment;
         }
-        self.outwards.insert(place, (segment, tagging));
+        self.by_segment.insert(position, (segment, tagging));
         Ok(self)
     }
 
-    /// The trunk without a segment; the same if that is not there.
+    /// Removes a segment from the trunk, if it is present.
     #[must_use]
     pub fn without(mut self, segment: SegmentId) -> Self {
-        self.outwards.retain(|&(other, _)| other != segment);
-        self.inwards.retain(|&(_, other)| other != segment);
+        self.by_segment.retain(|&(other, _)| other != segment);
+        self.by_vlan.retain(|&(_, other)| other != segment);
         if self.native == segment {
             self.native = SegmentId::NONE;
         }
@@ -116,32 +114,31 @@ impl Trunk {
         if vid == 0 {
             return self.native;
         }
-        match self.inwards.binary_search_by_key(&vid, |(vid, _)| vid.number()) {
-            Ok(at) => self.inwards[at].1,
+        match self.by_vlan.binary_search_by_key(&vid, |(vid, _)| vid.number()) {
+            Ok(index) => self.by_vlan[index].1,
             Err(_) => SegmentId::NONE,
         }
     }
 
-    /// How frames of this segment look here; `None` if it is not here.
+    /// The tagging of a segment; `None` if it is not on the trunk.
     #[inline]
     pub fn tagging(&self, segment: SegmentId) -> Option<Tagging> {
-        let at = self.outwards.binary_search_by_key(&segment, |&(segment, _)| segment);
-        at.ok().map(|at| self.outwards[at].1)
+        let index = self.by_segment.binary_search_by_key(&segment, |&(segment, _)| segment);
+        index.ok().map(|index| self.by_segment[index].1)
     }
 
     /// All segments, in the order of their numbers.
     pub fn segments(&self) -> impl Iterator<Item = (SegmentId, Tagging)> {
-        self.outwards.iter().copied()
+        self.by_segment.iter().copied()
     }
 
-    /// Where the segment is to be put.
-    fn place_of(&self, segment: SegmentId) -> Result<usize, TrunkError> {
+    fn insertion_index(&self, segment: SegmentId) -> Result<usize, TrunkError> {
         if segment == SegmentId::NONE {
             return Err(TrunkError::NoSegment);
         }
-        match self.outwards.binary_search_by_key(&segment, |&(segment, _)| segment) {
+        match self.by_segment.binary_search_by_key(&segment, |&(segment, _)| segment) {
             Ok(_) => Err(TrunkError::Twice(segment)),
-            Err(place) => Ok(place),
+            Err(position) => Ok(position),
         }
     }
 }
@@ -159,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trunk_translates_both_ways() {
+    fn trunk_maps_vlans_to_segments_and_back() {
         let trunk = Trunk::default();
         let trunk = trunk.with(SegmentId(3), Tagging::Tagged(vid(4094))).unwrap();
         let trunk = trunk.with(SegmentId(9), Tagging::Native(Some(vid(67)))).unwrap();
@@ -173,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_is_refused_and_says_by_whom() {
+    fn conflicting_segment_or_vlan_is_rejected() {
         let trunk = Trunk::default().with(SegmentId(1), Tagging::Tagged(vid(67))).unwrap();
         let trunk = trunk.with(SegmentId(2), Tagging::Native(Some(vid(257)))).unwrap();
         let (taken, segment) = (SegmentId(1), SegmentId(3));
@@ -209,10 +206,10 @@ mod tests {
     }
 
     proptest! {
-        /// After any steps, the trunk is what one made of the remaining segments is, and every
-        /// VLAN leads to the segment that leaves as it.
+        /// After any sequence of changes, the trunk equals one built from the remaining segments, and both maps
+        /// agree.
         #[test]
-        fn steps_lead_where_starting_anew_does(
+        fn incremental_changes_equal_a_rebuild(
             steps in prop::collection::vec((1u16..9, prop::option::weighted(0.7, tagging())), 0..67)
         ) {
             let (mut trunk, mut model) = (Trunk::default(), BTreeMap::new());
@@ -230,10 +227,10 @@ mod tests {
                         model.remove(&segment);
                     }
                 }
-                let anew = model.iter().try_fold(Trunk::default(), |trunk, (&segment, &tagging)| {
+                let rebuilt = model.iter().try_fold(Trunk::default(), |trunk, (&segment, &tagging)| {
                     trunk.with(segment, tagging)
                 });
-                prop_assert_eq!(Ok(&trunk), anew.as_ref());
+                prop_assert_eq!(Ok(&trunk), rebuilt.as_ref());
             }
             for (segment, tagging) in trunk.segments() {
                 prop_assert_eq!(trunk.tagging(segment), Some(tagging));

@@ -12,29 +12,30 @@ use crate::tables::sa::OutboundSet;
 /// This host's end of all tunnels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Underlay {
-    /// The port by which outer packets come and go.
+    /// The port that sends and receives the outer packets.
     pub id: PortId,
-    /// The own address.
+    /// This host's underlay address.
     pub address: IpAddr,
     /// The UDP port of both ends.
     pub port: u16,
-    /// Whether UDP checksums are written: over IPv6 always, over IPv4 by choice, and never where
-    /// the port's socket does it.
+    /// Whether outer UDP checksums are computed: always over IPv6, optionally over IPv4, and never if the port's
+    /// socket computes them.
     pub checksum: bool,
 }
 
 /// The tunnel to one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tunnel {
-    /// This end.
+    /// This host's end of the tunnel.
     pub underlay: Arc<Underlay>,
     /// The networks that the peer has endpoints in, by segment.
     pub networks: Vec<Network>,
-    /// The outer headers by each of the next hops that lead there at equal cost.
+    /// The outer headers for each equal-cost next hop.
     pub hops: Vec<Template>,
-    /// What seals packets of encrypted networks; without it they don't leave.
+    /// The outbound SAs. Without them, packets of encrypted networks are dropped.
     pub sealing: Option<Arc<OutboundSet>>,
-    /// The MTU of the other networks, if there are encrypted ones: the port's is that of those.
+    /// The MTU of cleartext networks, if the peer also has encrypted ones. The port's MTU is then that of the
+    /// encrypted ones.
     pub clear_mtu: Option<Mtu>,
 }
 
@@ -42,17 +43,16 @@ impl Tunnel {
     /// The network of a segment, if the peer has endpoints there.
     #[inline(always)]
     pub fn network(&self, segment: SegmentId) -> Option<Network> {
-        let at = self.networks.binary_search_by_key(&segment, |network| network.segment).ok()?;
-        Some(self.networks[at])
+        let index = self.networks.binary_search_by_key(&segment, |network| network.segment).ok()?;
+        Some(self.networks[index])
     }
 
-    /// What seals the packets that a worker sends.
     #[inline(always)]
     pub(crate) fn association(&self, worker: WorkerId) -> Option<&sa::Outbound> {
         self.sealing.as_ref()?.of(worker)
     }
 
-    /// The headers for a flow.
+    /// The outer headers for a flow hash.
     #[inline(always)]
     pub(crate) fn hop(&self, flow: u32) -> Option<&Template> {
         match &*self.hops {
@@ -62,13 +62,13 @@ impl Tunnel {
     }
 }
 
-/// A network of this host and a peer.
+/// A network that this host shares with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Network {
-    /// Its segment here.
+    /// The network's segment on this host.
     pub segment: SegmentId,
-    /// Its identifier, the same on all hosts.
+    /// The network's VNI, which is the same on all hosts.
     pub vni: Vni,
-    /// Whether what passes between hosts is encrypted: in clear it is neither sent nor accepted.
+    /// Whether the network is encrypted between hosts. Cleartext is then neither sent nor accepted.
     pub sealed: bool,
 }

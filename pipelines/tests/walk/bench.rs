@@ -25,26 +25,23 @@ use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::{self, Bars, Identity, Port, Role, Segment, Tables};
 use rtrb::{Consumer, RingBuffer};
 
-/// Endpoints with identities.
-pub(crate) const GUARDED: SegmentId = SegmentId(1);
-/// Ports whose stations are learned.
-pub(crate) const OPEN: SegmentId = SegmentId(2);
-/// Endpoints that reach the gateway only.
-pub(crate) const LONELY: SegmentId = SegmentId(3);
+/// A network of endpoints with anti-spoofing.
+pub(crate) const SECURED: SegmentId = SegmentId(1);
+/// A network whose ports learn MAC addresses.
+pub(crate) const LEARNING: SegmentId = SegmentId(2);
+/// An isolated network, whose endpoints reach only the gateway.
+pub(crate) const ISOLATED: SegmentId = SegmentId(3);
 
-/// The ports of the three networks, and one in none. Ports 1 and 4 take every offload.
+/// The network of each port. Ports 1 and 4 accept every offload.
 pub(crate) const SEGMENTS: [SegmentId; 9] =
-    [GUARDED, GUARDED, GUARDED, OPEN, OPEN, OPEN, LONELY, LONELY, SegmentId::NONE];
+    [SECURED, SECURED, SECURED, LEARNING, LEARNING, LEARNING, ISOLATED, ISOLATED, SegmentId::NONE];
 
-/// Seconds that a learned address lives.
+/// The MAC ageing time, in seconds.
 pub(crate) const AGEING: u64 = 10;
-/// Learned addresses of one port.
 pub(crate) const MAC_LIMIT: u32 = 3;
 
-/// The gateway of all networks.
 pub(crate) const GATEWAY: MacAddr = MacAddr([2, 0x42, 10, 0, 9, 1]);
 
-/// The station of a port's endpoint.
 pub(crate) const fn mac(port: u8) -> MacAddr {
     MacAddr([2, 0, 0, 0, 9, port])
 }
@@ -59,70 +56,67 @@ pub(crate) const fn v6(port: u8) -> [u8; 16] {
     [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 10 + port]
 }
 
-/// The gateway's addresses.
 pub(crate) const V4_GATEWAY: [u8; 4] = [10, 0, 9, 1];
 pub(crate) const V6_GATEWAY: [u8; 16] = [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 
-/// What became of one frame.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Fate {
-    /// What left, by which port, in the order of the ports.
+pub(crate) struct Outcome {
+    /// The transmitted frames, sorted by egress port.
     pub(crate) out: Vec<(u16, Vec<u8>, Offload)>,
-    /// The symbols of the reasons for which something was dropped.
+    /// The symbols of the drop reasons that were counted.
     pub(crate) dropped: Vec<&'static str>,
-    /// Packets for the host stack.
+    /// The number of packets punted to the host stack.
     pub(crate) punted: usize,
 }
 
-impl Fate {
-    /// The ports by which something left.
+impl Outcome {
+    /// Asserts that nothing was transmitted, and that `reason` is the only drop reason.
+    #[track_caller]
+    pub(crate) fn assert_dropped(&self, reason: &str) {
+        assert_eq!((self.ports(), &self.dropped[..]), (vec![], &[reason][..]));
+    }
+
     pub(crate) fn ports(&self) -> Vec<u16> {
         self.out.iter().map(|(port, ..)| *port).collect()
     }
 
-    /// The only frame that left, by `port`; nothing else happened.
+    /// Asserts that exactly one frame left, by `port`, with no drop or punt, and returns it.
     pub(crate) fn only(mut self, port: u16) -> Vec<u8> {
         assert_eq!((self.ports(), &self.dropped[..], self.punted), (vec![port], &[][..], 0));
         self.out.remove(0).1
     }
 }
 
-/// The switch.
 pub(crate) struct Bench {
     engine: Engine<Switch>,
     tables: Publication<Tables>,
     ports: Vec<(FarEnd, Arc<PortCounters>)>,
-    /// What the tunnels have counted.
+    /// The port counters of the two peers.
     pub(crate) tunnels: [Arc<PortCounters>; 2],
     host: Consumer<Punted>,
     now: Nanos,
-    /// What learning came to.
     pub(crate) learning: Arc<Learning>,
-    /// What balancing came to.
     pub(crate) balancing: Arc<Balancing>,
-    /// Addresses that were seen in two places.
     pub(crate) duplicates: Arc<DuplicateLog>,
 }
 
 /// The host stack's port in every network.
 pub(crate) const HOST: PortId = PortId(9);
-/// The port by which tunnels lead, if there are any; else it is in no network.
+/// The underlay's port in tests with tunnels; otherwise it is in no network.
 pub(crate) const UNDERLAY: PortId = PortId(8);
-/// The ports of two peers.
 pub(crate) const TUNNELS: [PortId; 2] = [PortId(10), PortId(11)];
-/// Packets that it takes from a network, a second; a tenth of it at once.
-pub(crate) const PUNTS: u64 = 670;
-/// With small ones all addresses would share a bucket.
+/// A network's punt limit in packets per second. The burst is a tenth of that.
+pub(crate) const PUNT_RATE: u64 = 670;
+/// With small seeds, all addresses would share a bucket.
 const SEEDS: [u64; 2] = [0x9e37_79b9_7f4a_7c15, 0xd1b5_4a32_d192_ed03];
 const MEMORY: Geometry = Geometry { owners: 1, small: 257, runs: 67 };
 
 impl Bench {
-    /// The three networks.
     pub(crate) fn new() -> Self {
         Self::with(|_| ())
     }
 
-    /// The three networks, changed.
+    /// A switch with the three networks, after `change` to its tables.
     pub(crate) fn with(change: impl FnOnce(&mut Tables)) -> Self {
         let pool = Arena::create(MEMORY).unwrap().remove(0);
         let lines = SharedLines::create("walk-fdb", fdb::LAYOUT, 64).unwrap();
@@ -136,11 +130,11 @@ impl Bench {
         let duplicates = Arc::clone(&state.duplicates);
         let switch = Switch::new(state, tables.subscribe(pool.owner()).unwrap());
         let (host_ring, host) = RingBuffer::new(1);
-        let way = RingSender::new(host_ring, None);
-        // The one worker has a place for itself.
-        let (to, host_way) = (vec![None], Some(way));
-        let neighbours = Rings { to, host: host_way, ..Rings::default() };
-        let mut engine = Engine::new(switch, pool, neighbours);
+        let to_host = RingSender::new(host_ring, None);
+        // The only worker has no ring to itself.
+        let (to, host_sender) = (vec![None], Some(to_host));
+        let rings = Rings { to, host: host_sender, ..Rings::default() };
+        let mut engine = Engine::new(switch, pool, rings);
         let ports = (0..9).map(|number| attach(&mut engine, PortId(number))).collect();
         let tunnels = TUNNELS.map(|tunnel| {
             let counters = Arc::new(PortCounters::default());
@@ -167,60 +161,58 @@ impl Bench {
         self.tables.publish(Arc::new(next));
     }
 
-    /// The tables in force.
     pub(crate) fn tables(&self) -> Arc<Tables> {
         self.tables.current()
     }
 
-    /// The pipeline.
     pub(crate) fn switch(&mut self) -> &mut Switch {
         self.engine.pipeline()
     }
 
-    /// The worker's time.
     pub(crate) const fn now(&self) -> Nanos {
         self.now
     }
 
-    /// Puts another device in a port's place, which settles this by itself.
-    pub(crate) fn replace(&mut self, port: PortId, takes: Capabilities) {
+    /// Replaces a port's device with one that has these offload capabilities.
+    pub(crate) fn replace(&mut self, port: PortId, capabilities: Capabilities) {
         self.engine.close(port);
-        self.ports[port.index()] = attach_as(&mut self.engine, port, takes);
+        self.ports[port.index()] = attach_as(&mut self.engine, port, capabilities);
     }
 
-    /// Lets time pass.
     pub(crate) fn wait(&mut self, time: Duration) {
         self.now = Nanos(self.now.0 + Nanos::from(time).0);
     }
 
-    /// Lets a frame come in; answers what its walk tells.
-    pub(crate) fn told(&mut self, port: u16, frame: &[u8]) -> Vec<TraceEvent> {
-        self.told_of(Filter::ANY, port, frame)
+    pub(crate) fn trace(&mut self, port: u16, frame: &[u8]) -> Vec<TraceEvent> {
+        self.trace_filtered(Filter::ANY, port, frame)
     }
 
-    /// The same, if the frame is one that is followed.
-    pub(crate) fn told_of(&mut self, filter: Filter, port: u16, frame: &[u8]) -> Vec<TraceEvent> {
-        let (producer, mut told) = RingBuffer::new(67);
+    /// Sends a frame, and returns its trace if it matches `filter`.
+    pub(crate) fn trace_filtered(
+        &mut self,
+        filter: Filter,
+        port: u16,
+        frame: &[u8],
+    ) -> Vec<TraceEvent> {
+        let (producer, mut events) = RingBuffer::new(67);
         self.engine.pipeline().follow(Some(Tracer::new(filter, producer)));
         self.send(port, frame);
         self.engine.pipeline().follow(None);
-        std::iter::from_fn(|| told.pop().ok()).collect()
+        std::iter::from_fn(|| events.pop().ok()).collect()
     }
 
-    /// Lets a frame come in.
-    pub(crate) fn send(&mut self, port: u16, frame: &[u8]) -> Fate {
+    pub(crate) fn send(&mut self, port: u16, frame: &[u8]) -> Outcome {
         self.send_with(port, frame, Offload::PLAIN)
     }
 
-    /// Lets a frame come in with what its device says about it.
-    pub(crate) fn send_with(&mut self, port: u16, frame: &[u8], offload: Offload) -> Fate {
+    pub(crate) fn send_with(&mut self, port: u16, frame: &[u8], offload: Offload) -> Outcome {
         let mut packet = Packet::holding(self.engine.pool(), PortId(port), frame).unwrap();
         packet.offload = offload;
         self.process(vec![packet])
     }
 
-    /// Lets frames come in together, each by its port.
-    pub(crate) fn send_all(&mut self, frames: &[(u16, Vec<u8>)]) -> Fate {
+    /// Sends frames in one batch, each from its own port.
+    pub(crate) fn send_all(&mut self, frames: &[(u16, Vec<u8>)]) -> Outcome {
         let pool = self.engine.pool();
         let packets =
             frames.iter().map(|(port, frame)| Packet::holding(pool, PortId(*port), frame).unwrap());
@@ -228,8 +220,8 @@ impl Bench {
         self.process(packets)
     }
 
-    /// Lets frames come in together by one port, each with its offload state.
-    pub(crate) fn send_batch(&mut self, port: u8, frames: &[(Vec<u8>, Offload)]) -> Fate {
+    /// Sends frames in one batch from one port, each with its offload state.
+    pub(crate) fn send_batch(&mut self, port: u8, frames: &[(Vec<u8>, Offload)]) -> Outcome {
         let packet = |(frame, offload): &(Vec<u8>, Offload)| {
             let mut packet =
                 Packet::holding(self.engine.pool(), PortId(port.into()), frame).unwrap();
@@ -240,22 +232,32 @@ impl Bench {
         self.process(packets)
     }
 
-    /// Packets and bytes in and out, and drops, of every port; then the addresses that were learned.
+    /// Every port's RX and TX packets, bytes and drops, and the number of learned addresses.
     pub(crate) fn counters(&self) -> (Vec<[u64; 5]>, u64) {
         let ports = self.ports.iter().map(|(_, counters)| counters).chain(&self.tunnels);
-        let of = |own: &Arc<PortCounters>| {
-            let [a, b, c, d] = [&own.rx_packets, &own.rx_bytes, &own.tx_packets, &own.tx_bytes];
-            [a.read(), b.read(), c.read(), d.read(), own.drops.total()]
+        let read_port = |counters: &Arc<PortCounters>| {
+            let [a, b, c, d] = [
+                &counters.rx_packets,
+                &counters.rx_bytes,
+                &counters.tx_packets,
+                &counters.tx_bytes,
+            ];
+            [a.read(), b.read(), c.read(), d.read(), counters.drops.total()]
         };
-        (ports.map(of).collect(), self.learning.learned.read())
+        (ports.map(read_port).collect(), self.learning.learned.read())
     }
 
     pub(crate) fn is_traced(&mut self) -> bool {
         self.switch().state().watch.is_some()
     }
 
-    /// Lets frames come in by one port, with a pause after each.
-    pub(crate) fn send_apart(&mut self, port: u16, frames: &[Vec<u8>], pause: Duration) -> Fate {
+    /// Sends frames from one port, with a pause after each.
+    pub(crate) fn send_spaced(
+        &mut self,
+        port: u16,
+        frames: &[Vec<u8>],
+        pause: Duration,
+    ) -> Outcome {
         let before = self.drops();
         for frame in frames {
             let packet = Packet::holding(self.engine.pool(), PortId(port), frame).unwrap();
@@ -263,81 +265,84 @@ impl Bench {
             self.wait(pause);
             self.engine.run_errands(&mut Vec::new(), self.now);
         }
-        self.fate(before)
+        self.outcome(before)
     }
 
-    fn process(&mut self, mut batch: Vec<Packet>) -> Fate {
+    fn process(&mut self, mut batch: Vec<Packet>) -> Outcome {
         let before = self.drops();
         self.engine.process(batch[0].in_port, &mut batch, self.now);
-        self.fate(before)
+        self.outcome(before)
     }
 
-    fn fate(&mut self, before: Vec<(&'static str, u64)>) -> Fate {
-        // What waits for something comes in again.
+    fn outcome(&mut self, before: Vec<(&'static str, u64)>) -> Outcome {
+        // Process held fragments until none is left.
         while let Some(due) = self.engine.held_until() {
             self.now = self.now.max(due);
             self.engine.run_errands(&mut Vec::new(), self.now);
         }
         self.engine.flush();
-        let mut fate = Fate { out: Vec::new(), dropped: Vec::new(), punted: 0 };
-        for (number, (far, _)) in (0..).zip(&mut self.ports) {
-            while let Ok(packet) = far.rx.pop() {
-                fate.out.push((number, packet.data().to_vec(), packet.offload));
+        let mut outcome = Outcome { out: Vec::new(), dropped: Vec::new(), punted: 0 };
+        for (number, (far_end, _)) in (0..).zip(&mut self.ports) {
+            while let Ok(packet) = far_end.rx.pop() {
+                outcome.out.push((number, packet.data().to_vec(), packet.offload));
                 self.engine.pool().give(packet.into_frame());
             }
         }
         while let Ok(Punted { packet, .. }) = self.host.pop() {
-            fate.punted += 1;
-            assert_eq!(packet.in_port, HOST, "the host stack knows the network by it");
+            outcome.punted += 1;
+            assert_eq!(packet.in_port, HOST, "the ingress port tells the host stack the network");
             self.engine.pool().give(packet.into_frame());
         }
         let after = self.drops();
         let pairs = before.into_iter().zip(after);
-        fate.dropped = pairs.filter(|(old, new)| old != new).map(|((name, _), _)| name).collect();
-        assert_eq!(self.engine.pool().free(), (MEMORY.small, MEMORY.runs), "a buffer is lost");
-        fate
+        outcome.dropped =
+            pairs.filter(|(old, new)| old != new).map(|((name, _), _)| name).collect();
+        assert_eq!(
+            self.engine.pool().free(),
+            (MEMORY.small, MEMORY.runs),
+            "a packet buffer has leaked"
+        );
+        outcome
     }
 
-    /// Captures what is wanted from now on.
-    pub(crate) fn capture(&mut self, wanted: CaptureSpec) -> Recording {
-        let (recorder, recording) = wanted.recorder(1 << 20);
+    pub(crate) fn capture(&mut self, spec: CaptureSpec) -> Recording {
+        let (recorder, recording) = spec.recorder(1 << 20);
         self.engine.pipeline().record(Some(recorder));
         recording
     }
 
-    /// Whether a capture went on, which is ended now.
+    /// Stops the capture. Returns whether one was running.
     pub(crate) fn stop_capturing(&mut self) -> bool {
         self.engine.pipeline().record(None).is_some()
     }
 
-    /// A batch that came in by `port`.
+    /// A batch of `count` copies of a frame from `port`.
     pub(crate) fn batch(&mut self, port: u16, frame: &[u8], count: usize) -> Vec<Packet> {
         let pool = self.engine.pool();
         (0..count).map(|_| Packet::holding(pool, PortId(port), frame).unwrap()).collect()
     }
 
-    /// Takes a batch through the switch.
     pub(crate) fn walk(&mut self, batch: &mut Vec<Packet>) {
         let Some(port) = batch.first().map(|packet| packet.in_port) else { return };
         self.engine.process(port, batch, self.now);
         self.engine.flush();
     }
 
-    /// Takes what has left, without looking at it.
-    pub(crate) fn forget(&mut self) {
-        for (far, _) in &mut self.ports {
-            while let Ok(packet) = far.rx.pop() {
+    /// Frees the transmitted frames.
+    pub(crate) fn discard_output(&mut self) {
+        for (far_end, _) in &mut self.ports {
+            while let Ok(packet) = far_end.rx.pop() {
                 self.engine.pool().give(packet.into_frame());
             }
         }
     }
 
     fn drops(&self) -> Vec<(&'static str, u64)> {
-        let of = |reason: Reason| -> u64 {
+        let total = |reason: Reason| -> u64 {
             let ports = self.ports.iter().map(|(_, counters)| counters);
             ports.chain(&self.tunnels).map(|counters| counters.drops.of(reason).read()).sum()
         };
-        drops::explanations().map(|known| (known.symbol, of(known.reason))).collect()
+        drops::explanations().map(|known| (known.symbol, total(known.reason))).collect()
     }
 }
 
@@ -349,12 +354,12 @@ fn attach(engine: &mut Engine<Switch>, port: PortId) -> (FarEnd, Arc<PortCounter
 fn attach_as(
     engine: &mut Engine<Switch>,
     port: PortId,
-    takes: Capabilities,
+    capabilities: Capabilities,
 ) -> (FarEnd, Arc<PortCounters>) {
-    let (memory, far) = Memory::pair(port, 128, takes);
+    let (memory, far_end) = Memory::pair(port, 128, capabilities);
     let counters = Arc::new(PortCounters::default());
     engine.attach(port, Placement::Here(Box::new(memory)), Arc::clone(&counters));
-    (far, counters)
+    (far_end, counters)
 }
 
 fn tables() -> Tables {
@@ -367,19 +372,19 @@ fn tables() -> Tables {
         *tables.ports.row_mut(port.index()) = Port {
             role: Role::Endpoint(segment),
             mtu: Mtu::ETHERNET,
-            identity: (segment != OPEN).then(|| Arc::new(identity)),
-            learns: segment == OPEN,
-            bars: if segment == LONELY { Bars::ISOLATED } else { Bars::NONE },
+            identity: (segment != LEARNING).then(|| Arc::new(identity)),
+            learns: segment == LEARNING,
+            bars: if segment == ISOLATED { Bars::ISOLATED } else { Bars::NONE },
             mac_limit: MAC_LIMIT,
             ..Port::default()
         };
         if segment == SegmentId::NONE {
             *tables.ports.row_mut(port.index()) = Port::default();
-        } else if segment != OPEN {
+        } else if segment != LEARNING {
             tables.stations.insert(Key::new(segment, mac(number)).unwrap(), port);
         }
         let row = tables.segments.row_mut(segment.index());
-        let [rest, questions, refusals] = [PUNTS; 3].map(RateLimiter::new);
+        let [rest, questions, refusals] = [PUNT_RATE; 3].map(RateLimiter::new);
         let limits =
             Arc::new(tables::Limits { questions, rest, senders: Box::default(), refusals });
         let host = Some(tables::HostStack { port: HOST, limits });
@@ -387,6 +392,6 @@ fn tables() -> Tables {
         *row = Segment { gateway, ageing: 10, host, members, ..Segment::default() };
         Arc::make_mut(&mut row.members).push(port);
     }
-    assert_eq!(u64::from(tables.segment(OPEN).unwrap().ageing), AGEING);
+    assert_eq!(u64::from(tables.segment(LEARNING).unwrap().ageing), AGEING);
     tables
 }

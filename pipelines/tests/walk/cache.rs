@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use dataplane::offload::{Checksum, Offload};
+use dataplane::offload::Offload;
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 use pipelines::tables::conntrack::{Connection, Phase};
 use proptest::prelude::*;
@@ -11,9 +11,10 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
 use crate::bench::{Bench, GATEWAY, mac};
+use crate::frames::partial_checksum;
 use crate::offload::differential::{Change, changes};
 use crate::offload::segment;
-use crate::policy::{ANY, rule};
+use crate::policy::{ANY, set_acl};
 use crate::routing::{address, route};
 use crate::services::VIPS;
 
@@ -26,8 +27,8 @@ enum Step {
     /// Each frame twice, in one batch per port.
     Batches(Vec<(u16, Vec<u8>, Offload)>),
     Change(Change),
-    /// Ends all connections, as control does for a removed backend.
-    Forget,
+    /// Ends all connections, as the control plane does for a removed backend.
+    FlushConntrack,
     Wait(u64),
 }
 
@@ -38,13 +39,14 @@ pub(crate) fn hits(bench: &mut Bench) -> u64 {
 /// Conntrack's entries with their phases, and its counters.
 pub(crate) fn connections(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 2], u64, u64) {
     let (now, state) = (bench.now().tick(), bench.switch().state());
-    let tables = [&state.connections, &state.flows].map(|own| own.iter(now).collect::<Vec<_>>());
+    let tables =
+        [&state.connections, &state.flows].map(|table| table.iter(now).collect::<Vec<_>>());
     (tables, state.balancing.begun.read(), state.balancing.allowed.read())
 }
 
 #[test]
-fn the_cache_changes_no_result() {
-    // So many misses pause a cache, so each round has a new one.
+fn flow_cache_changes_no_result() {
+    // This many misses pause a cache, so each round starts with a new one.
     let mut runner = TestRunner::deterministic();
     let hits: u64 = (0..ROUNDS).map(|_| compare(&mut runner)).sum();
     assert!(hits > STEPS as u64 / 10, "only {hits} hits");
@@ -64,8 +66,8 @@ fn compare(runner: &mut TestRunner) -> u64 {
                 }
                 Step::Batches(frames) => {
                     let send = |port: u8| {
-                        let own = frames.iter().filter(|(from, ..)| *from == port.into());
-                        let batch: Vec<_> = own
+                        let selected = frames.iter().filter(|(from, ..)| *from == port.into());
+                        let batch: Vec<_> = selected
                             .flat_map(|(_, frame, offload)| vec![(frame.clone(), *offload); 2])
                             .collect();
                         (!batch.is_empty()).then(|| bench.send_batch(port, &batch))
@@ -73,11 +75,11 @@ fn compare(runner: &mut TestRunner) -> u64 {
                     return (0..3).filter_map(send).collect();
                 }
                 Step::Change(change) => bench.change(|tables| change.apply(tables, &first)),
-                Step::Forget => {
+                Step::FlushConntrack => {
                     let (now, state) = (bench.now().tick(), bench.switch().state());
                     [&state.connections, &state.flows]
                         .iter()
-                        .for_each(|own| own.retain(now, |_| false));
+                        .for_each(|selected| selected.retain(now, |_| false));
                 }
                 Step::Wait(milliseconds) => bench.wait(Duration::from_millis(*milliseconds)),
             }
@@ -92,8 +94,8 @@ fn compare(runner: &mut TestRunner) -> u64 {
 }
 
 #[test]
-fn a_scan_pauses_the_cache() {
-    let mut bench = Bench::with(|tables| rule(tables, 0, &[ANY]));
+fn port_scan_pauses_the_flow_cache() {
+    let mut bench = Bench::with(|tables| set_acl(tables, 0, &[ANY]));
     let to = |port| {
         let ends = [(address(0, false), 40_000), (address(1, false), port)];
         segment([mac(0), mac(1)], ends, None, 0)
@@ -114,15 +116,15 @@ fn steps() -> impl Strategy<Value = Step> {
         200 => (frames(), 1..5_usize).prop_map(|((port, frame, offload), times)| Step::Send(port, frame, offload, times)),
         10 => prop::collection::vec(frames(), 1..30).prop_map(Step::Batches),
         2 => changes().prop_map(Step::Change),
-        1 => Just(Step::Forget),
+        1 => Just(Step::FlushConntrack),
         1 => prop_oneof![0..1500_u64, 0..90_000_u64].prop_map(Step::Wait),
     ]
 }
 
 /// Both directions of a few flows: direct, routed and to a service. Some have a header byte changed.
 fn frames() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
-    let edge = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
-    let flags = prop_oneof![6 => Just(ACK), 1 => edge];
+    let control_flags = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
+    let flags = prop_oneof![6 => Just(ACK), 1 => control_flags];
     let flow = (0..2_u8, 0..3_u8, any::<[bool; 4]>(), prop::bool::weighted(0.1));
     let payload = prop_oneof![4 => 0..67_usize, 1 => 1200..1500_usize];
     let damage = prop::option::weighted(0.2, (0..74_usize, any::<u8>()));
@@ -131,22 +133,20 @@ fn frames() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
             let [is_v6, is_tcp, is_reply, is_partial] = choices;
             let vip: IpAddr = VIPS[usize::from(is_v6)].parse().unwrap();
             let ends = [(address(client, is_v6), 40_000), (address(server, is_v6), 8080)];
-            let (from, station, ends) = if client == server {
+            let (from, dst_mac, ends) = if client == server {
                 (client, GATEWAY, [ends[0], (vip, 80)])
             } else if is_reply {
                 (server, mac(client), [ends[1], ends[0]])
             } else {
                 (client, mac(server), ends)
             };
-            let station = if is_routed { GATEWAY } else { station };
-            let mut frame = segment([mac(from), station], ends, is_tcp.then_some(flags), payload);
+            let dst_mac = if is_routed { GATEWAY } else { dst_mac };
+            let mut frame = segment([mac(from), dst_mac], ends, is_tcp.then_some(flags), payload);
             if let Some((at, value)) = damage.filter(|(at, _)| *at < frame.len()) {
                 frame[at] = value;
             }
-            let (csum_start, csum_offset) =
-                (if is_v6 { 54 } else { 34 }, if is_tcp { 16 } else { 6 });
             let partial =
-                Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN };
+                partial_checksum(if is_v6 { 54 } else { 34 }, if is_tcp { 16 } else { 6 });
             (from.into(), frame, if is_partial { partial } else { Offload::PLAIN })
         },
     )

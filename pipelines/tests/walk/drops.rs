@@ -10,16 +10,15 @@ use pipelines::drops::OF_THE_WALK;
 use pipelines::tables::fdb::Key;
 use pipelines::tables::rate_limit::RateLimiter;
 
-use crate::bench::{Bench, GATEWAY, GUARDED, PUNTS, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
+use crate::bench::{Bench, GATEWAY, PUNT_RATE, SECURED, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
 use crate::frames::{
     Neighbor, arp, as_first_fragment, behind_options, dhcp, echo, echo6, tagged, tcp, udp, udp6,
 };
 use crate::too_big;
 
-/// A frame that is dropped, with the port that it comes in by and the reason.
 type Case = (&'static str, u16, Vec<u8>);
 
-/// An honest message of the endpoint of port 0.
+/// A valid neighbour discovery message from the endpoint of port 0.
 fn neighbor(kind: u8) -> Neighbor {
     let option = Some((if kind == 136 { 2 } else { 1 }, mac(0)));
     let target = if kind == 136 { v6(0) } else { v6(1) };
@@ -33,7 +32,7 @@ fn damaged(at: usize, value: u8) -> Vec<u8> {
 }
 
 fn spoofed() -> Vec<Case> {
-    let (own, other) = ((mac(0), v4(0)), (mac(1), v4(1)));
+    let (sender, other) = ((mac(0), v4(0)), (mac(1), v4(1)));
     let request = ArpOperation::REQUEST;
     let advertisement = Neighbor { target: V6_GATEWAY, ..neighbor(136) }.frame();
     vec![
@@ -45,9 +44,9 @@ fn spoofed() -> Vec<Case> {
         ("spoofed_ip", 0, udp6(mac(0), mac(1), v6(1))),
         ("spoofed_ip", 0, udp6(mac(0), mac(1), [0; 16])),
         ("spoofed_ip", 0, dhcp(mac(0), 68)),
-        ("spoofed_arp", 0, arp(request, mac(0), (own.0, other.1), V4_GATEWAY)),
-        ("spoofed_arp", 0, arp(request, mac(0), (other.0, own.1), V4_GATEWAY)),
-        ("spoofed_arp", 0, arp(ArpOperation::REPLY, mac(0), (own.0, V4_GATEWAY), v4(1))),
+        ("spoofed_arp", 0, arp(request, mac(0), (sender.0, other.1), V4_GATEWAY)),
+        ("spoofed_arp", 0, arp(request, mac(0), (other.0, sender.1), V4_GATEWAY)),
+        ("spoofed_arp", 0, arp(ArpOperation::REPLY, mac(0), (sender.0, V4_GATEWAY), v4(1))),
         ("spoofed_nd", 0, Neighbor { option: Some((1, mac(1))), ..neighbor(135) }.frame()),
         ("spoofed_nd", 0, Neighbor { from: [0; 16], ..neighbor(135) }.frame()),
         ("spoofed_nd", 0, Neighbor { target: V6_GATEWAY, ..neighbor(136) }.frame()),
@@ -99,33 +98,33 @@ fn refused() -> Vec<Case> {
 }
 
 #[test]
-fn every_reason_is_met_by_a_frame() {
+fn every_drop_reason_is_covered_by_a_test() {
     let mut bench = Bench::new();
     // These have tests of their own: below, in `duplicates`, `vlan`, `overlay` and `esp`.
-    let mut met: BTreeSet<&str> = ["storm", "stale_egress", "punt_limit"].into();
-    met.extend(["damped", "misplaced"]);
-    met.extend(["unknown_vlan", "untagged", "own_vlan", "native_tag"]);
-    met.extend(crate::overlay::REASONS);
-    met.extend(crate::esp::REASONS);
-    met.extend(crate::policy::REASONS);
-    met.extend(crate::services::REASONS);
-    met.extend(crate::service_fragments::REASONS);
-    met.extend(crate::service_ingress::REASONS);
+    let mut covered: BTreeSet<&str> = ["storm", "stale_egress", "punt_limit"].into();
+    covered.extend(["damped", "misplaced"]);
+    covered.extend(["unknown_vlan", "untagged", "own_vlan", "native_tag"]);
+    covered.extend(crate::overlay::REASONS);
+    covered.extend(crate::esp::REASONS);
+    covered.extend(crate::policy::REASONS);
+    covered.extend(crate::services::REASONS);
+    covered.extend(crate::service_fragments::REASONS);
+    covered.extend(crate::published::REASONS);
     for (reason, port, frame) in spoofed().into_iter().chain(refused()) {
-        let fate = bench.send(port, &frame);
-        assert_eq!(fate.dropped, [reason], "{frame:02x?}");
-        assert!(fate.out.is_empty() && fate.punted == 0, "{reason}: {fate:?}");
-        met.insert(reason);
+        let outcome = bench.send(port, &frame);
+        assert_eq!(outcome.dropped, [reason], "{frame:02x?}");
+        assert!(outcome.out.is_empty() && outcome.punted == 0, "{reason}: {outcome:?}");
+        covered.insert(reason);
     }
     let all: BTreeSet<&str> = OF_THE_WALK.iter().map(|known| known.symbol).collect();
-    assert_eq!(met, all);
+    assert_eq!(covered, all);
 }
 
 #[test]
-fn the_host_stack_takes_so_much_from_one_network() {
+fn punts_are_rate_limited_per_network() {
     let mut bench = Bench::new();
     let fragment = |port| as_first_fragment(echo(mac(port), GATEWAY, (v4(port), V4_GATEWAY), 67));
-    for _ in 0..PUNTS / 10 {
+    for _ in 0..PUNT_RATE / 10 {
         assert_eq!(bench.send(0, &fragment(0)).punted, 1);
     }
     assert_eq!(bench.send(0, &fragment(0)).dropped, ["punt_limit"]);
@@ -136,9 +135,9 @@ fn the_host_stack_takes_so_much_from_one_network() {
 }
 
 #[test]
-fn what_is_honest_passes() {
+fn valid_frames_pass_anti_spoofing() {
     let mut bench = Bench::new();
-    let own = (mac(0), v4(0));
+    let sender = (mac(0), v4(0));
     let link_local = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xfe, 0, 9, 0];
     for (frame, ports) in [
         (udp(mac(0), mac(1), v4(0), 1_472), vec![1]),
@@ -146,27 +145,27 @@ fn what_is_honest_passes() {
         (udp6(mac(0), mac(1), v6(0)), vec![1]),
         (udp6(mac(0), mac(1), link_local), vec![1]),
         (dhcp(mac(0), 67), vec![1, 2]),
-        (arp(ArpOperation::REQUEST, mac(0), own, v4(1)), vec![1, 2]),
-        // A probe for a duplicate of the own address.
+        (arp(ArpOperation::REQUEST, mac(0), sender, v4(1)), vec![1, 2]),
+        // A duplicate address probe.
         (arp(ArpOperation::REQUEST, mac(0), (mac(0), [0; 4]), v4(0)), vec![1, 2]),
         (neighbor(135).frame(), vec![1, 2]),
         (neighbor(136).frame(), vec![1, 2]),
         (Neighbor { from: [0; 16], option: None, ..neighbor(135) }.frame(), vec![1, 2]),
     ] {
-        let fate = bench.send(0, &frame);
-        assert_eq!((fate.ports(), &fate.dropped[..]), (ports, &[][..]), "{frame:02x?}");
-        assert!(fate.out.iter().all(|(_, out, _)| *out == frame), "changed: {fate:?}");
+        let outcome = bench.send(0, &frame);
+        assert_eq!((outcome.ports(), &outcome.dropped[..]), (ports, &[][..]), "{frame:02x?}");
+        assert!(outcome.out.iter().all(|(_, out, _)| *out == frame), "changed: {outcome:?}");
     }
 }
 
 #[test]
-fn a_storm_is_cut_off_and_calms_down() {
+fn storm_control_drops_excess_floods_and_recovers() {
     let mut bench = Bench::with(|tables| {
         tables.ports.row_mut(3).storm = Some(Arc::new(RateLimiter::new(20)));
     });
     let broadcast = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
     let unknown = udp(mac(3), mac(77), v4(3), 67);
-    // A tenth of a second's frames may come at once, of both kinds together.
+    // The burst is a tenth of a second's frames, for broadcast and unknown unicast together.
     assert_eq!(bench.send(3, &broadcast).ports(), [4, 5]);
     assert_eq!(bench.send(3, &unknown).ports(), [4, 5]);
     assert_eq!(bench.send(3, &unknown).dropped, ["storm"]);
@@ -178,14 +177,14 @@ fn a_storm_is_cut_off_and_calms_down() {
 }
 
 #[test]
-fn a_port_of_another_network_is_never_a_way_out() {
+fn frame_never_leaves_by_a_port_of_another_network() {
     let mut bench = Bench::with(|tables| {
-        // As if the number had been given again since the tables were read.
-        tables.stations.insert(Key::new(GUARDED, mac(99)).unwrap(), PortId(3));
-        Arc::make_mut(&mut tables.segments.row_mut(GUARDED.index()).members).push(PortId(4));
+        // As if the port numbers had been reused since the tables were read.
+        tables.stations.insert(Key::new(SECURED, mac(99)).unwrap(), PortId(3));
+        Arc::make_mut(&mut tables.segments.row_mut(SECURED.index()).members).push(PortId(4));
     });
-    let fate = bench.send(0, &udp(mac(0), mac(99), v4(0), 67));
-    assert_eq!((fate.ports(), &fate.dropped[..]), (vec![], &["stale_egress"][..]));
-    let fate = bench.send(0, &udp(mac(0), MacAddr::BROADCAST, v4(0), 67));
-    assert_eq!((fate.ports(), &fate.dropped[..]), (vec![1, 2], &["stale_egress"][..]));
+    let outcome = bench.send(0, &udp(mac(0), mac(99), v4(0), 67));
+    outcome.assert_dropped("stale_egress");
+    let outcome = bench.send(0, &udp(mac(0), MacAddr::BROADCAST, v4(0), 67));
+    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![1, 2], &["stale_egress"][..]));
 }

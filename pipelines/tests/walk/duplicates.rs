@@ -7,32 +7,27 @@ use dataplane::time::Tick;
 use pipelines::tables::duplicates::Outcome;
 use pipelines::tables::fdb::{HOLD, Key};
 
-use crate::bench::{Bench, GATEWAY, HOST, OPEN, mac, v4};
-use crate::frames::udp;
+use crate::bench::{Bench, GATEWAY, HOST, LEARNING, mac, v4};
+use crate::frames::{between, udp};
 
-/// From one station of the open network to another.
-fn between(from: u8, to: u8) -> Vec<u8> {
-    udp(mac(from), mac(to), v4(3), 67)
-}
-
-/// What is noted: the address, where it was seen, where it belongs, what became of it, how often.
-fn noted(bench: &Bench) -> Vec<(MacAddr, u16, Option<u16>, Outcome, u64)> {
-    let mut noted: Vec<_> = bench
+/// The recorded events: MAC address, ingress port, owning port, action and count.
+fn records(bench: &Bench) -> Vec<(MacAddr, u16, Option<u16>, Outcome, u64)> {
+    let mut records: Vec<_> = bench
         .duplicates
         .iter()
-        .map(|(_, noted)| {
-            let sighting = noted.sighting;
-            let belongs = sighting.belongs.map(|port| port.0);
-            (sighting.key.mac(), sighting.seen_at.0, belongs, sighting.outcome, noted.count)
+        .map(|(_, records)| {
+            let event = records.sighting;
+            let owner = event.belongs.map(|port| port.0);
+            (event.key.mac(), event.seen_at.0, owner, event.outcome, records.count)
         })
         .collect();
-    noted.sort_by_key(|&(mac, seen_at, ..)| (mac.to_u64(), seen_at));
-    noted
+    records.sort_by_key(|&(mac, seen_at, ..)| (mac.to_u64(), seen_at));
+    records
 }
 
-/// A loop of ports 4 and 5, behind which what port 3 floods comes back.
+/// A loop between ports 4 and 5 returns what port 3 floods.
 #[test]
-fn a_station_whose_frames_come_back_stays_reachable() {
+fn looped_mac_stays_reachable_at_its_original_port() {
     let mut bench = Bench::new();
     bench.send(5, &between(71, 99));
     for _ in 0..67 {
@@ -40,13 +35,17 @@ fn a_station_whose_frames_come_back_stays_reachable() {
         bench.send(4, &between(70, 98));
         bench.send(5, &between(70, 98));
     }
-    assert_eq!(bench.send(3, &between(70, 71)).ports(), [5], "it may send");
-    assert_eq!(bench.send(5, &between(71, 70)).ports(), [3], "and is found");
+    assert_eq!(bench.send(3, &between(70, 71)).ports(), [5], "the original port can still send");
+    assert_eq!(
+        bench.send(5, &between(71, 70)).ports(),
+        [3],
+        "the address is still at its original port"
+    );
     assert_eq!(bench.send(4, &between(70, 71)).dropped, ["damped"]);
     assert_eq!(bench.learning.moved.read(), 4);
     let damped = Outcome::Damped(Tick(1 + HOLD));
     assert_eq!(
-        noted(&bench),
+        records(&bench),
         [
             (mac(70), 3, Some(5), Outcome::Moved, 1),
             (mac(70), 4, Some(3), damped, 68),
@@ -54,7 +53,7 @@ fn a_station_whose_frames_come_back_stays_reachable() {
         ]
     );
 
-    // By itself it is free again.
+    // The hold expires on its own.
     bench.wait(Duration::from_secs(u64::from(HOLD) - 1));
     assert_eq!(bench.send(3, &between(70, 71)).dropped, [] as [&str; 0]);
     assert_eq!(bench.send(4, &between(70, 71)).dropped, ["damped"]);
@@ -63,15 +62,15 @@ fn a_station_whose_frames_come_back_stays_reachable() {
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [4]);
 }
 
-/// In the network that learns, behind port 5.
+/// The address is configured on port 5 of the learning network.
 #[test]
-fn a_configured_station_is_nowhere_else() {
+fn configured_mac_is_dropped_on_other_ports() {
     let mut bench = Bench::with(|tables| {
-        tables.stations.insert(Key::new(OPEN, mac(77)).unwrap(), PortId(5));
+        tables.stations.insert(Key::new(LEARNING, mac(77)).unwrap(), PortId(5));
     });
     for source in [mac(77), GATEWAY] {
-        let fate = bench.send(3, &udp(source, mac(98), v4(3), 67));
-        assert_eq!(fate.dropped, ["misplaced"], "{source}");
+        let outcome = bench.send(3, &udp(source, mac(98), v4(3), 67));
+        assert_eq!(outcome.dropped, ["misplaced"], "{source}");
     }
     assert_eq!(bench.send(5, &between(77, 98)).dropped, [] as [&str; 0]);
     let mut expected = [
@@ -79,15 +78,15 @@ fn a_configured_station_is_nowhere_else() {
         (GATEWAY, 3, Some(HOST.0), Outcome::Misplaced, 1),
     ];
     expected.sort_by_key(|&(mac, ..)| mac.to_u64());
-    assert_eq!(noted(&bench), expected);
+    assert_eq!(records(&bench), expected);
 }
 
-/// Of an endpoint that has but one address it is told when it takes another's, not what it makes up.
+/// Spoofing another endpoint's address is recorded; an unknown address is not.
 #[test]
-fn an_endpoint_that_takes_the_address_of_another_is_noted() {
+fn spoofing_another_endpoints_mac_is_recorded() {
     let mut bench = Bench::new();
     for source in [mac(1), mac(99), mac(3)] {
         assert_eq!(bench.send(0, &udp(source, mac(2), v4(0), 67)).dropped, ["spoofed_mac"]);
     }
-    assert_eq!(noted(&bench), [(mac(1), 0, Some(1), Outcome::Misplaced, 1)]);
+    assert_eq!(records(&bench), [(mac(1), 0, Some(1), Outcome::Misplaced, 1)]);
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use dataplane::aead::{Cipher, Key};
 use dataplane::alloc::allocations;
 use dataplane::ids::{Mtu, PortId, SegmentId, Spi, Vni};
-use dataplane::offload::{Checksum, Gso, Offload};
+
 use dataplane::wire::checksum::Sum;
 use etherparse::ArpOperation;
 use pipelines::observe::capture::{CaptureSpec, Event};
@@ -15,17 +15,18 @@ use pipelines::observe::filter::Filter;
 use pipelines::observe::trace::TraceEvent;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::sa::{DEFAULT_SIZE, Inbound, Outbound, OutboundSet, UdpEncap};
-use pipelines::tables::tunnels::{Network, Tunnel};
-use pipelines::tables::{Identity, Role, Tables, fdb};
+use pipelines::tables::tunnels::Network;
+use pipelines::tables::{Identity, Tables, fdb};
 
-use crate::bench::{Bench, GUARDED, OPEN, TUNNELS, UNDERLAY, mac, v4, v6};
-use crate::frames::{arp, tcp, udp, udp6};
+use crate::bench::{Bench, LEARNING, SECURED, TUNNELS, UNDERLAY, mac, v4, v6};
+use crate::frames::{arp, tcp, tcp4_gso, udp, udp6};
 use crate::overlay::{
-    HERE, HERE6, THERE, THERE6, VNI, from_70, overlay, overlay_over_v4, vxlan, vxlan_from,
+    LOCAL, LOCAL6, PEERS, PEERS6, VNI, change_tunnel, from_70, overlay, overlay_over_v4, records,
+    vxlan, vxlan_from,
 };
 use crate::too_big;
 
-/// The reasons that are met here; the last one after 2^32 packets, in the module's own tests.
+/// The drop reasons that are tested here. The last needs 2^32 packets, and is tested in `ipsec`.
 pub(crate) const REASONS: [&str; 8] = [
     "unknown_spi",
     "replayed",
@@ -37,17 +38,17 @@ pub(crate) const REASONS: [&str; 8] = [
     "sequence_exhausted",
 ];
 
-/// The network of open ports, where it is an overlay as well.
+/// The VNI of the learning network, when it is a cleartext overlay.
 const CLEAR_VNI: u32 = 257;
 
-/// Which way an association leads, between this host and one of its two peers.
+/// The direction of an SA between this host and one of its two peers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum SaDirection {
     Out(u32),
     In(u32),
 }
 
-impl Way {
+impl SaDirection {
     fn spi(self) -> Spi {
         let (Self::Out(peer) | Self::In(peer)) = self;
         Spi::new(0x1000 + 2 * peer + u32::from(matches!(self, Self::In(_)))).unwrap()
@@ -71,35 +72,30 @@ impl Way {
     }
 }
 
-fn tunnel(tables: &mut Tables, port: PortId, change: impl FnOnce(&mut Tunnel)) {
-    let Role::Tunnel(tunnel) = &mut tables.ports.row_mut(port.index()).role else { panic!() };
-    change(Arc::make_mut(tunnel));
-}
-
 fn set_sealed(tables: &mut Tables, sealed: bool) {
     for port in TUNNELS {
-        tunnel(tables, port, |tunnel| tunnel.networks[0].sealed = sealed);
+        change_tunnel(tables, port, |tunnel| tunnel.networks[0].sealed = sealed);
     }
 }
 
-/// Encrypts the overlay network of a host with two peers.
-pub(crate) fn secure(tables: &mut Tables, in_udp: bool) {
+pub(crate) fn add_encryption(tables: &mut Tables, in_udp: bool) {
     set_sealed(tables, true);
     for (port, peer) in TUNNELS.into_iter().zip(0..) {
-        let sealing = Arc::new(OutboundSet::new([Way::Out(peer).outbound(in_udp)]));
-        tunnel(tables, port, |tunnel| tunnel.sealing = Some(sealing));
-        tables.inbound.insert(Way::In(peer).inbound(port));
+        let sa_set = Arc::new(OutboundSet::new([SaDirection::Out(peer).outbound(in_udp)]));
+        change_tunnel(tables, port, |tunnel| tunnel.sealing = Some(sa_set));
+        tables.inbound.insert(SaDirection::In(peer).inbound(port));
     }
 }
 
 /// A peer's VXLAN packet in ESP, built by hand (RFC 4303, 2; RFC 4106). Its IP header has no options.
 pub(crate) fn seal(peer: u32, number: u32, clear: &[u8], is_v6: bool) -> Vec<u8> {
-    let (way, (headers, datagram)) = (Way::In(peer), clear.split_at(if is_v6 { 54 } else { 34 }));
+    let (direction, (headers, datagram)) =
+        (SaDirection::In(peer), clear.split_at(if is_v6 { 54 } else { 34 }));
     let padding = u8::try_from((datagram.len() + 2).wrapping_neg() % 4).unwrap();
     let mut text: Vec<u8> =
         datagram.iter().copied().chain(1..=padding).chain([padding, 17]).collect();
-    let (spi, iv) = (way.spi().to_u32().to_be_bytes(), u64::from(number).to_be_bytes());
-    let icv = way.key().seal(iv, &[&spi[..], &iv].concat(), &mut text);
+    let (spi, iv) = (direction.spi().to_u32().to_be_bytes(), u64::from(number).to_be_bytes());
+    let icv = direction.key().seal(iv, &[&spi[..], &iv].concat(), &mut text);
     let mut frame = [headers, &spi, &number.to_be_bytes(), &iv, &text, &icv].concat();
     let (length_at, protocol_at, uncounted) = if is_v6 { (18, 20, 54) } else { (16, 23, 14) };
     let length = u16::try_from(frame.len() - uncounted).unwrap();
@@ -108,143 +104,145 @@ pub(crate) fn seal(peer: u32, number: u32, clear: &[u8], is_v6: bool) -> Vec<u8>
     frame
 }
 
-/// This host.
-fn here() -> Bench {
+/// The local host, with an encrypted overlay.
+fn local() -> Bench {
     Bench::with(|tables| {
         overlay_over_v4(tables);
-        secure(tables, false);
+        add_encryption(tables, false);
     })
 }
 
-/// A peer as it sees this host: endpoint 70 or 71 is its own, at port 0, and 0 and 1 are here.
-fn there(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
+/// A peer's switch: endpoint 70 or 71 is local to it, at port 0, and endpoints 0 and 1 are remote.
+fn remote(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
     Bench::with(|tables| {
-        let (here, there) = ends;
-        let nobody = if here.contains(':') { "2001:db8::99" } else { "192.0.2.99" };
-        overlay(tables, there[usize::from(peer)], [here, nobody], here.contains(':'));
+        let (local, remote) = ends;
+        let unused_peer = if local.contains(':') { "2001:db8::99" } else { "192.0.2.99" };
+        overlay(tables, remote[usize::from(peer)], [local, unused_peer], local.contains(':'));
         set_sealed(tables, true);
-        let way = Way::In(peer.into()).outbound(in_udp);
-        tunnel(tables, TUNNELS[0], |tunnel| {
-            tunnel.sealing = Some(Arc::new(OutboundSet::new([way])))
+        let direction = SaDirection::In(peer.into()).outbound(in_udp);
+        change_tunnel(tables, TUNNELS[0], |tunnel| {
+            tunnel.sealing = Some(Arc::new(OutboundSet::new([direction])))
         });
-        tables.inbound.insert(Way::Out(peer.into()).inbound(TUNNELS[0]));
-        let own = 70 + peer;
-        let identity = Identity::new(mac(own), [v4(own).into(), v6(own).into()]);
+        tables.inbound.insert(SaDirection::Out(peer.into()).inbound(TUNNELS[0]));
+        let endpoint = 70 + peer;
+        let identity = Identity::new(mac(endpoint), [v4(endpoint).into(), v6(endpoint).into()]);
         tables.ports.row_mut(0).identity = Some(Arc::new(identity));
-        for (station, port) in [(own, PortId(0)), (0, TUNNELS[0]), (1, TUNNELS[0])] {
-            tables.stations.insert(fdb::Key::new(GUARDED, mac(station)).unwrap(), port);
-            for address in [IpAddr::from(v4(station)), v6(station).into()] {
-                let neighbor = Neighbor { segment: GUARDED, address: address.into() };
-                tables.neighbors.insert(neighbor, mac(station));
+        for (endpoint_number, port) in [(endpoint, PortId(0)), (0, TUNNELS[0]), (1, TUNNELS[0])] {
+            tables.stations.insert(fdb::Key::new(SECURED, mac(endpoint_number)).unwrap(), port);
+            for address in [IpAddr::from(v4(endpoint_number)), v6(endpoint_number).into()] {
+                let neighbor = Neighbor { segment: SECURED, address: address.into() };
+                tables.neighbors.insert(neighbor, mac(endpoint_number));
             }
         }
     })
 }
 
-/// A peer over IPv4, without UDP around ESP.
+/// A peer over IPv4, without UDP encapsulation.
 fn peer(number: u8) -> Bench {
-    there(number, (HERE, THERE), false)
+    remote(number, (LOCAL, PEERS), false)
 }
 
-/// A datagram of endpoint 70 or 71 for endpoint 1, as its host sends it.
+/// The ESP packet that a peer sends for a datagram from endpoint 70 or 71 to endpoint 0.
 fn from_peer(bench: &mut Bench, number: u8, len: usize) -> Vec<u8> {
-    let own = 70 + number;
-    bench.send(0, &udp(mac(own), mac(0), v4(own), len)).only(UNDERLAY.0)
+    let endpoint = 70 + number;
+    bench.send(0, &udp(mac(endpoint), mac(0), v4(endpoint), len)).only(UNDERLAY.0)
 }
 
 #[test]
-fn frames_pass_between_two_hosts_and_nobody_reads_them() {
-    for ends in [(HERE, THERE), (HERE6, THERE6)] {
+fn frames_cross_the_underlay_encrypted() {
+    for ends in [(LOCAL, PEERS), (LOCAL6, PEERS6)] {
         for in_udp in [false, true] {
-            let mut here = Bench::with(|tables| {
+            let mut local = Bench::with(|tables| {
                 overlay(tables, ends.0, ends.1, ends.0.contains(':'));
-                secure(tables, in_udp);
+                add_encryption(tables, in_udp);
             });
-            let mut there = there(0, ends, in_udp);
+            let mut remote = remote(0, ends, in_udp);
             for len in (0..67).chain([257, 1_350]) {
                 let out = udp(mac(0), mac(70), v4(0), len);
-                let sealed = here.send(0, &out).only(UNDERLAY.0);
+                let sealed = local.send(0, &out).only(UNDERLAY.0);
                 assert!(!sealed.windows(7).any(|seen| seen == [7; 7]), "{len} bytes in clear");
-                assert_eq!(there.send(UNDERLAY.0, &sealed).only(0), out);
+                assert_eq!(remote.send(UNDERLAY.0, &sealed).only(0), out);
                 let back = udp6(mac(70), mac(0), v6(70));
-                let sealed = there.send(0, &back).only(UNDERLAY.0);
-                assert_eq!(here.send(UNDERLAY.0, &sealed).only(0), back);
+                let sealed = remote.send(0, &back).only(UNDERLAY.0);
+                assert_eq!(local.send(UNDERLAY.0, &sealed).only(0), back);
             }
-            assert_eq!(here.tunnels[0].tx_packets.read(), 69);
-            assert_eq!(here.tunnels[0].rx_packets.read(), 69);
-            assert_eq!(there.tunnels[0].rx_bytes.read(), here.tunnels[0].tx_bytes.read());
+            assert_eq!(local.tunnels[0].tx_packets.read(), 69);
+            assert_eq!(local.tunnels[0].rx_packets.read(), 69);
+            assert_eq!(remote.tunnels[0].rx_bytes.read(), local.tunnels[0].tx_bytes.read());
         }
     }
 }
 
 #[test]
-fn an_encrypted_network_neither_sends_nor_takes_cleartext() {
-    let mut bench = here();
-    let clear = vxlan_from(THERE[0], &from_70());
+fn encrypted_network_neither_sends_nor_accepts_cleartext() {
+    let mut bench = local();
+    let clear = vxlan_from(PEERS[0], &from_70());
     assert_eq!(bench.send(UNDERLAY.0, &clear).dropped, ["cleartext"]);
-    // With no key for it, too.
+    // The same holds without any SA.
     let mut bench = Bench::with(|tables| {
         overlay_over_v4(tables);
         set_sealed(tables, true);
     });
     assert_eq!(bench.send(UNDERLAY.0, &clear).dropped, ["cleartext"]);
-    let fate = bench.send(0, &udp(mac(0), mac(70), v4(0), 67));
-    assert_eq!((fate.ports(), &fate.dropped[..]), (vec![], &["no_sa"][..]));
-    let question = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(99));
-    let fate = bench.send(0, &question);
-    assert_eq!((fate.ports(), &fate.dropped[..]), (vec![1, 2], &["no_sa"][..]));
-    // An association of another worker is not ours.
+    bench.send(0, &udp(mac(0), mac(70), v4(0), 67)).assert_dropped("no_sa");
+    let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(99));
+    let outcome = bench.send(0, &request);
+    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![1, 2], &["no_sa"][..]));
+    // A worker without its own SA sends nothing.
     bench.change(|tables| {
-        let sealing = Arc::new(OutboundSet::new(None::<Outbound>));
-        tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sealing));
+        let sa_set = Arc::new(OutboundSet::new(None::<Outbound>));
+        change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sa_set));
     });
     assert_eq!(bench.send(0, &udp(mac(0), mac(70), v4(0), 67)).dropped, ["no_sa"]);
 }
 
 #[test]
-fn a_key_speaks_for_the_endpoints_of_its_peer_only() {
-    let mut bench = here();
+fn sa_authorizes_only_the_endpoints_of_its_peer() {
+    let mut bench = local();
     let mut second = peer(1);
-    let honest = from_peer(&mut second, 1, 67);
-    assert_eq!(bench.send(UNDERLAY.0, &honest).ports(), [0]);
-    // The second peer has come to think that the first one's endpoint is its own.
+    let valid = from_peer(&mut second, 1, 67);
+    assert_eq!(bench.send(UNDERLAY.0, &valid).ports(), [0]);
+    // The second peer claims the first peer's endpoint.
     second.change(|tables| {
         let identity = Identity::new(mac(70), [v4(70).into()]);
         tables.ports.row_mut(0).identity = Some(Arc::new(identity));
     });
     let mut forged = from_peer(&mut second, 0, 67);
     assert_eq!(bench.send(UNDERLAY.0, &forged).dropped, ["spoofed_remote"]);
-    // Nor does the outer address help, which nothing protects.
+    // Forging the unauthenticated outer source address does not help.
     forged = from_peer(&mut second, 0, 67);
     forged[26..30].copy_from_slice(&[192, 0, 2, 12]);
     assert_eq!(bench.send(UNDERLAY.0, &forged).dropped, ["spoofed_remote"]);
     let mut translated = from_peer(&mut peer(0), 0, 67);
     translated[26..30].copy_from_slice(&[198, 51, 100, 7]);
-    assert_eq!(bench.send(UNDERLAY.0, &translated).ports(), [0], "whoever has the key");
+    assert_eq!(
+        bench.send(UNDERLAY.0, &translated).ports(),
+        [0],
+        "the SA identifies the peer, not the outer address"
+    );
 }
 
 #[test]
-fn what_is_recorded_forged_or_damaged_is_refused() {
-    let (mut bench, mut first) = (here(), peer(0));
+fn replayed_forged_and_corrupt_packets_are_dropped() {
+    let (mut bench, mut first) = (local(), peer(0));
     let oldest = from_peer(&mut first, 0, 67);
     let packet = from_peer(&mut first, 0, 67);
     assert_eq!(bench.send(UNDERLAY.0, &packet).ports(), [0]);
     for _ in 0..3 {
         assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["replayed"]);
     }
-    let mut refused = |change: &dyn Fn(&mut Vec<u8>), reason| {
+    let mut assert_refused = |change: &dyn Fn(&mut Vec<u8>), reason| {
         let mut packet = from_peer(&mut first, 0, 67);
         change(&mut packet);
-        let fate = bench.send(UNDERLAY.0, &packet);
-        assert_eq!((fate.ports(), fate.dropped), (vec![], vec![reason]));
+        bench.send(UNDERLAY.0, &packet).assert_dropped(reason);
     };
-    refused(&|packet| packet[37] ^= 1, "unknown_spi");
-    refused(&|packet| packet[34..38].fill(0), "unknown_spi");
-    refused(&|packet| packet[41] ^= 1, "bad_icv");
-    refused(&|packet| *packet.last_mut().unwrap() ^= 0x80, "bad_icv");
-    refused(&|packet| packet.truncate(67), "malformed_esp");
-    refused(&|packet| packet[33] ^= 1, "not_tunneled");
-    refused(&|packet| packet[20] |= 0x20, "outer_fragment");
+    assert_refused(&|packet| packet[37] ^= 1, "unknown_spi");
+    assert_refused(&|packet| packet[34..38].fill(0), "unknown_spi");
+    assert_refused(&|packet| packet[41] ^= 1, "bad_icv");
+    assert_refused(&|packet| *packet.last_mut().unwrap() ^= 0x80, "bad_icv");
+    assert_refused(&|packet| packet.truncate(67), "malformed_esp");
+    assert_refused(&|packet| packet[33] ^= 1, "not_tunneled");
+    assert_refused(&|packet| packet[20] |= 0x20, "outer_fragment");
     for _ in 0..DEFAULT_SIZE {
         let packet = from_peer(&mut first, 0, 0);
         assert_eq!(bench.send(UNDERLAY.0, &packet).ports(), [0]);
@@ -252,28 +250,28 @@ fn what_is_recorded_forged_or_damaged_is_refused() {
     assert_eq!(bench.send(UNDERLAY.0, &oldest).dropped, ["too_old"]);
 }
 
-/// Makes the network of open ports an overlay as well, with station 80 at the first peer.
+/// Makes the learning network a cleartext overlay, with endpoint 80 on the first peer.
 fn join_clear(tables: &mut Tables) {
     let vni = Vni::new(CLEAR_VNI).unwrap();
-    tables.vnis.insert(Some(vni), OPEN);
-    tables.stations.insert(fdb::Key::new(OPEN, mac(80)).unwrap(), TUNNELS[0]);
-    tunnel(tables, TUNNELS[0], |tunnel| {
-        tunnel.networks.push(Network { segment: OPEN, vni, sealed: false })
+    tables.vnis.insert(Some(vni), LEARNING);
+    tables.stations.insert(fdb::Key::new(LEARNING, mac(80)).unwrap(), TUNNELS[0]);
+    change_tunnel(tables, TUNNELS[0], |tunnel| {
+        tunnel.networks.push(Network { segment: LEARNING, vni, sealed: false })
     });
 }
 
 #[test]
-fn encrypted_and_clear_networks_share_a_peer() {
-    let mut bench = here();
+fn encrypted_and_cleartext_networks_share_a_peer() {
+    let mut bench = local();
     bench.change(join_clear);
     let (first, mut second) = (&mut peer(0), peer(1));
     let inside = udp(mac(80), mac(3), v4(80), 67);
     bench.send(3, &udp(mac(3), mac(80), v4(3), 67));
-    let clear = vxlan(THERE[0], HERE, CLEAR_VNI, &inside);
+    let clear = vxlan(PEERS[0], LOCAL, CLEAR_VNI, &inside);
     assert_eq!(bench.send(UNDERLAY.0, &clear).only(3), inside);
     let out = bench.send(3, &udp(mac(3), mac(80), v4(3), 67)).only(UNDERLAY.0);
     assert_eq!((out[23], &out[50..]), (17, &udp(mac(3), mac(80), v4(3), 67)[..]));
-    // All of them in one batch, in which what is refused lies between what is not.
+    // One batch in which dropped packets alternate with valid ones.
     let recorded = from_peer(first, 0, 67);
     assert_eq!(bench.send(UNDERLAY.0, &recorded).ports(), [0]);
     let batch: Vec<_> = (0..201)
@@ -281,121 +279,109 @@ fn encrypted_and_clear_networks_share_a_peer() {
             0 => clear.clone(),
             1 | 2 => from_peer(first, 0, number),
             3 => recorded.clone(),
-            4 => vxlan_from(THERE[0], &from_70()),
+            4 => vxlan_from(PEERS[0], &from_70()),
             5 => from_peer(&mut second, 1, number),
-            _ => vxlan("192.0.2.99", HERE, VNI, &inside),
+            _ => vxlan("192.0.2.99", LOCAL, VNI, &inside),
         })
         .map(|packet| (UNDERLAY.0, packet))
         .collect();
-    let fate = bench.send_all(&batch);
+    let outcome = bench.send_all(&batch);
     let lengths = |port| {
-        let out = fate.out.iter().filter(|(out, ..)| *out == port);
+        let out = outcome.out.iter().filter(|(out, ..)| *out == port);
         out.map(|(_, frame, _)| frame.len()).collect::<Vec<_>>()
     };
     let expected: Vec<_> =
         (0..201).filter(|number| [1, 2, 5].contains(&(number % 7))).map(|len| 42 + len).collect();
     assert_eq!(lengths(0), expected, "in the order in which they came");
     assert_eq!(lengths(3), [inside.len(); 29]);
-    assert_eq!(fate.dropped, ["unknown_peer", "replayed", "cleartext"]);
-    // A peer that encrypts already what we don't yet is heard.
+    assert_eq!(outcome.dropped, ["unknown_peer", "replayed", "cleartext"]);
+    // Encrypted packets are accepted even if the network is not yet encrypted here.
     bench.change(|tables| set_sealed(tables, false));
     assert_eq!(bench.send(UNDERLAY.0, &from_peer(first, 0, 67)).ports(), [0]);
 }
 
 #[test]
-fn a_sealed_packet_of_a_network_that_is_not_there_is_refused() {
-    let (mut bench, mut first) = (here(), peer(0));
-    bench.change(|tables| tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks.clear()));
+fn decrypted_packet_with_an_unknown_vni_is_dropped() {
+    let (mut bench, mut first) = (local(), peer(0));
+    bench.change(|tables| change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks.clear()));
     let packet = from_peer(&mut first, 0, 67);
     assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["unknown_vni"]);
 }
 
 #[test]
-fn esp_without_any_association_has_an_unknown_spi() {
-    let (mut bench, mut first) = (here(), peer(0));
-    let spis: Vec<_> = bench.tables().inbound.iter().map(|association| association.spi).collect();
+fn esp_without_any_sa_has_an_unknown_spi() {
+    let (mut bench, mut first) = (local(), peer(0));
+    let spis: Vec<_> = bench.tables().inbound.iter().map(|sa| sa.spi).collect();
     bench.change(|tables| spis.into_iter().for_each(|spi| _ = tables.inbound.remove(spi)));
     assert_eq!(bench.send(UNDERLAY.0, &from_peer(&mut first, 0, 67)).dropped, ["unknown_spi"]);
 }
 
 #[test]
-fn each_copy_of_a_flood_is_for_one_peer() {
-    let mut bench = here();
-    let question = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(99));
-    let fate = bench.send(0, &question);
-    assert_eq!(fate.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
-    for (number, (_, sealed, _)) in (0..).zip(&fate.out[2..]) {
+fn each_flooded_copy_is_encrypted_for_one_peer() {
+    let mut bench = local();
+    let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(99));
+    let outcome = bench.send(0, &request);
+    assert_eq!(outcome.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
+    for (number, (_, sealed, _)) in (0..).zip(&outcome.out[2..]) {
         assert_eq!(peer(number).send(UNDERLAY.0, sealed).ports(), [0, 1, 2]);
         assert_eq!(peer(1 - number).send(UNDERLAY.0, sealed).dropped, ["not_tunneled"]);
     }
 }
 
 #[test]
-fn a_super_packet_leaves_in_sealed_segments() {
-    let (mut bench, mut first) = (here(), peer(0));
+fn gso_packet_leaves_as_encrypted_segments() {
+    let (mut bench, mut first) = (local(), peer(0));
     let mut frame = tcp(1, 70, 4 * 1_300 + 67);
     let pseudo = Sum::of(&frame[26..34]).combine(Sum::word(6)).combine(Sum::word(5_287));
     frame[50..52].copy_from_slice(&pseudo.fold().to_bytes());
-    let offload = Offload {
-        checksum: Checksum::Partial,
-        gso: Gso::Tcp4,
-        gso_size: 1_300,
-        csum_start: 34,
-        csum_offset: 16,
-    };
-    let fate = bench.send_with(1, &frame, offload);
-    assert_eq!(fate.ports(), [UNDERLAY.0; 5]);
+    let offload = tcp4_gso(1_300, 34);
+    let outcome = bench.send_with(1, &frame, offload);
+    assert_eq!(outcome.ports(), [UNDERLAY.0; 5]);
     let mut payload = Vec::new();
-    for (_, sealed, _) in &fate.out {
+    for (_, sealed, _) in &outcome.out {
         payload.extend_from_slice(&first.send(UNDERLAY.0, sealed).only(0)[54..]);
     }
     assert_eq!(payload, frame[54..]);
 }
 
-/// More than a transmit array holds, and than there are frames: it is emptied while they are made.
+/// More segments than a transmit array or the pool holds, so the array is flushed during segmentation.
 #[test]
-fn nothing_leaves_before_it_is_sealed() {
+fn segments_are_encrypted_before_an_early_flush() {
     const SEGMENTS: usize = 321;
-    let (mut bench, mut first) = (here(), peer(0));
+    let (mut bench, mut first) = (local(), peer(0));
     let frame = tcp(1, 70, SEGMENTS * 200);
-    let offload = Offload {
-        checksum: Checksum::Partial,
-        gso: Gso::Tcp4,
-        gso_size: 200,
-        csum_start: 34,
-        csum_offset: 16,
-    };
-    let fate = bench.send_with(1, &frame, offload);
-    assert_eq!(fate.dropped, ["port_full"], "the wire is shorter");
-    assert!(fate.out.len() >= 128, "{}", fate.out.len());
-    for (_, sealed, _) in &fate.out {
+    let offload = tcp4_gso(200, 34);
+    let outcome = bench.send_with(1, &frame, offload);
+    assert_eq!(outcome.dropped, ["port_full"], "the port's ring holds fewer frames");
+    assert!(outcome.out.len() >= 128, "{}", outcome.out.len());
+    for (_, sealed, _) in &outcome.out {
         assert_eq!(first.send(UNDERLAY.0, sealed).ports(), [0]);
     }
 }
 
 #[test]
-fn an_encrypted_network_has_a_smaller_mtu_than_a_clear_one() {
-    let mut bench = here();
+fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
+    let mut bench = local();
     bench.change(|tables| {
         join_clear(tables);
         tables.ports.row_mut(TUNNELS[0].index()).mtu = Mtu::new(1_410).unwrap();
-        tunnel(tables, TUNNELS[0], |tunnel| tunnel.clear_mtu = Mtu::new(1_450));
+        change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.clear_mtu = Mtu::new(1_450));
     });
-    for (port, station, most) in [(0, 70, 1_410), (3, 80, 1_450)] {
-        let packet = |len| udp(mac(port), mac(station), v4(port), len - 28);
-        let fate = bench.send(port.into(), &packet(most));
-        assert_eq!(fate.ports(), [UNDERLAY.0]);
-        assert!(fate.out[0].1.len() <= 1_514, "{} bytes", fate.out[0].1.len());
-        let answer = bench.send(port.into(), &packet(most + 1)).only(port.into());
-        assert_eq!(answer[40..42], u16::try_from(most).unwrap().to_be_bytes(), "what fits");
-        let unknown = too_big::unknown(port, station, most + 1);
+    for (port, endpoint_number, max) in [(0, 70, 1_410), (3, 80, 1_450)] {
+        let packet = |len| udp(mac(port), mac(endpoint_number), v4(port), len - 28);
+        let outcome = bench.send(port.into(), &packet(max));
+        assert_eq!(outcome.ports(), [UNDERLAY.0]);
+        assert!(outcome.out[0].1.len() <= 1_514, "{} bytes", outcome.out[0].1.len());
+        let answer = bench.send(port.into(), &packet(max + 1)).only(port.into());
+        assert_eq!(answer[40..42], u16::try_from(max).unwrap().to_be_bytes(), "the reported MTU");
+        let unknown = too_big::unknown(port, endpoint_number, max + 1);
         assert_eq!(bench.send(port.into(), &unknown).dropped, ["too_big"]);
     }
 }
 
 #[test]
-fn sequence_numbers_outlast_publications() {
-    let (mut bench, mut first) = (here(), peer(0));
+fn sequence_numbers_survive_table_updates() {
+    let (mut bench, mut first) = (local(), peer(0));
     for _ in 0..67 {
         let sealed = bench.send(0, &udp(mac(0), mac(70), v4(0), 67)).only(UNDERLAY.0);
         assert_eq!(first.send(UNDERLAY.0, &sealed).ports(), [0]);
@@ -405,19 +391,19 @@ fn sequence_numbers_outlast_publications() {
     }
 }
 
-/// As hosts do it: the receiver has the new association first, then the sender goes over to it, and the old one
-/// stays for what is on its way.
+/// As in a real rekey: the receiver installs the new SA first, then the sender switches, and the old SA stays for
+/// packets in flight.
 #[test]
-fn nothing_is_lost_when_keys_are_renewed() {
+fn rekeying_loses_no_packet() {
     const ROUNDS: usize = 20;
-    let (mut bench, mut first) = (here(), peer(0));
-    let (mut on_its_way, mut sent) = (Vec::new(), Vec::new());
+    let (mut bench, mut first) = (local(), peer(0));
+    let (mut in_flight, mut sent) = (Vec::new(), Vec::new());
     for epoch in 1..=60 {
-        let way = Way::Out(67 * epoch);
-        first.change(|tables| tables.inbound.insert(way.inbound(TUNNELS[0])));
+        let direction = SaDirection::Out(67 * epoch);
+        first.change(|tables| tables.inbound.insert(direction.inbound(TUNNELS[0])));
         bench.change(|tables| {
-            let sealing = Arc::new(OutboundSet::new([way.outbound(false)]));
-            tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sealing));
+            let sa_set = Arc::new(OutboundSet::new([direction.outbound(false)]));
+            change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sa_set));
         });
         for round in 0..ROUNDS {
             let lengths = (0..127).map(|number| (number + 127 * round) % 1_009);
@@ -425,7 +411,7 @@ fn nothing_is_lost_when_keys_are_renewed() {
             let batch: Vec<_> = frames.iter().map(|frame| (0, frame.clone())).collect();
             let sealed = bench.send_all(&batch).out;
             let sealed = sealed.into_iter().map(|(port, packet, _)| (port, packet)).collect();
-            let arriving: Vec<_> = std::mem::replace(&mut on_its_way, sealed);
+            let arriving: Vec<_> = std::mem::replace(&mut in_flight, sealed);
             if !arriving.is_empty() {
                 let arrived = first.send_all(&arriving).out;
                 let arrived: Vec<_> = arrived.into_iter().map(|(_, frame, _)| frame).collect();
@@ -433,17 +419,17 @@ fn nothing_is_lost_when_keys_are_renewed() {
             }
             sent = frames;
         }
-        let old = Way::Out(67 * (epoch - 1)).spi();
+        let old = SaDirection::Out(67 * (epoch - 1)).spi();
         first.change(|tables| assert!(tables.inbound.remove(old).is_some()));
     }
 }
 
 #[test]
-fn nothing_is_allocated() {
-    let (mut bench, mut first) = (here(), peer(0));
+fn esp_does_not_allocate() {
+    let (mut bench, mut first) = (local(), peer(0));
     let out = udp(mac(0), mac(70), v4(0), 67);
     let sealed: Vec<_> = (0..67).map(|_| from_peer(&mut first, 0, 67)).collect();
-    // What grows once, grows now.
+    // Warm up, so that one-time allocations are not counted.
     bench.send(UNDERLAY.0, &sealed[0]);
     bench.send(0, &out);
     for sealed in &sealed[1..] {
@@ -452,34 +438,34 @@ fn nothing_is_allocated() {
             let before = allocations();
             bench.walk(&mut batch);
             assert_eq!(allocations(), before);
-            bench.forget();
+            bench.discard_output();
         }
     }
 }
 
 #[test]
-fn a_trace_tells_of_sealing_and_opening() {
-    let (mut bench, mut first) = (here(), peer(0));
-    let told = bench.told(0, &udp(mac(0), mac(70), v4(0), 67));
-    let spi = Way::Out(0).spi();
-    assert!(told.contains(&TraceEvent::Sealed { spi, number: 1 }), "{told:?}");
+fn trace_shows_encryption_and_decryption() {
+    let (mut bench, mut first) = (local(), peer(0));
+    let trace = bench.trace(0, &udp(mac(0), mac(70), v4(0), 67));
+    let spi = SaDirection::Out(0).spi();
+    assert!(trace.contains(&TraceEvent::Sealed { spi, number: 1 }), "{trace:?}");
     let packet = from_peer(&mut first, 0, 67);
-    let told = bench.told(UNDERLAY.0, &packet);
-    let entered = |told: &TraceEvent| match told {
+    let trace = bench.trace(UNDERLAY.0, &packet);
+    let entered = |trace: &TraceEvent| match trace {
         TraceEvent::Entered { port, len, .. } => Some((*port, *len as usize)),
         _ => None,
     };
     let (len, inner) = (packet.len(), 42 + 67);
-    assert_eq!(entered(&told[0]), Some((UNDERLAY, len)));
-    assert_eq!(told[1], TraceEvent::Opened(TUNNELS[0]));
-    assert_eq!(entered(&told[2]), Some((TUNNELS[0], inner)));
+    assert_eq!(entered(&trace[0]), Some((UNDERLAY, len)));
+    assert_eq!(trace[1], TraceEvent::Opened(TUNNELS[0]));
+    assert_eq!(entered(&trace[2]), Some((TUNNELS[0], inner)));
     let vni = Vni::new(VNI).unwrap();
-    assert_eq!(told[3], TraceEvent::Decapsulated { tunnel: TUNNELS[0], vni, segment: GUARDED });
+    assert_eq!(trace[3], TraceEvent::Decapsulated { tunnel: TUNNELS[0], vni, segment: SECURED });
 }
 
 #[test]
-fn captures_show_what_is_on_the_wire_and_what_is_inside() {
-    let (mut bench, mut first) = (here(), peer(0));
+fn capture_shows_esp_packets_and_inner_frames() {
+    let (mut bench, mut first) = (local(), peer(0));
     let mut recording =
         bench.capture(CaptureSpec { port: None, filter: Filter::ANY, snaplen: 2_048 });
     let inside = udp(mac(70), mac(0), v4(70), 67);
@@ -488,11 +474,7 @@ fn captures_show_what_is_on_the_wire_and_what_is_inside() {
     assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["replayed"]);
     let frame = udp(mac(0), mac(70), v4(0), 67);
     let out = bench.send(0, &frame).only(UNDERLAY.0);
-    let mut bytes = Vec::new();
-    let mut seen = Vec::new();
-    while let Some(record) = recording.take(&mut bytes) {
-        seen.push((record.port, record.event, bytes.clone()));
-    }
+    let seen = records(&mut recording);
     let expected = [
         (UNDERLAY, Event::Received, packet.clone()),
         (TUNNELS[0], Event::Received, inside.clone()),
@@ -507,12 +489,12 @@ fn captures_show_what_is_on_the_wire_and_what_is_inside() {
 }
 
 #[test]
-fn no_initialisation_vector_comes_twice() {
-    let mut bench = here();
+fn iv_is_never_repeated() {
+    let mut bench = local();
     let mut seen = BTreeSet::new();
     for number in 0..257 {
-        let fate = bench.send(0, &udp(mac(0), mac(70), v4(0), number));
-        assert!(seen.insert(fate.only(UNDERLAY.0)[42..50].to_vec()));
+        let outcome = bench.send(0, &udp(mac(0), mac(70), v4(0), number));
+        assert!(seen.insert(outcome.only(UNDERLAY.0)[42..50].to_vec()));
         bench.change(|_| ());
     }
 }

@@ -16,10 +16,10 @@ use rtrb::RingBuffer;
 
 use crate::bench::{Bench, GATEWAY, UNDERLAY, mac};
 use crate::cache::connections;
-use crate::esp::{seal, secure};
+use crate::esp::{add_encryption, seal};
 use crate::offload::differential::{Change, changes};
 use crate::offload::segment;
-use crate::overlay::{HERE, HERE6, THERE, THERE6, VNI, overlay, vxlan};
+use crate::overlay::{LOCAL, LOCAL6, PEERS, PEERS6, VNI, overlay, vxlan};
 use crate::routing::address;
 use crate::stateful::add_installer;
 
@@ -38,8 +38,8 @@ enum Step {
 
 #[derive(Debug, Clone)]
 struct Frame {
-    /// Selects among the stations behind the port, and among those in its network.
-    stations: [usize; 2],
+    /// Indices of the source among the port's endpoints, and of the destination among the network's.
+    endpoints: [usize; 2],
     is_v6: bool,
     ports: [u16; 2],
     flags: Option<u8>,
@@ -47,35 +47,35 @@ struct Frame {
     checksum: Checksum,
     /// A byte to overwrite, outer headers included.
     damage: Option<(usize, u8)>,
-    /// Whether it comes in clear, even in an encrypted network.
+    /// Whether the frame arrives in clear, even in an encrypted network.
     is_clear: bool,
 }
 
 #[test]
-fn cleartext_over_ipv4() {
-    compare((HERE, THERE), false);
+fn fast_path_equals_the_walk_for_vxlan_over_ipv4() {
+    compare((LOCAL, PEERS), false);
 }
 
 #[test]
-fn cleartext_over_ipv6() {
-    compare((HERE6, THERE6), false);
+fn fast_path_equals_the_walk_for_vxlan_over_ipv6() {
+    compare((LOCAL6, PEERS6), false);
 }
 
 #[test]
-fn encrypted_over_ipv4() {
-    compare((HERE, THERE), true);
+fn fast_path_equals_the_walk_for_esp_over_ipv4() {
+    compare((LOCAL, PEERS), true);
 }
 
 #[test]
-fn encrypted_over_ipv6() {
-    compare((HERE6, THERE6), true);
+fn fast_path_equals_the_walk_for_esp_over_ipv6() {
+    compare((LOCAL6, PEERS6), true);
 }
 
 fn compare(hosts: Hosts, is_encrypted: bool) {
     let tables = |tables: &mut Tables| {
         overlay(tables, hosts.0, hosts.1, hosts.0.contains(':'));
         if is_encrypted {
-            secure(tables, hosts.0.contains(':'));
+            add_encryption(tables, hosts.0.contains(':'));
         }
     };
     let mut benches = [(); 3].map(|()| Bench::with(tables));
@@ -119,8 +119,10 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
     let taken = benches.each_mut().map(|bench| bench.switch().fast_path_packets());
     assert!(matches!(taken, [(4000..), 0, (2000..)]), "{taken:?}");
     let [fast, ..] = &benches;
-    let tunnelled =
-        fast.tunnels.each_ref().map(|own| own.rx_packets.read().min(own.tx_packets.read()));
+    let tunnelled = fast
+        .tunnels
+        .each_ref()
+        .map(|counters| counters.rx_packets.read().min(counters.tx_packets.read()));
     assert!(forwarded > 4 * STEPS && tunnelled.iter().all(|count| *count > 300), "{tunnelled:?}");
 }
 
@@ -128,17 +130,19 @@ impl Frame {
     /// The bytes at a port. With a sequence number, a peer's frame is encrypted.
     fn build(&self, port: u8, hosts: Hosts, sequence_number: Option<u32>) -> (Vec<u8>, Offload) {
         let is_remote = u16::from(port) == UNDERLAY.0;
-        let (behind, network): (&[u8], &[u8]) = match port {
+        let (sources, network): (&[u8], &[u8]) = match port {
             3..6 => (&[port, port + 30], &[3, 4, 5, 33, 34, 99]),
             6..8 => (&[port], &[6, 7]),
             _ => (if is_remote { &[70, 71] } else { &[port] }, &[0, 1, 2, 70, 71, 99]),
         };
-        let (from, to) =
-            (behind[self.stations[0] % behind.len()], network[self.stations[1] % network.len()]);
-        let station: MacAddr = if to == 99 && self.is_v6 { GATEWAY } else { mac(to) };
+        let (from, to) = (
+            sources[self.endpoints[0] % sources.len()],
+            network[self.endpoints[1] % network.len()],
+        );
+        let dst_mac: MacAddr = if to == 99 && self.is_v6 { GATEWAY } else { mac(to) };
         let ends =
             [(address(from, self.is_v6), self.ports[0]), (address(to, self.is_v6), self.ports[1])];
-        let mut frame = segment([mac(from), station], ends, self.flags, self.payload);
+        let mut frame = segment([mac(from), dst_mac], ends, self.flags, self.payload);
         let mut csum_start = if self.is_v6 { 54 } else { 34 };
         if is_remote {
             let inner = frame.len();
@@ -189,8 +193,8 @@ fn frames() -> impl Strategy<Value = Frame> {
     let ports = prop::sample::select(&[[40_000, 8080], [8080, 40_000], [40_000, 443]][..]);
     let choices = (any::<bool>(), ports, prop::bool::weighted(0.1));
     ([0..6_usize, 0..6], flags, payload, checksum, damage, choices).prop_map(
-        |(stations, flags, payload, checksum, damage, (is_v6, ports, is_clear))| Frame {
-            stations,
+        |(endpoints, flags, payload, checksum, damage, (is_v6, ports, is_clear))| Frame {
+            endpoints,
             is_v6,
             ports,
             flags,

@@ -1,15 +1,45 @@
 //! Frames, made by etherparse.
 
+use std::net::IpAddr;
+
 use dataplane::ids::MacAddr;
+use dataplane::offload::{Checksum, Gso, Offload};
 use etherparse::{
-    ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type, PacketBuilder,
-    PacketBuilderStep,
+    ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type, IpHeaders,
+    PacketBuilder, PacketBuilderStep,
 };
 
-use crate::bench::{v4, v6};
+use crate::bench::{mac, v4, v6};
 
 fn ethernet(source: MacAddr, destination: MacAddr) -> PacketBuilderStep<Ethernet2Header> {
     PacketBuilder::ethernet2(source.0, destination.0)
+}
+
+/// Ethernet and IP headers. Each array has the source first.
+pub(crate) fn ip_headers(
+    macs: [MacAddr; 2],
+    addresses: [IpAddr; 2],
+) -> PacketBuilderStep<IpHeaders> {
+    let link = ethernet(macs[0], macs[1]);
+    match addresses {
+        [IpAddr::V4(from), IpAddr::V4(to)] => link.ipv4(from.octets(), to.octets(), 64),
+        [IpAddr::V6(from), IpAddr::V6(to)] => link.ipv6(from.octets(), to.octets(), 64),
+        mixed => panic!("different IP versions: {mixed:?}"),
+    }
+}
+
+pub(crate) fn partial_checksum(csum_start: u16, csum_offset: u16) -> Offload {
+    Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
+}
+
+/// The offload state of a TCP/IPv4 GSO packet whose TCP header is at `csum_start`.
+pub(crate) fn tcp4_gso(gso_size: u16, csum_start: u16) -> Offload {
+    Offload { gso: Gso::Tcp4, gso_size, ..partial_checksum(csum_start, 16) }
+}
+
+/// A datagram between two hosts of the learning network.
+pub(crate) fn between(from: u8, to: u8) -> Vec<u8> {
+    udp(mac(from), mac(to), v4(3), 67)
 }
 
 /// A UDP datagram over IPv4.
@@ -23,13 +53,13 @@ pub(crate) fn udp(source: MacAddr, destination: MacAddr, from: [u8; 4], len: usi
 /// A TCP segment over IPv4 from one port's endpoint to another's.
 pub(crate) fn tcp(from: u8, to: u8, len: usize) -> Vec<u8> {
     let mut frame = Vec::new();
-    let ethernet = ethernet(crate::bench::mac(from), crate::bench::mac(to));
+    let ethernet = ethernet(mac(from), mac(to));
     let builder = ethernet.ipv4(v4(from), v4(to), 64).tcp(67, 257, 1, 2);
     builder.write(&mut frame, &vec![7; len]).unwrap();
     frame
 }
 
-/// An IPv6 packet with this source, and UDP in it.
+/// A UDP datagram over IPv6.
 pub(crate) fn udp6(source: MacAddr, destination: MacAddr, from: [u8; 16]) -> Vec<u8> {
     let mut frame = Vec::new();
     let builder = ethernet(source, destination).ipv6(from, v6(1), 64).udp(67, 257);
@@ -37,7 +67,7 @@ pub(crate) fn udp6(source: MacAddr, destination: MacAddr, from: [u8; 16]) -> Vec
     frame
 }
 
-/// A DHCP request, or what looks like one: without an address, from port 68 to `to`.
+/// A broadcast datagram from 0.0.0.0, port 68, to port `to`: a DHCP request if that is 67.
 pub(crate) fn dhcp(source: MacAddr, to: u16) -> Vec<u8> {
     let mut frame = Vec::new();
     let builder = ethernet(source, MacAddr::BROADCAST).ipv4([0; 4], [255; 4], 64).udp(68, to);
@@ -45,7 +75,7 @@ pub(crate) fn dhcp(source: MacAddr, to: u16) -> Vec<u8> {
     frame
 }
 
-/// An ARP packet for all.
+/// A broadcast ARP packet.
 pub(crate) fn arp(
     operation: ArpOperation,
     source: MacAddr,
@@ -79,7 +109,7 @@ pub(crate) fn echo(
     frame
 }
 
-/// The same as the first fragment of a longer datagram.
+/// Turns an IPv4 packet into the first fragment of a longer datagram.
 pub(crate) fn as_first_fragment(mut frame: Vec<u8>) -> Vec<u8> {
     let (mut header, _) = etherparse::Ipv4Header::from_slice(&frame[14..]).unwrap();
     (header.dont_fragment, header.more_fragments) = (false, true);
@@ -100,12 +130,12 @@ pub(crate) fn echo6(
     frame
 }
 
-/// A payload in which no byte is like its neighbours.
+/// A payload in which adjacent bytes differ.
 pub(crate) fn counting(len: usize) -> Vec<u8> {
     (0..len).map(|byte| u8::try_from(byte % 251).unwrap()).collect()
 }
 
-/// A message of neighbour discovery: type, flags, target and one option with a MAC address, if any.
+/// A neighbour discovery message, with an optional link-layer address option.
 pub(crate) struct Neighbor {
     pub(crate) kind: u8,
     pub(crate) source: MacAddr,
@@ -124,15 +154,14 @@ impl Neighbor {
         }
         let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, self.target[15]];
         let kind = Icmpv6Type::Unknown { type_u8: self.kind, code_u8: 0, bytes5to8: [0; 4] };
-        let station = MacAddr([0x33, 0x33, 0xff, 0, 0, self.target[15]]);
+        let dst_mac = MacAddr([0x33, 0x33, 0xff, 0, 0, self.target[15]]);
         let mut frame = Vec::new();
-        let builder = ethernet(self.source, station).ipv6(self.from, group, self.hop_limit);
+        let builder = ethernet(self.source, dst_mac).ipv6(self.from, group, self.hop_limit);
         builder.icmpv6(kind).write(&mut frame, &body).unwrap();
         frame
     }
 }
 
-/// The frame behind VLAN tags of these types.
 pub(crate) fn tagged(frame: &[u8], types: &[u16]) -> Vec<u8> {
     let mut tagged = frame[..12].to_vec();
     for tag in types {
@@ -143,8 +172,8 @@ pub(crate) fn tagged(frame: &[u8], types: &[u16]) -> Vec<u8> {
     tagged
 }
 
-/// The IPv6 frame behind a destination options header of `units` times eight bytes (RFC 8200, 4.6),
-/// which says what an unknown option that may be skipped does: nothing.
+/// Inserts a destination options header of `units` times eight bytes (RFC 8200, 4.6). It holds one unknown option
+/// that receivers skip.
 pub(crate) fn behind_options(frame: &[u8], units: u8) -> Vec<u8> {
     let bytes = 8 * usize::from(units);
     let mut longer = frame[..54].to_vec();

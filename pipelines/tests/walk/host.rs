@@ -8,11 +8,11 @@ use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::routes::{Routes, Subnet};
 use pipelines::tables::{Limits, Tables};
 
-use crate::bench::{Bench, GATEWAY, GUARDED, UNDERLAY, mac};
-use crate::outside::{HOST, OWN, REMOTE, lead_out, port_of};
-use crate::overlay::{HERE, THERE, overlay};
+use crate::bench::{Bench, GATEWAY, SECURED, UNDERLAY, mac};
+use crate::egress_nat::{HOST, REMOTE, SNAT_ADDRESSES, add_egress_nat, source_port};
+use crate::overlay::{LOCAL, PEERS, overlay};
 use crate::routing::{address, ip};
-use crate::service_fragments::cut;
+use crate::service_fragments::fragment_packet;
 use crate::services::packet;
 
 const GATEWAYS: [&str; 2] = ["10.0.9.1", "fd00:9::1"];
@@ -20,13 +20,13 @@ const GATEWAYS: [&str; 2] = ["10.0.9.1", "fd00:9::1"];
 /// Gives the host routes to the subnets of ports 0 and 1. Port 6 has port 0's addresses in another network.
 pub(crate) fn add_routes(tables: &mut Tables) {
     let subnets = [("10.0.9.0", 24, GATEWAYS[0]), ("fd00:9::", 64, GATEWAYS[1])];
-    let route = |(at, length, gateway)| (Subnet::new((ip(at), length), Some(ip(gateway))), GUARDED);
+    let route = |(at, length, gateway)| (Subnet::new((ip(at), length), Some(ip(gateway))), SECURED);
     Arc::make_mut(&mut tables.host).routes = Arc::new(subnets.map(route).into());
 }
 
 fn bench() -> Bench {
     Bench::with(|tables| {
-        lead_out(tables);
+        add_egress_nat(tables);
         add_routes(tables);
     })
 }
@@ -36,18 +36,18 @@ fn source(frame: &[u8]) -> IpAddr {
 }
 
 #[test]
-fn packets_for_the_host_and_beyond_keep_their_addresses_and_hops() {
+fn packets_via_the_host_keep_their_addresses_and_ttl() {
     let mut bench = bench();
     for (version, to) in
         (0..2).flat_map(|version| [REMOTE, GATEWAYS].map(|to| (version, ip(to[version]))))
     {
-        let (own, far) = ((address(0, version == 1), 700), (to, 2049));
+        let (endpoint, remote) = ((address(0, version == 1), 700), (to, 2049));
         for protocol in [TCP, UDP] {
-            let sent = packet([mac(0), GATEWAY], [own, far], protocol, b"odd");
-            let expected = packet([GATEWAY, mac(HOST)], [own, far], protocol, b"odd");
+            let sent = packet([mac(0), GATEWAY], [endpoint, remote], protocol, b"odd");
+            let expected = packet([GATEWAY, mac(HOST)], [endpoint, remote], protocol, b"odd");
             assert_eq!(bench.send(0, &sent).only(HOST.into()), expected);
-            let reply = packet([mac(HOST), GATEWAY], [far, own], protocol, b"reply");
-            let expected = packet([GATEWAY, mac(0)], [far, own], protocol, b"reply");
+            let reply = packet([mac(HOST), GATEWAY], [remote, endpoint], protocol, b"reply");
+            let expected = packet([GATEWAY, mac(0)], [remote, endpoint], protocol, b"reply");
             assert_eq!(bench.send(HOST.into(), &reply).only(0), expected);
         }
     }
@@ -60,28 +60,34 @@ fn other_protocols_and_fragments_in_any_order_reach_the_kernel() {
     let mut gre = packet([mac(0), GATEWAY], ends, UDP, b"odd");
     gre[23] = 47;
     dataplane::wire::ipv4::fill_checksum(&mut gre[14..34]);
-    let pieces = cut(&packet([mac(0), GATEWAY], ends, UDP, &[7; 4001]), 7);
-    for frame in pieces.iter().rev().chain([&gre]) {
+    let fragments = fragment_packet(&packet([mac(0), GATEWAY], ends, UDP, &[7; 4001]), 7);
+    for frame in fragments.iter().rev().chain([&gre]) {
         assert_eq!(bench.send(0, frame).only(HOST.into())[12..], frame[12..]);
     }
 }
 
 #[test]
-fn a_network_with_the_same_subnet_keeps_snat_and_its_own_replies() {
+fn network_with_a_duplicate_subnet_uses_snat() {
     let mut bench = bench();
-    let (own, far) = ((address(0, false), 50_000), (ip(REMOTE[0]), 443));
-    let sent = bench.send(6, &packet([mac(6), GATEWAY], [own, far], UDP, b"?")).only(HOST.into());
-    assert_eq!(source(&sent), ip(OWN[0]));
-    let reply = packet([mac(HOST), GATEWAY], [far, (ip(OWN[0]), port_of(&sent))], UDP, b"!");
+    let (endpoint, remote) = ((address(0, false), 50_000), (ip(REMOTE[0]), 443));
+    let sent =
+        bench.send(6, &packet([mac(6), GATEWAY], [endpoint, remote], UDP, b"?")).only(HOST.into());
+    assert_eq!(source(&sent), ip(SNAT_ADDRESSES[0]));
+    let reply = packet(
+        [mac(HOST), GATEWAY],
+        [remote, (ip(SNAT_ADDRESSES[0]), source_port(&sent))],
+        UDP,
+        b"!",
+    );
     assert_eq!(bench.send(HOST.into(), &reply).ports(), [6]);
     // The host's replies would go to the other network.
-    let to_host = packet([mac(6), GATEWAY], [own, (ip(GATEWAYS[0]), 80)], TCP, b"");
+    let to_host = packet([mac(6), GATEWAY], [endpoint, (ip(GATEWAYS[0]), 80)], TCP, b"");
     assert_eq!(bench.send(6, &to_host).ports(), [0_u16; 0]);
 }
 
 #[test]
-fn a_connection_that_began_without_the_route_keeps_snat() {
-    let mut bench = Bench::with(lead_out);
+fn connection_from_before_the_host_route_keeps_snat() {
+    let mut bench = Bench::with(add_egress_nat);
     let from = |port| {
         packet([mac(0), GATEWAY], [(address(0, false), port), (ip(REMOTE[0]), 443)], UDP, b"?")
     };
@@ -92,14 +98,14 @@ fn a_connection_that_began_without_the_route_keeps_snat() {
 }
 
 #[test]
-fn heddle_keeps_dns_and_an_internal_network_reaches_only_the_gateway() {
+fn dns_is_punted_and_an_internal_network_reaches_only_the_gateway() {
     let mut bench = bench();
     let to =
         |to, port| packet([mac(0), GATEWAY], [(address(0, false), 67), (ip(to), port)], UDP, b"?");
     let query = bench.send(0, &to(GATEWAYS[0], 53));
     assert_eq!((query.ports(), query.punted), (vec![], 1));
     bench.change(|tables| {
-        let routes = &mut tables.segments.row_mut(GUARDED.index()).routes;
+        let routes = &mut tables.segments.row_mut(SECURED.index()).routes;
         *routes = routes.as_deref().map(|old| Arc::new(Routes { lead_out: false, ..old.clone() }));
     });
     assert_eq!(bench.send(0, &to(GATEWAYS[0], 80)).ports(), [HOST.into()]);
@@ -107,10 +113,10 @@ fn heddle_keeps_dns_and_an_internal_network_reaches_only_the_gateway() {
 }
 
 #[test]
-fn the_host_reaches_no_remote_endpoint_and_endpoints_forge_no_tunnel_packets() {
+fn host_reaches_no_remote_endpoint_and_endpoints_forge_no_vxlan() {
     let mut bench = Bench::with(|tables| {
-        overlay(tables, HERE, THERE, false);
-        lead_out(tables);
+        overlay(tables, LOCAL, PEERS, false);
+        add_egress_nat(tables);
         add_routes(tables);
     });
     for unreachable in ["10.0.9.80", "10.0.9.99"] {
@@ -120,31 +126,32 @@ fn the_host_reaches_no_remote_endpoint_and_endpoints_forge_no_tunnel_packets() {
         assert_eq!((error[23], error[34], error[35]), (1, 3, 1), "host unreachable");
     }
     let to_peer = |port| {
-        packet([mac(0), GATEWAY], [(address(0, false), 67), (ip(THERE[0]), port)], UDP, &[7; 4001])
+        packet([mac(0), GATEWAY], [(address(0, false), 67), (ip(PEERS[0]), port)], UDP, &[7; 4001])
     };
     for (port, expected) in [(4790, vec![u16::from(HOST)]), (4789, vec![])] {
-        let ports = bench.send(0, &cut(&to_peer(port), port.to_le_bytes()[0])[0]).ports();
+        let ports =
+            bench.send(0, &fragment_packet(&to_peer(port), port.to_le_bytes()[0])[0]).ports();
         assert!(ports == expected && !ports.contains(&UNDERLAY.0), "{port}: {ports:?}");
     }
 }
 
 #[test]
-fn what_the_kernel_routes_from_one_network_to_another_is_dropped() {
+fn packet_routed_between_networks_by_the_kernel_is_dropped() {
     let mut bench = bench();
-    for source in [address(1, false), ip(OWN[0])] {
+    for source in [address(1, false), ip(SNAT_ADDRESSES[0])] {
         let sent = packet([mac(HOST), GATEWAY], [(source, 67), (address(0, false), 80)], TCP, b"");
         assert_eq!(bench.send(HOST.into(), &sent).ports(), [0_u16; 0], "{source}");
     }
 }
 
 #[test]
-fn one_endpoint_leaves_others_room_at_the_gateways_dns_over_tcp() {
+fn each_endpoint_has_its_own_punt_limit_for_dns_over_tcp() {
     let mut bench = bench();
     bench.change(|tables| {
         let [questions, rest, refusals, first, second] =
             [100, 100, 100, 50, 50].map(RateLimiter::new);
         let limits = Limits { questions, rest, senders: [first, second].into(), refusals };
-        tables.segments.row_mut(GUARDED.index()).host.as_mut().unwrap().limits = Arc::new(limits);
+        tables.segments.row_mut(SECURED.index()).host.as_mut().unwrap().limits = Arc::new(limits);
     });
     let mut punted = |port: u8| -> usize {
         let ends = [(address(port, false), 67), (ip(GATEWAYS[0]), 53)];

@@ -4,29 +4,29 @@
 mod bench;
 mod cache;
 mod capture;
-mod direct;
-mod disguised;
+mod client_snat;
+mod direct_return;
 mod drops;
 mod duplicates;
+mod egress_nat;
 mod esp;
 mod fast_path;
 mod forwarding;
 mod frames;
-mod groups;
 mod host;
 mod mss;
+mod multicast;
 mod offload;
-mod outside;
 mod overlay;
 mod policy;
+mod published;
+mod published_via_kernel;
 mod replies;
 mod reuse;
 mod routing;
 mod service_errors;
 mod service_fragments;
-mod service_ingress;
-mod service_kernel;
-mod service_refused;
+mod service_reject;
 mod services;
 mod stateful;
 mod tags;
@@ -34,6 +34,6 @@ mod too_big;
 mod underlay;
 mod vlan;
 
-/// So that a test can say what a walk allocates.
+/// Lets tests count the allocations of a walk.
 #[global_allocator]
 static COUNTING: dataplane::alloc::Counting = dataplane::alloc::Counting;

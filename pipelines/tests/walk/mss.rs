@@ -10,9 +10,8 @@ use pipelines::tables::Tables;
 use proptest::prelude::*;
 
 use crate::bench::{Bench, TUNNELS, UNDERLAY, mac, v4, v6};
-use crate::overlay::{THERE, overlay_over_v4, vxlan_from};
+use crate::overlay::{PEERS, overlay_over_v4, vxlan_from};
 
-/// A SYN with these options from one endpoint to another.
 fn syn(from: u8, to: u8, ipv6: bool, change: impl FnOnce(&mut TcpHeader)) -> Vec<u8> {
     let mut header = TcpHeader::new(67, 257, 1, 512);
     header.syn = true;
@@ -27,17 +26,17 @@ fn syn(from: u8, to: u8, ipv6: bool, change: impl FnOnce(&mut TcpHeader)) -> Vec
     frame
 }
 
-fn offering(mss: u16) -> impl FnOnce(&mut TcpHeader) {
+fn with_mss(mss: u16) -> impl FnOnce(&mut TcpHeader) {
     use TcpOptionElement::{MaximumSegmentSize, Noop, SelectiveAcknowledgementPermitted};
     let options = [Noop, MaximumSegmentSize(mss), SelectiveAcknowledgementPermitted];
     move |header| header.set_options(&options).unwrap()
 }
 
-/// The TCP header of a frame; the checksum must be right.
+/// The TCP header of a frame, after checking its checksum.
 fn segment(frame: &[u8]) -> TcpSlice<'_> {
     let packet = SlicedPacket::from_ethernet(frame).unwrap();
     let Some(TransportSlice::Tcp(tcp)) = packet.transport else { panic!("no TCP") };
-    let right = match packet.net {
+    let expected_sum = match packet.net {
         Some(NetSlice::Ipv4(ip)) => {
             tcp.to_header().calc_checksum_ipv4(&ip.header().to_header(), tcp.payload())
         }
@@ -46,11 +45,11 @@ fn segment(frame: &[u8]) -> TcpSlice<'_> {
         }
         other => panic!("no IP: {other:?}"),
     };
-    assert_eq!(tcp.checksum(), right.unwrap());
+    assert_eq!(tcp.checksum(), expected_sum.unwrap());
     tcp
 }
 
-fn offered(frame: &[u8]) -> Option<u16> {
+fn mss_of(frame: &[u8]) -> Option<u16> {
     segment(frame).options_iterator().find_map(|option| match option {
         Ok(TcpOptionElement::MaximumSegmentSize(mss)) => Some(mss),
         _ => None,
@@ -61,46 +60,44 @@ fn bench() -> Bench {
     Bench::with(overlay_over_v4)
 }
 
-/// What leaves for the peer, without its outer headers.
+/// The inner frame that is sent to the peer.
 fn out(bench: &mut Bench, frame: &[u8]) -> Vec<u8> {
     bench.send(0, frame).only(UNDERLAY.0)[50..].to_vec()
 }
 
 #[test]
-fn a_syn_to_a_peer_offers_what_fits() {
+fn mss_is_clamped_to_the_tunnel_mtu() {
     let mut bench = bench();
-    for (ipv6, most) in [(false, 1_410), (true, 1_390)] {
-        for (offers, expected) in
-            [(1_460, most), (most + 1, most), (most, most), (536, 536), (0, 0)]
-        {
+    for (ipv6, max) in [(false, 1_410), (true, 1_390)] {
+        for (mss, expected) in [(1_460, max), (max + 1, max), (max, max), (536, 536), (0, 0)] {
             for ack in [false, true] {
                 let frame = syn(0, 70, ipv6, |header| {
-                    offering(offers)(header);
+                    with_mss(mss)(header);
                     header.ack = ack;
                 });
-                assert_eq!(offered(&out(&mut bench, &frame)), Some(expected));
+                assert_eq!(mss_of(&out(&mut bench, &frame)), Some(expected));
             }
         }
     }
 }
 
 #[test]
-fn a_syn_from_a_peer_offers_what_fits_both_ports() {
-    for (mtu, most) in [(1_500, 1_410), (1_400, 1_360)] {
+fn mss_from_a_peer_is_clamped_to_both_ports() {
+    for (mtu, max) in [(1_500, 1_410), (1_400, 1_360)] {
         let mut bench = Bench::with(|tables: &mut Tables| {
             overlay_over_v4(tables);
             tables.ports.row_mut(1).mtu = Mtu::new(mtu).unwrap();
         });
-        let frame = syn(70, 1, false, offering(8_960));
-        let packet = vxlan_from(THERE[0], &frame);
-        assert_eq!(offered(&bench.send(UNDERLAY.0, &packet).only(1)), Some(most));
+        let frame = syn(70, 1, false, with_mss(8_960));
+        let packet = vxlan_from(PEERS[0], &frame);
+        assert_eq!(mss_of(&bench.send(UNDERLAY.0, &packet).only(1)), Some(max));
     }
 }
 
 #[test]
-fn what_is_no_syn_or_goes_by_no_tunnel_stays_as_it_is() {
+fn mss_is_unchanged_without_syn_or_tunnel() {
     let mut bench = bench();
-    let local = syn(0, 1, false, offering(8_960));
+    let local = syn(0, 1, false, with_mss(8_960));
     assert_eq!(bench.send(0, &local).only(1), local);
     for change in [
         |header: &mut TcpHeader| header.syn = false,
@@ -109,7 +106,7 @@ fn what_is_no_syn_or_goes_by_no_tunnel_stays_as_it_is() {
         },
     ] {
         let frame = syn(0, 70, false, |header| {
-            offering(8_960)(header);
+            with_mss(8_960)(header);
             change(header);
         });
         assert_eq!(out(&mut bench, &frame), frame);
@@ -117,35 +114,35 @@ fn what_is_no_syn_or_goes_by_no_tunnel_stays_as_it_is() {
 }
 
 #[test]
-fn a_partial_checksum_does_not_cover_options() {
+fn clamping_keeps_a_partial_checksum_valid() {
     let mut bench = bench();
-    let mut frame = syn(1, 70, false, offering(1_460));
-    let right = syn(1, 70, false, offering(1_410));
+    let mut frame = syn(1, 70, false, with_mss(1_460));
+    let expected_sum = syn(1, 70, false, with_mss(1_410));
     let pseudo = dataplane::wire::checksum::pseudo_v4(v4(1), v4(70), 6, 28).fold();
     frame[50..52].copy_from_slice(&pseudo.to_bytes());
     let (checksum, csum_start, csum_offset) = (Checksum::Partial, 34, 16);
     let offload = Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN };
     let out = bench.send_with(1, &frame, offload).only(UNDERLAY.0);
-    assert_eq!(out[50..], right);
+    assert_eq!(out[50..], expected_sum);
 }
 
 #[test]
-fn a_trace_tells_what_is_offered_now() {
+fn trace_shows_the_clamped_mss() {
     let mut bench = bench();
-    let told = bench.told(0, &syn(0, 70, false, offering(1_460)));
-    assert!(told.contains(&TraceEvent::Clamped(1_410)), "{told:?}");
+    let trace = bench.trace(0, &syn(0, 70, false, with_mss(1_460)));
+    assert!(trace.contains(&TraceEvent::Clamped(1_410)), "{trace:?}");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(257))]
 
-    /// Whatever the options are: sizes are lowered where another stack finds them, nothing else
-    /// changes, and the checksum stays right.
+    /// For any options, each MSS that etherparse finds is lowered, nothing else changes, and the checksum stays
+    /// valid.
     #[test]
-    fn any_options_are_taken(
+    fn clamping_handles_arbitrary_tcp_options(
         words in prop::collection::vec(any_word(), 0..=10),
         mtu in 68u16..2_000,
-        cut in 0usize..8,
+        corruption in 0usize..8,
     ) {
         let mut bench = Bench::with(|tables: &mut Tables| {
             overlay_over_v4(tables);
@@ -155,30 +152,30 @@ proptest! {
         });
         let options: Vec<u8> = words.concat();
         let mut frame = syn(0, 70, false, |header| header.set_options_raw(&options).unwrap());
-        // The header may claim more than there is.
-        if cut == 0 {
+        // The data offset may exceed the packet.
+        if corruption == 0 {
             frame[46] = 0xf0;
         }
         let out = out(&mut bench, &frame);
         prop_assert_eq!(out.len(), frame.len());
-        if cut == 0 {
+        if corruption == 0 {
             if options.len() < 40 {
                 prop_assert_eq!(out, frame);
             }
             return Ok(());
         }
-        // What sends to the tunnel has a port of 1,500 bytes.
-        let most = mtu.clamp(150, 1_500) - 40;
+        // The sender's port has an MTU of 1,500 bytes.
+        let max = mtu.clamp(150, 1_500) - 40;
         let read = |frame: &[u8]| -> Vec<_> { segment(frame).options_iterator().collect() };
         let (before, after) = (read(&frame), read(&out));
-        let whole = before.iter().all(Result::is_ok);
+        let is_valid = before.iter().all(Result::is_ok);
         prop_assert_eq!(before.len(), after.len());
         for (before, after) in before.into_iter().zip(after) {
             use TcpOptionElement::MaximumSegmentSize;
             match (before, after) {
                 (Ok(MaximumSegmentSize(old)), Ok(MaximumSegmentSize(new))) => {
-                    // The other stack is stricter about options that are none of our concern.
-                    prop_assert!(new == old.min(most) || !whole && new == old);
+                    // etherparse is stricter about other options than the pipeline.
+                    prop_assert!(new == old.min(max) || !is_valid && new == old);
                 }
                 (before, after) => prop_assert_eq!(before, after),
             }
@@ -186,7 +183,7 @@ proptest! {
     }
 }
 
-/// Four bytes of options: whole ones, and anything.
+/// Four bytes of TCP options, valid or not.
 fn any_word() -> impl Strategy<Value = [u8; 4]> {
     prop_oneof![
         any::<u16>().prop_map(|mss| [2, 4, mss.to_be_bytes()[0], mss.to_be_bytes()[1]]),

@@ -12,17 +12,16 @@ use pipelines::tables::maps::Neighbor;
 use pipelines::tables::routes::{Routes, Subnet};
 use pipelines::tables::{Bars, Identity, Tables};
 
-use crate::bench::{Bench, GATEWAY, GUARDED, V4_GATEWAY, mac};
+use crate::bench::{Bench, GATEWAY, SECURED, V4_GATEWAY, mac};
 use crate::frames::tagged;
-use crate::services::{offer, packet, service};
+use crate::services::{packet, service, set_services};
 use crate::too_big;
 
-/// The gateway's in the second subnets.
+/// The gateway's addresses in the second subnets.
 const OTHER_GATEWAYS: [&str; 2] = ["10.0.10.1", "fd00:10::1"];
-/// Nobody's, in those.
-const NOBODY: [&str; 2] = ["10.0.10.99", "fd00:10::99"];
-/// Elsewhere.
-const OUTSIDE: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
+/// Unassigned addresses in the second subnets.
+const UNASSIGNED: [&str; 2] = ["10.0.10.99", "fd00:10::99"];
+const EXTERNAL: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 
 pub(crate) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -37,7 +36,7 @@ pub(crate) fn address(port: u8, is_v6: bool) -> IpAddr {
     }
 }
 
-/// Makes a router of the gateway.
+/// Gives the network two subnets of each IP version, and routing between them.
 pub(crate) fn route(tables: &mut Tables) {
     let both = |port| [address(port, false), address(port, true)];
     for port in 0..3 {
@@ -46,7 +45,7 @@ pub(crate) fn route(tables: &mut Tables) {
         for address in both(port) {
             tables
                 .neighbors
-                .insert(Neighbor { segment: GUARDED, address: address.into() }, mac(port));
+                .insert(Neighbor { segment: SECURED, address: address.into() }, mac(port));
         }
     }
     let subnets = [
@@ -55,33 +54,33 @@ pub(crate) fn route(tables: &mut Tables) {
         ("10.0.10.0", 24, OTHER_GATEWAYS[0]),
         ("fd00:10::", 64, OTHER_GATEWAYS[1]),
     ];
-    let own = subnets.map(|(.., gateway)| ip(gateway));
-    let subnets = subnets.map(|(at, len, own)| Subnet::new((ip(at), len), Some(ip(own))));
-    let row = tables.segments.row_mut(GUARDED.index());
-    row.gateway = Some(Arc::new(Identity::new(GATEWAY, own)));
+    let gateway_address = subnets.map(|(.., gateway)| ip(gateway));
+    let subnets = subnets
+        .map(|(at, len, gateway_address)| Subnet::new((ip(at), len), Some(ip(gateway_address))));
+    let row = tables.segments.row_mut(SECURED.index());
+    row.gateway = Some(Arc::new(Identity::new(GATEWAY, gateway_address)));
     row.routes = Some(Arc::new(Routes { subnets: subnets.into(), lead_out: true }));
 }
 
-/// A datagram that port 0's endpoint sends by the gateway.
+/// A datagram from port 0's endpoint, sent to the gateway's MAC address.
 fn datagram(to: IpAddr) -> Vec<u8> {
     let ends = [(address(0, to.is_ipv6()), 67), (to, 257)];
     packet([mac(0), GATEWAY], ends, protocol::UDP, b"across")
 }
 
-/// With so many routers left.
-pub(crate) fn with_hops(mut frame: Vec<u8>, hops: u8) -> Vec<u8> {
+pub(crate) fn with_ttl(mut frame: Vec<u8>, ttl: u8) -> Vec<u8> {
     match frame[12..14] {
         [0x08, 0] => {
-            frame[22] = hops;
+            frame[22] = ttl;
             dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
         }
-        _ => frame[21] = hops,
+        _ => frame[21] = ttl,
     }
     frame
 }
 
-/// Who has answered the packet, and how; all checksums are checked.
-fn returned(answer: &[u8], original: &[u8]) -> (IpAddr, (u8, u8)) {
+/// Checks an ICMP error about `original`, and returns its source, type and code.
+fn icmp_error_of(answer: &[u8], original: &[u8]) -> (IpAddr, (u8, u8)) {
     assert_eq!((&answer[..6], &answer[6..12]), (&original[6..12], &original[..6]));
     let packet = SlicedPacket::from_ethernet(answer).unwrap();
     match (packet.net, packet.transport) {
@@ -103,51 +102,58 @@ fn returned(answer: &[u8], original: &[u8]) -> (IpAddr, (u8, u8)) {
 }
 
 #[test]
-fn subnets_reach_each_other_by_the_gateway() {
+fn gateway_routes_between_subnets() {
     let mut bench = Bench::with(route);
     for is_v6 in [false, true] {
         let frame = datagram(address(2, is_v6));
         let routed = bench.send(0, &frame).only(2);
         assert_eq!((&routed[..6], &routed[6..12]), (&mac(2).0[..], &GATEWAY.0[..]));
-        assert_eq!(routed[14..], with_hops(frame, 63)[14..], "one hop less, and a right checksum");
+        assert_eq!(
+            routed[14..],
+            with_ttl(frame, 63)[14..],
+            "the TTL is decremented and the checksum is valid"
+        );
         let ends = [(address(2, is_v6), 257), (address(0, is_v6), 67)];
         let back = packet([mac(2), GATEWAY], ends, protocol::UDP, b"and back");
         assert_eq!(bench.send(2, &back).ports(), [0]);
     }
-    let told = bench.told(0, &datagram(address(2, false)));
-    assert!(told.contains(&TraceEvent::Routed(mac(2))), "{told:?}");
+    let trace = bench.trace(0, &datagram(address(2, false)));
+    assert!(trace.contains(&TraceEvent::Routed(mac(2))), "{trace:?}");
 }
 
 #[test]
-fn senders_are_told_what_is_not_routed() {
+fn unroutable_packets_get_icmp_errors() {
     let mut bench = Bench::with(route);
     for (is_v6, number) in [(false, 0), (true, 1)] {
-        let own = if is_v6 { ip("fd00:9::1") } else { V4_GATEWAY.into() };
-        let mut told = |frame: &[u8]| returned(&bench.send(0, frame).only(0), frame);
+        let gateway_address = if is_v6 { ip("fd00:9::1") } else { V4_GATEWAY.into() };
+        let mut error_for = |frame: &[u8]| icmp_error_of(&bench.send(0, frame).only(0), frame);
         let (unreachable, expired) = if is_v6 {
             (icmpv6::TYPE_DST_UNREACH, icmpv6::TYPE_TIME_EXCEEDED)
         } else {
             (icmpv4::TYPE_DEST_UNREACH, icmpv4::TYPE_TIME_EXCEEDED)
         };
-        for hops in [0, 1] {
-            let frame = with_hops(datagram(address(2, is_v6)), hops);
-            assert_eq!(told(&frame), (own, (expired, 0)));
+        for ttl in [0, 1] {
+            let frame = with_ttl(datagram(address(2, is_v6)), ttl);
+            assert_eq!(error_for(&frame), (gateway_address, (expired, 0)));
         }
         let code = if is_v6 { 3 } else { 1 };
-        assert_eq!(told(&datagram(ip(NOBODY[number]))), (own, (unreachable, code)));
-        assert_eq!(told(&datagram(ip(OUTSIDE[number]))), (own, (unreachable, 0)));
-        // By the address that the sender knows.
-        let ends = [(address(2, is_v6), 67), (ip(OUTSIDE[number]), 257)];
+        assert_eq!(
+            error_for(&datagram(ip(UNASSIGNED[number]))),
+            (gateway_address, (unreachable, code))
+        );
+        assert_eq!(error_for(&datagram(ip(EXTERNAL[number]))), (gateway_address, (unreachable, 0)));
+        // The error comes from the gateway's address in the sender's subnet.
+        let ends = [(address(2, is_v6), 67), (ip(EXTERNAL[number]), 257)];
         let frame = packet([mac(2), GATEWAY], ends, protocol::UDP, b"out");
-        let (from, _) = returned(&bench.send(2, &frame).only(2), &frame);
+        let (from, _) = icmp_error_of(&bench.send(2, &frame).only(2), &frame);
         assert_eq!(from, ip(OTHER_GATEWAYS[number]));
     }
-    let told = bench.told(0, &datagram(ip(OUTSIDE[0])));
-    assert!(told.contains(&TraceEvent::Returned(IcmpCause::NoRoute)), "{told:?}");
+    let trace = bench.trace(0, &datagram(ip(EXTERNAL[0])));
+    assert!(trace.contains(&TraceEvent::Returned(IcmpCause::NoRoute)), "{trace:?}");
 }
 
 #[test]
-fn what_holds_between_neighbours_holds_between_subnets() {
+fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
     let mut bench = Bench::with(|tables| {
         route(tables);
         tables.ports.row_mut(2).mtu = Mtu::new(1_400).unwrap();
@@ -164,9 +170,11 @@ fn what_holds_between_neighbours_holds_between_subnets() {
 }
 
 #[test]
-fn what_belongs_to_a_link_stays_there() {
+fn link_local_multicast_and_tagged_packets_are_not_routed() {
     let mut bench = Bench::with(route);
-    let dropped = |fate: crate::bench::Fate| (fate.out, fate.dropped) == (vec![], vec!["no_route"]);
+    let dropped = |outcome: crate::bench::Outcome| {
+        (outcome.out, outcome.dropped) == (vec![], vec!["no_route"])
+    };
     for to in ["255.255.255.255", "224.0.0.67", "127.0.0.1", "0.0.0.0"] {
         assert!(dropped(bench.send(0, &datagram(ip(to)))), "{to}");
     }
@@ -174,22 +182,22 @@ fn what_belongs_to_a_link_stays_there() {
         assert!(dropped(bench.send(0, &datagram(ip(to)))), "{to}");
     }
     assert!(dropped(bench.send(0, &tagged(&datagram(address(2, false)), &[0x8100]))));
-    let own = datagram(address(0, false));
-    assert_eq!(bench.send(0, &own).dropped, ["hairpin"]);
+    let to_itself = datagram(address(0, false));
+    assert_eq!(bench.send(0, &to_itself).dropped, ["hairpin"]);
 }
 
 #[test]
-fn a_service_answers_clients_of_another_subnet() {
+fn service_replies_to_a_client_in_another_subnet() {
     const VIP: &str = "10.0.9.200";
     let mut bench = Bench::with(|tables| {
-        offer(tables, [service(VIP, protocol::TCP, &[(1, 1)])]);
-        let own = tables.segment(GUARDED).unwrap().gateway.clone().unwrap();
+        set_services(tables, [service(VIP, protocol::TCP, &[(1, 1)])]);
+        let gateway_address = tables.segment(SECURED).unwrap().gateway.clone().unwrap();
         route(tables);
-        tables.segments.row_mut(GUARDED.index()).gateway = Some(own);
+        tables.segments.row_mut(SECURED.index()).gateway = Some(gateway_address);
     });
     let client = (address(2, false), 40_067);
-    let ask = packet([mac(2), GATEWAY], [client, (ip(VIP), 80)], protocol::TCP, b"");
-    assert_eq!(bench.send(2, &ask).ports(), [1]);
+    let syn = packet([mac(2), GATEWAY], [client, (ip(VIP), 80)], protocol::TCP, b"");
+    assert_eq!(bench.send(2, &syn).ports(), [1]);
     let ends = [(address(1, false), 8080), client];
     let answer = packet([mac(1), GATEWAY], ends, protocol::TCP, b"here");
     let answer = bench.send(1, &answer).only(2);

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::ids::MacAddr;
-use dataplane::offload::{Checksum, Offload};
+use dataplane::offload::Checksum;
 use dataplane::wire::checksum::Sum;
 use dataplane::wire::protocol;
-use etherparse::PacketBuilder;
+
 use pipelines::observe::trace::TraceEvent;
 use pipelines::packet::address::Socket;
 use pipelines::tables::conntrack::IdleTimeout;
@@ -16,9 +16,10 @@ use pipelines::tables::maps::Neighbor;
 use pipelines::tables::services::{Backend, Balance, Listener, Service, Services, Settings};
 use pipelines::tables::{Identity, Role, Tables};
 
-use crate::bench::{Bench, GATEWAY, GUARDED, UNDERLAY, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
+use crate::bench::{Bench, GATEWAY, SECURED, UNDERLAY, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
+use crate::frames::{ip_headers, partial_checksum};
 
-/// The reasons that are met here.
+/// The drop reasons that are tested here.
 pub(crate) const REASONS: [&str; 4] =
     ["tuple_clash", "connections_full", "client_limit", "connection_ended"];
 
@@ -28,40 +29,40 @@ fn socket(address: &str, port: u16) -> Socket {
     Socket { address: address.parse::<IpAddr>().unwrap().into(), port }
 }
 
-pub(crate) fn own(port: u8, is_v6: bool) -> IpAddr {
+pub(crate) fn ip_of(port: u8, is_v6: bool) -> IpAddr {
     if is_v6 { v6(port).into() } else { v4(port).into() }
 }
 
-/// What listens at a virtual address: endpoints by their ports, at port 8080.
+/// A service at a VIP. Each backend is a port number and a weight, and listens at port 8080.
 pub(crate) fn service(vip: &str, protocol: u8, backends: &[(u8, u16)]) -> (Listener, Arc<Service>) {
     let backends = backends.iter().map(|&(port, weight)| {
-        let address = own(port, vip.contains(':')).into();
+        let address = ip_of(port, vip.contains(':')).into();
         Backend { socket: Socket { address, port: 8080 }, station: mac(port), weight }
     });
     let listener = Listener { protocol, socket: socket(vip, 80) };
     (listener, Arc::new(Service::new(backends.collect(), Settings::of(protocol))))
 }
 
-pub(crate) fn offer(
+pub(crate) fn set_services(
     tables: &mut Tables,
     services: impl IntoIterator<Item = (Listener, Arc<Service>)>,
 ) {
-    let row = tables.segments.row_mut(GUARDED.index());
+    let row = tables.segments.row_mut(SECURED.index());
     row.services = Some(Arc::new(Services::new(services, [])));
     let addresses = VIPS.map(|vip| vip.parse().unwrap());
     let gateway = [IpAddr::from(V4_GATEWAY), V6_GATEWAY.into()].into_iter().chain(addresses);
     row.gateway = Some(Arc::new(Identity::new(GATEWAY, gateway)));
 }
 
-/// Endpoints 1 and 2 behind each address and protocol.
+/// Services at every VIP, for TCP and UDP, with endpoints 1 and 2 as backends.
 pub(crate) fn bench() -> Bench {
     let protocols = [protocol::TCP, protocol::UDP];
     let all = VIPS.into_iter().flat_map(|vip| protocols.map(|protocol| (vip, protocol)));
     let all = all.map(|(vip, protocol)| service(vip, protocol, &[(1, 1), (2, 1)]));
-    Bench::with(|tables| offer(tables, all))
+    Bench::with(|tables| set_services(tables, all))
 }
 
-/// A packet between two sockets, of TCP with SYN where there is no payload.
+/// A packet between two sockets. A TCP segment without payload is a SYN.
 pub(crate) fn packet(
     macs: [MacAddr; 2],
     ends: [(IpAddr, u16); 2],
@@ -69,12 +70,7 @@ pub(crate) fn packet(
     payload: &[u8],
 ) -> Vec<u8> {
     let [(from, source), (to, destination)] = ends;
-    let ethernet = PacketBuilder::ethernet2(macs[0].0, macs[1].0);
-    let ip = match (from, to) {
-        (IpAddr::V4(from), IpAddr::V4(to)) => ethernet.ipv4(from.octets(), to.octets(), 64),
-        (IpAddr::V6(from), IpAddr::V6(to)) => ethernet.ipv6(from.octets(), to.octets(), 64),
-        other => panic!("{other:?}"),
-    };
+    let ip = ip_headers(macs, [from, to]);
     let mut frame = Vec::new();
     match protocol {
         protocol::TCP if payload.is_empty() => {
@@ -91,24 +87,24 @@ pub(crate) fn packet(
     frame
 }
 
-/// A request of endpoint 0.
+/// A request from endpoint 0 to a VIP.
 pub(crate) fn request(port: u16, vip: &str, protocol: u8, payload: &[u8]) -> Vec<u8> {
-    let ends = [(own(0, vip.contains(':')), port), (vip.parse().unwrap(), 80)];
+    let ends = [(ip_of(0, vip.contains(':')), port), (vip.parse().unwrap(), 80)];
     packet([mac(0), GATEWAY], ends, protocol, payload)
 }
 
-/// Where the transport header is, and whether its checksum is right with the addresses in front of it.
-fn is_right(frame: &[u8], protocol: u8) -> bool {
+fn has_valid_checksum(frame: &[u8], protocol: u8) -> bool {
     let (addresses, start) = if frame[12] == 8 { (26..34, 34) } else { (22..54, 54) };
     let length = u16::try_from(frame.len() - start).unwrap();
     let pseudo = Sum::of(&frame[addresses]).combine(Sum::word(protocol.into()));
     pseudo.combine(Sum::word(length)).combine(Sum::of(&frame[start..])).is_right()
 }
 
-/// What a packet for another socket and station would be.
-fn redirected(
+/// Asserts that a frame has this source and destination: MAC address, IP address and port.
+fn assert_addresses(
     frame: &[u8],
-    (from, to): ((MacAddr, IpAddr, u16), (MacAddr, IpAddr, u16)),
+    from: (MacAddr, IpAddr, u16),
+    to: (MacAddr, IpAddr, u16),
     protocol: u8,
     payload: &[u8],
 ) {
@@ -117,32 +113,32 @@ fn redirected(
 }
 
 #[test]
-fn requests_reach_a_backend_and_answers_seem_to_come_from_the_service() {
+fn requests_reach_a_backend_and_replies_come_from_the_vip() {
     for (vip, protocol) in [(0, 6), (0, 17), (1, 6), (1, 17)].map(|(n, p)| (VIPS[n], p)) {
         let (mut bench, is_v6) = (bench(), vip.contains(':'));
-        let mut seen = [0; 3];
+        let mut counts = [0; 3];
         for port in 1_000..1_030 {
             for payload in [&b""[..], b"odd"] {
-                let fate = bench.send(0, &request(port, vip, protocol, payload));
-                let to = fate.ports()[0];
-                seen[usize::from(to)] += 1;
+                let outcome = bench.send(0, &request(port, vip, protocol, payload));
+                let to = outcome.ports()[0];
+                counts[usize::from(to)] += 1;
                 let to = u8::try_from(to).unwrap();
-                let client = (mac(0), own(0, is_v6), port);
-                let backend = (mac(to), own(to, is_v6), 8080);
-                redirected(&fate.only(to.into()), (client, backend), protocol, payload);
+                let client = (mac(0), ip_of(0, is_v6), port);
+                let backend = (mac(to), ip_of(to, is_v6), 8080);
+                assert_addresses(&outcome.only(to.into()), client, backend, protocol, payload);
                 let ends = [(backend.1, 8080), (client.1, port)];
-                let answer = packet([mac(to), mac(0)], ends, protocol, b"answer");
-                let answer = bench.send(to.into(), &answer).only(0);
+                let reply = packet([mac(to), mac(0)], ends, protocol, b"answer");
+                let reply = bench.send(to.into(), &reply).only(0);
                 let service = (GATEWAY, vip.parse().unwrap(), 80);
-                redirected(&answer, (service, client), protocol, b"answer");
+                assert_addresses(&reply, service, client, protocol, b"answer");
             }
         }
-        assert!(seen[1] > 10 && seen[2] > 10, "{seen:?}");
+        assert!(counts[1] > 10 && counts[2] > 10, "{counts:?}");
     }
 }
 
 #[test]
-fn checksums_that_a_device_completes_stay_partial() {
+fn partial_checksums_stay_valid_after_dnat() {
     for (vip, protocol, csum_offset) in [(VIPS[0], 6, 16), (VIPS[1], 6, 16), (VIPS[0], 17, 6)] {
         let mut bench = bench();
         let mut frame = request(1_000, vip, protocol, b"odd");
@@ -156,59 +152,61 @@ fn checksums_that_a_device_completes_stay_partial() {
         };
         let sum = pseudo(&frame).to_bytes();
         frame[at..at + 2].copy_from_slice(&sum);
-        let checksum = Checksum::Partial;
-        let offload = Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN };
+        let offload = partial_checksum(csum_start, csum_offset);
         let (_, out, offload) = bench.send_with(0, &frame, offload).out.remove(0);
-        // Ports 1 and 4 take every offload; for the others it is completed.
+        // Ports 1 and 4 accept partial checksums; for the others the switch completes them.
         if offload.checksum == Checksum::Partial {
             assert_eq!(out[at..at + 2], pseudo(&out).to_bytes());
         } else {
-            assert!(is_right(&out, protocol));
+            assert!(has_valid_checksum(&out, protocol));
         }
     }
 }
 
 #[test]
-fn connections_stay_where_they_are_when_backends_change() {
+fn connections_keep_their_backend_when_it_drains() {
     let mut bench = bench();
     let to = |bench: &mut Bench, port, payload: &[u8]| {
         bench.send(0, &request(port, VIPS[0], protocol::TCP, payload)).ports()
     };
     let before: Vec<_> = (1_000..1_050).map(|port| to(&mut bench, port, b"")).collect();
     bench.change(|tables| {
-        offer(tables, [service(VIPS[0], protocol::TCP, &[(1, 0), (2, 1)])]);
+        set_services(tables, [service(VIPS[0], protocol::TCP, &[(1, 0), (2, 1)])]);
     });
     let after: Vec<_> = (1_000..1_050).map(|port| to(&mut bench, port, b"more")).collect();
     assert_eq!(before, after);
-    assert!((2_000..2_050).all(|port| to(&mut bench, port, b"") == [2]), "new ones don't go there");
+    assert!(
+        (2_000..2_050).all(|port| to(&mut bench, port, b"") == [2]),
+        "a draining backend gets no new connections"
+    );
 }
 
 #[test]
-fn what_no_service_listens_to_is_the_gateways() {
+fn vip_port_without_a_service_is_punted() {
     let mut bench = bench();
-    let ends = [(own(0, false), 1_000), (VIPS[0].parse().unwrap(), 81)];
-    let fate = bench.send(0, &packet([mac(0), GATEWAY], ends, protocol::TCP, b""));
-    assert_eq!((fate.out.len(), fate.punted), (0, 1), "it refuses");
+    let ends = [(ip_of(0, false), 1_000), (VIPS[0].parse().unwrap(), 81)];
+    let outcome = bench.send(0, &packet([mac(0), GATEWAY], ends, protocol::TCP, b""));
+    assert_eq!((outcome.out.len(), outcome.punted), (0, 1), "the host stack rejects it");
 }
 
 #[test]
-fn who_has_no_backend_is_refused() {
+fn service_without_a_backend_is_punted_for_rejection() {
     let mut bench = Bench::with(|tables| {
-        offer(
+        set_services(
             tables,
             [service(VIPS[0], protocol::TCP, &[]), service(VIPS[2], protocol::TCP, &[(1, 0)])],
         );
     });
     for vip in [VIPS[0], VIPS[2]] {
-        let fate = bench.send(0, &request(1_000, vip, protocol::TCP, b""));
-        assert_eq!((fate.out.len(), fate.punted), (0, 1), "by the gateway");
+        let outcome = bench.send(0, &request(1_000, vip, protocol::TCP, b""));
+        assert_eq!((outcome.out.len(), outcome.punted), (0, 1), "the host stack rejects it");
     }
     assert_eq!(bench.balancing.without_backend.read(), 2);
 }
 
-/// Back and forth between an endpoint and itself, of which it is told that the service does it.
+/// In both directions, the hairpinned packet appears to come from the VIP.
 #[test]
-fn an_endpoint_reaches_itself_by_a_service() {
+fn endpoint_reaches_itself_through_a_vip() {
     for (vip, protocol) in [(0, 6), (0, 17), (1, 6), (1, 17)].map(|(n, p)| (VIPS[n], p)) {
         // The VIP also listens at the client's port, as one for all ports does.
         let other = (
@@ -216,161 +214,171 @@ fn an_endpoint_reaches_itself_by_a_service() {
             service(vip, protocol, &[(1, 1)]).1,
         );
         let mut bench =
-            Bench::with(|tables| offer(tables, [service(vip, protocol, &[(0, 1)]), other]));
-        let (me, it) = (own(0, vip.contains(':')), vip.parse().unwrap());
+            Bench::with(|tables| set_services(tables, [service(vip, protocol, &[(0, 1)]), other]));
+        let (endpoint, vip_address) = (ip_of(0, vip.contains(':')), vip.parse().unwrap());
         for payload in [&b""[..], b"odd"] {
-            let asked = bench.send(0, &request(1_000, vip, protocol, payload)).only(0);
-            let ends = [(it, 1_000), (me, 8080)];
-            assert_eq!(asked, packet([GATEWAY, mac(0)], ends, protocol, payload));
-            let answer = packet([mac(0), GATEWAY], [(me, 8080), (it, 1_000)], protocol, b"answer");
-            let ends = [(it, 80), (me, 1_000)];
+            let sent = bench.send(0, &request(1_000, vip, protocol, payload)).only(0);
+            let ends = [(vip_address, 1_000), (endpoint, 8080)];
+            assert_eq!(sent, packet([GATEWAY, mac(0)], ends, protocol, payload));
+            let reply = packet(
+                [mac(0), GATEWAY],
+                [(endpoint, 8080), (vip_address, 1_000)],
+                protocol,
+                b"answer",
+            );
+            let ends = [(vip_address, 80), (endpoint, 1_000)];
             let expected = packet([GATEWAY, mac(0)], ends, protocol, b"answer");
-            assert_eq!(bench.send(0, &answer).only(0), expected);
+            assert_eq!(bench.send(0, &reply).only(0), expected);
         }
     }
 }
 
-/// By two addresses, and directly: the backend must see three clients.
+/// Through two VIPs and directly: the backend must see three different clients.
 #[test]
-fn connections_from_one_port_to_one_backend_stay_apart() {
+fn connections_from_one_port_to_one_backend_get_distinct_ports() {
     for protocol in [protocol::TCP, protocol::UDP] {
         let mut bench = Bench::with(|tables| {
-            offer(tables, [0, 2].map(|vip| service(VIPS[vip], protocol, &[(1, 1)])));
+            set_services(tables, [0, 2].map(|vip| service(VIPS[vip], protocol, &[(1, 1)])));
         });
-        let (client, backend) = ((own(0, false), 1_000), (own(1, false), 8080));
+        let (client, backend) = ((ip_of(0, false), 1_000), (ip_of(1, false), 8080));
         let [first, second] = [VIPS[0], VIPS[2]].map(|vip| (GATEWAY, (vip.parse().unwrap(), 80)));
         let all = [first, (mac(1), backend), second];
-        // More than once, since the first packet of each is a special one.
+        // Several packets, since the first of each connection takes another path.
         for payload in [&b""[..], b"odd", b"more"] {
             let mut sources = Vec::new();
-            for (station, service) in all {
-                let asked = packet([mac(0), station], [client, service], protocol, payload);
-                let asked = bench.send(0, &asked).only(1);
-                let source = u16::from_be_bytes([asked[34], asked[35]]);
+            for (dst_mac, service) in all {
+                let sent = packet([mac(0), dst_mac], [client, service], protocol, payload);
+                let sent = bench.send(0, &sent).only(1);
+                let source = u16::from_be_bytes([sent[34], sent[35]]);
                 let ends = [(client.0, source), backend];
-                assert_eq!(asked, packet([mac(0), mac(1)], ends, protocol, payload));
+                assert_eq!(sent, packet([mac(0), mac(1)], ends, protocol, payload));
                 sources.push(source);
                 let ends = [backend, (client.0, source)];
-                let answer = packet([mac(1), mac(0)], ends, protocol, b"answer");
-                let expected = packet([station, mac(0)], [service, client], protocol, b"answer");
-                assert_eq!(bench.send(1, &answer).only(0), expected);
+                let reply = packet([mac(1), mac(0)], ends, protocol, b"answer");
+                let expected = packet([dst_mac, mac(0)], [service, client], protocol, b"answer");
+                assert_eq!(bench.send(1, &reply).only(0), expected);
             }
             assert_eq!(sources, [1_000, 1_000 | 1 << 14, 1_000 | 2 << 14]);
         }
-        assert_eq!(bench.balancing.other_ports.read(), 1, "but for the direct one");
+        assert_eq!(bench.balancing.other_ports.read(), 1, "the direct connection is not counted");
     }
 }
 
-/// Its checksum covers its ports, and no addresses.
+/// SCTP's checksum covers its ports, but no addresses.
 #[test]
-fn sctp_keeps_its_ports() {
+fn sctp_ports_are_not_translated() {
     let mut bench = Bench::with(|tables| {
         let all = [0, 1, 2].map(|vip| {
             let (listener, _) = service(VIPS[vip], protocol::SCTP, &[]);
-            let address = own(1, VIPS[vip].contains(':')).into();
+            let address = ip_of(1, VIPS[vip].contains(':')).into();
             let socket = Socket { address, port: 80 };
             let backends = vec![Backend { socket, station: mac(1), weight: 1 }];
             (listener, Arc::new(Service::new(backends, Settings::of(protocol::SCTP))))
         });
-        offer(tables, all);
+        set_services(tables, all);
     });
     for vip in [VIPS[0], VIPS[1]] {
         let is_v6 = vip.contains(':');
-        let asked = bench.send(0, &request(1_000, vip, protocol::SCTP, b"init")).only(1);
-        let ends = [(own(0, is_v6), 1_000), (own(1, is_v6), 80)];
-        assert_eq!(asked, packet([mac(0), mac(1)], ends, protocol::SCTP, b"init"));
+        let sent = bench.send(0, &request(1_000, vip, protocol::SCTP, b"init")).only(1);
+        let ends = [(ip_of(0, is_v6), 1_000), (ip_of(1, is_v6), 80)];
+        assert_eq!(sent, packet([mac(0), mac(1)], ends, protocol::SCTP, b"init"));
     }
-    let fate = bench.send(0, &request(1_000, VIPS[2], protocol::SCTP, b"init"));
-    assert_eq!(fate.dropped, ["tuple_clash"], "by the other address");
+    let outcome = bench.send(0, &request(1_000, VIPS[2], protocol::SCTP, b"init"));
+    assert_eq!(outcome.dropped, ["tuple_clash"], "the same port through another VIP");
 }
 
 #[test]
-fn a_client_stays_where_it_was_if_the_service_wants_that() {
-    let with = |weights: [u16; 2]| {
+fn session_affinity_keeps_a_client_on_its_backend() {
+    let with_weights = |weights: [u16; 2]| {
         let (listener, service) =
             service(VIPS[0], protocol::TCP, &[(1, weights[0]), (2, weights[1])]);
         let affinity = Some(IdleTimeout::at_least(600));
         let settings = Settings { affinity, ..service.settings() };
         (listener, Arc::new(Service::new(service.backends().to_vec(), settings)))
     };
-    let mut bench = Bench::with(|tables| offer(tables, [with([1, 1])]));
+    let mut bench = Bench::with(|tables| set_services(tables, [with_weights([1, 1])]));
     let to = |bench: &mut Bench, port| {
         bench.send(0, &request(port, VIPS[0], protocol::TCP, b"")).ports()[0]
     };
     let first = to(&mut bench, 1_000);
     assert!((1_001..1_030).all(|port| to(&mut bench, port) == first));
     let weights = if first == 1 { [0, 1] } else { [1, 0] };
-    bench.change(|tables| offer(tables, [with(weights)]));
-    assert_eq!(to(&mut bench, 2_000), 3 - first, "it takes no new ones");
-    bench.change(|tables| offer(tables, [with([1, 1])]));
+    bench.change(|tables| set_services(tables, [with_weights(weights)]));
+    assert_eq!(to(&mut bench, 2_000), 3 - first, "its backend is draining");
+    bench.change(|tables| set_services(tables, [with_weights([1, 1])]));
     assert!((2_001..2_030).all(|port| to(&mut bench, port) == 3 - first));
 }
 
 #[test]
-fn the_backend_with_the_fewest_connections_is_next() {
+fn least_connections_respects_weights_and_counts() {
     let (listener, maglev) = service(VIPS[0], protocol::TCP, &[(1, 1), (2, 2)]);
     let settings = Settings { balance: Balance::LeastConnections, ..maglev.settings() };
     let service = Arc::new(Service::new(maglev.backends().to_vec(), settings));
-    let mut bench = Bench::with(|tables| offer(tables, [(listener, Arc::clone(&service))]));
-    let mut seen = [0; 3];
-    let mut ask = |bench: &mut Bench, ports: std::ops::Range<u16>| {
-        seen = [0; 3];
+    let mut bench = Bench::with(|tables| set_services(tables, [(listener, Arc::clone(&service))]));
+    let mut counts = [0; 3];
+    let mut connect_all = |bench: &mut Bench, ports: std::ops::Range<u16>| {
+        counts = [0; 3];
         for port in ports {
-            let fate = bench.send(0, &request(port, VIPS[0], protocol::TCP, b""));
-            seen[usize::from(fate.ports()[0])] += 1;
+            let outcome = bench.send(0, &request(port, VIPS[0], protocol::TCP, b""));
+            counts[usize::from(outcome.ports()[0])] += 1;
         }
-        seen
+        counts
     };
-    assert_eq!(ask(&mut bench, 1_000..1_030), [0, 10, 20]);
+    assert_eq!(connect_all(&mut bench, 1_000..1_030), [0, 10, 20]);
     service.load([0, 30]);
-    assert_eq!(ask(&mut bench, 2_000..2_015), [0, 15, 0], "control has counted");
+    assert_eq!(
+        connect_all(&mut bench, 2_000..2_015),
+        [0, 15, 0],
+        "the control plane's counts are used"
+    );
 }
 
 #[test]
-fn what_is_refused_is_counted() {
+fn full_conntrack_table_drops_new_connections() {
     let mut bench = Bench::with(|tables| {
-        offer(tables, [service(VIPS[0], protocol::TCP, &[(1, 1)])]);
+        set_services(tables, [service(VIPS[0], protocol::TCP, &[(1, 1)])]);
     });
-    // Half open ones give way, established ones don't.
-    let fates: Vec<_> = (2_000..3_000)
+    // Half-open connections are evicted, and established ones are not.
+    let drops: Vec<_> = (2_000..3_000)
         .map(|port| {
-            let fate = bench.send(0, &request(port, VIPS[0], protocol::TCP, b""));
-            let ends = [(own(1, false), 8080), (own(0, false), port)];
+            let outcome = bench.send(0, &request(port, VIPS[0], protocol::TCP, b""));
+            let ends = [(ip_of(1, false), 8080), (ip_of(0, false), port)];
             bench.send(1, &packet([mac(1), mac(0)], ends, protocol::TCP, b"answer"));
             bench.send(0, &request(port, VIPS[0], protocol::TCP, b"more"));
-            fate.dropped
+            outcome.dropped
         })
         .collect();
-    assert!(fates.iter().filter(|dropped| **dropped == ["connections_full"]).count() > 500);
+    assert!(drops.iter().filter(|dropped| **dropped == ["connections_full"]).count() > 500);
 }
 
 #[test]
-fn a_client_with_too_many_connections_keeps_them_and_gets_no_more() {
+fn client_at_its_limit_keeps_connections_and_gets_no_new_ones() {
     let mut bench = bench();
     let send = |bench: &mut Bench, port| {
         bench.send(0, &request(port, VIPS[0], protocol::TCP, b"")).dropped
     };
     assert_eq!(send(&mut bench, 1_000), [""; 0]);
-    let client = Neighbor { segment: GUARDED, address: own(0, false).into() };
+    let client = Neighbor { segment: SECURED, address: ip_of(0, false).into() };
     bench.change(|tables| tables.crowding = Arc::new(vec![client]));
     assert_eq!(send(&mut bench, 1_000), [""; 0]);
     assert_eq!(send(&mut bench, 1_001), ["client_limit"]);
 }
 
 #[test]
-fn who_was_silent_for_three_hours_is_still_understood() {
+fn tcp_connection_survives_three_idle_hours() {
     for vip in [VIPS[0], VIPS[1]] {
         let (mut bench, is_v6) = (bench(), vip.contains(':'));
         let backend = bench.send(0, &request(1_000, vip, protocol::TCP, b"")).ports()[0];
         let number = u8::try_from(backend).unwrap();
-        let ends = [(own(number, is_v6), 8080), (own(0, is_v6), 1_000)];
-        let answer = packet([mac(number), mac(0)], ends, protocol::TCP, b"answer");
+        let ends = [(ip_of(number, is_v6), 8080), (ip_of(0, is_v6), 1_000)];
+        let reply = packet([mac(number), mac(0)], ends, protocol::TCP, b"answer");
         for _ in 0..2 {
-            let answer = bench.send(backend, &answer).only(0);
+            let reply = bench.send(backend, &reply).only(0);
             let service = (GATEWAY, vip.parse().unwrap(), 80);
-            redirected(
-                &answer,
-                (service, (mac(0), own(0, is_v6), 1_000)),
+            assert_addresses(
+                &reply,
+                service,
+                (mac(0), ip_of(0, is_v6), 1_000),
                 protocol::TCP,
                 b"answer",
             );
@@ -382,24 +390,24 @@ fn who_was_silent_for_three_hours_is_still_understood() {
 }
 
 #[test]
-fn a_client_that_begins_anew_leaves_a_backend_that_takes_no_new_ones() {
+fn new_syn_on_the_same_port_leaves_a_draining_backend() {
     let mut bench = bench();
     let to = |bench: &mut Bench, payload: &[u8]| {
         bench.send(0, &request(1_000, VIPS[0], protocol::TCP, payload)).ports()[0]
     };
     let first = to(&mut bench, b"");
     let drained = u8::try_from(first).unwrap();
-    let answer = [(own(drained, false), 8080), (own(0, false), 1_000)];
-    bench.send(first, &packet([mac(drained), mac(0)], answer, protocol::TCP, b"answer"));
+    let reply = [(ip_of(drained, false), 8080), (ip_of(0, false), 1_000)];
+    bench.send(first, &packet([mac(drained), mac(0)], reply, protocol::TCP, b"answer"));
     assert_eq!(to(&mut bench, b"more"), first);
     let backends = [(drained, 0), (3 - drained, 1)];
-    bench.change(|tables| offer(tables, [service(VIPS[0], protocol::TCP, &backends)]));
+    bench.change(|tables| set_services(tables, [service(VIPS[0], protocol::TCP, &backends)]));
     assert_eq!(to(&mut bench, b"more"), first);
     assert_eq!(to(&mut bench, b""), 3 - first, "from the same port");
 }
 
 #[test]
-fn what_does_not_fit_is_reported_as_it_was_sent() {
+fn too_big_error_quotes_the_packet_before_dnat() {
     let mut bench = bench();
     bench.change(|tables| {
         for port in [1, 2] {
@@ -416,9 +424,9 @@ fn what_does_not_fit_is_reported_as_it_was_sent() {
 }
 
 #[test]
-fn a_trace_tells_who_answers() {
-    let told = bench().told(0, &request(1_000, VIPS[0], protocol::TCP, b""));
-    let balanced = told.iter().find_map(|told| match told {
+fn trace_shows_the_selected_backend() {
+    let trace = bench().trace(0, &request(1_000, VIPS[0], protocol::TCP, b""));
+    let balanced = trace.iter().find_map(|trace| match trace {
         TraceEvent::Balanced { service, backend } => Some((*service, backend.port)),
         _ => None,
     });
@@ -426,16 +434,16 @@ fn a_trace_tells_who_answers() {
 }
 
 #[test]
-fn the_gateway_itself_can_ask_backends() {
+fn host_stack_can_connect_to_backends() {
     let mut bench = bench();
-    bench.change(|tables| tables.ports.row_mut(UNDERLAY.index()).role = Role::Host(GUARDED));
+    bench.change(|tables| tables.ports.row_mut(UNDERLAY.index()).role = Role::Host(SECURED));
     for (is_v6, gateway) in [(false, IpAddr::from(V4_GATEWAY)), (true, V6_GATEWAY.into())] {
-        let ends = [(gateway, 50_000), (own(1, is_v6), 8080)];
-        let question = packet([GATEWAY, mac(1)], ends, protocol::TCP, b"");
-        assert_eq!(bench.send(UNDERLAY.0, &question).only(1), question);
-        let answer = packet([mac(1), GATEWAY], [ends[1], ends[0]], protocol::TCP, b"answer");
-        let fate = bench.send(1, &answer);
-        assert_eq!((fate.punted, fate.dropped), (1, vec![]));
+        let ends = [(gateway, 50_000), (ip_of(1, is_v6), 8080)];
+        let syn = packet([GATEWAY, mac(1)], ends, protocol::TCP, b"");
+        assert_eq!(bench.send(UNDERLAY.0, &syn).only(1), syn);
+        let reply = packet([mac(1), GATEWAY], [ends[1], ends[0]], protocol::TCP, b"answer");
+        let outcome = bench.send(1, &reply);
+        assert_eq!((outcome.punted, outcome.dropped), (1, vec![]));
     }
 }
 
@@ -443,7 +451,7 @@ fn the_gateway_itself_can_ask_backends() {
 fn established(bench: &mut Bench, protocol: u8) -> (u16, Vec<u8>) {
     let to = bench.send(0, &request(1_000, VIPS[0], protocol, b"")).ports()[0];
     let backend = u8::try_from(to).unwrap();
-    let ends = [(own(backend, false), 8080), (own(0, false), 1_000)];
+    let ends = [(ip_of(backend, false), 8080), (ip_of(0, false), 1_000)];
     let reply = packet([mac(backend), mac(0)], ends, protocol, b"answer");
     bench.send(to, &reply).only(0);
     bench.send(0, &request(1_000, VIPS[0], protocol, b"more")).only(to);
@@ -458,7 +466,7 @@ fn both_ends_of_an_expired_connection_get_a_reset() {
     for (port, segment) in [(to, reply), (0, request(1_000, VIPS[0], protocol::TCP, b"more"))] {
         let reset = bench.send(port, &segment).only(port);
         assert_eq!((reset[47], &reset[38..42]), (dataplane::wire::tcp::RST, &[0, 0, 0, 7][..]));
-        assert!(is_right(&reset, protocol::TCP) && reset[26..30] == segment[30..34]);
+        assert!(has_valid_checksum(&reset, protocol::TCP) && reset[26..30] == segment[30..34]);
     }
     // The ports are free for a new connection.
     established(&mut bench, protocol::TCP);
@@ -475,15 +483,15 @@ fn a_late_datagram_of_a_backend_is_dropped() {
 }
 
 #[test]
-fn a_direct_connection_takes_the_ports_of_an_aborted_one() {
+fn direct_connection_can_reuse_the_ports_of_an_aborted_one() {
     let mut bench = bench();
     let (to, reply) = established(&mut bench, protocol::TCP);
-    bench.change(|tables| offer(tables, [service(VIPS[0], protocol::TCP, &[])]));
+    bench.change(|tables| set_services(tables, [service(VIPS[0], protocol::TCP, &[])]));
     let now = bench.now().tick();
     assert_eq!(bench.switch().state().connections.abort(now, |_| false).len(), 1);
     bench.send(to, &reply).only(to);
     let backend = u8::try_from(to).unwrap();
-    let ends = [(own(0, false), 1_000), (own(backend, false), 8080)];
+    let ends = [(ip_of(0, false), 1_000), (ip_of(backend, false), 8080)];
     bench.send(0, &packet([mac(0), mac(backend)], ends, protocol::TCP, b"")).only(to);
     assert_eq!(bench.send(to, &reply).only(0), reply);
 }

@@ -25,14 +25,14 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use rtrb::RingBuffer;
 
-use crate::bench::{Bench, GATEWAY, GUARDED, mac};
+use crate::bench::{Bench, GATEWAY, SECURED, mac};
 use crate::cache::{connections, hits};
 use crate::offload::segment;
-use crate::policy::{ANY, rule};
+use crate::policy::{ANY, set_acl};
+use crate::published::icmp_error;
 use crate::routing::route;
-use crate::service_fragments::cut;
-use crate::service_ingress::complaint;
-use crate::services::{VIPS, offer, own, service};
+use crate::service_fragments::fragment_packet;
+use crate::services::{VIPS, ip_of, service, set_services};
 
 const STEPS: usize = 12_000;
 /// Endpoint 0 is the client, 1 is the server, and this is the host port.
@@ -47,7 +47,7 @@ enum Step {
     Translated(Request, Packet),
     /// Replies to the requests that have reached the server, by their age.
     Replies(Vec<(usize, Packet)>),
-    /// The backend's port, and whether control has ended the other port's connections yet.
+    /// The backend's port, and whether the control plane has ended the other port's connections yet.
     Serve(u16, bool),
     Rule(u8),
     /// Removes the ACLs, and perhaps the services.
@@ -75,7 +75,7 @@ enum Packet {
 }
 
 #[test]
-fn no_shortcut_changes_a_packet_or_conntrack() {
+fn no_shortcut_changes_packets_or_conntrack() {
     let mut benches = [(); 4].map(|()| bench());
     let (events, _reader) = RingBuffer::new(1);
     benches[0].switch().follow(Some(Tracer::new(Filter::ANY, events)));
@@ -88,13 +88,13 @@ fn no_shortcut_changes_a_packet_or_conntrack() {
         let batch = batch(&step, &arrived);
         let [walked, others @ ..] = benches.each_mut().map(|bench| {
             change(bench, &step);
-            let fate = batch.as_ref().map(|(port, frames)| bench.send_batch(*port, frames));
+            let outcome = batch.as_ref().map(|(port, frames)| bench.send_batch(*port, frames));
             let mut conntrack = connections(bench);
             // A batch passes the sender's ACL before the receiver's, and a traced packet passes both at once. That
             // changes which slots their entries get.
             conntrack.0[1]
-                .sort_by_key(|(one, _)| (one.segment, one.protocol, one.client, one.service));
-            (fate, bench.counters(), conntrack)
+                .sort_by_key(|(item, _)| (item.segment, item.protocol, item.client, item.service));
+            (outcome, bench.counters(), conntrack)
         });
         for (index, other) in others.iter().enumerate() {
             assert!(
@@ -102,7 +102,7 @@ fn no_shortcut_changes_a_packet_or_conntrack() {
                 "step {number}, bench {index}: {step:?}\n{other:02x?}\n{walked:02x?}"
             );
         }
-        for (port, frame, _) in walked.0.into_iter().flat_map(|fate| fate.out) {
+        for (port, frame, _) in walked.0.into_iter().flat_map(|outcome| outcome.out) {
             through_host += usize::from(port == HOST.into());
             arrived.extend(Arrived::of(&frame).filter(|_| port == 1));
         }
@@ -141,7 +141,7 @@ fn bench() -> Bench {
         route(tables);
         let row = tables.ports.row_mut(HOST.into());
         (row.identity, row.bars) = (None, Bars::HOST_PORT);
-        tables.stations.insert(Key::new(GUARDED, GATEWAY).unwrap(), PortId(HOST.into()));
+        tables.stations.insert(Key::new(SECURED, GATEWAY).unwrap(), PortId(HOST.into()));
     });
     let table = |seed| {
         let lines = SharedLines::create("stateful", conntrack::LAYOUT, conntrack::lines_for(512));
@@ -175,12 +175,12 @@ fn change(bench: &mut Bench, step: &Step) {
         Step::Serve(port, has_ended) => {
             bench.change(|tables| serve(tables, port));
             let tables = bench.tables();
-            bench.switch().state().connections.abort(now, |one| !has_ended || tables.serves(one));
+            bench.switch().state().connections.abort(now, |item| !has_ended || tables.serves(item));
         }
-        Step::Rule(port) => bench.change(|tables| rule(tables, port, &[ANY])),
+        Step::Rule(port) => bench.change(|tables| set_acl(tables, port, &[ANY])),
         Step::Clear(has_services) => bench.change(|tables| {
             (0..2).for_each(|port| tables.ports.row_mut(port).policy = None);
-            tables.segments.row_mut(GUARDED.index()).services.take_if(|_| !has_services);
+            tables.segments.row_mut(SECURED.index()).services.take_if(|_| !has_services);
         }),
         Step::TakeOver(has_read_all) => {
             let state = bench.switch().state();
@@ -199,14 +199,14 @@ fn change(bench: &mut Bench, step: &Step) {
 
 /// Services whose backend is at this port of the server.
 fn serve(tables: &mut Tables, port: u16) {
-    let all = VIPS.into_iter().flat_map(|vip| [TCP, UDP].map(|protocol| (vip, protocol)));
-    let moved = all.map(|(vip, protocol)| {
-        let (listener, usual) = service(vip, protocol, &[(1, 1)]);
-        let one = usual.backends()[0];
-        let backend = Backend { socket: Socket { port, ..one.socket }, ..one };
-        (listener, Arc::new(Service::new(vec![backend], usual.settings())))
+    let items = VIPS.into_iter().flat_map(|vip| [TCP, UDP].map(|protocol| (vip, protocol)));
+    let moved = items.map(|(vip, protocol)| {
+        let (listener, default) = service(vip, protocol, &[(1, 1)]);
+        let item = default.backends()[0];
+        let backend = Backend { socket: Socket { port, ..item.socket }, ..item };
+        (listener, Arc::new(Service::new(vec![backend], default.settings())))
     });
-    offer(tables, moved);
+    set_services(tables, moved);
 }
 
 /// The client's and the server's socket, as the server has seen them, and whether the protocol is TCP.
@@ -223,7 +223,7 @@ impl Arrived {
             _ => return None,
         };
         let is_v6 = frame[12] == 0x86;
-        Some(Self([(own(0, is_v6), source), (own(1, is_v6), destination)], is_tcp))
+        Some(Self([(ip_of(0, is_v6), source), (ip_of(1, is_v6), destination)], is_tcp))
     }
 }
 
@@ -232,18 +232,20 @@ type Batch = (u8, Vec<(Vec<u8>, Offload)>);
 fn batch(step: &Step, arrived: &[Arrived]) -> Option<Batch> {
     let request = |sender, (Request { is_v6, is_tcp, source, destination }, packet)| {
         let vip = (VIPS[usize::from(is_v6)].parse().unwrap(), 80);
-        let (station, to) =
-            destination.map_or((GATEWAY, vip), |port| (mac(1), (own(1, is_v6), port)));
-        frames([sender, station], [(own(0, is_v6), source), to], is_tcp, packet)
+        let (dst_mac, to) =
+            destination.map_or((GATEWAY, vip), |port| (mac(1), (ip_of(1, is_v6), port)));
+        frames([sender, dst_mac], [(ip_of(0, is_v6), source), to], is_tcp, packet)
     };
     let reply = |&(age, packet): &(usize, Packet)| {
         let Arrived([client, server], is_tcp) = *arrived.iter().rev().nth(age)?;
         Some(frames([mac(1), mac(0)], [server, client], is_tcp, packet))
     };
     let (port, frames): (_, Vec<_>) = match step {
-        Step::Requests(all) => (0, all.iter().flat_map(|one| request(mac(0), *one)).collect()),
-        Step::Translated(one, packet) => (HOST, request(GATEWAY, (*one, *packet))),
-        Step::Replies(all) => (1, all.iter().filter_map(reply).flatten().collect()),
+        Step::Requests(items) => {
+            (0, items.iter().flat_map(|item| request(mac(0), *item)).collect())
+        }
+        Step::Translated(item, packet) => (HOST, request(GATEWAY, (*item, *packet))),
+        Step::Replies(items) => (1, items.iter().filter_map(reply).flatten().collect()),
         _ => return None,
     };
     let batch: Vec<_> = frames.into_iter().map(|frame| (frame, Offload::PLAIN)).collect();
@@ -260,9 +262,9 @@ fn frames(
     match packet {
         Packet::Whole(flags) => vec![whole(ends, flags, 7); 3],
         Packet::Error if ends[0].0.is_ipv4() => {
-            vec![complaint(macs, ends.map(|end| end.0), &whole([ends[1], ends[0]], ACK, 7))]
+            vec![icmp_error(macs, ends.map(|end| end.0), &whole([ends[1], ends[0]], ACK, 7))]
         }
-        Packet::Fragments | Packet::Error => cut(&whole(ends, ACK, 1500), 7),
+        Packet::Fragments | Packet::Error => fragment_packet(&whole(ends, ACK, 1500), 7),
     }
 }
 
@@ -274,10 +276,10 @@ fn steps() -> impl Strategy<Value = Step> {
         )
     };
     let packet = || {
-        let edge = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
+        let control_flags = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
         prop_oneof![
             12 => Just(Packet::Whole(ACK)),
-            3 => edge.prop_map(Packet::Whole),
+            3 => control_flags.prop_map(Packet::Whole),
             1 => Just(Packet::Fragments),
             1 => Just(Packet::Error),
         ]

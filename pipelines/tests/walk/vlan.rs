@@ -16,14 +16,14 @@ use pipelines::tables::trunk::{Tagging, Trunk};
 use pipelines::tables::{Port, Role, Tables};
 
 use crate::bench::{
-    Bench, Fate, GATEWAY, GUARDED, LONELY, MAC_LIMIT, OPEN, V4_GATEWAY, V6_GATEWAY, mac, v4, v6,
+    Bench, GATEWAY, ISOLATED, LEARNING, MAC_LIMIT, Outcome, SECURED, V4_GATEWAY, V6_GATEWAY, mac,
+    v4, v6,
 };
-use crate::frames::{Neighbor, arp, as_first_fragment, echo, udp};
+use crate::frames::{Neighbor, arp, as_first_fragment, between, echo, udp};
 
-/// A virtual machine that takes every offload: the open network untagged, the guarded one as
-/// VLAN 100.
-pub(crate) const MACHINE: u16 = 4;
-/// A parent device without offloads: the open network as VLAN 67, the guarded one as VLAN 257.
+/// A virtual machine with every offload: the learning network untagged, and the secured one as VLAN 100.
+pub(crate) const VM: u16 = 4;
+/// A parent device without offloads: the learning network as VLAN 67, and the secured one as VLAN 257.
 pub(crate) const UPLINK: u16 = 8;
 
 pub(crate) fn vid(number: u16) -> Vid {
@@ -37,9 +37,10 @@ pub(crate) fn trunk<const N: usize>(segments: [(SegmentId, Tagging); N]) -> Role
     Role::Trunk(Arc::new(trunk.unwrap()))
 }
 
-/// Makes a port a trunk, and a member of its segments.
-pub(crate) fn plug(tables: &mut Tables, port: u16, role: Role) {
-    for segment in [GUARDED, OPEN, LONELY].into_iter().filter(|&segment| role.carries(segment)) {
+pub(crate) fn add_trunk_port(tables: &mut Tables, port: u16, role: Role) {
+    for segment in
+        [SECURED, LEARNING, ISOLATED].into_iter().filter(|&segment| role.carries(segment))
+    {
         let members = Arc::make_mut(&mut tables.segments.row_mut(segment.index()).members);
         members.push(PortId(port));
         members.sort();
@@ -51,10 +52,10 @@ pub(crate) fn plug(tables: &mut Tables, port: u16, role: Role) {
 
 pub(crate) fn bench_with(change: impl FnOnce(&mut Tables)) -> Bench {
     Bench::with(|tables| {
-        let native = (OPEN, Tagging::Native(Some(vid(5))));
-        plug(tables, MACHINE, trunk([native, (GUARDED, Tagging::Tagged(vid(100)))]));
-        let vlans = [(OPEN, Tagging::Tagged(vid(67))), (GUARDED, Tagging::Tagged(vid(257)))];
-        plug(tables, UPLINK, trunk(vlans));
+        let native = (LEARNING, Tagging::Native(Some(vid(5))));
+        add_trunk_port(tables, VM, trunk([native, (SECURED, Tagging::Tagged(vid(100)))]));
+        let vlans = [(LEARNING, Tagging::Tagged(vid(67))), (SECURED, Tagging::Tagged(vid(257)))];
+        add_trunk_port(tables, UPLINK, trunk(vlans));
         change(tables);
     })
 }
@@ -63,109 +64,104 @@ pub(crate) fn bench() -> Bench {
     bench_with(|_| ())
 }
 
-/// The frame behind tags, the outermost first, each with its type.
+/// Inserts VLAN tags, outermost first, each as its ethertype and TCI.
 pub(crate) fn tags(frame: &[u8], tags: &[(u16, u16)]) -> Vec<u8> {
-    let words = tags.iter().flat_map(|&(protocol, control)| [protocol, control]);
+    let words = tags.iter().flat_map(|&(protocol, tci)| [protocol, tci]);
     let words: Vec<u8> = words.flat_map(u16::to_be_bytes).collect();
     [&frame[..12], &words, &frame[12..]].concat()
 }
 
-/// The frame in a VLAN.
-pub(crate) fn tagged(frame: &[u8], control: u16) -> Vec<u8> {
-    tags(frame, &[(0x8100, control)])
+/// Inserts one customer tag with this TCI.
+pub(crate) fn tagged(frame: &[u8], tci: u16) -> Vec<u8> {
+    tags(frame, &[(0x8100, tci)])
 }
 
-/// From one station to another, of which nothing is configured.
-pub(crate) fn between(from: u8, to: u8) -> Vec<u8> {
-    udp(mac(from), mac(to), v4(3), 67)
+/// The transmitted frames with their ports. Asserts that nothing was dropped or punted.
+pub(crate) fn transmitted(outcome: Outcome) -> Vec<(u16, Vec<u8>)> {
+    assert_eq!((&outcome.dropped[..], outcome.punted), (&[][..], 0));
+    outcome.out.into_iter().map(|(port, frame, _)| (port, frame)).collect()
 }
 
-/// What left, by port.
-pub(crate) fn left(fate: Fate) -> Vec<(u16, Vec<u8>)> {
-    assert_eq!((&fate.dropped[..], fate.punted), (&[][..], 0));
-    fate.out.into_iter().map(|(port, frame, _)| (port, frame)).collect()
-}
-
-/// Two stations, and an ethertype for experiments (IEEE 802, 9.2.3) with two bytes.
-const KNOWN: [u8; 16] = [
+/// Two MAC addresses, an experimental ethertype (IEEE 802, 9.2.3) and two bytes of payload.
+const VECTOR: [u8; 16] = [
     0x02, 0, 0, 0, 9, 77, 0x02, 0, 0, 0, 9, 88, //
     0x88, 0xb5, 0xca, 0xfe,
 ];
-/// The same in VLAN 67 with priority 5.
-const KNOWN_IN_67: [u8; 20] = [
+/// That frame in VLAN 67 with priority 5.
+const VECTOR_IN_VLAN_67: [u8; 20] = [
     0x02, 0, 0, 0, 9, 77, 0x02, 0, 0, 0, 9, 88, //
     0x81, 0x00, 0xa0, 0x43, 0x88, 0xb5, 0xca, 0xfe,
 ];
-/// The same in VLAN 67 without a priority.
-const KNOWN_IN_67_AT_ZERO: [u8; 20] = [
+/// That frame in VLAN 67 with priority 0.
+const VECTOR_IN_VLAN_67_PRIORITY_0: [u8; 20] = [
     0x02, 0, 0, 0, 9, 77, 0x02, 0, 0, 0, 9, 88, //
     0x81, 0x00, 0x00, 0x43, 0x88, 0xb5, 0xca, 0xfe,
 ];
 
 #[test]
-fn known_frames_lose_their_tag_and_get_one() {
+fn tags_are_removed_and_added_byte_exactly() {
     let mut bench = bench();
-    let inside = [3, MACHINE, 5].map(|port| (port, KNOWN.to_vec()));
-    assert_eq!(left(bench.send(UPLINK, &KNOWN_IN_67)), inside);
-    let outside = [(MACHINE, KNOWN.to_vec()), (5, KNOWN.to_vec())];
-    let fate = left(bench.send(3, &KNOWN));
-    assert_eq!(fate[..2], outside);
-    assert_eq!(fate[2..], [(UPLINK, KNOWN_IN_67_AT_ZERO.to_vec())]);
+    let inside = [3, VM, 5].map(|port| (port, VECTOR.to_vec()));
+    assert_eq!(transmitted(bench.send(UPLINK, &VECTOR_IN_VLAN_67)), inside);
+    let outside = [(VM, VECTOR.to_vec()), (5, VECTOR.to_vec())];
+    let outcome = transmitted(bench.send(3, &VECTOR));
+    assert_eq!(outcome[..2], outside);
+    assert_eq!(outcome[2..], [(UPLINK, VECTOR_IN_VLAN_67_PRIORITY_0.to_vec())]);
 }
 
 #[test]
-fn a_network_is_untagged_for_endpoints_and_a_vlan_for_trunks() {
+fn network_is_untagged_on_endpoints_and_tagged_on_trunks() {
     let mut bench = bench();
     let frame = udp(mac(0), MacAddr::BROADCAST, v4(0), 67);
     let expected = [(1, frame.clone()), (2, frame.clone())];
-    let trunks = [(MACHINE, tagged(&frame, 100)), (UPLINK, tagged(&frame, 257))];
-    assert_eq!(left(bench.send(0, &frame)), [&expected[..], &trunks].concat());
-    // Whoever is outside may claim any address: identities are the endpoints'.
+    let trunks = [(VM, tagged(&frame, 100)), (UPLINK, tagged(&frame, 257))];
+    assert_eq!(transmitted(bench.send(0, &frame)), [&expected[..], &trunks].concat());
+    // Anti-spoofing applies only to endpoints, not to hosts behind a trunk.
     let frame = udp(mac(70), mac(1), v4(99), 67);
     assert_eq!(bench.send(UPLINK, &tagged(&frame, 257)).only(1), frame);
-    assert_eq!(bench.send(MACHINE, &tagged(&frame, 100)).only(1), frame);
-    // The native VLAN may come with its identifier as well.
+    assert_eq!(bench.send(VM, &tagged(&frame, 100)).only(1), frame);
+    // Frames tagged with the native VLAN's ID are accepted too.
     let expected = [(3, &frame), (5, &frame)].map(|(port, frame)| (port, frame.clone()));
     for frame in [frame.clone(), tagged(&frame, 5)] {
-        let fate = left(bench.send(MACHINE, &frame));
-        assert_eq!(fate[..2], expected);
+        let outcome = transmitted(bench.send(VM, &frame));
+        assert_eq!(outcome[..2], expected);
     }
 }
 
 #[test]
-fn a_station_is_learned_in_each_vlan_by_itself() {
+fn macs_are_learned_per_vlan() {
     let mut bench = bench();
-    // One machine behind the uplink, with both VLANs on one address.
+    // One host behind the uplink uses the same MAC address in both VLANs.
     bench.send(UPLINK, &tagged(&between(70, 71), 67));
     bench.send(UPLINK, &tagged(&between(70, 71), 257));
     assert_eq!(bench.learning.learned.read(), 2);
     let open = between(72, 70);
     assert_eq!(bench.send(3, &open).only(UPLINK), tagged(&open, 67));
-    let guarded = udp(mac(0), mac(70), v4(0), 67);
-    assert_eq!(bench.send(0, &guarded).only(UPLINK), tagged(&guarded, 257));
-    // It moves to the other trunk in one of them.
-    bench.send(MACHINE, &tagged(&between(70, 71), 100));
+    let secured = udp(mac(0), mac(70), v4(0), 67);
+    assert_eq!(bench.send(0, &secured).only(UPLINK), tagged(&secured, 257));
+    // It moves to the other trunk in one VLAN only.
+    bench.send(VM, &tagged(&between(70, 71), 100));
     assert_eq!(bench.learning.moved.read(), 1);
-    assert_eq!(bench.send(0, &guarded).only(MACHINE), tagged(&guarded, 100));
+    assert_eq!(bench.send(0, &secured).only(VM), tagged(&secured, 100));
     assert_eq!(bench.send(3, &open).only(UPLINK), tagged(&open, 67));
-    let fate = bench.send(UPLINK, &tagged(&between(73, 70), 257));
-    assert_eq!(fate.only(MACHINE), tagged(&between(73, 70), 100));
+    let outcome = bench.send(UPLINK, &tagged(&between(73, 70), 257));
+    assert_eq!(outcome.only(VM), tagged(&between(73, 70), 100));
 }
 
 #[test]
-fn nothing_leaves_by_the_trunk_that_it_came_by() {
+fn frame_never_returns_by_its_ingress_trunk() {
     let mut bench = bench();
     bench.send(UPLINK, &tagged(&between(70, 71), 67));
     bench.send(UPLINK, &tagged(&between(71, 70), 257));
-    // In its own VLAN.
+    // A destination in the same VLAN is a hairpin.
     assert_eq!(bench.send(UPLINK, &tagged(&between(72, 70), 67)).dropped, ["hairpin"]);
-    // In another: what is known there is not known here, and a flood is of one network.
-    let fate = bench.send(UPLINK, &tagged(&between(72, 71), 67));
-    assert_eq!((fate.ports(), &fate.dropped[..]), (vec![3, MACHINE, 5], &[][..]));
-    let fate = bench.send(UPLINK, &tagged(&between(72, 70), 257));
-    assert_eq!((fate.ports(), &fate.dropped[..]), (vec![0, 1, 2, MACHINE], &[][..]));
+    // A destination in another VLAN is unknown, and the flood stays in its network.
+    let outcome = bench.send(UPLINK, &tagged(&between(72, 71), 67));
+    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![3, VM, 5], &[][..]));
+    let outcome = bench.send(UPLINK, &tagged(&between(72, 70), 257));
+    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![0, 1, 2, VM], &[][..]));
     let broadcast = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
-    assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).ports(), [3, MACHINE, 5]);
+    assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).ports(), [3, VM, 5]);
 }
 
 #[test]
@@ -176,84 +172,87 @@ fn vlans_that_a_trunk_does_not_carry_are_dropped() {
         (UPLINK, tagged(&frame, 100), "unknown_vlan"),
         (UPLINK, tagged(&frame, 5), "unknown_vlan"),
         (UPLINK, tagged(&frame, 4095), "unknown_vlan"),
-        (MACHINE, tagged(&frame, 67), "unknown_vlan"),
-        (MACHINE, tagged(&frame, 0xffff), "unknown_vlan"),
+        (VM, tagged(&frame, 67), "unknown_vlan"),
+        (VM, tagged(&frame, 0xffff), "unknown_vlan"),
         (UPLINK, frame.clone(), "untagged"),
         (UPLINK, tagged(&frame, 0xe000), "untagged"),
         // Only the outermost tag counts.
         (UPLINK, tags(&frame, &[(0x8100, 0), (0x8100, 67)]), "untagged"),
         (UPLINK, tags(&frame, &[(0x88a8, 68), (0x8100, 67)]), "unknown_vlan"),
     ] {
-        let fate = bench.send(port, &frame);
-        assert_eq!((fate.ports(), &fate.dropped[..]), (vec![], &[reason][..]), "{frame:02x?}");
+        let outcome = bench.send(port, &frame);
+        assert_eq!(
+            (outcome.ports(), &outcome.dropped[..]),
+            (vec![], &[reason][..]),
+            "{frame:02x?}"
+        );
     }
     assert_eq!(bench.learning.learned.read(), 0);
 }
 
 #[test]
-fn an_endpoint_sends_its_own_vlan_untagged() {
+fn endpoint_must_not_tag_its_own_vlan() {
     let mut bench = bench_with(|tables| tables.ports.row_mut(3).vlan = Some(vid(67)));
     let frame = between(70, 71);
     assert_eq!(bench.send(3, &tagged(&frame, 67)).dropped, ["own_vlan"]);
     assert_eq!(bench.send(3, &tagged(&frame, 0xe043)).dropped, ["own_vlan"]);
-    // Another is a customer's, and goes as it is; so does its own further in.
+    // Other VLANs pass transparently, as does the endpoint's own VLAN in an inner tag.
     for inner in [vec![(0x8100, 68)], vec![(0x8100, 68), (0x8100, 67)], vec![(0x8100, 4095)]] {
         let frame = tags(&frame, &inner);
-        let fate = bench.send(3, &frame);
-        assert_eq!((fate.ports(), &fate.dropped[..]), (vec![5, UPLINK], &["native_tag"][..]));
-        assert_eq!(fate.out[0].1, frame);
-        assert_eq!(fate.out[1].1, tagged(&frame, 67));
+        let outcome = bench.send(3, &frame);
+        assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![5, UPLINK], &["native_tag"][..]));
+        assert_eq!(outcome.out[0].1, frame);
+        assert_eq!(outcome.out[1].1, tagged(&frame, 67));
     }
 }
 
 #[test]
-fn packets_of_a_batch_find_their_networks_each_by_itself() {
+fn batch_with_several_vlans_is_demultiplexed() {
     let mut bench = bench();
     bench.send(3, &between(73, 99));
-    for (port, vlan, own) in [(UPLINK, 67, 70), (UPLINK, 257, 71), (MACHINE, 100, 72)] {
-        bench.send(port, &tagged(&between(own, 99), vlan));
+    for (port, vlan, host) in [(UPLINK, 67, 70), (UPLINK, 257, 71), (VM, 100, 72)] {
+        bench.send(port, &tagged(&between(host, 99), vlan));
     }
-    let fate = bench.send_all(&[
+    let outcome = bench.send_all(&[
         (UPLINK, tagged(&between(71, 72), 257)),
         (UPLINK, tagged(&between(70, 73), 67)),
         (UPLINK, tagged(&between(70, 73), 68)),
-        (MACHINE, tagged(&between(72, 71), 100)),
-        (MACHINE, between(74, 73)),
+        (VM, tagged(&between(72, 71), 100)),
+        (VM, between(74, 73)),
         (3, between(73, 74)),
         (3, between(73, 70)),
         (UPLINK, tagged(&between(71, 72), 257)),
     ]);
-    let out: Vec<_> = fate.out.into_iter().map(|(port, frame, _)| (port, frame)).collect();
+    let out: Vec<_> = outcome.out.into_iter().map(|(port, frame, _)| (port, frame)).collect();
     let expected = [
         (3, between(70, 73)),
         (3, between(74, 73)),
-        (MACHINE, tagged(&between(71, 72), 100)),
-        (MACHINE, between(73, 74)),
-        (MACHINE, tagged(&between(71, 72), 100)),
+        (VM, tagged(&between(71, 72), 100)),
+        (VM, between(73, 74)),
+        (VM, tagged(&between(71, 72), 100)),
         (UPLINK, tagged(&between(72, 71), 257)),
         (UPLINK, tagged(&between(73, 70), 67)),
     ];
-    assert_eq!((&out[..], &fate.dropped[..]), (&expected[..], &["unknown_vlan"][..]));
+    assert_eq!((&out[..], &outcome.dropped[..]), (&expected[..], &["unknown_vlan"][..]));
 }
 
-/// Double tagging: the native VLAN loses nothing on its way out, so that a tag of the sender would
-/// be taken for the trunk's.
+/// Double tagging: the native VLAN leaves untagged, so the sender's tag would be taken for the trunk's.
 #[test]
-fn nobody_gets_into_another_vlan_through_the_native_one() {
+fn double_tagging_cannot_hop_vlans() {
     let mut bench = bench();
-    bench.send(MACHINE, &between(70, 71));
+    bench.send(VM, &between(70, 71));
     for protocol in [0x8100, 0x88a8] {
-        let into_guarded = tags(&between(72, 70), &[(protocol, 100)]);
-        assert_eq!(bench.send(3, &into_guarded).dropped, ["native_tag"]);
-        // With a priority tag in front, which is taken off.
-        let hidden = tagged(&into_guarded, 0xe000);
+        let double_tagged = tags(&between(72, 70), &[(protocol, 100)]);
+        assert_eq!(bench.send(3, &double_tagged).dropped, ["native_tag"]);
+        // The same behind a priority tag, which is removed.
+        let hidden = tagged(&double_tagged, 0xe000);
         assert_eq!(bench.send(3, &hidden).dropped, ["native_tag"]);
-        assert_eq!(bench.send(UPLINK, &tagged(&into_guarded, 67)).dropped, ["native_tag"]);
+        assert_eq!(bench.send(UPLINK, &tagged(&double_tagged, 67)).dropped, ["native_tag"]);
     }
 }
 
 #[test]
-fn the_gateway_answers_hosts_outside_in_their_vlan() {
+fn gateway_replies_in_the_requests_vlan() {
     let mut bench = bench();
     let request = arp(ArpOperation::REQUEST, mac(70), (mac(70), [0; 4]), V4_GATEWAY);
     let solicitation = Neighbor {
@@ -265,7 +264,7 @@ fn the_gateway_answers_hosts_outside_in_their_vlan() {
         hop_limit: 255,
     };
     let ping = echo(mac(70), GATEWAY, (v4(70), V4_GATEWAY), 67);
-    for (port, vlan) in [(UPLINK, 0xa043), (UPLINK, 0x0101), (MACHINE, 0xf064)] {
+    for (port, vlan) in [(UPLINK, 0xa043), (UPLINK, 0x0101), (VM, 0xf064)] {
         let reply = bench.send(port, &tagged(&request, vlan)).only(port);
         assert_eq!(reply[12..16], tagged(&request, vlan)[12..16]);
         let packet = SlicedPacket::from_ethernet(&reply).unwrap();
@@ -278,57 +277,57 @@ fn the_gateway_answers_hosts_outside_in_their_vlan() {
         let reply = bench.send(port, &tagged(&ping, vlan)).only(port);
         assert_eq!((reply.len(), reply[38]), (ping.len() + 4, 0));
     }
-    // And untagged where that is the network.
-    let reply = bench.send(MACHINE, &request).only(MACHINE);
+    // In the native VLAN, the reply is untagged.
+    let reply = bench.send(VM, &request).only(VM);
     assert_eq!((reply.len(), &reply[12..14]), (request.len(), &[8, 6][..]));
     let fragment = as_first_fragment(ping);
     assert_eq!(
         bench.send(UPLINK, &tagged(&fragment, 67)).punted,
         1,
-        "the rest is the host stack's"
+        "other packets for the gateway are punted"
     );
 }
 
 #[test]
-fn a_trunk_that_lost_a_segment_is_no_way_out_of_it() {
+fn trunk_drops_frames_of_a_removed_segment() {
     let mut bench = bench();
     bench.send(UPLINK, &tagged(&between(70, 71), 257));
-    let to_the_station = udp(mac(0), mac(70), v4(0), 67);
-    assert_eq!(bench.send(0, &to_the_station).ports(), [UPLINK]);
-    // Members are those of the tables before: as if the number had been given again.
+    let unicast = udp(mac(0), mac(70), v4(0), 67);
+    assert_eq!(bench.send(0, &unicast).ports(), [UPLINK]);
+    // The flood list is stale, as if the port number had been reused.
     bench.change(|tables| {
-        let only = trunk([(OPEN, Tagging::Tagged(vid(67)))]);
+        let only = trunk([(LEARNING, Tagging::Tagged(vid(67)))]);
         tables.ports.row_mut(UPLINK.into()).role = only;
     });
-    for frame in [to_the_station, udp(mac(0), MacAddr::BROADCAST, v4(0), 67)] {
-        let fate = bench.send(0, &frame);
-        assert_eq!(fate.ports(), [1, 2, MACHINE]);
-        assert_eq!(fate.dropped, ["stale_egress"]);
+    for frame in [unicast, udp(mac(0), MacAddr::BROADCAST, v4(0), 67)] {
+        let outcome = bench.send(0, &frame);
+        assert_eq!(outcome.ports(), [1, 2, VM]);
+        assert_eq!(outcome.dropped, ["stale_egress"]);
     }
     assert_eq!(bench.send(UPLINK, &tagged(&between(70, 71), 257)).dropped, ["unknown_vlan"]);
 }
 
 #[test]
-fn an_uplink_has_the_limits_of_a_port() {
+fn storm_and_mac_limits_apply_to_an_uplink() {
     let mut bench = bench_with(|tables| {
         tables.ports.row_mut(UPLINK.into()).storm = Some(Arc::new(RateLimiter::new(20)));
     });
     let broadcast = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
-    assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).ports(), [3, MACHINE, 5]);
-    assert_eq!(bench.send(UPLINK, &tagged(&between(70, 71), 257)).ports(), [0, 1, 2, MACHINE]);
+    assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).ports(), [3, VM, 5]);
+    assert_eq!(bench.send(UPLINK, &tagged(&between(70, 71), 257)).ports(), [0, 1, 2, VM]);
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).dropped, ["storm"], "of both VLANs");
     bench.wait(Duration::from_millis(50));
-    assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 257)).ports(), [0, 1, 2, MACHINE]);
-    for station in 0..u8::try_from(MAC_LIMIT).unwrap() {
-        bench.send(UPLINK, &tagged(&between(100 + station, 1), 257));
+    assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 257)).ports(), [0, 1, 2, VM]);
+    for host in 0..u8::try_from(MAC_LIMIT).unwrap() {
+        bench.send(UPLINK, &tagged(&between(100 + host, 1), 257));
     }
     assert_eq!(bench.learning.refused.read(), 2, "70 is known in both VLANs");
 }
 
 #[test]
-fn an_isolated_network_reaches_its_uplink() {
+fn isolated_network_reaches_its_uplink() {
     let mut bench = bench_with(|tables| {
-        plug(tables, UPLINK, trunk([(LONELY, Tagging::Tagged(vid(67)))]));
+        add_trunk_port(tables, UPLINK, trunk([(ISOLATED, Tagging::Tagged(vid(67)))]));
     });
     let frame = udp(mac(6), MacAddr::BROADCAST, v4(6), 67);
     assert_eq!(bench.send(6, &frame).only(UPLINK), tagged(&frame, 67));
@@ -337,14 +336,14 @@ fn an_isolated_network_reaches_its_uplink() {
 }
 
 #[test]
-fn an_uplink_without_tags_carries_no_vlan_of_the_wire() {
+fn untagged_uplink_carries_no_vlans() {
     let mut bench = bench_with(|tables| {
-        plug(tables, UPLINK, trunk([(OPEN, Tagging::Native(None))]));
-        Arc::make_mut(&mut tables.segments.row_mut(GUARDED.index()).members).pop();
+        add_trunk_port(tables, UPLINK, trunk([(LEARNING, Tagging::Native(None))]));
+        Arc::make_mut(&mut tables.segments.row_mut(SECURED.index()).members).pop();
     });
     let frame = between(70, 71);
     for frame in [&frame, &tagged(&frame, 0xe000)] {
-        assert_eq!(bench.send(UPLINK, frame).ports(), [3, MACHINE, 5]);
+        assert_eq!(bench.send(UPLINK, frame).ports(), [3, VM, 5]);
     }
     assert_eq!(bench.send(UPLINK, &tagged(&frame, 67)).dropped, ["unknown_vlan"]);
     let frame = between(71, 70);
@@ -353,31 +352,31 @@ fn an_uplink_without_tags_carries_no_vlan_of_the_wire() {
 }
 
 #[test]
-fn a_walk_tells_what_became_of_tags() {
+fn trace_shows_vlan_steps() {
     let mut bench = bench();
-    bench.send(MACHINE, &tagged(&between(70, 71), 100));
-    let way = Egress { port: PortId(MACHINE), segment: GUARDED };
-    let told = bench.told(UPLINK, &tagged(&between(72, 70), 257));
-    let TraceEvent::Entered { layers, head, .. } = told[0] else { panic!("{told:?}") };
+    bench.send(VM, &tagged(&between(70, 71), 100));
+    let egress = Egress { port: PortId(VM), segment: SECURED };
+    let trace = bench.trace(UPLINK, &tagged(&between(72, 70), 257));
+    let TraceEvent::Entered { layers, head, .. } = trace[0] else { panic!("{trace:?}") };
     assert_eq!((layers.kind, layers.l3, &head[12..16]), (Kind::Ipv4, 18, &[0x81, 0, 1, 1][..]));
     assert_eq!(
-        told[1..],
+        trace[1..],
         [
-            TraceEvent::Vlan { vid: 257, segment: GUARDED },
+            TraceEvent::Vlan { vid: 257, segment: SECURED },
             TraceEvent::Admitted,
             TraceEvent::Learned(Learned::New),
-            TraceEvent::Heard(PortId(MACHINE)),
-            TraceEvent::Decided(Verdict::Forward(way)),
+            TraceEvent::Heard(PortId(VM)),
+            TraceEvent::Decided(Verdict::Forward(egress)),
             TraceEvent::Tagged(Tagging::Tagged(vid(100))),
-            TraceEvent::Emitted(way),
+            TraceEvent::Emitted(egress),
         ]
     );
-    let told = bench.told(MACHINE, &tagged(&between(70, 71), 67));
-    assert_eq!(told[1..], [TraceEvent::Decided(Verdict::Drop(drops::UNKNOWN_VLAN))]);
-    let told = bench.told(3, &tagged(&between(73, 74), 0xe000));
-    assert_eq!(told[1], TraceEvent::Vlan { vid: 0, segment: OPEN });
-    assert!(told.contains(&TraceEvent::Tagged(Tagging::Native(Some(vid(5))))));
-    let told = bench.told(3, &tagged(&between(73, 74), 100));
-    let native = Egress { port: PortId(MACHINE), segment: OPEN };
-    assert!(told.contains(&TraceEvent::Refused(native, Verdict::Drop(drops::NATIVE_TAG))));
+    let trace = bench.trace(VM, &tagged(&between(70, 71), 67));
+    assert_eq!(trace[1..], [TraceEvent::Decided(Verdict::Drop(drops::UNKNOWN_VLAN))]);
+    let trace = bench.trace(3, &tagged(&between(73, 74), 0xe000));
+    assert_eq!(trace[1], TraceEvent::Vlan { vid: 0, segment: LEARNING });
+    assert!(trace.contains(&TraceEvent::Tagged(Tagging::Native(Some(vid(5))))));
+    let trace = bench.trace(3, &tagged(&between(73, 74), 100));
+    let native = Egress { port: PortId(VM), segment: LEARNING };
+    assert!(trace.contains(&TraceEvent::Refused(native, Verdict::Drop(drops::NATIVE_TAG))));
 }

@@ -26,38 +26,38 @@ use thiserror::Error;
 use crate::trace::{explain, parse_filter};
 use pcapng::{Pcapng, Statistics};
 
-/// What is to be captured.
+/// The parameters of a capture.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// The name of an endpoint's port, a parent, the underlay's device or a peer; `all` for every port,
-    /// those of heddle's own host stack too.
+    /// The name of an endpoint's port, a parent, the underlay's device or a peer; or `all` for every port, including
+    /// those of heddle's host stack.
     pub port: String,
-    /// A filter's words, as of `heddle trace`.
+    /// A filter expression, as for `heddle trace`.
     pub filter: String,
-    /// Bytes of each frame at most.
+    /// The maximum number of bytes per frame.
     pub snaplen: u32,
-    /// Bytes of frames that may wait on their way from each worker, within [`BUFFER_RANGE`].
+    /// The size of each worker's ring in bytes, within [`BUFFER_RANGE`].
     pub buffer: usize,
-    /// Ends after so many frames.
+    /// The number of frames after which the capture ends.
     pub count: Option<u64>,
 }
 
-/// Why there is no capture.
+/// Why a capture cannot start.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The port or the filter is wrong.
+    /// The port or the filter is invalid.
     #[error(transparent)]
     Filter(#[from] FilterError),
-    /// A buffer that is too small for a frame, or larger than a host should spend on it.
+    /// The buffer size is outside [`BUFFER_RANGE`].
     #[error("invalid buffer size {found}: expected {} to {}", BUFFER_RANGE.start(), BUFFER_RANGE.end())]
     Buffer {
-        /// What was asked for.
+        /// The requested size.
         found: usize,
     },
-    /// A worker is gone.
+    /// A worker has stopped.
     #[error(transparent)]
     Worker(#[from] WorkerError),
-    /// The capture can't be written.
+    /// The pcapng header cannot be written.
     #[error("cannot start the capture: {0}")]
     Write(#[from] pcap_file::PcapError),
 }
@@ -68,67 +68,64 @@ pub const FULL_SNAPLEN: u32 = 256 << 10;
 pub const DEFAULT_BUFFER_BYTES: usize = 8 << 20;
 /// Allowed buffer sizes. The smallest holds the longest frame.
 pub const BUFFER_RANGE: std::ops::RangeInclusive<usize> = 128 << 10..=1 << 30;
-/// The word for every port.
 const ALL: &str = "all";
 
 /// A capture that goes on until [`Capture::stop`].
 pub struct Capture {
     /// The port; `None` for every port.
-    only: Option<SelectedPort>,
+    selected: Option<SelectedPort>,
     recordings: Vec<Recording>,
     file: Pcapng,
     interfaces: HashMap<PortId, Interface>,
-    /// The tables by which the interfaces got their names.
+    /// The table snapshot from which the interfaces were last named.
     named_by: Option<Arc<Tables>>,
-    left: Option<u64>,
+    remaining: Option<u64>,
     began: Duration,
-    /// The frame at hand.
+    /// A reusable buffer for the current frame.
     frame: Vec<u8>,
 }
 
-/// The selected port of a single-port capture.
 struct SelectedPort {
     name: String,
     id: PortId,
     generation: PortGeneration,
 }
 
-/// A port in the file.
 struct Interface {
     number: u32,
     name: String,
     written: u64,
-    /// What it had missed before it got this name.
+    /// The port's count of missed frames when the interface was created.
     missed: u64,
-    /// What its devices had refused before.
-    refused: [u64; PORT_DROP_REASONS.len()],
+    /// The port's device drop counts at that time.
+    device_drops: [u64; PORT_DROP_REASONS.len()],
 }
 
 /// Drop reasons that occur inside a port, where no capture sees the frames.
 const PORT_DROP_REASONS: [Reason; 3] = [PORT_FULL, PORT_FAILED, OVERSIZED];
 
 impl Capture {
-    /// Has every worker copy what is asked for.
+    /// Starts the capture on every worker.
     ///
     /// # Errors
     ///
-    /// [`enum@Error`] when the request is wrong or a worker is gone.
+    /// [`enum@Error`] if the request is invalid or a worker has stopped.
     pub fn start(switch: &Switch, request: &Request) -> Result<Self, Error> {
         let model = switch.inventory.model();
         let filter = parse_filter(&[&request.filter], model)?;
-        let only = SelectedPort::named(switch, &request.port)?;
+        let selected = SelectedPort::named(switch, &request.port)?;
         if !BUFFER_RANGE.contains(&request.buffer) {
             return Err(Error::Buffer { found: request.buffer });
         }
         let began = since_epoch();
         let origin = began.saturating_sub(switch.plane.now().into());
         let mut capture = Self {
-            only,
+            selected,
             recordings: Vec::new(),
             file: Pcapng::begin(origin, request.snaplen)?,
             interfaces: HashMap::new(),
             named_by: None,
-            left: request.count,
+            remaining: request.count,
             began,
             frame: Vec::new(),
         };
@@ -144,7 +141,7 @@ impl Capture {
         request: &Request,
     ) -> Result<(), WorkerError> {
         let snaplen = usize::try_from(request.snaplen).unwrap_or(usize::MAX);
-        let port = self.only.as_ref().map(|only| only.id);
+        let port = self.selected.as_ref().map(|selected| selected.id);
         for worker in switch.plane.workers() {
             let (recorder, recording) =
                 CaptureSpec { port, filter, snaplen }.recorder(request.buffer);
@@ -158,65 +155,68 @@ impl Capture {
         Ok(())
     }
 
-    /// Blocks of the file that have come up, about `most` bytes at most; none if nothing has.
-    pub fn look(&mut self, switch: &Switch, most: usize) -> Vec<u8> {
+    /// Returns the pcapng blocks that are ready, up to about `max_bytes` bytes.
+    pub fn look(&mut self, switch: &Switch, max_bytes: usize) -> Vec<u8> {
         if self.has_lost_its_port(switch) {
-            // What is on the rings may be of the number's next owner.
-            self.left = Some(0);
+            // Frames on the rings may belong to a new port with the same number.
+            self.remaining = Some(0);
         }
         self.name_interfaces(switch);
-        while self.left != Some(0) && self.file.len() < most && self.take_one(switch) {}
+        while self.remaining != Some(0) && self.file.len() < max_bytes && self.write_next(switch) {}
         self.file.take()
     }
 
-    /// Whether nothing more will be taken: all that was asked for is there, or the port is gone.
+    /// Whether the capture has ended, because its count is reached or its port is gone.
     pub fn is_over(&self) -> bool {
-        self.left == Some(0)
+        self.remaining == Some(0)
     }
 
-    /// Has the workers copy nothing more, at once. What is on the rings can still be looked at.
+    /// Stops the workers' recorders at once. Frames that are already on the rings can still be read.
     pub fn stop(&self, switch: &Switch) {
         for worker in switch.plane.workers() {
-            // The memory is freed here, not there. A worker that is gone copies nothing.
+            // Free the recorder on this thread, not on the worker. A stopped worker records nothing anyway.
             drop(worker.ask(|worker| worker.engine().pipeline().record(None)));
         }
     }
 
-    /// The end of the file: what the capture came to at each port.
+    /// Returns the end of the file: the statistics of each interface.
     pub fn finish(mut self, switch: &Switch) -> Vec<u8> {
         let time = [self.began, since_epoch()];
         let mut ports: Vec<_> = self.interfaces.iter().collect();
         ports.sort_by_key(|(_, interface)| interface.number);
         for (&port, interface) in ports {
             let missed = missed(&self.recordings, port) - interface.missed;
-            let comment = comment(interface.refused, refused(switch, port));
+            let comment = comment(interface.device_drops, device_drops(switch, port));
             let statistics = Statistics { time, written: interface.written, missed, comment };
             self.file.statistics(interface.number, &statistics);
         }
         self.file.take()
     }
 
-    /// Whether the port is gone, or another one of the same name.
+    /// Whether the selected port has been removed or replaced.
     fn has_lost_its_port(&self, switch: &Switch) -> bool {
-        self.only.as_ref().is_some_and(|only| find(switch, &only.name) != Some(only.identity()))
+        self.selected
+            .as_ref()
+            .is_some_and(|selected| find(switch, &selected.name) != Some(selected.identity()))
     }
 
-    /// Describes ports that have come, or have another name than before.
+    /// Adds interfaces for new and renamed ports.
     fn name_interfaces(&mut self, switch: &Switch) {
         let tables = switch.plane.tables();
         if self.named_by.as_ref().is_some_and(|named_by| Arc::ptr_eq(named_by, &tables)) {
             return;
         }
         let model = switch.inventory.model();
-        let only = self.only.as_ref().map(|only| only.name.clone());
-        let is_wanted = |name: &str| only.as_deref().is_none_or(|only| only == name);
+        let selected = self.selected.as_ref().map(|selected| selected.name.clone());
+        let is_wanted = |name: &str| selected.as_deref().is_none_or(|selected| selected == name);
         for (port, name, description) in described(model).filter(|(_, name, _)| is_wanted(name)) {
             self.name_interface(switch, port, name, &description);
         }
-        // Without a gateway it still asks who listens to multicast.
-        let speaks = |row: &Segment| row.host.is_some() || row.snooping.is_some();
-        let has_host = |network: &Network| tables.segment(network.id).is_some_and(speaks);
-        let hosts = model.networks.values().filter(|network| only.is_none() && has_host(network));
+        // Without a gateway, the host stack still sends IGMP and MLD queries.
+        let has_host_port = |row: &Segment| row.host.is_some() || row.snooping.is_some();
+        let has_host = |network: &Network| tables.segment(network.id).is_some_and(has_host_port);
+        let hosts =
+            model.networks.values().filter(|network| selected.is_none() && has_host(network));
         for network in hosts {
             let name = format!("gateway of {}", network.spec.name);
             self.name_interface(switch, network.host, &name, "heddle's own host stack");
@@ -233,14 +233,17 @@ impl Capture {
             name: name.to_owned(),
             written: 0,
             missed: missed(&self.recordings, port),
-            refused: refused(switch, port),
+            device_drops: device_drops(switch, port),
         };
         self.interfaces.insert(port, interface);
     }
 
-    /// Writes the oldest record that there is. Answers whether there was one.
-    fn take_one(&mut self, switch: &Switch) -> bool {
-        let waiting = self.recordings.iter_mut().filter_map(|r| Some((r.next_at()?, r)));
+    /// Writes the oldest pending record. Returns whether there was one.
+    fn write_next(&mut self, switch: &Switch) -> bool {
+        let waiting = self
+            .recordings
+            .iter_mut()
+            .filter_map(|recording| Some((recording.next_at()?, recording)));
         let Some((_, oldest)) = waiting.min_by_key(|(at, _)| *at) else { return false };
         let Some(record) = oldest.take(&mut self.frame) else { return false };
         if !self.interfaces.contains_key(&record.port) {
@@ -249,7 +252,7 @@ impl Capture {
         }
         if let Some(interface) = self.interfaces.get_mut(&record.port) {
             interface.written += 1;
-            self.left = self.left.map(|left| left - 1);
+            self.remaining = self.remaining.map(|remaining| remaining - 1);
             self.file.frame(interface.number, &record, &self.frame);
         }
         true
@@ -271,13 +274,12 @@ impl SelectedPort {
     }
 }
 
-/// A port's number, and how often that has been given.
 fn find(switch: &Switch, name: &str) -> Option<(PortId, PortGeneration)> {
     let port = switch.inventory.model().port(name)?;
     Some((port, switch.plane.tables().port(port).generation))
 }
 
-/// The ports that have names of their own, and what they are.
+/// The named ports, each with a description.
 fn described(model: &Model) -> impl Iterator<Item = (PortId, &str, String)> {
     let endpoints = model.endpoints.values().map(|endpoint| {
         (endpoint.id, model.port_name(endpoint), format!("network {}", endpoint.spec.network))
@@ -295,29 +297,28 @@ fn missed(recordings: &[Recording], port: PortId) -> u64 {
     recordings.iter().map(|recording| recording.missed(port)).sum()
 }
 
-/// What a port's devices have refused so far.
-fn refused(switch: &Switch, port: PortId) -> [u64; PORT_DROP_REASONS.len()] {
+fn device_drops(switch: &Switch, port: PortId) -> [u64; PORT_DROP_REASONS.len()] {
     let counted = switch.ports.port(port);
     PORT_DROP_REASONS.map(|reason| {
         counted.map_or(0, |port| sum(&port.counters, |counters| counters.drops.of(reason).read()))
     })
 }
 
-/// What is to be said of frames that no capture sees.
+/// The statistics comment for frames that were dropped inside the port.
 fn comment(
     before: [u64; PORT_DROP_REASONS.len()],
     after: [u64; PORT_DROP_REASONS.len()],
 ) -> Option<String> {
     let counted = PORT_DROP_REASONS.iter().zip(before).zip(after);
     let counted = counted.map(|((reason, before), after)| (reason, after.saturating_sub(before)));
-    let said: Vec<String> = counted
+    let parts: Vec<String> = counted
         .filter(|(_, count)| *count > 0)
         .map(|(&reason, count)| {
             let (symbol, sentence) = explain(reason);
             format!("{symbol} ({count}): {sentence}")
         })
         .collect();
-    (!said.is_empty()).then(|| format!("dropped inside the port, {}", said.join(" ")))
+    (!parts.is_empty()).then(|| format!("dropped inside the port, {}", parts.join(" ")))
 }
 
 #[cfg(test)]
@@ -325,11 +326,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_capture_sees_is_said_at_the_end() {
+    fn device_drops_are_reported_in_the_statistics_comment() {
         assert_eq!(comment([1, 2, 3], [1, 2, 3]), None);
-        let said = comment([1, 2, 3], [1, 69, 3]);
+        let text = comment([1, 2, 3], [1, 69, 3]);
         let expected = "dropped inside the port, port_failed (67): The device rejected the frame: \
                         it is down or removed, or its MTU is too small.";
-        assert_eq!(said.as_deref(), Some(expected));
+        assert_eq!(text.as_deref(), Some(expected));
     }
 }

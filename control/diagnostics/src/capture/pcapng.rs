@@ -20,36 +20,35 @@ use pipelines::observe::capture::{Event, Record};
 
 use crate::trace::explain;
 
-/// Blocks that wait to be taken away.
+/// A pcapng writer that buffers its blocks until they are taken.
 pub(super) struct Pcapng {
     writer: PcapNgWriter<Vec<u8>>,
-    /// The wall clock at the zero of the workers' time.
+    /// The wall-clock time at which the workers' clock was zero.
     origin: Duration,
     snaplen: u32,
     interfaces: u32,
 }
 
-/// What a capture came to at one interface.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Statistics {
-    /// When it began and ended, since 1970.
+    /// The start and end times, since 1970.
     pub(super) time: [Duration; 2],
     /// Frames written.
     pub(super) written: u64,
-    /// Frames for which there was no room on the way from the workers.
+    /// Frames that were lost because a worker's ring was full.
     pub(super) missed: u64,
-    /// More about it, if there is more.
+    /// An optional comment.
     pub(super) comment: Option<String>,
 }
 
-/// Exponent of ten of the times' unit (`if_tsresol`).
+/// The timestamp resolution as a negative power of ten (`if_tsresol`).
 const NANOSECONDS: u8 = 9;
 /// The direction in `epb_flags`.
 const INBOUND: u32 = 1;
 const OUTBOUND: u32 = 2;
 
 impl Pcapng {
-    /// Begins a section. `origin` is the wall clock at the zero of the workers' time.
+    /// Starts a section. `origin` is the wall-clock time at which the workers' clock was zero.
     pub(super) fn begin(origin: Duration, snaplen: u32) -> Result<Self, PcapError> {
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
         let section = SectionHeaderBlock {
@@ -61,7 +60,7 @@ impl Pcapng {
         Ok(Self { writer, origin, snaplen, interfaces: 0 })
     }
 
-    /// Describes an interface; answers its number.
+    /// Writes an interface description, and returns the interface's number.
     pub(super) fn interface(&mut self, name: &str, description: &str) -> u32 {
         use InterfaceDescriptionOption::{IfDescription, IfName, IfTsResol};
         let options = vec![
@@ -74,13 +73,12 @@ impl Pcapng {
             snaplen: self.snaplen,
             options,
         };
-        // The writer keeps descriptions.
+        // The writer keeps interface descriptions, so they must be owned.
         self.write(block.into_owned());
         self.interfaces += 1;
         self.interfaces - 1
     }
 
-    /// Writes a frame.
     pub(super) fn frame(&mut self, interface: u32, record: &Record, bytes: &[u8]) {
         use EnhancedPacketOption::{Comment, Flags};
         let direction = if record.event == Event::Sent { OUTBOUND } else { INBOUND };
@@ -96,15 +94,14 @@ impl Pcapng {
         });
     }
 
-    /// Writes what the capture came to at an interface.
     pub(super) fn statistics(&mut self, interface: u32, statistics: &Statistics) {
         use InterfaceStatisticsOption::{
             Comment, IsbEndTime, IsbIfDrop, IsbIfRecv, IsbStartTime, IsbUsrDeliv,
         };
         let Statistics { time: [start, end], written, missed, ref comment } = *statistics;
         let mut options = vec![
-            IsbStartTime(halves(start)),
-            IsbEndTime(halves(end)),
+            IsbStartTime(swap_halves(start)),
+            IsbEndTime(swap_halves(end)),
             IsbIfRecv(written + missed),
             IsbIfDrop(missed),
             IsbUsrDeliv(written),
@@ -112,55 +109,52 @@ impl Pcapng {
         options.extend(comment.as_deref().map(|text| Comment(Cow::Borrowed(text))));
         self.write(InterfaceStatisticsBlock {
             interface_id: interface,
-            timestamp: halves(end),
+            timestamp: swap_halves(end),
             options,
         });
     }
 
-    /// Bytes that wait.
     pub(super) fn len(&self) -> usize {
         self.writer.get_ref().len()
     }
 
-    /// Takes what has been written so far.
     pub(super) fn take(&mut self) -> Vec<u8> {
         std::mem::take(self.writer.get_mut())
     }
 
     fn write<'a>(&mut self, block: impl PcapNgBlock<'a>) {
         let written = self.writer.write_pcapng_block(block);
-        debug_assert!(written.is_ok(), "memory takes everything, and the interface is known");
+        debug_assert!(written.is_ok(), "writing to memory cannot fail, and the interface exists");
     }
 }
 
-/// Times in statistics are two words, the high one first, whatever the order of bytes in each; the
-/// library writes the number as one.
-fn halves(time: Duration) -> u64 {
+/// Swaps the halves of a timestamp. Statistics blocks have the high word first in any byte order, but the library
+/// writes one 64-bit number.
+fn swap_halves(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX).rotate_left(32)
 }
 
-/// Why a frame went no further.
 fn drop_comment(event: Event) -> Option<String> {
-    let say = |what: &str, reason: Reason| {
+    let comment = |prefix: &str, reason: Reason| {
         let (symbol, sentence) = explain(reason);
-        Some(format!("{what}, {symbol}: {sentence}"))
+        Some(format!("{prefix}, {symbol}: {sentence}"))
     };
     match event {
         Event::Received | Event::Sent => None,
-        Event::Dropped(reason) => say("dropped", reason),
-        Event::Lost(reason) => say("dropped on egress", reason),
+        Event::Dropped(reason) => comment("dropped", reason),
+        Event::Lost(reason) => comment("dropped on egress", reason),
     }
 }
 
-/// What a frame still owes to the wire, which a reader of the capture would take for damage.
+/// The comment for pending offloads, which a reader would otherwise mistake for corruption.
 fn offload_comment(offload: Offload) -> Option<String> {
-    let open = offload.checksum == Checksum::Partial;
-    match (offload.is_super(), open) {
+    let is_partial = offload.checksum == Checksum::Partial;
+    match (offload.is_super(), is_partial) {
         (false, false) => None,
         (false, true) => Some("checksum offloaded".to_owned()),
         (true, _) => {
             let size = offload.gso_size;
-            let checksums = if open { ", checksums offloaded" } else { "" };
+            let checksums = if is_partial { ", checksums offloaded" } else { "" };
             Some(format!("GSO packet with {size}-byte segments{checksums}"))
         }
     }
@@ -188,7 +182,7 @@ mod tests {
         words.iter().map(|word| u32::from_le_bytes(*word)).collect()
     }
 
-    /// Text as words.
+    /// A string as padded 32-bit words.
     fn text(text: &str) -> Vec<u32> {
         let mut bytes = text.as_bytes().to_vec();
         bytes.resize(bytes.len().next_multiple_of(4), 0);
@@ -200,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_section_and_an_interface_are_what_the_format_says() {
+    fn section_and_interface_blocks_match_the_format() {
         let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
         let body = text(application);
@@ -227,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_is_what_the_format_says() {
+    fn packet_block_matches_the_format() {
         let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
         file.interface("web-1", "network web");
         file.take();
@@ -243,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn statistics_are_what_the_format_says() {
+    fn statistics_block_matches_the_format() {
         let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
         file.interface("web-1", "network web");
         file.take();
@@ -264,23 +258,23 @@ mod tests {
     }
 
     #[test]
-    fn comments_say_why_and_what_is_owed() {
+    fn comments_give_drop_reasons_and_pending_offloads() {
         let partial = Offload { checksum: Checksum::Partial, ..Offload::PLAIN };
         let large = Offload { gso: Gso::Tcp4, gso_size: 1448, ..partial };
         let comments = [Offload::PLAIN, partial, large].map(offload_comment);
-        let owed = [
+        let expected = [
             None,
             Some("checksum offloaded".to_owned()),
             Some("GSO packet with 1448-byte segments, checksums offloaded".to_owned()),
         ];
-        assert_eq!(comments, owed);
+        assert_eq!(comments, expected);
         let reason = pipelines::drops::SPOOFED_MAC;
         let sentence = "The source MAC was not the endpoint's own.";
-        for (event, said) in [
+        for (event, prefix) in [
             (Event::Dropped(reason), "dropped, spoofed_mac"),
             (Event::Lost(reason), "dropped on egress, spoofed_mac"),
         ] {
-            assert_eq!(drop_comment(event), Some(format!("{said}: {sentence}")));
+            assert_eq!(drop_comment(event), Some(format!("{prefix}: {sentence}")));
         }
     }
 }

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::host_kernel::KernelStep;
 use super::offload::FlowOffload;
-use crate::replay::engine::{FrameTrace, left_by};
+use crate::replay::engine::{FrameTrace, egress_ports};
 use crate::trace::{Names, TraceLine, explain};
 
 /// The result of simulating a packet.
@@ -51,24 +51,25 @@ pub struct Dropped {
 
 impl Explanation {
     pub(super) fn of(
-        story: &FrameTrace,
+        trace: &FrameTrace,
         names: &Names,
-        (note, kernel): (Option<String>, Option<KernelStep>),
+        note: Option<String>,
+        kernel: Option<KernelStep>,
         offload_to: impl FnOnce(Egress) -> Option<FlowOffload>,
     ) -> Self {
-        let FrameTrace { told, reason, answers } = story;
+        let FrameTrace { events, reason, answers } = trace;
         let lost = reason.map(Dropped::from);
-        let mut drops: Vec<Dropped> = told.iter().filter_map(ended).chain(lost).collect();
+        let mut drops: Vec<Dropped> = events.iter().filter_map(drop_of).chain(lost).collect();
         let mut seen = HashSet::new();
         drops.retain(|drop| seen.insert(drop.reason.clone()));
-        let verdict = told.iter().rev().find_map(|told| match told {
+        let verdict = events.iter().rev().find_map(|event| match event {
             TraceEvent::Decided(verdict) => Some(*verdict),
             _ => None,
         });
-        let to = left_by(told);
+        let to = egress_ports(events);
         let passes = match verdict {
             Some(Verdict::Forward(_) | Verdict::Flood(..)) => !to.is_empty(),
-            // What is refused is answered, too.
+            // A rejected packet also gets a reply, so check the drops.
             Some(_) => drops.is_empty(),
             None => false,
         };
@@ -77,17 +78,20 @@ impl Explanation {
         let passes = passes && blocked.is_none();
         drops.extend(blocked);
         let offload = match verdict {
-            Some(Verdict::Forward(way)) if passes => offload_to(way),
+            Some(Verdict::Forward(egress)) if passes => offload_to(egress),
             _ => None,
         };
-        let all = to.into_iter().chain(left_by(answers)).map(|port| names.port(port));
-        let steps = |told: &[TraceEvent]| {
-            told.iter().map(|told| TraceLine { told, names }.to_json()).collect()
+        let all = to.into_iter().chain(egress_ports(answers)).map(|port| names.port(port));
+        let steps = |events: &[TraceEvent]| {
+            events.iter().map(|event| TraceLine { told: event, names }.to_json()).collect()
         };
-        let (to, steps, answered) = (all.collect(), steps(told), steps(answers));
+        let (to, steps, answered) = (all.collect(), steps(events), steps(answers));
         let text = String::new();
         let explained = Self { passes, to, drops, note, offload, steps, answers: answered, text };
-        let lines = told.iter().chain(answers).map(|told| TraceLine { told, names }.timeless());
+        let lines = events
+            .iter()
+            .chain(answers)
+            .map(|event| TraceLine { told: event, names }.without_timestamp());
         let lines = lines.chain(kernel.map(|text| format!("  kernel   {text}")));
         let lines = lines.chain(explained.offload.as_ref().map(FlowOffload::line));
         Self { text: explained.text(verdict, lines.collect()), ..explained }
@@ -106,23 +110,22 @@ impl Explanation {
         };
         let note = self.note.iter().map(|note| format!("note: {note}"));
         let advice = self.drops.iter().flat_map(|Dropped { reason, sentence, remedy }| {
-            // Most walks have said it.
-            let is_said = walk.iter().any(|line| line.contains(sentence));
-            let why = (!is_said).then(|| format!("  {reason}: {sentence}"));
-            why.into_iter().chain([format!("  to pass: {remedy}")])
+            // Most traces already contain the description.
+            let is_in_trace = walk.iter().any(|line| line.contains(sentence));
+            let description = (!is_in_trace).then(|| format!("  {reason}: {sentence}"));
+            description.into_iter().chain([format!("  to pass: {remedy}")])
         });
         let advice: Vec<String> = advice.collect();
         note.chain(walk).chain([end]).chain(advice).collect::<Vec<_>>().join("\n")
     }
 }
 
-/// Why something goes no further, if this says so.
-fn ended(told: &TraceEvent) -> Option<Dropped> {
+fn drop_of(event: &TraceEvent) -> Option<Dropped> {
     let refused = |symbol: &str, sentence: &str, remedy: &str| {
         let [reason, sentence, remedy] = [symbol, sentence, remedy].map(str::to_owned);
         Some(Dropped { reason, sentence, remedy })
     };
-    match told {
+    match event {
         TraceEvent::Decided(Verdict::Drop(reason))
         | TraceEvent::Refused(_, Verdict::Drop(reason)) => Some((*reason).into()),
         TraceEvent::TooBig { .. } | TraceEvent::Returned(IcmpCause::TooBig(_)) => {

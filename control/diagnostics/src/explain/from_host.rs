@@ -13,7 +13,7 @@ use model::{Endpoint, Model};
 use pipelines::nat::published::RELAY_MAC;
 
 use super::host_kernel::KernelStep;
-use super::ingress::{Arrival, RequestError, made, sockets};
+use super::ingress::{Arrival, RequestError, build_packet, sockets};
 use super::packet::frame;
 use super::request::{Host, Packet, Protocol, Question};
 
@@ -22,19 +22,19 @@ pub(super) struct HostView<'a> {
     pub(super) model: &'a Model,
     pub(super) setup: &'a Setup,
     pub(super) networks: &'a Networks,
-    /// Whether it is this host's, so that its addresses and its firewall can be consulted.
+    /// Whether it describes this host, so that the host's addresses and firewall can be consulted.
     pub(super) is_live: bool,
 }
 
 impl HostView<'_> {
-    /// The frame that the kernel hands to heddle, and the step that drops it before, if one does.
-    /// `None` if the flow does not come this way.
+    /// The frame that the kernel hands to heddle, and the kernel's step before that. `None` if the flow does not
+    /// enter through the kernel.
     pub(super) fn arrive(
         &self,
-        asked: &Question,
-        begins: bool,
+        request: &Question,
+        is_syn: bool,
     ) -> Result<Option<(Arrival, Option<KernelStep>)>, RequestError> {
-        let (Packet::Flow(flow), None) = (&asked.packet, &asked.from) else { return Ok(None) };
+        let (Packet::Flow(flow), None) = (&request.packet, &request.from) else { return Ok(None) };
         let (Host::Address(source), Host::Address(destination)) =
             (&flow.source.host, &flow.destination.host)
         else {
@@ -51,7 +51,7 @@ impl HostView<'_> {
         };
         let target = self.target(number, service);
         let to = target.unwrap_or(service);
-        let Some((port, macs, device)) = self.way_to(to.ip()) else { return Ok(None) };
+        let Some((port, macs, device)) = self.route_to(to.ip()) else { return Ok(None) };
         let is_gateway = |network: &Arc<model::Network>| {
             network.spec.subnet_of(to.ip()).is_some_and(|subnet| subnet.gateway == Some(*source))
         };
@@ -73,16 +73,16 @@ impl HostView<'_> {
             };
             KernelStep::inbound(&flow, [&self.setup.device, device], service.ip())
         });
-        let frame = frame(macs, None, &made(flow, [client, to], begins)?);
+        let frame = frame(macs, None, &build_packet(flow, [client, to], is_syn)?);
         Ok(Some((Arrival { port: port.id, frame, ends: Some([client, to]), note }, step)))
     }
 
     /// The port by which the kernel sends to an address, the frame's source and destination, and the device's name.
-    fn way_to(&self, address: IpAddr) -> Option<(&Endpoint, [MacAddr; 2], &str)> {
+    fn route_to(&self, address: IpAddr) -> Option<(&Endpoint, [MacAddr; 2], &str)> {
         let model = self.model;
         let Some(device) = self.networks.device_of(address) else {
-            let is_behind = self.setup.subnets.iter().any(|one| one.prefix.contains(&address))
-                || self.setup.publications.iter().any(|one| one.targets.contains(&address));
+            let is_behind = self.setup.subnets.iter().any(|entry| entry.prefix.contains(&address))
+                || self.setup.publications.iter().any(|entry| entry.targets.contains(&address));
             let (network, port) = model.networks.get(OUTSIDE).zip(model.endpoints.get(OUTSIDE))?;
             return is_behind.then_some((
                 &**port,
@@ -92,25 +92,25 @@ impl HostView<'_> {
         };
         let mut ports = model.endpoints.values().filter(|port| port.is_host_port());
         let port = ports.find(|port| device_of(model, port) == Some(&device.name))?;
-        let station = model.resident(port.segment, &BackendTarget::Address(address, None));
-        Some((port, [port.mac, station.map_or(RELAY_MAC, |own| own.mac)], &device.name))
+        let resident = model.resident(port.segment, &BackendTarget::Address(address, None));
+        Some((port, [port.mac, resident.map_or(RELAY_MAC, |found| found.mac)], &device.name))
     }
 
     fn is_endpoint(&self, address: IpAddr) -> bool {
-        let place = BackendTarget::Address(address, None);
+        let target = BackendTarget::Address(address, None);
         self.model
             .networks
             .values()
-            .any(|network| self.model.resident(network.id, &place).is_some())
+            .any(|network| self.model.resident(network.id, &target).is_some())
     }
 
     /// The DNAT target of a published port, unless AF_XDP takes it first.
     fn target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
         let underlay = self.model.underlay.as_deref();
-        let is_underlay = underlay.is_some_and(|own| own.address == to.ip());
+        let is_underlay = underlay.is_some_and(|value| value.address == to.ip());
         let mut bypassed = self.setup.bypassed.iter();
         let is_bypassed = is_underlay
-            && bypassed.any(|(own, ports)| *own == protocol && ports.contains(&to.port()));
+            && bypassed.any(|(value, ports)| *value == protocol && ports.contains(&to.port()));
         let is_local = is_underlay || !self.is_live || UdpSocket::bind((to.ip(), 0)).is_ok();
         self.networks
             .target(self.setup, protocol, to)

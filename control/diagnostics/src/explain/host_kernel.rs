@@ -11,7 +11,6 @@ use hostnet::firewall::{Blocker, Flow, Onward, Outcome, shell_word};
 
 use super::Dropped;
 
-/// What the host's kernel does with the packet.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct KernelStep {
     /// The text of the step.
@@ -22,9 +21,9 @@ pub(super) struct KernelStep {
 
 /// The capture of the frames that leave by one of heddle's devices on the host.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Handed(Arc<Mutex<Vec<u8>>>);
+pub(super) struct HostCapture(Arc<Mutex<Vec<u8>>>);
 
-impl Handed {
+impl HostCapture {
     /// The step for the first captured frame, if it is for `mac`. The kernel is consulted only if
     /// `is_live`: a configuration file may be meant for another host.
     pub(super) fn step(
@@ -44,7 +43,7 @@ impl Handed {
     }
 }
 
-impl Write for Handed {
+impl Write for HostCapture {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).write(bytes)
     }
@@ -86,7 +85,7 @@ impl KernelStep {
     }
 
     fn filtered(route: &str, outcomes: &[(&str, &Outcome)]) -> Self {
-        let mut doubt: Option<(&str, &Blocker)> = None;
+        let mut possible_blocker: Option<(&str, &Blocker)> = None;
         for (packet, outcome) in outcomes {
             match outcome {
                 Outcome::Blocked(blocker) => {
@@ -97,11 +96,13 @@ impl KernelStep {
                     };
                     return Self::dropping("host_firewall", &sentence, remedy);
                 }
-                Outcome::Unknown(blocker) => doubt = doubt.or(Some((packet, blocker))),
+                Outcome::Unknown(blocker) => {
+                    possible_blocker = possible_blocker.or(Some((packet, blocker)))
+                }
                 Outcome::Passes => {}
             }
         }
-        Self::passing(&match doubt {
+        Self::passing(&match possible_blocker {
             Some((packet, blocker)) => format!("{route}, and {blocker} may block {packet}"),
             None => format!(
                 "{route}, and no rule of another firewall blocks it in the IP filter chains"

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use config::service::BackendTarget;
 use dataplane::ids::{MacAddr, PortId, SegmentId};
-use dataplane::wire::ipv6;
+
 use model::{Endpoint, EndpointRef, Model, Network, Peer, Underlay, Uplink};
 use pipelines::tables::trunk::{Tagging, Trunk};
 use thiserror::Error;
@@ -14,44 +14,43 @@ use thiserror::Error;
 use super::packet::{frame, neighbor_request, packet, tunneled};
 use super::request::{End, Flow, Host, Packet, Protocol, Question};
 
-/// A frame and the port that it comes in by.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Arrival {
     pub(super) port: PortId,
     pub(super) frame: Vec<u8>,
-    /// Who speaks to whom, of a flow.
+    /// The source and destination sockets, if the request is a flow.
     pub(super) ends: Option<[SocketAddr; 2]>,
-    /// What has to be known about it.
+    /// A remark for the user about the frame.
     pub(super) note: Option<String>,
 }
 
 /// Why an explain request cannot be resolved to a packet.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RequestError {
-    /// A port that there is not.
+    /// The ingress port does not exist.
     #[error("there is no port `{0}`: `heddle show ports` and `heddle show peers` list them")]
     NoPort(String),
-    /// Nobody is known who sends so.
+    /// No endpoint has the source address or name.
     #[error("unknown source `{0}`: specify the ingress port with --from")]
     NoSender(String),
-    /// Several are.
+    /// The source exists in several networks.
     #[error("`{0}` is in several networks: specify the ingress port with --from ({ports})", ports = .1.join(", "))]
     Ambiguous(String, Vec<String>),
-    /// The receiver's name stands for nothing.
+    /// The destination name is neither an endpoint nor a service.
     #[error(
         "network `{1}` has no endpoint or service `{0}` with an address: specify an IP address"
     )]
     NoReceiver(String, String),
-    /// A flow without a port.
+    /// The destination has no port.
     #[error("`{0}` has no port: specify one, as in `{0}:80`")]
     NoDestinationPort(String),
-    /// Both ends are of different IP versions.
+    /// The source and the destination have different IP versions.
     #[error("{0} and {1} have different IP versions")]
     Versions(IpAddr, IpAddr),
-    /// A port that is in no network.
+    /// The ingress port is in no network.
     #[error("port `{0}` is not in any network")]
     NoNetwork(String),
-    /// No frame.
+    /// The frame is not valid hexadecimal.
     #[error("the frame is not valid hex: expected two digits per byte")]
     NotHex,
 }
@@ -61,7 +60,6 @@ const DEFAULT_SOURCE_PORT: u16 = 40_000;
 /// Placeholder for the MAC address of an external host, which heddle does not know.
 const EXTERNAL_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0x01]);
 
-/// Where a packet enters the switch.
 #[derive(Clone, Copy)]
 enum IngressPort<'m> {
     Endpoint(&'m Endpoint),
@@ -73,69 +71,68 @@ enum IngressPort<'m> {
 impl<'m> IngressPort<'m> {
     fn named(model: &'m Model, name: &str) -> Option<Self> {
         let endpoint = model.endpoints.get(name).or_else(|| model.bridge_port(name));
-        let endpoint = endpoint.map(|one| Self::Endpoint(one));
+        let endpoint = endpoint.map(|port| Self::Endpoint(port));
         let uplink =
-            || model.uplinks.values().find(|one| one.name == name).map(|one| Self::Uplink(one));
-        let peer = || model.peers.get(name).map(|one| Self::Peer(one));
-        let underlay = || model.underlay.as_deref().filter(|one| one.spec.device == name);
+            || model.uplinks.values().find(|port| port.name == name).map(|port| Self::Uplink(port));
+        let peer = || model.peers.get(name).map(|port| Self::Peer(port));
+        let underlay = || model.underlay.as_deref().filter(|port| port.spec.device == name);
         endpoint.or_else(uplink).or_else(peer).or_else(|| underlay().map(Self::Underlay))
     }
 
     fn name(self) -> &'m str {
         match self {
-            Self::Endpoint(one) => &one.spec.name,
-            Self::Peer(one) => &one.spec.name,
-            Self::Uplink(one) => &one.name,
-            Self::Underlay(one) => &one.spec.device,
+            Self::Endpoint(port) => &port.spec.name,
+            Self::Peer(port) => &port.spec.name,
+            Self::Uplink(port) => &port.name,
+            Self::Underlay(port) => &port.spec.device,
         }
     }
 
-    /// Whether it leads to a network.
     fn is_in(self, network: &Network) -> bool {
         match self {
-            Self::Endpoint(one) => one.spec.network == network.spec.name,
-            Self::Peer(one) => one.segments.contains(&network.id),
-            Self::Uplink(one) => {
-                network.spec.parent.as_ref().is_some_and(|parent| parent.device == one.device)
+            Self::Endpoint(port) => port.spec.network == network.spec.name,
+            Self::Peer(port) => port.segments.contains(&network.id),
+            Self::Uplink(port) => {
+                network.spec.parent.as_ref().is_some_and(|parent| parent.device == port.device)
             }
             Self::Underlay(_) => false,
         }
     }
 }
 
-/// The frame that a question is about. That of a flow begins a connection, or goes on with it.
+/// Builds the frame of a request. A TCP flow gets a SYN if `is_syn`, and otherwise an ACK.
 pub(super) fn arrive(
     model: &Model,
-    asked: &Question,
-    begins: bool,
+    request: &Question,
+    is_syn: bool,
 ) -> Result<Arrival, RequestError> {
     let named = |name: &String| {
         IngressPort::named(model, name).ok_or_else(|| RequestError::NoPort(name.clone()))
     };
-    let from = asked.from.as_ref().map(named).transpose()?;
-    match &asked.packet {
+    let from = request.from.as_ref().map(named).transpose()?;
+    match &request.packet {
         Packet::Flow(flow) => {
-            let entry = from.map_or_else(|| find_sender(model, flow), Ok)?;
-            match entry {
-                IngressPort::Underlay(underlay) => from_outside(underlay, flow, begins),
-                entry => InternalFlow::new(model, entry, flow)?.arrive(flow, begins),
+            let ingress = from.map_or_else(|| find_sender(model, flow), Ok)?;
+            match ingress {
+                IngressPort::Underlay(underlay) => from_outside(underlay, flow, is_syn),
+                ingress => InternalFlow::new(model, ingress, flow)?.arrive(flow, is_syn),
             }
         }
         Packet::Frame(hex) => {
             let mut frame = bytes(hex).ok_or(RequestError::NotHex)?;
             crate::addresses::complete(model, from.map(port), &mut frame);
-            let port = from.map_or_else(|| station(model, &frame), |from| Ok(port(from)))?;
+            let port = from.map_or_else(|| port_of_source(model, &frame), |from| Ok(port(from)))?;
             Ok(Arrival { port, frame, ends: None, note: None })
         }
     }
 }
 
-fn port(entry: IngressPort<'_>) -> PortId {
-    match entry {
-        IngressPort::Endpoint(one) => one.id,
-        IngressPort::Peer(one) => one.id,
-        IngressPort::Uplink(one) => one.id,
-        IngressPort::Underlay(one) => one.id,
+fn port(ingress: IngressPort<'_>) -> PortId {
+    match ingress {
+        IngressPort::Endpoint(port) => port.id,
+        IngressPort::Peer(port) => port.id,
+        IngressPort::Uplink(port) => port.id,
+        IngressPort::Underlay(port) => port.id,
     }
 }
 
@@ -146,44 +143,45 @@ fn bytes(hex: &str) -> Option<Vec<u8>> {
     rest.is_empty().then(|| pairs.iter().map(pair).collect())?
 }
 
-/// The port of the endpoint that sends a frame.
-fn station(model: &Model, frame: &[u8]) -> Result<PortId, RequestError> {
+/// The port of the endpoint that has a frame's source MAC address.
+fn port_of_source(model: &Model, frame: &[u8]) -> Result<PortId, RequestError> {
     let source = frame.get(6..12).and_then(|bytes| Some(MacAddr(*bytes.first_chunk()?)));
-    let of = |mac: MacAddr| model.members().find(|endpoint| endpoint.mac == mac);
-    let found = source.and_then(of).map(|endpoint| endpoint.id);
+    let find_endpoint = |mac: MacAddr| model.members().find(|endpoint| endpoint.mac == mac);
+    let found = source.and_then(find_endpoint).map(|endpoint| endpoint.id);
     found.ok_or_else(|| RequestError::NoSender(source.unwrap_or_default().to_string()))
 }
 
-/// By what a flow's sender comes, where nobody says it.
+/// Derives a flow's ingress port from its source.
 fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, RequestError> {
-    let place = match &flow.source.host {
+    let target = match &flow.source.host {
         Host::Address(address) => BackendTarget::Address(*address, None),
         Host::Name(name) => BackendTarget::Endpoint(name.clone()),
     };
-    let entry = |network: &Arc<Network>| {
-        let resident = model.resident(network.id, &place)?;
-        let here = resident.endpoint.map(IngressPort::Endpoint);
-        here.or_else(|| Some(IngressPort::Peer(model.peers.get(model.host(network.id, &place)?)?)))
+    let ingress = |network: &Arc<Network>| {
+        let resident = model.resident(network.id, &target)?;
+        let local = resident.endpoint.map(IngressPort::Endpoint);
+        local
+            .or_else(|| Some(IngressPort::Peer(model.peers.get(model.host(network.id, &target)?)?)))
     };
-    let mut found: Vec<_> = model.networks.values().filter_map(entry).collect();
+    let mut found: Vec<_> = model.networks.values().filter_map(ingress).collect();
     if found.len() > 1 {
-        let ports = found.iter().map(|entry| entry.name().to_owned()).collect();
+        let ports = found.iter().map(|ingress| ingress.name().to_owned()).collect();
         return Err(RequestError::Ambiguous(flow.source.host.to_string(), ports));
     }
-    let strangers = || match flow.source.host {
+    let external = || match flow.source.host {
         Host::Address(source) => find_outside(model, source, &flow.destination.host),
         Host::Name(_) => None,
     };
     found
         .pop()
-        .or_else(strangers)
+        .or_else(external)
         .ok_or_else(|| RequestError::NoSender(flow.source.host.to_string()))
 }
 
-/// By what somebody comes who is no endpoint: by the underlay to this host's own address, or by a parent.
+/// The ingress port of a source that is not an endpoint: the underlay for this host's own address, or else a parent.
 fn find_outside<'m>(model: &'m Model, source: IpAddr, to: &Host) -> Option<IngressPort<'m>> {
     let underlay = model.underlay.as_deref();
-    let is_own = |own: IpAddr| *to == Host::Address(own);
+    let is_own = |address: IpAddr| *to == Host::Address(address);
     if let Some(underlay) = underlay.filter(|underlay| underlay.addresses().any(is_own)) {
         return Some(IngressPort::Underlay(underlay));
     }
@@ -196,8 +194,7 @@ fn find_outside<'m>(model: &'m Model, source: IpAddr, to: &Host) -> Option<Ingre
     uplink.map(|uplink| IngressPort::Uplink(uplink)).or_else(of_bridge)
 }
 
-/// A client outside, at this host's own address.
-fn from_outside(underlay: &Underlay, flow: &Flow, begins: bool) -> Result<Arrival, RequestError> {
+fn from_outside(underlay: &Underlay, flow: &Flow, is_syn: bool) -> Result<Arrival, RequestError> {
     let device = || underlay.spec.device.clone();
     let source = match &flow.source.host {
         Host::Address(address) => *address,
@@ -208,11 +205,11 @@ fn from_outside(underlay: &Underlay, flow: &Flow, begins: bool) -> Result<Arriva
         Host::Name(name) => return Err(RequestError::NoReceiver(name.clone(), device())),
     };
     let ends = sockets(flow, [source, destination])?;
-    let frame = frame([EXTERNAL_MAC, underlay.mac], None, &made(flow, ends, begins)?);
+    let frame = frame([EXTERNAL_MAC, underlay.mac], None, &build_packet(flow, ends, is_syn)?);
     Ok(Arrival { port: underlay.id, frame, ends: Some(ends), note: None })
 }
 
-/// Both ends with their ports.
+/// Adds the flow's ports to its source and destination addresses.
 pub(super) fn sockets(
     flow: &Flow,
     [source, destination]: [IpAddr; 2],
@@ -223,22 +220,22 @@ pub(super) fn sockets(
     Ok([source, SocketAddr::new(destination, port.ok_or_else(no_port)?)])
 }
 
-pub(super) fn made(
+pub(super) fn build_packet(
     flow: &Flow,
     ends: [SocketAddr; 2],
-    begins: bool,
+    is_syn: bool,
 ) -> Result<(u16, Vec<u8>), RequestError> {
-    let made = packet(flow.protocol, ends, flow.payload, begins);
-    made.ok_or(RequestError::Versions(ends[0].ip(), ends[1].ip()))
+    let build_packet = packet(flow.protocol, ends, flow.payload, is_syn);
+    build_packet.ok_or(RequestError::Versions(ends[0].ip(), ends[1].ip()))
 }
 
 /// A flow whose sender is inside a network.
 struct InternalFlow<'m> {
     model: &'m Model,
-    entry: IngressPort<'m>,
+    ingress: IngressPort<'m>,
     network: &'m Network,
     segment: SegmentId,
-    /// The tag that its frames have.
+    /// The VLAN tag of the flow's frames.
     vlan: Option<u16>,
     ends: [IpAddr; 2],
     mac: MacAddr,
@@ -246,120 +243,117 @@ struct InternalFlow<'m> {
 
 /// The layer 2 next hop of a frame.
 enum NextHop {
-    Station(MacAddr),
-    /// To whoever has this address: the sender has to ask.
+    Mac(MacAddr),
+    /// The sender first has to resolve this address.
     Unknown(IpAddr),
 }
 
 impl<'m> InternalFlow<'m> {
-    fn new(model: &'m Model, entry: IngressPort<'m>, flow: &Flow) -> Result<Self, RequestError> {
-        let network = network(model, entry, flow)?;
-        let (segment, vlan) = link(entry, network, flow.vlan);
-        let ends = ends(model, (network, segment), entry, flow)?;
-        let place = BackendTarget::Address(ends[0], None);
-        let mac = match entry {
+    fn new(model: &'m Model, ingress: IngressPort<'m>, flow: &Flow) -> Result<Self, RequestError> {
+        let network = network(model, ingress, flow)?;
+        let (segment, vlan) = link(ingress, network, flow.vlan);
+        let ends = ends(model, network, segment, ingress, flow)?;
+        let target = BackendTarget::Address(ends[0], None);
+        let mac = match ingress {
             IngressPort::Endpoint(endpoint) => endpoint.mac,
-            _ => model.resident(segment, &place).map_or(EXTERNAL_MAC, |resident| resident.mac),
+            _ => model.resident(segment, &target).map_or(EXTERNAL_MAC, |resident| resident.mac),
         };
-        Ok(Self { model, entry, network, segment, vlan, ends, mac })
+        Ok(Self { model, ingress, network, segment, vlan, ends, mac })
     }
 
-    fn arrive(&self, flow: &Flow, begins: bool) -> Result<Arrival, RequestError> {
+    fn arrive(&self, flow: &Flow, is_syn: bool) -> Result<Arrival, RequestError> {
         let ends = sockets(flow, self.ends)?;
-        let packet = made(flow, ends, begins)?;
+        let packet = build_packet(flow, ends, is_syn)?;
         let (frame, note) = match self.next() {
-            NextHop::Station(to) => (frame([self.mac, to], self.vlan, &packet), None),
+            NextHop::Mac(to) => (frame([self.mac, to], self.vlan, &packet), None),
             NextHop::Unknown(address) => {
                 let note = format!(
                     "no known endpoint in {} has {address}: showing the ARP or ND request that \
                      the source sends first",
                     self.network.spec.name
                 );
-                let asked = neighbor_request(self.mac, self.vlan, [self.ends[0], address]);
+                let solicitation = neighbor_request(self.mac, self.vlan, [self.ends[0], address]);
                 let versions = || RequestError::Versions(self.ends[0], address);
-                (asked.ok_or_else(versions)?, Some(note))
+                (solicitation.ok_or_else(versions)?, Some(note))
             }
         };
-        let (port, frame) = match self.entry {
+        let (port, frame) = match self.ingress {
             IngressPort::Peer(peer) => self.wrap(peer, &frame)?,
-            entry => (port(entry), frame),
+            ingress => (port(ingress), frame),
         };
         Ok(Arrival { port, frame, ends: Some(ends), note })
     }
 
-    /// Who gets the frame: the receiver if it is on the link, or else the router.
+    /// The frame's next hop: the destination if it is on the link, and otherwise the router.
     fn next(&self) -> NextHop {
         let [source, destination] = self.ends;
         let spec = &self.network.spec;
         let subnet = spec.subnet_of(source);
-        if let Some(group) = group(destination, subnet.map(|subnet| subnet.prefix.broadcast())) {
-            return NextHop::Station(group);
+        let is_broadcast = subnet.is_some_and(|subnet| subnet.prefix.broadcast() == destination);
+        if let Some(group) = crate::addresses::group_mac(destination, is_broadcast) {
+            return NextHop::Mac(group);
         }
-        let is_near = subnet.is_none_or(|subnet| subnet.prefix.contains(&destination));
+        let is_on_link = subnet.is_none_or(|subnet| subnet.prefix.contains(&destination));
         let router = || {
             let name = if source.is_ipv4() { "router" } else { "router6" };
             let reserved = spec.reserved.iter().find(|reserved| reserved.name == name);
             reserved.map(|reserved| reserved.address).or_else(|| subnet?.gateway)
         };
-        let next = if is_near { destination } else { router().unwrap_or(destination) };
+        let next = if is_on_link { destination } else { router().unwrap_or(destination) };
         let is_gateway = spec.subnets.iter().any(|subnet| subnet.gateway == Some(next));
         let mut services = self.model.services.values();
-        let is_service = services.any(|s| s.segment == self.segment && s.vips.contains(&next));
+        let is_service =
+            services.any(|service| service.segment == self.segment && service.vips.contains(&next));
         if is_gateway || is_service {
-            return NextHop::Station(self.network.gateway_mac);
+            return NextHop::Mac(self.network.gateway_mac);
         }
         let resident = self.model.resident(self.segment, &BackendTarget::Address(next, None));
-        resident.map_or(NextHop::Unknown(next), |resident| NextHop::Station(resident.mac))
+        resident.map_or(NextHop::Unknown(next), |resident| NextHop::Mac(resident.mac))
     }
 
-    /// The frame as another host sends it. What comes encrypted comes by that host's port, once it is opened.
+    /// Encapsulates a frame as a peer sends it. An encrypted packet is simulated after decryption, at the peer's
+    /// port.
     fn wrap(&self, peer: &Peer, inner: &[u8]) -> Result<(PortId, Vec<u8>), RequestError> {
         let no_network = || RequestError::NoNetwork(peer.spec.name.clone());
         let underlay = self.model.underlay.as_ref().ok_or_else(no_network)?;
         let vni = self.network.vni.ok_or_else(no_network)?;
         let hosts = [peer.spec.address, underlay.address];
-        let tunnel = (vni, underlay.spec.vxlan_port);
-        let frame = tunneled([EXTERNAL_MAC, underlay.mac], hosts, tunnel, inner);
+
+        let frame =
+            tunneled([EXTERNAL_MAC, underlay.mac], hosts, vni, underlay.spec.vxlan_port, inner);
         let frame = frame.ok_or(RequestError::Versions(hosts[0], hosts[1]))?;
         Ok((if self.network.spec.is_encrypted() { peer.id } else { underlay.id }, frame))
     }
 }
 
-/// The MAC address of a group, if that is what is spoken to.
-fn group(address: IpAddr, broadcast: Option<IpAddr>) -> Option<MacAddr> {
-    match address {
-        _ if Some(address) == broadcast && address.is_ipv4() => Some(MacAddr([0xff; 6])),
-        IpAddr::V4(address) if address.is_broadcast() => Some(MacAddr([0xff; 6])),
-        IpAddr::V4(address) if address.is_multicast() => {
-            let [_, a, b, c] = address.octets();
-            Some(MacAddr([0x01, 0, 0x5e, a & 0x7f, b, c]))
-        }
-        IpAddr::V6(address) if address.is_multicast() => Some(ipv6::multicast_mac(address)),
-        _ => None,
-    }
-}
-
-/// The network that a flow begins in: of several behind an entry, one with a subnet of its ends.
+/// The network in which a flow starts. If the port carries several, prefers one that contains the source or the
+/// destination.
 fn network<'m>(
     model: &'m Model,
-    entry: IngressPort<'m>,
+    ingress: IngressPort<'m>,
     flow: &Flow,
 ) -> Result<&'m Network, RequestError> {
-    let behind = || model.networks.values().map(|one| &**one).filter(move |one| entry.is_in(one));
-    let has = |network: &&Network, end: &End| match &end.host {
+    let carried = || {
+        model
+            .networks
+            .values()
+            .map(|network| &**network)
+            .filter(move |network| ingress.is_in(network))
+    };
+    let contains = |network: &&Network, end: &End| match &end.host {
         Host::Address(address) => network.spec.subnet_of(*address).is_some(),
         Host::Name(name) => {
             model.resident(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
         }
     };
-    let of = |end| behind().find(|network| has(network, end));
-    let found = of(&flow.source).or_else(|| of(&flow.destination)).or_else(|| behind().next());
-    found.ok_or_else(|| RequestError::NoNetwork(entry.name().to_owned()))
+    let find = |end| carried().find(|network| contains(network, end));
+    let found = find(&flow.source).or_else(|| find(&flow.destination)).or_else(|| carried().next());
+    found.ok_or_else(|| RequestError::NoNetwork(ingress.name().to_owned()))
 }
 
-/// The segment of a network where a frame comes in, and the tag that it has there.
+/// The segment of a network at an ingress port, and its VLAN tag there.
 fn link(
-    entry: IngressPort<'_>,
+    ingress: IngressPort<'_>,
     network: &Network,
     wanted: Option<u16>,
 ) -> (SegmentId, Option<u16>) {
@@ -367,8 +361,8 @@ fn link(
         Some(Tagging::Tagged(vid)) => Some(vid.number()),
         _ => None,
     };
-    match (entry, &network.trunk) {
-        // Of several VLANs, the native one.
+    match (ingress, &network.trunk) {
+        // A network with several VLANs defaults to the native one.
         (_, Some(trunk)) => {
             let first = || trunk.segments().next().map(|(segment, _)| segment);
             let native = Some(trunk.segment(0)).filter(|segment| *segment != SegmentId::NONE);
@@ -385,14 +379,15 @@ fn link(
     }
 }
 
-/// The addresses of both ends, of one IP version where there is a choice.
+/// Resolves the source and destination to addresses, of the same IP version if possible.
 fn ends(
     model: &Model,
-    (network, segment): (&Network, SegmentId),
-    entry: IngressPort<'_>,
+    network: &Network,
+    segment: SegmentId,
+    ingress: IngressPort<'_>,
     flow: &Flow,
 ) -> Result<[IpAddr; 2], RequestError> {
-    let place = |name: &str| BackendTarget::Endpoint(name.to_owned());
+    let target = |name: &str| BackendTarget::Endpoint(name.to_owned());
     let of_resident = |resident: EndpointRef<'_>| {
         resident.addresses.iter().map(|address| address.addr()).collect::<Vec<_>>()
     };
@@ -400,7 +395,7 @@ fn ends(
         Host::Address(address) => vec![*address],
         Host::Name(name) => {
             let service = model.listening.get(&(segment, name.clone()));
-            let resident = model.resident(segment, &place(name)).map(of_resident);
+            let resident = model.resident(segment, &target(name)).map(of_resident);
             resident.or_else(|| service.map(|service| service.vips.clone())).unwrap_or_default()
         }
     };
@@ -412,6 +407,6 @@ fn ends(
     let pairs = from.iter().flat_map(|from| to.iter().map(move |to| [*from, *to]));
     let same = pairs.clone().find(|[from, to]| from.is_ipv4() == to.is_ipv4());
     let no_sender =
-        || RequestError::NoSender(format!("{}` at `{}", flow.source.host, entry.name()));
+        || RequestError::NoSender(format!("{}` at `{}", flow.source.host, ingress.name()));
     same.or_else(|| pairs.clone().next()).ok_or_else(no_sender)
 }

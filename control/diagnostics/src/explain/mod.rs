@@ -38,10 +38,10 @@ use switch::plane::{Device, PlaneError};
 use switch::{Switch, compile, host_network};
 use thiserror::Error as ThisError;
 
-use crate::replay::engine::{OfflineEngine, SEED, left_by};
+use crate::replay::engine::{OfflineEngine, SEED, egress_ports};
 use crate::trace::Names;
 use from_host::HostView;
-use host_kernel::{Handed, KernelStep};
+use host_kernel::{HostCapture, KernelStep};
 use ingress::{Arrival, arrive};
 use offload::OffloadState;
 
@@ -50,22 +50,22 @@ pub use ingress::RequestError;
 pub use offload::FlowOffload;
 pub use request::{BadEnd, End, Flow, Host, Packet, Protocol, Question};
 
-/// Why nothing can be explained.
+/// Why a packet cannot be explained.
 #[derive(Debug, ThisError)]
 pub enum Error {
-    /// The question has no answer.
+    /// The request cannot be resolved to a packet.
     #[error(transparent)]
     Refused(#[from] RequestError),
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] Report),
-    /// No memory to try it out in.
+    /// The offline engine's memory cannot be allocated.
     #[error(transparent)]
     Plane(#[from] PlaneError),
-    /// No memory for a copy of connections.
+    /// The copy of a conntrack table cannot be allocated.
     #[error("cannot allocate the connection table: {0}")]
     Connections(#[from] SharedError),
-    /// No port to try it out with.
+    /// A simulated port cannot be created.
     #[error("cannot create a simulated port: {0}")]
     Port(#[from] io::Error),
 }
@@ -77,11 +77,11 @@ const DNS_PORT: u16 = 53;
 /// cheap; the simulation runs elsewhere.
 pub struct Simulator {
     model: Model,
-    ways: PeerPaths,
-    /// What the host's kernel does for heddle, if anything.
+    paths: PeerPaths,
+    /// The configuration of the host's kernel, if heddle has one.
     host: Option<(Setup, Networks)>,
     /// Ports that have a device.
-    served: Vec<PortId>,
+    active_ports: Vec<PortId>,
     now: Nanos,
     live: Option<LiveState>,
 }
@@ -90,25 +90,25 @@ pub struct Simulator {
 struct LiveState {
     tables: Arc<Tables>,
     fdb: Arc<fdb::Table>,
-    /// `None` if there never was one.
+    /// The NAT conntrack table; `None` if it has never had an entry.
     connections: Option<Arc<conntrack::Table>>,
-    /// What access rules have allowed, if there are any.
+    /// The ACL conntrack table; `None` if there are no ACLs.
     flows: Option<Arc<conntrack::Table>>,
     offload: OffloadState,
 }
 
-/// Copies of the conntrack entries that concern a packet.
 struct ConntrackCopies {
     connections: Option<conntrack::Table>,
     flows: Option<conntrack::Table>,
 }
 
 impl Simulator {
-    /// The running heddle as it is now.
+    /// A snapshot of the running switch.
     pub fn of(switch: &Switch) -> Self {
         let (plane, model) = (&switch.plane, switch.inventory.model());
-        let served = switch.ports.iter();
-        let served = served.filter(|(_, port)| !matches!(port.device, Device::Waiting { .. }));
+        let active_ports = switch.ports.iter();
+        let active_ports =
+            active_ports.filter(|(_, port)| !matches!(port.device, Device::Waiting { .. }));
         let was_used = plane.entries_created()[0] > 0;
         let has_rules = model.networks.values().any(|network| network.spec.acl.is_some())
             || model.endpoints.values().any(|endpoint| endpoint.spec.acl.is_some());
@@ -121,19 +121,19 @@ impl Simulator {
         };
         Self {
             model: model.clone(),
-            ways: switch.ways().rehearsal(model),
+            paths: switch.ways().rehearsal(model),
             host: switch
                 .host_network
                 .applied()
                 .cloned()
                 .zip(Some(switch.host_network.networks().clone())),
-            served: served.map(|(id, _)| *id).collect(),
+            active_ports: active_ports.map(|(id, _)| *id).collect(),
             now: plane.now(),
             live: Some(live),
         }
     }
 
-    /// A heddle that has just started with a configuration, and all of whose ports are served.
+    /// The state of a switch that has just started with a configuration file, with all its ports active.
     ///
     /// # Errors
     ///
@@ -141,75 +141,78 @@ impl Simulator {
     pub fn planned(path: &Path) -> Result<Self, Error> {
         let model::check::Summary { model, .. } = model::check::check(path)?;
         let peers: Vec<PortId> = model.peers.values().map(|peer| peer.id).collect();
-        let served = model.ports().map(|(id, _)| id).filter(|id| !peers.contains(id)).collect();
-        let mut ways = PeerPaths::planned(&model);
-        let host = host_network::planned_with_networks(&model, &mut ways);
-        Ok(Self { model, ways, host, served, now: Nanos::SECOND, live: None })
+        let active_ports =
+            model.ports().map(|(id, _)| id).filter(|id| !peers.contains(id)).collect();
+        let mut paths = PeerPaths::planned(&model);
+        let host = host_network::planned_with_networks(&model, &mut paths);
+        Ok(Self { model, paths, host, active_ports, now: Nanos::SECOND, live: None })
     }
 
-    /// Says what becomes of a packet.
+    /// Simulates a packet, and explains the result.
     ///
     /// # Errors
     ///
     /// [`enum@Error`].
-    pub fn explain(&self, question: &Question) -> Result<Explanation, Error> {
-        let (mut arrival, before) = self.arrive(question, true)?;
+    pub fn explain(&self, request: &Question) -> Result<Explanation, Error> {
+        let (mut arrival, before) = self.arrive(request, true)?;
         let live = self.live.as_ref();
         let copy = |table| self.copy(table, &arrival);
-        let known = ConntrackCopies {
+        let copies = ConntrackCopies {
             connections: copy(live.and_then(|live| live.connections.as_deref()))?,
             flows: copy(live.and_then(|live| live.flows.as_deref()))?,
         };
-        if let Some((known, ends)) = known.connections.as_ref().zip(arrival.ends)
-            && known.iter(self.now.tick()).any(|(one, phase)| !phase.is_over() && is_of(&one, ends))
+        if let Some((copies, ends)) = copies.connections.as_ref().zip(arrival.ends)
+            && copies
+                .iter(self.now.tick())
+                .any(|(connection, phase)| !phase.is_over() && has_sockets(&connection, ends))
         {
-            arrival = self.arrive(question, false)?.0;
+            arrival = self.arrive(request, false)?.0;
         }
-        let mut stage = self.stage(&arrival, known)?;
-        let tape = Arc::new(ReplayClock::default());
+        let mut engine = self.engine(&arrival, copies)?;
+        let clock = Arc::new(ReplayClock::default());
         let host_devices = self.host_devices();
-        let handed: BTreeMap<_, _> =
-            host_devices.keys().map(|port| (*port, Handed::default())).collect();
-        for &port in &self.served {
-            let frames: Box<dyn io::Write + Send> = match handed.get(&port) {
-                Some(handed) => Box::new(handed.clone()),
+        let captures: BTreeMap<_, _> =
+            host_devices.keys().map(|port| (*port, HostCapture::default())).collect();
+        for &port in &self.active_ports {
+            let frames: Box<dyn io::Write + Send> = match captures.get(&port) {
+                Some(captures) => Box::new(captures.clone()),
                 None => Box::new(io::sink()),
             };
-            stage.attach(port, Box::new(Capture::new(port, frames, Arc::clone(&tape))?));
+            engine.attach(port, Box::new(Capture::new(port, frames, Arc::clone(&clock))?));
         }
-        let mut story = stage.walk((self.now, arrival.port), &arrival.frame);
-        stage.close();
-        // Names are answered by another thread, which is not there.
+        let mut trace = engine.walk(self.now, arrival.port, &arrival.frame);
+        engine.close();
+        // DNS queries are answered by the DNS thread, which the simulation lacks.
         if arrival.ends.is_some_and(|[_, destination]| destination.port() == DNS_PORT) {
-            story.answers.clear();
+            trace.answers.clear();
         }
-        let left = left_by(&story.told);
+        let ports = egress_ports(&trace.events);
         let kernel =
-            host_devices.iter().find(|(port, _)| left.contains(port) && **port != arrival.port);
+            host_devices.iter().find(|(port, _)| ports.contains(port) && **port != arrival.port);
         let link = self.host.as_ref().map_or("", |(setup, _)| &setup.device);
         let kernel = kernel.and_then(|(port, device)| {
-            handed.get(port)?.step([link, device], self.gateway_mac(*port)?, live.is_some())
+            captures.get(port)?.step([link, device], self.gateway_mac(*port)?, live.is_some())
         });
         let names = Names::of(&self.model);
         let offload =
-            |way| Some(live?.offload.check((&live?.tables, &names), (&arrival, &story), way));
-        Ok(Explanation::of(&story, &names, (arrival.note.clone(), before.or(kernel)), offload))
+            |egress| Some(live?.offload.check(&live?.tables, &names, &arrival, &trace, egress));
+        Ok(Explanation::of(&trace, &names, arrival.note.clone(), before.or(kernel), offload))
     }
 
-    /// The frame that a question is about, and what the host's kernel does with it first.
+    /// The frame of a request, and the host kernel's step before it.
     fn arrive(
         &self,
-        question: &Question,
-        begins: bool,
+        request: &Question,
+        is_syn: bool,
     ) -> Result<(Arrival, Option<KernelStep>), RequestError> {
         if let Some((setup, networks)) = &self.host {
             let host =
                 HostView { model: &self.model, setup, networks, is_live: self.live.is_some() };
-            if let Some(arrival) = host.arrive(question, begins)? {
+            if let Some(arrival) = host.arrive(request, is_syn)? {
                 return Ok(arrival);
             }
         }
-        Ok((arrive(&self.model, question, begins)?, None))
+        Ok((arrive(&self.model, request, is_syn)?, None))
     }
 
     /// The ports that lead to the host's kernel, and the names of their devices there.
@@ -222,30 +225,34 @@ impl Simulator {
         all.filter_map(|port| Some((port.id, from_host::device_of(&self.model, port)?))).collect()
     }
 
-    /// The MAC address that the kernel has behind such a port.
+    /// The kernel's MAC address on such a port.
     fn gateway_mac(&self, port: PortId) -> Option<MacAddr> {
-        self.model.endpoints.values().find(|own| own.id == port).map(|own| own.mac)
+        self.model
+            .endpoints
+            .values()
+            .find(|endpoint| endpoint.id == port)
+            .map(|endpoint| endpoint.mac)
     }
 
-    /// An engine with copies of what the packet has to do with.
-    fn stage(
+    /// An offline engine with copies of the state that concerns the packet.
+    fn engine(
         &self,
         arrival: &Arrival,
-        known: ConntrackCopies,
+        copies: ConntrackCopies,
     ) -> Result<OfflineEngine, PlaneError> {
-        let ConntrackCopies { connections, flows } = known;
+        let ConntrackCopies { connections, flows } = copies;
         let memory = usize::try_from(MEMORY_FLOOR.0).unwrap_or(usize::MAX);
         let Some(live) = &self.live else {
-            return OfflineEngine::new(&self.model, &self.ways, memory);
+            return OfflineEngine::new(&self.model, &self.paths, memory);
         };
-        let tables = compile::compile_dry_run(&live.tables, &self.model, &self.ways, SEED);
-        let stations = connections.iter().flat_map(|known| known.iter(self.now.tick()));
-        let stations: HashSet<_> = stations.map(|(one, _)| one.station).collect();
-        let named = ByteWindows::<6>::of(&arrival.frame);
-        OfflineEngine::set(&self.model, tables, memory, |fdb| {
+        let tables = compile::compile_dry_run(&live.tables, &self.model, &self.paths, SEED);
+        let macs = connections.iter().flat_map(|copies| copies.iter(self.now.tick()));
+        let macs: HashSet<_> = macs.map(|(connection, _)| connection.station).collect();
+        let windows = ByteWindows::<6>::of(&arrival.frame);
+        OfflineEngine::with_tables(&self.model, tables, memory, |fdb| {
             for row in live.fdb.iter() {
                 let mac = row.key.mac();
-                if named.has(mac.0) || stations.contains(&mac) {
+                if windows.has(mac.0) || macs.contains(&mac) {
                     let _ = fdb.learn(row.key, row.entry, row.seen, u32::MAX);
                 }
             }
@@ -256,7 +263,7 @@ impl Simulator {
         })
     }
 
-    /// A copy of a table's rows with an address that the packet names.
+    /// Copies the conntrack entries that have an address which occurs in the frame.
     fn copy(
         &self,
         table: Option<&conntrack::Table>,
@@ -270,19 +277,21 @@ impl Simulator {
             IpAddr::V6(address) => v6.has(address.octets()),
         };
         let lines = SharedLines::create("heddle-explain", conntrack::LAYOUT, table.lines())?;
-        let copy = table.copy(lines, self.now.tick(), |one| {
-            is_named(one.client) || is_named(one.backend) || is_named(one.service)
+        let copy = table.copy(lines, self.now.tick(), |connection| {
+            is_named(connection.client)
+                || is_named(connection.backend)
+                || is_named(connection.service)
         });
         Ok(Some(copy))
     }
 }
 
 /// Whether a TCP connection has these ends, in either direction.
-fn is_of(connection: &Connection, [source, destination]: [SocketAddr; 2]) -> bool {
+fn has_sockets(connection: &Connection, [source, destination]: [SocketAddr; 2]) -> bool {
     let [client, service, backend] =
         [connection.client, connection.service, connection.backend].map(SocketAddr::from);
-    let ways = [[client, service], [client, backend], [backend, client]];
-    connection.protocol == protocol::TCP && ways.contains(&[source, destination])
+    let directions = [[client, service], [client, backend], [backend, client]];
+    connection.protocol == protocol::TCP && directions.contains(&[source, destination])
 }
 
 /// Every `N`-byte window of a frame, which includes every address in any of its headers.

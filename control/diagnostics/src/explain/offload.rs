@@ -46,16 +46,18 @@ impl OffloadState {
     /// The outcome for a frame that the pipeline forwards from one port to another.
     pub(super) fn check(
         &self,
-        (tables, names): (&Tables, &Names),
-        (arrival, story): (&Arrival, &FrameTrace),
-        way: Egress,
+        tables: &Tables,
+        names: &Names,
+        arrival: &Arrival,
+        trace: &FrameTrace,
+        egress: Egress,
     ) -> FlowOffload {
-        let peer = story.told.iter().find_map(|event| match event {
+        let peer = trace.events.iter().find_map(|event| match event {
             TraceEvent::Decapsulated { tunnel, .. } => Some(*tunnel),
             _ => None,
         });
         let check = |devices: &Arc<Devices>| {
-            devices.check_path(tables, peer.unwrap_or(arrival.port), way)?;
+            devices.check_path(tables, peer.unwrap_or(arrival.port), egress)?;
             Ok(devices.arriving(tables, arrival.port, &arrival.frame).is_some())
         };
         let reason = match self.0.as_ref().map(check) {

@@ -72,12 +72,12 @@ pub struct End {
     pub port: Option<u16>,
 }
 
-/// Who an end is.
+/// The host part of a source or destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Host {
-    /// Whoever has this address.
+    /// An IP address.
     Address(IpAddr),
-    /// An endpoint or a service.
+    /// The name of an endpoint or a service.
     Name(String),
 }
 
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_are_read_as_people_write_them() {
+    fn source_and_destination_syntax_round_trips() {
         for text in
             ["10.0.9.65:40000", "10.0.9.65", "[fd00:9::65]:80", "fd00:9::65", "web-1", "a.b:80"]
         {

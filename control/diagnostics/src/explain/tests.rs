@@ -4,7 +4,6 @@ use serde_json::json;
 
 use super::*;
 
-/// Three networks and another host.
 const FILE: &str = r#"
 [underlay]
 device = "eth9"
@@ -67,15 +66,15 @@ kind = "memory"
 address = "192.168.10.5"
 "#;
 
-fn scene(text: &str) -> Simulator {
+fn simulator(text: &str) -> Simulator {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("heddle.toml");
     std::fs::write(&file, text).unwrap();
     Simulator::planned(&file).unwrap()
 }
 
-/// `tcp web-1 web-2:80`, perhaps with `from PORT` behind it.
-fn question(words: &str) -> Question {
+/// Parses a request such as `tcp web-1 web-2:80`, optionally followed by `from PORT`.
+fn request(words: &str) -> Question {
     let words: Vec<&str> = words.split(' ').collect();
     let protocol = serde_json::from_value(json!(words[0])).unwrap();
     let [source, destination] = [words[1], words[2]].map(|end| end.parse().unwrap());
@@ -83,13 +82,13 @@ fn question(words: &str) -> Question {
     Question { from: words.get(4).map(|&port| port.to_owned()), packet: Packet::Flow(flow) }
 }
 
-fn ask(scene: &Simulator, words: &str) -> Explanation {
-    scene.explain(&question(words)).unwrap_or_else(|error| panic!("{words}: {error}"))
+fn run_explain(simulator: &Simulator, words: &str) -> Explanation {
+    simulator.explain(&request(words)).unwrap_or_else(|error| panic!("{words}: {error}"))
 }
 
 #[test]
-fn packets_are_followed_to_their_end() {
-    let scene = scene(FILE);
+fn delivered_packets_show_their_steps_and_egress_port() {
+    let simulator = simulator(FILE);
     for (words, to, line) in [
         ("tcp web-1 web-2:80", "web-2", "  locate   configured on web-2"),
         ("udp 10.0.9.65:67 10.0.9.66:257", "web-2", "udp 67 > 257"),
@@ -113,7 +112,7 @@ fn packets_are_followed_to_their_end() {
         ("tcp lan-1 192.168.10.9:22", "eth8", "lan-1 in lan"),
         ("tcp 192.168.10.9 lan-1:22 from eth8", "lan-1", "  vlan     10: lan"),
     ] {
-        let explained = ask(&scene, words);
+        let explained = run_explain(&simulator, words);
         assert!(explained.passes && explained.drops.is_empty(), "{words}: {}", explained.text);
         assert!(explained.to.iter().any(|port| port == to), "{words}: {}", explained.text);
         assert!(explained.text.contains(line), "{words}: {line} is not in\n{}", explained.text);
@@ -121,24 +120,24 @@ fn packets_are_followed_to_their_end() {
 }
 
 #[test]
-fn encrypted_networks_are_sealed_and_opened() {
-    let known = format!("\"192.0.2.12\"\nfingerprint = \"sha256:{}\"", "ab".repeat(32));
-    let file = FILE.replace("\"192.0.2.12\"", &known);
-    let scene = scene(&file.replace("\"overlay\"", "\"overlay\"\nencrypted = true"));
-    let out = ask(&scene, "tcp web-1 web-3:80");
+fn encrypted_network_shows_encryption_and_accepts_replies() {
+    let with_fingerprint = format!("\"192.0.2.12\"\nfingerprint = \"sha256:{}\"", "ab".repeat(32));
+    let file = FILE.replace("\"192.0.2.12\"", &with_fingerprint);
+    let simulator = simulator(&file.replace("\"overlay\"", "\"overlay\"\nencrypted = true"));
+    let out = run_explain(&simulator, "tcp web-1 web-3:80");
     assert!(
         out.passes && out.text.contains("  encrypt  esp 0x00000100, sequence 1"),
         "{}",
         out.text
     );
-    let back = ask(&scene, "tcp web-3 web-1:80");
+    let back = run_explain(&simulator, "tcp web-3 web-1:80");
     assert_eq!((back.passes, &*back.to), (true, &["web-1".to_owned()][..]), "{}", back.text);
 }
 
 #[test]
-fn what_is_for_heddle_itself_is_answered_or_not() {
-    let scene = scene(FILE);
-    let end = |words| ask(&scene, words).text.lines().last().unwrap().to_owned();
+fn packets_for_the_gateway_show_who_answers() {
+    let simulator = simulator(FILE);
+    let end = |words| run_explain(&simulator, words).text.lines().last().unwrap().to_owned();
     assert_eq!(end("udp web-1 10.0.9.1:53"), "result: delivered to the host stack");
     assert_eq!(end("tcp web-1 10.0.9.1:22"), "result: forwarded to _host.web");
     assert_eq!(end("tcp web-1 10.0.9.2:22"), "result: answered by the host stack via web-1");
@@ -146,8 +145,8 @@ fn what_is_for_heddle_itself_is_answered_or_not() {
 }
 
 #[test]
-fn what_does_not_pass_says_what_would_have_to_change() {
-    let scene = scene(FILE);
+fn dropped_packet_shows_its_reason_and_remedy() {
+    let simulator = simulator(FILE);
     for (words, reason, remedy) in [
         ("tcp alone-1 alone-2:80", "isolated", "Turn off `isolated`"),
         ("tcp web-1 web-2:80 from web-2", "spoofed_ip", "`anti_spoof = false`"),
@@ -156,7 +155,7 @@ fn what_does_not_pass_says_what_would_have_to_change() {
         ("tcp 198.51.100.7 192.0.2.11:22", "not_tunneled", "`published`"),
         ("udp 10.0.9.71 web-1:67 from host-b", "spoofed_remote", "[[remote]]"),
     ] {
-        let explained = ask(&scene, words);
+        let explained = run_explain(&simulator, words);
         assert!(!explained.passes, "{words}: {}", explained.text);
         assert_eq!(explained.drops[0].reason, reason, "{words}: {}", explained.text);
         assert!(explained.drops[0].remedy.contains(remedy), "{words}: {}", explained.text);
@@ -165,13 +164,13 @@ fn what_does_not_pass_says_what_would_have_to_change() {
 }
 
 #[test]
-fn whoever_is_not_known_is_asked_for_first() {
-    let scene = scene(FILE);
+fn unknown_destination_shows_the_arp_or_nd_request() {
+    let simulator = simulator(FILE);
     for (words, line) in [
         ("tcp web-1 10.0.9.200:80", "arp 10.0.9.65 asks for 10.0.9.200"),
         ("tcp web-1 [fd00:9::200]:80", "icmp6 type 135"),
     ] {
-        let explained = ask(&scene, words);
+        let explained = run_explain(&simulator, words);
         assert!(
             explained.note.as_deref().is_some_and(|note| note.contains("200")),
             "{explained:?}"
@@ -181,9 +180,9 @@ fn whoever_is_not_known_is_asked_for_first() {
 }
 
 #[test]
-fn questions_without_an_answer_say_what_is_missing() {
-    let scene = scene(FILE);
-    for (words, said) in [
+fn invalid_requests_name_the_problem() {
+    let simulator = simulator(FILE);
+    for (words, text) in [
         ("tcp web-1 web-2", "`web-2` has no port"),
         ("tcp web-9 web-2:80", "unknown source `web-9`"),
         ("tcp web-1 web-2:80 from web-9", "there is no port `web-9`"),
@@ -191,25 +190,34 @@ fn questions_without_an_answer_say_what_is_missing() {
         ("tcp 10.0.9.65 [fd00:9::66]:80", "different IP versions"),
         ("tcp 203.0.113.9 10.0.9.65:80", "specify the ingress port with --from"),
     ] {
-        let refused = scene.explain(&question(words)).unwrap_err().to_string();
-        assert!(refused.contains(said), "{words}: {refused}");
+        let refused = simulator.explain(&request(words)).unwrap_err().to_string();
+        assert!(refused.contains(text), "{words}: {refused}");
     }
 }
 
 #[test]
-fn frames_of_captures_come_by_their_stations_port() {
-    let scene = scene(FILE);
-    let made = arrive(&scene.model, &question("tcp web-1 web-2:80"), true).unwrap();
+fn raw_frame_enters_at_the_port_of_its_source_mac() {
+    let simulator = simulator(FILE);
+    let arrival = arrive(&simulator.model, &request("tcp web-1 web-2:80"), true).unwrap();
     let hex = |frame: &[u8]| frame.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let ask = |frame: String, from: Option<&str>| {
-        scene.explain(&Question { from: from.map(str::to_owned), packet: Packet::Frame(frame) })
+    let run_explain = |frame: String, from: Option<&str>| {
+        simulator.explain(&Question { from: from.map(str::to_owned), packet: Packet::Frame(frame) })
     };
-    assert_eq!(ask(hex(&made.frame), None).unwrap().to, ["web-2"]);
-    let moved = ask(hex(&made.frame), Some("web-2")).unwrap();
+    assert_eq!(run_explain(hex(&arrival.frame), None).unwrap().to, ["web-2"]);
+    let moved = run_explain(hex(&arrival.frame), Some("web-2")).unwrap();
     assert_eq!(moved.drops[0].reason, "spoofed_mac");
-    assert_eq!(ask(hex(&made.frame[..7]), Some("web-1")).unwrap().drops[0].reason, "runt");
+    assert_eq!(
+        run_explain(hex(&arrival.frame[..7]), Some("web-1")).unwrap().drops[0].reason,
+        "runt"
+    );
     for bad in ["0", "0g", "é"] {
-        assert!(matches!(ask(bad.to_owned(), None), Err(Error::Refused(RequestError::NotHex))));
+        assert!(matches!(
+            run_explain(bad.to_owned(), None),
+            Err(Error::Refused(RequestError::NotHex))
+        ));
     }
-    assert!(matches!(ask(String::new(), None), Err(Error::Refused(RequestError::NoSender(_)))));
+    assert!(matches!(
+        run_explain(String::new(), None),
+        Err(Error::Refused(RequestError::NoSender(_)))
+    ));
 }

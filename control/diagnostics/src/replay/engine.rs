@@ -29,27 +29,25 @@ use switch::plane::{self, PlaneError};
 
 use super::merge::Frame;
 
-/// The trace records of one frame.
 #[derive(Debug, Default)]
 pub(crate) struct FrameTrace {
-    /// By its walk, and of its copies.
-    pub(crate) told: Vec<TraceEvent>,
-    /// Why something of it was dropped; the first reason where a flood had several.
+    /// The events of the frame's walk and of its copies.
+    pub(crate) events: Vec<TraceEvent>,
+    /// The drop reason of the frame or a copy; the first one if a flood had several.
     pub(crate) reason: Option<Reason>,
-    /// The same of what heddle's own host stack answered.
+    /// The events of the host stack's replies.
     pub(crate) answers: Vec<TraceEvent>,
 }
 
-/// The outcome of one frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FrameOutcome {
-    /// What was decided; a drop as well if nothing of the frame went on in the end.
+    /// The verdict. It is also a drop if no copy of the frame was transmitted.
     pub(super) verdict: Verdict,
-    /// Why something of it was dropped; the first reason where a flood had several.
+    /// The drop reason of the frame or a copy; the first one if a flood had several.
     pub(super) reason: Option<Reason>,
-    /// The ports that copies left by, in the order in which they were made.
+    /// The egress ports of the copies, in order.
     pub(super) to: Vec<PortId>,
-    /// The ports that answers of heddle's own host stack left by.
+    /// The egress ports of the host stack's replies.
     pub(super) answers: Vec<PortId>,
 }
 
@@ -59,36 +57,35 @@ pub(crate) struct OfflineEngine {
     tables: Publication<Tables>,
     sweeper: Sweeper,
     counters: BTreeMap<PortId, Arc<PortCounters>>,
-    /// Those of peers, whose frames come in by the underlay's port.
+    /// The counters of peers, whose frames arrive on the underlay's port.
     tunnels: Vec<Arc<PortCounters>>,
-    told: Consumer<TraceEvent>,
+    events: Consumer<TraceEvent>,
     host: SteppedHost,
     batch: Vec<Packet>,
-    /// The second in which old addresses were last swept out; `None` before the first frame.
+    /// The second of the last FDB sweep; `None` before the first frame.
     swept: Option<Tick>,
 }
 
-/// Fixed, so that hashes are the same in every replay: nobody waits for a table that a
-/// stranger has crowded here.
+/// A fixed seed, so that every replay is the same. Hash flooding is no concern offline.
 pub(crate) const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// What a walk tells before it is decided, at most; the host stack has a batch of them walked.
-const STEPS: usize = 16;
+/// The maximum number of trace events before a verdict. The host stack can send a batch of replies.
+const MAX_STEPS: usize = 16;
 
 impl OfflineEngine {
-    /// A stage for the networks and endpoints of `model` and the ways to its peers, with `memory` bytes.
-    pub(crate) fn new(model: &Model, ways: &PeerPaths, memory: usize) -> Result<Self, PlaneError> {
-        let tables = compile::compile_all(model, ways, SEED);
+    /// Creates an engine for `model` and the paths to its peers, with `memory` bytes.
+    pub(crate) fn new(model: &Model, paths: &PeerPaths, memory: usize) -> Result<Self, PlaneError> {
+        let tables = compile::compile_all(model, paths, SEED);
         let [connections, flows] = plane::conntrack_tables(memory, SEED)?;
-        Self::set(model, tables, memory, |fdb| WorkerState {
+        Self::with_tables(model, tables, memory, |fdb| WorkerState {
             connections,
             flows,
             ..WorkerState::new(fdb)
         })
     }
 
-    /// The same with these tables, and with what the worker knows over the learned addresses that it is given.
-    pub(crate) fn set(
+    /// Creates an engine with these tables. `state` builds the worker's state from the new FDB.
+    pub(crate) fn with_tables(
         model: &Model,
         tables: Tables,
         memory: usize,
@@ -98,15 +95,16 @@ impl OfflineEngine {
         let tables = Publication::new(Arc::new(tables), 1);
         let (host_pool, pool) = (pools.remove(1), pools.remove(0));
         let mut switch = Switch::new(state(Arc::clone(&fdb)), tables.subscribe(pool.owner())?);
-        // A copy tells that it goes, and before that how it is tagged.
-        let (teller, told) = RingBuffer::new(2 * model.ports().count() + STEPS * (1 + BATCH));
-        switch.follow(Some(Tracer::new(Filter::default(), teller)));
+        // Each copy has two events: its tagging and its transmission.
+        let (producer, events) =
+            RingBuffer::new(2 * model.ports().count() + MAX_STEPS * (1 + BATCH));
+        switch.follow(Some(Tracer::new(Filter::default(), producer)));
         let (to_worker, from_host) = RingBuffer::new(BATCH);
-        let (mut host, way) = SteppedHost::new(host_pool, to_worker);
-        // The one worker has a place for itself.
+        let (mut host, to_host) = SteppedHost::new(host_pool, to_worker);
+        // The only worker has no ring to itself.
         let (to, from) = (vec![None], vec![from_host]);
-        let neighbours = Rings { to, from, host: Some(way), ..Rings::default() };
-        let mut engine = Engine::new(switch, pool, neighbours);
+        let rings = Rings { to, from, host: Some(to_host), ..Rings::default() };
+        let mut engine = Engine::new(switch, pool, rings);
         for network in model.networks.values() {
             engine.attach(network.host, Placement::Host, Arc::default());
             host.join(network.host, GatewayConfig::of(network));
@@ -125,33 +123,32 @@ impl OfflineEngine {
             sweeper: Sweeper::new(fdb),
             counters: BTreeMap::new(),
             tunnels,
-            told,
+            events,
             host,
             batch: Vec::new(),
             swept: None,
         })
     }
 
-    /// Puts a port in its place.
     pub(crate) fn attach(&mut self, port: PortId, device: Box<dyn Port>) {
         let counters = Arc::new(PortCounters::default());
         self.engine.attach(port, Placement::Here(device), Arc::clone(&counters));
         self.counters.insert(port, counters);
     }
 
-    /// Takes one frame through the pipeline, and sends what comes of it.
-    /// As the daemon does, it counts the connections of backends once per second.
+    /// Processes one frame, and transmits the results. Like the daemon, it recounts the backends' connections once
+    /// per second.
     pub(super) fn take(&mut self, model: &Model, frame: &Frame) -> FrameOutcome {
         let tick = frame.time.tick();
         if self.swept.is_some_and(|swept| swept != tick) {
             let connections = &self.engine.pipeline().state().connections;
             switch::recount_backends(model, &self.tables.current(), connections, tick);
         }
-        FrameOutcome::of(&self.walk((frame.time, frame.port), &frame.bytes))
+        FrameOutcome::of(&self.walk(frame.time, frame.port, &frame.bytes))
     }
 
-    /// Walks the held fragments if they are due by `limit`, and calls `set_time` before any leaves. Returns the
-    /// ports that they have left by, and why others were dropped.
+    /// Processes the held fragments if they are due by `limit`, and calls `set_time` before any leaves. Returns their
+    /// egress ports, and the reasons for those that were dropped.
     pub(super) fn release(
         &mut self,
         limit: Nanos,
@@ -162,25 +159,24 @@ impl OfflineEngine {
         set_time(time);
         self.engine.run_errands(&mut self.batch, time);
         self.engine.flush();
-        let mut told = self.hear();
-        self.let_host_answer(time);
-        told.extend(self.hear());
-        let dropped = told.iter().filter_map(|event| match event {
+        let mut events = self.take_events();
+        self.run_host_stack(time);
+        events.extend(self.take_events());
+        let dropped = events.iter().filter_map(|event| match event {
             TraceEvent::Decided(Verdict::Drop(reason)) => Some(*reason),
             _ => None,
         });
-        Some((left_by(&told), dropped.collect()))
+        Some((egress_ports(&events), dropped.collect()))
     }
 
-    /// The same as [`OfflineEngine::take`], told step by step.
-    pub(crate) fn walk(&mut self, (time, port): (Nanos, PortId), bytes: &[u8]) -> FrameTrace {
-        self.keep_time(time);
+    pub(crate) fn walk(&mut self, time: Nanos, port: PortId, bytes: &[u8]) -> FrameTrace {
+        self.age_fdb(time);
         self.engine.run_errands(&mut self.batch, time);
         self.engine.flush();
         let before = self.drops(port);
         match Packet::holding(self.engine.pool(), port, bytes) {
             Ok(packet) => self.batch.push(packet),
-            // As the ports count what is larger than a slot.
+            // Real ports count an oversized frame in the same way.
             Err(reason) => return self.refuse(port, reason),
         }
         self.engine.process(port, &mut self.batch, time);
@@ -188,17 +184,17 @@ impl OfflineEngine {
         let after = self.drops(port);
         let reason = before.iter().zip(&after).position(|(before, after)| before < after);
         let reason = reason.and_then(|number| u8::try_from(number).ok()).map(Reason::new);
-        let told = self.hear();
-        self.let_host_answer(time);
-        FrameTrace { told, reason, answers: self.hear() }
+        let events = self.take_events();
+        self.run_host_stack(time);
+        FrameTrace { events, reason, answers: self.take_events() }
     }
 
-    fn hear(&mut self) -> Vec<TraceEvent> {
-        std::iter::from_fn(|| self.told.pop().ok()).collect()
+    fn take_events(&mut self) -> Vec<TraceEvent> {
+        std::iter::from_fn(|| self.events.pop().ok()).collect()
     }
 
-    /// Takes what heddle's own host stack answers through the pipeline.
-    fn let_host_answer(&mut self, now: Nanos) {
+    /// Runs the host stack, and processes its replies.
+    fn run_host_stack(&mut self, now: Nanos) {
         while self.host.turn(now) {
             self.engine.run_errands(&mut self.batch, now);
             self.engine.flush();
@@ -206,23 +202,21 @@ impl OfflineEngine {
         }
     }
 
-    /// Closes all ports.
     pub(crate) fn close(&mut self) {
         for &port in self.counters.keys() {
             self.engine.close(port);
         }
     }
 
-    /// Once in each second, removes learned addresses that are old. Between two frames more than
-    /// a second apart nothing is heard, so that one sweep does what several would.
-    fn keep_time(&mut self, now: Nanos) {
+    /// Ages the FDB once per second. Nothing is learned between two frames, so one sweep covers a longer gap.
+    fn age_fdb(&mut self, now: Nanos) {
         let tick = now.tick();
         if self.swept.replace(tick).is_none_or(|swept| swept == tick) {
             return;
         }
         let tables = self.tables.current();
         let retired = self.sweeper.sweep(self.sweeper.buckets(), |row| tables.remembers(row, tick));
-        // The one worker is between two batches: its report ends the grace period at once.
+        // The only worker is between two batches, so its report ends the grace period at once.
         let generation = self.tables.advance();
         self.engine.pipeline().begin(now);
         debug_assert!(self.tables.quiesced(generation));
@@ -247,23 +241,22 @@ impl OfflineEngine {
 }
 
 impl FrameOutcome {
-    fn of(FrameTrace { told, reason, answers }: &FrameTrace) -> Self {
-        let decided = told.iter().rev().find_map(|told| match told {
+    fn of(FrameTrace { events, reason, answers }: &FrameTrace) -> Self {
+        let decided = events.iter().rev().find_map(|event| match event {
             TraceEvent::Decided(verdict) => Some(*verdict),
             _ => None,
         });
-        let to = left_by(told);
+        let to = egress_ports(events);
         let verdict = match reason {
             Some(reason) if to.is_empty() => Verdict::Drop(*reason),
             _ => decided.unwrap_or(Verdict::Drop(drops::NO_NETWORK)),
         };
-        Self { verdict, reason: *reason, to, answers: left_by(answers) }
+        Self { verdict, reason: *reason, to, answers: egress_ports(answers) }
     }
 }
 
-/// The ports by which something left.
-pub(crate) fn left_by(told: &[TraceEvent]) -> Vec<PortId> {
-    let emitted = told.iter().filter_map(|told| match told {
+pub(crate) fn egress_ports(events: &[TraceEvent]) -> Vec<PortId> {
+    let emitted = events.iter().filter_map(|event| match event {
         TraceEvent::Emitted(egress) => Some(egress.port),
         _ => None,
     });

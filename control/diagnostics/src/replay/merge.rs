@@ -11,22 +11,20 @@ use dataplane::time::Nanos;
 
 use super::Error;
 
-/// One frame that comes in.
 #[derive(Debug)]
 pub(super) struct Frame {
-    /// When.
+    /// The frame's timestamp.
     pub(super) time: Nanos,
-    /// By which port.
+    /// The ingress port.
     pub(super) port: PortId,
-    /// How many came in by that port before.
+    /// The number of earlier frames on that port.
     pub(super) index: u64,
-    /// From the Ethernet header on.
+    /// The frame, from its Ethernet header on.
     pub(super) bytes: Vec<u8>,
 }
 
-/// Captures, each with the frame that comes next. Frames of equal time are taken in the order in
-/// which their captures were added, those of one capture always in its own order: where a time
-/// steps back, it counts as that of the frame before.
+/// A merge of captures by timestamp. Frames with equal times come in the order in which their captures were added.
+/// Each capture keeps its own order: a timestamp that steps back counts as that of the previous frame.
 #[derive(Default)]
 pub(super) struct Merge {
     sources: Vec<Source>,
@@ -40,13 +38,12 @@ struct Source {
     port: PortId,
     file: PathBuf,
     reader: Reader<File>,
-    /// Not later than any frame of this source that is still to come.
+    /// The latest timestamp so far, which is a lower bound for the remaining frames.
     time: Nanos,
     bytes: Vec<u8>,
 }
 
 impl Merge {
-    /// Adds a capture whose frames come in by `port`.
     pub(super) fn add(&mut self, port: PortId, path: &Path, file: File) -> Result<(), Error> {
         let path = path.to_owned();
         let reader = match Reader::new(file) {
@@ -69,7 +66,6 @@ impl Merge {
         Ok(Some(Frame { time, port, index: *taken - 1, bytes }))
     }
 
-    /// Reads the next frame of a source.
     fn advance(&mut self, index: usize) -> Result<(), Error> {
         let source = &mut self.sources[index];
         let record = source.reader.record();

@@ -39,20 +39,20 @@ use report::Line;
 
 pub use report::Summary;
 
-/// What to replay, and where to.
+/// The inputs and outputs of a replay.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The configuration.
+    /// The configuration file.
     pub config: PathBuf,
-    /// What comes in by which ports. Several captures of one port are put together.
+    /// The input captures. Several captures for one port are merged.
     pub inputs: Vec<Input>,
-    /// The directory that `PORT.pcap` is written to for each port; made if it is not there.
+    /// The directory that gets a `PORT.pcap` for each port. It is created if necessary.
     pub out: PathBuf,
     /// Whether to write one line of JSON per frame.
     pub json: bool,
 }
 
-/// One capture and the port that its frames come in by.
+/// An input capture and its ingress port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Input {
     /// The port's name, or that of a parent's device.
@@ -61,7 +61,7 @@ pub struct Input {
     pub file: PathBuf,
 }
 
-/// A text that is not a port and a file.
+/// The error for an argument that is not `PORT=FILE`.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[error("`{0}` is not PORT=FILE, such as web-1=web-1.pcap")]
 pub struct BadInput(pub String);
@@ -79,43 +79,43 @@ impl FromStr for Input {
     }
 }
 
-/// Why a replay can't be.
+/// Why a replay fails.
 #[derive(Debug, ThisError)]
 pub enum Error {
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] Report),
-    /// A capture is for a port that there is not.
-    #[error("the configuration has no port `{port}`{}", known(.ports))]
+    /// An input names a port that does not exist.
+    #[error("the configuration has no port `{port}`{}", list_ports(.ports))]
     NoPort {
         /// The port's name.
         port: String,
-        /// Those that there are.
+        /// The names of the existing ports.
         ports: Vec<String>,
     },
-    /// A capture is where the frames that leave by a port are to be written.
+    /// An input file is also one of the output files.
     #[error("{} would be overwritten: choose another directory with --out", .0.display())]
     Overwritten(PathBuf),
-    /// A file can't be opened, made or written.
+    /// A file cannot be opened, created or written.
     #[error("{}: {source}", .file.display())]
     File {
-        /// Which file.
+        /// The file's path.
         file: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
     /// A capture is unreadable.
     #[error("{}: {source}", .file.display())]
     Capture {
-        /// Which capture.
+        /// The capture's path.
         file: PathBuf,
-        /// Which record, and what is wrong with it.
+        /// The invalid record and its fault.
         source: CaptureError,
     },
-    /// The keys of its `[[sa]]` tables can't be used.
+    /// The keys of the `[[sa]]` tables cannot be used.
     #[error(transparent)]
     Keys(#[from] static_keys::Error),
-    /// No memory for the data plane.
+    /// The data plane's memory cannot be allocated.
     #[error(transparent)]
     Plane(#[from] PlaneError),
     /// The verdicts can't be written.
@@ -123,61 +123,60 @@ pub enum Error {
     Lines(io::Error),
 }
 
-/// Replays captures. With [`Options::json`], `lines` gets one line per frame that came in: its
-/// time in nanoseconds since 1970, the port and the frame's index there, the verdict, the reason if
-/// anything of it was dropped, and the ports that its copies left by.
+/// Replays captures. With [`Options::json`], `lines` gets one line per input frame: its time in nanoseconds since
+/// 1970, its port and index on that port, the verdict, the drop reason if any, and the egress ports.
 ///
 /// # Errors
 ///
-/// [`Error`] when something can't be read or written; what was written until then stays.
+/// [`Error`] if a file cannot be read or written. Output that was already written stays.
 pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     let model::check::Summary { config, model, .. } = model::check::check(&options.config)?;
     let names = names(&model);
     let mut merge = open_inputs(options, &model)?;
-    let tape = Arc::new(ReplayClock::default());
+    let clock = Arc::new(ReplayClock::default());
     let memory = usize::try_from(config.host.memory.0).unwrap_or(usize::MAX);
-    let mut ways = PeerPaths::default();
-    // By the clock, as a running heddle: a key that is in use never sees a vector twice.
-    ways.secure(&model, &StaticSa::load(&config, 1)?, since_epoch());
-    let mut stage = OfflineEngine::new(&model, &ways, memory)?;
+    let mut paths = PeerPaths::default();
+    // Derive the IVs from the clock, as the daemon does, so that a key in use never repeats one.
+    paths.secure(&model, &StaticSa::load(&config, 1)?, since_epoch());
+    let mut engine = OfflineEngine::new(&model, &paths, memory)?;
     for (port, name) in captures(&model) {
         let file = create_output(options, name)?;
-        let capture = Capture::new(port, BufWriter::new(file), Arc::clone(&tape));
+        let capture = Capture::new(port, BufWriter::new(file), Arc::clone(&clock));
         let failed = |source| Error::File { file: output(options, name), source };
-        stage.attach(port, Box::new(capture.map_err(failed)?));
+        engine.attach(port, Box::new(capture.map_err(failed)?));
     }
     let mut summary = Summary::new(&names);
-    let release = |stage: &mut OfflineEngine, summary: &mut Summary, limit| {
-        while let Some((out, dropped)) = stage.release(limit, |time| tape.set(time)) {
+    let release = |engine: &mut OfflineEngine, summary: &mut Summary, limit| {
+        while let Some((out, dropped)) = engine.release(limit, |time| clock.set(time)) {
             summary.count_results(&out, dropped);
         }
     };
     while let Some(mut frame) = merge.next_frame()? {
-        release(&mut stage, &mut summary, frame.time);
+        release(&mut engine, &mut summary, frame.time);
         crate::addresses::complete(&model, Some(frame.port), &mut frame.bytes);
-        tape.set(frame.time);
-        let fate = stage.take(&model, &frame);
-        check_written(options, &names, &tape)?;
+        clock.set(frame.time);
+        let outcome = engine.take(&model, &frame);
+        check_written(options, &names, &clock)?;
         if options.json {
-            Line::new(&names, &frame, &fate).write_to(lines).map_err(Error::Lines)?;
+            Line::new(&names, &frame, &outcome).write_to(lines).map_err(Error::Lines)?;
         }
-        summary.count(&frame, &fate);
+        summary.count(&frame, &outcome);
     }
-    release(&mut stage, &mut summary, Nanos(u64::MAX));
-    stage.close();
-    check_written(options, &names, &tape)?;
+    release(&mut engine, &mut summary, Nanos(u64::MAX));
+    engine.close();
+    check_written(options, &names, &clock)?;
     lines.flush().map_err(Error::Lines)?;
     Ok(summary)
 }
 
-/// The names of all ports that frames come in by, and of peers, by number.
+/// The names of all ports and peers, by number.
 type Names = BTreeMap<PortId, String>;
 
 fn names(model: &Model) -> Names {
     model.ports().map(|(port, name)| (port, name.to_owned())).collect()
 }
 
-/// The ports that are captures. What peers send and get is in that of the underlay.
+/// The ports that are backed by captures. The traffic of peers is in the underlay's.
 fn captures(model: &Model) -> impl Iterator<Item = (PortId, &str)> {
     model.ports().filter(|(_, name)| !model.peers.contains_key(*name))
 }
@@ -211,22 +210,21 @@ fn output(options: &Options, port: &str) -> PathBuf {
     options.out.join(format!("{port}.pcap"))
 }
 
-/// Whether both paths lead to one file that exists.
-fn is_same(one: &Path, other: &Path) -> bool {
-    matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
+fn is_same(path: &Path, other: &Path) -> bool {
+    matches!((path.canonicalize(), other.canonicalize()), (Ok(path), Ok(other)) if path == other)
 }
 
-fn check_written(options: &Options, names: &Names, tape: &ReplayClock) -> Result<(), Error> {
-    let Some((port, source)) = tape.failure() else { return Ok(()) };
+fn check_written(options: &Options, names: &Names, clock: &ReplayClock) -> Result<(), Error> {
+    let Some((port, source)) = clock.failure() else { return Ok(()) };
     let name = names.get(&port).map_or("", String::as_str);
     Err(Error::File { file: output(options, name), source })
 }
 
-fn known(ports: &[String]) -> String {
+fn list_ports(ports: &[String]) -> String {
     const SHOWN: usize = 8;
     match ports.len() {
         0 => "; it has none".to_owned(),
-        more if more > SHOWN => format!("; it has {}, ...", ports[..SHOWN].join(", ")),
+        count if count > SHOWN => format!("; it has {}, ...", ports[..SHOWN].join(", ")),
         _ => format!("; it has {}", ports.join(", ")),
     }
 }

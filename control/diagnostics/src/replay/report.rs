@@ -16,30 +16,30 @@ use super::engine::FrameOutcome;
 use super::merge::Frame;
 use crate::trace::{explain, verdict_word};
 
-/// One frame that came in, as a line of JSON.
+/// The JSON line of one input frame.
 #[derive(Debug, Serialize)]
 pub(super) struct Line<'a> {
     /// Nanoseconds since 1970.
     time: u64,
     port: &'a str,
-    /// How many frames came in by the port before.
+    /// The number of earlier frames on the port.
     index: u64,
     verdict: &'static str,
-    /// Why something of it was dropped.
+    /// The drop reason of the frame or a copy.
     reason: Option<&'static str>,
-    /// The ports that its copies left by.
+    /// The egress ports.
     to: Vec<&'a str>,
 }
 
 impl<'a> Line<'a> {
-    pub(super) fn new(names: &'a Names, frame: &Frame, fate: &FrameOutcome) -> Self {
+    pub(super) fn new(names: &'a Names, frame: &Frame, outcome: &FrameOutcome) -> Self {
         Self {
             time: frame.time.0,
             port: name(names, frame.port),
             index: frame.index,
-            verdict: verdict_word(fate.verdict),
-            reason: fate.reason.map(|reason| explain(reason).0),
-            to: fate.to.iter().map(|&port| name(names, port)).collect(),
+            verdict: verdict_word(outcome.verdict),
+            reason: outcome.reason.map(|reason| explain(reason).0),
+            to: outcome.to.iter().map(|&port| name(names, port)).collect(),
         }
     }
 
@@ -49,27 +49,27 @@ impl<'a> Line<'a> {
     }
 }
 
-/// What a replay came to. Its `Display` is for people.
+/// The totals of a replay. `Display` formats them as a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
     /// The times of the first and of the last frame.
     pub span: Option<(Nanos, Nanos)>,
     /// Every port of the configuration, by number.
     pub ports: BTreeMap<PortId, PortSummary>,
-    /// Frames for heddle's own host stack.
+    /// The number of frames punted to heddle's host stack.
     pub punted: u64,
-    /// Frames of which something was dropped, by reason.
+    /// The number of frames with a drop, by reason.
     pub dropped: BTreeMap<Reason, u64>,
 }
 
-/// What came and went by one port.
+/// The frame counts of one port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortSummary {
     /// The port's name.
     pub name: String,
-    /// Frames that came in by it.
+    /// Frames received.
     pub frames_in: u64,
-    /// Frames that left by it.
+    /// Frames transmitted.
     pub frames_out: u64,
 }
 
@@ -82,15 +82,14 @@ impl Summary {
         Self { span: None, ports, punted: 0, dropped: BTreeMap::new() }
     }
 
-    pub(super) fn count(&mut self, frame: &Frame, fate: &FrameOutcome) {
+    pub(super) fn count(&mut self, frame: &Frame, outcome: &FrameOutcome) {
         let first = self.span.map_or(frame.time, |(first, _)| first);
         self.span = Some((first, frame.time));
         self.ports.entry(frame.port).and_modify(|port| port.frames_in += 1);
-        self.punted += u64::from(matches!(fate.verdict, Verdict::Punt(_)));
-        self.count_results(fate.to.iter().chain(&fate.answers), fate.reason);
+        self.punted += u64::from(matches!(outcome.verdict, Verdict::Punt(_)));
+        self.count_results(outcome.to.iter().chain(&outcome.answers), outcome.reason);
     }
 
-    /// Counts frames that have left by ports, and drops.
     pub(super) fn count_results<'p>(
         &mut self,
         out: impl IntoIterator<Item = &'p PortId>,

@@ -45,37 +45,40 @@ const PORTS: [(&str, &[&str]); 3] =
 const W1: [u8; 6] = [2, 0, 0, 0, 9, 1];
 const W2: [u8; 6] = [2, 0, 0, 0, 9, 2];
 const GATEWAY: [u8; 6] = [2, 0x42, 10, 0, 9, 1];
-/// A station behind a port of `lan` that the configuration does not know.
-const STRANGER: [u8; 6] = [2, 0, 0, 0, 7, 7];
+const UNKNOWN_HOST: [u8; 6] = [2, 0, 0, 0, 7, 7];
 const V6: [u8; 16] = Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 0x11).octets();
 const V6_GATEWAY: [u8; 16] = Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 1).octets();
 
-/// The time of all captures' beginning, in seconds.
+/// The start time of all captures, in seconds.
 const START: u64 = 1_700_000_000;
 
 /// One frame of the corpus: port, nanoseconds since the start, bytes.
-type Shot = (&'static str, u64, Vec<u8>);
+type InputFrame = (&'static str, u64, Vec<u8>);
 
-struct Scene {
+struct Replay {
     dir: TempDir,
     options: Options,
 }
 
-impl Scene {
-    /// Writes the configuration, and one capture for each port that frames come in by.
-    fn new(shots: &[Shot]) -> Self {
-        Self::with(&configuration(), shots)
+impl Replay {
+    /// Writes the configuration, and one capture for each ingress port.
+    fn new(frames_in: &[InputFrame]) -> Self {
+        Self::with(&configuration(), frames_in)
     }
 
-    fn with(configuration: &str, shots: &[Shot]) -> Self {
+    fn with(configuration: &str, frames_in: &[InputFrame]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("heddle.toml");
         std::fs::write(&config, configuration).unwrap();
         let mut inputs: Vec<Input> = Vec::new();
-        for &(port, ..) in shots {
+        for &(port, ..) in frames_in {
             if inputs.iter().all(|input| input.port != port) {
                 let file = dir.path().join(format!("{port}.in"));
-                std::fs::write(&file, capture(shots.iter().filter(|shot| shot.0 == port))).unwrap();
+                std::fs::write(
+                    &file,
+                    capture(frames_in.iter().filter(|frame_in| frame_in.0 == port)),
+                )
+                .unwrap();
                 inputs.push(Input { port: port.to_owned(), file });
             }
         }
@@ -90,8 +93,8 @@ impl Scene {
         (summary, String::from_utf8(lines).unwrap())
     }
 
-    /// What left by a port: nanoseconds since the start, and bytes.
-    fn left_by(&self, port: &str) -> Vec<(u64, Vec<u8>)> {
+    /// The frames that left by a port, each with its nanoseconds since the start.
+    fn output_of(&self, port: &str) -> Vec<(u64, Vec<u8>)> {
         let file = File::open(self.options.out.join(format!("{port}.pcap"))).unwrap();
         let mut reader = PcapReader::new(file).unwrap();
         let mut frames = Vec::new();
@@ -129,10 +132,10 @@ fn configuration() -> String {
     text
 }
 
-fn capture<'a>(shots: impl Iterator<Item = &'a Shot>) -> Vec<u8> {
+fn capture<'a>(frames_in: impl Iterator<Item = &'a InputFrame>) -> Vec<u8> {
     let header = PcapHeader { ts_resolution: TsResolution::NanoSecond, ..PcapHeader::default() };
     let mut writer = PcapWriter::with_header(Vec::new(), header).unwrap();
-    for (_, at, bytes) in shots {
+    for (_, at, bytes) in frames_in {
         let time = Duration::from_secs(START) + Duration::from_nanos(*at);
         let length = u32::try_from(bytes.len()).unwrap();
         writer.write_packet(&PcapPacket::new(time, length, bytes)).unwrap();
@@ -140,7 +143,6 @@ fn capture<'a>(shots: impl Iterator<Item = &'a Shot>) -> Vec<u8> {
     writer.into_writer()
 }
 
-/// A UDP datagram of an odd length.
 fn udp(source: [u8; 6], destination: [u8; 6], from: [u8; 4], to: [u8; 4]) -> Vec<u8> {
     let mut frame = Vec::new();
     let builder = PacketBuilder::ethernet2(source, destination).ipv4(from, to, 64).udp(67, 257);
@@ -191,8 +193,8 @@ fn echo_v6(source: [u8; 6], from: [u8; 16]) -> Vec<u8> {
 
 const SECOND: u64 = 1_000_000_000;
 
-/// Every fate of a frame in the three networks, ageing included.
-fn corpus() -> Vec<Shot> {
+/// Frames that cover every verdict in the three networks, and ageing.
+fn corpus() -> Vec<InputFrame> {
     let (w1, gateway) = ([10, 0, 9, 11], [10, 0, 9, 1]);
     let known = [2, 0, 0, 0, 7, 2];
     let alone = [2, 0, 0, 0, 8, 1];
@@ -211,20 +213,19 @@ fn corpus() -> Vec<Shot> {
         ("w1", 11, udp(W1, W1, w1, w1)),
         ("alone-1", 20, udp(alone, [2, 0, 0, 0, 8, 2], [10, 0, 8, 11], [10, 0, 8, 12])),
         ("alone-1", 21, arp_request(alone, [10, 0, 8, 11], [10, 0, 8, 12])),
-        ("a", 30, udp(STRANGER, known, [192, 0, 2, 7], [192, 0, 2, 2])),
-        ("b", SECOND, udp(known, STRANGER, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("b", 300 * SECOND, udp(known, STRANGER, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("b", 301 * SECOND, udp(known, STRANGER, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("c", 301 * SECOND, udp(STRANGER, known, [192, 0, 2, 7], [192, 0, 2, 2])),
-        ("b", 302 * SECOND, udp(known, STRANGER, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("a", 30, udp(UNKNOWN_HOST, known, [192, 0, 2, 7], [192, 0, 2, 2])),
+        ("b", SECOND, udp(known, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("b", 300 * SECOND, udp(known, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("b", 301 * SECOND, udp(known, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("c", 301 * SECOND, udp(UNKNOWN_HOST, known, [192, 0, 2, 7], [192, 0, 2, 2])),
+        ("b", 302 * SECOND, udp(known, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
     ]
 }
 
-/// What one frame comes to: port, index, verdict, reason, and where copies went.
+/// A frame's expected port, index, verdict, drop reason and egress ports.
 type Expected = (&'static str, u64, &'static str, Option<&'static str>, &'static [&'static str]);
 
-/// What the corpus comes to.
-const FATES: [Expected; 20] = [
+const EXPECTED: [Expected; 20] = [
     ("w1", 0, "forward", None, &["w2"]),
     ("w1", 1, "flood", None, &["w2", "w3"]),
     ("w1", 2, "reply", None, &["w1"]),
@@ -242,33 +243,33 @@ const FATES: [Expected; 20] = [
     ("a", 0, "forward", None, &["b"]),
     ("b", 0, "forward", None, &["a"]),
     ("b", 1, "forward", None, &["a"]),
-    // Heard 301 s ago, which is more than the network's ageing time.
+    // Last seen 301 s ago, which exceeds the network's ageing time.
     ("b", 2, "flood", None, &["a", "c"]),
     ("c", 0, "forward", None, &["b"]),
     ("b", 3, "forward", None, &["c"]),
 ];
 
-/// Compares the lines with what frames should come to, in the order of their times.
+/// Compares the JSON lines with the expected outcomes, in time order.
 #[track_caller]
-fn assert_fates(shots: &[Shot], fates: &[Expected], lines: &str) {
-    let mut timed: Vec<_> = shots.iter().map(|shot| shot.1).collect();
+fn assert_outcomes(frames_in: &[InputFrame], outcomes: &[Expected], lines: &str) {
+    let mut timed: Vec<_> = frames_in.iter().map(|frame_in| frame_in.1).collect();
     timed.sort_unstable();
-    let expected = timed.iter().zip(fates).map(|(at, (port, index, verdict, reason, to))| {
+    let expected = timed.iter().zip(outcomes).map(|(at, (port, index, verdict, reason, to))| {
         let time = START * SECOND + at;
         json!({ "time": time, "port": port, "index": index, "verdict": verdict, "reason": reason,
             "to": to })
     });
     let found: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(found, expected.collect::<Vec<_>>());
-    assert_eq!(shots.len(), fates.len());
+    assert_eq!(frames_in.len(), outcomes.len());
 }
 
 #[test]
-fn every_frame_gets_its_line() {
+fn every_frame_gets_a_json_line() {
     let corpus = corpus();
-    let scene = Scene::new(&corpus);
-    let (summary, lines) = scene.run();
-    assert_fates(&corpus, &FATES, &lines);
+    let replay = Replay::new(&corpus);
+    let (summary, lines) = replay.run();
+    assert_outcomes(&corpus, &EXPECTED, &lines);
     assert_eq!(summary.punted, 1);
     assert_eq!(summary.dropped.values().sum::<u64>(), 6);
     let text = summary.to_string();
@@ -277,20 +278,20 @@ fn every_frame_gets_its_line() {
 }
 
 #[test]
-fn what_leaves_is_in_the_captures() {
-    let scene = Scene::new(&corpus());
-    scene.run();
+fn transmitted_frames_are_written_to_captures() {
+    let replay = Replay::new(&corpus());
+    replay.run();
     let corpus = corpus();
-    let untouched = |shots: &[usize]| -> Vec<_> {
-        shots.iter().map(|&shot| (corpus[shot].1, corpus[shot].2.clone())).collect()
+    let untouched = |frames_in: &[usize]| -> Vec<_> {
+        frames_in.iter().map(|&frame_in| (corpus[frame_in].1, corpus[frame_in].2.clone())).collect()
     };
-    assert_eq!(scene.left_by("w2"), untouched(&[0, 1]));
-    assert_eq!(scene.left_by("w3"), untouched(&[1]));
-    assert_eq!(scene.left_by("alone-2"), []);
-    assert_eq!(scene.left_by("a"), untouched(&[15, 16, 17]));
-    assert_eq!(scene.left_by("c"), untouched(&[17, 19]));
-    // In place, and by the host stack.
-    let replies = scene.left_by("w1");
+    assert_eq!(replay.output_of("w2"), untouched(&[0, 1]));
+    assert_eq!(replay.output_of("w3"), untouched(&[1]));
+    assert_eq!(replay.output_of("alone-2"), []);
+    assert_eq!(replay.output_of("a"), untouched(&[15, 16, 17]));
+    assert_eq!(replay.output_of("c"), untouched(&[17, 19]));
+    // Replies made in place, and one from the host stack.
+    let replies = replay.output_of("w1");
     assert_eq!(replies.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [2, 3, 4, 5, 8]);
     for (_, reply) in replies {
         assert_eq!((&reply[..6], &reply[6..12]), (&W1[..], &GATEWAY[..]));
@@ -300,10 +301,10 @@ fn what_leaves_is_in_the_captures() {
 #[test]
 fn two_runs_give_the_same_bytes() {
     let mut runs = (0..2).map(|_| {
-        let scene = Scene::new(&corpus());
-        let (summary, lines) = scene.run();
+        let replay = Replay::new(&corpus());
+        let (summary, lines) = replay.run();
         let read =
-            |port: &&str| std::fs::read(scene.options.out.join(format!("{port}.pcap"))).unwrap();
+            |port: &&str| std::fs::read(replay.options.out.join(format!("{port}.pcap"))).unwrap();
         let captures: Vec<_> = PORTS.iter().flat_map(|(_, ports)| ports.iter().map(read)).collect();
         (summary, lines, captures)
     });
@@ -313,28 +314,28 @@ fn two_runs_give_the_same_bytes() {
 }
 
 #[test]
-fn equal_times_go_by_the_order_of_the_arguments() {
+fn equal_timestamps_keep_the_order_of_the_inputs() {
     let frame = |source: u8| udp([2, 0, 0, 0, 7, source], [0xff; 6], [0; 4], [255; 4]);
-    let shots =
+    let frames_in =
         vec![("b", 5, frame(2)), ("a", 5, frame(1)), ("a", 4, frame(1)), ("c", 5, frame(3))];
-    let mut scene = Scene::new(&shots);
-    let order = |scene: &Scene| -> Vec<String> {
-        let (_, lines) = scene.run();
+    let mut replay = Replay::new(&frames_in);
+    let order = |replay: &Replay| -> Vec<String> {
+        let (_, lines) = replay.run();
         let port = |line| serde_json::from_str::<Value>(line).unwrap()["port"].to_string();
         lines.lines().map(port).collect()
     };
-    // A time that steps back inside a capture counts as the one before.
-    assert_eq!(order(&scene), ["\"b\"", "\"a\"", "\"a\"", "\"c\""]);
-    scene.options.inputs.reverse();
-    assert_eq!(order(&scene), ["\"c\"", "\"a\"", "\"a\"", "\"b\""]);
+    // A timestamp that steps back within a capture counts as the previous one.
+    assert_eq!(order(&replay), ["\"b\"", "\"a\"", "\"a\"", "\"c\""]);
+    replay.options.inputs.reverse();
+    assert_eq!(order(&replay), ["\"c\"", "\"a\"", "\"a\"", "\"b\""]);
 }
 
 #[test]
-fn mistakes_are_named() {
-    let mut scene = Scene::new(&corpus());
+fn invalid_inputs_give_specific_errors() {
+    let mut replay = Replay::new(&corpus());
     let fails = |options: &Options| run(options, &mut Vec::new()).unwrap_err().to_string();
-    scene.options.inputs[0].port = "w9".to_owned();
-    let error = fails(&scene.options);
+    replay.options.inputs[0].port = "w9".to_owned();
+    let error = fails(&replay.options);
     assert!(
         error.starts_with(
             "the configuration has no port `w9`; it has _host.alone, _host.web, _outside, a,"
@@ -342,34 +343,34 @@ fn mistakes_are_named() {
         "{error}"
     );
 
-    scene.options.inputs[0].port = "w1".to_owned();
-    let snapped = scene.dir.path().join("snapped.pcap");
+    replay.options.inputs[0].port = "w1".to_owned();
+    let snapped = replay.dir.path().join("snapped.pcap");
     let mut file = capture(corpus()[..2].iter());
     let second_original_length = file.len() - corpus()[1].2.len() - 4;
     file[second_original_length] = 1;
     std::fs::write(&snapped, file).unwrap();
-    scene.options.inputs[0].file = snapped.clone();
-    let error = fails(&scene.options);
+    replay.options.inputs[0].file = snapped.clone();
+    let error = fails(&replay.options);
     assert!(
         error.starts_with(&format!("{}: record 2: it holds 42 of", snapped.display())),
         "{error}"
     );
 
-    scene.options.inputs[0].file = scene.dir.path().join("none.pcap");
-    assert!(fails(&scene.options).contains("none.pcap: No such file"));
+    replay.options.inputs[0].file = replay.dir.path().join("none.pcap");
+    assert!(fails(&replay.options).contains("none.pcap: No such file"));
     assert!("web-1".parse::<Input>().is_err() && "=x".parse::<Input>().is_err());
     let input = Input { port: "web-1".to_owned(), file: "a=b.pcap".into() };
     assert_eq!("web-1=a=b.pcap".parse(), Ok(input));
 }
 
 #[test]
-fn a_capture_is_never_written_over_itself() {
-    let mut scene = Scene::new(&corpus());
-    std::fs::create_dir(&scene.options.out).unwrap();
-    let file = scene.options.out.join("w2.pcap");
-    std::fs::rename(&scene.options.inputs[0].file, &file).unwrap();
+fn input_capture_is_never_overwritten() {
+    let mut replay = Replay::new(&corpus());
+    std::fs::create_dir(&replay.options.out).unwrap();
+    let file = replay.options.out.join("w2.pcap");
+    std::fs::rename(&replay.options.inputs[0].file, &file).unwrap();
     let before = std::fs::read(&file).unwrap();
-    scene.options.inputs[0].file = scene.dir.path().join("out/../out/w2.pcap");
-    assert!(matches!(run(&scene.options, &mut Vec::new()), Err(Error::Overwritten(_))));
+    replay.options.inputs[0].file = replay.dir.path().join("out/../out/w2.pcap");
+    assert!(matches!(run(&replay.options, &mut Vec::new()), Err(Error::Overwritten(_))));
     assert_eq!(std::fs::read(&file).unwrap(), before);
 }

@@ -7,7 +7,7 @@ use pipelines::observe::trace::TraceEvent;
 use pipelines::packet::rewrite::Ends;
 use serde_json::{Value, json};
 
-use super::{FrameSummary, TraceLine, explain, outcome, reason, tag, verdict_word, word};
+use super::{FrameSummary, TraceLine, explain, kind_name, outcome, reason, tag, verdict_word};
 
 impl TraceLine<'_> {
     /// The record as an object with a `step` and that step's fields.
@@ -53,9 +53,9 @@ impl TraceLine<'_> {
             TraceEvent::Group { group, known } => {
                 json!({ "step": "group", "group": IpAddr::from(group).to_string(), "known": known })
             }
-            TraceEvent::Answered(kind) => json!({ "step": "answered", "kind": word(kind) }),
+            TraceEvent::Answered(kind) => json!({ "step": "answered", "kind": kind_name(kind) }),
             TraceEvent::Resolved { kind, mac } => {
-                json!({ "step": "resolved", "kind": word(kind), "mac": mac.to_string() })
+                json!({ "step": "resolved", "kind": kind_name(kind), "mac": mac.to_string() })
             }
             TraceEvent::Balanced { service, backend } => {
                 let [service, backend] =

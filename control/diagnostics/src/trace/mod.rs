@@ -29,7 +29,7 @@ pub struct Names {
     ports: HashMap<PortId, String>,
     networks: HashMap<SegmentId, String>,
     /// The segment of each endpoint.
-    places: HashMap<PortId, SegmentId>,
+    segments: HashMap<PortId, SegmentId>,
 }
 
 impl Names {
@@ -37,28 +37,32 @@ impl Names {
     pub fn of(model: &Model) -> Self {
         let ports = model.ports().map(|(id, name)| (id, name.to_owned()));
         let gateways = model.networks.values();
-        let gateways = gateways.map(|one| (one.host, format!("gateway of {}", one.spec.name)));
+        let gateways =
+            gateways.map(|network| (network.host, format!("gateway of {}", network.spec.name)));
         Self {
             ports: gateways.chain(ports).collect(),
             networks: model.segments(),
-            places: model.endpoints.values().map(|e| (e.id, e.segment)).collect(),
+            segments: model
+                .endpoints
+                .values()
+                .map(|endpoint| (endpoint.id, endpoint.segment))
+                .collect(),
         }
     }
 
-    /// A port's name; `port 7` if it has none any more.
+    /// A port's name; `port 7` if it no longer exists.
     pub fn port(&self, port: PortId) -> String {
         self.ports.get(&port).cloned().unwrap_or_else(|| format!("port {port}"))
     }
 
-    /// A network's name; `network 7` if it has none any more.
+    /// A network's name; `network 7` if it no longer exists.
     pub fn network(&self, segment: SegmentId) -> String {
         self.networks.get(&segment).cloned().unwrap_or_else(|| format!("network {segment}"))
     }
 
-    /// The name of the network that a port is in, if it is in one.
     fn network_of(&self, port: PortId) -> Option<String> {
-        let place = self.places.get(&port).filter(|segment| **segment != SegmentId::NONE);
-        place.map(|&segment| self.network(segment))
+        let segment = self.segments.get(&port).filter(|segment| **segment != SegmentId::NONE);
+        segment.map(|&segment| self.network(segment))
     }
 }
 
@@ -72,7 +76,6 @@ pub struct TraceLine<'a> {
     pub names: &'a Names,
 }
 
-/// The VLAN that a frame is tagged with.
 fn tag(tagging: Tagging) -> Option<u16> {
     match tagging {
         Tagging::Tagged(vid) => Some(vid.number()),
@@ -95,7 +98,6 @@ fn outcome(learned: Learned) -> (&'static str, Option<PortId>) {
     }
 }
 
-/// The word for a verdict, as in `--json` and in filters.
 pub(crate) fn verdict_word(verdict: Verdict) -> &'static str {
     match verdict {
         Verdict::Forward(_) => "forward",
@@ -107,14 +109,12 @@ pub(crate) fn verdict_word(verdict: Verdict) -> &'static str {
     }
 }
 
-/// Symbol and sentence of a reason. Every reason that is counted is explained; were one not, it
-/// would show as unknown.
+/// The symbol and the description of a drop reason, with a fallback for an unknown one.
 pub(crate) fn explain(reason: Reason) -> (&'static str, &'static str) {
     let known = drops::explanations().find(|known| known.reason == reason);
     known.map_or(("unknown", "Not explained."), |known| (known.symbol, known.sentence))
 }
 
-/// The cause of an ICMP error from the gateway.
 fn reason(cause: IcmpCause) -> &'static str {
     match cause {
         IcmpCause::TooBig(_) => "too big",
@@ -125,7 +125,7 @@ fn reason(cause: IcmpCause) -> &'static str {
     }
 }
 
-fn word(kind: Kind) -> &'static str {
+fn kind_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Arp => "arp",
         Kind::Ipv4 => "ip",
@@ -139,7 +139,7 @@ fn word(kind: Kind) -> &'static str {
 ///
 /// # Errors
 ///
-/// [`FilterError`] for the first word that is wrong.
+/// [`FilterError`] for the first invalid word.
 pub fn parse_filter<S: AsRef<str>>(words: &[S], model: &Model) -> Result<Filter, FilterError> {
     config::parse_filter(words, &|name| model.port(name))
 }
@@ -164,7 +164,7 @@ mod tests {
         Names {
             ports: HashMap::from([(PortId(1), "web-1".into()), (PortId(2), "web-2".into())]),
             networks: HashMap::from([(SegmentId(1), "web".into())]),
-            places: HashMap::from([(PortId(1), SegmentId(1))]),
+            segments: HashMap::from([(PortId(1), SegmentId(1))]),
         }
     }
 
@@ -237,8 +237,8 @@ mod tests {
                 and no ICMP error could be sent.",
             ),
         ];
-        for (told, line) in cases {
-            assert_eq!(TraceLine { told: &told, names: &names }.to_string(), line);
+        for (event, line) in cases {
+            assert_eq!(TraceLine { told: &event, names: &names }.to_string(), line);
         }
     }
 
@@ -247,7 +247,7 @@ mod tests {
         let names = names();
         let mac = MacAddr([2, 0, 0, 0, 7, 7]);
         let refused = TraceEvent::Refused(EGRESS, Verdict::Drop(drops::STALE_EGRESS));
-        let told = [
+        let cases = [
             (
                 TraceEvent::Learned(Learned::Evicted { from: PortId(1) }),
                 json!({ "step": "learned", "outcome": "made_room_by_taking", "from": "web-1" }),
@@ -275,11 +275,11 @@ mod tests {
                 "port": "web-2" }),
             ),
         ];
-        for (told, object) in told {
-            assert_eq!(TraceLine { told: &told, names: &names }.to_json(), object);
+        for (event, object) in cases {
+            assert_eq!(TraceLine { told: &event, names: &names }.to_json(), object);
         }
-        let told = entered();
-        let json = TraceLine { told: &told, names: &names }.to_json();
+        let event = entered();
+        let json = TraceLine { told: &event, names: &names }.to_json();
         assert_eq!((&json["time"], &json["port"]), (&json!(67_000_000_257_u64), &json!("web-1")));
         assert_eq!((&json["network"], &json["length"]), (&json!("web"), &json!(121)));
     }

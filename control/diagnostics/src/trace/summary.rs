@@ -6,7 +6,7 @@ use dataplane::memory::{Kind, Layers};
 use dataplane::wire::{arp, ethernet, icmp, ipv4, ipv6, protocol, udp};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
-/// The first bytes of a frame, and what parsing found in all of it.
+/// The first bytes of a frame, and the parsed layers of the whole frame.
 #[derive(Debug, Clone, Copy)]
 pub struct FrameSummary<'a> {
     /// The offsets of its headers.
@@ -16,7 +16,6 @@ pub struct FrameSummary<'a> {
 }
 
 impl FrameSummary<'_> {
-    /// The header at an offset, if the head reaches that far.
     fn at<T>(&self, offset: u8) -> Option<&T>
     where
         T: FromBytes + KnownLayout + Immutable + Unaligned,
@@ -31,7 +30,7 @@ impl FrameSummary<'_> {
             return write!(f, " fragment or unknown");
         }
         match protocol {
-            // Both have their ports in the same place.
+            // TCP and UDP have their ports at the same offset.
             protocol::TCP | protocol::UDP => {
                 write!(f, " {}", if protocol == protocol::TCP { "tcp" } else { "udp" })?;
                 let Some(ports) = self.at::<udp::Header>(l4) else { return Ok(()) };
@@ -87,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_that_end_anywhere_are_shown() {
+    fn truncated_headers_are_formatted_without_a_panic() {
         let bytes = [0x45; 80];
         for kind in [Kind::Ipv4, Kind::Ipv6, Kind::Arp, Kind::Other, Kind::Malformed] {
             for protocol in [0, 1, 6, 17, 58, 67] {
@@ -104,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_arp_request_says_who_asks_for_whom() {
+    fn arp_request_shows_sender_and_target() {
         let mut bytes = [0; 42];
         let request = arp::Packet::request(
             dataplane::ids::MacAddr([2; 6]),

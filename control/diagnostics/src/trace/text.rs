@@ -9,11 +9,10 @@ use pipelines::observe::trace::TraceEvent;
 use pipelines::packet::rewrite::Ends;
 use pipelines::tables::fdb::Learned;
 
-use super::{FrameSummary, TraceLine, explain, outcome, reason, tag, word};
+use super::{FrameSummary, TraceLine, explain, kind_name, outcome, reason, tag};
 
 impl TraceLine<'_> {
-    /// The line without its timestamp.
-    pub(crate) fn timeless(&self) -> String {
+    pub(crate) fn without_timestamp(&self) -> String {
         let line = self.to_string();
         match (self.told, line.split_once(' ')) {
             (TraceEvent::Entered { .. }, Some((_, rest))) => rest.to_owned(),
@@ -74,10 +73,10 @@ impl fmt::Display for TraceLine<'_> {
             TraceEvent::Admitted => write!(f, "  admit    source allowed"),
             TraceEvent::Ruled { number, of_network, allows } => {
                 let verdict = if allows { "allows" } else { "denies" };
-                let whose = if of_network { "the network" } else { "the endpoint" };
+                let owner = if of_network { "the network" } else { "the endpoint" };
                 match number {
                     Some(number) => {
-                        write!(f, "  rules    rule {} of {whose} {verdict} it", number + 1)
+                        write!(f, "  rules    rule {} of {owner} {verdict} it", number + 1)
                     }
                     None => write!(f, "  rules    no rule allows it"),
                 }
@@ -92,9 +91,11 @@ impl fmt::Display for TraceLine<'_> {
                 write!(f, "  group    {}", if known { "" } else { "no listeners for " })?;
                 write!(f, "{group}")
             }
-            TraceEvent::Answered(kind) => write!(f, "  answer   gateway replies ({})", word(kind)),
+            TraceEvent::Answered(kind) => {
+                write!(f, "  answer   gateway replies ({})", kind_name(kind))
+            }
             TraceEvent::Resolved { kind, mac } => {
-                write!(f, "  resolve  proxy reply ({}): target is at {mac}", word(kind))
+                write!(f, "  resolve  proxy reply ({}): target is at {mac}", kind_name(kind))
             }
             TraceEvent::Balanced { service, backend } => {
                 let [service, backend] = [service, backend].map(SocketAddr::from);

@@ -5,37 +5,37 @@ use dataplane::time::Tick;
 use super::{Connection, Event, IdleTimeout, Lookup, Table, Target};
 use crate::packet::address::Socket;
 
-/// That of hop-by-hop options, which no connection has.
+/// The protocol number of hop-by-hop options, which no connection uses.
 pub(super) const PROTOCOL: u8 = 0;
 
 impl Table {
-    /// The backend that the client's last connection to this service went to, if that still counts.
-    pub fn last(&self, question: &Lookup, now: Tick) -> Option<Socket> {
-        let Target::ToService(service) = question.way else { return None };
-        let found = self.find(&about(question, service), now)?;
+    /// The backend of the client's last connection to this service, unless the affinity has expired.
+    pub fn last(&self, lookup: &Lookup, now: Tick) -> Option<Socket> {
+        let Target::ToService(service) = lookup.way else { return None };
+        let found = self.find(&affinity_key(lookup, service), now)?;
         Some(found.connection.backend)
     }
 
-    /// Remembers where a client's new connection went, for as long.
+    /// Records the backend of a client's new connection, with the affinity timeout `idle`.
     pub fn remember(&self, connection: &Connection, idle: IdleTimeout, now: Tick) {
         let Connection { segment, protocol, client, service, backend, .. } = *connection;
-        let question = Lookup { segment, protocol, client, way: Target::ToService(service) };
-        let question = about(&question, service);
-        if let Some(found) = self.find(&question, now) {
+        let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
+        let lookup = affinity_key(&lookup, service);
+        if let Some(found) = self.find(&lookup, now) {
             if found.connection.backend == backend {
                 return found.note(Event::Spoken, now);
             }
             found.end();
         }
-        let Lookup { protocol, client, .. } = question;
+        let Lookup { protocol, client, .. } = lookup;
         let last = Connection { protocol, client, source: client.port, idle, ..*connection };
-        // Without it, the client's next one goes where its address leads.
+        // If this fails, the client's next connection is balanced by its address.
         let _ = self.insert(&last, now);
     }
 }
 
-/// All of a client's connections to a service are one here.
-fn about(question: &Lookup, service: Socket) -> Lookup {
-    let client = Socket { port: service.port, ..question.client };
-    Lookup { protocol: PROTOCOL, client, ..*question }
+/// The key of the affinity entry, which all of a client's connections to a service share.
+fn affinity_key(lookup: &Lookup, service: Socket) -> Lookup {
+    let client = Socket { port: service.port, ..lookup.client };
+    Lookup { protocol: PROTOCOL, client, ..*lookup }
 }

@@ -7,16 +7,16 @@ use dataplane::sync::Ordering;
 use super::IdleTimeout;
 use crate::packet::address::{Address, Socket};
 
-/// A connection of a client to a service and the backend that it was given, or to a backend itself.
+/// A conntrack entry: a client's connection to a service with its chosen backend, or directly to a backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Connection {
-    /// The network of all three.
+    /// The network of the connection.
     pub segment: SegmentId,
     /// The transport protocol.
     pub protocol: u8,
     /// The initiator.
     pub client: Socket,
-    /// The client's port as the backend sees it: its own, unless another connection has that.
+    /// The client's port as the backend sees it. It is remapped if another connection uses the original port.
     pub source: u16,
     /// The client's destination: a virtual IP address with the service's port, or else the backend.
     pub service: Socket,
@@ -33,7 +33,7 @@ pub struct Connection {
 pub enum Target {
     /// From a client to this address of a service.
     ToService(Socket),
-    /// From this backend to a client, by the port that it sees.
+    /// From this backend to a client, at the translated source port.
     FromBackend(Socket),
 }
 
@@ -42,11 +42,11 @@ pub enum Target {
 pub struct Lookup {
     /// The packet's network.
     pub segment: SegmentId,
-    /// Its transport protocol.
+    /// The transport protocol.
     pub protocol: u8,
-    /// The client, if the packet belongs to a connection.
+    /// The client's address and port.
     pub client: Socket,
-    /// Its direction, and the other end.
+    /// The packet's direction, and the other end.
     pub way: Target,
 }
 
@@ -54,18 +54,16 @@ pub struct Lookup {
 pub(super) const MAC_MASK: u64 = 0xffff_ffff_ffff;
 
 impl Connection {
-    /// Whether it leads to the backend's own address.
+    /// Whether the client connects to the backend's own address, without DNAT.
     pub fn is_direct(&self) -> bool {
         self.service == self.backend
     }
 
-    /// The lookup of the client's packets.
     pub(super) const fn request(&self) -> Lookup {
         let Self { segment, protocol, client, service, .. } = *self;
         Lookup { segment, protocol, client, way: Target::ToService(service) }
     }
 
-    /// The lookup of the backend's packets.
     pub(super) const fn reply(&self) -> Lookup {
         let Self { segment, protocol, client, source, backend, .. } = *self;
         let client = Socket { port: source, ..client };
@@ -80,16 +78,16 @@ impl Connection {
         let (client, service, backend) = (address(0), address(2), address(4));
         let [client_port, service_port, backend_port, segment] = quarters(word(6));
         let last = word(7);
-        let [protocol, rest, ..] = last.to_be_bytes();
+        let [protocol, flags, ..] = last.to_be_bytes();
         Self {
             segment: SegmentId(segment),
             protocol,
             client: Socket { address: client, port: client_port },
-            source: source(client_port, rest & 3),
+            source: source(client_port, flags & 3),
             service: Socket { address: service, port: service_port },
             backend: Socket { address: backend, port: backend_port },
             station: MacAddr::from_u64(last & MAC_MASK),
-            idle: IdleTimeout::from_bits(rest >> 2),
+            idle: IdleTimeout::from_bits(flags >> 2),
         }
     }
 
@@ -100,8 +98,8 @@ impl Connection {
         let [e, f] = self.backend.address.to_words();
         let ports = [self.client.port, self.service.port, self.backend.port, self.segment.0];
         let ports = ports.into_iter().fold(0, |word, port| word << 16 | u64::from(port));
-        let rest = self.idle.to_bits() << 2 | u8::from(self.source != self.client.port);
-        let last = u64::from(self.protocol) << 56 | u64::from(rest) << 48 | self.station.to_u64();
+        let flags = self.idle.to_bits() << 2 | u8::from(self.source != self.client.port);
+        let last = u64::from(self.protocol) << 56 | u64::from(flags) << 48 | self.station.to_u64();
         for (word, value) in line.0.iter().zip([a, b, c, d, e, f, ports, last]) {
             word.store(value, Ordering::Relaxed);
         }
@@ -112,12 +110,12 @@ impl Lookup {
     #[inline(always)]
     pub(super) fn matches(&self, connection: &Connection) -> bool {
         let Connection { segment, protocol, client, source, service, backend, .. } = *connection;
-        let (port, own, other) = match self.way {
+        let (port, wanted, stored) = match self.way {
             Target::ToService(wanted) => (client.port, wanted, service),
             Target::FromBackend(wanted) => (source, wanted, backend),
         };
         // No branch for each field: an entry with the right tag nearly always matches.
-        own.is(other)
+        wanted.is(stored)
             & Socket { port, ..client }.is(self.client)
             & (self.segment.0 == segment.0)
             & (self.protocol == protocol)

@@ -12,11 +12,11 @@ use super::{Connection, IdleTimeout, Lookup, Phase, Slot, State, Table, affinity
 use crate::packet::address::Address;
 use crate::tables::maglev::mix;
 
-/// For how many seconds an ended entry applies to UDP, and to a sender that is no backend any more. Their
-/// later packets may be those of a direct flow between the same ports.
+/// The seconds for which an ended entry still applies to UDP, and to a sender that is no longer a backend. Later
+/// packets may belong to a direct flow between the same ports.
 pub const LINGER: u32 = 60;
 
-/// By a hash of a backend's address, until when its aborted entries apply.
+/// The time until which a backend's aborted entries apply, by a hash of its address.
 pub(super) struct Aborts(Box<[AtomicU32; 1024]>);
 
 impl Default for Aborts {
@@ -26,7 +26,7 @@ impl Default for Aborts {
 }
 
 impl Aborts {
-    /// Has no effect unless the entry is aborted.
+    /// Records the backend of an aborted entry, and ignores other entries.
     pub(super) fn record(&self, connection: &Connection, state: State) {
         if state.is_aborted() {
             let until = state.until().after(LINGER);
@@ -45,7 +45,7 @@ impl Aborts {
 pub struct Expired {
     /// The established TCP connections that have expired since the last call, with their last phases.
     pub connections: Vec<(Connection, Phase)>,
-    /// No other entry that is in the table now expires within so many seconds.
+    /// No other current entry expires within this many seconds.
     pub next_in: u32,
 }
 
@@ -80,22 +80,24 @@ impl Table {
         }
     }
 
-    /// Ends the entries that `keep` refuses. Returns the established, translated TCP connections among them.
+    /// Ends the entries that `keep` rejects. Returns the established, translated TCP connections among them.
     pub fn abort(&self, now: Tick, keep: impl Fn(&Connection) -> bool) -> Vec<(Connection, Phase)> {
-        let is_refused = |one: &Connection| one.protocol != affinity::PROTOCOL && !keep(one);
+        let is_rejected = |connection: &Connection| {
+            connection.protocol != affinity::PROTOCOL && !keep(connection)
+        };
         let mut aborted = Vec::new();
         for (slot, mut state) in self.slots() {
-            // Until no packet changes its state meanwhile.
-            while let Some(found) = self.look(slot, state, now, is_refused) {
+            // Retry if a packet changes the state concurrently.
+            while let Some(found) = self.live_entry(slot, state, now, is_rejected) {
                 let (connection, old) = (found.connection, found.state);
-                // A direct connection goes on without its entry.
-                let is_cut = !old.phase().is_over() && !connection.is_direct();
-                let new = if is_cut { old.aborted(now) } else { old.ended() };
+                // A direct connection continues without its entry.
+                let needs_abort = !old.phase().is_over() && !connection.is_direct();
+                let new = if needs_abort { old.aborted(now) } else { old.ended() };
                 self.aborts.record(&connection, new);
                 if self.exchange(slot, old, new) {
-                    // The probe of the backend's host looks like a second SYN-ACK.
+                    // The reset probe from the backend's host looks like a second SYN-ACK.
                     let is_probed = matches!(old.phase(), Phase::Doubted | Phase::DoneDoubted);
-                    if is_cut
+                    if needs_abort
                         && (old.is_established() || is_probed)
                         && connection.protocol == protocol::TCP
                     {
@@ -116,8 +118,9 @@ impl Table {
             if state.is_alive(now) {
                 // An entry that becomes established lives for the shortest idle timeout at least.
                 let shortest = const { IdleTimeout::at_least(0).seconds() };
-                let left = if state.is_established() { state.left(now) + 1 } else { shortest };
-                expired.next_in = expired.next_in.min(left);
+                let remaining =
+                    if state.is_established() { state.remaining(now) + 1 } else { shortest };
+                expired.next_in = expired.next_in.min(remaining);
             } else if state.is_established()
                 && let Some((connection, _)) = self.read_if_same(slot, state)
                 && self.exchange(slot, state, state.aborted(state.until()))
@@ -151,8 +154,8 @@ impl Table {
             _ => matches!(state.phase(), Phase::Opening | Phase::Open),
         };
         (state.is_aborted() || !state.is_alive(now) && was_open).then_some(())?;
-        let (connection, later) = self.read(slot);
-        (later == state && lookup.matches(&connection) && !connection.is_direct())
+        let (connection, current) = self.read(slot);
+        (current == state && lookup.matches(&connection) && !connection.is_direct())
             .then_some((connection, slot, state))
     }
 }

@@ -35,8 +35,8 @@ impl Key {
 
     #[inline(always)]
     pub(super) fn hash(&self, kind: Kind, lookup: &Lookup) -> Hash {
-        let Lookup { mut segment, protocol, client, way } = *lookup;
-        let (is_reply, mut other) = match way {
+        let Lookup { mut segment, protocol, client, way: target } = *lookup;
+        let (is_reply, mut other) = match target {
             Target::ToService(service) => (false, service),
             Target::FromBackend(backend) => (true, backend),
         };
@@ -47,8 +47,8 @@ impl Key {
         let ([a, b], [c, d], key) = (client.address.to_words(), other.address.to_words(), &self.0);
         let addresses = fold(a ^ key[0], b ^ key[1]) ^ fold(c ^ key[2], d ^ key[3]);
         let ports = u64::from(client.port) << 16 | u64::from(other.port);
-        let rest = u64::from(protocol) << 48 | u64::from(segment.0) << 32 | ports;
-        let hash = fold(fold(addresses ^ key[4], rest ^ key[5]), GOLDEN_RATIO);
+        let other_fields = u64::from(protocol) << 48 | u64::from(segment.0) << 32 | ports;
+        let hash = fold(fold(addresses ^ key[4], other_fields ^ key[5]), GOLDEN_RATIO);
         Hash(hash & !3 | u64::from(is_reply) << 1 | kind as u64)
     }
 
@@ -64,7 +64,7 @@ impl Hash {
         self.0 & 2 != 0
     }
 
-    /// Two numbers below `count`.
+    /// Derives two indices below `count`.
     #[inline(always)]
     pub(super) const fn choices(self, count: usize) -> [usize; 2] {
         let count = count as u64;
@@ -102,7 +102,7 @@ impl Kind {
     }
 }
 
-/// The two halves of the full product, combined.
+/// A folded multiplication: the XOR of the two halves of the 128-bit product.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "the lower half")]
 const fn fold(a: u64, b: u64) -> u64 {

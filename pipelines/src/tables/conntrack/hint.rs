@@ -13,7 +13,7 @@ use super::{Found, LINES, Lookup, Slot, State, Table, WAYS};
 pub struct Hint(u32);
 
 impl Hint {
-    /// No guess. No table has so many slots.
+    /// No hint. No table has this many slots.
     pub const NONE: Self = Self(u32::MAX);
 
     #[inline(always)]
@@ -28,7 +28,7 @@ impl Hint {
 }
 
 impl Table {
-    /// As [`Table::find`], after a look at the hint's slot.
+    /// As [`Table::find`], but tries the hinted slot first.
     #[inline(always)]
     pub fn find_near(&self, hint: Hint, lookup: &Lookup, now: Tick) -> Option<Found<'_>> {
         let found = self.find_at(hint, lookup, now);
@@ -39,7 +39,7 @@ impl Table {
     fn find_at(&self, hint: Hint, lookup: &Lookup, now: Tick) -> Option<Found<'_>> {
         let slot @ (bucket, way) = hint.slot();
         let state = State(self.lines.get(bucket * LINES)?.0[way].load(Ordering::Acquire));
-        self.look(slot, state, now, |connection| lookup.matches(connection))
+        self.live_entry(slot, state, now, |connection| lookup.matches(connection))
     }
 
     /// Not inlined and with a small result, so that a connection at the hint stays in registers.

@@ -30,7 +30,7 @@ impl Table {
         self.owner_word(number).inspect(|word| word.store(owner, Ordering::Relaxed));
     }
 
-    /// What [`Table::set_owner`] has recorded for a number, or zero.
+    /// The owner hash that [`Table::set_owner`] has recorded for a number, or zero.
     pub fn owner(&self, number: u16) -> u64 {
         self.owner_word(number).map_or(0, |word| word.load(Ordering::Relaxed))
     }
@@ -45,14 +45,15 @@ impl Table {
         self.add_all(entries, now)
     }
 
-    /// The same from lines with [`LAYOUT_2`], whose numbers are still valid and whose writers are paused.
+    /// As [`Table::import`], from lines with [`LAYOUT_2`]. Their network numbers are still valid, and their writers
+    /// are paused.
     pub fn import_layout_2(&self, from: &SharedLines, now: Tick) -> usize {
         let seed = from.notes().0[notes::SEED].load(Ordering::Relaxed);
         let slots =
             from.chunks_exact(1 + WAYS).flat_map(|bucket| bucket[0].0.iter().zip(&bucket[1..]));
         let entries = slots.filter_map(|(state, line)| {
             let state =
-                Some(State(state.load(Ordering::Acquire))).filter(|own| own.is_kept(now))?;
+                Some(State(state.load(Ordering::Acquire))).filter(|state| state.is_kept(now))?;
             let connection = Connection::read(line, |port, high| port ^ u16::from(high) << 14);
             let is_dnat = state.tag() == layout_2_tag(seed, &connection);
             Some((if is_dnat { Kind::Dnat } else { Kind::Snat }, connection, state))
@@ -60,11 +61,16 @@ impl Table {
         self.add_all(entries, now)
     }
 
-    /// A separate table with the live connections that `keep` accepts. `lines` are zeroed, and as many as these.
+    /// Copies the live connections that `keep` accepts to a new table. `lines` must be zeroed and of this table's
+    /// size.
     pub fn copy(&self, lines: SharedLines, now: Tick, keep: impl Fn(&Connection) -> bool) -> Self {
         let copy = Self::new(lines, self.lines.notes().0[notes::SEED].load(Ordering::Relaxed));
-        let kept = self.entries(now).filter(|(one, state)| state.is_alive(now) && keep(one));
-        copy.add_all(kept.map(|(one, state)| (Kind::of_tag(state.tag()), one, state)), now);
+        let kept =
+            self.entries(now).filter(|(connection, state)| state.is_alive(now) && keep(connection));
+        copy.add_all(
+            kept.map(|(connection, state)| (Kind::of_tag(state.tag()), connection, state)),
+            now,
+        );
         copy
     }
 
@@ -90,22 +96,22 @@ impl Table {
                 self.track(connection, now);
             }
             let [forward, reverse] = self.key.both(*kind, connection);
-            let new = |filling: State| filling.like(forward.tag(), *state);
+            let new = |filling: State| filling.copied_from(forward.tag(), *state);
             let added = self
                 .vacant(forward, now)
-                .map(|slot| self.fill(slot, reverse, connection, new, now));
+                .map(|(slot, old)| self.fill(slot, old, reverse, connection, new, now));
             !matches!(added, Some(Inserted::New(_))) && state.is_alive(now)
         };
         entries.filter(is_lost).count()
     }
 }
 
-/// The tag that layout 2 gives an entry, unless that is SNAT's.
+/// The tag that layout 2 gives a DNAT entry.
 fn layout_2_tag(seed: u64, connection: &Connection) -> u16 {
     let Connection { segment, protocol, client, .. } = *connection;
     let [high, low] = client.address.to_words();
-    let rest =
+    let other_fields =
         u64::from(client.port & 0x3fff) << 32 | u64::from(segment.0) << 8 | u64::from(protocol);
-    let hash = mix(mix(high ^ seed).wrapping_add(low) ^ rest.rotate_left(13));
+    let hash = mix(mix(high ^ seed).wrapping_add(low) ^ other_fields.rotate_left(13));
     (hash.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u16
 }

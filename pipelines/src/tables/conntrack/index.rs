@@ -14,7 +14,6 @@ use super::{Connection, Found, INDEX_LINES, LINES, Slot, Table, WAYS};
 const SLOT_MASK: u64 = 0xffff_ffff;
 
 impl Table {
-    /// The two index lines of a hash, by their numbers.
     #[inline(always)]
     pub(super) fn index_lines(&self, hash: Hash) -> [usize; 2] {
         hash.choices(self.buckets * INDEX_LINES)
@@ -51,32 +50,34 @@ impl Table {
         &self,
         hash: Hash,
         now: Tick,
-        is: impl Fn(&Connection) -> bool,
+        matches: impl Fn(&Connection) -> bool,
     ) -> Option<Found<'_>> {
-        self.find_indexed(hash, |slot| self.look(slot, self.state(slot), now, &is))
+        self.find_indexed(hash, |slot| self.live_entry(slot, self.state(slot), now, &matches))
     }
 
     /// The position of the word that a new connection gets. Both lines are locked.
     ///
     /// An ended connection with the same tuple is replaced, or a reused port would fill both lines.
-    pub(super) fn index_room(&self, hash: Hash, now: Tick) -> Option<usize> {
+    pub(super) fn free_index_position(&self, hash: Hash, now: Tick) -> Option<usize> {
         let lines = self.index_lines(hash).map(|line| line * WAYS..(line + 1) * WAYS);
         let word = |position: &usize| self.index_word(*position).load(Ordering::Acquire);
         let has_ended = |position: &usize| {
             self.slot_of(word(position)).is_none_or(|slot| !self.state(slot).is_alive(now))
         };
-        let all = || lines.clone().into_iter().flatten();
+        let positions = || lines.clone().into_iter().flatten();
         let empty = || {
-            let [first, second] = lines.clone().map(|line| line.filter(|one| word(one) == 0));
+            let [first, second] =
+                lines.clone().map(|line| line.filter(|position| word(position) == 0));
             let mut emptier =
                 if second.clone().count() > first.clone().count() { second } else { first };
             emptier.next()
         };
-        let replaced = all().find(|one| word(one) >> 32 == hash.long_tag() && has_ended(one));
-        replaced.or_else(empty).or_else(|| all().find(has_ended))
+        let replaced = positions()
+            .find(|position| word(position) >> 32 == hash.long_tag() && has_ended(position));
+        replaced.or_else(empty).or_else(|| positions().find(has_ended))
     }
 
-    /// Clears the word at a position, unless another slot has it by now.
+    /// Clears the word at a position, unless another slot has taken it.
     pub(super) fn unindex(&self, position: usize, slot: Slot) {
         if position < self.buckets * INDEX_LINES * WAYS {
             let word = self.index_word(position);

@@ -7,20 +7,20 @@ use dataplane::wire::protocol;
 use super::hash::{Hash, Kind};
 use super::{Connection, Found, Lookup, Slot, State, Table, probe};
 
-/// Ports below need a privilege (`net.ipv4.ip_unprivileged_port_start`).
+/// The lowest port that needs no privilege (`net.ipv4.ip_unprivileged_port_start`).
 pub(super) const UNPRIVILEGED: u16 = 1024;
-/// The most ports that are tried for one connection.
+/// The maximum number of ports that are tried for one connection.
 pub(super) const PORT_ATTEMPTS: usize = 64;
 
-/// What became of a new connection.
+/// The result of inserting a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use = "only what is in the table is translated on its way back"]
 pub enum Inserted {
-    /// It is in the table, perhaps with another source port.
+    /// The connection was inserted, possibly with a remapped source port.
     New(Connection),
-    /// Another worker has added it first, with this decision.
+    /// Another worker has inserted the same connection first, with this translation.
     Known(Connection),
-    /// No port was found that tells it from the other connections to the same backend.
+    /// No source port makes the connection unique at its backend.
     Clash,
     /// Both buckets are full of established connections.
     Full,
@@ -28,9 +28,8 @@ pub enum Inserted {
     Busy,
 }
 
-/// Why a connection cannot be added with one port.
-enum Refusal<'t> {
-    /// This connection has the port.
+enum InsertError<'t> {
+    /// This other connection uses the port.
     Taken(Found<'t>),
     NoRoom,
 }
@@ -39,13 +38,13 @@ impl Table {
     /// Adds a connection. A closed or half-open one is evicted if there is no other room, but never an
     /// established one.
     pub fn insert(&self, connection: &Connection, now: Tick) -> Inserted {
-        let own = connection.client.port;
+        let client_port = connection.client.port;
         // SCTP's checksum covers its ports, and cannot be updated incrementally.
         let attempts = if connection.protocol == protocol::SCTP { 1 } else { PORT_ATTEMPTS };
-        let nearby = (1..4).map(|high| own ^ high << 14).filter(|port| *port != 0);
+        let preferred = (1..4).map(|high| client_port ^ high << 14).filter(|port| *port != 0);
         let random = std::iter::once_with(|| self.key.hash(Kind::Dnat, &connection.request()));
         let random = random.flat_map(|hash| hash.ports(UNPRIVILEGED, u16::MAX));
-        let sources = [own].into_iter().chain(nearby).chain(random).take(attempts);
+        let sources = [client_port].into_iter().chain(preferred).chain(random).take(attempts);
         self.insert_first(
             Kind::Dnat,
             sources.map(|source| Connection { source, ..*connection }),
@@ -70,11 +69,11 @@ impl Table {
             // The variants of SNAT have different buckets, so another one may need no eviction.
             match self.try_insert(kind, &variant, kind == Kind::Dnat, now) {
                 Ok(inserted) => return inserted,
-                Err(Refusal::NoRoom) if kind == Kind::Dnat => return Inserted::Full,
-                Err(Refusal::NoRoom) => without_room = without_room.or(Some(variant)),
-                Err(Refusal::Taken(holder)) => {
+                Err(InsertError::NoRoom) if kind == Kind::Dnat => return Inserted::Full,
+                Err(InsertError::NoRoom) => without_room = without_room.or(Some(variant)),
+                Err(InsertError::Taken(holder)) => {
                     let is_older = |(_, other): &(_, Found<'_>)| {
-                        holder.state.left(now) < other.state.left(now)
+                        holder.state.remaining(now) < other.state.remaining(now)
                     };
                     if holder.phase().is_over() && oldest.as_ref().is_none_or(is_older) {
                         oldest = Some((variant, holder));
@@ -86,8 +85,8 @@ impl Table {
         match without_room.or_else(freed).map(|variant| self.try_insert(kind, &variant, true, now))
         {
             Some(Ok(inserted)) => inserted,
-            Some(Err(Refusal::NoRoom)) => Inserted::Full,
-            Some(Err(Refusal::Taken(_))) | None => Inserted::Clash,
+            Some(Err(InsertError::NoRoom)) => Inserted::Full,
+            Some(Err(InsertError::Taken(_))) | None => Inserted::Clash,
         }
     }
 
@@ -97,11 +96,11 @@ impl Table {
         connection: &Connection,
         may_evict: bool,
         now: Tick,
-    ) -> Result<Inserted, Refusal<'_>> {
+    ) -> Result<Inserted, InsertError<'_>> {
         let [forward, reverse] = self.key.both(kind, connection);
         let ([first, second], [third, fourth]) =
             (self.buckets_of(forward), self.index_lines(reverse));
-        // In this order, and the second only after the first, so that one of two workers gets all.
+        // Always lock in this order, so that one of two competing workers gets all the locks.
         let Some(_buckets) = self.locks.try_both(first, second) else { return Ok(Inserted::Busy) };
         let Some(_index) = self.index_locks.try_both(third, fourth) else {
             return Ok(Inserted::Busy);
@@ -117,20 +116,21 @@ impl Table {
         };
         let by_backend = || self.search_index(reverse, now, |other| reply.matches(other));
         // The initiator's tuple is the same in all variants.
-        let (same, rival) = match kind {
+        let (existing, conflicting) = match kind {
             Kind::Dnat => (by_client(), by_backend()),
             Kind::Snat => (by_backend(), by_client()),
         };
-        if let Some(same) = same {
-            return Ok(Inserted::Known(same.connection));
+        if let Some(existing) = existing {
+            return Ok(Inserted::Known(existing.connection));
         }
-        if let Some(rival) = rival {
-            return Err(Refusal::Taken(rival));
+        if let Some(conflicting) = conflicting {
+            return Err(InsertError::Taken(conflicting));
         }
-        let room = self.vacant(forward, now).or_else(|| self.victim(forward).filter(|_| may_evict));
-        let (slot, old) = room.ok_or(Refusal::NoRoom)?;
+        let free_slot =
+            self.vacant(forward, now).or_else(|| self.victim(forward).filter(|_| may_evict));
+        let (slot, old) = free_slot.ok_or(InsertError::NoRoom)?;
         let opened = |filling: State| filling.opened(forward.tag(), connection, now);
-        Ok(self.fill((slot, old), reverse, connection, opened, now))
+        Ok(self.fill(slot, old, reverse, connection, opened, now))
     }
 
     /// A free slot of the emptier bucket, and its state. If the first bucket were filled first, seven times as
@@ -148,7 +148,6 @@ impl Table {
         Some((slot, self.state(slot))).filter(|(_, state)| is_free(*state))
     }
 
-    /// The slot of the connection that is evicted first.
     fn victim(&self, hash: Hash) -> Option<(Slot, State)> {
         let slots = self.buckets_of(hash).into_iter().flat_map(|bucket| self.slots_of(bucket));
         let ranked = slots.filter_map(|slot| Some((slot.1.eviction_rank()?, slot)));
@@ -161,7 +160,8 @@ impl Table {
     /// names the index word before that is written, so the slot's next use clears it.
     pub(super) fn fill(
         &self,
-        (slot, old): (Slot, State),
+        slot: Slot,
+        old: State,
         reverse: Hash,
         connection: &Connection,
         new: impl FnOnce(State) -> State,
@@ -175,7 +175,7 @@ impl Table {
         fence(Ordering::Release);
         let side = self.side_word(slot);
         self.unindex((side.load(Ordering::Relaxed) >> 16) as usize, slot);
-        let Some(position) = self.index_room(reverse, now) else { return Inserted::Full };
+        let Some(position) = self.free_index_position(reverse, now) else { return Inserted::Full };
         side.store((position as u64) << 16 | u64::from(connection.source), Ordering::Relaxed);
         connection.write(self.line(slot));
         self.tracked.record_port(Kind::of_tag(reverse.tag()), connection);

@@ -27,7 +27,7 @@ fn connection(client: u16, backend: u16) -> Connection {
     }
 }
 
-fn question(connection: &Connection) -> Lookup {
+fn lookup(connection: &Connection) -> Lookup {
     let Connection { segment, protocol, client, service, .. } = *connection;
     Lookup { segment, protocol, client, way: Target::ToService(service) }
 }
@@ -39,17 +39,17 @@ fn check(model: impl Fn() + Sync + Send + 'static) {
 }
 
 #[test]
-fn loom_one_of_two_decides() {
+fn loom_concurrent_inserts_agree_on_one_backend() {
     check(|| {
         let table = table();
         let theirs = table.clone();
         let other = thread::spawn(move || theirs.insert(&connection(1, 2), Tick(9)));
         let ours = table.insert(&connection(1, 3), Tick(9));
         let theirs = other.join().unwrap();
-        let found = table.find(&question(&connection(1, 2)), Tick(9)).unwrap().connection;
-        for (inserted, own) in [(ours, connection(1, 3)), (theirs, connection(1, 2))] {
+        let found = table.find(&lookup(&connection(1, 2)), Tick(9)).unwrap().connection;
+        for (inserted, requested) in [(ours, connection(1, 3)), (theirs, connection(1, 2))] {
             match inserted {
-                Inserted::New(new) => assert_eq!((found, new), (own, own)),
+                Inserted::New(new) => assert_eq!((found, new), (requested, requested)),
                 Inserted::Known(known) => assert_eq!(found, known),
                 other => assert_eq!(other, Inserted::Busy),
             }
@@ -57,9 +57,9 @@ fn loom_one_of_two_decides() {
     });
 }
 
-/// Whoever reads a place while it is filled anew finds the one, the other, or nothing.
+/// A reader of a slot that is being reused finds the old connection, the new one, or nothing.
 #[test]
-fn loom_no_connection_is_made_of_two() {
+fn loom_reader_never_sees_a_torn_entry() {
     check(|| {
         let table = table();
         for client in [1, 2] {
@@ -67,37 +67,39 @@ fn loom_no_connection_is_made_of_two() {
             assert_eq!(table.insert(&new, Tick(0)), Inserted::New(new));
         }
         let theirs = table.clone();
-        // Both are over by then.
+        // Both entries have expired at tick 100.
         let other = thread::spawn(move || theirs.insert(&connection(1, 3), Tick(100)));
-        let found = table.find(&question(&connection(1, 2)), Tick(0)).map(|found| found.connection);
+        let found = table.find(&lookup(&connection(1, 2)), Tick(0)).map(|found| found.connection);
         let possible = [connection(1, 2), connection(1, 3)];
         assert!(found.is_none_or(|found| possible.contains(&found)), "{found:?}");
         assert_eq!(other.join().unwrap(), Inserted::New(connection(1, 3)));
     });
 }
 
-/// Two endpoints that reach the same host outside at the same moment are told apart there.
+/// Two endpoints that connect to the same external host at once get different SNAT ports.
 #[test]
-fn loom_no_two_have_the_same_port_outside() {
+fn loom_concurrent_snat_inserts_get_different_ports() {
     check(|| {
         let table = table();
         let theirs = table.clone();
-        let outward = |own| Connection {
+        let outward = |endpoint_port| Connection {
             service: Socket { port: 0, ..connection(1, 2).service },
-            ..connection(443, own)
+            ..connection(443, endpoint_port)
         };
-        let outside = SnatAddress::Own;
-        let other = thread::spawn(move || theirs.insert_outward(&outward(1), outside, Tick(9)));
-        let ours = table.insert_outward(&outward(2), outside, Tick(9));
+        let snat_address = SnatAddress::Own;
+        let other =
+            thread::spawn(move || theirs.insert_outward(&outward(1), snat_address, Tick(9)));
+        let ours = table.insert_outward(&outward(2), snat_address, Tick(9));
         let theirs = other.join().unwrap();
         let (Inserted::New(ours), Inserted::New(theirs)) = (ours, theirs) else {
             assert!([ours, theirs].contains(&Inserted::Busy), "{ours:?} {theirs:?}");
             return;
         };
         assert_ne!(ours.service, theirs.service);
-        for one in [ours, theirs] {
-            let found = table.inward(one.protocol, one.client, (one.service, outside), Tick(9));
-            assert_eq!(found.map(|found| found.connection), Some(one));
+        for entry in [ours, theirs] {
+            let found =
+                table.inward(entry.protocol, entry.client, (entry.service, snat_address), Tick(9));
+            assert_eq!(found.map(|found| found.connection), Some(entry));
         }
     });
 }

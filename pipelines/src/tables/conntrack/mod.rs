@@ -50,6 +50,7 @@ mod insert;
 #[cfg(all(test, loom))]
 mod loom_tests;
 pub(crate) mod probe;
+pub(crate) mod return_path;
 pub mod snat;
 mod state;
 #[cfg(all(test, not(loom)))]
@@ -68,13 +69,13 @@ use state::State;
 pub use state::{Event, IdleTimeout, Phase};
 pub use witness::{Reads, Witness};
 
-/// What [`SharedLines`] under a table are created with.
+/// The shared-memory layout of a conntrack table.
 pub const LAYOUT: Layout = Layout { name: *b"heddlCON", version: 3 };
 
 /// Slots in a bucket. Fewer under loom, so that they are reused within few steps.
 const WAYS: usize = if cfg!(loom) { 2 } else { 8 };
 const INDEX_LINES: usize = 2;
-/// Lines of a bucket.
+/// Cache lines per bucket.
 const LINES: usize = 1 + WAYS + 1 + INDEX_LINES;
 
 /// The words of [`SharedLines::notes`] that a table uses. The last four are left to its user.
@@ -86,7 +87,7 @@ mod notes {
 /// A bucket, and a way in it.
 type Slot = (usize, usize);
 
-/// The number of lines for `capacity` connections, 108 bytes each. With so many, one in two hundred finds
+/// The number of lines for `capacity` connections, 108 bytes each. At capacity, one insertion in two hundred finds
 /// both of its buckets full.
 pub const fn lines_for(capacity: usize) -> usize {
     (capacity * 9).div_ceil(8 * WAYS) * LINES
@@ -98,7 +99,7 @@ impl From<Socket> for SocketAddr {
     }
 }
 
-/// A connection that was found, and where.
+/// The result of a conntrack lookup: a connection and its slot.
 #[derive(Clone, Copy)]
 pub struct Found<'t> {
     /// The connection.
@@ -110,10 +111,10 @@ pub struct Found<'t> {
 }
 
 impl Found<'_> {
-    /// Updates its phase and its expiry for a packet. Most packets store nothing.
+    /// Updates the connection's phase and expiry for a packet. Most packets cause no store.
     #[inline(always)]
     pub fn note(&self, event: Event, now: Tick) {
-        if !self.state.stays(event, &self.connection, now) {
+        if !self.state.is_unchanged_by(event, &self.connection, now) {
             self.advance(event, now);
         }
     }
@@ -125,24 +126,26 @@ impl Found<'_> {
             let next = state.after(event, &self.connection, now);
             // Replayed packets are older than a reset, which only workers forward.
             if state.phase().is_over() && probe::is_running() {
-                return probe::meet_closed();
+                return probe::record_closed();
             }
             if next == state || probe::is_inspecting() {
                 return;
             }
             let (success, failure) = (Ordering::Relaxed, Ordering::Relaxed);
             match self.word.compare_exchange(state.0, next.0, success, failure) {
-                Err(later) if State(later).is_of_same_connection(state) => state = State(later),
+                Err(current) if State(current).is_of_same_connection(state) => {
+                    state = State(current)
+                }
                 _ => return,
             }
         }
     }
 
-    /// Changes its MAC address.
+    /// Changes the entry's MAC address.
     #[inline(always)]
-    pub fn move_to(&self, station: MacAddr) {
-        if station != self.connection.station {
-            self.store_mac(station);
+    pub fn move_to(&self, mac: MacAddr) {
+        if mac != self.connection.station {
+            self.store_mac(mac);
         }
     }
 
@@ -157,20 +160,20 @@ impl Found<'_> {
         }
     }
 
-    /// Its phase.
+    /// The connection's phase.
     #[inline(always)]
     pub fn phase(&self) -> Phase {
         self.state.phase()
     }
 
-    /// Frees the slot. Returns false if its state has changed.
+    /// Frees the slot. Returns false if the entry's state has changed since the lookup.
     pub fn end(&self) -> bool {
         let (old, new, relaxed) = (self.state.0, self.state.ended().0, Ordering::Relaxed);
         !probe::is_running() && self.word.compare_exchange(old, new, relaxed, relaxed).is_ok()
     }
 }
 
-/// The table. All workers and control share it.
+/// A conntrack table, shared by all workers and the control thread.
 pub struct Table {
     lines: SharedLines,
     buckets: usize,
@@ -191,7 +194,8 @@ impl Table {
         table
     }
 
-    /// The table that is on these lines. Only one process at a time may add connections, since locks are not shared.
+    /// Adopts the table that is already on these lines. Only one process at a time may add connections, since locks
+    /// are not shared.
     pub fn taken_over(lines: SharedLines) -> Self {
         let note = |index: usize| lines.notes().0[index].load(Ordering::Relaxed);
         let owner_lines = usize::try_from(note(notes::OWNER_LINES)).unwrap_or(usize::MAX);
@@ -221,7 +225,7 @@ impl Table {
         self.lines.fd()
     }
 
-    /// Its memory.
+    /// The table's shared memory.
     pub const fn memory(&self) -> &SharedLines {
         &self.lines
     }
@@ -231,43 +235,48 @@ impl Table {
     pub fn find(&self, lookup: &Lookup, now: Tick) -> Option<Found<'_>> {
         let hash = self.key.hash(Kind::Dnat, lookup);
         match lookup.way {
-            Target::ToService(_) => self.search(hash, now, |one| lookup.matches(one)),
-            Target::FromBackend(_) => self.search_index(hash, now, |one| lookup.matches(one)),
+            Target::ToService(_) => self.search(hash, now, |connection| lookup.matches(connection)),
+            Target::FromBackend(_) => {
+                self.search_index(hash, now, |connection| lookup.matches(connection))
+            }
         }
     }
 
     /// All live connections with their phases, in no order.
     pub fn iter(&self, now: Tick) -> impl Iterator<Item = (Connection, Phase)> {
         self.slots().filter_map(move |(slot, state)| {
-            let found = self.look(slot, state, now, |one| one.protocol != affinity::PROTOCOL)?;
+            let found = self.live_entry(slot, state, now, |connection| {
+                connection.protocol != affinity::PROTOCOL
+            })?;
             Some((found.connection, found.state.phase()))
         })
     }
 
-    /// Ends the connections that `keep` refuses. Later packets begin new ones.
+    /// Ends the connections that `keep` rejects. Later packets start new ones.
     pub fn retain(&self, now: Tick, keep: impl Fn(&Connection) -> bool) {
-        let is_refused = |one: &Connection| one.protocol != affinity::PROTOCOL && !keep(one);
+        let is_rejected = |connection: &Connection| {
+            connection.protocol != affinity::PROTOCOL && !keep(connection)
+        };
         for (slot, mut state) in self.slots() {
-            // Until no packet changes its state meanwhile.
-            while self.look(slot, state, now, is_refused).is_some_and(|found| !found.end()) {
+            // Retry if a packet changes the state concurrently.
+            while self.live_entry(slot, state, now, is_rejected).is_some_and(|found| !found.end()) {
                 state = self.state(slot);
             }
         }
     }
 
-    /// The number of its lines.
+    /// The table's size in cache lines.
     pub fn lines(&self) -> usize {
         self.lines.len()
     }
 
-    /// The number of its slots.
+    /// The number of slots.
     pub fn capacity(&self) -> usize {
         self.buckets * WAYS
     }
 }
 
 impl Table {
-    /// The buckets that a connection may be in.
     #[inline(always)]
     fn buckets_of(&self, hash: Hash) -> [usize; 2] {
         hash.choices(self.buckets)
@@ -275,8 +284,13 @@ impl Table {
 
     /// Looks for a connection by the hash of its client's tuple.
     #[inline(always)]
-    fn search(&self, hash: Hash, now: Tick, is: impl Fn(&Connection) -> bool) -> Option<Found<'_>> {
-        self.find_tagged(hash, |slot| self.look(slot, self.state(slot), now, &is))
+    fn search(
+        &self,
+        hash: Hash,
+        now: Tick,
+        matches: impl Fn(&Connection) -> bool,
+    ) -> Option<Found<'_>> {
+        self.find_tagged(hash, |slot| self.live_entry(slot, self.state(slot), now, &matches))
     }
 
     /// The first result of `visit` for the slots whose state words have the hash's tag.
@@ -295,12 +309,12 @@ impl Table {
         None
     }
 
-    /// A bit for each slot of a bucket whose state is as wanted.
+    /// A bit mask of the bucket's slots whose state satisfies `matches`.
     #[inline(always)]
-    fn ways_where(&self, bucket: usize, is: impl Fn(State) -> bool) -> u32 {
+    fn ways_where(&self, bucket: usize, matches: impl Fn(State) -> bool) -> u32 {
         let Some(states) = self.lines.get(bucket * LINES) else { return 0 };
-        let is_one = |way: usize| is(State(states.0[way].load(Ordering::Relaxed)));
-        (0..WAYS).fold(0, |bits, way| bits | u32::from(is_one(way)) << way)
+        let is_match = |way: usize| matches(State(states.0[way].load(Ordering::Relaxed)));
+        (0..WAYS).fold(0, |bits, way| bits | u32::from(is_match(way)) << way)
     }
 
     fn slots(&self) -> impl Iterator<Item = (Slot, State)> {
@@ -314,32 +328,32 @@ impl Table {
         states.map(move |(way, state)| ((bucket, way), State(state.load(Ordering::Acquire))))
     }
 
-    /// The live connection in a slot that had this state, if `is` accepts it.
+    /// The live connection in a slot that had this state, if `matches` accepts it.
     #[inline(always)]
-    fn look(
+    fn live_entry(
         &self,
         slot: Slot,
         state: State,
         now: Tick,
-        is: impl Fn(&Connection) -> bool,
+        matches: impl Fn(&Connection) -> bool,
     ) -> Option<Found<'_>> {
         if !state.is_alive(now) {
             return None;
         }
-        let (connection, later) = self.read(slot);
-        (later.is_of_same_connection(state) && is(&connection)).then_some(Found {
+        let (connection, current) = self.read(slot);
+        (current.is_of_same_connection(state) && matches(&connection)).then_some(Found {
             connection,
             hint: Hint::of(slot),
             line: self.line(slot),
             word: self.state_word(slot),
-            state: later,
+            state: current,
         })
     }
 
     /// The connection in a slot and its current state, unless the slot has been reused since it had `state`.
     fn read_if_same(&self, slot: Slot, state: State) -> Option<(Connection, State)> {
-        let read @ (_, later) = self.read(slot);
-        (later == state || later.is_of_same_connection(state)).then_some(read)
+        let read @ (_, current) = self.read(slot);
+        (current == state || current.is_of_same_connection(state)).then_some(read)
     }
 
     /// A slot's contents, and its state afterwards.
@@ -349,7 +363,7 @@ impl Table {
         let connection =
             Connection::read(
                 self.line(slot),
-                |own, flags| if flags == 0 { own } else { remapped() },
+                |client_port, flags| if flags == 0 { client_port } else { remapped() },
             );
         fence(Ordering::Acquire);
         (connection, State(self.state_word(slot).load(Ordering::Relaxed)))
@@ -360,7 +374,7 @@ impl Table {
         State(self.state_word(slot).load(Ordering::Acquire))
     }
 
-    /// Returns false if the state has changed.
+    /// Compares and swaps a state word. Returns false if it has changed.
     fn exchange(&self, slot: Slot, old: State, new: State) -> bool {
         let relaxed = Ordering::Relaxed;
         self.state_word(slot).compare_exchange(old.0, new.0, relaxed, relaxed).is_ok()

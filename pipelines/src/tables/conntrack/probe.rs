@@ -9,24 +9,22 @@ use dataplane::pipeline::{Step, Verdict};
 
 use crate::drops;
 
-/// What a probe may change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Mode {
-    /// Nothing.
+    /// A probe changes nothing.
     Inspect,
-    /// The phase and the expiry of existing entries. It stands for packets that the kernel has forwarded.
+    /// A probe updates the phase and expiry of existing entries, on behalf of packets that the kernel has forwarded.
     Replay,
 }
 
 thread_local! {
     static MODE: Cell<Option<Mode>> = const { Cell::new(None) };
-    static HAS_MET_CLOSED: Cell<bool> = const { Cell::new(false) };
+    static SAW_CLOSED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs the walk of a probe.
 pub(crate) fn run<R>(mode: Mode, walk: impl FnOnce() -> R) -> R {
     MODE.set(Some(mode));
-    HAS_MET_CLOSED.set(false);
+    SAW_CLOSED.set(false);
     let result = walk();
     MODE.set(None);
     result
@@ -38,7 +36,6 @@ pub(crate) fn refuse_new_entry() -> Step {
     if is_running() { Break(Verdict::Drop(drops::CONNECTIONS_FULL)) } else { Continue(()) }
 }
 
-/// Whether this thread walks a probe.
 #[inline]
 pub(crate) fn is_running() -> bool {
     MODE.get().is_some()
@@ -51,11 +48,11 @@ pub(crate) fn is_inspecting() -> bool {
 }
 
 /// Records that the running probe belongs to a closed or reset connection.
-pub(super) fn meet_closed() {
-    HAS_MET_CLOSED.set(true);
+pub(super) fn record_closed() {
+    SAW_CLOSED.set(true);
 }
 
-/// Whether this thread's last probe did.
-pub(crate) fn has_met_closed() -> bool {
-    HAS_MET_CLOSED.get()
+/// Whether this thread's last probe belonged to a closed or reset connection.
+pub(crate) fn saw_closed() -> bool {
+    SAW_CLOSED.get()
 }

@@ -7,39 +7,38 @@
 //! An endpoint keeps its own source port if that is free: a server in TIME-WAIT accepts a new connection
 //! from the same port only if sequence numbers and timestamps continue, which another endpoint's don't.
 
-use dataplane::ids::SegmentId;
+use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::time::Tick;
 
 use super::hash::Kind;
 use super::insert::{PORT_ATTEMPTS, UNPRIVILEGED};
-use super::{Connection, Found, Inserted, Lookup, Table, Target};
-use crate::packet::address::Socket;
+use super::{Connection, Found, IdleTimeout, Inserted, Lookup, Table, Target};
+use crate::packet::address::{Address, Socket};
 
-/// The ports that endpoints have at an address which is not heddle's alone: the last 4,096, beyond those that hosts give
-/// their own connections (Linux: 32,768 to 60,999). At other addresses heddle itself has them.
-pub const SNAT_PORTS: std::ops::RangeInclusive<u16> = FIRST..=u16::MAX;
+/// The SNAT ports at an address that heddle shares with the host: the last 4,096, above the host's ephemeral ports
+/// (Linux: 32,768 to 60,999). At heddle's own addresses they are reserved for its host stack.
+pub const SNAT_PORTS: std::ops::RangeInclusive<u16> = FIRST_SHARED_PORT..=u16::MAX;
 
-const FIRST: u16 = 0xf000;
-/// The first of the ports that Linux gives a host's own connections by default.
-const EPHEMERAL: u16 = 0x8000;
+const FIRST_SHARED_PORT: u16 = 0xf000;
+const FIRST_EPHEMERAL_PORT: u16 = 0x8000;
 
 /// Whether the SNAT address is heddle's own or shared with the host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnatAddress {
-    /// Also that of others, who leave [`SNAT_PORTS`] to endpoints.
+    /// The address is shared with a host, which leaves [`SNAT_PORTS`] to endpoints.
     Shared,
-    /// heddle's alone. Endpoints keep their ports where nobody else has them, so that who uses one again is known by his
-    /// sequence numbers and timestamps (RFC 6191) to a host that still waits for the end of the connection before.
+    /// The address is heddle's alone. An endpoint keeps its source port if that is free, so that a server in
+    /// TIME-WAIT accepts a reused port by its sequence numbers and timestamps (RFC 6191).
     Own,
 }
 
 impl SnatAddress {
-    /// Whether endpoints may have this port.
+    /// Whether `port` is in the SNAT port range of this kind of address.
     #[inline(always)]
     pub fn has(self, port: u16) -> bool {
         match self {
             Self::Shared => SNAT_PORTS.contains(&port),
-            Self::Own => (UNPRIVILEGED..FIRST).contains(&port),
+            Self::Own => (UNPRIVILEGED..FIRST_SHARED_PORT).contains(&port),
         }
     }
 }
@@ -49,18 +48,40 @@ impl SnatAddress {
 pub struct SnatLookup {
     /// The endpoint's network.
     pub segment: SegmentId,
-    /// The transport protocol; that of an echo is ICMP, with its identifier as the endpoint's port.
+    /// The transport protocol. For an ICMP echo, the identifier serves as the endpoint's port.
     pub protocol: u8,
-    /// The endpoint.
+    /// The endpoint's address and port.
     pub own: Socket,
-    /// The host outside.
+    /// The external host's address and port.
     pub remote: Socket,
 }
 
 impl SnatLookup {
+    /// The entry for a new connection that is translated to `address`. Insertion chooses its port.
+    #[inline(always)]
+    pub(crate) const fn entry(
+        &self,
+        address: Address,
+        mac: MacAddr,
+        idle: IdleTimeout,
+    ) -> Connection {
+        let Self { segment, protocol, own: backend, remote: client } = *self;
+        let service = Socket { address, port: 0 };
+        Connection {
+            segment,
+            protocol,
+            client,
+            source: client.port,
+            service,
+            backend,
+            station: mac,
+            idle,
+        }
+    }
+
     const fn outbound(&self) -> Lookup {
-        let Self { segment, protocol, own, remote } = *self;
-        Lookup { segment, protocol, client: remote, way: Target::FromBackend(own) }
+        let Self { segment, protocol, own: endpoint, remote } = *self;
+        Lookup { segment, protocol, client: remote, way: Target::FromBackend(endpoint) }
     }
 }
 
@@ -70,70 +91,77 @@ impl Table {
     pub fn outward(
         &self,
         packet: &SnatLookup,
-        outside: SnatAddress,
+        snat_address: SnatAddress,
         now: Tick,
     ) -> Option<Found<'_>> {
         let lookup = packet.outbound();
-        let is = |one: &Connection| lookup.matches(one) && outside.has(one.service.port);
-        self.search_index(self.key.hash(Kind::Snat, &lookup), now, is)
+        let matches =
+            |entry: &Connection| lookup.matches(entry) && snat_address.has(entry.service.port);
+        self.search_index(self.key.hash(Kind::Snat, &lookup), now, matches)
     }
 
-    /// The connection that a packet from outside belongs to, which is for `known`.
+    /// The connection of an external host's packet for the SNAT socket `translated`.
     #[inline]
     pub fn inward(
         &self,
         protocol: u8,
         remote: Socket,
-        (known, outside): (Socket, SnatAddress),
+        (translated, snat_address): (Socket, SnatAddress),
         now: Tick,
     ) -> Option<Found<'_>> {
-        if !outside.has(known.port) {
+        if !snat_address.has(translated.port) {
             return None;
         }
-        let is =
-            |one: &Connection| (one.protocol, one.client, one.service) == (protocol, remote, known);
-        self.search(self.key.hash(Kind::Snat, &inbound(protocol, remote, known)), now, is)
+        let matches = |entry: &Connection| {
+            (entry.protocol, entry.client, entry.service) == (protocol, remote, translated)
+        };
+        self.search(self.key.hash(Kind::Snat, &inbound(protocol, remote, translated)), now, matches)
     }
 
-    /// Whether an endpoint's new connection would get a port that no connection has had lately.
-    pub fn has_port(&self, packet: &SnatLookup, outside: SnatAddress, now: Tick) -> bool {
-        let SnatLookup { protocol, own, remote, .. } = *packet;
-        self.ports(packet, outside, u16::MAX).any(|port| {
+    /// Whether an endpoint's new connection would get a port that no recent connection has used.
+    pub fn has_port(&self, packet: &SnatLookup, snat_address: SnatAddress, now: Tick) -> bool {
+        let SnatLookup { protocol, own: endpoint, remote, .. } = *packet;
+        self.ports(packet, snat_address, u16::MAX).any(|port| {
             let hash =
-                self.key.hash(Kind::Snat, &inbound(protocol, remote, Socket { port, ..own }));
-            let is = |one: &Connection| {
-                (one.protocol, one.client, one.service.port) == (protocol, remote, port)
+                self.key.hash(Kind::Snat, &inbound(protocol, remote, Socket { port, ..endpoint }));
+            let matches = |entry: &Connection| {
+                (entry.protocol, entry.client, entry.service.port) == (protocol, remote, port)
             };
-            self.search(hash, now, is).is_none() && self.vacant(hash, now).is_some()
+            self.search(hash, now, matches).is_none() && self.vacant(hash, now).is_some()
         })
     }
 
-    /// Adds a connection to the outside, whose service has the address that is seen there. It gets a port that no
-    /// other connection with the same host and port has.
+    /// Adds an SNAT connection whose `service` has the SNAT address. Chooses a port that no other connection to the
+    /// same remote address and port uses.
     pub fn insert_outward(
         &self,
         connection: &Connection,
-        outside: SnatAddress,
+        snat_address: SnatAddress,
         now: Tick,
     ) -> Inserted {
-        self.insert_masked(connection, (outside, u16::MAX), now)
+        self.insert_masked(connection, snat_address, u16::MAX, now)
     }
 
-    /// The same at an address from which the host's kernel connects too: the port is below its
-    /// ephemeral ports. A client's port maps to the same one each time, if that is free.
+    /// As [`Table::insert_outward`], at an address from which the host's kernel connects too: the port is below the
+    /// ephemeral range. A client's port maps to the same port each time, if that is free.
     pub(crate) fn insert_below_ephemeral(&self, connection: &Connection, now: Tick) -> Inserted {
-        self.insert_masked(connection, (SnatAddress::Own, EPHEMERAL - 1), now)
+        self.insert_masked(connection, SnatAddress::Own, FIRST_EPHEMERAL_PORT - 1, now)
     }
 
     fn insert_masked(
         &self,
         connection: &Connection,
-        (outside, mask): (SnatAddress, u16),
+        snat_address: SnatAddress,
+        mask: u16,
         now: Tick,
     ) -> Inserted {
-        let Connection { segment, protocol, client: remote, service, backend: own, .. } =
+        let Connection { segment, protocol, client: remote, service, backend: endpoint, .. } =
             *connection;
-        let ports = self.ports(&SnatLookup { segment, protocol, own, remote }, outside, mask);
+        let ports = self.ports(
+            &SnatLookup { segment, protocol, own: endpoint, remote },
+            snat_address,
+            mask,
+        );
         let variant = |port| Connection {
             service: Socket { port, ..service },
             source: remote.port,
@@ -148,21 +176,30 @@ impl Table {
     fn ports(
         &self,
         packet: &SnatLookup,
-        outside: SnatAddress,
+        snat_address: SnatAddress,
         mask: u16,
     ) -> impl Iterator<Item = u16> + use<> {
-        let is_own = outside == SnatAddress::Own;
-        let (first, last) =
-            if is_own { (UNPRIVILEGED, mask.min(FIRST - 1)) } else { (FIRST, u16::MAX) };
-        let kept = Some(packet.own.port & mask).filter(|port| is_own && outside.has(*port));
+        let is_own = snat_address == SnatAddress::Own;
+        let (first, last) = if is_own {
+            (UNPRIVILEGED, mask.min(FIRST_SHARED_PORT - 1))
+        } else {
+            (FIRST_SHARED_PORT, u16::MAX)
+        };
+        let preserved =
+            Some(packet.own.port & mask).filter(|port| is_own && snat_address.has(*port));
         let random =
             self.key.hash(Kind::Snat, &packet.outbound()).ports(first, last).zip(0..PORT_ATTEMPTS);
         let odd_first =
             move |(port, attempt)| port | u16::from(is_own && attempt < PORT_ATTEMPTS / 2);
-        kept.into_iter().chain(random.map(odd_first))
+        preserved.into_iter().chain(random.map(odd_first))
     }
 }
 
-const fn inbound(protocol: u8, remote: Socket, known: Socket) -> Lookup {
-    Lookup { segment: SegmentId::NONE, protocol, client: remote, way: Target::ToService(known) }
+const fn inbound(protocol: u8, remote: Socket, translated: Socket) -> Lookup {
+    Lookup {
+        segment: SegmentId::NONE,
+        protocol,
+        client: remote,
+        way: Target::ToService(translated),
+    }
 }

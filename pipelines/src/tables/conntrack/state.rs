@@ -6,66 +6,67 @@ use dataplane::wire::{protocol, tcp};
 
 use super::{Connection, LINGER};
 
-/// How far a connection is.
+/// The conntrack state of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Phase {
-    /// There is none.
+    /// The slot is free.
     Vacant = 0,
-    /// Somebody writes it.
+    /// A worker is writing the entry.
     Filling = 1,
-    /// The client has asked, and nobody has answered.
+    /// The client has sent a request, and there is no reply yet.
     Opening = 2,
-    /// The backend of a TCP connection has answered. Whoever only asks gets as far.
+    /// The backend has sent a SYN-ACK. A SYN flood gets this far.
     Answered = 3,
-    /// Both have spoken.
+    /// The connection is established.
     Open = 4,
-    /// The client has finished (RFC 9293, 3.6), the backend not.
+    /// The client has sent a FIN (RFC 9293, 3.6), and the backend has not.
     ClientDone = 5,
-    /// The other way round.
+    /// The backend has sent a FIN, and the client has not.
     BackendDone = 6,
-    /// Both have finished, or one has given up before it was open.
+    /// Both ends have sent a FIN, or the connection was reset before it was established.
     Closing = 7,
-    /// It was open, and the client has given up, as somebody says: it has not if it speaks on.
+    /// The client has reset an established connection. If it sends again, the reset was forged.
     ClientGone = 8,
-    /// The same of the backend.
+    /// The backend has reset an established connection. If it sends again, the reset was forged.
     BackendGone = 9,
-    /// It seemed open, but the backend has accepted once more, as somebody says: it is open if the client speaks on.
+    /// The connection seemed established, but the backend has sent another SYN-ACK. The client's next packet
+    /// establishes it again.
     Doubted = 10,
-    /// The same after the client had finished.
+    /// As [`Phase::Doubted`], after the client's FIN.
     DoneDoubted = 11,
 }
 
 impl Phase {
-    /// Whether the connection is over, as far as anybody knows.
+    /// Whether the connection is closed or reset.
     pub const fn is_over(self) -> bool {
         matches!(self, Self::Closing | Self::ClientGone | Self::BackendGone)
     }
 }
 
-/// What a packet means for the state of its connection.
+/// A packet's effect on its connection's state: its direction and TCP flags.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// The client asks, perhaps anew.
+    /// A SYN from the client.
     Asked,
-    /// Nothing but that it is in use.
+    /// A client's packet without SYN, FIN or RST.
     Spoken,
-    /// The backend accepts, perhaps once more: it still waits for the end of the handshake.
+    /// A SYN-ACK from the backend, possibly a retransmission.
     Accepted,
-    /// The backend answers.
+    /// A backend's packet without SYN, FIN or RST.
     Answered,
-    /// The client has finished.
+    /// A FIN from the client.
     ClientDone,
-    /// The backend has finished.
+    /// A FIN from the backend.
     BackendDone,
-    /// The client has given up, or somebody says so in its name.
+    /// A RST from the client, possibly forged.
     ClientReset,
-    /// The same of the backend.
+    /// A RST from the backend, possibly forged.
     BackendReset,
 }
 
 impl Event {
-    /// By TCP's flags; zero for UDP, which has none.
+    /// The event for a packet's TCP flags, which are zero for other protocols.
     #[inline(always)]
     pub const fn of(flags: u8, from_client: bool) -> Self {
         match (flags & (tcp::SYN | tcp::RST | tcp::FIN), from_client) {
@@ -81,9 +82,9 @@ impl Event {
     }
 }
 
-/// In the place of a phase: an open flow of datagrams whose last packet was its first reply.
+/// A pseudo-phase: an established datagram flow whose last packet was its first reply.
 const REPLIED: u64 = 12;
-/// The default timeout of such a flow, and of one without a reply (`nf_conntrack_udp_timeout`).
+/// The default timeout of a datagram flow with at most one reply (`nf_conntrack_udp_timeout`).
 const EXCHANGE_SECONDS: u32 = 30;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -119,20 +120,20 @@ impl State {
         Tick(self.0 as u32)
     }
 
-    /// Whether there is a connection whose time is not over.
+    /// Whether the slot holds a connection that has not expired.
     #[inline(always)]
     pub(super) const fn is_alive(self, now: Tick) -> bool {
-        // The clocks of two workers need not step together: half of all distances are ahead.
-        self.0 >> 32 & 0xff > Phase::Filling as u64 && self.left(now) <= u32::MAX / 2
+        // Two workers' clocks can differ, so half of the wrapping range counts as the future.
+        self.0 >> 32 & 0xff > Phase::Filling as u64 && self.remaining(now) <= u32::MAX / 2
     }
 
-    /// Seconds until its time is over.
+    /// The seconds until expiry.
     #[inline(always)]
-    pub(super) const fn left(self, now: Tick) -> u32 {
+    pub(super) const fn remaining(self, now: Tick) -> u32 {
         self.until().0.wrapping_sub(now.0)
     }
 
-    /// Whether nobody has filled the place anew.
+    /// Whether the slot has not been reused between the two states.
     #[inline(always)]
     pub(super) const fn is_of_same_connection(self, other: Self) -> bool {
         self.0 >> 40 == other.0 >> 40 && self.0 >> 32 & 0xff > Phase::Filling as u64
@@ -153,7 +154,6 @@ impl State {
         }
     }
 
-    /// The same place without a connection.
     pub(super) const fn ended(self) -> Self {
         Self(self.0 & 0xff << 40)
     }
@@ -167,45 +167,45 @@ impl State {
         self.phase() == Phase::Vacant && self.until().0 != 0
     }
 
-    /// Whether both ends have spoken, and one has not finished. The entry may have expired.
+    /// Whether the handshake has completed and at least one direction is still open. The entry may have expired.
     pub(super) const fn is_established(self) -> bool {
         matches!(self.phase(), Phase::Open | Phase::ClientDone | Phase::BackendDone)
     }
 
-    /// The next version, which somebody writes.
+    /// The state while a worker writes the slot's next version.
     pub(super) const fn filling(self) -> Self {
         let version = ((self.0 >> 40) + 1) & 0xff;
         Self(version << 40 | (Phase::Filling as u64) << 32)
     }
 
-    /// What was written, as a new connection.
+    /// The state of a newly written connection.
     pub(super) fn opened(self, tag: u16, connection: &Connection, now: Tick) -> Self {
         let version = self.0 & 0xff << 40;
         Self(u64::from(tag) << 48 | version).with(Phase::Opening, connection, now)
     }
 
-    /// What was written, with the phase and the expiry of another entry.
-    pub(super) const fn like(self, tag: u16, other: Self) -> Self {
+    /// The state of a newly written connection that has the phase and expiry of `other`.
+    pub(super) const fn copied_from(self, tag: u16, other: Self) -> Self {
         Self((tag as u64) << 48 | self.0 & 0xff << 40 | other.0 & 0xff_ffff_ffff)
     }
 
-    /// Whether this is what a packet of this connection leaves, as most do.
+    /// Whether a packet leaves the state unchanged, as most do.
     #[inline(always)]
-    pub(super) fn stays(self, turn: Event, connection: &Connection, now: Tick) -> bool {
-        matches!(turn, Event::Spoken | Event::Answered)
+    pub(super) fn is_unchanged_by(self, event: Event, connection: &Connection, now: Tick) -> bool {
+        matches!(event, Event::Spoken | Event::Answered)
             && self.0 >> 32 & 0xff == Phase::Open as u64
             && now.age(self.until()) >= connection.idle.seconds()
     }
 
     /// The state after a packet of this connection.
     ///
-    /// Sequence numbers are not known here, so anybody can forge a reset. One that its receiver does not believe
-    /// (RFC 5961, 3.2) changes nothing for long: who has seemed to give up speaks on. That alone does not open a connection.
-    /// Nor does a forged end of a handshake last: the backend does not believe it, and accepts once more. A client that is
-    /// there acknowledges that (RFC 5961, 4.2).
+    /// Sequence numbers are not tracked, so a reset can be forged. One that its receiver ignores (RFC 5961, 3.2) has
+    /// no lasting effect: the apparent sender's next packet restores the connection, although such a packet alone
+    /// never establishes one. A forged final ACK of a handshake does not last either: the backend ignores it and
+    /// retransmits its SYN-ACK, which only a real client acknowledges (RFC 5961, 4.2).
     #[inline(never)]
-    pub(super) fn after(self, turn: Event, connection: &Connection, now: Tick) -> Self {
-        let phase = match (self.phase(), turn) {
+    pub(super) fn after(self, event: Event, connection: &Connection, now: Tick) -> Self {
+        let phase = match (self.phase(), event) {
             (
                 Phase::Opening | Phase::Answered | Phase::Closing,
                 Event::ClientReset | Event::BackendReset,
@@ -215,15 +215,15 @@ impl State {
             (Phase::ClientGone, Event::Spoken) | (Phase::BackendGone, Event::Answered) => {
                 Phase::Open
             }
-            (over, Event::Asked) if over.is_over() => Phase::Opening,
-            (over, _) if over.is_over() => over,
+            (closed, Event::Asked) if closed.is_over() => Phase::Opening,
+            (closed, _) if closed.is_over() => closed,
             (Phase::Opening | Phase::Answered, Event::Accepted) => Phase::Answered,
             (Phase::ClientDone | Phase::DoneDoubted, Event::Accepted) => Phase::DoneDoubted,
             (_, Event::Accepted) => Phase::Doubted,
             (Phase::DoneDoubted, Event::Spoken) => Phase::ClientDone,
             (Phase::BackendDone, Event::ClientDone)
             | (Phase::ClientDone | Phase::DoneDoubted, Event::BackendDone) => Phase::Closing,
-            // What nobody has answered is not to last.
+            // An unanswered connection must not get the long timeout of a half-closed one.
             (Phase::Opening, Event::ClientDone) => Phase::Closing,
             (_, Event::ClientDone) => Phase::ClientDone,
             (_, Event::BackendDone) => Phase::BackendDone,
@@ -235,21 +235,21 @@ impl State {
             (phase, _) => phase,
         };
         if (self.phase(), phase) == (Phase::Opening, Phase::Open) && is_exchange(connection) {
-            return self.until_after(REPLIED, EXCHANGE_SECONDS, now);
+            return self.with_timeout(REPLIED, EXCHANGE_SECONDS, now);
         }
-        let left = now.age(self.until());
-        if phase == self.phase() && left >= lifetime(phase, connection) {
+        let remaining = now.age(self.until());
+        if phase == self.phase() && remaining >= lifetime(phase, connection) {
             return self;
         }
         self.with(phase, connection, now)
     }
 
     fn with(self, phase: Phase, connection: &Connection, now: Tick) -> Self {
-        self.until_after(phase as u64, lifetime(phase, connection), now)
+        self.with_timeout(phase as u64, lifetime(phase, connection), now)
     }
 
-    /// An eighth longer than it must be, so that not every packet stores it again.
-    fn until_after(self, phase: u64, seconds: u32, now: Tick) -> Self {
+    /// Adds an eighth to the timeout, so that not every packet has to store a new expiry.
+    fn with_timeout(self, phase: u64, seconds: u32, now: Tick) -> Self {
         let until = now.after(seconds + seconds / 8 + 1);
         Self(self.0 & !0xff_ffff_ffff | phase << 32 | u64::from(until.0))
     }
@@ -262,10 +262,10 @@ const fn is_exchange(connection: &Connection) -> bool {
         && connection.idle.0 == IdleTimeout::UDP.0
 }
 
-/// Seconds that a connection lives at least without a packet.
+/// The idle timeout in a phase, in seconds.
 ///
-/// Half closed ones of TCP live as long as open ones, closed ones for the client's TIME-WAIT (RFC 9293, 3.4.2:
-/// Linux has 60 s).
+/// Half-closed TCP connections live as long as established ones. Closed ones live for the client's TIME-WAIT (RFC
+/// 9293, 3.4.2; 60 s in Linux).
 #[inline(always)]
 const fn lifetime(phase: Phase, connection: &Connection) -> u32 {
     match phase {
@@ -276,20 +276,19 @@ const fn lifetime(phase: Phase, connection: &Connection) -> u32 {
     }
 }
 
-/// How long a connection lives without a packet, in six bits: from 4 seconds to 63 hours, in steps of a
-/// quarter at most.
+/// An idle timeout, encoded in six bits: from 4 seconds to 63 hours, in steps of at most 25 %.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IdleTimeout(u8);
 
 impl IdleTimeout {
-    /// As long as keepalives take by default (RFC 1122, 4.2.3.6), with their probes.
+    /// The default TCP keepalive time (RFC 1122, 4.2.3.6), plus its probes.
     pub const TCP: Self = Self::at_least(2 * 3600 + 11 * 60);
-    /// That of a stream of datagrams (`nf_conntrack_udp_timeout_stream`).
+    /// Linux's timeout for a UDP stream (`nf_conntrack_udp_timeout_stream`).
     pub const UDP: Self = Self::at_least(120);
-    /// Several heartbeats (RFC 9260, 8.3).
+    /// Several SCTP heartbeat intervals (RFC 9260, 8.3).
     pub const SCTP: Self = Self::at_least(210);
 
-    /// That of a protocol.
+    /// The default timeout of a protocol.
     pub const fn of(protocol: u8) -> Self {
         match protocol {
             protocol::TCP => Self::TCP,
@@ -298,7 +297,7 @@ impl IdleTimeout {
         }
     }
 
-    /// The shortest that is so long, or the longest that there is.
+    /// The shortest encodable timeout of at least `seconds`, or the maximum.
     pub const fn at_least(seconds: u32) -> Self {
         let mut idle = Self(0);
         while idle.seconds() < seconds && idle.0 < 0x3f {
@@ -307,7 +306,7 @@ impl IdleTimeout {
         idle
     }
 
-    /// In seconds.
+    /// The timeout in seconds.
     #[inline(always)]
     pub const fn seconds(self) -> u32 {
         (4 | self.0 as u32 & 3) << (self.0 >> 2)
@@ -317,7 +316,6 @@ impl IdleTimeout {
         self.0
     }
 
-    /// Of six bits.
     pub(super) const fn from_bits(bits: u8) -> Self {
         Self(bits & 0x3f)
     }

@@ -4,7 +4,8 @@
 //! Their flows must not be offloaded for all ports. The set is a hash filter with an expiry time per slot, so it can
 //! contain other addresses too. It is in the process's own memory, and is derived again from inherited entries.
 //!
-//! So is a filter of the backends' ports of all DNAT entries, past and present. A packet from another port is no reply.
+//! A second filter has the backend ports of all DNAT entries, past and present. A packet from any other
+//! port is not a reply.
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
@@ -12,14 +13,14 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use dataplane::time::Tick;
 
 use super::hash::Kind;
+use super::return_path::Entry;
 use super::{Connection, Table, affinity};
-use crate::nat::return_path::Entry;
 use crate::packet::address::Address;
 use crate::tables::maglev::mix;
 use crate::tables::port_filter::{self, PortFilter};
 
 const SLOT_BITS: u32 = 12;
-/// A slot is written once in so many seconds, and not for every packet.
+/// A slot is written once in this many seconds, and not for every packet.
 const REFRESH_SECONDS: u32 = 60;
 
 pub(super) struct Tracked {
@@ -29,7 +30,7 @@ pub(super) struct Tracked {
     /// How often a slot has become active.
     generation: AtomicU64,
     backend_ports: Box<PortFilter>,
-    /// Whether that has the ports of inherited entries too.
+    /// Whether `backend_ports` includes the ports of inherited entries.
     is_complete: AtomicBool,
 }
 
@@ -52,7 +53,7 @@ impl Tracked {
         &self.until[(mix(high ^ low) >> (u64::BITS - SLOT_BITS)) as usize]
     }
 
-    /// Adds the backend's port of an entry, before that becomes alive.
+    /// Adds an entry's backend port. Call it before the entry becomes alive.
     #[inline(always)]
     pub(super) fn record_port(&self, kind: Kind, connection: &Connection) {
         if kind == Kind::Dnat {
@@ -84,13 +85,13 @@ impl Tracked {
 }
 
 impl Table {
-    /// Call it for every packet of such a connection.
+    /// Keeps a connection's address tracked. Call it for every packet of the connection.
     #[inline]
     pub(crate) fn track(&self, connection: &Connection, now: Tick) {
         self.tracked.record(connection, now);
     }
 
-    /// Whether packets from or to an address may belong to such a connection.
+    /// Whether packets from or to an address may belong to a tracked connection.
     #[inline(always)]
     pub(crate) fn is_tracked(&self, address: Address, now: Tick) -> bool {
         self.tracked.slot(address).load(Relaxed) > now.0
@@ -115,7 +116,7 @@ impl Table {
         if is_complete.load(Acquire) { backend_ports } else { &port_filter::ALL }
     }
 
-    /// Tracks the addresses and ports of the entries that another process has written. That must add no more.
+    /// Tracks the addresses and ports of the entries that another process has written. That process must add no more.
     pub fn recall_tracked(&self, now: Tick) {
         for (connection, state) in self.entries(now) {
             self.tracked.record_port(Kind::of_tag(state.tag()), &connection);

@@ -15,16 +15,16 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Of no entry. It always holds.
+    /// The witness of a lookup that found no entry. It always holds.
     pub const NONE: Self = Self { slot: Hint::NONE, state: 0 };
 }
 
 /// A worker's lookups in one table.
 #[derive(Clone, Copy, Debug)]
 pub struct Reads {
-    /// Their number.
+    /// The number of lookups.
     pub count: u32,
-    /// What the last one has found.
+    /// The witness of the last lookup.
     pub last: Witness,
 }
 
@@ -35,11 +35,11 @@ impl Default for Reads {
 }
 
 impl Reads {
-    /// Adds a lookup.
+    /// Records a lookup and its result.
     #[inline(always)]
     pub fn note(reads: &Cell<Self>, found: Option<&Found<'_>>) {
         let last =
-            found.map_or(Witness::NONE, |own| Witness { slot: own.hint, state: own.state.0 });
+            found.map_or(Witness::NONE, |found| Witness { slot: found.hint, state: found.state.0 });
         reads.set(Self { count: reads.get().count.wrapping_add(1), last });
     }
 }

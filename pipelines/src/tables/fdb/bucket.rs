@@ -13,8 +13,8 @@ pub(super) const WAYS: usize = if cfg!(loom) { 2 } else { 4 };
 
 /// The key word of a slot that was never used.
 pub(super) const EMPTY: u64 = 0;
-/// The key word of a slot that was used and is free again, in a bucket that has been full.
-/// Like [`RETIRED`] no [`Key`], since those have a segment.
+/// The key word of a reusable slot in a bucket that has been full. Like [`RETIRED`], it is no valid [`Key`], since
+/// keys have a segment.
 pub(super) const FREED: u64 = 1;
 /// The key word of a slot that waits for its grace period.
 pub(super) const RETIRED: u64 = 2;
@@ -43,7 +43,7 @@ impl Value {
         PortId(self.field(48))
     }
 
-    /// `None` if dead.
+    /// The port and its generation; `None` if the value is dead.
     #[inline(always)]
     pub(super) fn entry(self) -> Option<Entry> {
         let generation = PortGeneration::new(self.field(32))?;
@@ -63,7 +63,6 @@ impl Value {
     }
 }
 
-/// The two words of one slot.
 #[derive(Clone, Copy)]
 pub(super) struct Slot<'a> {
     key: &'a AtomicU64,
@@ -82,52 +81,48 @@ impl<'a> Slot<'a> {
         Value(self.value.load(Ordering::Relaxed))
     }
 
-    /// Stores `next` if the value still is `known`.
     pub(super) fn replace(self, known: Value, next: Value) -> bool {
         let (success, failure) = (Ordering::AcqRel, Ordering::Relaxed);
         self.value.compare_exchange(known.0, next.0, success, failure).is_ok()
     }
 
-    /// Fills a free slot, or one that has this key and is dead; under the bucket's lock.
+    /// Fills a free slot, or revives a dead one with the same key. The bucket must be locked.
     pub(super) fn fill(self, key: Key, value: Value) {
-        // The value first: who finds the key shall find it learned.
+        // Store the value first, so that a reader that finds the key also finds its value.
         self.value.store(value.0, Ordering::Relaxed);
         self.key.store(key.0, Ordering::Release);
     }
 
-    /// The key, if it is one.
+    /// The slot's key; `None` if the slot is free or retired.
     pub(super) fn key(self) -> Option<Key> {
         let word = self.key.load(Ordering::Acquire);
         (word > RETIRED).then_some(Key(word))
     }
 
-    /// The entry, if it is alive.
     pub(super) fn row(self) -> Option<Row> {
         let (key, value) = (self.key()?, self.value());
         Some(Row { key, entry: value.entry()?, seen: value.seen() })
     }
 
-    /// Takes the key away from a dead slot; under the bucket's lock, so that nobody revives it.
+    /// Removes the key of a dead slot. The bucket must be locked, so that no worker revives the slot.
     pub(super) fn retire(self) {
         self.key.store(RETIRED, Ordering::Release);
     }
 
-    /// Lets the slot be used again; `word` is [`EMPTY`] or [`FREED`].
+    /// Makes the slot reusable; `word` is [`EMPTY`] or [`FREED`].
     pub(super) fn free(self, word: u64) {
         self.key.store(word, Ordering::Release);
     }
 }
 
-/// The slots of a line.
 pub(super) fn slots(line: &Line) -> impl Iterator<Item = Slot<'_>> {
     (0..WAYS).map(|way| Slot::at(line, way))
 }
 
-/// The slot that has `key`. In a table with as many lines as keys, four of five keys are in the
-/// first slot, so that is asked first. The others are compared without branches: which of them
-/// it is can't be predicted, that there is one can.
-/// Testing the first slot first saves 16 instructions. It is a loss in a table filled to capacity
-/// (1.6 keys per line), where half of the keys are in other slots.
+/// The slot that has `key`. In a table with as many lines as keys, four of five keys are in the first slot, so
+/// testing that first saves 16 instructions. The other slots are compared without branches, since the position cannot
+/// be predicted. In a table filled to capacity (1.6 keys per line) the first test is a loss, because half of the keys
+/// are in other slots.
 #[inline(always)]
 pub(super) fn find(line: &Line, key: Key) -> Option<Slot<'_>> {
     if line.0[0].load(Ordering::Acquire) == key.0 {
@@ -146,9 +141,9 @@ pub(super) fn was_full(line: &Line) -> bool {
     line.0[..WAYS].iter().all(|key| key.load(Ordering::Relaxed) != EMPTY)
 }
 
-/// A free slot of the line; those that were used before come first, so that as many lines as
-/// possible have never been full.
+/// A free slot of the line. Previously used slots come first, so that as few lines as possible count as having been
+/// full.
 pub(super) fn free(line: &Line) -> Option<Slot<'_>> {
-    let with = |word| slots(line).find(|slot| slot.key.load(Ordering::Acquire) == word);
-    with(FREED).or_else(|| with(EMPTY))
+    let with_key = |word| slots(line).find(|slot| slot.key.load(Ordering::Acquire) == word);
+    with_key(FREED).or_else(|| with_key(EMPTY))
 }

@@ -15,42 +15,55 @@ impl Table {
         &self,
         found: Option<Slot<'_>>,
         key: Key,
-        heard: Value,
+        seen_value: Value,
         limit: u32,
     ) -> Learned {
-        // One load: between two, the value may die.
+        // Load the value only once: it could die between two loads.
         let known = found.map(|slot| (slot, slot.value()));
         match known {
-            Some((slot, value)) if value.is_alive() => self.renew(slot, key, value, heard, limit),
-            _ if self.port_len(heard.port()) >= limit => Learned::Refused,
-            _ => self.insert(key, heard, limit),
+            Some((slot, value)) if value.is_alive() => {
+                self.update(slot, key, value, seen_value, limit)
+            }
+            _ if self.port_len(seen_value.port()) >= limit => Learned::Refused,
+            _ => self.insert(key, seen_value, limit),
         }
     }
 
-    /// Replaces a value that is alive, unless somebody else replaces it first.
-    fn renew(&self, slot: Slot<'_>, key: Key, known: Value, heard: Value, limit: u32) -> Learned {
-        if known.entry() == heard.entry() && known.seen().age(heard.seen()) == 0 {
+    /// Refreshes or moves a live entry, unless another thread changes it first.
+    fn update(
+        &self,
+        slot: Slot<'_>,
+        key: Key,
+        known: Value,
+        seen_value: Value,
+        limit: u32,
+    ) -> Learned {
+        if known.entry() == seen_value.entry() && known.seen().age(seen_value.seen()) == 0 {
             return Learned::Known;
         }
-        if known.port() == heard.port() {
-            return if slot.replace(known, heard) { Learned::Refreshed } else { Learned::Busy };
+        if known.port() == seen_value.port() {
+            return if slot.replace(known, seen_value) {
+                Learned::Refreshed
+            } else {
+                Learned::Busy
+            };
         }
-        let (hash, now) = (self.view().hash(key), heard.seen());
-        match self.moves.judge(key, hash, now) {
-            MoveDecision::Free => {
-                let learned = self.shift(slot, known, heard, limit);
+        let (hash, now) = (self.view().hash(key), seen_value.seen());
+        match self.moves.check_move(key, hash, now) {
+            MoveDecision::Allowed => {
+                let learned = self.move_entry(slot, known, seen_value, limit);
                 if let (Learned::Moved { .. }, Some(from)) = (learned, known.entry())
-                    && let Some(home) = self.moves.count(key, hash, from, now)
+                    && let Some(original) = self.moves.count(key, hash, from, now)
                 {
-                    self.take_back(slot, Value::new(home, now), limit);
+                    self.move_back(slot, Value::new(original, now), limit);
                 }
                 learned
             }
             MoveDecision::Held { until } => Learned::Damped { at: known.port(), until },
-            MoveDecision::Caught { home, until } => {
-                self.take_back(slot, Value::new(home, now), limit);
+            MoveDecision::StartsHold { original, until } => {
+                self.move_back(slot, Value::new(original, now), limit);
                 match slot.value() {
-                    value if value.entry() == heard.entry() => {
+                    value if value.entry() == seen_value.entry() => {
                         Learned::Moved { from: known.port() }
                     }
                     value => Learned::Damped { at: value.port(), until },
@@ -59,34 +72,33 @@ impl Table {
         }
     }
 
-    /// Has a held address be where it was before it moved, if there is room for it.
-    fn take_back(&self, slot: Slot<'_>, home: Value, limit: u32) {
-        for _ in 0..moves::WORKERS {
+    /// Moves a damped address back to its original port, if that port is below its limit.
+    fn move_back(&self, slot: Slot<'_>, original: Value, limit: u32) {
+        for _ in 0..moves::MAX_RETRIES {
             let value = slot.value();
-            let is_back = value.entry() == home.entry() || !value.is_alive();
-            if is_back || self.shift(slot, value, home, limit) != Learned::Busy {
+            let is_back = value.entry() == original.entry() || !value.is_alive();
+            if is_back || self.move_entry(slot, value, original, limit) != Learned::Busy {
                 return;
             }
         }
     }
 
-    /// Replaces a value by one of another port.
-    fn shift(&self, slot: Slot<'_>, known: Value, next: Value, limit: u32) -> Learned {
+    fn move_entry(&self, slot: Slot<'_>, known: Value, next: Value, limit: u32) -> Learned {
         let (from, to) = (known.port(), next.port());
-        if !self.count_in(to, limit) {
+        if !self.try_increment_count(to, limit) {
             return Learned::Refused;
         }
         if !slot.replace(known, next) {
-            self.count_out(to);
+            self.decrement_count(to);
             return Learned::Busy;
         }
-        self.count_out(from);
+        self.decrement_count(from);
         Learned::Moved { from }
     }
 
-    /// Makes an entry, or revives a dead one, under the locks of both buckets: whoever inserts
-    /// the same key needs the same locks, and so does who retires it.
-    fn insert(&self, key: Key, heard: Value, limit: u32) -> Learned {
+    /// Inserts an entry or revives a dead one. It locks both buckets, which excludes other inserters of the same key
+    /// and the sweeper.
+    fn insert(&self, key: Key, seen_value: Value, limit: u32) -> Learned {
         let hash = self.view().hash(key);
         let (first, second) = (self.view().primary_index(hash), self.view().secondary_index(hash));
         let Some(_locked) = self.locks.try_both(first, second) else { return Learned::Busy };
@@ -96,27 +108,27 @@ impl Table {
         if let Some(slot) = known {
             let value = slot.value();
             return if value.is_alive() {
-                self.renew(slot, key, value, heard, limit)
+                self.update(slot, key, value, seen_value, limit)
             } else {
-                self.fill(slot, key, heard, limit)
+                self.fill(slot, key, seen_value, limit)
             };
         }
         match bucket::free(primary).or_else(|| bucket::free(secondary)) {
-            Some(slot) => self.fill(slot, key, heard, limit),
-            None => self.evict(primary, secondary, heard.port()),
+            Some(slot) => self.fill(slot, key, seen_value, limit),
+            None => self.evict(primary, secondary, seen_value.port()),
         }
     }
 
-    fn fill(&self, slot: Slot<'_>, key: Key, heard: Value, limit: u32) -> Learned {
-        if !self.count_in(heard.port(), limit) {
+    fn fill(&self, slot: Slot<'_>, key: Key, seen_value: Value, limit: u32) -> Learned {
+        if !self.try_increment_count(seen_value.port(), limit) {
             return Learned::Refused;
         }
-        slot.fill(key, heard);
+        slot.fill(key, seen_value);
         Learned::New
     }
 
-    /// Marks an entry of the port with most entries dead, if that has at least two more than
-    /// `port`: with only one more, two ports would take turns. One dead slot at a time is enough.
+    /// Evicts an entry of the port with the most entries, if that has at least two more than `port`. With only one
+    /// more, two ports would evict each other in turn. One dead slot at a time is enough.
     fn evict(&self, primary: &Line, secondary: &Line, port: PortId) -> Learned {
         let slots = || bucket::slots(primary).chain(bucket::slots(secondary));
         let candidates = slots().map(|slot| (slot, slot.value()));
@@ -142,13 +154,13 @@ impl Table {
     pub(super) fn kill(&self, slot: Slot<'_>, value: Value) -> bool {
         let killed = slot.replace(value, Value::DEAD);
         if killed {
-            self.count_out(value.port());
+            self.decrement_count(value.port());
         }
         killed
     }
 
-    /// Counts one more entry of `port`, if it may have one.
-    fn count_in(&self, port: PortId, limit: u32) -> bool {
+    /// Increments the entry count of `port`, unless it is at its limit.
+    fn try_increment_count(&self, port: PortId, limit: u32) -> bool {
         let Some(count) = self.counts.of(port) else { return false };
         let allowed = count.fetch_add(1, Ordering::Relaxed) < u64::from(limit);
         if !allowed {
@@ -157,7 +169,7 @@ impl Table {
         allowed
     }
 
-    fn count_out(&self, port: PortId) {
+    fn decrement_count(&self, port: PortId) {
         if let Some(count) = self.counts.of(port) {
             count.fetch_sub(1, Ordering::Relaxed);
         }

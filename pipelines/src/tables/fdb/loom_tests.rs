@@ -13,8 +13,8 @@ const RED: SegmentId = SegmentId(2);
 const AGEING: u32 = 300;
 const LIMIT: u32 = 2;
 
-fn key(segment: SegmentId, station: u8) -> Key {
-    Key::new(segment, MacAddr([2, 0, 0, 0, 0, station])).unwrap()
+fn key(segment: SegmentId, host: u8) -> Key {
+    Key::new(segment, MacAddr([2, 0, 0, 0, 0, host])).unwrap()
 }
 
 fn at(port: u16) -> Entry {
@@ -25,7 +25,6 @@ fn one_bucket() -> Arc<Table> {
     Arc::new(Table::new(SharedLines::heap(1), 3, [3, 5]).unwrap())
 }
 
-/// The counts are what a walk through the table finds.
 fn assert_counted(table: &Table) {
     for port in (0..3).map(PortId) {
         let found = table.iter().filter(|row| row.entry.port == port).count();
@@ -34,7 +33,7 @@ fn assert_counted(table: &Table) {
 }
 
 #[test]
-fn loom_an_inserted_key_has_its_own_value() {
+fn loom_reader_sees_an_inserted_key_with_its_value() {
     loom::model(|| {
         let table = one_bucket();
         let theirs = table.clone();
@@ -47,10 +46,10 @@ fn loom_an_inserted_key_has_its_own_value() {
 }
 
 #[test]
-fn loom_a_key_is_inserted_once() {
+fn loom_concurrent_learning_inserts_a_key_once() {
     loom::model(|| {
         let table = one_bucket();
-        // Twice, so that a lock given back by whoever failed to take it would be noticed.
+        // Twice, to detect a lock that is released by a thread that failed to take it.
         let insert = |table: &Table, port| {
             [(); 2].map(|()| table.learn(key(BLUE, 1), at(port), Tick(9), LIMIT))
         };
@@ -65,7 +64,7 @@ fn loom_a_key_is_inserted_once() {
 }
 
 #[test]
-fn loom_a_mover_is_here_or_there() {
+fn loom_concurrent_moves_leave_one_entry() {
     loom::model(|| {
         let table = one_bucket();
         assert_eq!(table.learn(key(BLUE, 1), at(0), Tick(8), LIMIT), Learned::New);
@@ -86,10 +85,10 @@ fn loom_a_mover_is_here_or_there() {
     });
 }
 
-/// Each of two movers may be the one that moves too often: then the address is where it was, and
-/// where it is counted.
+/// Either of two concurrent moves may trigger damping. The address then returns to its original port, and is counted
+/// there.
 #[test]
-fn loom_an_address_that_moves_too_often_goes_back() {
+fn loom_flapping_address_returns_to_its_port() {
     loom::model(|| {
         let table = one_bucket();
         assert_eq!(table.learn(key(BLUE, 1), at(0), Tick(8), LIMIT), Learned::New);
@@ -99,38 +98,38 @@ fn loom_an_address_that_moves_too_often_goes_back() {
         });
         let outcomes = movers.map(|mover| mover.join().unwrap());
         let damped = |outcome: &Learned| matches!(outcome, Learned::Damped { .. });
-        let place = table.lookup(key(BLUE, 1), Tick(9), AGEING).unwrap();
+        let entry = table.lookup(key(BLUE, 1), Tick(9), AGEING).unwrap();
         if outcomes.iter().any(damped) {
-            assert_eq!(place, at(0));
+            assert_eq!(entry, at(0));
             let later = table.learn(key(BLUE, 1), at(2), Tick(10), LIMIT);
             assert_eq!(later, Learned::Damped { at: PortId(0), until: Tick(9 + HOLD) });
         } else {
-            assert_ne!(place, at(0));
+            assert_ne!(entry, at(0));
         }
         assert_counted(&table);
     });
 }
 
-/// Keys that share a record: none is held for moves of the other.
+/// When two keys compete for a record, neither is damped for the other's moves.
 #[test]
-fn loom_a_record_is_of_one_key() {
+fn loom_move_record_is_not_shared_between_keys() {
     loom::model(|| {
         let moves = Arc::new(moves::Moves::new());
         let theirs = moves.clone();
         assert_eq!(moves.count(key(BLUE, 1), 0, at(0), Tick(1)), None);
         let other = thread::spawn(move || {
             assert_eq!(theirs.count(key(RED, 1), 0, at(1), Tick(2)), None);
-            theirs.judge(key(RED, 1), 0, Tick(2))
+            theirs.check_move(key(RED, 1), 0, Tick(2))
         });
-        let ours = moves.judge(key(BLUE, 1), 0, Tick(2));
-        let caught = |ruling, port| match ruling {
-            MoveDecision::Free => true,
-            MoveDecision::Caught { home, .. } => home == at(port),
+        let ours = moves.check_move(key(BLUE, 1), 0, Tick(2));
+        let is_consistent = |decision, port| match decision {
+            MoveDecision::Allowed => true,
+            MoveDecision::StartsHold { original, .. } => original == at(port),
             MoveDecision::Held { .. } => false,
         };
-        assert!(caught(ours, 0), "{ours:?}");
+        assert!(is_consistent(ours, 0), "{ours:?}");
         let theirs = other.join().unwrap();
-        assert!(caught(theirs, 1), "{theirs:?}");
+        assert!(is_consistent(theirs, 1), "{theirs:?}");
     });
 }
 
@@ -140,7 +139,7 @@ fn old_entry() -> Arc<Table> {
     table
 }
 
-fn hear_again(table: &Table) -> Learned {
+fn refresh(table: &Table) -> Learned {
     table.learn(key(BLUE, 1), at(1), Tick(999), LIMIT)
 }
 
@@ -148,7 +147,6 @@ fn sweep_old(table: Arc<Table>) -> Retired {
     Sweeper::new(table).sweep(1, |row| row.seen.age(Tick(999)) <= AGEING)
 }
 
-/// Either the worker learned it, and it is there, or the sweep has it.
 fn assert_kept_or_swept(table: &Table, outcome: Learned, retired: &Retired) {
     let kept = matches!(outcome, Learned::Refreshed | Learned::New);
     assert_eq!(table.lookup(key(BLUE, 1), Tick(999), AGEING).is_some(), kept);
@@ -157,31 +155,31 @@ fn assert_kept_or_swept(table: &Table, outcome: Learned, retired: &Retired) {
 }
 
 #[test]
-fn loom_an_entry_heard_again_is_not_swept() {
+fn loom_refreshed_entry_is_not_swept() {
     loom::model(|| {
         let table = old_entry();
         let theirs = table.clone();
         let sweeper = thread::spawn(move || sweep_old(theirs));
-        let outcome = hear_again(&table);
+        let outcome = refresh(&table);
         assert_kept_or_swept(&table, outcome, &sweeper.join().unwrap());
     });
 }
 
-/// The same with the roles exchanged: the order in which threads first run decides which
+/// The previous test with the threads swapped: the order in which threads first run decides which
 /// interleavings loom takes for equivalent.
 #[test]
-fn loom_a_swept_entry_is_heard_again() {
+fn loom_swept_entry_is_learned_again() {
     loom::model(|| {
         let table = old_entry();
         let theirs = table.clone();
-        let worker = thread::spawn(move || hear_again(&theirs));
+        let worker = thread::spawn(move || refresh(&theirs));
         let retired = sweep_old(table.clone());
         assert_kept_or_swept(&table, worker.join().unwrap(), &retired);
     });
 }
 
-/// The old network's worker: what it finds under a blue key was learned there, and counts only
-/// while the port is the blue network's.
+/// A worker in the old network: a blue key must return its own value, and only while the port is still in the blue
+/// network.
 fn look_up_blue(worker: &Subscriber<PortGeneration>, table: &Table) {
     if let Some(entry) = table.lookup(key(BLUE, 1), Tick(9), AGEING) {
         assert_eq!(entry, at(1), "another key's value");
@@ -204,12 +202,12 @@ fn reuse_port_and_slot(publication: &Publication<PortGeneration>, table: &Arc<Ta
 }
 
 #[test]
-fn loom_a_slot_and_a_port_used_again_leak_nothing() {
+fn loom_reused_slot_and_port_leak_no_old_entry() {
     loom::model(|| {
         let publication = Publication::new(Arc::new(PortGeneration::FIRST), 1);
         let table = one_bucket();
-        for (station, port) in [(1, 1), (2, 2)] {
-            let outcome = table.learn(key(BLUE, station), at(port), Tick(9), LIMIT);
+        for (host, port) in [(1, 1), (2, 2)] {
+            let outcome = table.learn(key(BLUE, host), at(port), Tick(9), LIMIT);
             assert_eq!(outcome, Learned::New);
         }
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();

@@ -2,13 +2,12 @@
 //! shared by all workers (IEEE 802.1Q-2018, 8.8). Addresses of configured endpoints and of other
 //! hosts are not here; the control plane publishes those.
 //!
-//! A bucket is one cache line of four slots, a slot a key word (segment and MAC) and a value word
-//! (port, its generation, tick). A key lies in its primary bucket, or, inserted while that was
-//! full, in its secondary one. Both follow from a hash with a random seed, since attackers choose
-//! the keys. The common case of a lookup and of hearing a known address again is a key and a value
-//! loaded from one line, and no store.
+//! A bucket is one cache line of four slots. A slot has a key word (segment and MAC) and a value word (port, its
+//! generation, tick). A key is in its primary bucket, or in its secondary one if the primary was full at insertion.
+//! Both follow from a hash with a random seed, since attackers choose the keys. In the common case, a lookup or a
+//! refresh loads a key and a value from one line, and stores nothing.
 //!
-//! # Who writes, who reads, when a slot is free again
+//! # Writers, readers and reclamation
 //!
 //! | word | writer | readers |
 //! |---|---|---|
@@ -17,18 +16,18 @@
 //! | key, free to a key | a worker that holds both locks | all workers |
 //! | key, to *retired* | control, under the slot's lock, if dead | all workers |
 //! | key, *retired* to *free* | control, after a grace period | workers that insert |
-//! | counts per port | whoever changed the value word, by an atomic add | workers that insert |
+//! | counts per port | the thread that changed the value word, by an atomic add | workers that insert |
 //!
 //! There is a lock per bucket; inserting takes those of both of the key's buckets. They are
 //! only tried: on failure a later frame retries. They lie outside the shared lines, so that no lock
 //! outlives its process. The counts have lines of their own.
 //!
-//! A removed entry passes through three states. *Dead*: the value is zero, lookups miss, and
-//! hearing the address again revives it in place. *Retired*: the key is gone too, but the
-//! value stays zero, because a worker that matched the key may be about to load it.
-//! *Free*: every worker has been between two batches since, so none remembers the key.
+//! A removed entry passes through three states. *Dead*: the value is zero, lookups miss, and learning the address
+//! again revives it in place. *Retired*: the key is gone too, but the value stays zero, because a worker that matched
+//! the key may be about to load it. *Free*: every worker has since been between two batches, so none still holds the
+//! key.
 //!
-//! Lines that must not swap:
+//! Required ordering:
 //!
 //! - Retirement stores the key before the grace period begins, and the slot is freed only after
 //!   it ([`Sweeper`]). Otherwise a worker that matched the old key loads the value of the next
@@ -42,10 +41,9 @@
 //!
 //! # Resistance to MAC flooding
 //!
-//! The table never grows. A port has at most the limit that its network gives. When both
-//! buckets of a new key are full, the entry of the port with most entries gives way, and only
-//! to a port with fewer: a port that floods evicts only its own entries. An address that flaps
-//! is held where it was before ([`MOVES`]).
+//! The table never grows, and each port has an entry limit. When both buckets of a new key are full, an entry of the
+//! port with the most entries is evicted, and only for a port with fewer. So a flooding port evicts only its own
+//! entries. A flapping address is held at its original port ([`MOVES`]).
 
 use std::num::NonZeroU16;
 #[cfg(not(loom))]
@@ -78,12 +76,11 @@ pub use moves::{HOLD, MOVES, WINDOW};
 pub use sweep::{Retired, Sweeper};
 pub(crate) use view::View;
 
-/// What [`SharedLines`] under a table are created with.
+/// The shared-memory layout of an FDB.
 pub const LAYOUT: Layout = Layout { name: *b"heddlFDB", version: 1 };
 
-/// The number of lines for `capacity` entries, 40 bytes each: two and a half slots per entry, so
-/// that a full complement finds 0.1 % of its addresses with both buckets full and 2 % in their
-/// secondary bucket.
+/// The number of lines for `capacity` entries, 40 bytes each. With 2.5 slots per entry, at capacity 0.1 % of
+/// addresses find both buckets full, and 2 % are in their secondary bucket.
 pub const fn lines_for(capacity: u32) -> usize {
     (capacity as usize * 5).div_ceil(2 * bucket::WAYS) + 1
 }
@@ -94,11 +91,11 @@ pub const fn lines_for(capacity: u32) -> usize {
 pub struct Key(u64);
 
 impl Key {
-    /// No station's key.
-    pub(crate) const NOBODY: Self = Self(0);
+    /// A key that no MAC address has.
+    pub(crate) const NONE: Self = Self(0);
 
-    /// The key of a station's address; `None` for group addresses and outside any segment,
-    /// which are never learned.
+    /// The key of a unicast MAC address. `None` for group addresses and for [`SegmentId::NONE`], which are never
+    /// learned.
     #[inline(always)]
     pub const fn new(segment: SegmentId, mac: MacAddr) -> Option<Self> {
         Self::of_word(segment, mac.to_u64())
@@ -114,7 +111,7 @@ impl Key {
         Some(Self((segment.0 as u64) << 48 | mac))
     }
 
-    /// The same for an address that is known to be no group's, in a segment.
+    /// As [`Key::of_word`], for an address that is known to be unicast and a valid segment.
     #[inline(always)]
     pub(crate) const fn of_unicast(segment: SegmentId, mac: u64) -> Self {
         debug_assert!(Self::of_word(segment, mac).is_some());
@@ -133,7 +130,7 @@ impl Key {
         Self::new(segment, MacAddr::from_u64(word))
     }
 
-    /// The segment in which the address was heard.
+    /// The segment of the MAC address.
     pub const fn segment(self) -> SegmentId {
         SegmentId((self.0 >> 48) as u16)
     }
@@ -144,14 +141,14 @@ impl Key {
         self.0 & (u64::MAX >> 16)
     }
 
-    /// The address.
+    /// The MAC address.
     pub const fn mac(self) -> MacAddr {
         MacAddr::from_u64(self.0)
     }
 }
 
-/// How often a port number has been used, so that what was learned for its earlier owner is
-/// recognised as outdated. Counts from one; zero is skipped.
+/// Counts the uses of a port number, so that entries learned for an earlier port of that number are recognised as
+/// stale. It starts at one and skips zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
 pub struct PortGeneration(NonZeroU16);
@@ -174,8 +171,7 @@ impl PortGeneration {
         self.0.get()
     }
 
-    /// The next use of the port number. Generations wrap after 65,535 uses, of which each waits
-    /// for a sweep of the table.
+    /// The next generation. It wraps after 65,535 uses, each of which waits for a sweep of the table.
     pub const fn next(self) -> Self {
         match self.0.checked_add(1) {
             Some(number) => Self(number),
@@ -184,75 +180,74 @@ impl PortGeneration {
     }
 }
 
-/// Behind which port an address was heard. If that port has another generation by now, the
-/// entry is outdated: treat it as absent.
+/// The port on which a MAC address was learned. If the port's generation has changed since, the entry is stale: treat
+/// it as absent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Entry {
     /// The port.
     pub port: PortId,
-    /// The port's generation at that time.
+    /// The port's generation when the address was learned.
     pub generation: PortGeneration,
 }
 
-/// One learned address, for people and for [`Sweeper::sweep`].
+/// One learned address, for display and for [`Sweeper::sweep`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Row {
-    /// Segment and address.
+    /// The segment and the MAC address.
     pub key: Key,
-    /// Where it was heard.
+    /// The port on which the address was learned.
     pub entry: Entry,
-    /// When it was last heard, to the second.
+    /// When the address was last seen, to the second.
     pub seen: Tick,
 }
 
-/// What became of an address that was heard.
+/// The result of [`Table::learn`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use = "every outcome but `Known` is to be counted"]
 pub enum Learned {
-    /// It was known here, in this tick: nothing was stored.
+    /// The entry was already current; nothing was stored.
     Known,
-    /// It was known here, earlier.
+    /// The entry's timestamp was updated.
     Refreshed,
-    /// It was inserted.
+    /// A new entry was inserted.
     New,
-    /// It was known behind the port `from`.
+    /// The address has moved from another port.
     Moved {
-        /// The port where it was.
+        /// The previous port.
         from: PortId,
     },
-    /// It moves too often: it stays where it was before, and what comes from elsewhere is to be
-    /// dropped.
+    /// The address is flapping. It stays at its original port, and its frames from other ports must be dropped.
     Damped {
-        /// The port where it is.
+        /// The port at which the address is held.
         at: PortId,
-        /// Until when it is held.
+        /// The end of the hold time.
         until: Tick,
     },
-    /// There was no room; an entry of the port `from` gives way, and a later frame finds room.
+    /// The buckets were full, and an entry of the port `from` was evicted. A later frame will find room.
     Evicted {
         /// The port that lost an entry.
         from: PortId,
     },
     /// Another worker is changing the same entry or bucket: learn from the next frame.
     Busy,
-    /// The port has as many entries as it may have.
+    /// The port has reached its entry limit.
     Refused,
-    /// There is no room, and no port with clearly more entries than this one to take it from.
+    /// The buckets are full, and no other port has enough entries to be evicted.
     Full,
 }
 
-/// Lines that can't hold a table.
+/// The error for an invalid table size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("invalid FDB size of {lines} lines: must be 1 to {MAX_LINES}")]
 pub struct BadSize {
-    /// How many lines there were.
+    /// The requested number of lines.
     pub lines: usize,
 }
 
-/// So that slots can be numbered in 32 bits.
+/// This limit keeps slot numbers within 32 bits.
 const MAX_LINES: usize = 1 << 28;
 
-/// The table. One per process; all workers and control share it.
+/// The FDB of learned addresses. A process has one, which all workers and the control thread share.
 pub struct Table {
     lines: SharedLines,
     seed: [u64; 2],
@@ -262,9 +257,8 @@ pub struct Table {
 }
 
 impl Table {
-    /// An empty table over zeroed `lines` ([`lines_for`]), for port numbers below `ports`. The
-    /// seed must be random, or strangers can choose addresses that share a bucket; it is kept
-    /// in the lines' notes.
+    /// Creates an empty table over zeroed `lines` ([`lines_for`]), for port numbers below `ports`. The seed must be
+    /// random, or attackers can choose addresses that share a bucket. It is stored in the lines' notes.
     ///
     /// # Errors
     ///
@@ -275,8 +269,8 @@ impl Table {
         Ok(table)
     }
 
-    /// The same with zeroed lines for the counts ([`count_lines_for`]), so that another process can go on with
-    /// the table.
+    /// As [`Table::new`], with zeroed shared lines for the counts ([`count_lines_for`]), so that another process can
+    /// adopt the table.
     ///
     /// # Errors
     ///
@@ -292,8 +286,8 @@ impl Table {
         Self::taken_over(lines, counts)
     }
 
-    /// The table that is on these lines. Only one process at a time may change it, or look anything up in it
-    /// while slots are recycled: the other one knows nothing of its locks and its grace periods.
+    /// Adopts the table that is already on these lines. Only one process at a time may change it, or read it while
+    /// slots are recycled, since locks and grace periods are per process.
     ///
     /// # Errors
     ///
@@ -314,26 +308,26 @@ impl Table {
         self.lines.collapse(huge_pages);
     }
 
-    /// The files that another process goes on with, that of the counts last; `None` for a table on the heap.
+    /// The descriptors of the table and of its counts, for a hot restart; `None` for a table on the heap.
     #[cfg(not(loom))]
     pub fn files(&self) -> Option<[BorrowedFd<'_>; 2]> {
         Some([self.lines.fd()?, self.counts.lines.fd()?])
     }
 
-    /// Brings the line on its way that a lookup of `key` will read first.
+    /// Prefetches the primary bucket of `key`.
     #[inline(always)]
     pub fn prefetch(&self, key: Key) {
         self.view().prefetch(key);
     }
 
-    /// Where `key` was heard in the last `ageing` seconds. The caller compares the entry's
-    /// generation with the port's.
+    /// The port on which `key` was seen in the last `ageing` seconds. The caller must compare the entry's generation
+    /// with the port's.
     #[inline(always)]
     pub fn lookup(&self, key: Key, now: Tick, ageing: u32) -> Option<Entry> {
         self.view().lookup(key, now, ageing)
     }
 
-    /// Whether `key` was heard at `at` in this tick, so that there is nothing to learn.
+    /// Whether `key` was already seen on this port in this tick, so that there is nothing to learn.
     #[inline(always)]
     pub fn knows(&self, key: Key, at: Entry, now: Tick) -> bool {
         self.view().knows(key, at, now)
@@ -344,17 +338,17 @@ impl Table {
         View { lines: &self.lines, seed: self.seed }
     }
 
-    /// Hears `key` at `at`, whose port may have `limit` entries.
+    /// Learns `key` on a port that may have at most `limit` entries.
     #[inline(always)]
     pub fn learn(&self, key: Key, at: Entry, now: Tick, limit: u32) -> Learned {
-        let heard = Value::new(at, now);
+        let seen_value = Value::new(at, now);
         match self.view().find(key) {
-            Some(slot) if slot.value() == heard => Learned::Known,
-            found => self.change(found, key, heard, limit),
+            Some(slot) if slot.value() == seen_value => Learned::Known,
+            found => self.change(found, key, seen_value, limit),
         }
     }
 
-    /// Every entry, in no order, including those that are outdated but not yet removed.
+    /// Every entry, in no order, including stale ones that are not yet removed.
     pub fn iter(&self) -> impl Iterator<Item = Row> {
         self.lines.iter().flat_map(bucket::slots).filter_map(Slot::row)
     }
@@ -371,7 +365,7 @@ impl Table {
         usize::try_from(counts.sum::<u64>()).unwrap_or(usize::MAX)
     }
 
-    /// Whether there is no entry.
+    /// Whether the table has no entries.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

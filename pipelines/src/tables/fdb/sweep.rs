@@ -6,9 +6,8 @@ use dataplane::sync::Arc;
 use super::bucket::{self, EMPTY, FREED, Slot, Value, WAYS};
 use super::{Row, Table};
 
-/// Slots that nobody finds any more and that wait for their grace period: begin one
-/// (`Publication::advance`) after the sweep that returned them, and recycle them when it is over.
-/// Dropped, they are lost to the table.
+/// Removed slots that wait for their grace period. Start one (`Publication::advance`) after the sweep that returned
+/// them, and recycle them when it is over. Dropping this value leaks the slots.
 #[must_use = "slots that are not recycled are lost to the table"]
 #[derive(Debug, Default)]
 pub struct Retired(Vec<u32>);
@@ -19,13 +18,13 @@ impl Retired {
         self.0.len()
     }
 
-    /// Whether there is none, and no grace period is needed.
+    /// Whether there are no slots, so that no grace period is needed.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// Walks the table, a part at a time. One per table.
+/// Ages the FDB, a range of buckets at a time. A table has one sweeper.
 pub struct Sweeper {
     table: Arc<Table>,
     cursor: usize,
@@ -37,9 +36,8 @@ impl Sweeper {
         Self { table, cursor: 0 }
     }
 
-    /// Looks at the next `buckets` buckets ([`Sweeper::buckets`] for all), removes the entries
-    /// that `keep` refuses, and retires the slots of these and of evicted ones. An entry
-    /// that is heard again at the same moment stays.
+    /// Visits the next `buckets` buckets ([`Sweeper::buckets`] for all), removes the entries that `keep` rejects, and
+    /// retires their slots and those of evicted entries. An entry that is refreshed concurrently stays.
     pub fn sweep(&mut self, buckets: usize, mut keep: impl FnMut(&Row) -> bool) -> Retired {
         let mut retired = Retired::default();
         for _ in 0..buckets.min(self.buckets()) {
@@ -67,7 +65,7 @@ impl Sweeper {
         self.table.lines.len()
     }
 
-    /// Marks the slot of `row` dead, unless it was heard again since.
+    /// Marks the slot of `row` dead, unless it has been refreshed since.
     fn remove(&self, slot: Slot<'_>, row: &Row) {
         self.table.kill(slot, Value::new(row.entry, row.seen));
     }
@@ -88,9 +86,8 @@ impl Sweeper {
         }
     }
 
-    /// Makes a slot free. Where another slot was never used, no key of this bucket can be in its
-    /// secondary one, and this slot becomes as if never used, too; the lock keeps that other slot
-    /// from being filled meanwhile.
+    /// Frees a slot. If the bucket has never been full, none of its keys is in a secondary bucket, so the slot can
+    /// become [`EMPTY`] again. The lock keeps the bucket from filling meanwhile.
     fn free(&self, bucket: usize, way: usize) {
         let line = &self.table.lines[bucket];
         let locked = self.table.locks.try_one(bucket);

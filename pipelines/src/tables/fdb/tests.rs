@@ -12,8 +12,8 @@ const AGEING: u32 = 300;
 const SEED: [u64; 2] = [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344];
 const NO_LIMIT: u32 = u32::MAX;
 
-fn key(station: u32) -> Key {
-    let [a, b, c, d] = station.to_be_bytes();
+fn key(host: u32) -> Key {
+    let [a, b, c, d] = host.to_be_bytes();
     Key::new(SegmentId(7), MacAddr([2, 0, a, b, c, d])).unwrap()
 }
 
@@ -44,29 +44,29 @@ fn assert_counted(table: &Table) {
 }
 
 #[test]
-fn only_stations_within_a_segment_have_keys() {
-    let station = MacAddr([2, 0, 0, 0, 0, 1]);
+fn only_unicast_macs_in_a_segment_have_keys() {
+    let host = MacAddr([2, 0, 0, 0, 0, 1]);
     assert_eq!(Key::new(SegmentId(1), MacAddr::BROADCAST), None);
-    assert_eq!(Key::new(SegmentId::NONE, station), None);
-    let key = Key::new(SegmentId(0xffff), station).unwrap();
-    assert_eq!((key.segment(), key.mac()), (SegmentId(0xffff), station));
+    assert_eq!(Key::new(SegmentId::NONE, host), None);
+    let key = Key::new(SegmentId(0xffff), host).unwrap();
+    assert_eq!((key.segment(), key.mac()), (SegmentId(0xffff), host));
 }
 
 #[test]
-fn a_port_generation_skips_zero() {
+fn port_generation_skips_zero() {
     let last = PortGeneration::new(u16::MAX).unwrap();
     assert_eq!(last.next(), PortGeneration::FIRST);
     assert_eq!(PortGeneration::new(0), None);
 }
 
 #[test]
-fn a_table_has_a_size() {
+fn zero_size_is_rejected() {
     let error = Table::new(SharedLines::heap(0), 1, SEED).err();
     assert_eq!(error, Some(BadSize { lines: 0 }));
 }
 
 #[test]
-fn what_is_heard_is_found_until_it_ages() {
+fn learned_address_is_found_until_it_ages_out() {
     let table = table(lines_for(67), 4);
     assert_eq!(table.learn(key(1), at(3), Tick(10), 1), Learned::New);
     assert_eq!(table.learn(key(1), at(3), Tick(10), 1), Learned::Known);
@@ -79,7 +79,7 @@ fn what_is_heard_is_found_until_it_ages() {
 }
 
 #[test]
-fn a_move_respects_the_limit_of_the_new_port() {
+fn move_respects_the_limit_of_the_new_port() {
     let table = table(lines_for(67), 4);
     assert_eq!(table.learn(key(1), at(1), Tick(1), 1), Learned::New);
     assert_eq!(table.learn(key(2), at(2), Tick(1), 1), Learned::New);
@@ -89,7 +89,7 @@ fn a_move_respects_the_limit_of_the_new_port() {
     assert_counted(&table);
 }
 
-/// Flaps station 1 between ports until it is caught, having been at port 1 before.
+/// Learns an address on port 1, and moves it between other ports until it is damped.
 fn flap(table: &Table, now: Tick) -> Learned {
     assert_eq!(table.learn(key(1), at(1), now, 67), Learned::New);
     for n in 1..MOVES {
@@ -101,7 +101,7 @@ fn flap(table: &Table, now: Tick) -> Learned {
 }
 
 #[test]
-fn an_address_that_moves_to_and_fro_goes_back_and_is_held() {
+fn flapping_address_is_held_at_its_original_port() {
     let table = table(lines_for(67), 4);
     let (now, until) = (Tick(1000), Tick(1000 + HOLD));
     let held = Learned::Damped { at: PortId(1), until };
@@ -120,12 +120,12 @@ fn an_address_that_moves_to_and_fro_goes_back_and_is_held() {
 }
 
 #[test]
-fn a_held_address_stays_where_it_is_when_there_is_no_way_back() {
+fn held_address_stays_if_its_original_port_is_full() {
     let table = table(lines_for(67), 4);
-    let fill = |station, port| table.learn(key(station), at(port), Tick(1), 1);
+    let fill = |host, port| table.learn(key(host), at(port), Tick(1), 1);
     assert_eq!(fill(1, 1), Learned::New);
     assert_eq!(fill(1, 2), Learned::Moved { from: PortId(1) });
-    assert_eq!(fill(2, 1), Learned::New, "in its place");
+    assert_eq!(fill(2, 1), Learned::New, "fills the original port");
     for port in [3, 2, 3] {
         assert!(matches!(fill(1, port), Learned::Moved { .. }));
     }
@@ -136,14 +136,14 @@ fn a_held_address_stays_where_it_is_when_there_is_no_way_back() {
 }
 
 #[test]
-fn a_port_beyond_the_table_learns_nothing() {
+fn out_of_range_port_learns_nothing() {
     let table = table(1, 2);
     assert_eq!(table.learn(key(1), at(2), Tick(1), NO_LIMIT), Learned::Refused);
     assert!(table.is_empty());
 }
 
 #[test]
-fn an_address_heard_between_removal_and_retirement_revives_its_slot() {
+fn learning_revives_a_dead_slot_before_retirement() {
     let table = table(1, 2);
     assert_eq!(table.learn(key(1), at(1), Tick(1), 1), Learned::New);
     let slot = bucket::find(&table.lines[0], key(1)).unwrap();
@@ -154,10 +154,10 @@ fn an_address_heard_between_removal_and_retirement_revives_its_slot() {
 }
 
 #[test]
-fn a_slot_is_used_again_only_after_recycling() {
+fn slot_is_reused_only_after_recycling() {
     let table = table(1, 2);
-    for station in 0..4 {
-        assert_eq!(table.learn(key(station), at(0), Tick(1), NO_LIMIT), Learned::New);
+    for host in 0..4 {
+        assert_eq!(table.learn(key(host), at(0), Tick(1), NO_LIMIT), Learned::New);
     }
     let mut sweeper = Sweeper::new(table.clone());
     let retired = sweeper.sweep(1, |row| row.key != key(2));
@@ -169,10 +169,10 @@ fn a_slot_is_used_again_only_after_recycling() {
 }
 
 #[test]
-fn the_fullest_port_gives_way_but_not_for_one_entry() {
+fn eviction_needs_a_port_with_two_more_entries() {
     let table = table(1, 3);
-    for (station, port) in [(0, 0), (1, 0), (2, 0), (3, 1)] {
-        assert_eq!(table.learn(key(station), at(port), Tick(1), NO_LIMIT), Learned::New);
+    for (host, port) in [(0, 0), (1, 0), (2, 0), (3, 1)] {
+        assert_eq!(table.learn(key(host), at(port), Tick(1), NO_LIMIT), Learned::New);
     }
     assert_eq!(table.learn(key(9), at(0), Tick(1), NO_LIMIT), Learned::Full);
     assert_eq!(table.learn(key(9), at(1), Tick(1), NO_LIMIT), Learned::Evicted { from: PortId(0) });
@@ -184,23 +184,23 @@ fn the_fullest_port_gives_way_but_not_for_one_entry() {
 }
 
 #[test]
-fn a_flood_evicts_nobody_but_itself() {
+fn mac_flood_does_not_evict_other_ports() {
     let table = table(lines_for(257), 3);
     let slots = table.slots();
-    for station in 0..67 {
-        assert_eq!(table.learn(key(station), at(1), Tick(1), NO_LIMIT), Learned::New);
+    for host in 0..67 {
+        assert_eq!(table.learn(key(host), at(1), Tick(1), NO_LIMIT), Learned::New);
     }
-    for station in 1000..101_000 {
-        let outcome = table.learn(key(station), at(0), Tick(1), NO_LIMIT);
+    for host in 1000..101_000 {
+        let outcome = table.learn(key(host), at(0), Tick(1), NO_LIMIT);
         assert!(matches!(outcome, Learned::New | Learned::Full), "{outcome:?}");
     }
     assert!((0..67).all(|n| table.lookup(key(n), Tick(1), AGEING) == Some(at(1))));
     assert_eq!(table.slots(), slots);
 
-    // Others still find room, a few sweeps later at most: each evicts, then inserts.
+    // Other ports still find room within a few sweeps: each address first evicts, then inserts.
     let mut late: Vec<_> = (200..267).collect();
     for _ in 0..8 {
-        late.retain(|&station| table.learn(key(station), at(2), Tick(1), NO_LIMIT) != Learned::New);
+        late.retain(|&host| table.learn(key(host), at(2), Tick(1), NO_LIMIT) != Learned::New);
         sweep(&table, |_| true);
     }
     assert!(late.is_empty(), "{late:?} not learned after eight sweeps");
@@ -209,10 +209,10 @@ fn a_flood_evicts_nobody_but_itself() {
 }
 
 #[test]
-fn a_flood_stops_at_the_ports_limit() {
+fn mac_flood_stops_at_the_port_limit() {
     let table = table(lines_for(1000), 2);
     let refused = (0..10_000)
-        .filter(|&station| table.learn(key(station), at(1), Tick(1), 67) == Learned::Refused)
+        .filter(|&host| table.learn(key(host), at(1), Tick(1), 67) == Learned::Refused)
         .count();
     assert_eq!((table.len(), refused), (67, 10_000 - 67));
 }
@@ -223,8 +223,8 @@ fn a_million_addresses_fit_in_forty_bytes_each() {
     let lines = SharedLines::create("heddle-test-fdb", LAYOUT, lines_for(MILLION)).unwrap();
     assert!(lines.len() * size_of::<Line>() <= 40 * MILLION as usize + 64);
     let table = Arc::new(Table::new(lines, 1, SEED).unwrap());
-    for station in 0..MILLION {
-        let outcome = table.learn(key(station), at(0), Tick(1), NO_LIMIT);
+    for host in 0..MILLION {
+        let outcome = table.learn(key(host), at(0), Tick(1), NO_LIMIT);
         assert!(matches!(outcome, Learned::New | Learned::Full));
     }
     let found = (0..MILLION).filter(|&n| table.lookup(key(n), Tick(1), AGEING).is_some()).count();
@@ -236,37 +236,37 @@ fn a_million_addresses_fit_in_forty_bytes_each() {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Happening {
-    Hear { station: u32, port: u16 },
-    Pass { seconds: u32 },
+enum Operation {
+    Learn { host: u32, port: u16 },
+    Wait { seconds: u32 },
     Sweep,
     Reuse { port: u16 },
 }
 
-fn happenings() -> impl Strategy<Value = Vec<Happening>> {
-    let happening = prop_oneof![
-        12 => (0..67u32, 0..5u16).prop_map(|(station, port)| Happening::Hear { station, port }),
-        2 => (0..200u32).prop_map(|seconds| Happening::Pass { seconds }),
-        1 => Just(Happening::Sweep),
-        1 => (0..5u16).prop_map(|port| Happening::Reuse { port }),
+fn operations() -> impl Strategy<Value = Vec<Operation>> {
+    let operation = prop_oneof![
+        12 => (0..67u32, 0..5u16).prop_map(|(host, port)| Operation::Learn { host, port }),
+        2 => (0..200u32).prop_map(|seconds| Operation::Wait { seconds }),
+        1 => Just(Operation::Sweep),
+        1 => (0..5u16).prop_map(|port| Operation::Reuse { port }),
     ];
-    prop::collection::vec(happening, 0..257)
+    prop::collection::vec(operation, 0..257)
 }
 
-/// What a table of any size must agree with: where each address was last learned.
+/// The reference model: the port and time at which each address was last learned.
 struct Model {
     table: Arc<Table>,
     limit: u32,
     now: Tick,
     generations: [PortGeneration; 5],
-    heard: HashMap<u32, (Entry, Tick)>,
+    learned: HashMap<u32, (Entry, Tick)>,
 }
 
 impl Model {
     fn new(lines: usize, limit: u32) -> Self {
         // Close to the wrap of ticks, so that some runs cross it.
         let (now, generations) = (Tick(u32::MAX - 500), [PortGeneration::FIRST; 5]);
-        Self { table: table(lines, 5), limit, now, generations, heard: HashMap::new() }
+        Self { table: table(lines, 5), limit, now, generations, learned: HashMap::new() }
     }
 
     fn is_current(&self, entry: Entry, seen: Tick) -> bool {
@@ -274,12 +274,12 @@ impl Model {
         entry.generation == generation && seen.age(self.now) <= AGEING
     }
 
-    fn happen(&mut self, happening: Happening) {
-        match happening {
-            Happening::Hear { station, port } => self.hear(station, port),
-            Happening::Pass { seconds } => self.now = self.now.after(seconds),
-            Happening::Sweep => self.sweep(),
-            Happening::Reuse { port } => {
+    fn apply(&mut self, operation: Operation) {
+        match operation {
+            Operation::Learn { host, port } => self.learn(host, port),
+            Operation::Wait { seconds } => self.now = self.now.after(seconds),
+            Operation::Sweep => self.sweep(),
+            Operation::Reuse { port } => {
                 let generation = &mut self.generations[usize::from(port)];
                 *generation = generation.next();
             }
@@ -287,23 +287,23 @@ impl Model {
         assert_counted(&self.table);
     }
 
-    fn hear(&mut self, station: u32, port: u16) {
+    fn learn(&mut self, host: u32, port: u16) {
         let entry = Entry { port: PortId(port), generation: self.generations[usize::from(port)] };
-        let known = self.heard.get(&station).copied();
+        let known = self.learned.get(&host).copied();
         let before = self.table.port_len(entry.port);
-        match self.table.learn(key(station), entry, self.now, self.limit) {
+        match self.table.learn(key(host), entry, self.now, self.limit) {
             Learned::Known => assert_eq!(known, Some((entry, self.now))),
             Learned::Refreshed => assert_eq!(known.map(|(e, _)| e.port), Some(entry.port)),
             Learned::New => assert_eq!(known, None),
             Learned::Moved { from } => assert_eq!(known.map(|(e, _)| e.port), Some(from)),
             Learned::Damped { at, until } => {
                 assert!(until.0.wrapping_sub(self.now.0) <= HOLD, "for so long at most");
-                let heard = self.heard.get_mut(&station).expect("it was known");
-                let back = self.table.lookup(key(station), self.now, u32::MAX);
+                let learned = self.learned.get_mut(&host).expect("it was known");
+                let back = self.table.lookup(key(host), self.now, u32::MAX);
                 let back = back.expect("it is still known");
                 assert_eq!(back.port, at);
-                if heard.0 != back {
-                    *heard = (back, self.now);
+                if learned.0 != back {
+                    *learned = (back, self.now);
                 }
                 return;
             }
@@ -312,55 +312,55 @@ impl Model {
             Learned::Full => return assert!(self.table.slots() < 300, "room for all"),
             Learned::Busy => panic!("busy with one thread"),
         }
-        self.heard.insert(station, (entry, self.now));
+        self.learned.insert(host, (entry, self.now));
     }
 
-    /// Exactly one address is gone, of a port that had at least two more than the other.
+    /// Checks that exactly one address is gone, from a port that had at least two more than the learning port.
     fn evicted(&mut self, from: PortId, other: u32) {
         assert!(self.table.port_len(from) > other);
         let present: Vec<_> = self.table.iter().map(|row| row.key).collect();
-        let before = self.heard.len();
-        self.heard.retain(|&station, (entry, _)| {
-            let kept = present.contains(&key(station));
+        let before = self.learned.len();
+        self.learned.retain(|&host, (entry, _)| {
+            let kept = present.contains(&key(host));
             assert!(kept || entry.port == from);
             kept
         });
-        assert_eq!(self.heard.len(), before - 1);
+        assert_eq!(self.learned.len(), before - 1);
     }
 
     fn sweep(&mut self) {
         sweep(&self.table.clone(), |row| self.is_current(row.entry, row.seen));
         let (now, generations) = (self.now, self.generations);
-        self.heard.retain(|_, (entry, seen)| {
+        self.learned.retain(|_, (entry, seen)| {
             entry.generation == generations[entry.port.index()] && seen.age(now) <= AGEING
         });
     }
 
     fn assert_agrees(&self) {
-        for station in 0..67 {
-            let heard = self.heard.get(&station).filter(|(_, seen)| seen.age(self.now) <= AGEING);
-            let found = self.table.lookup(key(station), self.now, AGEING);
-            assert_eq!(found, heard.map(|&(entry, _)| entry), "station {station}");
+        for host in 0..67 {
+            let learned = self.learned.get(&host).filter(|(_, seen)| seen.age(self.now) <= AGEING);
+            let found = self.table.lookup(key(host), self.now, AGEING);
+            assert_eq!(found, learned.map(|&(entry, _)| entry), "host {host}");
         }
-        assert_eq!(self.table.iter().count(), self.heard.len());
+        assert_eq!(self.table.iter().count(), self.learned.len());
     }
 }
 
 proptest! {
     #[test]
-    fn a_roomy_table_agrees_with_a_map(happenings in happenings(), limit in 1..67u32) {
+    fn large_fdb_agrees_with_a_hash_map(operations in operations(), limit in 1..67u32) {
         let mut model = Model::new(257, limit);
-        for happening in happenings {
-            model.happen(happening);
+        for operation in operations {
+            model.apply(operation);
         }
         model.assert_agrees();
     }
 
     #[test]
-    fn a_crowded_table_agrees_with_a_map(happenings in happenings(), lines in 1..8usize) {
+    fn overfull_fdb_agrees_with_a_hash_map(operations in operations(), lines in 1..8usize) {
         let mut model = Model::new(lines, NO_LIMIT);
-        for happening in happenings {
-            model.happen(happening);
+        for operation in operations {
+            model.apply(operation);
         }
         model.assert_agrees();
     }

@@ -7,7 +7,7 @@ use dataplane::time::Tick;
 use super::bucket::{self, Slot, Value};
 use super::{Entry, Key};
 
-/// What a lookup reads of a [`Table`](super::Table). A loop that holds a copy keeps it in registers;
+/// The fields that a lookup reads of a [`Table`](super::Table). A loop that holds a copy keeps it in registers;
 /// through the table, each acquire load would make the compiler load it again.
 #[derive(Clone, Copy)]
 pub(crate) struct View<'t> {

@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use super::{Permutation, RING_SIZE, SIZE};
 
-/// A lookup takes about ten instructions for each.
+/// A lookup takes about ten instructions per candidate.
 const MAX_CANDIDATES: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 5;
-/// With more, the whole table is smaller.
+/// With more exceptions, the full table is smaller.
 const MAX_EXCEPTIONS: usize = RING_SIZE / 2;
 /// Slots whose ranks are computed together, by vector instructions.
 const LANES: u32 = 16;
@@ -39,15 +39,20 @@ struct Ranking {
 }
 
 impl Compact {
-    /// The table `owners`, which `permutations` have filled; `None` if that is better kept whole.
+    /// Compresses the table `owners`, which `permutations` have filled; `None` if the full table is better.
     pub(super) fn of(permutations: &[Permutation], owners: &[u16]) -> Option<Self> {
         (permutations.len() <= MAX_CANDIDATES).then_some(())?;
-        let lightest = permutations.iter().map(|one| one.weight).min()?;
-        let is_weighted = permutations.iter().any(|one| one.weight != lightest);
-        let ranking = |one: &Permutation| {
-            let step = inverse(one.step);
-            let slowness = is_weighted.then(|| (lightest << 16) / one.weight);
-            Ranking { number: one.number, first: multiply(SIZE - one.offset, step), step, slowness }
+        let lightest = permutations.iter().map(|permutation| permutation.weight).min()?;
+        let is_weighted = permutations.iter().any(|permutation| permutation.weight != lightest);
+        let ranking = |permutation: &Permutation| {
+            let step = inverse(permutation.step);
+            let slowness = is_weighted.then(|| (lightest << 16) / permutation.weight);
+            Ranking {
+                number: permutation.number,
+                first: multiply(SIZE - permutation.offset, step),
+                step,
+                slowness,
+            }
         };
         let rankings: Arc<[_]> = permutations.iter().map(ranking).collect();
         let exceptions = exceptions(&rankings, owners);
@@ -55,18 +60,18 @@ impl Compact {
             .then(|| Self { rankings, exceptions: exceptions.into() })
     }
 
-    /// The number of the candidate that has a slot.
     #[inline(never)]
     pub(super) fn owner(&self, slot: u32) -> u16 {
         let word = match self.exceptions.binary_search_by_key(&slot, |word| word >> INDEX_BITS) {
             Ok(at) => self.exceptions[at],
             Err(_) => {
                 let rankings = (0..).zip(&*self.rankings);
-                let arrivals = rankings.map(|(index, one)| one.arrival(one.rank(slot), index));
+                let arrivals =
+                    rankings.map(|(index, ranking)| ranking.arrival(ranking.rank(slot), index));
                 arrivals.min().unwrap_or_default()
             }
         };
-        self.rankings.get(index_in(word)).map_or(0, |one| one.number)
+        self.rankings.get(index_in(word)).map_or(0, |ranking| ranking.number)
     }
 
     #[cfg(test)]
@@ -95,14 +100,15 @@ impl Ranking {
 /// The slots whose owners are not the first to arrive by the formula.
 fn exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
     let mut earliest = vec![i32::MAX; RING_SIZE.next_multiple_of(LANES as usize)];
-    for (index, one) in (0..).zip(rankings) {
+    for (index, ranking) in (0..).zip(rankings) {
         let mut slots = 0..;
-        let mut ranks = [(); LANES as usize].map(|()| slots.next().map_or(0, |at| one.rank(at)));
-        let step = multiply(LANES, one.step);
+        let mut ranks =
+            [(); LANES as usize].map(|()| slots.next().map_or(0, |at| ranking.rank(at)));
+        let step = multiply(LANES, ranking.step);
         // Signed, because SSE2 has no unsigned comparison.
         for times in earliest.as_chunks_mut::<{ LANES as usize }>().0 {
             for (time, rank) in times.iter_mut().zip(&mut ranks) {
-                *time = one.arrival(*rank, index).cast_signed().min(*time);
+                *time = ranking.arrival(*rank, index).cast_signed().min(*time);
                 *rank += step;
                 *rank -= if rank.cast_signed() >= SIZE.cast_signed() { SIZE } else { 0 };
             }
@@ -118,7 +124,7 @@ fn exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
         if pairs().fold(false, |any, pair| any | differs(pair)) {
             let wrong = (first..).zip(pairs()).filter(|(_, pair)| differs(*pair));
             exceptions.extend(
-                wrong.map(|(slot, (_, own)): (u32, _)| slot << INDEX_BITS | u32::from(*own)),
+                wrong.map(|(slot, (_, owner)): (u32, _)| slot << INDEX_BITS | u32::from(*owner)),
             );
         }
     }

@@ -8,11 +8,11 @@ use crate::packet::class::Codepoint;
 
 pub use rules::{Direction, Flow, Ranges, Rule, Rules};
 
-/// What is special about an endpoint's packets.
+/// An endpoint's ACL and DSCP marking.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Policy {
-    /// Who may talk with it; `None` if only its network's rules count.
+    /// The endpoint's ACL; `None` if only its network's rules apply.
     pub rules: Option<Arc<Rules>>,
-    /// How what it sends is marked.
+    /// The DSCP to set on the packets that the endpoint sends.
     pub marking: Option<Codepoint>,
 }

@@ -19,17 +19,17 @@ use dataplane::wire::protocol;
 use crate::packet::address::{Address, Socket, bits, prefix};
 use crate::packet::rewrite::Ends;
 
-/// Which way a flow's first packet goes, as seen from the endpoint whose rules are asked.
+/// The direction of a flow's first packet, as seen from the endpoint that has the ACL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Direction {
-    /// The endpoint begins it.
+    /// The endpoint initiates the flow.
     Sent,
-    /// Somebody else does.
+    /// The other end initiates the flow.
     Received,
 }
 
 impl Direction {
-    /// The other one.
+    /// The opposite direction.
     #[must_use]
     pub const fn opposite(self) -> Self {
         match self {
@@ -39,39 +39,39 @@ impl Direction {
     }
 }
 
-/// One rule: what is `None` may be anything.
+/// One ACL rule. A field that is `None` matches anything.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Rule {
-    /// Whether flows that meet it are allowed.
+    /// Whether matching flows are allowed or denied.
     pub allows: bool,
-    /// Who begins them.
+    /// The direction of the first packet.
     pub direction: Option<Direction>,
-    /// Their transport protocol; ICMP is also that of IPv6.
+    /// The transport protocol. ICMP also matches ICMPv6.
     pub protocol: Option<u8>,
-    /// From where they come.
+    /// The source addresses.
     pub from: Option<Ranges>,
-    /// Where they go.
+    /// The destination addresses.
     pub to: Option<Ranges>,
-    /// The port that they are for.
+    /// The destination ports.
     pub ports: Option<RangeInclusive<u16>>,
 }
 
-/// Addresses, as ranges of numbers that neither meet nor overlap, in order. IPv4 addresses are mapped (RFC 4291, 2.5.5.2).
+/// A set of addresses as sorted ranges that neither touch nor overlap. IPv4 addresses are mapped (RFC 4291, 2.5.5.2).
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Ranges(Vec<(u128, u128)>);
 
-/// The mapped ones.
+/// The range of IPv4-mapped addresses.
 const MAPPED: (u128, u128) = (0xffff_0000_0000, 0xffff_ffff_ffff);
 
 impl Ranges {
-    /// Those of prefixes, each with its length.
+    /// The union of prefixes, each given as an address and a length.
     pub fn new(prefixes: impl IntoIterator<Item = (IpAddr, u8)>) -> Self {
         let mut all: Vec<(u128, u128)> = Vec::new();
-        for one in prefixes {
-            let (first, mask) = prefix(one);
+        for item in prefixes {
+            let (first, mask) = prefix(item);
             let last = first | !mask;
-            if one.0.is_ipv6() && first < MAPPED.0 && last > MAPPED.1 {
-                // No IPv4 address is meant by a short prefix of IPv6.
+            if item.0.is_ipv6() && first < MAPPED.0 && last > MAPPED.1 {
+                // A short IPv6 prefix must not match IPv4 addresses.
                 all.extend([(first, MAPPED.0 - 1), (MAPPED.1 + 1, last)]);
             } else {
                 all.push((first, last));
@@ -90,23 +90,23 @@ impl Ranges {
         Self(merged)
     }
 
-    /// Whether an address is among them.
+    /// Whether the set contains an address.
     pub fn contains(&self, address: Address) -> bool {
         let bits = bits(address);
         self.0.iter().any(|(first, last)| (*first..=*last).contains(&bits))
     }
 }
 
-/// What rules are asked about.
+/// The fields of a flow that ACL rules match on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
-    /// Who begins it.
+    /// The direction of the first packet.
     pub direction: Direction,
-    /// Its transport protocol; `None` of what is not IP.
+    /// The transport protocol; `None` for non-IP frames.
     pub protocol: Option<u8>,
-    /// Who begins it.
+    /// The initiator's address.
     pub source: Address,
-    /// With whom, at which port; zero without ports.
+    /// The responder's address and port. The port is zero for protocols without ports.
     pub destination: Socket,
 }
 
@@ -117,20 +117,20 @@ impl Flow {
         Self { direction, protocol, source: ends.source.address, destination: ends.destination }
     }
 
-    /// What is not IP: only rules that ask for nothing are met by it.
+    /// The flow of a non-IP frame. It matches only rules without a protocol, addresses or ports.
     pub fn foreign(direction: Direction) -> Self {
-        let nobody = Socket { address: Address::UNSPECIFIED, port: 0 };
-        Self { direction, protocol: None, source: nobody.address, destination: nobody }
+        let unspecified = Socket { address: Address::UNSPECIFIED, port: 0 };
+        Self { direction, protocol: None, source: unspecified.address, destination: unspecified }
     }
 }
 
-/// A list of rules. Who has the same rules has the same edition.
+/// A compiled ACL. Equal rule lists have the same [edition](Rules::edition).
 pub struct Rules {
     rules: Vec<Rule>,
     edition: u64,
-    /// How often each was the one.
-    met: Box<[AtomicU64]>,
-    /// Bits of [`CHUNK`] rules each. The first has none.
+    /// The hit count of each rule.
+    hits: Box<[AtomicU64]>,
+    /// Bitmaps of [`CHUNK`] rules each. The first one is empty.
     chunks: Vec<Chunk>,
     kinds: Table,
     sources: Table,
@@ -138,31 +138,31 @@ pub struct Rules {
     ports: Table,
 }
 
-/// Bits of a chunk: a cache line.
+/// Rules per chunk: one cache line of bits.
 const CHUNK: usize = 512;
 type Chunk = [u64; CHUNK / 64];
 
-/// Ranges by where they begin, and the chunks of each.
+/// One dimension: the start of each range, and its chunk indices.
 #[derive(Debug, Default)]
 struct Table {
     starts: Vec<u128>,
     chunks: Vec<u32>,
 }
 
-/// The number of what has no transport protocol, behind all that have.
-const FOREIGN: u128 = 256;
-/// Added to the number of a protocol if the endpoint does not begin the flow.
+/// The protocol number of non-IP frames, above all real ones.
+const NON_IP: u128 = 256;
+/// Added to the protocol number for [`Direction::Received`].
 const RECEIVED: u128 = 512;
 
 impl Rules {
-    /// These, in their order.
+    /// Compiles rules, which are matched in this order.
     pub fn new(rules: Vec<Rule>) -> Self {
         let mut hasher = DefaultHasher::new();
         rules.hash(&mut hasher);
         let mut builder = Builder::new(rules.len());
         let all = || vec![(0, u128::MAX)];
         let addresses =
-            |ranges: &Option<Ranges>| ranges.as_ref().map_or_else(all, |own| own.0.clone());
+            |ranges: &Option<Ranges>| ranges.as_ref().map_or_else(all, |ranges| ranges.0.clone());
         let ports =
             |ports: &RangeInclusive<u16>| vec![((*ports.start()).into(), (*ports.end()).into())];
         Self {
@@ -173,59 +173,59 @@ impl Rules {
                 .table(rules.iter().map(|rule| rule.ports.as_ref().map_or_else(all, ports))),
             chunks: builder.chunks,
             edition: hasher.finish() >> 16,
-            met: rules.iter().map(|_| AtomicU64::new(0)).collect(),
+            hits: rules.iter().map(|_| AtomicU64::new(0)).collect(),
             rules,
         }
     }
 
-    /// A number of 48 bits that others have only if they are the same.
+    /// A 48-bit hash of the rule list.
     #[inline(always)]
     pub fn edition(&self) -> u64 {
         self.edition
     }
 
-    /// Each rule, with how often it was the first that something met.
+    /// Each rule with its hit count.
     pub fn iter(&self) -> impl Iterator<Item = (&Rule, u64)> {
-        self.rules.iter().zip(self.met.iter().map(|met| met.load(Ordering::Relaxed)))
+        self.rules.iter().zip(self.hits.iter().map(|hits| hits.load(Ordering::Relaxed)))
     }
 
-    /// Counts on where others have come to, if these are the same but for whose addresses they name.
+    /// Takes over the hit counts of `before`, if the rules differ at most in their addresses.
     pub fn count_on(&self, before: &Self) {
         let kind = |rule: &Rule| {
-            let names = [&rule.from, &rule.to].map(Option::is_some);
-            (rule.allows, rule.direction, rule.protocol, rule.ports.clone(), names)
+            let has_addresses = [&rule.from, &rule.to].map(Option::is_some);
+            (rule.allows, rule.direction, rule.protocol, rule.ports.clone(), has_addresses)
         };
         if self.rules.iter().map(kind).eq(before.rules.iter().map(kind)) {
-            for (own, before) in self.met.iter().zip(&before.met) {
-                own.store(before.load(Ordering::Relaxed), Ordering::Relaxed);
+            for (count, before) in self.hits.iter().zip(&before.hits) {
+                count.store(before.load(Ordering::Relaxed), Ordering::Relaxed);
             }
         }
     }
 
-    /// The number of the first rule that a flow meets, and whether it allows it. That is counted.
+    /// Finds the first matching rule and counts a hit. Returns its index and whether it allows the flow.
     pub fn judge(&self, flow: &Flow) -> Option<(u32, bool)> {
         let number = self.first(flow)?;
-        self.met[number].fetch_add(1, Ordering::Relaxed);
+        self.hits[number].fetch_add(1, Ordering::Relaxed);
         Some((u32::try_from(number).ok()?, self.rules[number].allows))
     }
 
     fn first(&self, flow: &Flow) -> Option<usize> {
         let received = if flow.direction == Direction::Received { RECEIVED } else { 0 };
         let rows = [
-            self.kinds.row(flow.protocol.map_or(FOREIGN, u128::from) + received)?,
+            self.kinds.row(flow.protocol.map_or(NON_IP, u128::from) + received)?,
             self.sources.row(bits(flow.source))?,
             self.destinations.row(bits(flow.destination.address))?,
             self.ports.row(flow.destination.port.into())?,
         ];
-        (0..rows[0].len()).find_map(|place| {
-            let [a, b, c, d] = rows.map(|row| row[place]);
+        (0..rows[0].len()).find_map(|chunk_index| {
+            let [a, b, c, d] = rows.map(|row| row[chunk_index]);
             if a == 0 || b == 0 || c == 0 || d == 0 {
                 return None;
             }
             let [a, b, c, d] = [a, b, c, d].map(|chunk| &self.chunks[chunk as usize]);
             let words = (0..a.len()).map(|word| a[word] & b[word] & c[word] & d[word]);
             let (word, bits) = words.enumerate().find(|(_, bits)| *bits != 0)?;
-            Some(place * CHUNK + word * 64 + bits.trailing_zeros() as usize)
+            Some(chunk_index * CHUNK + word * 64 + bits.trailing_zeros() as usize)
         })
     }
 }
@@ -239,13 +239,13 @@ impl Table {
     }
 }
 
-/// The directions and protocols that a rule is for. What asks for addresses or ports is for IP only.
+/// The ranges of direction and protocol that a rule matches. A rule with addresses or ports matches only IP.
 fn kinds(rule: &Rule) -> Vec<(u128, u128)> {
-    let asks = rule.from.is_some() || rule.to.is_some() || rule.ports.is_some();
+    let needs_ip = rule.from.is_some() || rule.to.is_some() || rule.ports.is_some();
     let (first, last) = match rule.protocol {
         Some(protocol) => (protocol.into(), protocol.into()),
-        None if asks => (0, FOREIGN - 1),
-        None => (0, FOREIGN),
+        None if needs_ip => (0, NON_IP - 1),
+        None => (0, NON_IP),
     };
     let (sent, received) = ((first, last), (first + RECEIVED, last + RECEIVED));
     match rule.direction {
@@ -255,22 +255,22 @@ fn kinds(rule: &Rule) -> Vec<(u128, u128)> {
     }
 }
 
-/// Makes tables that share their chunks.
+/// Builds dimension tables that share their chunks.
 struct Builder {
     chunks: Vec<Chunk>,
-    /// Where those are.
-    places: HashMap<Chunk, u32>,
-    /// Chunks of each range.
+    /// The index of each distinct chunk.
+    chunk_indices: HashMap<Chunk, u32>,
+    /// Chunks per range.
     width: usize,
 }
 
 impl Builder {
     fn new(rules: usize) -> Self {
         let none = Chunk::default();
-        Self { chunks: vec![none], places: [(none, 0)].into(), width: rules.div_ceil(CHUNK) }
+        Self { chunks: vec![none], chunk_indices: [(none, 0)].into(), width: rules.div_ceil(CHUNK) }
     }
 
-    /// The table of values at which each rule is met: for each its ranges, which neither meet nor overlap.
+    /// Builds one dimension from each rule's ranges, which must neither touch nor overlap.
     fn table(&mut self, rules: impl Iterator<Item = Vec<(u128, u128)>>) -> Table {
         let edges = rules.enumerate().flat_map(|(rule, ranges)| {
             let edges = ranges
@@ -282,34 +282,36 @@ impl Builder {
         edges.sort_unstable();
         let (mut bits, mut row) = (vec![Chunk::default(); self.width], vec![0; self.width]);
         let mut table = Table { starts: vec![0], chunks: Vec::new() };
-        for edges in edges.chunk_by(|one, next| one.0 == next.0) {
+        for edges in edges.chunk_by(|item, next| item.0 == next.0) {
             let start = edges[0].0;
             if start > 0 {
                 table.chunks.extend_from_slice(&row);
                 table.starts.push(start);
             }
-            // A rule that was not met is met from here on, and the other way round.
+            // Each edge toggles its rule's bit.
             for (_, rule) in edges {
                 bits[rule / CHUNK][rule % CHUNK / 64] ^= 1 << (rule % 64);
             }
             let mut touched: Vec<_> = edges.iter().map(|(_, rule)| rule / CHUNK).collect();
             touched.dedup();
-            touched.into_iter().for_each(|place| row[place] = self.place(bits[place]));
+            touched
+                .into_iter()
+                .for_each(|chunk_index| row[chunk_index] = self.chunk_index(bits[chunk_index]));
         }
         table.chunks.extend_from_slice(&row);
         table
     }
 
-    fn place(&mut self, chunk: Chunk) -> u32 {
-        *self.places.entry(chunk).or_insert_with(|| {
+    fn chunk_index(&mut self, chunk: Chunk) -> u32 {
+        *self.chunk_indices.entry(chunk).or_insert_with(|| {
             self.chunks.push(chunk);
-            // Each comes from an edge, of which there are no more than four for a rule's ranges.
+            // Each chunk comes from an edge, and a rule's range has at most four.
             u32::try_from(self.chunks.len() - 1).unwrap_or(0)
         })
     }
 }
 
-/// What they were made of is all that counts.
+/// ACLs are equal if their rules are; hit counts are ignored.
 impl PartialEq for Rules {
     fn eq(&self, other: &Self) -> bool {
         self.rules == other.rules
@@ -332,7 +334,7 @@ mod tests {
 
     use super::*;
 
-    /// Few values, so that rules overlap; and some rules beyond a chunk.
+    /// Few distinct values, so that rules overlap.
     fn address() -> impl Strategy<Value = IpAddr> {
         prop_oneof![
             (0u8..4, 0u8..4).prop_map(|(a, b)| Ipv4Addr::new(10, 0, a, b).into()),
@@ -342,22 +344,23 @@ mod tests {
 
     fn ranges() -> impl Strategy<Value = Option<Vec<(IpAddr, u8)>>> {
         let length = prop_oneof![Just(0u8), Just(22), Just(24), Just(31), Just(32)];
-        let one = (address(), length).prop_map(|(address, length)| {
+        let item = (address(), length).prop_map(|(address, length)| {
             (address, if address.is_ipv4() { length } else { length * 4 })
         });
-        prop::option::of(prop::collection::vec(one, 0..3))
+        prop::option::of(prop::collection::vec(item, 0..3))
     }
 
-    type Wish = (Rule, [Option<Vec<(IpAddr, u8)>>; 2]);
+    type TestRule = (Rule, [Option<Vec<(IpAddr, u8)>>; 2]);
 
-    fn rule() -> impl Strategy<Value = Wish> {
+    fn rule() -> impl Strategy<Value = TestRule> {
         let direction = prop::option::of(direction());
         let ports = prop::option::of((0u16..6, 0u16..6).prop_map(|(a, b)| a.min(b)..=a.max(b)));
         (any::<bool>(), direction, prop::option::of(0u8..3), ports, [ranges(), ranges()]).prop_map(
             |(allows, direction, protocol, ports, [from, to])| {
-                let [own_from, own_to] =
+                let [sources, destinations] =
                     [&from, &to].map(|prefixes| prefixes.clone().map(Ranges::new));
-                let rule = Rule { allows, direction, protocol, from: own_from, to: own_to, ports };
+                let rule =
+                    Rule { allows, direction, protocol, from: sources, to: destinations, ports };
                 (rule, [from, to])
             },
         )
@@ -378,8 +381,7 @@ mod tests {
         prop_oneof![9 => ip, 1 => direction().prop_map(Flow::foreign)]
     }
 
-    /// What the words of a rule say, one after the other.
-    fn meets((rule, [from, to]): &Wish, flow: &Flow) -> bool {
+    fn rule_matches((rule, [from, to]): &TestRule, flow: &Flow) -> bool {
         let within = |prefixes: &Option<Vec<(IpAddr, u8)>>, address: Address| {
             let address = IpAddr::from(address);
             prefixes.as_ref().is_none_or(|prefixes| {
@@ -398,31 +400,30 @@ mod tests {
                 })
             })
         };
-        let asks = rule.from.is_some() || rule.to.is_some() || rule.ports.is_some();
+        let needs_ip = rule.from.is_some() || rule.to.is_some() || rule.ports.is_some();
         rule.direction.is_none_or(|direction| direction == flow.direction)
             && rule.protocol.is_none_or(|protocol| Some(protocol) == flow.protocol)
-            && (flow.protocol.is_some() || !asks)
+            && (flow.protocol.is_some() || !needs_ip)
             && within(from, flow.source)
             && within(to, flow.destination.address)
             && rule.ports.as_ref().is_none_or(|ports| ports.contains(&flow.destination.port))
     }
 
     proptest! {
-        /// The first one that is met, as if all were asked in turn.
         #[test]
-        fn rules_agree_with_a_walk_through_all_of_them(
-            wishes in prop::collection::vec(rule(), 0..67),
+        fn compiled_acl_agrees_with_a_linear_scan(
+            test_rules in prop::collection::vec(rule(), 0..67),
             flows in prop::collection::vec(flow(), 67),
             before in prop_oneof![Just(0usize), Just(509), Just(1_030)],
         ) {
-            // Rules that nothing meets put the others into further chunks.
-            let nobody = Rule {
+            // Rules that match nothing push the others into later chunks.
+            let unmatched = Rule {
                 allows: false, direction: None, protocol: Some(67), from: None, to: None, ports: None,
             };
-            let rules = (0..before).map(|_| nobody.clone());
-            let rules = Rules::new(rules.chain(wishes.iter().map(|(rule, _)| rule.clone())).collect());
+            let rules = (0..before).map(|_| unmatched.clone());
+            let rules = Rules::new(rules.chain(test_rules.iter().map(|(rule, _)| rule.clone())).collect());
             for flow in flows {
-                let first = wishes.iter().position(|wish| meets(wish, &flow));
+                let first = test_rules.iter().position(|test_rule| rule_matches(test_rule, &flow));
                 let first = first.map(|first| first + before);
                 prop_assert_eq!(rules.first(&flow), first, "{:?}", flow);
             }

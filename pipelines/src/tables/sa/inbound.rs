@@ -17,21 +17,19 @@ use crate::tables::pages::Pages;
 
 /// The receiver's end of a security association.
 ///
-/// Many devices spread ESP packets over their queues by addresses only, others by SPI: the
-/// association is owned by the worker that authenticates its first packet, and others hand theirs
-/// to that one. Whoever opens a packet is its owner from before: until one was authentic, for the
-/// time that it takes.
+/// Some devices spread ESP packets over their queues by address only, others by SPI. So the worker that authenticates
+/// an SA's first packet owns it, and other workers hand its packets over. A worker claims the SA before it decrypts,
+/// and releases it again if no packet has been authentic yet.
 pub struct Inbound {
-    /// By what it is found.
+    /// The security parameter index.
     pub spi: Spi,
-    /// Whose packets these are: the peer's tunnel port. It has to go with the peer, whose port
-    /// number may become another's.
+    /// The sending peer's tunnel port. The SA must be removed with the peer, since port numbers are reused.
     pub peer: PortId,
     /// Whether sequence numbers have 64 bits, of which 32 are sent (RFC 4303, 2.2.1).
     pub extended: bool,
     key: Key,
     window: Window,
-    /// The owner's number plus one; [`NO_OWNER`].
+    /// The owning worker's number plus one, or [`NO_OWNER`].
     owner: AtomicU16,
     packets: Counter,
     bytes: Counter,
@@ -40,35 +38,34 @@ pub struct Inbound {
 const NO_OWNER: u16 = 0;
 
 impl Inbound {
-    /// An association of which no packet has come, with extended sequence numbers and a window of
-    /// the usual size.
+    /// Creates an unused SA with extended sequence numbers and the default anti-replay window.
     pub fn new(spi: Spi, key: Key, peer: PortId) -> Self {
         let (packets, bytes) = Default::default();
         let (window, owner) = (Window::new(window::DEFAULT_SIZE), AtomicU16::new(NO_OWNER));
         Self { spi, peer, extended: true, key, window, owner, packets, bytes }
     }
 
-    /// The same with sequence numbers of 32 bits, for peers that know no others.
+    /// Switches to 32-bit sequence numbers, for peers without ESN.
     pub fn short(self) -> Self {
         Self { extended: false, ..self }
     }
 
-    /// The same with another window: see [`Window::new`].
+    /// Sets the size of the anti-replay window: see [`Window::new`].
     pub fn with_window(self, size: u32) -> Self {
         Self { window: Window::new(size), ..self }
     }
 
-    /// What protects its packets.
+    /// The SA's cipher.
     pub fn cipher(&self) -> Cipher {
         self.key.cipher()
     }
 
-    /// Packets that were authentic and new.
+    /// The number of packets that passed the ICV and replay checks.
     pub fn packets(&self) -> u64 {
         self.packets.read()
     }
 
-    /// Bytes that were decrypted of them.
+    /// The number of decrypted bytes in those packets.
     pub fn bytes(&self) -> u64 {
         self.bytes.read()
     }
@@ -78,13 +75,13 @@ impl Inbound {
         self.window.top()
     }
 
-    /// What has come, for another one that goes on with its key: the owner, packets, bytes, and the window.
+    /// Exports the owner, the counters and the window, for a successor with the same key.
     pub fn progress(&self) -> Vec<u64> {
         let counts = [self.owner.load(Relaxed).into(), self.packets(), self.bytes()];
         counts.into_iter().chain(self.window.words()).collect()
     }
 
-    /// Goes on where another one has ended, whose [progress](Self::progress) this is. No worker may be opening.
+    /// Imports another SA's [progress](Self::progress). No worker may be decrypting.
     pub fn take_over(&self, progress: &[u64]) {
         if let [owner, packets, bytes, window @ ..] = progress {
             self.owner.store(u16::try_from(*owner).unwrap_or(NO_OWNER), Relaxed);
@@ -99,7 +96,7 @@ impl Inbound {
         &self.key
     }
 
-    /// The sequence number of a packet whose header has this one, if it may still come.
+    /// The full sequence number for the low 32 bits in a header, if it passes the replay check.
     ///
     /// # Errors
     ///
@@ -111,15 +108,15 @@ impl Inbound {
         Ok(number)
     }
 
-    /// Why a packet that was taken for this number is not authentic. Of an old one the upper half is
-    /// taken for the next (RFC 4303, A2.2), so it seems to be far ahead: farther than packets get lost.
+    /// The drop reason for a packet that failed the ICV check. With ESN, a packet older than the window is assigned
+    /// to the next 2^32 block (RFC 4303, A2.2), so it appears further ahead than packet loss can explain.
     #[cold]
-    pub(crate) fn suspicion(&self, number: u64) -> Reason {
+    pub(crate) fn icv_failure_reason(&self, number: u64) -> Reason {
         let ahead = number.saturating_sub(self.window.top());
         if self.extended && ahead > 1 << 31 { drops::TOO_OLD } else { drops::BAD_ICV }
     }
 
-    /// Notes an authentic packet.
+    /// Records an authenticated packet in the window and the counters.
     ///
     /// # Errors
     ///
@@ -136,26 +133,26 @@ impl Inbound {
     ///
     /// # Errors
     ///
-    /// Who else is.
+    /// The other worker that owns the SA.
     #[inline(always)]
     pub(crate) fn claim(&self, worker: WorkerId) -> Result<(), WorkerId> {
-        let (own, owner) = (u16::from(worker.0) + 1, self.owner.load(Relaxed));
-        if owner == own { Ok(()) } else { self.claim_first(own) }
+        let (claimant, owner) = (u16::from(worker.0) + 1, self.owner.load(Relaxed));
+        if owner == claimant { Ok(()) } else { self.claim_first(claimant) }
     }
 
     #[cold]
     #[inline(never)]
-    fn claim_first(&self, own: u16) -> Result<(), WorkerId> {
-        // Nothing is published by it: only an owner that stays has written to the window.
-        match self.owner.compare_exchange(NO_OWNER, own, Relaxed, Relaxed) {
+    fn claim_first(&self, claimant: u16) -> Result<(), WorkerId> {
+        // Relaxed is enough: only a permanent owner ever writes the window.
+        match self.owner.compare_exchange(NO_OWNER, claimant, Relaxed, Relaxed) {
             Ok(_) => Ok(()),
             Err(owner) => Err(WorkerId(u8::try_from(owner - 1).unwrap_or(u8::MAX))),
         }
     }
 
-    /// What the owner opened was not authentic: it remains the owner only if an earlier packet was.
+    /// Releases the claim after a failed ICV check, unless an earlier packet was authentic.
     #[cold]
-    pub(crate) fn disappoint(&self) {
+    pub(crate) fn release_if_unauthenticated(&self) {
         if self.window.top() == 0 {
             self.owner.store(NO_OWNER, Relaxed);
         }
@@ -165,21 +162,21 @@ impl Inbound {
 impl fmt::Debug for Inbound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { spi, peer, extended, key, .. } = self;
-        let mut shown = f.debug_struct("Inbound");
-        shown.field("spi", spi).field("peer", peer).field("key", key);
-        shown.field("extended", extended).finish_non_exhaustive()
+        let mut debug = f.debug_struct("Inbound");
+        debug.field("spi", spi).field("peer", peer).field("key", key);
+        debug.field("extended", extended).finish_non_exhaustive()
     }
 }
 
-/// The associations by which packets come in, by SPI. A copy shares what is not changed.
+/// The inbound SAs, by SPI. Clones share unchanged pages.
 #[derive(Debug, Clone)]
 pub struct Table {
     rows: Rows,
-    /// The first so many rows are taken.
+    /// Densely packed: the first `rows.len()` entries are in use.
     associations: Pages<Option<Arc<Inbound>>>,
 }
 
-/// The row of each SPI; `None` is nobody's.
+/// The row of each SPI. `None` marks a free slot.
 type Rows = exact::Map<Option<Spi>, Row, 5>;
 
 const _: () = assert!(Rows::BUCKET == 64);
@@ -201,12 +198,12 @@ impl exact::Key for Option<Spi> {
 }
 
 impl Table {
-    /// No association. The seed is to be random: see [`Map::new`](exact::Map::new).
+    /// Creates an empty table. The seed must be random: see [`Map::new`](exact::Map::new).
     pub fn new(seed: u64) -> Self {
         Self { rows: Rows::new(seed), associations: Pages::default() }
     }
 
-    /// Whether there are none.
+    /// Whether the table has no SAs.
     #[inline(always)]
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
@@ -219,18 +216,18 @@ impl Table {
         self.associations.row(row as usize)?.as_ref()
     }
 
-    /// Adds an association, in place of the one that has its SPI.
-    pub fn insert(&mut self, association: Arc<Inbound>) {
-        let spi = Some(association.spi);
+    /// Inserts an SA, replacing one with the same SPI.
+    pub fn insert(&mut self, sa: Arc<Inbound>) {
+        let spi = Some(sa.spi);
         let Row(row) = self.rows.find(spi).unwrap_or_else(|| {
             let next = Row(u32::try_from(self.rows.len()).unwrap_or(u32::MAX));
             self.rows.insert(spi, next);
             next
         });
-        *self.associations.row_mut(row as usize) = Some(association);
+        *self.associations.row_mut(row as usize) = Some(sa);
     }
 
-    /// Takes an association out; the last one comes into its row.
+    /// Removes an SA, and moves the last one into its row.
     pub fn remove(&mut self, spi: Spi) -> Option<Arc<Inbound>> {
         let Row(row) = self.rows.remove(Some(spi))?;
         let last = self.associations.row_mut(self.rows.len()).take();
@@ -243,7 +240,7 @@ impl Table {
         std::mem::replace(self.associations.row_mut(row as usize), last)
     }
 
-    /// All of them, in no order.
+    /// All SAs, in no order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Inbound>> {
         self.associations.iter().flatten()
     }
@@ -265,7 +262,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_table_agrees_with_a_map(
+        fn sa_table_agrees_with_a_hash_map(
             steps in prop::collection::vec((256u32..400, any::<bool>(), 0u16..9), 0..500)
         ) {
             let mut table = Table::new(0x1234_5678_9abc_def1);
@@ -290,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn another_one_goes_on_with_its_owner_and_its_window() {
+    fn take_over_keeps_the_owner_and_the_replay_window() {
         let (old, new) = (inbound(257, 3), inbound(257, 3));
         assert_eq!(old.claim(WorkerId(1)), Ok(()));
         old.accept(67, 257).unwrap();
@@ -302,17 +299,17 @@ mod tests {
     }
 
     #[test]
-    fn the_first_authentic_packet_decides_who_owns_an_association() {
-        let association = inbound(257, 3);
+    fn first_authentic_packet_decides_the_owning_worker() {
+        let sa = inbound(257, 3);
         let [first, second] = [WorkerId(0), WorkerId(1)];
-        // A forger's packet on another queue keeps it for as long as it takes to see through it.
-        assert_eq!(association.claim(second), Ok(()));
-        assert_eq!(association.claim(first), Err(second));
-        association.disappoint();
-        assert_eq!(association.claim(first), Ok(()));
-        association.accept(1, 67).unwrap();
-        association.disappoint();
-        assert_eq!(association.claim(second), Err(first));
-        assert_eq!(association.claim(first), Ok(()));
+        // A forged packet on another queue holds the SA only until its ICV check fails.
+        assert_eq!(sa.claim(second), Ok(()));
+        assert_eq!(sa.claim(first), Err(second));
+        sa.release_if_unauthenticated();
+        assert_eq!(sa.claim(first), Ok(()));
+        sa.accept(1, 67).unwrap();
+        sa.release_if_unauthenticated();
+        assert_eq!(sa.claim(second), Err(first));
+        assert_eq!(sa.claim(first), Ok(()));
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! | shared state | writer | reader | freed |
 //! |---|---|---|---|
-//! | [`Outbound`]: sequence number, bytes | the one worker whose it is in its [`OutboundSet`] | control | with the last tables that have it |
-//! | [`Inbound`]: window, counters | its owner | control | likewise |
+//! | [`Outbound`]: sequence number, bytes | its worker in the [`OutboundSet`] | control | with the last snapshot that has it |
+//! | [`Inbound`]: window, counters | the owning worker | control | likewise |
 //! | [`Inbound`]: the owner | workers, by compare-and-swap | workers | likewise |
 //!
 //! Sequence numbers are stored with the key and not in the worker's state: the counter lives as
@@ -19,8 +19,7 @@ pub use window::{DEFAULT_SIZE, SIZES, Window};
 
 use dataplane::ids::Spi;
 
-/// What the ICV covers without being encrypted: SPI and sequence number, of an extended one all 64
-/// bits (RFC 4106, 5).
+/// The additional authenticated data: the SPI and the sequence number, which has 64 bits with ESN (RFC 4106, 5).
 pub(crate) struct Aad {
     bytes: [u8; 16],
     len: usize,

@@ -9,18 +9,18 @@ use dataplane::ids::{Spi, WorkerId};
 
 use super::Aad;
 
-/// The sender's end of a security association. It can't be copied, so its key seals with one count.
+/// The sender's end of a security association. It cannot be cloned, so each key has only one sequence counter.
 ///
-/// Each has cache lines of its own, two as processors fetch them, since workers write to theirs.
+/// It is aligned to a pair of cache lines, as processors prefetch them, because each worker writes its own SA.
 #[repr(align(128))]
 pub struct Outbound {
-    /// By what the receiver finds its end.
+    /// The security parameter index.
     pub spi: Spi,
     /// Whether sequence numbers have 64 bits, of which 32 are sent (RFC 4303, 2.2.1).
     pub extended: bool,
-    /// Whether the IP header is sealed too, behind a copy of it (RFC 4303, 3.1.2).
+    /// Whether the SA uses tunnel mode, which also encrypts the IP header (RFC 4303, 3.1.2).
     pub tunnel: bool,
-    /// The UDP header around ESP, if there is to be one.
+    /// The UDP encapsulation of ESP, if it is used.
     pub in_udp: Option<UdpEncap>,
     key: Key,
     first_iv: u64,
@@ -32,79 +32,76 @@ pub struct Outbound {
 /// The UDP header of ESP in UDP (RFC 3948, 2.1).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UdpEncap {
-    /// The own port: one for each association, so that a receiver which spreads packets over its
-    /// queues by ports has those of one association in one queue.
+    /// The source port. Each SA has its own, so that a receiver that hashes ports keeps an SA on one queue.
     pub source_port: u16,
-    /// The peer's: [`esp::UDP_PORT`](dataplane::wire::esp::UDP_PORT), or what an address translator
-    /// has made of it.
+    /// The peer's port: [`esp::UDP_PORT`](dataplane::wire::esp::UDP_PORT), or its translation by a NAT.
     pub destination_port: u16,
 }
 
 impl Outbound {
-    /// An association that has sealed nothing. Its packets get the initialisation vectors from
-    /// `first_iv` on, each once: `key` must not have sealed with any of them, here or elsewhere.
+    /// Creates an unused SA. Its IVs count up from `first_iv`, and none of them may ever have been used with `key`.
     pub fn new(spi: Spi, key: Key, first_iv: u64) -> Self {
         let (sealed, bytes) = Default::default();
         Self { spi, extended: true, tunnel: false, in_udp: None, key, first_iv, sealed, bytes }
     }
 
-    /// The same with sequence numbers of 32 bits, for peers that know no others.
+    /// Switches to 32-bit sequence numbers, for peers without ESN.
     pub fn short(self) -> Self {
         Self { extended: false, ..self }
     }
 
-    /// The same in tunnel mode, for peers that have their policy so.
+    /// Switches to tunnel mode, for peers whose policy requires it.
     pub fn in_tunnel(self) -> Self {
         Self { tunnel: true, ..self }
     }
 
-    /// The same in UDP.
+    /// Enables UDP encapsulation.
     pub fn in_udp(self, ports: UdpEncap) -> Self {
         Self { in_udp: Some(ports), ..self }
     }
 
-    /// One like it that has sealed nothing, by another key.
+    /// Creates an unused SA with the same parameters and another key.
     #[must_use]
     pub fn with_key(&self, key: Key) -> Self {
         let Self { spi, extended, tunnel, in_udp, .. } = *self;
         Self { extended, tunnel, in_udp, ..Self::new(spi, key, 0) }
     }
 
-    /// What protects its packets.
+    /// The SA's cipher.
     pub fn cipher(&self) -> Cipher {
         self.key.cipher()
     }
 
-    /// Packets that have been sealed.
+    /// The number of packets encrypted.
     pub fn packets(&self) -> u64 {
         self.sealed.read()
     }
 
-    /// Bytes that have been encrypted.
+    /// The number of bytes encrypted.
     pub fn bytes(&self) -> u64 {
         self.bytes.read()
     }
 
-    /// Packets that can be sealed in all (RFC 4303, 3.3.3: sequence numbers never wrap).
+    /// The maximum number of packets, since sequence numbers never wrap (RFC 4303, 3.3.3).
     pub fn most_packets(&self) -> u64 {
         if self.extended { u64::MAX } else { u32::MAX.into() }
     }
 
-    /// The initialisation vector of its first packet.
+    /// The initialisation vector of the first packet.
     pub fn first_iv(&self) -> u64 {
         self.first_iv
     }
 
-    /// How many packets and bytes it has sealed, for the one other that goes on with its key: it seals no
-    /// more itself, so that no number can come twice. No worker may be sealing.
-    #[must_use = "nobody can seal with this key without it"]
+    /// Exports the packet and byte counts for one successor with the same key. This SA is then exhausted, so that no
+    /// sequence number is used twice. No worker may be encrypting.
+    #[must_use = "the key cannot be used again without these counts"]
     pub fn give_away(&self) -> [u64; 2] {
-        let carried = [self.sealed.read(), self.bytes.read()];
+        let counts = [self.sealed.read(), self.bytes.read()];
         self.sealed.set(self.most_packets());
-        carried
+        counts
     }
 
-    /// Goes on where another one with the same key and first vector has ended. No worker may be sealing.
+    /// Continues from the counts of an SA with the same key and first IV. No worker may be encrypting.
     pub fn take_over(&self, [packets, bytes]: [u64; 2]) {
         self.sealed.set(packets.min(self.most_packets()));
         self.bytes.set(bytes);
@@ -115,8 +112,7 @@ impl Outbound {
         &self.key
     }
 
-    /// The next sequence number with its initialisation vector, for a text of so many bytes; `None`
-    /// when there is none left.
+    /// Allocates the next sequence number and IV for a plaintext of `bytes` bytes; `None` if they are exhausted.
     #[inline(always)]
     pub(crate) fn take_number(&self, bytes: usize) -> Option<(u64, u64)> {
         let before = self.sealed.read();
@@ -128,9 +124,8 @@ impl Outbound {
         Some((before + 1, self.first_iv.wrapping_add(before)))
     }
 
-    /// What the ICV of the packet with this initialisation vector covers beside the text.
     #[inline(always)]
-    pub(crate) fn covered(&self, iv: u64) -> Aad {
+    pub(crate) fn aad(&self, iv: u64) -> Aad {
         Aad::new(self.spi, iv.wrapping_sub(self.first_iv).wrapping_add(1), self.extended)
     }
 }
@@ -138,38 +133,37 @@ impl Outbound {
 impl fmt::Debug for Outbound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { spi, extended, tunnel, in_udp, key, .. } = self;
-        let mut shown = f.debug_struct("Outbound");
-        shown.field("spi", spi).field("key", key).field("extended", extended);
-        shown.field("tunnel", tunnel).field("in_udp", in_udp).finish_non_exhaustive()
+        let mut debug = f.debug_struct("Outbound");
+        debug.field("spi", spi).field("key", key).field("extended", extended);
+        debug.field("tunnel", tunnel).field("in_udp", in_udp).finish_non_exhaustive()
     }
 }
 
-/// How packets of encrypted networks leave for a peer: an association for each worker (the pattern
-/// of RFC 9611), so that none waits for another's sequence number.
+/// The outbound SAs for one peer: one per worker (as in RFC 9611), so that workers share no sequence counter.
 #[derive(Debug)]
 pub struct OutboundSet {
     by_worker: Box<[Arc<Outbound>]>,
 }
 
 impl OutboundSet {
-    /// These associations, in the order of the workers' numbers.
+    /// Creates a set from SAs in the order of the workers' numbers.
     pub fn new(by_worker: impl IntoIterator<Item = impl Into<Arc<Outbound>>>) -> Self {
         Self { by_worker: by_worker.into_iter().map(Into::into).collect() }
     }
 
-    /// The association of a worker, which is its alone; `None` if it has none.
+    /// The SA that only this worker uses, if it has one.
     #[inline(always)]
     pub fn of(&self, worker: WorkerId) -> Option<&Outbound> {
-        self.by_worker.get(worker.index()).map(|association| &**association)
+        self.by_worker.get(worker.index()).map(|sa| &**sa)
     }
 
-    /// All of them, in the order of the workers' numbers.
+    /// All SAs, in the order of the workers' numbers.
     pub fn iter(&self) -> impl Iterator<Item = &Outbound> {
-        self.by_worker.iter().map(|association| &**association)
+        self.by_worker.iter().map(|sa| &**sa)
     }
 }
 
-/// Associations are the same if they are one: two keys are never compared.
+/// Sets are compared by identity, so that keys are never compared.
 impl PartialEq for OutboundSet {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
@@ -190,27 +184,26 @@ mod tests {
     }
 
     #[test]
-    fn numbers_begin_at_one_and_vectors_where_control_says() {
-        let association = outbound(u64::MAX - 1);
-        assert_eq!(association.take_number(67), Some((1, u64::MAX - 1)));
-        assert_eq!(association.take_number(67), Some((2, u64::MAX)));
-        assert_eq!(association.take_number(67), Some((3, 0)));
-        assert_eq!((association.packets(), association.bytes()), (3, 201));
+    fn sequence_numbers_start_at_one_and_ivs_at_first_iv() {
+        let sa = outbound(u64::MAX - 1);
+        assert_eq!(sa.take_number(67), Some((1, u64::MAX - 1)));
+        assert_eq!(sa.take_number(67), Some((2, u64::MAX)));
+        assert_eq!(sa.take_number(67), Some((3, 0)));
+        assert_eq!((sa.packets(), sa.bytes()), (3, 201));
     }
 
     #[test]
-    fn numbers_do_not_wrap() {
-        for (association, most) in [(outbound(5).short(), u32::MAX.into()), (outbound(5), u64::MAX)]
-        {
-            association.sealed.add(most - 1);
-            assert_eq!(association.take_number(0), Some((most, 5_u64.wrapping_add(most - 1))));
-            assert_eq!(association.take_number(0), None);
-            assert_eq!(association.packets(), most);
+    fn sequence_numbers_do_not_wrap() {
+        for (sa, max) in [(outbound(5).short(), u32::MAX.into()), (outbound(5), u64::MAX)] {
+            sa.sealed.add(max - 1);
+            assert_eq!(sa.take_number(0), Some((max, 5_u64.wrapping_add(max - 1))));
+            assert_eq!(sa.take_number(0), None);
+            assert_eq!(sa.packets(), max);
         }
     }
 
     #[test]
-    fn who_gives_its_count_away_seals_no_more() {
+    fn handed_over_sa_is_exhausted_and_its_successor_continues() {
         let (old, new) = (outbound(5), outbound(5));
         assert_eq!(old.take_number(67), Some((1, 5)));
         new.take_over(old.give_away());
@@ -220,8 +213,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_has_no_secret() {
-        let shown = format!("{:?}", outbound(5));
-        assert!(shown.contains("0x00000101") && !shown.contains('7'), "{shown}");
+    fn debug_output_hides_the_key() {
+        let debug = format!("{:?}", outbound(5));
+        assert!(debug.contains("0x00000101") && !debug.contains('7'), "{debug}");
     }
 }

@@ -11,29 +11,29 @@ use dataplane::drops::Reason;
 
 use crate::drops;
 
-/// Packets that a window spans where nobody says otherwise.
+/// The default window size, in packets.
 pub const DEFAULT_SIZE: u32 = 1_024;
 
-/// Packets that a window spans at least (RFC 4303, 3.4.3), and at most.
+/// The valid window sizes, in packets. RFC 4303, 3.4.3 sets the minimum.
 pub const SIZES: std::ops::RangeInclusive<u32> = 32..=65_536;
 
-/// Bits of a block.
+/// Bits per block.
 const BLOCK: u64 = 64;
 
-/// The sequence numbers that have been authenticated, as far as they are told apart.
+/// A sliding window of the sequence numbers that have been authenticated.
 #[derive(Debug)]
 pub struct Window {
     size: u64,
     /// The highest number so far, zero for none.
     top: AtomicU64,
-    /// Two to some power of them, at least one more than the window fills: the first and the last
-    /// of its blocks are seldom whole (RFC 6479, 2).
+    /// Their number is a power of two, and at least one more than the window needs, since the first and last blocks
+    /// are usually partial (RFC 6479, 2).
     blocks: Box<[AtomicU64]>,
 }
 
 impl Window {
-    /// A window over so many packets, as far as [`SIZES`] lets it, none of which has come. One of size
-    /// zero lets everything through: for keys that outlive the sender's count (RFC 4303, 3.4.3).
+    /// Creates an empty window of `size` packets, clamped to [`SIZES`]. Size zero turns the replay check off, for
+    /// keys that outlive the sender's counter (RFC 4303, 3.4.3).
     pub fn new(size: u32) -> Self {
         let size = if size == 0 { 0 } else { size.clamp(*SIZES.start(), *SIZES.end()) };
         let blocks = (u64::from(size).div_ceil(BLOCK) + 1).next_power_of_two();
@@ -47,26 +47,28 @@ impl Window {
         self.top.load(Relaxed)
     }
 
-    /// The highest number and the blocks, for a window that [goes on](Self::take_over) with them.
+    /// Exports the highest number and the blocks, for [`Window::take_over`].
     pub(super) fn words(&self) -> impl Iterator<Item = u64> {
         std::iter::once(self.top()).chain(self.blocks.iter().map(|block| block.load(Relaxed)))
     }
 
-    /// Goes on where another window has ended. One of another size takes nothing any more that is older than
-    /// what the other one has seen.
+    /// Imports another window's state. If the sizes differ, all numbers up to its highest count as received.
     pub(super) fn take_over(&self, words: &[u64]) {
         let Some((&top, blocks)) = words.split_first() else { return };
         self.top.store(top, Relaxed);
         if blocks.len() == self.blocks.len() {
-            self.blocks.iter().zip(blocks).for_each(|(own, block)| own.store(*block, Relaxed));
+            self.blocks
+                .iter()
+                .zip(blocks)
+                .for_each(|(stored, block)| stored.store(*block, Relaxed));
         } else {
-            self.blocks.iter().for_each(|own| own.store(u64::MAX, Relaxed));
+            self.blocks.iter().for_each(|stored| stored.store(u64::MAX, Relaxed));
             self.block(top / BLOCK).store(u64::MAX >> (BLOCK - 1 - top % BLOCK), Relaxed);
         }
     }
 
-    /// The extended sequence number whose lower half a packet has: the one that is not older than the
-    /// window (RFC 4303, A2.2). If another one was meant the ICV will not hold.
+    /// Infers the extended sequence number from its low 32 bits: the first match that is not older than the window
+    /// (RFC 4303, A2.2). A wrong guess fails the ICV check.
     #[inline(always)]
     pub fn extend(&self, low: u32) -> u64 {
         let bottom = self.top().saturating_sub(self.size.wrapping_sub(1));
@@ -75,12 +77,11 @@ impl Window {
         bottom.wrapping_add(ahead.into())
     }
 
-    /// Whether a packet with this sequence number may still come. To be asked before its ICV is
-    /// computed, which takes longer; it changes nothing.
+    /// Checks a sequence number without recording it. Call it before the more expensive ICV check.
     ///
     /// # Errors
     ///
-    /// [`drops::REPLAYED`] if it has come, [`drops::TOO_OLD`] if nobody knows any more.
+    /// [`drops::REPLAYED`] for a duplicate, and [`drops::TOO_OLD`] for a number below the window.
     #[inline(always)]
     pub fn check(&self, number: u64) -> Result<(), Reason> {
         let top = self.top();
@@ -91,16 +92,15 @@ impl Window {
         if top - number >= self.size || number == 0 {
             return if self.size == 0 { Ok(()) } else { Err(drops::TOO_OLD) };
         }
-        let (block, bit) = self.place(number);
+        let (block, bit) = self.block_and_bit(number);
         if block.load(Relaxed) & bit == 0 { Ok(()) } else { Err(drops::REPLAYED) }
     }
 
-    /// Notes that the packet with this sequence number has come and is authentic. Only the owner of
-    /// the association may say so.
+    /// Records the sequence number of an authenticated packet. Only the SA's owner may call this.
     ///
     /// # Errors
     ///
-    /// As [`check`](Self::check), which is made again: a copy may have come meanwhile.
+    /// As [`check`](Self::check), which is repeated because a duplicate may have arrived meanwhile.
     #[inline(always)]
     pub fn advance(&self, number: u64) -> Result<(), Reason> {
         self.check(number)?;
@@ -109,12 +109,12 @@ impl Window {
             self.clear(top / BLOCK, number / BLOCK);
             self.top.store(number, Relaxed);
         }
-        let (block, bit) = self.place(number);
+        let (block, bit) = self.block_and_bit(number);
         block.store(block.load(Relaxed) | bit, Relaxed);
         Ok(())
     }
 
-    /// Forgets what the blocks after `old` up to `new` said of numbers a ring's length before.
+    /// Clears the blocks after `old` up to `new`, which still describe the ring's previous lap.
     #[inline(always)]
     fn clear(&self, old: u64, new: u64) {
         let blocks = (new - old).min(self.blocks.len() as u64);
@@ -124,7 +124,7 @@ impl Window {
     }
 
     #[inline(always)]
-    fn place(&self, number: u64) -> (&AtomicU64, u64) {
+    fn block_and_bit(&self, number: u64) -> (&AtomicU64, u64) {
         (self.block(number / BLOCK), 1 << (number % BLOCK))
     }
 
@@ -144,12 +144,12 @@ mod tests {
 
     use super::*;
 
-    /// What is sent of a number.
+    /// The low 32 bits, which are transmitted.
     fn low(number: u64) -> u32 {
         u32::try_from(number % (1 << 32)).unwrap()
     }
 
-    /// Everything that has ever come.
+    /// The reference model: every number ever accepted.
     #[derive(Default)]
     struct Model(BTreeSet<u64>);
 
@@ -158,7 +158,7 @@ mod tests {
             self.0.last().copied().unwrap_or(0)
         }
 
-        fn takes(&mut self, number: u64, size: u64) -> Result<(), Reason> {
+        fn accept(&mut self, number: u64, size: u64) -> Result<(), Reason> {
             if number == 0 || number.saturating_add(size) <= self.top() {
                 return Err(drops::TOO_OLD);
             }
@@ -166,7 +166,7 @@ mod tests {
         }
     }
 
-    /// How far from the top the next packet is: near, at the window's edge, or far.
+    /// The next number's distance from the highest: near, at the window's edge, or far.
     fn step() -> impl Strategy<Value = i64> {
         prop_oneof![
             20 => -70i64..70,
@@ -179,14 +179,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_a_set(
+        fn window_agrees_with_a_set_of_numbers(
             size in prop_oneof![Just(32u32), Just(64), Just(67), Just(257), Just(1_024)],
             steps in prop::collection::vec(step(), 0..700),
         ) {
             let (window, mut model) = (Window::new(size), Model::default());
             for step in steps {
                 let number = model.top().saturating_add_signed(step);
-                let expected = model.takes(number, size.into());
+                let expected = model.accept(number, size.into());
                 prop_assert_eq!(window.check(number), expected, "{} below {}", number, model.top());
                 prop_assert_eq!(window.advance(number), expected);
                 if expected.is_ok() {
@@ -197,7 +197,7 @@ mod tests {
         }
 
         #[test]
-        fn the_upper_half_is_found(
+        fn esn_high_bits_are_inferred(
             top in prop_oneof![
                 0u64..5_000,
                 (1u64 << 32) - 2_000..(1 << 32) + 2_000,
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn another_window_goes_on_where_one_ends() {
+    fn take_over_rejects_replays_of_the_old_window() {
         let numbers = [1, 67, 130, 133, 257];
         let old = Window::new(128);
         numbers.into_iter().for_each(|number| old.advance(number).unwrap());
@@ -229,18 +229,22 @@ mod tests {
             assert_eq!(window.advance(258), Ok(()));
             assert_eq!(window.advance(257), Err(drops::REPLAYED));
         }
-        assert_eq!(same.advance(134), Ok(()), "it had not come");
-        assert_eq!(larger.advance(134), Err(drops::REPLAYED), "nobody can tell");
+        assert_eq!(same.advance(134), Ok(()), "it was never received");
+        assert_eq!(
+            larger.advance(134),
+            Err(drops::REPLAYED),
+            "a resized window treats older numbers as received"
+        );
     }
 
     #[test]
-    fn a_number_crosses_two_to_the_32() {
+    fn window_crosses_the_32_bit_boundary() {
         let window = Window::new(DEFAULT_SIZE);
         for number in (1u64 << 32) - 67..(1 << 32) + 67 {
             assert_eq!(window.extend(low(number)), number);
             assert_eq!(window.advance(number), Ok(()));
         }
-        // Late ones of before are still told apart.
+        // Late packets from before the boundary are still recognised.
         let late = u32::MAX - 257;
         assert_eq!(window.extend(late), late.into());
         assert_eq!(window.advance(late.into()), Ok(()));
@@ -248,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_window_everything_passes() {
+    fn zero_size_disables_the_replay_check() {
         let window = Window::new(0);
         for number in [1, 7, 7, 1, 1 << 31, 2, 0] {
             assert_eq!(window.check(number), Ok(()));
@@ -258,11 +262,11 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_at_its_end_does_not_overflow() {
+    fn maximum_sequence_number_does_not_overflow() {
         let window = Window::new(67);
         assert_eq!(window.advance(u64::MAX), Ok(()));
         assert_eq!(window.check(u64::MAX), Err(drops::REPLAYED));
-        // Beyond the last number there is none: what seems to be one is old.
+        // Numbers beyond the maximum wrap around and count as too old.
         assert_eq!(window.check(window.extend(3)), Err(drops::TOO_OLD));
     }
 }

@@ -17,13 +17,13 @@ use proptest::test_runner::TestRunner;
 use super::harness::Offloaded;
 use super::segment;
 use crate::bench::{Bench, GATEWAY, mac};
-use crate::policy::{ANY, rule};
+use crate::policy::{ANY, set_acl};
 use crate::routing::{address, route};
-use crate::services::{VIPS, offer, service};
+use crate::services::{VIPS, service, set_services};
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// A frame from a port, so many times.
+    /// A frame from a port, sent this many times.
     Send(u16, Vec<u8>, usize),
     Change(Change),
     Wait(u64),
@@ -31,7 +31,7 @@ enum Step {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Change {
-    /// Everything as at first.
+    /// Restores the initial tables.
     Reset,
     Services {
         backend: u8,
@@ -58,13 +58,13 @@ pub(crate) enum Change {
 }
 
 #[test]
-fn the_kernel_forwards_as_the_pipeline_does() {
+fn offload_forwards_as_the_pipeline_does() {
     let hits = compare(Offloaded::change).unwrap();
     assert!(hits > STEPS / 4, "only {hits} packets were offloaded");
 }
 
 #[test]
-fn the_comparison_fails_without_revocation() {
+fn offload_comparison_fails_without_revocation() {
     assert!(compare(Offloaded::change_without_revocation).is_err());
 }
 
@@ -80,11 +80,11 @@ fn compare(publish: Publish) -> Result<usize, String> {
             Step::Send(port, frame, times) => {
                 for _ in 0..times {
                     let in_kernel = offloaded.run(port, &frame);
-                    let fate = offloaded.bench.send(port, &frame);
+                    let outcome = offloaded.bench.send(port, &frame);
                     let Some(in_kernel) = in_kernel else { continue };
-                    let [(to, ref in_pipeline, _)] = fate.out[..] else {
+                    let [(to, ref in_pipeline, _)] = outcome.out[..] else {
                         return Err(format!(
-                            "{frame:02x?} is offloaded, but has the fate {fate:?}"
+                            "{frame:02x?} is offloaded, but the pipeline gives {outcome:?}"
                         ));
                     };
                     if in_kernel != *in_pipeline {
@@ -115,14 +115,17 @@ impl Change {
             Self::Reset => *tables = first.clone(),
             Self::Services { backend } => {
                 let all = VIPS.into_iter().flat_map(|vip| [(vip, TCP), (vip, UDP)]);
-                offer(tables, all.map(|(vip, protocol)| service(vip, protocol, &[(backend, 1)])));
+                set_services(
+                    tables,
+                    all.map(|(vip, protocol)| service(vip, protocol, &[(backend, 1)])),
+                );
             }
             Self::Deny { port, protocol } => {
                 let (protocol, ports) = (Some(protocol), Some(80..=8080));
-                rule(tables, port, &[Rule { allows: false, protocol, ports, ..ANY }, ANY]);
+                set_acl(tables, port, &[Rule { allows: false, protocol, ports, ..ANY }, ANY]);
             }
             Self::OnlyOutbound { port } => {
-                rule(tables, port, &[Rule { direction: Some(Direction::Sent), ..ANY }]);
+                set_acl(tables, port, &[Rule { direction: Some(Direction::Sent), ..ANY }]);
             }
             Self::Mark { port, dscp } => {
                 let policy = Policy { rules: None, marking: Codepoint::new(dscp) };
@@ -164,7 +167,7 @@ fn steps() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Frames of few flows, so that they meet again. Some have one byte of their headers changed.
+/// Frames of a few flows, so that flows repeat. Some have one header byte changed.
 fn frames() -> impl Strategy<Value = (u16, Vec<u8>)> {
     let flags = prop::sample::select(&[ACK, ACK, ACK, ACK, SYN, SYN | ACK, FIN | ACK, RST][..]);
     let flow = (0..2_u8, 0..3_u8, any::<[bool; 4]>());
@@ -172,14 +175,14 @@ fn frames() -> impl Strategy<Value = (u16, Vec<u8>)> {
     let damage = prop::option::weighted(0.3, (0..74_usize, any::<u8>()));
     (flow, flags, payload, damage).prop_map(|((from, to, choices), flags, payload, damage)| {
         let [is_v6, is_tcp, is_routed, is_reply] = choices;
-        let (station, destination): (MacAddr, _) = match (to == from, is_routed) {
+        let (dst_mac, destination): (MacAddr, _) = match (to == from, is_routed) {
             (true, _) => (GATEWAY, (VIPS[usize::from(is_v6)].parse().unwrap(), 80)),
             (false, true) => (GATEWAY, (address(to, is_v6), 8000)),
             (false, false) => (mac(to), (address(to, is_v6), if is_reply { 40_000 } else { 8080 })),
         };
         let source = (address(from, is_v6), if destination.1 == 40_000 { 8080 } else { 40_000 });
         let transport = is_tcp.then_some(flags);
-        let mut frame = segment([mac(from), station], [source, destination], transport, payload);
+        let mut frame = segment([mac(from), dst_mac], [source, destination], transport, payload);
         if let Some((at, value)) = damage.filter(|(at, _)| *at < frame.len()) {
             frame[at] = value;
         }

@@ -36,7 +36,7 @@ impl Offloaded {
         Self::over(bench, Programs::load(None, 0x9e37_79b9_7f4a_7c15).unwrap())
     }
 
-    /// A process that starts with these programs and their flows.
+    /// Starts as a new process does, with these programs and their flows.
     pub(super) fn over(mut bench: Bench, programs: Programs) -> Self {
         let tables = bench.tables();
         let device = |(port, id)| {
@@ -56,7 +56,7 @@ impl Offloaded {
         offloaded
     }
 
-    /// What the kernel makes of a frame, if it forwards it.
+    /// The frame as the kernel forwards it; `None` on a miss.
     pub(super) fn run(&self, port: u16, frame: &[u8]) -> Option<Vec<u8>> {
         self.programs.test_run(self.hooks[usize::from(port)], frame).unwrap()
     }
@@ -80,7 +80,7 @@ impl Offloaded {
         self.sweeper.replay(&self.bench.tables(), self.bench.now());
         self.bench.change(change);
         let (tables, now) = (self.bench.tables(), self.bench.now().tick());
-        self.bench.switch().state().connections.abort(now, |one| tables.serves(one));
+        self.bench.switch().state().connections.abort(now, |connection| tables.serves(connection));
     }
 
     /// Continues as a new process does: with the flows in the kernel, and copies of the conntrack tables.
@@ -118,7 +118,6 @@ impl Offloaded {
         self.revalidate();
     }
 
-    /// Lets time pass, and sweeps.
     pub(super) fn sweep_after(&mut self, time: Duration) {
         self.bench.wait(time);
         let now = self.bench.now();
@@ -127,8 +126,9 @@ impl Offloaded {
 
     /// The offloaded packets and bytes that each port has received and sent, as of the last sweep.
     pub(super) fn counts(&self) -> Vec<[u64; 4]> {
-        let counts = |Device { counters: own, .. }: &Device| {
-            [&own.rx_packets, &own.rx_bytes, &own.tx_packets, &own.tx_bytes].map(|one| one.read())
+        let counts = |Device { counters, .. }: &Device| {
+            [&counters.rx_packets, &counters.rx_bytes, &counters.tx_packets, &counters.tx_bytes]
+                .map(|counter| counter.read())
         };
         self.sweeper.devices().rows().iter().map(counts).collect()
     }

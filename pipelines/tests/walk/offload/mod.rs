@@ -15,19 +15,20 @@ use dataplane::ids::MacAddr;
 use dataplane::time::Nanos;
 use dataplane::wire::protocol::TCP;
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
-use etherparse::PacketBuilder;
+
 use pipelines::observe::filter::Filter;
 use pipelines::tables::conntrack::Phase;
 use pipelines::tables::policy::{Direction, Rule};
 
 use crate::bench::{Bench, GATEWAY, mac};
+use crate::frames::ip_headers;
 use crate::overlay::set_class;
-use crate::policy::{ANY, rule};
+use crate::policy::{ANY, set_acl};
 use crate::routing::{address, route};
-use crate::services::{VIPS, offer, own, service};
+use crate::services::{VIPS, ip_of, service, set_services};
 use harness::Offloaded;
 
-const TICK: Duration = Duration::from_millis(200);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 
 #[test]
 fn new_connections_between_plain_endpoints_need_no_miss() {
@@ -41,16 +42,16 @@ fn new_connections_between_plain_endpoints_need_no_miss() {
 }
 
 #[test]
-fn conntrack_follows_a_connection_of_which_workers_see_only_the_handshake() {
+fn conntrack_follows_an_offloaded_connection() {
     let mut offloaded = connected();
     assert_eq!(offloaded.phases(), [Phase::Answered]);
-    offloaded.sweep_after(TICK);
+    offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.phases(), [Phase::Open]);
     assert!(offloaded.send(0, &request(FIN | ACK)) && offloaded.send(1, &reply(FIN | ACK)));
     assert!(offloaded.send(0, &request(ACK)));
-    offloaded.sweep_after(TICK);
+    offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.phases(), [Phase::Closing]);
-    (0..3).for_each(|_| offloaded.sweep_after(TICK));
+    (0..3).for_each(|_| offloaded.sweep_after(SWEEP_INTERVAL));
     assert_eq!(offloaded.programs.table().entries().count(), 0);
 }
 
@@ -66,10 +67,12 @@ fn a_bad_header_checksum_is_not_routed_in_an_offloaded_flow() {
 }
 
 #[test]
-fn a_new_backends_reply_is_translated_before_the_revalidation() {
+fn new_backends_reply_is_translated_before_revalidation() {
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
     assert!(!offloaded.send(1, &direct(1, 40_000, ACK)));
-    offloaded.change_without_revocation(|tables| offer(tables, [service(VIPS[0], TCP, &[(1, 1)])]));
+    offloaded.change_without_revocation(|tables| {
+        set_services(tables, [service(VIPS[0], TCP, &[(1, 1)])])
+    });
     assert!(!offloaded.send(0, &request(SYN)));
     assert!(!offloaded.send(1, &reply(SYN | ACK)));
     let by_kernel = offloaded.run(1, &reply(ACK)).unwrap();
@@ -77,26 +80,26 @@ fn a_new_backends_reply_is_translated_before_the_revalidation() {
 }
 
 #[test]
-fn a_reset_connection_stays_ended() {
+fn reset_connection_stays_closed() {
     let mut offloaded = connected();
-    offloaded.sweep_after(TICK);
+    offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(offloaded.send(0, &request(ACK)) && !offloaded.send(0, &request(RST)));
-    offloaded.sweep_after(TICK);
+    offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.phases(), [Phase::ClientGone]);
 }
 
 #[test]
-fn a_forged_reset_or_a_second_syn_ack_has_the_same_effect_as_on_a_worker() {
+fn forged_rst_and_second_syn_ack_act_as_without_offload() {
     let mut offloaded = connected();
     assert!(!offloaded.send(0, &request(RST)) && !offloaded.send(0, &request(ACK)));
-    offloaded.sweep_after(TICK);
+    offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.phases(), [Phase::Open]);
     assert!(!offloaded.send(1, &reply(SYN | ACK)));
     assert_eq!(offloaded.phases(), [Phase::Doubted]);
 }
 
 #[test]
-fn a_change_does_not_open_a_half_open_connection() {
+fn table_change_does_not_establish_a_half_open_connection() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)) && !offloaded.send(1, &reply(SYN | ACK)));
     offloaded.change(|_| ());
@@ -104,9 +107,9 @@ fn a_change_does_not_open_a_half_open_connection() {
 }
 
 #[test]
-fn offloaded_packets_keep_a_connection_beyond_its_idle_timeout() {
+fn offloaded_packets_refresh_the_idle_timeout() {
     let mut offloaded = Offloaded::new(crate::services::bench());
-    let datagram = segment([mac(0), GATEWAY], [(own(0, false), 40_000), (vip(), 80)], None, 7);
+    let datagram = segment([mac(0), GATEWAY], [(ip_of(0, false), 40_000), (vip(), 80)], None, 7);
     assert!(!offloaded.send(0, &datagram));
     for _ in 0..67 {
         assert!(offloaded.send(0, &datagram));
@@ -118,7 +121,7 @@ fn offloaded_packets_keep_a_connection_beyond_its_idle_timeout() {
 }
 
 #[test]
-fn a_flow_of_a_release_without_persistent_conntrack_keeps_its_backend() {
+fn flow_inherited_from_the_last_release_keeps_its_backend() {
     let before = connected();
     before.programs.table().entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
     let translated = before.run(0, &request(ACK)).unwrap();
@@ -130,7 +133,7 @@ fn a_flow_of_a_release_without_persistent_conntrack_keeps_its_backend() {
 }
 
 #[test]
-fn a_packet_does_not_overtake_one_that_waits_for_a_worker() {
+fn offloaded_packet_does_not_overtake_a_queued_one() {
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
     assert_eq!([offloaded.run(0, &frame), offloaded.run(0, &frame)], [None, None]);
     offloaded.bench.send(0, &frame);
@@ -151,7 +154,7 @@ fn packets_on_the_fast_path_leave_no_backlog() {
 }
 
 #[test]
-fn a_missed_packet_that_was_lost_delays_its_flow_by_two_seconds_at_most() {
+fn lost_missed_packet_delays_offload_by_two_seconds_at_most() {
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
     assert_eq!(offloaded.run(0, &frame), None);
     for _ in 0..2 {
@@ -163,7 +166,7 @@ fn a_missed_packet_that_was_lost_delays_its_flow_by_two_seconds_at_most() {
 
 #[test]
 fn a_scan_evicts_no_flow_and_leaves_room_for_other_ports() {
-    let mut offloaded = Offloaded::new(Bench::with(|tables| rule(tables, 1, &[ANY])));
+    let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 1, &[ANY])));
     let established = direct(0, 1, ACK);
     // The receiver's ACL creates its entry as a packet leaves, so the second packet installs the flow.
     assert!(!offloaded.send(0, &established) && !offloaded.send(0, &established));
@@ -182,20 +185,20 @@ fn a_trace_and_the_end_of_the_lease_return_flows_to_the_workers() {
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
     offloaded.programs.table().lease(Nanos(1));
     assert_eq!(offloaded.run(0, &frame), None);
-    offloaded.sweep_after(TICK);
+    offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(offloaded.send(0, &frame));
-    offloaded.bench.told(0, &frame);
+    offloaded.bench.trace(0, &frame);
     assert_eq!((offloaded.flows(), offloaded.run(0, &frame)), (0, None));
 }
 
 #[test]
-fn a_trace_leaves_the_flows_that_its_filter_does_not_select() {
+fn trace_keeps_unselected_flows_offloaded() {
     let mut offloaded = connected();
     let other = |port| Filter { l4_port: Some(port), ..Filter::ANY };
-    offloaded.bench.told_of(other(53), 0, &request(ACK));
+    offloaded.bench.trace_filtered(other(53), 0, &request(ACK));
     assert!(offloaded.send(0, &request(ACK)) && offloaded.send(1, &reply(ACK)));
     // The backend's port is in the packets only after the translation.
-    offloaded.bench.told_of(other(8080), 2, &[0; 60]);
+    offloaded.bench.trace_filtered(other(8080), 2, &[0; 60]);
     assert_eq!(offloaded.flows(), 0);
 }
 
@@ -211,8 +214,8 @@ fn a_reply_with_another_dscp_is_translated() {
 
 #[test]
 fn a_new_acl_stops_the_earlier_clients_of_a_udp_server() {
-    let mut offloaded = Offloaded::new(Bench::with(|tables| rule(tables, 0, &[ANY])));
-    let ends = [(own(0, false), 40_000), (own(1, false), 53)];
+    let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 0, &[ANY])));
+    let ends = [(ip_of(0, false), 40_000), (ip_of(1, false), 53)];
     let query = segment([mac(0), mac(1)], ends, None, 7);
     let answer = segment([mac(1), mac(0)], [ends[1], ends[0]], None, 7);
     for _ in 0..3 {
@@ -220,7 +223,8 @@ fn a_new_acl_stops_the_earlier_clients_of_a_udp_server() {
         offloaded.send(1, &answer);
     }
     assert_eq!(offloaded.flows(), 2);
-    offloaded.change(|tables| rule(tables, 1, &[Rule { direction: Some(Direction::Sent), ..ANY }]));
+    offloaded
+        .change(|tables| set_acl(tables, 1, &[Rule { direction: Some(Direction::Sent), ..ANY }]));
     assert_eq!(offloaded.run(0, &query), None);
     assert_eq!(offloaded.bench.send(0, &query).dropped, ["denied"]);
 }
@@ -230,11 +234,11 @@ fn a_bad_header_checksum_does_not_reach_a_backend() {
     let (mut offloaded, mut frame) = (connected(), request(ACK));
     frame[24] ^= 1;
     assert_eq!(offloaded.run(0, &frame), None);
-    let fate = offloaded.bench.send(0, &frame);
-    assert_eq!((fate.ports().len(), fate.dropped.len()), (0, 1));
+    let outcome = offloaded.bench.send(0, &frame);
+    assert_eq!((outcome.ports().len(), outcome.dropped.len()), (0, 1));
 }
 
-/// A connection to a service whose handshake is complete.
+/// A connection to a service, after its handshake.
 fn connected() -> Offloaded {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)) && !offloaded.send(1, &reply(SYN | ACK)));
@@ -243,21 +247,21 @@ fn connected() -> Offloaded {
 }
 
 fn with_backends(backends: &[(u8, u16)]) -> Bench {
-    Bench::with(|tables| offer(tables, [service(VIPS[0], TCP, backends)]))
+    Bench::with(|tables| set_services(tables, [service(VIPS[0], TCP, backends)]))
 }
 
 fn vip() -> IpAddr {
     VIPS[0].parse().unwrap()
 }
 
-/// From port 0 to the service.
+/// A segment from port 0 to the service.
 fn request_from(port: u16, flags: u8) -> Vec<u8> {
-    segment([mac(0), GATEWAY], [(own(0, false), port), (vip(), 80)], Some(flags), 0)
+    segment([mac(0), GATEWAY], [(ip_of(0, false), port), (vip(), 80)], Some(flags), 0)
 }
 
-/// From its backend at port 1.
+/// A segment from the backend at port 1 to the client.
 fn reply_to(port: u16, flags: u8) -> Vec<u8> {
-    segment([mac(1), mac(0)], [(own(1, false), 8080), (own(0, false), port)], Some(flags), 0)
+    segment([mac(1), mac(0)], [(ip_of(1, false), 8080), (ip_of(0, false), port)], Some(flags), 0)
 }
 
 fn request(flags: u8) -> Vec<u8> {
@@ -268,9 +272,9 @@ fn reply(flags: u8) -> Vec<u8> {
     reply_to(40_000, flags)
 }
 
-/// Between ports 0 and 1.
+/// A segment between ports 0 and 1.
 fn direct(from: u8, port: u16, flags: u8) -> Vec<u8> {
-    let ends = [(own(from, false), port), (own(1 - from, false), 443)];
+    let ends = [(ip_of(from, false), port), (ip_of(1 - from, false), 443)];
     segment([mac(from), mac(1 - from)], ends, Some(flags), 0)
 }
 
@@ -282,12 +286,7 @@ pub(crate) fn segment(
     payload: usize,
 ) -> Vec<u8> {
     let [(from, source), (to, destination)] = ends;
-    let ethernet = PacketBuilder::ethernet2(macs[0].0, macs[1].0);
-    let ip = match (from, to) {
-        (IpAddr::V4(from), IpAddr::V4(to)) => ethernet.ipv4(from.octets(), to.octets(), 64),
-        (IpAddr::V6(from), IpAddr::V6(to)) => ethernet.ipv6(from.octets(), to.octets(), 64),
-        other => panic!("{other:?}"),
-    };
+    let ip = ip_headers(macs, [from, to]);
     let (mut frame, payload) = (Vec::new(), vec![7; payload]);
     let Some(flags) = flags else {
         ip.udp(source, destination).write(&mut frame, &payload).unwrap();
@@ -295,7 +294,7 @@ pub(crate) fn segment(
     };
     let mut header = etherparse::TcpHeader::new(source, destination, 1, 2);
     [header.syn, header.ack, header.fin, header.rst] =
-        [SYN, ACK, FIN, RST].map(|one| flags & one != 0);
+        [SYN, ACK, FIN, RST].map(|flag| flags & flag != 0);
     ip.tcp_header(header).write(&mut frame, &payload).unwrap();
     frame
 }

@@ -1,4 +1,4 @@
-//! Flows to and from a station that the FDB has learned behind a parent.
+//! Flows to and from a host that the FDB has learned behind a parent.
 
 use std::time::Duration;
 
@@ -6,22 +6,22 @@ use dataplane::wire::tcp::ACK;
 use pipelines::tables::trunk::Tagging;
 
 use super::harness::Offloaded;
-use super::{TICK, segment};
-use crate::bench::{AGEING, Bench, GUARDED, mac};
-use crate::services::own;
-use crate::vlan::{plug, trunk};
+use super::{SWEEP_INTERVAL, segment};
+use crate::bench::{AGEING, Bench, SECURED, mac};
+use crate::services::ip_of;
+use crate::vlan::{add_trunk_port, trunk};
 
-const STATION: u8 = 67;
+const LEARNED_HOST: u8 = 67;
 
-/// Port 1 is the parent, and port 4 another trunk. Returns a frame from the station and one to it.
+/// Port 1 is the parent, and port 4 another trunk. Returns a frame from the learned host and one to it.
 fn connected() -> (Offloaded, Vec<u8>, Vec<u8>) {
     let mut offloaded = Offloaded::new(Bench::with(|tables| {
-        [1, 4]
-            .into_iter()
-            .for_each(|port| plug(tables, port, trunk([(GUARDED, Tagging::Native(None))])));
+        [1, 4].into_iter().for_each(|port| {
+            add_trunk_port(tables, port, trunk([(SECURED, Tagging::Native(None))]))
+        });
     }));
-    let [inbound, outbound] = [[STATION, 0], [0, STATION]]
-        .map(|ends| segment(ends.map(mac), ends.map(|end| (own(end, false), 443)), Some(ACK), 0));
+    let [inbound, outbound] = [[LEARNED_HOST, 0], [0, LEARNED_HOST]]
+        .map(|ends| segment(ends.map(mac), ends.map(|end| (ip_of(end, false), 443)), Some(ACK), 0));
     for (port, frame) in [(1, &inbound), (0, &outbound)] {
         assert!(!offloaded.send(port, frame));
         assert_eq!(offloaded.run(port, frame).as_ref(), Some(frame));
@@ -30,7 +30,7 @@ fn connected() -> (Offloaded, Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn offloaded_packets_keep_a_station_learned_and_its_flows_end_with_it() {
+fn offloaded_packets_refresh_the_fdb_and_flows_end_with_the_entry() {
     let (mut offloaded, inbound, outbound) = connected();
     for _ in 0..2 * AGEING {
         assert!(offloaded.send(1, &inbound));
@@ -42,10 +42,10 @@ fn offloaded_packets_keep_a_station_learned_and_its_flows_end_with_it() {
 }
 
 #[test]
-fn a_station_that_moves_loses_its_flows_and_is_not_moved_back() {
+fn mac_move_revokes_flows_and_is_not_undone() {
     let (mut offloaded, inbound, outbound) = connected();
     offloaded.bench.send(4, &inbound);
-    offloaded.sweep_after(TICK);
+    offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.flows(), 0);
     assert_eq!(offloaded.bench.send(0, &outbound).ports(), [4]);
 }

@@ -1,5 +1,5 @@
 //! Two switches get the same random sequence of connections, changes, pauses and restarts, and only one has offload.
-//! Every packet must have the same fate in both, and their conntrack tables must be equal.
+//! Every packet must have the same outcome in both, and their conntrack tables must be equal.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,15 +18,15 @@ use proptest::test_runner::TestRunner;
 
 use super::differential::{Change, changes};
 use super::harness::Offloaded;
-use super::{TICK, segment};
-use crate::bench::{Bench, Fate, GATEWAY, mac};
+use super::{SWEEP_INTERVAL, segment};
+use crate::bench::{Bench, GATEWAY, Outcome, mac};
 use crate::cache::hits;
 use crate::overlay::set_class;
 use crate::routing::{address, route};
 use crate::services::VIPS;
 
 const STEPS: usize = 20_000;
-/// Few, so that their tuples are used again.
+/// Few connections, so that their tuples are reused.
 const CONNECTIONS: usize = 8;
 
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +38,7 @@ enum Step {
         class: u8,
     },
     Change(Change),
-    /// Longer ones let flows and entries expire.
+    /// Long pauses let flows and entries expire.
     Pause(Duration),
     Restart,
     /// Whether port 1 may have flows. Without them, its packets take the fast path and the cache.
@@ -46,8 +46,8 @@ enum Step {
 }
 
 struct Pair {
-    with: Offloaded,
-    without: Bench,
+    offloaded: Offloaded,
+    plain: Bench,
     first: [Arc<Tables>; 2],
     /// For each connection, the last packet that has reached its server, and the server's port.
     requests: [Option<(u16, Vec<u8>)>; CONNECTIONS],
@@ -55,10 +55,10 @@ struct Pair {
 }
 
 #[test]
-fn offload_changes_neither_a_packet_nor_conntrack() {
-    let (with, without) = (Offloaded::new(bench()), bench());
-    let first = [with.bench.tables(), without.tables()];
-    let mut pair = Pair { with, without, first, requests: Default::default(), hits: 0 };
+fn offload_changes_neither_packets_nor_conntrack() {
+    let (offloaded, plain) = (Offloaded::new(bench()), bench());
+    let first = [offloaded.bench.tables(), plain.tables()];
+    let mut pair = Pair { offloaded, plain, first, requests: Default::default(), hits: 0 };
     let (steps, mut runner, mut history) = (steps(), TestRunner::deterministic(), Vec::new());
     for number in 0..STEPS {
         let step = steps.new_tree(&mut runner).unwrap().current();
@@ -71,11 +71,13 @@ fn offload_changes_neither_a_packet_nor_conntrack() {
         }
     }
     assert!(pair.hits > STEPS / 8, "only {} packets were offloaded", pair.hits);
-    let taken = [pair.with.bench.switch().fast_path_packets(), hits(&mut pair.with.bench)];
+    let taken =
+        [pair.offloaded.bench.switch().fast_path_packets(), hits(&mut pair.offloaded.bench)];
     assert!(taken.iter().all(|count| *count > 100), "fast path and cache: {taken:?}");
 }
 
-/// With large tables. Which ended entry a new one overwrites depends on their slots, and those on a restart.
+/// A bench with large conntrack tables. Which ended entry a new one overwrites depends on their slots, which a
+/// restart changes.
 fn bench() -> Bench {
     let table = |seed| Arc::new(Table::new(SharedLines::heap(lines_for(1 << 14)), seed));
     let mut bench = Bench::with(route);
@@ -87,44 +89,46 @@ impl Pair {
     fn step(&mut self, step: Step) -> Result<(), String> {
         match step {
             Step::Packet { connection, is_reply, flags, class } => {
-                let packet = match (is_reply, &self.requests[connection]) {
+                let (port, frame) = match (is_reply, &self.requests[connection]) {
                     (false, _) => (0, request(connection, flags)),
                     (true, Some((server, request))) => (*server, reply(request, flags)),
                     (true, None) => return Ok(()),
                 };
-                let mut fate = self.send(packet, class)?;
-                // What returns to the client is a reset or an ICMP error.
-                if !is_reply && let Some((server @ 1.., frame, _)) = fate.out.pop() {
+                let mut outcome = self.send(port, frame, class)?;
+                // A packet that returns to the client is a reset or an ICMP error.
+                if !is_reply && let Some((server @ 1.., frame, _)) = outcome.out.pop() {
                     self.requests[connection] = Some((server, frame));
                 }
                 return Ok(());
             }
             Step::Change(change) => {
-                self.with.change(|tables| change.apply(tables, &self.first[0]));
-                self.without.change(|tables| change.apply(tables, &self.first[1]));
-                let (tables, now) = (self.without.tables(), self.without.now().tick());
-                self.without.switch().state().connections.abort(now, |one| tables.serves(one));
+                self.offloaded.change(|tables| change.apply(tables, &self.first[0]));
+                self.plain.change(|tables| change.apply(tables, &self.first[1]));
+                let (tables, now) = (self.plain.tables(), self.plain.now().tick());
+                self.plain.switch().state().connections.abort(now, |entry| tables.serves(entry));
             }
             Step::Pause(time) => {
-                self.with.sweep_after(Duration::ZERO);
+                self.offloaded.sweep_after(Duration::ZERO);
                 // No flow of a connection outlasts 20 sweeps without a packet.
-                let mut left = time;
+                let mut remaining = time;
                 for sweep in 0..=20 {
-                    let part = if sweep < 20 { left.min(TICK) } else { left };
-                    self.with.sweep_after(part);
-                    self.without.wait(part);
-                    left -= part;
-                    if left.is_zero() {
+                    let part = if sweep < 20 { remaining.min(SWEEP_INTERVAL) } else { remaining };
+                    self.offloaded.sweep_after(part);
+                    self.plain.wait(part);
+                    remaining -= part;
+                    if remaining.is_zero() {
                         break;
                     }
                 }
             }
-            Step::Restart => self.with.restart(),
-            Step::Open(is_open) => self.with.set_open(is_open),
+            Step::Restart => self.offloaded.restart(),
+            Step::Open(is_open) => self.offloaded.set_open(is_open),
         }
-        let [with, without] = [&mut self.with.bench, &mut self.without].map(conntrack);
-        let differing: Vec<_> =
-            with.symmetric_difference(&without).map(|one| (with.contains(one), one)).collect();
+        let [offloaded, plain] = [&mut self.offloaded.bench, &mut self.plain].map(conntrack);
+        let differing: Vec<_> = offloaded
+            .symmetric_difference(&plain)
+            .map(|entry| (offloaded.contains(entry), entry))
+            .collect();
         if differing.is_empty() {
             Ok(())
         } else {
@@ -132,14 +136,14 @@ impl Pair {
         }
     }
 
-    fn send(&mut self, (port, mut frame): (u16, Vec<u8>), class: u8) -> Result<Fate, String> {
+    fn send(&mut self, port: u16, mut frame: Vec<u8>, class: u8) -> Result<Outcome, String> {
         set_class(&mut frame, class);
-        let expected = self.without.send(port, &frame);
+        let expected = self.plain.send(port, &frame);
         // Port 2 has no program.
-        let by_kernel = (port < 2).then(|| self.with.run(port, &frame)).flatten();
+        let by_kernel = (port < 2).then(|| self.offloaded.run(port, &frame)).flatten();
         let is_same = match &by_kernel {
             Some(sent) => matches!(&expected.out[..], [(_, only, _)] if only == sent),
-            None => self.with.bench.send(port, &frame) == expected,
+            None => self.offloaded.bench.send(port, &frame) == expected,
         };
         self.hits += usize::from(by_kernel.is_some());
         if is_same {
@@ -150,25 +154,25 @@ impl Pair {
     }
 }
 
-/// The entries of both tables, with their phases.
 fn conntrack(bench: &mut Bench) -> BTreeSet<String> {
     let now = bench.now().tick();
     let state = bench.switch().state();
     let tables = [("NAT", &state.connections), ("ACL", &state.flows)];
-    let entries =
-        tables.into_iter().flat_map(|(name, table)| table.iter(now).map(move |one| (name, one)));
+    let entries = tables
+        .into_iter()
+        .flat_map(|(name, table)| table.iter(now).map(move |entry| (name, entry)));
     entries.map(|entry| format!("{entry:?}")).collect()
 }
 
-/// From port 0. The bits of a connection's number choose the protocol, the server and the client's port.
+/// A packet from port 0. The bits of a connection's number choose the protocol, the server and the client's port.
 fn request(connection: usize, flags: u8) -> Vec<u8> {
     let [is_tcp, is_direct, is_other] = [1, 2, 4].map(|bit| connection & bit != 0);
-    let (station, server) = match is_direct {
+    let (dst_mac, server) = match is_direct {
         true => (mac(1), (address(1, false), 8080)),
         false => (GATEWAY, (VIPS[0].parse().unwrap(), 80)),
     };
     let client = (address(0, false), 40_000 + u16::from(is_other));
-    segment([mac(0), station], [client, server], is_tcp.then_some(flags), 7)
+    segment([mac(0), dst_mac], [client, server], is_tcp.then_some(flags), 7)
 }
 
 fn reply(request: &[u8], flags: u8) -> Vec<u8> {
@@ -218,6 +222,7 @@ fn last_lines(history: &[Step]) -> Vec<String> {
         _ => None,
     };
     let last = history.last().and_then(protocol);
-    let is_related = |step: &&Step| last.zip(protocol(step)).is_none_or(|(last, own)| last == own);
+    let is_related =
+        |step: &&Step| last.zip(protocol(step)).is_none_or(|(last, other)| last == other);
     history.iter().rev().filter(is_related).take(100).map(|step| format!("{step:?}")).collect()
 }

@@ -1,5 +1,4 @@
-//! An overlay network: the underlay is the port that is called like its device, and copies go to
-//! peers by name.
+//! An overlay network: the underlay's port is named after its device, and peers are reported by name.
 
 use super::*;
 
@@ -44,27 +43,28 @@ fn vxlan(from: [u8; 4], inner: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn frames_of_an_overlay_come_and_go_by_its_underlay() {
-    let there = udp(W1, W2, [10, 0, 9, 11], [10, 0, 9, 12]);
-    let back = udp(W2, W1, [10, 0, 9, 12], [10, 0, 9, 11]);
-    let shots = [
-        ("w1", 0, there.clone()),
+fn overlay_frames_enter_and_leave_by_the_underlay_capture() {
+    let outbound = udp(W1, W2, [10, 0, 9, 11], [10, 0, 9, 12]);
+    let inbound = udp(W2, W1, [10, 0, 9, 12], [10, 0, 9, 11]);
+    let frames_in = [
+        ("w1", 0, outbound.clone()),
         ("w1", 1, arp_request(W1, [10, 0, 9, 11], [10, 0, 9, 12])),
-        ("eth0", 2, vxlan([192, 0, 2, 12], &back)),
-        ("eth0", 3, vxlan([192, 0, 2, 13], &back)),
+        ("eth0", 2, vxlan([192, 0, 2, 12], &inbound)),
+        ("eth0", 3, vxlan([192, 0, 2, 13], &inbound)),
     ];
-    let scene = Scene::with(CONFIG, &shots);
-    let (_, lines) = scene.run();
+    let replay = Replay::with(CONFIG, &frames_in);
+    let (_, lines) = replay.run();
     let lines: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let fate = |line: &Value| (line["verdict"].clone(), line["reason"].clone(), line["to"].clone());
-    let fates: Vec<_> = lines.iter().map(fate).collect();
-    assert_eq!(fates[0], (json!("forward"), Value::Null, json!(["host-b"])));
-    assert_eq!(fates[1], (json!("reply"), Value::Null, json!(["w1"])));
-    assert_eq!(fates[2], (json!("forward"), Value::Null, json!(["w1"])));
-    assert_eq!(fates[3], (json!("drop"), json!("unknown_peer"), json!([])));
-    let outer = scene.left_by("eth0");
+    let outcome =
+        |line: &Value| (line["verdict"].clone(), line["reason"].clone(), line["to"].clone());
+    let outcomes: Vec<_> = lines.iter().map(outcome).collect();
+    assert_eq!(outcomes[0], (json!("forward"), Value::Null, json!(["host-b"])));
+    assert_eq!(outcomes[1], (json!("reply"), Value::Null, json!(["w1"])));
+    assert_eq!(outcomes[2], (json!("forward"), Value::Null, json!(["w1"])));
+    assert_eq!(outcomes[3], (json!("drop"), json!("unknown_peer"), json!([])));
+    let outer = replay.output_of("eth0");
     assert_eq!(outer.len(), 1);
-    assert_eq!((outer[0].0, &outer[0].1[50..]), (0, &there[..]));
-    assert_eq!(scene.left_by("w1")[1], (2, back));
-    assert!(!scene.options.out.join("host-b.pcap").exists());
+    assert_eq!((outer[0].0, &outer[0].1[50..]), (0, &outbound[..]));
+    assert_eq!(replay.output_of("w1")[1], (2, inbound));
+    assert!(!replay.options.out.join("host-b.pcap").exists());
 }

@@ -10,7 +10,7 @@ fn with_service(balance: &str) -> String {
     format!("{}{service}balance = \"{balance}\"\n", configuration())
 }
 
-/// A SYN of `w1`, or its reset.
+/// A SYN or a RST from `w1`.
 fn segment(macs: [[u8; 6]; 2], to: [u8; 4], port: u16, is_reset: bool) -> Vec<u8> {
     let tcp = PacketBuilder::ethernet2(macs[0], macs[1])
         .ipv4([10, 0, 9, 11], to, 64)
@@ -20,39 +20,41 @@ fn segment(macs: [[u8; 6]; 2], to: [u8; 4], port: u16, is_reset: bool) -> Vec<u8
     frame
 }
 
-fn to_vip(time: u64, port: u16, is_reset: bool) -> Shot {
+fn to_vip(time: u64, port: u16, is_reset: bool) -> InputFrame {
     ("w1", time, segment([W1, GATEWAY], VIP, port, is_reset))
 }
 
 #[test]
-fn conntrack_has_the_size_of_the_daemons() {
-    let shots: Vec<_> = (1000..2000).map(|port| to_vip(0, port, false)).collect();
-    let scene = Scene::with(&with_service("maglev"), &shots);
-    assert_eq!(scene.run().0.dropped, BTreeMap::new());
-    assert_eq!(scene.left_by("w2").len() + scene.left_by("w3").len(), 1000);
+fn conntrack_table_is_as_large_as_in_the_daemon() {
+    let frames_in: Vec<_> = (1000..2000).map(|port| to_vip(0, port, false)).collect();
+    let replay = Replay::with(&with_service("maglev"), &frames_in);
+    assert_eq!(replay.run().0.dropped, BTreeMap::new());
+    assert_eq!(replay.output_of("w2").len() + replay.output_of("w3").len(), 1000);
 }
 
 #[test]
 fn closed_connections_no_longer_count_for_a_backend() {
     let configuration = with_service("least_connections");
-    let mut shots: Vec<_> = (1000..1020).map(|port| to_vip(0, port, false)).collect();
-    let first = Scene::with(&configuration, &shots);
+    let mut frames_in: Vec<_> = (1000..1020).map(|port| to_vip(0, port, false)).collect();
+    let first = Replay::with(&configuration, &frames_in);
     first.run();
     let source_port = |frame: &[u8]| u16::from_be_bytes([frame[34], frame[35]]);
-    shots.extend(first.left_by("w2").iter().map(|(_, frame)| to_vip(1, source_port(frame), true)));
-    shots.extend((2000..2006).map(|port| to_vip(2_000_000_000, port, false)));
-    let scene = Scene::with(&configuration, &shots);
-    scene.run();
-    assert_eq!(scene.left_by("w2").iter().filter(|(time, _)| *time > 1).count(), 6);
+    frames_in
+        .extend(first.output_of("w2").iter().map(|(_, frame)| to_vip(1, source_port(frame), true)));
+    frames_in.extend((2000..2006).map(|port| to_vip(2_000_000_000, port, false)));
+    let replay = Replay::with(&configuration, &frames_in);
+    replay.run();
+    assert_eq!(replay.output_of("w2").iter().filter(|(time, _)| *time > 1).count(), 6);
 }
 
 #[test]
 fn missing_mac_addresses_are_derived() {
-    let shots = [[10, 0, 9, 12], VIP].map(|to| ("w1", 0, segment([[0; 6]; 2], to, 1000, false)));
-    let scene = Scene::with(&with_service("maglev"), &shots);
-    assert_eq!(scene.run().0.dropped, BTreeMap::new());
-    assert_eq!(scene.left_by("w2")[0].1, segment([W1, W2], [10, 0, 9, 12], 1000, false));
-    assert_eq!(scene.left_by("w2").len() + scene.left_by("w3").len(), 2);
+    let frames_in =
+        [[10, 0, 9, 12], VIP].map(|to| ("w1", 0, segment([[0; 6]; 2], to, 1000, false)));
+    let replay = Replay::with(&with_service("maglev"), &frames_in);
+    assert_eq!(replay.run().0.dropped, BTreeMap::new());
+    assert_eq!(replay.output_of("w2")[0].1, segment([W1, W2], [10, 0, 9, 12], 1000, false));
+    assert_eq!(replay.output_of("w2").len() + replay.output_of("w3").len(), 2);
 }
 
 #[test]
@@ -66,9 +68,9 @@ fn early_fragments_wait_for_the_first() {
         frame
     };
     let (first, later) = (("w1", 500_000_000, fragment(0)), ("w1", 0, fragment(3)));
-    let scene = Scene::with(&with_service("maglev"), &[later.clone(), first]);
-    assert_eq!(scene.run().0.ports.values().map(|port| port.frames_out).sum::<u64>(), 2);
-    assert_eq!(scene.left_by("w2").len() + scene.left_by("w3").len(), 2);
-    let dropped = Scene::with(&with_service("maglev"), &[later]).run().0.dropped;
+    let replay = Replay::with(&with_service("maglev"), &[later.clone(), first]);
+    assert_eq!(replay.run().0.ports.values().map(|port| port.frames_out).sum::<u64>(), 2);
+    assert_eq!(replay.output_of("w2").len() + replay.output_of("w3").len(), 2);
+    let dropped = Replay::with(&with_service("maglev"), &[later]).run().0.dropped;
     assert_eq!(dropped, BTreeMap::from([(pipelines::drops::EARLY_FRAGMENT, 1)]));
 }

@@ -13,21 +13,21 @@ use pipelines::tables::groups::Snooping;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::rate_limit::RateLimiter;
 
-use crate::bench::{Bench, GUARDED, TUNNELS, UNDERLAY, mac, v4};
+use crate::bench::{Bench, SECURED, TUNNELS, UNDERLAY, mac, v4};
 use crate::frames::udp;
-use crate::overlay::{THERE, overlay_over_v4, vxlan_from};
+use crate::overlay::{PEERS, overlay_over_v4, vxlan_from};
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
-const NOBODYS: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 4);
-const LINK: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
+const UNJOINED_GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 4);
+const LINK_LOCAL_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 
-/// Port 1 and the second peer want the group; port 2 is open to all, and wants it too.
+/// Ports 1 and 2 and the second peer are members of the group. Port 2 also receives every group.
 fn snooped(tables: &mut Tables) {
     overlay_over_v4(tables);
     let open = vec![PortId(2)];
-    let row = tables.segments.row_mut(GUARDED.index());
+    let row = tables.segments.row_mut(SECURED.index());
     row.snooping = Some(Arc::new(Snooping { host: PortId(9), open }));
-    let group = Neighbor { segment: GUARDED, address: IpAddr::from(GROUP).into() };
+    let group = Neighbor { segment: SECURED, address: IpAddr::from(GROUP).into() };
     assert!(tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[1]]));
     for port in [PortId(0), PortId(1), PortId(2), TUNNELS[0], TUNNELS[1]] {
         tables.ports.row_mut(port.index()).messages = Some(Arc::new(RateLimiter::new(20)));
@@ -44,7 +44,7 @@ fn packet(source: (MacAddr, [u8; 4]), group: Ipv4Addr, number: IpNumber, bytes: 
 }
 
 fn datagram(group: Ipv4Addr) -> Vec<u8> {
-    packet((mac(0), v4(0)), group, IpNumber::UDP, &[0; 67])
+    datagram_of(0, group)
 }
 
 fn report(source: (MacAddr, [u8; 4])) -> Vec<u8> {
@@ -52,11 +52,11 @@ fn report(source: (MacAddr, [u8; 4])) -> Vec<u8> {
 }
 
 #[test]
-fn a_group_reaches_who_wants_it_and_open_ports_once() {
+fn group_reaches_members_and_router_ports_once() {
     let mut bench = Bench::with(snooped);
     assert_eq!(bench.send(0, &datagram(GROUP)).ports(), [1, 2, UNDERLAY.0]);
-    assert_eq!(bench.send(0, &datagram(NOBODYS)).ports(), [2]);
-    assert_eq!(bench.send(2, &datagram_of(2, NOBODYS)).dropped, ["no_receiver"]);
+    assert_eq!(bench.send(0, &datagram(UNJOINED_GROUP)).ports(), [2]);
+    assert_eq!(bench.send(2, &datagram_of(2, UNJOINED_GROUP)).dropped, ["no_receiver"]);
 }
 
 fn datagram_of(port: u8, group: Ipv4Addr) -> Vec<u8> {
@@ -64,38 +64,38 @@ fn datagram_of(port: u8, group: Ipv4Addr) -> Vec<u8> {
 }
 
 #[test]
-fn what_stays_on_the_link_reaches_all() {
+fn link_local_multicast_and_broadcast_are_flooded() {
     let mut bench = Bench::with(snooped);
     let all = [1, 2, UNDERLAY.0, UNDERLAY.0];
-    assert_eq!(bench.send(0, &datagram(LINK)).ports(), all);
+    assert_eq!(bench.send(0, &datagram(LINK_LOCAL_GROUP)).ports(), all);
     let broadcast = udp(mac(0), MacAddr::BROADCAST, v4(0), 67);
     assert_eq!(bench.send(0, &broadcast).ports(), all);
 }
 
 #[test]
-fn what_comes_from_a_peer_goes_to_no_other() {
+fn multicast_from_a_peer_reaches_no_other_peer() {
     let mut bench = Bench::with(snooped);
     let inner = packet((mac(70), v4(70)), GROUP, IpNumber::UDP, &[0; 67]);
-    assert_eq!(bench.send(UNDERLAY.0, &vxlan_from(THERE[0], &inner)).ports(), [1, 2]);
+    assert_eq!(bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &inner)).ports(), [1, 2]);
 }
 
 #[test]
-fn listeners_are_heard_by_heddle_alone_within_a_limit_per_port() {
+fn igmp_reports_are_punted_within_a_per_port_limit() {
     let mut bench = Bench::with(snooped);
     for without_address in [v4(0), [0; 4]] {
-        let fate = bench.send(0, &report((mac(0), without_address)));
-        assert_eq!((fate.punted, fate.ports(), &fate.dropped[..]), (1, vec![], &[][..]));
+        let outcome = bench.send(0, &report((mac(0), without_address)));
+        assert_eq!((outcome.punted, outcome.ports(), &outcome.dropped[..]), (1, vec![], &[][..]));
     }
     assert_eq!(bench.send(0, &report((mac(0), v4(0)))).dropped, ["punt_limit"]);
-    assert_eq!(bench.send(1, &report((mac(1), v4(1)))).punted, 1, "another port has its own");
+    assert_eq!(bench.send(1, &report((mac(1), v4(1)))).punted, 1, "each port has its ip_of limit");
     assert_eq!(bench.send(0, &report((mac(0), v4(1)))).dropped, ["spoofed_ip"]);
-    let other = packet((mac(0), v4(0)), LINK, IpNumber::IGMP, &[0x13; 8]);
+    let other = packet((mac(0), v4(0)), LINK_LOCAL_GROUP, IpNumber::IGMP, &[0x13; 8]);
     assert_eq!(bench.send(0, &other).ports().len(), 4, "of another protocol");
 }
 
-/// A kernel may have made up its link-local address (RFC 7217).
+/// A kernel's link-local address may be random (RFC 7217).
 #[test]
-fn listeners_are_heard_from_whatever_link_local_address_they_have() {
+fn mld_reports_are_accepted_from_any_link_local_address() {
     let mut bench = Bench::with(snooped);
     let mut send = |source: [u16; 8], kind: u8| {
         let (source, all) = (Ipv6Addr::from(source), Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16));
@@ -107,39 +107,39 @@ fn listeners_are_heard_from_whatever_link_local_address_they_have() {
         builder.write(&mut frame, IpNumber::IPV6_ICMP, &body).unwrap();
         bench.send(0, &frame)
     };
-    let made_up = [0xfe80, 0, 0, 0, 67, 257, 67, 257];
-    assert_eq!(send(made_up, mld::REPORT_V2).punted, 1);
-    assert_eq!(send(made_up, mld::QUERY).dropped, ["spoofed_ip"]);
-    assert_eq!(send(made_up, 128).dropped, ["spoofed_ip"], "an echo");
+    let random = [0xfe80, 0, 0, 0, 67, 257, 67, 257];
+    assert_eq!(send(random, mld::REPORT_V2).punted, 1);
+    assert_eq!(send(random, mld::QUERY).dropped, ["spoofed_ip"]);
+    assert_eq!(send(random, 128).dropped, ["spoofed_ip"], "an echo");
     assert_eq!(send([0xfd00, 0, 0, 0, 0, 0, 0, 67], mld::REPORT_V2).dropped, ["spoofed_ip"]);
 }
 
 #[test]
-fn peers_speak_for_their_listeners() {
+fn peers_may_send_proxy_reports_and_queries() {
     let mut bench = Bench::with(snooped);
-    let mut from_peer = |inner: &[u8]| bench.send(UNDERLAY.0, &vxlan_from(THERE[0], inner));
+    let mut from_peer = |inner: &[u8]| bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], inner));
     assert_eq!(from_peer(&report((SNOOPING_MAC, [0; 4]))).punted, 1);
     assert_eq!(from_peer(&report((mac(0), [0; 4]))).dropped, ["spoofed_remote"]);
     let query = igmp::query(None, std::time::Duration::from_secs(1), 125);
     let bridge = (mac(99), [0; 4]);
     let query = packet(bridge, igmp::ALL_SYSTEMS, IpNumber::IGMP, &query);
-    assert_eq!(from_peer(&query).punted, 1, "a bridge asks");
+    assert_eq!(from_peer(&query).punted, 1, "a bridge may send queries");
     let datagram = packet((SNOOPING_MAC, [0; 4]), GROUP, IpNumber::UDP, &[0; 67]);
     assert_eq!(from_peer(&datagram).dropped, ["spoofed_remote"]);
-    bench.change(|tables| tables.segments.row_mut(GUARDED.index()).snooping = None);
-    let unheard = bench.send(UNDERLAY.0, &vxlan_from(THERE[0], &query));
-    assert_eq!(unheard.dropped, ["spoofed_remote"], "where nobody hears it");
+    bench.change(|tables| tables.segments.row_mut(SECURED.index()).snooping = None);
+    let unsnooped = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &query));
+    assert_eq!(unsnooped.dropped, ["spoofed_remote"], "snooping is off");
 }
 
 #[test]
-fn greetings_of_peers_reach_heddle_alone_within_their_limit() {
+fn convergence_probes_from_peers_are_punted_and_rate_limited() {
     let mut bench = Bench::with(snooped);
     let hello = Greeting::Hello { to: mac(0) };
-    let mut from_peer = |inner: &[u8]| bench.send(UNDERLAY.0, &vxlan_from(THERE[0], inner));
+    let mut from_peer = |inner: &[u8]| bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], inner));
     assert_eq!(from_peer(&hello.frame(mac(99))).dropped, ["spoofed_remote"]);
     assert_eq!(from_peer(&hello.frame(SNOOPING_MAC)[..20]).dropped, ["spoofed_remote"]);
-    let many: Vec<_> = (0..9).map(|_| from_peer(&hello.frame(SNOOPING_MAC))).collect();
-    assert_eq!(many[0].punted, 1);
-    assert!(many.iter().all(|one| one.punted + one.dropped.len() == 1));
-    assert_eq!(many[8].dropped, ["punt_limit"]);
+    let results: Vec<_> = (0..9).map(|_| from_peer(&hello.frame(SNOOPING_MAC))).collect();
+    assert_eq!(results[0].punted, 1);
+    assert!(results.iter().all(|result| result.punted + result.dropped.len() == 1));
+    assert_eq!(results[8].dropped, ["punt_limit"]);
 }

@@ -12,7 +12,6 @@ use crate::tables::conntrack::Witness;
 
 const SETS: usize = 512;
 const WAYS: usize = 8;
-/// The number of entries.
 #[expect(clippy::cast_possible_truncation, reason = "a constant")]
 pub(super) const CAPACITY: u32 = (SETS * WAYS) as u32;
 
@@ -22,22 +21,22 @@ const HIGH: u64 = LOW << 7;
 
 /// Where a decision is made: on ingress, or on delivery to a port.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Context(u64);
+pub(crate) struct Context(u64);
 
 impl Context {
     #[inline(always)]
-    pub(super) fn new(from: PortId, segment: SegmentId, to: Option<PortId>) -> Self {
+    pub(crate) fn new(from: PortId, segment: SegmentId, to: Option<PortId>) -> Self {
         let to = to.map_or(0, |to| u64::from(to.0) + 1);
         Self(to << 32 | u64::from(segment.0) << 16 | u64::from(from.0))
     }
 }
 
-/// A way out, and the entries of the NAT and ACL tables that it depends on.
+/// A cached egress, and the NAT and ACL conntrack entries that it depends on.
 #[derive(Clone, Copy)]
-pub(super) struct Outcome {
-    pub(super) way: Egress,
-    pub(super) connection: Witness,
-    pub(super) flow: Witness,
+pub(crate) struct Outcome {
+    pub(crate) egress: Egress,
+    pub(crate) connection: Witness,
+    pub(crate) flow: Witness,
 }
 
 /// Two cache lines for IPv4, and three for IPv6.
@@ -56,14 +55,14 @@ pub(super) struct Table<const N: usize> {
     /// Zero marks a free entry.
     tags: [[u8; WAYS]; SETS],
     sets: Box<[[Entry<N>; WAYS]]>,
-    /// Since it was cleared. This also selects the victim in a full set.
+    /// Insertions since the table was cleared. This also selects the victim in a full set.
     inserted: usize,
 }
 
 impl<const N: usize> Default for Table<N> {
     fn default() -> Self {
-        let way = Egress { port: PortId(0), segment: SegmentId::NONE };
-        let outcome = Outcome { way, connection: Witness::NONE, flow: Witness::NONE };
+        let egress = Egress { port: PortId(0), segment: SegmentId::NONE };
+        let outcome = Outcome { egress, connection: Witness::NONE, flow: Witness::NONE };
         let (context, header) = (Context::default(), Header([0; N]));
         let free = Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome, mtu: 0 };
         Self { tags: [[0; WAYS]; SETS], sets: vec![[free; WAYS]; SETS].into(), inserted: 0 }
@@ -78,7 +77,7 @@ impl<const N: usize> Table<N> {
         }
     }
 
-    /// Rewrites a packet and returns its way out, if it has an entry that `holds` confirms.
+    /// Rewrites a packet and returns its egress, if it has an entry that `holds` confirms.
     #[inline(always)]
     pub(super) fn replay(
         &self,
@@ -87,21 +86,21 @@ impl<const N: usize> Table<N> {
         holds: impl FnOnce(&Outcome) -> bool,
     ) -> Option<Egress> {
         let header = Header::key_of(packet.data())?;
-        let (_, entry) = self.find(place(context, &header), context, &header)?;
+        let (_, entry) = self.find(set_and_tag(context, &header), context, &header)?;
         (holds(&entry.outcome)
             && egress::is_within(entry.mtu, packet)
             && entry.rewrite.accepts(packet))
         .then(|| {
             entry.rewrite.apply(packet);
-            entry.outcome.way
+            entry.outcome.egress
         })
     }
 
     /// Stores a decision for this table's IP version.
     pub(super) fn insert(&mut self, context: Context, decision: &Decision, outcome: Outcome) {
         let Some((header, rewrite)) = compile(decision) else { return };
-        let place @ (set, tag) = place(context, &header);
-        let known = self.find(place, context, &header).map(|(way, _)| way);
+        let (set, tag) = set_and_tag(context, &header);
+        let known = self.find((set, tag), context, &header).map(|(way, _)| way);
         let free = || self.tags[set].iter().position(|tag| *tag == 0);
         let way = known.or_else(free).unwrap_or(self.inserted % WAYS);
         self.inserted += 1;
@@ -136,8 +135,8 @@ impl<const N: usize> Table<N> {
 /// The set and the tag of a key. The hash has no secret: collisions only make the cache pause.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "bits of a hash")]
-fn place<const N: usize>(context: Context, header: &Header<N>) -> (usize, u8) {
-    let word = header.0.iter().fold(context.0, |all, word| all.rotate_left(23) ^ word);
+fn set_and_tag<const N: usize>(context: Context, header: &Header<N>) -> (usize, u8) {
+    let word = header.0.iter().fold(context.0, |mixed, word| mixed.rotate_left(23) ^ word);
     let product = u128::from(word) * 0x9e37_79b9_7f4a_7c15;
     let hash = (product >> 64) as u64 ^ product as u64;
     ((hash >> 32) as usize % SETS, (hash >> 56) as u8 | 0x80)

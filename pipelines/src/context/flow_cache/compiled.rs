@@ -20,7 +20,7 @@ const L3: usize = ethernet::HEADER_LEN;
 const IPV4_CHECKSUM: usize = L3 + 10;
 const PORTS_LEN: usize = 4;
 
-/// Those words of an untagged packet without IP options.
+/// The header words of an untagged packet without IP options.
 #[derive(Clone, Copy)]
 pub(super) struct Header<const N: usize>(pub(super) [u64; N]);
 
@@ -35,11 +35,11 @@ impl<const N: usize> Header<N> {
         let (mut mask, mut offset) = ([0; N], 0);
         while offset < Self::PORTS.end {
             let bits: u64 = match (Self::IS_V4, offset.wrapping_sub(L3)) {
-                // Without ECN, DF and the flow label.
+                // Masks out ECN, DF and the flow label.
                 (true, 1) => 0xfc,
                 (true, 6) => 0x3f,
                 (false, 1) => 0xc0,
-                // The length, ID, TTL and checksum.
+                // The length, ID, TTL and checksum are not matched.
                 (_, 2..=5) | (true, 8 | 10 | 11) | (false, 7) => 0,
                 _ => 0xff,
             };
@@ -80,14 +80,14 @@ impl<const N: usize> Header<N> {
         Self(std::array::from_fn(|index| self.0[index] & Self::MATCHED[index]))
     }
 
-    /// Without a branch per word, and without a call of `memcmp`.
+    /// Compares without a branch per word, and without calling `memcmp`.
     #[inline(always)]
     pub(super) fn equals(&self, other: &Self) -> bool {
-        self.0.iter().zip(&other.0).fold(0, |bits, (own, other)| bits | (own ^ other)) == 0
+        self.0.iter().zip(&other.0).fold(0, |bits, (word, other)| bits | (word ^ other)) == 0
     }
 }
 
-/// What is added to the words of a header, and to the checksums (RFC 1624). No carry reaches a bit
+/// The deltas to add to the header words and to the checksums (RFC 1624). No carry reaches a bit
 /// outside the changed fields, since those have known values, and the TTL is above 1.
 #[derive(Clone, Copy, FromZeros)]
 pub(super) struct Rewrite<const N: usize> {
@@ -125,7 +125,7 @@ pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>,
 }
 
 impl<const N: usize> Rewrite<N> {
-    /// Whether the walk would not drop a packet for its IPv4 header checksum, which the gateway checks.
+    /// Whether a packet passes the IPv4 header checksum test that the gateway applies to translated packets.
     #[inline(always)]
     pub(super) fn accepts(&self, packet: &Packet) -> bool {
         let is_right = |header: &[u8]| Sum::of(header).is_right();
@@ -133,7 +133,6 @@ impl<const N: usize> Rewrite<N> {
             || packet.data().get(L3..Header::<N>::L4).is_some_and(is_right)
     }
 
-    /// Changes a packet that has the decision's key.
     #[inline(always)]
     pub(super) fn apply(&self, packet: &mut Packet) {
         if !self.changes {
@@ -154,7 +153,7 @@ impl<const N: usize> Rewrite<N> {
         }
     }
 
-    /// As [`replace`](crate::packet::rewrite::replace) does.
+    /// Updates the TCP or UDP checksum as [`replace`](crate::packet::rewrite::replace) does.
     #[inline(always)]
     fn update_transport_checksum(&self, packet: &mut Packet) {
         let (l4, offload) = (Header::<N>::L4, packet.offload);
@@ -208,8 +207,8 @@ mod tests {
     fn check<const N: usize>([old, new]: [Ends; 2], ttl: u8, hops: u8) {
         let segment = |frame: &[u8]| Segment::parse(DeviceId::NONE, frame);
         let arrived = segment(&datagram::<N>(old, 9)).unwrap();
-        let left = segment(&datagram::<N>(new, 9 - hops)).unwrap();
-        let (key, rewrite) = compile::<N>(&Decision::between(&arrived, &left, 1500)).unwrap();
+        let sent = segment(&datagram::<N>(new, 9 - hops)).unwrap();
+        let (key, rewrite) = compile::<N>(&Decision::between(&arrived, &sent, 1500)).unwrap();
         let frame = datagram::<N>(old, ttl);
 
         // With any bit flipped, the key matches where the decision does. Lengths are the parser's job.
@@ -220,9 +219,9 @@ mod tests {
             if N == V4_WORDS {
                 ipv4::fill_checksum(&mut other[L3..Header::<N>::L4]);
             }
-            let matches = segment(&other).is_some_and(|own| own.fields == arrived.fields);
+            let matches = segment(&other).is_some_and(|parsed| parsed.fields == arrived.fields);
             assert_eq!(
-                Header::key_of(&other).is_some_and(|own| own.equals(&key)),
+                Header::key_of(&other).is_some_and(|parsed| parsed.equals(&key)),
                 matches,
                 "bit {bit}"
             );
@@ -238,7 +237,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_matches_and_rewrites_as_its_decision(ends: [Ends; 2], ttl in 2..=255_u8, hops in 0..2_u8) {
+        fn compiled_rewrite_agrees_with_its_decision(ends: [Ends; 2], ttl in 2..=255_u8, hops in 0..2_u8) {
             check::<V4_WORDS>(ends, ttl, hops);
             check::<V6_WORDS>(ends, ttl, hops);
         }

@@ -15,21 +15,17 @@
 //!
 //! With too many misses, as in a scan or with more flows than it holds, the cache pauses.
 
-mod compiled;
-mod table;
-
 use std::ops::ControlFlow::Continue;
 
 use dataplane::flows::{Decision, DeviceId, Segment};
 use dataplane::ids::{MacAddr, PortId, SegmentId};
-use dataplane::memory::{Kind, Packet};
+use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Emitted, Step, Untraced, Verdict};
-use dataplane::publish::Generation;
-use dataplane::time::Tick;
+
 use dataplane::wire::tcp;
 
-use self::compiled::{V4_WORDS, V6_WORDS};
-use self::table::{CAPACITY, Context, Outcome, Table};
+pub use crate::context::flow_cache::FlowCache;
+use crate::context::flow_cache::{Context, Outcome};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::nat::published;
@@ -42,95 +38,8 @@ use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 use crate::{acl, egress, stateful};
 
-/// The cache pauses if a third of this many lookups miss. A miss costs up to as much as a hit saves,
-/// and the conntrack prefetch.
-const WINDOW: u32 = 4 * CAPACITY;
-/// The packets of a pause. At most 0.5 % of all packets then pay for a miss.
-const PAUSE: u32 = 64 * WINDOW;
-
-/// The decisions that one worker has recorded.
-#[derive(Default)]
-pub struct FlowCache {
-    v4: Table<V4_WORDS>,
-    v6: Table<V6_WORDS>,
-    /// The tables, the second and the [`stateful::unwitnessed_generation`] that they hold for.
-    epoch: Option<(Generation, Tick, u64)>,
-    /// Of the current window.
-    lookups: u32,
-    misses: u32,
-    /// Packets until the end of the pause.
-    pause: u32,
-    /// Of earlier windows.
-    hits: u64,
-}
-
-impl FlowCache {
-    /// The number of decisions that it has repeated.
-    pub fn hits(&self) -> u64 {
-        self.hits + u64::from(self.lookups - self.misses)
-    }
-
-    /// Starts a batch.
-    #[inline(always)]
-    pub(crate) fn begin(&mut self, epoch: (Generation, Tick, u64)) {
-        if self.epoch != Some(epoch) {
-            self.epoch = Some(epoch);
-            self.clear();
-        }
-    }
-
-    #[inline(always)]
-    pub(crate) fn clear(&mut self) {
-        self.v4.clear();
-        self.v6.clear();
-    }
-
-    /// Whether the next packets are to be looked up.
-    #[inline(always)]
-    pub(crate) fn admits(&mut self, packets: usize) -> bool {
-        let packets = u32::try_from(packets).unwrap_or(WINDOW);
-        if self.lookups >= WINDOW || self.misses > WINDOW / 3 {
-            self.end_window();
-        }
-        if self.pause > 0 {
-            self.pause = self.pause.saturating_sub(packets);
-            return false;
-        }
-        self.lookups += packets;
-        true
-    }
-
-    #[cold]
-    fn end_window(&mut self) {
-        self.pause = if self.misses > WINDOW / 3 { PAUSE } else { 0 };
-        (self.hits, self.lookups, self.misses) = (self.hits(), 0, 0);
-    }
-
-    /// Repeats the decision for a packet, if there is one and `holds` confirms it.
-    #[inline(always)]
-    fn replay(
-        &self,
-        context: Context,
-        packet: &mut Packet,
-        holds: impl FnOnce(&Outcome) -> bool,
-    ) -> Option<Egress> {
-        match packet.layers.kind {
-            Kind::Ipv4 => self.v4.replay(context, packet, holds),
-            Kind::Ipv6 => self.v6.replay(context, packet, holds),
-            _ => None,
-        }
-    }
-
-    fn insert(&mut self, context: Context, decision: &Decision, outcome: Outcome) {
-        if decision.matched.sockets()[0].is_ipv4() {
-            self.v4.insert(context, decision, outcome);
-        } else {
-            self.v6.insert(context, decision, outcome);
-        }
-    }
-}
-
-/// Whether so many packets of an origin are to be looked up: they cost more than that, and may be cached.
+/// Whether to use the cache for the next packets of an origin: they can be cached, and their walk costs more than a
+/// lookup.
 #[inline(always)]
 pub(crate) fn admits(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
     stateful::has_witnessed_stage(state, from)
@@ -143,19 +52,20 @@ fn is_static(from: &Origin<'_>) -> bool {
     !from.port.learns && matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_))
 }
 
-/// Rewrites a packet as the walk would and returns its way out, if its flow is cached and `takes` accepts that way.
+/// Rewrites a packet as the walk would and returns its egress, if its flow is cached and `accepts` approves that
+/// egress.
 #[inline(always)]
 pub(crate) fn forward(
     state: &WorkerState,
     from: &Origin<'_>,
     packet: &mut Packet,
-    takes: impl FnOnce(Egress) -> bool,
+    accepts: impl FnOnce(Egress) -> bool,
 ) -> Option<Egress> {
     let context = Context::new(from.id, from.segment, None);
     state
         .cache
         .as_ref()?
-        .replay(context, packet, |outcome| is_current(state, outcome) && takes(outcome.way))
+        .replay(context, packet, |outcome| is_current(state, outcome) && accepts(outcome.egress))
 }
 
 /// Walks a packet that has missed, and records the decision if it can be repeated.
@@ -163,22 +73,23 @@ pub(crate) fn forward(
 pub(crate) fn record(
     state: &mut WorkerState,
     tables: &Tables,
-    (from, addresses): (&Origin<'_>, MacAddresses),
+    from: &Origin<'_>,
+    addresses: MacAddresses,
     packet: &mut Packet,
     walk: impl FnOnce(&mut WorkerState, &mut Packet) -> Step<Verdict>,
 ) -> Step<Verdict> {
     let before = miss(state, packet);
-    let absences = u32::from(is_from_no_backend(from, addresses, packet));
+    let allowed_misses = u32::from(is_from_no_backend(from, addresses, packet));
     let step = walk(state, packet);
-    // All but a bridged packet end the walk early.
-    if let Continue(Verdict::Forward(way)) = step
+    // Only a bridged packet reaches the end of the walk.
+    if let Continue(Verdict::Forward(egress)) = step
         && is_static(from)
         && !published::is_from_host(from, addresses)
         && !stateful::reads_unwitnessed(state, from, packet.data(), packet.layers)
-        && configured_port(tables, way.segment, packet) == Some(way.port)
+        && configured_port(tables, egress.segment, packet) == Some(egress.port)
     {
         let context = Context::new(from.id, from.segment, None);
-        insert(state, tables, (context, absences), (before, packet), way);
+        insert(state, tables, context, allowed_misses, before, packet, egress);
     }
     step
 }
@@ -188,23 +99,24 @@ pub(crate) fn record(
 pub(crate) fn deliver(
     state: &mut WorkerState,
     tables: &Tables,
-    (policy, way): (&Policy, Egress),
+    policy: &Policy,
+    egress: Egress,
     packets: &mut [Packet],
 ) -> Emitted {
     let check = |state: &mut WorkerState, packet: &Packet| {
-        egress::fit(tables.port(way.port), way, packet)?;
-        acl::deliver::<Untraced>(state, tables, (policy, way), packet)
+        egress::fit(tables.port(egress.port), egress, packet)?;
+        acl::deliver::<Untraced>(state, tables, (policy, egress), packet)
     };
     if !state.cache.as_mut().is_some_and(|cache| cache.admits(packets.len())) {
         return Emitted::of(packets, |packet| check(state, packet));
     }
     Emitted::of(packets, |packet| {
-        let context = Context::new(packet.in_port, way.segment, Some(way.port));
+        let context = Context::new(packet.in_port, egress.segment, Some(egress.port));
         let holds = |outcome: &Outcome| is_current(state, outcome);
         if state.cache.as_ref().and_then(|cache| cache.replay(context, packet, holds)).is_none() {
             let before = miss(state, packet);
             check(state, packet)?;
-            insert(state, tables, (context, 0), (before, packet), way);
+            insert(state, tables, context, 0, before, packet, egress);
         }
         Continue(())
     })
@@ -219,40 +131,42 @@ fn is_current(state: &WorkerState, outcome: &Outcome) -> bool {
 #[inline(never)]
 fn miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     if let Some(cache) = &mut state.cache {
-        cache.misses += 1;
+        cache.count_miss();
     }
     state.connection_reads.take();
     state.flow_reads.take();
-    let is_steady = |own: &Segment| own.tcp_flags & (tcp::SYN | tcp::FIN | tcp::RST) == 0;
+    let is_steady = |segment: &Segment| segment.tcp_flags & (tcp::SYN | tcp::FIN | tcp::RST) == 0;
     Segment::parse(DeviceId::NONE, packet.data()).filter(is_steady)
 }
 
-/// Ends a recording. `absences` is the number of NAT lookups that are allowed to have found nothing.
+/// Ends a recording. `allowed_misses` is the number of NAT lookups that are allowed to have found nothing.
 #[inline(never)]
 fn insert(
     state: &mut WorkerState,
     tables: &Tables,
-    (context, absences): (Context, u32),
-    (before, packet): (Option<Segment>, &Packet),
-    way: Egress,
+    context: Context,
+    allowed_misses: u32,
+    before: Option<Segment>,
+    packet: &Packet,
+    egress: Egress,
 ) {
-    let reads =
-        witness(state.connection_reads.get(), absences).zip(witness(state.flow_reads.get(), 0));
-    let outcome = reads.map(|(connection, flow)| Outcome { way, connection, flow });
-    // A packet that has changed a state word is no pattern for others.
+    let reads = witness(state.connection_reads.get(), allowed_misses)
+        .zip(witness(state.flow_reads.get(), 0));
+    let outcome = reads.map(|(connection, flow)| Outcome { egress, connection, flow });
+    // A packet that has changed a conntrack state word is not typical of its flow.
     if let Some(outcome) = outcome.filter(|outcome| is_current(state, outcome))
         && let Some(cache) = &mut state.cache
         && let Some(before) = before
         && let Some(after) = Segment::parse(DeviceId::NONE, packet.data())
     {
-        let mtu = egress::room(tables.port(way.port), way.segment, packet).bytes();
+        let mtu = egress::room(tables.port(egress.port), egress.segment, packet).bytes();
         cache.insert(context, &Decision::between(&before, &after, mtu), outcome);
     }
 }
 
-/// What a decision depends on in one conntrack table; `None` if that is more than one state word.
-fn witness(Reads { count, last }: Reads, absences: u32) -> Option<Witness> {
-    (count <= absences + u32::from(last != Witness::NONE)).then_some(last)
+/// The state word that a decision depends on in one conntrack table; `None` if there are several.
+fn witness(Reads { count, last }: Reads, allowed_misses: u32) -> Option<Witness> {
+    (count <= allowed_misses + u32::from(last != Witness::NONE)).then_some(last)
 }
 
 /// Whether NAT's first lookup is for a backend's reply, and the sender is no backend. No such connection
@@ -264,7 +178,9 @@ fn is_from_no_backend(from: &Origin<'_>, addresses: MacAddresses, packet: &Packe
         Some(Listener { protocol: headers.protocol, socket })
     };
     addresses.destination != from.gateway_mac
-        && from.services.is_some_and(|all| sender().is_some_and(|own| !all.has_backend(own)))
+        && from.services.is_some_and(|services| {
+            sender().is_some_and(|listener| !services.has_backend(listener))
+        })
 }
 
 /// The port of a packet's destination MAC address, unless that is a learned one.

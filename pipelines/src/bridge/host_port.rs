@@ -1,0 +1,55 @@
+//! Bridging to a network's [host port](crate::gateway::host_port): unicast frames and the copies of a flood.
+
+use std::ops::ControlFlow::Break;
+
+use dataplane::ids::PortId;
+use dataplane::memory::{Kind, Packet};
+use dataplane::pipeline::{Egress, Trace, Verdict};
+use dataplane::wire::protocol;
+
+use crate::context::origin::Origin;
+use crate::context::state::WorkerState;
+use crate::drops;
+use crate::icmp::too_big;
+use crate::observe::trace::TraceEvent;
+use crate::tables::{Role, Tables};
+
+/// Hands a frame to this host's kernel.
+pub(crate) fn leave<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    packet: &mut Packet,
+) -> Verdict {
+    let Some(port) = tables.host_port(from.segment) else {
+        return Verdict::Drop(drops::NO_ROUTE);
+    };
+    let egress = Egress { port, segment: from.segment };
+    if let Break(verdict) = too_big::answer::<T>(state, from, (egress, tables.port(port)), packet) {
+        return verdict;
+    }
+    state.tell::<T>(|| TraceEvent::Station(port));
+    Verdict::Forward(egress)
+}
+
+/// Whether a copy of a flood passes between two ports of which one is a host port.
+#[cold]
+pub(super) fn floods(tables: &Tables, port: PortId, packet: &Packet) -> bool {
+    let [from, to] = [packet.in_port, port].map(|port| tables.port(port));
+    let segment = if from.bars.is_host_port() { from.role.segment() } else { to.role.segment() };
+    let Some(row) = tables.segment(segment) else { return false };
+    match to.role {
+        // Peers resolve addresses from their own tables, and would take these for a duplicate of their gateway.
+        Role::Tunnel(_) => {
+            row.routes.as_ref().is_some_and(|routes| routes.lead_out)
+                && matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6)
+                && packet.layers.protocol != protocol::ICMPV6
+        }
+        _ if !to.bars.is_host_port() || to.learns => true,
+        _ => {
+            let source = packet.data().get(6..12);
+            tables.host_port(segment).is_some()
+                && row.gateway.as_ref().is_some_and(|gateway| source != Some(&gateway.mac.0))
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The entries of a worker's flow cache. [`cache`](crate::cache) decides what is recorded and replayed.
+
+mod compiled;
+mod table;
+
+use dataplane::flows::Decision;
+use dataplane::memory::{Kind, Packet};
+use dataplane::pipeline::Egress;
+use dataplane::publish::Generation;
+use dataplane::time::Tick;
+
+use compiled::{V4_WORDS, V6_WORDS};
+use table::{CAPACITY, Table};
+pub(crate) use table::{Context, Outcome};
+
+/// The cache pauses if a third of this many lookups miss. A miss costs up to as much as a hit saves,
+/// and the conntrack prefetch.
+const WINDOW_LOOKUPS: u32 = 4 * CAPACITY;
+/// The length of a pause, in packets. At most 0.5 % of all packets then pay for a miss.
+const PAUSE_PACKETS: u32 = 64 * WINDOW_LOOKUPS;
+
+/// The decisions that one worker has recorded.
+#[derive(Default)]
+pub struct FlowCache {
+    v4: Table<V4_WORDS>,
+    v6: Table<V6_WORDS>,
+    /// The table generation, the second and the generation of unwitnessed state for which the entries are valid.
+    epoch: Option<(Generation, Tick, u64)>,
+    /// Lookups in the current window.
+    lookups: u32,
+    misses: u32,
+    /// Packets until the end of the pause.
+    pause: u32,
+    /// Hits in earlier windows.
+    hits: u64,
+}
+
+impl FlowCache {
+    /// The number of cache hits.
+    pub fn hits(&self) -> u64 {
+        self.hits + u64::from(self.lookups - self.misses)
+    }
+
+    #[inline(always)]
+    pub(crate) fn begin(&mut self, epoch: (Generation, Tick, u64)) {
+        if self.epoch != Some(epoch) {
+            self.epoch = Some(epoch);
+            self.clear();
+        }
+    }
+
+    #[inline]
+    pub(crate) fn count_miss(&mut self) {
+        self.misses += 1;
+    }
+
+    #[inline(always)]
+    pub(crate) fn clear(&mut self) {
+        self.v4.clear();
+        self.v6.clear();
+    }
+
+    /// Whether to use the cache for the next packets: not while it is paused.
+    #[inline(always)]
+    pub(crate) fn admits(&mut self, packets: usize) -> bool {
+        let packets = u32::try_from(packets).unwrap_or(WINDOW_LOOKUPS);
+        if self.lookups >= WINDOW_LOOKUPS || self.misses > WINDOW_LOOKUPS / 3 {
+            self.end_window();
+        }
+        if self.pause > 0 {
+            self.pause = self.pause.saturating_sub(packets);
+            return false;
+        }
+        self.lookups += packets;
+        true
+    }
+
+    #[cold]
+    fn end_window(&mut self) {
+        self.pause = if self.misses > WINDOW_LOOKUPS / 3 { PAUSE_PACKETS } else { 0 };
+        (self.hits, self.lookups, self.misses) = (self.hits(), 0, 0);
+    }
+
+    /// Repeats the decision for a packet, if there is one and `holds` confirms it.
+    #[inline(always)]
+    pub(crate) fn replay(
+        &self,
+        context: Context,
+        packet: &mut Packet,
+        holds: impl FnOnce(&Outcome) -> bool,
+    ) -> Option<Egress> {
+        match packet.layers.kind {
+            Kind::Ipv4 => self.v4.replay(context, packet, holds),
+            Kind::Ipv6 => self.v6.replay(context, packet, holds),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn insert(&mut self, context: Context, decision: &Decision, outcome: Outcome) {
+        if decision.matched.sockets()[0].is_ipv4() {
+            self.v4.insert(context, decision, outcome);
+        } else {
+            self.v6.insert(context, decision, outcome);
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! How a conntrack entry records its [return path](crate::nat::return_path).
+
+use dataplane::ids::MacAddr;
+
+use super::Connection;
+use crate::packet::address::Address;
+use crate::tables::host::alias;
+
+/// The kernel by which a connection has entered the network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Entry {
+    /// This host's kernel.
+    Local,
+    /// The kernel of the peer with this IPv4 [`alias`].
+    Peer(Address),
+}
+
+/// An [`Entry`] is stored in the connection's MAC address field. These values have the group bit, which no
+/// endpoint's address has.
+const LOCAL_MAC: u64 = 0x0368_6500_0000;
+const PEER_MAC_PREFIX: u64 = 0x0368_6400_0000;
+const ALIAS_BITS: u64 = 0xff_ffff;
+
+impl Entry {
+    /// Decodes a connection's return path; `None` if it has none.
+    #[inline]
+    pub(crate) fn of(connection: &Connection) -> Option<Self> {
+        match connection.station.to_u64() {
+            LOCAL_MAC => Some(Self::Local),
+            mac if mac & !ALIAS_BITS == PEER_MAC_PREFIX => {
+                let [.., a, b, c] = mac.to_be_bytes();
+                Some(Self::Peer(alias(Address::v4([0, a, b, c]), true)))
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn to_mac(self) -> MacAddr {
+        MacAddr::from_u64(match self {
+            Self::Local => LOCAL_MAC,
+            Self::Peer(alias) => PEER_MAC_PREFIX | alias.to_words()[1] & ALIAS_BITS,
+        })
+    }
+}

@@ -1,0 +1,133 @@
+//! The snapshot's queries for NAT and conntrack: which entries are still valid, and which may be created.
+
+use std::sync::Arc;
+
+use dataplane::ids::{PortId, SegmentId};
+
+use super::conntrack::{Connection, return_path};
+use super::maps::Neighbor;
+use super::published::Frontend;
+use super::routes::Routes;
+use super::services::Listener;
+use super::{Segment, Tables, host};
+use crate::packet::address::Address;
+
+impl Tables {
+    /// Whether a connection's service still has its backend, at the same MAC address. A direct connection is tracked
+    /// while any service has that backend.
+    pub fn serves(&self, connection: &Connection) -> bool {
+        let Connection { segment, protocol, service, backend, station: mac, .. } = *connection;
+        let services = self.segment(segment).and_then(|row| row.services.as_ref());
+        if return_path::Entry::of(connection).is_some() {
+            return self.segment(segment).is_some_and(|row| row.routes.is_some());
+        }
+        if connection.is_direct() {
+            return services.is_some_and(|services| {
+                services.has_backend(Listener { protocol, socket: backend })
+            });
+        }
+        if self.is_egress_nat(connection) {
+            let routes = self.segment(segment).and_then(|row| row.routes.as_ref());
+            return routes.is_some_and(|routes| routes.lead_out);
+        }
+        let Some(services) = services else { return false };
+        if let Some(service) = services.find(Listener { protocol, socket: service }) {
+            return service.backend_at(backend).is_some_and(|backend| backend.station == mac);
+        }
+        if self.is_client_snat(connection) {
+            return true;
+        }
+        // An external client. The entry host stores the client's next hop in place of the backend's MAC address.
+        let is_entry = self.peer_at(service.address).is_none();
+        let published = services.published(Frontend::at(protocol, service));
+        let backend = published.and_then(|service| service.backend_at(backend));
+        backend.is_some_and(|backend| is_entry || backend.station == mac)
+    }
+
+    /// Whether packets can create entries in the conntrack table of NAT, and in that of ACLs.
+    pub fn uses_conntrack(&self) -> [bool; 2] {
+        // The host's kernel translates for the senders that it has a route to.
+        let has_unrouted_subnet = |segment, routes: &Routes| {
+            routes.lead_out
+                && routes.subnets.iter().any(|entry| !self.host.routes_to(segment, entry.first()))
+        };
+        let translates = |(id, row): (SegmentId, &Segment)| {
+            row.services.is_some()
+                || row.routes.as_ref().is_some_and(|entry| has_unrouted_subnet(id, entry))
+        };
+        let nat = (0..=u16::MAX).map(SegmentId).zip(self.segments.iter()).any(translates)
+            || self.ports.iter().any(|port| {
+                let segment = port.role.segment();
+                port.learns && self.exit.is_some() && self.host_port(segment).is_none()
+            });
+        let acl = self.rules.iter().any(Option::is_some)
+            || self
+                .ports
+                .iter()
+                .any(|port| port.policy.as_ref().is_some_and(|entry| entry.rules.is_some()));
+        [nat, acl]
+    }
+
+    /// Whether these tables have a service's address or port that `next` lacks.
+    pub fn has_services_beyond(&self, next: &Self) -> bool {
+        let rows = (0..).map(SegmentId).zip(self.segments.iter());
+        self.served != next.served
+            && rows.filter_map(|(id, row)| Some((id, row.services.as_ref()?))).any(|(id, old)| {
+                let new = next.segment(id).and_then(|row| row.services.as_ref());
+                new.is_none_or(|new| !Arc::ptr_eq(old, new) && old.has_more_than(new))
+            })
+    }
+
+    /// The peer that is the entry of a published port at this address.
+    pub fn peer_at(&self, entry: Address) -> Option<PortId> {
+        if host::is_alias(entry) { self.aliases.find(entry) } else { self.peers.find(entry) }
+    }
+
+    /// Whether this host is the entry of published ports at this address.
+    pub fn is_entry(&self, entry: Address) -> bool {
+        self.host.entries.iter().any(|local| local.address == entry)
+            || Frontend::slot_of(entry).is_some()
+            || self.published.as_ref().is_some_and(|local| local.addresses.contains(&entry))
+    }
+
+    /// Whether the connection is the SNAT of a client to the gateway's address.
+    fn is_client_snat(&self, connection: &Connection) -> bool {
+        let address = connection.service.address;
+        self.disguise(connection.segment, address) == Some(address)
+    }
+
+    /// The gateway's address to which clients are SNATed in this network, of the same IP version as `address`.
+    #[inline(always)]
+    pub fn disguise(&self, segment: SegmentId, address: Address) -> Option<Address> {
+        self.segment(segment)?.gateway.as_ref()?.first(address.is_v4())
+    }
+
+    fn is_egress_nat(&self, connection: &Connection) -> bool {
+        self.exit.as_ref().is_some_and(|exit| exit.has(connection))
+    }
+
+    /// Whether the initiator is stored in the `backend` field, as for egress NAT, client SNAT and return paths.
+    pub fn is_turned(&self, connection: &Connection) -> bool {
+        self.is_egress_nat(connection)
+            || self.is_client_snat(connection)
+            || return_path::Entry::of(connection).is_some()
+    }
+
+    /// The initiator of a connection.
+    pub fn client_of(&self, connection: &Connection) -> Neighbor {
+        let client =
+            if self.is_turned(connection) { connection.backend } else { connection.client };
+        Neighbor { segment: connection.segment, address: client.address }
+    }
+
+    /// Whether a client is below its connection limit.
+    #[inline(always)]
+    pub fn admits(&self, client: Neighbor) -> bool {
+        self.crowding.is_empty() || self.crowding.binary_search(&client).is_err()
+    }
+
+    /// Whether a port is below its limit of tracked ACL flows.
+    pub fn remembers_more_of(&self, port: PortId) -> bool {
+        self.talkative.binary_search(&port).is_err()
+    }
+}

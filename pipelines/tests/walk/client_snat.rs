@@ -1,0 +1,147 @@
+//! SNAT of external clients to the gateway's address.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use dataplane::ids::MacAddr;
+use dataplane::wire::protocol;
+use pipelines::tables::conntrack::snat::SNAT_PORTS;
+use pipelines::tables::conntrack::{Connection, IdleTimeout};
+use pipelines::tables::routes::{Routes, Subnet};
+use pipelines::tables::services::{Service, Services, Settings};
+use pipelines::tables::{Identity, Tables};
+
+use crate::bench::{Bench, GATEWAY, SECURED, UNDERLAY, V4_GATEWAY, mac, v4};
+use crate::egress_nat::source_port;
+use crate::overlay::{LOCAL, PEERS};
+use crate::published::{
+    CLIENT, PUBLISHED, ROUTER, TARGET, UNDERLAY_MAC, icmp_error, publish, quoted, remote_host,
+};
+use crate::routing::ip;
+use crate::services::packet;
+
+/// An external client with the same address as port 2's endpoint.
+const OVERLAPPING_CLIENT: (IpAddr, u16) =
+    (IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 9, 12)), 50_000);
+
+/// A client whose source port is in the gateway's reserved range.
+const RESERVED_PORT_CLIENT: (IpAddr, u16) = (CLIENT.0, 61_440);
+
+/// Gives the gateway a subnet, and sets `masquerade` on the services.
+fn enable_client_snat(tables: &mut Tables, masquerade: bool) {
+    let row = tables.segments.row_mut(SECURED.index());
+    let subnet = Subnet::new((IpAddr::from([10, 0, 9, 0]), 24), Some(V4_GATEWAY.into()));
+    row.routes = Some(Arc::new(Routes { subnets: vec![subnet], lead_out: false }));
+    row.gateway = Some(Arc::new(Identity::new(GATEWAY, [V4_GATEWAY.into()])));
+    let services = row.services.take().unwrap();
+    let published = [protocol::TCP, protocol::UDP].map(|protocol| {
+        let frontend = pipelines::tables::published::Frontend {
+            protocol,
+            is_v4: true,
+            slot: 0,
+            port: PUBLISHED,
+        };
+        let before = services.published(frontend).unwrap();
+        let settings = Settings { masquerade, ..before.settings() };
+        (frontend, Arc::new(Service::new(before.backends().to_vec(), settings)))
+    });
+    row.services = Some(Arc::new(Services::new([], published)));
+}
+
+fn client_request(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
+    packet([ROUTER, UNDERLAY_MAC], [client, (ip(LOCAL), PUBLISHED)], protocol, b"question")
+}
+
+/// Checks a request as endpoint 1 or 70 receives it, and returns its translated source.
+fn snat_source(arrived: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) -> (IpAddr, u16) {
+    let snat_source = (V4_GATEWAY.into(), source_port(arrived));
+    assert_eq!(snat_source.1 == client.1, client != RESERVED_PORT_CLIENT, "{snat_source:?}");
+    assert!(!SNAT_PORTS.contains(&snat_source.1), "these ports are reserved for the gateway");
+    let backend = (IpAddr::from(v4(endpoint)), TARGET);
+    let expected = packet([GATEWAY, mac(endpoint)], [snat_source, backend], protocol, b"question");
+    assert_eq!(arrived, expected);
+    snat_source
+}
+
+#[test]
+fn backend_sees_the_gateway_and_replies_reach_the_client() {
+    for (client, masquerade) in
+        [(CLIENT, true), (RESERVED_PORT_CLIENT, true), (OVERLAPPING_CLIENT, false)]
+    {
+        for protocol in [protocol::TCP, protocol::UDP] {
+            let mut bench = Bench::with(|tables| {
+                publish(tables, LOCAL, PEERS, &[(1, 1)]);
+                enable_client_snat(tables, masquerade);
+            });
+            let arrived = bench.send(UNDERLAY.0, &client_request(client, protocol)).only(1);
+            let snat_source = snat_source(&arrived, client, protocol, 1);
+            assert_eq!(bench.send(UNDERLAY.0, &client_request(client, protocol)).only(1), arrived);
+            let backend = (IpAddr::from(v4(1)), TARGET);
+            let reply = packet([mac(1), GATEWAY], [backend, snat_source], protocol, b"answer");
+            let published = (ip(LOCAL), PUBLISHED);
+            let expected = packet([UNDERLAY_MAC, ROUTER], [published, client], protocol, b"answer");
+            assert_eq!(bench.send(1, &reply).only(UNDERLAY.0), expected);
+            // ICMP errors quote the addresses that their receiver knows.
+            let error =
+                icmp_error([ROUTER, UNDERLAY_MAC], [ip("203.0.113.1"), published.0], &expected);
+            let trace = bench.send(UNDERLAY.0, &error).only(1);
+            assert_eq!(quoted(&trace), [backend, snat_source]);
+            let error = icmp_error([mac(1), GATEWAY], [backend.0, snat_source.0], &arrived);
+            let trace = bench.send(1, &error).only(UNDERLAY.0);
+            assert_eq!((&trace[..6], quoted(&trace)), (&ROUTER.0[..], [client, published]));
+            assert_eq!(bench.balancing.masqueraded.read(), 1);
+        }
+    }
+    let mut bench = Bench::with(|tables| {
+        publish(tables, LOCAL, PEERS, &[(1, 1)]);
+        enable_client_snat(tables, false);
+    });
+    let arrived = bench.send(UNDERLAY.0, &client_request(CLIENT, protocol::TCP)).only(1);
+    assert_eq!(source_port(&arrived), CLIENT.1, "other clients are not translated");
+}
+
+#[test]
+fn client_snat_is_done_on_the_backend_host() {
+    for (client, masquerade) in
+        [(CLIENT, true), (RESERVED_PORT_CLIENT, true), (OVERLAPPING_CLIENT, false)]
+    {
+        let mut entry = Bench::with(|tables| {
+            publish(tables, LOCAL, PEERS, &[(70, 1)]);
+            enable_client_snat(tables, masquerade);
+        });
+        let mut remote = remote_host(&[(70, 1)]);
+        remote.change(|tables| enable_client_snat(tables, masquerade));
+        let tunneled =
+            entry.send(UNDERLAY.0, &client_request(client, protocol::TCP)).only(UNDERLAY.0);
+        let arrived = remote.send(UNDERLAY.0, &tunneled).only(1);
+        let snat_source = snat_source(&arrived, client, protocol::TCP, 70);
+        let backend = (IpAddr::from(v4(70)), TARGET);
+        let reply = packet([mac(70), GATEWAY], [backend, snat_source], protocol::TCP, b"answer");
+        let tunneled = remote.send(1, &reply).only(UNDERLAY.0);
+        let published = (ip(LOCAL), PUBLISHED);
+        let expected =
+            packet([UNDERLAY_MAC, ROUTER], [published, client], protocol::TCP, b"answer");
+        assert_eq!(entry.send(UNDERLAY.0, &tunneled).only(UNDERLAY.0), expected);
+    }
+}
+
+#[test]
+fn client_snat_entry_ends_when_the_network_has_no_services() {
+    let mut tables = Tables::new(67);
+    publish(&mut tables, LOCAL, PEERS, &[(1, 1)]);
+    enable_client_snat(&mut tables, false);
+    let socket = |(address, port)| std::net::SocketAddr::new(address, port).into();
+    let connection = Connection {
+        segment: SECURED,
+        protocol: protocol::TCP,
+        client: socket((IpAddr::from(v4(1)), TARGET)),
+        source: TARGET,
+        service: socket((V4_GATEWAY.into(), OVERLAPPING_CLIENT.1)),
+        backend: socket(OVERLAPPING_CLIENT),
+        station: MacAddr::default(),
+        idle: IdleTimeout::TCP,
+    };
+    assert!(tables.serves(&connection) && tables.is_turned(&connection));
+    tables.segments.row_mut(SECURED.index()).services = None;
+    assert!(!tables.serves(&connection));
+}

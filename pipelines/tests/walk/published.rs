@@ -1,0 +1,308 @@
+//! Published ports: an external client, the entry host, and a local or remote backend.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use dataplane::ids::{MacAddr, PortId};
+use dataplane::wire::checksum::Sum;
+use dataplane::wire::protocol;
+use dataplane::wire::tcp::{ACK, RST, SYN};
+use etherparse::icmpv4::DestUnreachableHeader;
+use etherparse::{Icmpv4Type, PacketBuilder};
+use pipelines::packet::address::Socket;
+use pipelines::tables::conntrack::{Connection, IdleTimeout};
+use pipelines::tables::fdb::Key;
+use pipelines::tables::published::{Frontend, Published};
+use pipelines::tables::services::{Backend, Service, Services, Settings};
+use pipelines::tables::{Identity, Tables};
+
+use crate::bench::{Bench, GATEWAY, SECURED, UNDERLAY, mac, v4};
+use crate::offload::segment;
+use crate::overlay::{LOCAL, PEERS, overlay};
+use crate::service_fragments::fragment_packet;
+use crate::services::packet;
+
+/// The drop reason that is tested here.
+pub(crate) const REASONS: [&str; 1] = ["no_backend"];
+
+pub(crate) const ROUTER: MacAddr = MacAddr([2, 0, 0, 0, 2, 1]);
+pub(crate) const UNDERLAY_MAC: MacAddr = MacAddr([2, 0, 0, 0, 2, 11]);
+pub(crate) const CLIENT: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7)), 50_000);
+pub(crate) const PUBLISHED: u16 = 8080;
+pub(crate) const TARGET: u16 = 80;
+
+/// Makes the tables those of a host at `local` that publishes a service with these backends.
+pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backends: &[(u8, u16)]) {
+    overlay(tables, local, peers, false);
+    let backend = |&(endpoint, weight): &(u8, u16)| Backend {
+        socket: Socket { address: IpAddr::from(v4(endpoint)).into(), port: TARGET },
+        station: mac(endpoint),
+        weight,
+    };
+    let frontends = [protocol::TCP, protocol::UDP].map(|protocol| {
+        let service = Service::new(backends.iter().map(backend).collect(), Settings::of(protocol));
+        let is_v4 = !local.contains(':');
+        (Frontend { protocol, is_v4, slot: 0, port: PUBLISHED }, Arc::new(service))
+    });
+    for endpoint in 0..3 {
+        let address = IpAddr::from(v4(endpoint)).into();
+        let neighbor = pipelines::tables::maps::Neighbor { segment: SECURED, address };
+        tables.neighbors.insert(neighbor, mac(endpoint));
+    }
+    tables.published = Some(Arc::new(Published {
+        underlay: UNDERLAY,
+        station: UNDERLAY_MAC,
+        addresses: vec![local.parse::<IpAddr>().unwrap().into()],
+        entrances: frontends.iter().map(|(frontend, _)| (*frontend, SECURED)).collect(),
+    }));
+    let row = tables.segments.row_mut(SECURED.index());
+    row.services = Some(Arc::new(Services::new([], frontends)));
+}
+
+/// The host of endpoint 70, which is at its port 1, with its own view of the backends.
+pub(crate) fn remote_host(backends: &[(u8, u16)]) -> Bench {
+    Bench::with(|tables| {
+        publish(tables, PEERS[0], [LOCAL, PEERS[1]], backends);
+        tables.stations.insert(Key::new(SECURED, mac(70)).unwrap(), PortId(1));
+        let identity = Identity::new(mac(70), [v4(70).into()]);
+        tables.ports.row_mut(1).identity = Some(Arc::new(identity));
+    })
+}
+
+pub(crate) fn request(local: &str, protocol: u8, payload: &[u8]) -> Vec<u8> {
+    let entry = (local.parse().unwrap(), PUBLISHED);
+    packet([ROUTER, UNDERLAY_MAC], [CLIENT, entry], protocol, payload)
+}
+
+#[test]
+fn external_client_reaches_a_local_backend() {
+    for protocol in [protocol::TCP, protocol::UDP] {
+        let mut bench = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(1, 1)]));
+        for payload in [&b""[..], b"odd"] {
+            let arrived = bench.send(UNDERLAY.0, &request(LOCAL, protocol, payload)).only(1);
+            let backend = (IpAddr::from(v4(1)), TARGET);
+            assert_eq!(arrived, packet([GATEWAY, mac(1)], [CLIENT, backend], protocol, payload));
+            let reply = packet([mac(1), GATEWAY], [backend, CLIENT], protocol, b"answer");
+            let entry = (LOCAL.parse().unwrap(), PUBLISHED);
+            let expected = packet([UNDERLAY_MAC, ROUTER], [entry, CLIENT], protocol, b"answer");
+            assert_eq!(bench.send(1, &reply).only(UNDERLAY.0), expected);
+        }
+    }
+}
+
+/// The test carries the tunnel packets between the two switches.
+#[test]
+fn external_client_reaches_a_remote_backend_with_its_own_address() {
+    for protocol in [protocol::TCP, protocol::UDP] {
+        let mut entry = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(70, 1)]));
+        let mut remote = remote_host(&[(70, 1)]);
+        for payload in [&b""[..], b"odd"] {
+            let tunneled =
+                entry.send(UNDERLAY.0, &request(LOCAL, protocol, payload)).only(UNDERLAY.0);
+            let arrived = remote.send(UNDERLAY.0, &tunneled).only(1);
+            let backend = (IpAddr::from(v4(70)), TARGET);
+            assert_eq!(arrived, packet([GATEWAY, mac(70)], [CLIENT, backend], protocol, payload));
+            let reply = packet([mac(70), GATEWAY], [backend, CLIENT], protocol, b"answer");
+            let tunneled = remote.send(1, &reply).only(UNDERLAY.0);
+            let published = (LOCAL.parse().unwrap(), PUBLISHED);
+            let expected = packet([UNDERLAY_MAC, ROUTER], [published, CLIENT], protocol, b"answer");
+            assert_eq!(entry.send(UNDERLAY.0, &tunneled).only(UNDERLAY.0), expected);
+        }
+    }
+}
+
+/// The backend's host probes the client first. The client ignores a second probe for half a second.
+#[test]
+fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
+    let mut entry = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(70, 1)]));
+    let mut remote = remote_host(&[(70, 1)]);
+    let (published, backend) =
+        ((LOCAL.parse().unwrap(), PUBLISHED), (IpAddr::from(v4(70)), TARGET));
+    let request = |flags| segment([ROUTER, UNDERLAY_MAC], [CLIENT, published], Some(flags), 0);
+    let reply = |flags| segment([mac(70), GATEWAY], [backend, CLIENT], Some(flags), 0);
+    for flags in [SYN, ACK] {
+        let tunneled = entry.send(UNDERLAY.0, &request(flags)).only(UNDERLAY.0);
+        remote.send(UNDERLAY.0, &tunneled).only(1);
+        // The second SYN-ACK is the reset probe.
+        let tunneled = remote.send(1, &reply(SYN | ACK)).only(UNDERLAY.0);
+        entry.send(UNDERLAY.0, &tunneled).only(UNDERLAY.0);
+    }
+    let [data, reset] = [ACK, RST].map(|flags| remote.send(1, &reply(flags)).only(UNDERLAY.0));
+    let now = entry.now().tick();
+    assert_eq!(entry.switch().state().connections.abort(now, |_| false).len(), 1);
+    assert_eq!(entry.send(UNDERLAY.0, &data).dropped, ["no_backend"]);
+    let expected = segment([UNDERLAY_MAC, ROUTER], [published, CLIENT], Some(RST), 0);
+    assert_eq!(entry.send(UNDERLAY.0, &reset).only(UNDERLAY.0), expected);
+}
+
+/// Hosts learn of a change at different times.
+#[test]
+fn draining_backend_accepts_connections_that_another_host_selected() {
+    let mut entry = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(70, 1)]));
+    let tunneled = entry.send(UNDERLAY.0, &request(LOCAL, protocol::TCP, b"")).only(UNDERLAY.0);
+    assert_eq!(remote_host(&[(70, 0)]).send(UNDERLAY.0, &tunneled).ports(), [1]);
+    let published =
+        remote_host(&[(70, 0)]).send(UNDERLAY.0, &request(PEERS[0], protocol::TCP, b""));
+    assert_eq!(published.ports(), [UNDERLAY.0], "a new client at this host is rejected");
+}
+
+#[test]
+fn relayed_connection_ends_when_its_backend_mac_changes() {
+    let socket = |(address, port): (IpAddr, u16)| Socket { address: address.into(), port };
+    let connection = |entry: &str, dst_mac| Connection {
+        segment: SECURED,
+        protocol: protocol::UDP,
+        client: socket(CLIENT),
+        source: CLIENT.1,
+        service: socket((entry.parse().unwrap(), PUBLISHED)),
+        backend: socket((v4(70).into(), TARGET)),
+        station: dst_mac,
+        idle: IdleTimeout::UDP,
+    };
+    remote_host(&[(70, 1)]).change(|tables| {
+        assert!(tables.serves(&connection(LOCAL, mac(70))));
+        assert!(!tables.serves(&connection(LOCAL, mac(71))));
+        assert!(tables.serves(&connection(PEERS[0], ROUTER)), "the client entered at this host");
+    });
+}
+
+/// A client uses one source port to reach one backend through two entry hosts.
+#[test]
+fn same_client_port_via_two_hosts_makes_two_connections() {
+    let mut entry = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(70, 1)]));
+    let mut remote = remote_host(&[(70, 1)]);
+    let tunneled = entry.send(UNDERLAY.0, &request(LOCAL, protocol::TCP, b"")).only(UNDERLAY.0);
+    let first = remote.send(UNDERLAY.0, &tunneled).only(1);
+    let other = remote.send(UNDERLAY.0, &request(PEERS[0], protocol::TCP, b"")).only(1);
+    let source = |frame: &[u8]| u16::from_be_bytes([frame[34], frame[35]]);
+    assert_eq!((source(&first), source(&other)), (50_000, 50_000 ^ 1 << 14));
+    let reply = |port| {
+        let ends = [(IpAddr::from(v4(70)), TARGET), (CLIENT.0, port)];
+        packet([mac(70), GATEWAY], ends, protocol::TCP, b"answer")
+    };
+    let tunneled = remote.send(1, &reply(source(&first))).only(UNDERLAY.0);
+    assert_eq!(entry.send(UNDERLAY.0, &tunneled).ports(), [UNDERLAY.0]);
+    let published = (PEERS[0].parse().unwrap(), PUBLISHED);
+    let expected = packet([UNDERLAY_MAC, ROUTER], [published, CLIENT], protocol::TCP, b"answer");
+    assert_eq!(remote.send(1, &reply(source(&other))).only(UNDERLAY.0), expected);
+}
+
+#[test]
+fn unpublished_ports_and_addresses_are_dropped() {
+    let mut bench = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[]));
+    let entry = (LOCAL.parse().unwrap(), PUBLISHED + 1);
+    let other = packet([ROUTER, UNDERLAY_MAC], [CLIENT, entry], protocol::TCP, b"");
+    assert_eq!(bench.send(UNDERLAY.0, &other).dropped, ["not_tunneled"]);
+    let other = request("192.0.2.99", protocol::TCP, b"");
+    assert_eq!(bench.send(UNDERLAY.0, &other).dropped, ["not_tunneled"]);
+}
+
+/// An ICMP "fragmentation needed" error with the minimum quote of a packet.
+pub(crate) fn icmp_error(
+    [from, to]: [MacAddr; 2],
+    [source, destination]: [IpAddr; 2],
+    quoted: &[u8],
+) -> Vec<u8> {
+    let (IpAddr::V4(source), IpAddr::V4(destination)) = (source, destination) else { panic!() };
+    let too_big = Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::FragmentationNeeded {
+        next_hop_mtu: 1_400,
+    });
+    let error = PacketBuilder::ethernet2(from.0, to.0);
+    let error = error.ipv4(source.octets(), destination.octets(), 64).icmpv4(too_big);
+    let mut frame = Vec::new();
+    error.write(&mut frame, &quoted[14..42]).unwrap();
+    frame
+}
+
+/// The source and destination of the packet that an ICMP error quotes.
+pub(crate) fn quoted(error: &[u8]) -> [(IpAddr, u16); 2] {
+    let inner = &error[42..];
+    let port = |at: usize| u16::from_be_bytes([inner[at], inner[at + 1]]);
+    let address = |at: usize| IpAddr::from(*inner[at..].first_chunk::<4>().unwrap());
+    assert!(Sum::of(&error[34..]).is_right(), "the checksum of the message");
+    [(address(12), port(20)), (address(16), port(22))]
+}
+
+#[test]
+fn icmp_errors_are_relayed_between_client_and_remote_backend() {
+    let mut entry = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(70, 1)]));
+    let mut remote = remote_host(&[(70, 1)]);
+    let tunneled = entry.send(UNDERLAY.0, &request(LOCAL, protocol::UDP, b"?")).only(UNDERLAY.0);
+    let sent = remote.send(UNDERLAY.0, &tunneled).only(1);
+    let (backend, published) =
+        ((IpAddr::from(v4(70)), TARGET), (LOCAL.parse().unwrap(), PUBLISHED));
+    // A router on the way to the client reports an error about the reply.
+    let reply = packet([UNDERLAY_MAC, ROUTER], [published, CLIENT], protocol::UDP, b"answer");
+    let router = "203.0.113.1".parse().unwrap();
+    let error = icmp_error([ROUTER, UNDERLAY_MAC], [router, published.0], &reply);
+    let tunneled = entry.send(UNDERLAY.0, &error).only(UNDERLAY.0);
+    let arrived = remote.send(UNDERLAY.0, &tunneled).only(1);
+    assert_eq!((&arrived[..6], quoted(&arrived)), (&mac(70).0[..], [backend, CLIENT]));
+    // The backend reports an error about the request.
+    let error = icmp_error([mac(70), GATEWAY], [backend.0, CLIENT.0], &sent);
+    let tunneled = remote.send(1, &error).only(UNDERLAY.0);
+    let arrived = entry.send(UNDERLAY.0, &tunneled).only(UNDERLAY.0);
+    assert_eq!((&arrived[..6], quoted(&arrived)), (&ROUTER.0[..], [CLIENT, published]));
+    // An error about an unknown connection.
+    let other =
+        packet([UNDERLAY_MAC, ROUTER], [published, (CLIENT.0, 7)], protocol::UDP, b"answer");
+    let error = icmp_error([ROUTER, UNDERLAY_MAC], [router, published.0], &other);
+    assert_eq!(entry.send(UNDERLAY.0, &error).dropped, ["no_backend"]);
+}
+
+#[test]
+fn icmp_error_reaches_a_backend_on_the_entry_host() {
+    let mut bench = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(1, 1)]));
+    bench.send(UNDERLAY.0, &request(LOCAL, protocol::TCP, b"")).only(1);
+    let published = (LOCAL.parse().unwrap(), PUBLISHED);
+    let reply = packet([UNDERLAY_MAC, ROUTER], [published, CLIENT], protocol::TCP, b"answer");
+    let error = icmp_error([ROUTER, UNDERLAY_MAC], [CLIENT.0, published.0], &reply);
+    let arrived = bench.send(UNDERLAY.0, &error).only(1);
+    assert_eq!(quoted(&arrived), [(IpAddr::from(v4(1)), TARGET), CLIENT]);
+}
+
+#[test]
+fn fragments_reach_a_remote_backend_and_return() {
+    let payload: Vec<u8> = (0..=250).cycle().take(4_001).collect();
+    let mut entry = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(70, 1)]));
+    let mut remote = remote_host(&[(70, 1)]);
+    let (backend, published) =
+        ((IpAddr::from(v4(70)), TARGET), (LOCAL.parse().unwrap(), PUBLISHED));
+    let datagram = packet([GATEWAY, mac(70)], [CLIENT, backend], protocol::UDP, &payload);
+    let fragments = fragment_packet(&request(LOCAL, protocol::UDP, &payload), 7);
+    for (fragment, expected) in fragments.iter().zip(fragment_packet(&datagram, 7)) {
+        let tunneled = entry.send(UNDERLAY.0, fragment).only(UNDERLAY.0);
+        assert_eq!(remote.send(UNDERLAY.0, &tunneled).only(1), expected);
+    }
+    let reply = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::UDP, &payload);
+    let expected = packet([UNDERLAY_MAC, ROUTER], [published, CLIENT], protocol::UDP, &payload);
+    for (fragment, expected) in fragment_packet(&reply, 9).iter().zip(fragment_packet(&expected, 9))
+    {
+        let tunneled = remote.send(1, fragment).only(UNDERLAY.0);
+        assert_eq!(entry.send(UNDERLAY.0, &tunneled).only(UNDERLAY.0), expected);
+    }
+}
+
+#[test]
+fn replies_use_the_clients_latest_next_hop() {
+    let mut bench = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(1, 1)]));
+    bench.send(UNDERLAY.0, &request(LOCAL, protocol::UDP, b"")).only(1);
+    let other = MacAddr([2, 0, 0, 0, 2, 2]);
+    let entry = (LOCAL.parse().unwrap(), PUBLISHED);
+    let datagram = packet([other, UNDERLAY_MAC], [CLIENT, entry], protocol::UDP, b"again");
+    bench.send(UNDERLAY.0, &datagram).only(1);
+    let backend = (IpAddr::from(v4(1)), TARGET);
+    let reply = packet([mac(1), GATEWAY], [backend, CLIENT], protocol::UDP, b"answer");
+    assert_eq!(bench.send(1, &reply).only(UNDERLAY.0)[..6], other.0);
+}
+
+#[test]
+fn entry_host_reports_packets_that_exceed_the_tunnel_mtu() {
+    let mut entry = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(70, 1)]));
+    let mut too_long = request(LOCAL, protocol::UDP, &[7; 1_472]);
+    too_long[20] |= 0x40;
+    dataplane::wire::ipv4::fill_checksum(&mut too_long[14..34]);
+    let report = entry.send(UNDERLAY.0, &too_long).only(UNDERLAY.0);
+    assert_eq!((&report[..6], quoted(&report)[0]), (&ROUTER.0[..], CLIENT));
+    assert_eq!(report[30..34], too_long[26..30], "it is for the client");
+}

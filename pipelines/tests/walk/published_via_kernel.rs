@@ -1,0 +1,190 @@
+//! Published ports through the host's kernel, which DNATs them to a target behind the egress port.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use dataplane::wire::protocol;
+use pipelines::packet::address::{Address, Socket};
+use pipelines::tables::Tables;
+use pipelines::tables::host::{Entry, alias};
+use pipelines::tables::published::Frontend;
+use pipelines::tables::services::{Backend, Service, Services, Settings};
+
+use crate::bench::{Bench, GATEWAY, SECURED, UNDERLAY, mac, v4};
+use crate::egress_nat::{
+    HOST, HOST_ADDRESSES, REMOTE, SNAT_ADDRESSES, add_egress_nat, add_shared_link,
+};
+use crate::overlay::{LOCAL, PEERS};
+use crate::published::{CLIENT, PUBLISHED, TARGET, icmp_error, publish, quoted, remote_host};
+use crate::routing::{address, ip};
+use crate::service_fragments::fragment_packet;
+use crate::services::packet;
+
+/// The kernel's DNAT target for a slot.
+fn target(slot: u32) -> IpAddr {
+    Frontend::target(slot, true, ip(SNAT_ADDRESSES[0]).into()).into()
+}
+
+/// Sets `address` as the entry address that replaces the default target.
+fn enter_as(tables: &mut Tables, address: Address) {
+    add_shared_link(tables);
+    Arc::make_mut(&mut tables.host).entries = vec![Entry { target: target(0).into(), address }];
+}
+
+fn bench(backend: u8) -> Bench {
+    Bench::with(|tables| {
+        publish(tables, LOCAL, PEERS, &[(backend, 1)]);
+        enter_as(tables, ip(LOCAL).into());
+    })
+}
+
+/// A client's request after the kernel's DNAT.
+fn request(protocol: u8, payload: &[u8]) -> Vec<u8> {
+    packet([mac(HOST), GATEWAY], [CLIENT, (target(0), PUBLISHED)], protocol, payload)
+}
+
+/// The reply that the kernel should receive.
+fn reply(protocol: u8, payload: &[u8]) -> Vec<u8> {
+    packet([GATEWAY, mac(HOST)], [(target(0), PUBLISHED), CLIENT], protocol, payload)
+}
+
+#[test]
+fn client_via_the_kernel_reaches_a_local_backend() {
+    let backend = (IpAddr::from(v4(1)), TARGET);
+    for protocol in [protocol::TCP, protocol::UDP] {
+        let mut bench = bench(1);
+        let arrived = bench.send(HOST.into(), &request(protocol, b"odd")).only(1);
+        assert_eq!(arrived, packet([GATEWAY, mac(1)], [CLIENT, backend], protocol, b"odd"));
+        let sent = packet([mac(1), GATEWAY], [backend, CLIENT], protocol, b"answer");
+        assert_eq!(bench.send(1, &sent).only(HOST.into()), reply(protocol, b"answer"));
+    }
+}
+
+#[test]
+fn fragmented_datagram_via_the_kernel_reaches_a_remote_backend() {
+    let backend = (IpAddr::from(v4(70)), TARGET);
+    let payload: Vec<u8> = (0..=250).cycle().take(4_001).collect();
+    let (mut entry, mut remote) = (bench(70), remote_host(&[(70, 1)]));
+    let expected = packet([GATEWAY, mac(70)], [CLIENT, backend], protocol::UDP, &payload);
+    let fragments = fragment_packet(&request(protocol::UDP, &payload), 7);
+    for (fragment, expected) in fragments.iter().zip(fragment_packet(&expected, 7)) {
+        let tunneled = entry.send(HOST.into(), fragment).only(UNDERLAY.0);
+        assert_eq!(remote.send(UNDERLAY.0, &tunneled).only(1), expected);
+    }
+    let sent = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::UDP, &payload);
+    for (fragment, expected) in
+        fragment_packet(&sent, 9).iter().zip(fragment_packet(&reply(protocol::UDP, &payload), 9))
+    {
+        let tunneled = remote.send(1, fragment).only(UNDERLAY.0);
+        assert_eq!(entry.send(UNDERLAY.0, &tunneled).only(HOST.into()), expected);
+    }
+}
+
+#[test]
+fn icmp_errors_quote_the_addresses_that_their_receiver_knows() {
+    let backend = (IpAddr::from(v4(1)), TARGET);
+    let entry_socket = (target(0), PUBLISHED);
+    let mut bench = bench(1);
+    let arrived = bench.send(HOST.into(), &request(protocol::UDP, b"?")).only(1);
+    // The backend rejects the request.
+    let rejection = icmp_error([mac(1), GATEWAY], [backend.0, CLIENT.0], &arrived);
+    let refused = bench.send(1, &rejection).only(HOST.into());
+    assert_eq!(
+        (&refused[26..30], quoted(&refused)),
+        (&Address::from(entry_socket.0).to_v4()[..], [CLIENT, entry_socket])
+    );
+    // The client rejects the reply.
+    let sent = packet([mac(1), GATEWAY], [backend, CLIENT], protocol::UDP, b"answer");
+    let received = bench.send(1, &sent).only(HOST.into());
+    let rejection = icmp_error([mac(HOST), GATEWAY], [CLIENT.0, entry_socket.0], &received);
+    let refused = bench.send(HOST.into(), &rejection).only(1);
+    assert_eq!(quoted(&refused), [backend, CLIENT]);
+    // A request exceeds the MTU of the tunnel to the backend.
+    let mut request = request(protocol::UDP, &[7; 1_472]);
+    request[20] |= 0x40;
+    dataplane::wire::ipv4::fill_checksum(&mut request[14..34]);
+    let report = self::bench(70).send(HOST.into(), &request).only(HOST.into());
+    assert_eq!((&report[..6], quoted(&report)), (&mac(HOST).0[..], [CLIENT, entry_socket]));
+}
+
+/// The host sends such an error from its own address, as when an outbound packet exceeds the MTU.
+#[test]
+fn icmp_error_from_the_host_reaches_the_endpoint() {
+    let mut bench = Bench::with(|tables| {
+        add_egress_nat(tables);
+        publish(tables, LOCAL, PEERS, &[(1, 1)]);
+    });
+    let ends = [(address(0, false), 50_000), (ip(REMOTE[0]), 443)];
+    let sent = packet([mac(0), GATEWAY], ends, protocol::UDP, b"question");
+    let received = bench.send(0, &sent).only(HOST.into());
+    let error =
+        icmp_error([mac(HOST), GATEWAY], [ip(HOST_ADDRESSES[0]), ip(SNAT_ADDRESSES[0])], &received);
+    assert_eq!(quoted(&bench.send(HOST.into(), &error).only(0)), ends);
+}
+
+#[test]
+fn only_dnat_targets_of_published_ports_reach_backends() {
+    let to =
+        |address, port| packet([mac(HOST), GATEWAY], [CLIENT, (address, port)], protocol::TCP, b"");
+    for frame in [to(target(0), 81), to(target(67), PUBLISHED)] {
+        let outcome = bench(1).send(HOST.into(), &frame);
+        assert_eq!((outcome.ports(), outcome.punted), (vec![], 0));
+    }
+    // Replies to heddle's own SNAT come to this address, at any port.
+    let outcome = bench(1).send(HOST.into(), &to(ip(SNAT_ADDRESSES[0]), PUBLISHED));
+    assert_eq!((outcome.ports(), outcome.punted), (vec![], 1));
+}
+
+#[test]
+fn reply_returns_to_an_entry_host_with_an_alias() {
+    let (backend, entry_socket) = ((IpAddr::from(v4(70)), TARGET), alias(ip(LOCAL).into(), true));
+    let (mut entry, mut remote) = (bench(70), remote_host(&[(70, 1)]));
+    entry.change(|tables| enter_as(tables, entry_socket));
+    remote.change(|tables| {
+        tables.aliases.insert(entry_socket, tables.peers.find(ip(LOCAL).into()).unwrap())
+    });
+    let tunneled = entry.send(HOST.into(), &request(protocol::TCP, b"?")).only(UNDERLAY.0);
+    let arrived = packet([GATEWAY, mac(70)], [CLIENT, backend], protocol::TCP, b"?");
+    assert_eq!(remote.send(UNDERLAY.0, &tunneled).only(1), arrived);
+    let sent = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::TCP, b"!");
+    let tunneled = remote.send(1, &sent).only(UNDERLAY.0);
+    assert_eq!(entry.send(UNDERLAY.0, &tunneled).only(HOST.into()), reply(protocol::TCP, b"!"));
+}
+
+/// Two host addresses have the same range, each for its own backend.
+#[test]
+fn slots_and_port_ranges_map_to_their_own_backends() {
+    let slots = ["127.0.0.1", "127.0.0.2"].map(|address| Frontend::slot_for(ip(address).into()));
+    let ports = 65_000..=u16::MAX;
+    let frontend = |slot, port| Frontend { protocol: protocol::UDP, is_v4: true, slot, port };
+    let mut bench = bench(1);
+    bench.change(|tables| {
+        let services = [(slots[0], 1), (slots[1], 2)].map(|(slot, endpoint)| {
+            let socket = Socket { address: IpAddr::from(v4(endpoint)).into(), port: 100 };
+            let backends = vec![Backend { socket, station: mac(endpoint), weight: 1 }];
+            let service = Service::new(backends, Settings::of(protocol::UDP)).for_ports(&ports);
+            (frontend(slot, *ports.start()), Arc::new(service))
+        });
+        tables.segments.row_mut(SECURED.index()).services =
+            Some(Arc::new(Services::new([], services)));
+        let each = |slot| ports.clone().map(move |port| (frontend(slot, port), SECURED));
+        let frontends = &mut Arc::make_mut(tables.published.as_mut().unwrap()).entrances;
+        *frontends = slots.into_iter().flat_map(each).collect();
+        frontends.sort_unstable();
+    });
+    for (slot, endpoint) in [(slots[0], 1), (slots[1], 2)] {
+        for (port, backend_port) in [(65_000, 100), (65_067, 167), (u16::MAX, 635)] {
+            let (service, backend) =
+                ((target(slot), port), (IpAddr::from(v4(endpoint)), backend_port));
+            let frame = |macs, ends| packet(macs, ends, protocol::UDP, b"odd");
+            let arrived = bench.send(HOST.into(), &frame([mac(HOST), GATEWAY], [CLIENT, service]));
+            assert_eq!(
+                arrived.only(endpoint.into()),
+                frame([GATEWAY, mac(endpoint)], [CLIENT, backend])
+            );
+            let replied =
+                bench.send(endpoint.into(), &frame([mac(endpoint), GATEWAY], [backend, CLIENT]));
+            assert_eq!(replied.only(HOST.into()), frame([GATEWAY, mac(HOST)], [service, CLIENT]));
+        }
+    }
+}
