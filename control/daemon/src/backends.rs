@@ -5,28 +5,28 @@ use serde_json::{Map, Value, json};
 
 use crate::merge_patch::merge;
 
-/// Carries out what a patch says of single backends. Its `backends` are a table then, by endpoint or address: of
-/// keys that change, or null for one that goes. One that isn't there comes, unless all that is said of it is its
-/// `state`. A list is left for the patch to put in the place of all.
+/// Applies a patch whose `backends` is a table keyed by endpoint or address. A value is a merge
+/// patch for that backend, or null to remove it. A missing backend is added, unless its patch only
+/// sets `state`. A list is left in `patch`, and replaces all backends.
 ///
 /// # Errors
 ///
-/// What one is called that is to go or to change its state, and isn't there.
+/// The name of a missing backend that the patch removes or sets the state of.
 pub(crate) fn patch(body: &mut Value, patch: &mut Value) -> Result<(), String> {
     let Some(changes @ Value::Object(_)) = patch.get_mut("backends") else { return Ok(()) };
     let Value::Object(changes) = changes.take() else { return Ok(()) };
     let mut backends = body["backends"].as_array().cloned().unwrap_or_default();
     for (name, change) in changes {
-        let wanted = BackendTarget::named(&name);
+        let target = BackendTarget::named(&name);
         let found =
-            backends.iter().position(|backend| backend_target(backend).as_ref() == Some(&wanted));
+            backends.iter().position(|backend| backend_target(backend).as_ref() == Some(&target));
         match (found, change) {
             (Some(index), Value::Null) => _ = backends.remove(index),
             (None, Value::Null) => return Err(name),
-            (None, change) if is_state(&change) => return Err(name),
+            (None, change) if only_sets_state(&change) => return Err(name),
             (Some(index), change) => merge(&mut backends[index], change),
             (None, change) => {
-                let mut backend = match &wanted {
+                let mut backend = match &target {
                     BackendTarget::Endpoint(name) => json!({ "endpoint": name }),
                     BackendTarget::Address(..) => json!({ "address": name }),
                 };
@@ -39,7 +39,7 @@ pub(crate) fn patch(body: &mut Value, patch: &mut Value) -> Result<(), String> {
     Ok(())
 }
 
-fn is_state(change: &Value) -> bool {
+fn only_sets_state(change: &Value) -> bool {
     change.as_object().is_some_and(|keys| keys.len() == 1 && keys.contains_key("state"))
 }
 
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn single_backends_change() {
+    fn patch_table_adds_changes_and_removes_single_backends() {
         let service =
             json!({ "backends": [{ "endpoint": "a", "weight": 2 }, { "address": "::1" }] });
         let changed = |changes: Value| {

@@ -9,64 +9,67 @@ use thiserror::Error;
 
 use crate::kind::Kind;
 
-/// Why a change was refused. But for [`Error::Switch`], nothing has changed.
+/// Maximum number of dependent objects listed in [`Error::InUse`].
+pub(crate) const MAX_LISTED_USERS: usize = 5;
+
+/// The reason that a change was refused. Except after [`Error::Switch`], nothing has changed.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The file is wrong.
+    /// The configuration file is invalid.
     #[error("{0}")]
     Config(#[from] Report),
-    /// The object is wrong in itself.
+    /// The object's body is invalid.
     #[error("invalid {kind}: {}", list(problems))]
     Invalid {
-        /// What was to be made or changed.
+        /// The kind of the object.
         kind: Kind,
-        /// Everything that is wrong with it.
+        /// All validation errors.
         problems: Vec<Problem>,
     },
-    /// The keys of its `[[sa]]` tables can't be used.
+    /// The keys of the file's `[[sa]]` tables are unusable.
     #[error(transparent)]
     Keys(#[from] static_keys::Error),
-    /// This host has no certificate by which others know it.
+    /// This host's certificate cannot be loaded or created.
     #[error(transparent)]
     Identity(#[from] identity::Error),
-    /// Nobody can agree on keys with others.
+    /// The key exchange thread cannot start.
     #[error(transparent)]
     Agreement(#[from] StartError),
-    /// What this host knows of its cluster can't be taken up.
+    /// The stored cluster state cannot be loaded.
     #[error("cluster: {0}")]
     Cluster(#[from] ::cluster::Error),
-    /// An object would not fit beside the others.
+    /// An object conflicts with another one.
     #[error("`{name}` conflicts with another object: {problem}")]
     Clash {
-        /// The object's name: of what was to be made or changed, or of another one.
+        /// The name of the requested object, or of another one that it would invalidate.
         name: String,
-        /// The first thing that is wrong.
+        /// The first conflict.
         problem: Box<Problem>,
     },
-    /// There is one of that name.
-    #[error("{kind} `{name}` is already defined by the {}", place(*origin))]
+    /// An object of that name exists.
+    #[error("{kind} `{name}` is already defined by the {}", origin_name(*origin))]
     Exists {
-        /// What was to be made.
+        /// The kind of the object.
         kind: Kind,
-        /// Its name.
+        /// The object's name.
         name: String,
-        /// Whom the other one belongs to.
+        /// The owner of the existing object.
         origin: Origin,
     },
-    /// A program of this host listens to a port that is to be published.
+    /// A process on this host listens on a port that is to be published.
     #[error("host port {port} is in use by {program}: stop it, or publish another port")]
     Occupied {
-        /// The program.
+        /// The listening process.
         program: String,
-        /// The port.
+        /// The port number.
         port: u16,
     },
-    /// There is none of that name.
+    /// No object of that name exists.
     #[error("there is no {kind} `{name}`")]
     NotFound {
-        /// What was asked for.
+        /// The kind of the object.
         kind: Kind,
-        /// Its name.
+        /// The requested name.
         name: String,
     },
     /// A service has no such backend.
@@ -74,29 +77,29 @@ pub enum Error {
     NoBackend {
         /// The service's name.
         service: String,
-        /// What was to be changed.
+        /// The requested backend.
         backend: String,
     },
-    /// The file names it, and so it owns it.
+    /// The object is defined in the configuration file, so the API cannot change it.
     #[error(
         "the {kind} `{name}` belongs to the configuration file: change it there, then `heddle \
          reload`"
     )]
     OwnedByFile {
-        /// What was to be changed.
+        /// The kind of the object.
         kind: Kind,
-        /// Its name.
+        /// The object's name.
         name: String,
     },
-    /// A host of the cluster is a peer for as long as it belongs to that.
+    /// The peer is a cluster member, so the API cannot change it.
     #[error("the peer `{0}` belongs to this host's cluster: remove it with `heddle cluster rm`")]
     OwnedByCluster(String),
-    /// Another host of the cluster has it.
+    /// Another host of the cluster owns the service.
     #[error("the service `{service}` belongs to host `{host}` of this cluster: change it there")]
     OwnedByHost {
-        /// Its name.
+        /// The service's name.
         service: String,
-        /// That host's name.
+        /// The owning host's name.
         host: String,
     },
     /// A network of the cluster cannot be changed in this way.
@@ -105,30 +108,30 @@ pub enum Error {
          cannot be modified, and its other keys only when all hosts have protocol version 2"
     )]
     SharedNetwork(String),
-    /// An object keeps its name.
+    /// An update tried to change an object's name.
     #[error("the {kind} `{name}` can't be renamed to {found}: create a new one")]
     Renamed {
-        /// What was to be changed.
+        /// The kind of the object.
         kind: Kind,
-        /// Its name.
+        /// The object's name.
         name: String,
-        /// What stood for it.
+        /// The name in the update.
         found: String,
     },
-    /// A network or peer has endpoints, or a network services.
+    /// A network or peer still has endpoints, remotes or services.
     #[error("the {kind} `{name}` is in use ({}): remove them first", users.join(", "))]
     InUse {
-        /// What was to be removed.
+        /// The kind of the object.
         kind: Kind,
-        /// Its name.
+        /// The object's name.
         name: String,
-        /// Some of their names.
+        /// The names of some dependent objects.
         users: Vec<String>,
     },
-    /// Numbers or addresses can't be had.
+    /// IDs or addresses cannot be allocated.
     #[error("{}", list(.0))]
     Plan(Vec<PlanError>),
-    /// It can't be stored.
+    /// The state store failed.
     #[error(transparent)]
     Store(#[from] store::Error),
     /// The data plane failed.
@@ -140,7 +143,7 @@ pub(crate) fn list<T: ToString>(errors: &[T]) -> String {
     errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-fn place(origin: Origin) -> &'static str {
+fn origin_name(origin: Origin) -> &'static str {
     match origin {
         Origin::File => "configuration file",
         Origin::Api => "API",

@@ -26,29 +26,31 @@ use zeroize::Zeroizing;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HandoffState {
-    /// Settings that last as long as heddle runs, whichever process that is.
+    /// Settings that only a full restart changes.
     pub(crate) settings: Option<FixedSettings>,
-    /// The numbers of all objects.
-    pub(crate) register: Option<IdTable>,
-    /// Tables and queues.
+    /// The port and segment IDs of all objects.
+    #[serde(rename = "register")]
+    pub(crate) ids: Option<IdTable>,
+    /// The data plane's tables and queues.
     pub(crate) plane: Option<PlaneHandoff>,
-    /// The API's socket.
+    /// The API's listening socket.
     pub(crate) api: Option<FdIndex>,
-    /// That of Docker Engine, and the path that is removed with it.
+    /// The path and listening socket of the Docker plug-in.
     pub(crate) docker: Option<(PathBuf, FdIndex)>,
-    /// Which keys there are, and until when.
+    /// The key exchange's SAs and their lifetimes.
     pub(crate) keys: keys::Saved,
-    /// What is made of them.
+    /// The SAs that are installed in the data plane.
     pub(crate) associations: Vec<HandoffSa>,
-    /// What paths were found to carry, by the peer's port.
+    /// Discovered path MTUs, by the peer's port ID.
     pub(crate) mtus: BTreeMap<u16, u16>,
-    /// Backends that don't work, with their services.
+    /// The service and backend names of failed health checks.
     pub(crate) failing: BTreeSet<(String, String)>,
-    /// What managers of the cluster have said, as far as it was followed, without the keys by which its hosts seal datagrams.
-    pub(crate) known: Option<View>,
-    /// What other hosts of the cluster have said.
-    pub(crate) said: Vec<HandoffRecords>,
-    /// Those of their services that are in force, with the keys of `[[service]]`.
+    /// The cluster view that was last applied, without the gossip keys.
+    #[serde(rename = "known")]
+    pub(crate) view: Option<View>,
+    #[serde(rename = "said")]
+    pub(crate) remote_records: Vec<HandoffRecords>,
+    /// The applied remote services, with the keys of `[[service]]`.
     pub(crate) services: Vec<Value>,
 }
 
@@ -69,15 +71,14 @@ pub struct HandoffRecords {
     services: HandoffServices,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     data: Vec<DataRecord>,
-    /// What the records have come to: bodies with the keys of `[[remote]]`, by where they are stored.
+    /// The applied remotes, with the keys of `[[remote]]`, by storage key.
     #[serde(default)]
     pub(crate) remotes: BTreeMap<String, Value>,
-    /// Whether it is dead, so that none of that counts.
+    /// Whether the host is dead, so that its records do not apply.
     #[serde(default)]
     pub(crate) is_dead: bool,
 }
 
-/// The service records of that host.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct HandoffServices {
     own: Vec<Service>,
@@ -85,22 +86,20 @@ struct HandoffServices {
 }
 
 impl HandoffRecords {
-    /// That a host has said this, and nothing has come of it.
     pub(crate) fn new(host: HostId, all: &Records) -> Self {
         let (records, services, data, remotes, is_dead) = Default::default();
-        let mut said = Self { host, records, services, data, remotes, is_dead };
+        let mut exported = Self { host, records, services, data, remotes, is_dead };
         for item in all.iter().cloned() {
             match item {
-                Item::Endpoint(record) => said.records.push(record),
-                Item::Service(service) => said.services.own.push(service),
-                Item::Failing(failing) => said.services.failing.push(failing),
-                Item::Data(record) => said.data.push(record),
+                Item::Endpoint(record) => exported.records.push(record),
+                Item::Service(service) => exported.services.own.push(service),
+                Item::Failing(failing) => exported.services.failing.push(failing),
+                Item::Data(record) => exported.data.push(record),
             }
         }
-        said
+        exported
     }
 
-    /// All that it has said.
     pub(crate) fn records(&self) -> Records {
         let endpoints = self.records.iter().cloned().map(Item::Endpoint);
         let own = self.services.own.iter().cloned().map(Item::Service);
@@ -113,14 +112,13 @@ impl HandoffRecords {
 }
 
 impl FixedSettings {
-    /// Those of the running heddle.
-    pub(crate) fn of(host: &Host) -> Self {
+    pub(crate) fn from_host(host: &Host) -> Self {
         let Host { state, api, memory, netns, .. } = host.clone();
         Self { state, api, memory: memory.0, netns }
     }
 
-    /// Has the next one keep them.
-    pub(crate) fn keep(self, host: &mut Host) {
+    /// Overrides the new process's settings with these.
+    pub(crate) fn apply_to(self, host: &mut Host) {
         let Self { state, api, memory, netns } = self;
         let memory = Size(memory);
         *host = Host { state, api, memory, netns, ..host.clone() };
@@ -128,21 +126,21 @@ impl FixedSettings {
 }
 
 impl HandoffState {
-    /// The secrets, one after the other.
+    /// The concatenated key material of all SAs.
     pub(crate) fn secrets(&self) -> Zeroizing<Vec<u8>> {
         let all = || self.associations.iter().filter_map(|one| one.material.as_ref());
-        // Room for all at once, so that none is left behind in a smaller place.
+        // Allocate once: a reallocation would leave an unwiped copy of the keys.
         let mut bytes = Vec::with_capacity(all().map(|material| material.bytes().len()).sum());
         all().for_each(|material| bytes.extend_from_slice(material.bytes()));
         Zeroizing::new(bytes)
     }
 
-    /// Takes them up again.
-    pub(crate) fn unlock(&mut self, mut secrets: &[u8]) {
+    /// Distributes the output of [`secrets`](Self::secrets) to the SAs.
+    pub(crate) fn set_secrets(&mut self, mut secrets: &[u8]) {
         for association in &mut self.associations {
             let length = KeyMaterial::length(association.cipher);
-            let Some((own, rest)) = secrets.split_at_checked(length) else { return };
-            association.material = KeyMaterial::of(association.cipher, own);
+            let Some((material, rest)) = secrets.split_at_checked(length) else { return };
+            association.material = KeyMaterial::of(association.cipher, material);
             secrets = rest;
         }
     }

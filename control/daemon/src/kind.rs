@@ -4,12 +4,14 @@ use std::fmt;
 use std::sync::Arc;
 
 use config::{Problem, Step};
-use dataplane::ids::{MacAddr, PortId};
+use dataplane::ids::{MacAddr, Vni};
 use model::store::Edit;
-use model::{Model, Network, Origin, PlanError, Remote, Stored, ipam};
+use model::{Change, Model, Network, Origin, PlanError, Remote, Service, Stored, ipam};
 use serde_json::{Value, json};
 
-/// The kinds of objects that can be made at run time.
+use crate::Error;
+
+/// The kinds of objects that can be created at run time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// With the keys of `[[peer]]`.
@@ -18,14 +20,15 @@ pub enum Kind {
     Network,
     /// With the keys of `[[port]]`.
     Endpoint,
-    /// With the keys of `[[remote]]`, and a name that no other one made at run time has.
+    /// With the keys of `[[remote]]`, and a name that is unique among the remotes created at run
+    /// time.
     Remote,
     /// With the keys of `[[service]]`.
     Service,
 }
 
 impl Kind {
-    /// An object as it is in force, but for remotes, which are not known by their names alone.
+    /// An applied object as JSON. `None` for remotes, whose names are not unique.
     pub(crate) fn inspect(self, model: &Model, name: &str) -> Option<Value> {
         match self {
             Self::Network => model.networks.get(name).map(|network| network_json(model, network)),
@@ -40,8 +43,8 @@ impl Kind {
                 let mut json = peer.spec.to_json();
                 json["origin"] = json!(peer.origin);
                 let networks = model.networks.values();
-                let on_it = networks.filter(|network| peer.segments.contains(&network.id));
-                json["networks"] = on_it.map(|network| &*network.spec.name).collect();
+                let attached = networks.filter(|network| peer.segments.contains(&network.id));
+                json["networks"] = attached.map(|network| &*network.spec.name).collect();
                 json
             }),
             Self::Service => model.services.get(name).map(|service| {
@@ -55,7 +58,7 @@ impl Kind {
         }
     }
 
-    /// Whom an object in force belongs to, but for remotes.
+    /// The owner of an applied object. `None` for remotes.
     pub(crate) fn origin(self, model: &Model, name: &str) -> Option<Origin> {
         match self {
             Self::Peer => model.peers.get(name).map(|peer| peer.origin),
@@ -66,25 +69,24 @@ impl Kind {
         }
     }
 
-    /// What an object can't go without, some of it: the endpoints, remotes and services of a network,
-    /// and the remotes of a peer.
-    pub(crate) fn users(self, model: &Model, name: &str, most: usize) -> Vec<String> {
-        let called = |remote: &Arc<Remote>| remote.spec.to_string();
+    /// The objects that prevent a removal: a network's endpoints, remotes and services, or a peer's
+    /// remotes.
+    pub(crate) fn users(self, model: &Model, name: &str) -> Vec<String> {
+        let label = |remote: &Arc<Remote>| remote.spec.to_string();
         match self {
             Self::Network => {
-                let on_it = model.endpoints_of(name).map(|endpoint| endpoint.spec.name.clone());
+                let attached = model.endpoints_of(name).map(|endpoint| endpoint.spec.name.clone());
                 let network = model.networks.get(name).into_iter();
                 let remotes = network.clone().flat_map(|network| remotes_of(model, network));
                 let services = network.flat_map(|network| model.services_of(network.id));
                 let services = services.map(|service| format!("service `{}`", service.spec.name));
-                on_it.chain(remotes.map(called)).chain(services).take(most).collect()
+                attached.chain(remotes.map(label)).chain(services).collect()
             }
             Self::Peer => {
-                // Looking for them takes a while.
+                // Skip the scan of all remotes for a peer that is in no network.
                 let peer = model.peers.get(name).filter(|peer| !peer.segments.is_empty());
-                let peer: Option<PortId> = peer.map(|peer| peer.id);
-                let on_it = model.remotes.values().filter(|remote| Some(remote.peer) == peer);
-                on_it.map(called).take(if peer.is_some() { most } else { 0 }).collect()
+                let Some(peer) = peer else { return Vec::new() };
+                model.remotes.values().filter(|remote| remote.peer == peer.id).map(label).collect()
             }
             Self::Endpoint | Self::Remote | Self::Service => Vec::new(),
         }
@@ -100,7 +102,6 @@ impl Kind {
         }
     }
 
-    /// The kind of a stored object.
     pub(crate) fn of(object: &Stored) -> Self {
         match object {
             Stored::Peer(_) => Self::Peer,
@@ -122,8 +123,8 @@ impl Kind {
         }
     }
 
-    /// The step from one body to another; `None` for a network, on which others depend, and for what
-    /// can't be read.
+    /// The incremental step from one body to another. `None` for a network, on which other objects
+    /// depend, and for an invalid body.
     pub(crate) fn step(self, old: Option<&Stored>, new: Option<&Stored>) -> Option<Step> {
         fn read<T>(
             stored: Option<&Stored>,
@@ -151,10 +152,51 @@ impl Kind {
             }
         })
     }
+
+    /// Validates a body without regard to other objects, and reports all of its errors.
+    pub(crate) fn check(self, body: &Value) -> Result<(), Error> {
+        let body = body.clone();
+        let check_rules = |acl: Option<Vec<config::Rule>>| {
+            let problems = config::malformed_addresses(acl.as_deref());
+            if problems.is_empty() { Ok(()) } else { Err(problems) }
+        };
+        let parsed: Result<(), Vec<Problem>> = match self {
+            Self::Peer => config::Peer::from_json(body).map(drop),
+            Self::Network => config::Network::from_json(body).and_then(|one| check_rules(one.acl)),
+            Self::Endpoint => config::Port::from_json(body).and_then(|one| check_rules(one.acl)),
+            Self::Remote => config::Remote::from_json(body).map(drop),
+            Self::Service => config::Service::from_json(body).map(drop),
+        };
+        parsed.map_err(|problems| Error::Invalid { kind: self, problems })
+    }
 }
 
-/// Whether an object made at run time can't be had.
-pub(crate) fn concerns(error: &PlanError, object: &Stored) -> bool {
+/// Separates the host ID from the name in the storage key of a cluster object. It is not valid in
+/// user-given names.
+pub(crate) const CLUSTER_KEY_SEPARATOR: char = '/';
+
+/// Whether a storage key belongs to a remote or service from the cluster, which the store omits.
+pub(crate) fn is_cluster_key(key: &str) -> bool {
+    key.contains(CLUSTER_KEY_SEPARATOR)
+}
+
+/// Whether a change affects only other hosts' objects, so that there is nothing to publish.
+pub(crate) fn is_remote_change(change: &Change) -> bool {
+    let is_remote = |service: &Service| service.origin == Origin::Cluster;
+    match change {
+        Change::ServiceAdded(service) | Change::ServiceRemoved(service) => is_remote(service),
+        Change::ServiceChanged { old, new } => is_remote(old) && is_remote(new),
+        change => change.is_of_remote(),
+    }
+}
+
+pub(crate) fn network_with_vni(model: &Model, vni: u32) -> Option<&Network> {
+    let vni = Vni::new(vni)?;
+    model.networks.values().find(|network| network.vni == Some(vni)).map(|network| &**network)
+}
+
+/// Whether skipping `object` would resolve a planning error.
+pub(crate) fn is_caused_by(error: &PlanError, object: &Stored) -> bool {
     let kind = Kind::of(object);
     match error {
         PlanError::Address {
@@ -191,7 +233,7 @@ pub(crate) fn concerns(error: &PlanError, object: &Stored) -> bool {
     }
 }
 
-/// The remote in force that a stored body describes.
+/// The applied remote that a stored body describes.
 pub(crate) fn remote<'m>(model: &'m Model, body: &Value) -> Option<&'m Arc<Remote>> {
     let spec = config::Remote::from_json(body.clone()).ok()?;
     let network = model.networks.get(&spec.network)?;
@@ -199,7 +241,6 @@ pub(crate) fn remote<'m>(model: &'m Model, body: &Value) -> Option<&'m Arc<Remot
     (*remote.spec == spec).then_some(remote)
 }
 
-/// A remote as it is shown.
 pub(crate) fn remote_json(remote: &Remote) -> Value {
     let mut json = remote.spec.to_json();
     json["origin"] = json!(remote.origin);

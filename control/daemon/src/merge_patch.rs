@@ -29,7 +29,7 @@ mod tests {
 
     /// Cases of RFC 7396, appendix A.
     #[test]
-    fn patches_are_merged() {
+    fn merge_patch_matches_rfc_7396_examples() {
         let cases = [
             (json!({"a": "b"}), json!({"a": "c"}), json!({"a": "c"})),
             (json!({"a": "b"}), json!({"b": "c"}), json!({"a": "b", "b": "c"})),

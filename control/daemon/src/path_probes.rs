@@ -11,8 +11,6 @@ use protocols::snooping::Outgoing;
 use switch::Switch;
 use switch::plane::sum;
 
-use super::Daemon;
-
 /// The current run of path probes.
 #[derive(Debug, Default)]
 pub(crate) struct PathProbes {
@@ -21,20 +19,17 @@ pub(crate) struct PathProbes {
     received: HashMap<PortId, u64>,
 }
 
-impl Daemon {
-    /// Starts probing the paths to all peers, in place of an earlier run.
-    pub fn start_path_probes(&mut self) {
-        let paths = Path::all(self.switch.inventory.model());
+impl PathProbes {
+    pub(crate) fn start(switch: &Switch) -> Self {
+        let paths = Path::all(switch.inventory.model());
         let peers = paths.iter().map(|path| path.peer.id);
-        let received = peers.map(|peer| (peer, received(&self.switch, peer))).collect();
-        self.path_probes = PathProbes { probes: Probes::new(paths), received };
+        let received = peers.map(|peer| (peer, received(switch, peer))).collect();
+        Self { probes: Probes::new(paths), received }
     }
 
-    /// Sends the probes that are due, and returns the results at the end of the run. Call it every
-    /// [`TICK`](protocols::path_probe::TICK).
-    pub fn tick_path_probes(&mut self) -> Option<Vec<PathResult>> {
-        let (switch, mut frames) = (&self.switch, Vec::new());
-        let continues = self.path_probes.probes.tick(|path, frame| {
+    pub(crate) fn tick(&mut self, switch: &Switch) -> Option<Vec<PathResult>> {
+        let mut frames = Vec::new();
+        let continues = self.probes.tick(|path, frame| {
             let to = Some(egress(switch, path)?);
             frames.push(Outgoing { host: path.network.host, to, frame: frame.into() });
             Ok(())
@@ -43,15 +38,15 @@ impl Daemon {
         if continues {
             return None;
         }
-        let PathProbes { probes, received: before } = std::mem::take(&mut self.path_probes);
+        let Self { probes, received: before } = std::mem::take(self);
         let before = |peer| before.get(&peer).copied().unwrap_or_default();
         Some(probes.results(|peer| received(switch, peer).saturating_sub(before(peer))))
     }
 
-    /// Records a peer's answer for its endpoint `mac`.
-    pub(crate) fn take_path_answer(&mut self, answer: &ProbeEvent, mac: MacAddr) {
-        let segment = self.switch.plane.tables().port(answer.host).role.segment();
-        self.path_probes.probes.answered(answer.from, segment, mac);
+    /// Records a peer's reply for its endpoint `mac`.
+    pub(crate) fn on_reply(&mut self, switch: &Switch, reply: &ProbeEvent, mac: MacAddr) {
+        let segment = switch.plane.tables().port(reply.host).role.segment();
+        self.probes.answered(reply.from, segment, mac);
     }
 }
 

@@ -1,31 +1,18 @@
 //! Plugin data: small records that API clients keep in the tables of a network. Each belongs to the host
 //! that it was put on, and the cluster replicates it to the other hosts in that network.
 
-use std::collections::BTreeMap;
-
-use base::cow_map::Map;
-use model::store::{DataKey, Edit};
+use model::store::DataKey;
 use thiserror::Error;
-use tokio::sync::watch;
 
-use crate::cluster::tasks::TASK_TABLE;
-use crate::{Daemon, Error, Kind};
+use crate::reconcile::records::TASK_TABLE;
+pub use crate::reconcile::records::Table;
+use crate::reconcile::{ClusterHooks, LocalState};
+use crate::{Daemon, Error};
 
 /// The limits for one host, in all its networks.
 const MAX_RECORDS: usize = 4096;
 const MAX_VALUE_BYTES: usize = 1024;
 const MAX_NAME_BYTES: usize = 128;
-
-/// The values of a table, by key and by the name of the owning host.
-pub type Table = BTreeMap<(String, String), String>;
-
-/// This host's records.
-#[derive(Debug, Default)]
-pub(crate) struct PluginData {
-    pub(crate) own: Map<DataKey, String>,
-    /// Signalled when any table may have changed.
-    pub(crate) changed: watch::Sender<()>,
-}
 
 /// Why a request for plugin data is refused.
 #[derive(Debug, Error)]
@@ -36,7 +23,7 @@ pub enum DataError {
     /// A value is too long.
     #[error("a value has at most {MAX_VALUE_BYTES} bytes")]
     TooLong,
-    /// The host has as many records as it may.
+    /// The host has reached its limit of records.
     #[error("this host has {MAX_RECORDS} records, which is the limit: delete some")]
     Full,
     /// This host has no such record.
@@ -62,19 +49,15 @@ impl Daemon {
         if value.len() > MAX_VALUE_BYTES {
             return Err(DataError::TooLong);
         }
-        let count = || self.data.own.keys().filter(|id| id.table != TASK_TABLE).count();
-        if self.data.own.len() >= MAX_RECORDS
-            && !self.data.own.contains_key(&id)
-            && count() >= MAX_RECORDS
-        {
+        let records = self.local.plugin_data().records();
+        let count = || records.keys().filter(|id| id.table != TASK_TABLE).count();
+        if records.len() >= MAX_RECORDS && !records.contains_key(&id) && count() >= MAX_RECORDS {
             return Err(DataError::Full);
         }
-        self.enter(&serde_json::json!({ "network": id.network }))?;
-        self.check_network(&id.network)?;
-        self.write(&[], vec![Edit::Data(id.clone(), Some(value.clone()))])?;
-        self.data.own.insert(id, value);
-        self.publish_records();
-        Ok(())
+        self.cluster
+            .join_network(&mut self.local, &serde_json::json!({ "network": id.network }))?;
+        check_network(&self.local, &id.network)?;
+        self.set_record(id, Some(value))
     }
 
     /// Deletes one of this host's records.
@@ -83,13 +66,10 @@ impl Daemon {
     ///
     /// [`DataError`].
     pub fn delete_record(&mut self, id: &DataKey) -> Result<(), DataError> {
-        if id.table == TASK_TABLE || !self.data.own.contains_key(id) {
+        if id.table == TASK_TABLE || !self.local.plugin_data().records().contains_key(id) {
             return Err(DataError::NoRecord(id.key.clone()));
         }
-        self.write(&[], vec![Edit::Data(id.clone(), None)])?;
-        self.data.own.remove(id);
-        self.publish_records();
-        Ok(())
+        self.set_record(id.clone(), None)
     }
 
     /// A table, with the records of this host and of all live hosts in the network.
@@ -99,62 +79,27 @@ impl Daemon {
     /// [`DataError::Name`], [`DataError::NoNetwork`].
     pub fn table(&self, network: &str, table: &str) -> Result<Table, DataError> {
         check_name(table)?;
-        self.check_network(network)?;
-        let host = self.host_name().unwrap_or_default();
-        let own = self.data.of(network).filter(|(id, _)| id.table == table);
-        let own = own.map(|(id, value)| ((id.key.clone(), host.clone()), value.clone()));
-        Ok(own.chain(self.records_of_others(network, table)).collect())
+        check_network(&self.local, network)?;
+        let host = self.local.host_name().unwrap_or_default();
+        let local =
+            self.local.plugin_data().in_network(network).filter(|(id, _)| id.table == table);
+        let local = local.map(|(id, value)| ((id.key.clone(), host.clone()), value.clone()));
+        Ok(local
+            .chain(self.cluster.remote_plugin_data(self.local.model(), network, table))
+            .collect())
     }
 
-    /// Is signalled when any table may have changed.
-    pub fn watch_tables(&self) -> watch::Receiver<()> {
-        self.data.changed.subscribe()
-    }
-
-    /// Deletes the records of networks that have been removed.
-    pub(crate) fn prune_records(&mut self) {
-        let is_kept = |name: &String| {
-            self.switch.inventory.model().networks.contains_key(name)
-                || self.skipped.iter().any(|skipped| is_network(skipped, name))
-        };
-        let gone: Vec<_> =
-            self.data.own.keys().filter(|id| !is_kept(&id.network)).cloned().collect();
-        gone.iter().for_each(|id| _ = self.data.own.remove(id));
-        let edits: Vec<_> = gone.into_iter().map(|id| Edit::Data(id, None)).collect();
-        if !edits.is_empty()
-            && let Err(error) = self.write(&[], edits)
-        {
-            tracing::error!(%error, "cannot delete the plugin data of a removed network");
-        }
-        self.data.changed.send_replace(());
-    }
-
-    fn check_network(&self, name: &str) -> Result<(), DataError> {
-        let is_here = self.switch.inventory.model().networks.contains_key(name);
-        is_here.then_some(()).ok_or_else(|| DataError::NoNetwork(name.to_owned()))
-    }
-
-    fn publish_records(&mut self) {
-        self.tell_cluster();
-        self.data.changed.send_replace(());
+    fn set_record(&mut self, id: DataKey, value: Option<String>) -> Result<(), DataError> {
+        self.local.edit_records(vec![(id, value)])?;
+        self.cluster.publish_records(&self.local);
+        self.local.plugin_data().notify_watchers();
+        Ok(())
     }
 }
 
-impl PluginData {
-    /// This host's records in a network.
-    pub(crate) fn of<'a>(
-        &'a self,
-        network: &'a str,
-    ) -> impl Iterator<Item = (&'a DataKey, &'a String)> {
-        let first = DataKey { network: network.to_owned(), ..DataKey::default() };
-        self.own.from(&first).take_while(move |(id, _)| id.network == network)
-    }
-}
-
-/// Whether it is a stored network of this name that waits for something.
-fn is_network(skipped: &model::Skipped, name: &str) -> bool {
-    matches!(skipped, model::Skipped::Unplaced { object, .. }
-        if Kind::of(object) == Kind::Network && object.name() == name)
+fn check_network(local: &LocalState, name: &str) -> Result<(), DataError> {
+    let is_joined = local.model().networks.contains_key(name);
+    is_joined.then_some(()).ok_or_else(|| DataError::NoNetwork(name.to_owned()))
 }
 
 fn check_name(name: &str) -> Result<(), DataError> {

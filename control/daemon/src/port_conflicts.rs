@@ -6,40 +6,38 @@ use std::net::{IpAddr, Ipv6Addr, TcpListener, UdpSocket};
 use base::host_listeners;
 use config::service::{Listener, addresses_overlap};
 use dataplane::wire::protocol;
-use model::Stored;
+use model::{Model, Stored};
 
-use super::{Daemon, Error};
+use crate::Error;
 
 /// The most conflicting sockets whose owner is searched for; each search reads all of `/proc`.
 const MAX_OWNER_SEARCHES: usize = 4;
 
-impl Daemon {
-    /// Refuses a service with a published port that a program of this host uses.
-    pub(crate) fn check_ports(&self, object: &Stored) -> Result<(), Error> {
-        let Stored::Service(body) = object else { return Ok(()) };
-        let Ok(service) = config::Service::from_json(body.clone()) else { return Ok(()) };
-        let services = &self.switch.inventory.model().services;
-        let before = services.get(&service.name).map_or(&[][..], |old| &old.ports);
-        let is_new = |port: &&Listener| {
-            port.published.is_some_and(|own| own.port.is_some() && !own.is_swarm)
-                && !before.contains(port)
-        };
-        let new: Vec<_> = service.ports.iter().filter(is_new).collect();
-        if new.is_empty() {
-            return Ok(());
-        }
-        let is_heddles = |socket: &host_listeners::Listener| {
-            services.values().flat_map(|service| &service.ports).any(|port| covers(port, socket))
-        };
-        let conflicts = host_listeners::listeners().into_iter().filter(|socket| {
-            let is_blocked = |port: &&Listener| covers(port, socket) || is_dual_stack(port, socket);
-            new.iter().any(is_blocked) && !is_heddles(socket)
-        });
-        let occupied = conflicts.take(MAX_OWNER_SEARCHES).find_map(|socket| {
-            Some(Error::Occupied { program: socket.owner()?, port: socket.address.port() })
-        });
-        occupied.map_or(Ok(()), Err)
+/// Refuses a service with a published port that a program of this host uses.
+pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
+    let Stored::Service(body) = object else { return Ok(()) };
+    let Ok(service) = config::Service::from_json(body.clone()) else { return Ok(()) };
+    let services = &model.services;
+    let before = services.get(&service.name).map_or(&[][..], |old| &old.ports);
+    let is_new = |port: &&Listener| {
+        port.published.is_some_and(|published| published.port.is_some() && !published.is_swarm)
+            && !before.contains(port)
+    };
+    let new: Vec<_> = service.ports.iter().filter(is_new).collect();
+    if new.is_empty() {
+        return Ok(());
     }
+    let is_own_socket = |socket: &host_listeners::Listener| {
+        services.values().flat_map(|service| &service.ports).any(|port| covers(port, socket))
+    };
+    let conflicts = host_listeners::listeners().into_iter().filter(|socket| {
+        let is_blocked = |port: &&Listener| covers(port, socket) || is_dual_stack(port, socket);
+        new.iter().any(is_blocked) && !is_own_socket(socket)
+    });
+    let occupied = conflicts.take(MAX_OWNER_SEARCHES).find_map(|socket| {
+        Some(Error::Occupied { program: socket.owner()?, port: socket.address.port() })
+    });
+    occupied.map_or(Ok(()), Err)
 }
 
 /// Whether `listener` is published at the socket's protocol, port and address.
@@ -50,11 +48,11 @@ fn covers(listener: &Listener, socket: &host_listeners::Listener) -> bool {
 /// Whether a socket at `::` also takes the IPv4 address of `listener`. `/proc` does not show
 /// `IPV6_V6ONLY`, so this tries to bind the address.
 fn is_dual_stack(listener: &Listener, socket: &host_listeners::Listener) -> bool {
-    let Some(IpAddr::V4(own)) = address(listener) else { return false };
+    let Some(IpAddr::V4(ip)) = address(listener) else { return false };
     if !has_port(listener, socket) || socket.address.ip() != Ipv6Addr::UNSPECIFIED {
         return false;
     }
-    let probe = (own, socket.address.port());
+    let probe = (ip, socket.address.port());
     match socket.protocol {
         protocol::TCP => TcpListener::bind(probe).is_err(),
         _ => UdpSocket::bind(probe).is_err(),
@@ -75,17 +73,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::TestDaemon;
 
     #[test]
-    fn a_host_listener_blocks_only_its_own_protocol_and_address() {
-        let world = TestDaemon::new("");
+    fn host_listener_blocks_only_its_own_protocol_and_address() {
         let check = |address: &str, port: u16, protocol: &str| {
             let published = format!("{address}{}-{port}", port - 1);
             let ports =
                 json!([{ "target": "80-81", "published": published, "protocol": protocol }]);
             let body = json!({ "name": "a", "network": "web", "ports": ports });
-            world.daemon.check_ports(&Stored::Service(body))
+            check_ports(&Model::default(), &Stored::Service(body))
         };
         let is_occupied = |address: &str, port: u16| {
             matches!(check(address, port, "tcp"), Err(Error::Occupied { .. }))

@@ -1,39 +1,197 @@
-//! Reconciles the switch with device changes on the host, including the underlay's address and MTU.
+//! This host's desired state, and its reconciliation with the store and the switch.
 //!
-//! An underlay address that disappears is kept until there is another, and no network's MTU shrinks.
+//! Cluster synchronisation changes that state through the methods of [`LocalState`]. Planning calls
+//! back into it only through [`ClusterHooks`].
 
-use switch::SwitchError;
+mod apply;
+mod objects;
+pub(crate) mod records;
+mod restore;
 
-use super::{Daemon, Error};
+use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Instant;
 
-impl Daemon {
-    /// Looks after containers and devices that came, went or changed, the underlay's among them: its
-    /// address and MTU are taken up as they are now.
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError`] when a worker is gone or stuck.
-    pub fn look_after(&mut self) -> Result<(), SwitchError> {
-        if !self.switch.look_after()? {
-            return Ok(());
-        }
-        match self.plan_again() {
-            Err(Error::Switch(error)) => Err(error),
-            Err(error) => {
-                tracing::error!(%error, "cannot apply a change of the underlay device");
-                Ok(())
+use base::cow_map::Map;
+use config::{Config, Fingerprint, Host, ObjectValidator, Routings};
+use dataplane::ids::Vni;
+use ipnet::IpNet;
+use model::device_location::DeviceLocation;
+use model::store::Store;
+use model::{Change, Inventory, Model, Skipped, Stored};
+use switch::sa::static_keys::StaticSa;
+use switch::{Switch, SwitchError};
+
+use crate::keys::KeyExchange;
+use crate::shutdown::{ShutdownMode, ShutdownSignal};
+use crate::{Error, Kind};
+use records::PluginData;
+
+/// Run-time objects by kind and storage key.
+pub(crate) type ObjectMap = Map<(Kind, String), Stored>;
+
+/// The cluster's part in planning and applying a change.
+pub(crate) trait ClusterHooks {
+    /// The VNI and subnets of each cluster network, by name.
+    fn assigned_vnis(&self) -> BTreeMap<&str, (Vni, &[IpNet])>;
+
+    /// The default of `underlay.advertise`.
+    fn advertised_address(&self) -> Option<IpAddr>;
+
+    /// Restricts address allocation to this host's blocks.
+    fn assign_address_blocks(&mut self, inventory: &mut Inventory);
+
+    /// Called before the switch applies `changes`, whose processing began at `started`.
+    fn on_changes(&mut self, changes: &[Change], started: Instant);
+
+    /// Publishes this host's records if they have changed. It costs nothing outside a cluster.
+    fn publish_records(&mut self, local: &LocalState);
+}
+
+/// The configuration, the run-time objects, their store, and the switch that they are applied to.
+pub(crate) struct LocalState {
+    config: Config,
+    /// The routing keys of the file's networks.
+    routings: Routings,
+    /// The `[host]` settings at the start, which last as long as the process.
+    host: Host,
+    store: Store,
+    objects: ObjectMap,
+    /// The uniqueness index of all applied objects.
+    validator: ObjectValidator,
+    /// The run-time objects that are not applied.
+    skipped: Vec<Skipped>,
+    switch: Switch,
+    /// The devices that are recorded in the store.
+    stored_devices: HashSet<DeviceLocation>,
+    /// The stored devices whose records are deleted once the devices are gone.
+    departing_devices: Vec<DeviceLocation>,
+    keys: KeyExchange,
+    plugin_data: PluginData,
+    shutdown: Rc<ShutdownSignal>,
+}
+
+impl LocalState {
+    pub(crate) fn switch(&self) -> &Switch {
+        &self.switch
+    }
+
+    pub(crate) fn switch_mut(&mut self) -> &mut Switch {
+        &mut self.switch
+    }
+
+    pub(crate) fn model(&self) -> &Model {
+        self.switch.inventory.model()
+    }
+
+    pub(crate) fn config(&self) -> &Config {
+        &self.config
+    }
+
+    pub(crate) fn host(&self) -> &Host {
+        &self.host
+    }
+
+    pub(crate) fn objects(&self) -> &ObjectMap {
+        &self.objects
+    }
+
+    pub(crate) fn keys(&self) -> &KeyExchange {
+        &self.keys
+    }
+
+    pub(crate) fn keys_mut(&mut self) -> &mut KeyExchange {
+        &mut self.keys
+    }
+
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        self.keys.fingerprint()
+    }
+
+    pub(crate) fn shutdown(&self) -> Rc<ShutdownSignal> {
+        Rc::clone(&self.shutdown)
+    }
+
+    /// The configured name of this host, or else the kernel's.
+    pub(crate) fn host_name(&self) -> Option<String> {
+        self.config.host.name.clone().or_else(|| {
+            let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+            Some(name.trim().to_owned())
+        })
+    }
+
+    pub(crate) fn update_key_peers(&mut self) {
+        self.keys.update(&self.config, &self.switch);
+    }
+
+    /// Reconciles devices, and plans again if the underlay's address or MTU has changed. An address
+    /// that disappears is kept until there is another, and no network's MTU shrinks.
+    pub(crate) fn reconcile_devices(
+        &mut self,
+        cluster: &mut impl ClusterHooks,
+    ) -> Result<(), SwitchError> {
+        if self.switch.look_after()? {
+            match self.replan(cluster) {
+                Err(Error::Switch(error)) => return Err(error),
+                Err(error) => {
+                    tracing::error!(%error, "cannot apply a change of the underlay device")
+                }
+                Ok(()) => {}
             }
-            Ok(()) => Ok(()),
+        }
+        Ok(())
+    }
+
+    /// Applies a reloaded file together with `objects`. Returns the changes and the skipped objects.
+    pub(crate) fn apply_config(
+        &mut self,
+        cluster: &mut impl ClusterHooks,
+        config: Config,
+        routings: Routings,
+        objects: ObjectMap,
+    ) -> Result<(Vec<Change>, Vec<Skipped>), Error> {
+        let static_sas = StaticSa::load(&config, self.switch.cores().len())?;
+        let (list, is_skipped) =
+            (objects.values().cloned().collect(), |one: &_| self.is_unplaced(one));
+        let full = self.plan_with(cluster, &config, &routings, list, is_skipped)?;
+        let changes = full.plan.changes.clone();
+        let old_static_sas = std::mem::replace(&mut self.switch.manual, static_sas);
+        self.switch.host_network.settings = config.outside.clone();
+        if let Err(error) = self.commit(cluster, full.plan, &[]) {
+            self.switch.host_network.settings = self.config.outside.clone();
+            self.switch.manual = old_static_sas;
+            return Err(error);
+        }
+        self.switch.renew_way_out();
+        let result = self.switch.leave_shared_link(true).and_then(|()| self.switch.secure());
+        self.exit_on_error(result)?;
+        (self.config, self.routings, self.objects) = (config, routings, objects);
+        (self.validator, self.skipped) = (full.validator, full.skipped);
+        Ok((changes, self.skipped.clone()))
+    }
+
+    /// Requests a shutdown if a worker is gone or stuck. The store is correct, so the next start
+    /// applies the change.
+    pub(crate) fn exit_on_error(&self, result: Result<(), SwitchError>) -> Result<(), Error> {
+        result.map_err(|error| {
+            self.shutdown.wish(ShutdownMode::Failed);
+            Error::Switch(error)
+        })
+    }
+
+    /// Logs the settings that have no effect, but do not prevent the configuration's use.
+    pub(crate) fn warn_of_mistakes(&self) {
+        let obsolete = model::check::obsolete_keys(self.model());
+        let unresolved = model::check::unresolved_references(self.model());
+        for warning in [self.config.mistakes(), obsolete, unresolved].concat() {
+            tracing::warn!("{warning}");
         }
     }
 
-    /// Plans what there is over the underlay's device as it is now.
-    pub(crate) fn plan_again(&mut self) -> Result<(), Error> {
-        let objects = self.stored.values().cloned().collect();
-        let (plan, census, skipped) =
-            self.plan_around(&self.config, objects, |object| self.is_unplaced(object))?;
-        self.carry_out(plan, &[])?;
-        (self.census, self.skipped) = (census, skipped);
-        Ok(())
+    pub(crate) fn warn_of_skipped(&self) {
+        for skipped in &self.skipped {
+            tracing::warn!("{skipped}");
+        }
     }
 }

@@ -6,15 +6,14 @@ use model::Change;
 use model::check::unresolved_references;
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
-use switch::sa::static_keys::StaticSa;
 
 use crate::{Daemon, Error};
 
-/// Takes up the changed configuration file, and tells systemd meanwhile.
+/// Reloads the configuration file, and notifies systemd before and after.
 ///
 /// # Errors
 ///
-/// [`enum@Error`]; a file that is wrong changes nothing.
+/// [`enum@Error`]. An invalid file changes nothing.
 pub fn reload(daemon: &mut Daemon) -> Result<Reloaded, Error> {
     if let Ok(now) = NotifyState::monotonic_usec_now() {
         tell_systemd(&[NotifyState::Reloading, now]);
@@ -43,54 +42,36 @@ pub struct Reloaded {
 }
 
 impl Daemon {
-    /// Takes up the changed configuration file.
+    /// Reloads the configuration file.
     ///
     /// # Errors
     ///
-    /// [`enum@Error`]; a file that is wrong changes nothing.
+    /// [`enum@Error`]. An invalid file changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
         let (config, routings) = Config::load_with_routing(&self.path)?;
-        let before = std::mem::replace(&mut self.routings, routings);
-        self.apply_file(config).inspect_err(|_| self.routings = before)
-    }
-
-    fn apply_file(&mut self, config: Config) -> Result<Reloaded, Error> {
-        let manual = StaticSa::load(&config, self.switch.cores().len())?;
-        let stored = self.stored_beside(&config);
-        let objects = stored.values().cloned().collect();
-        let (plan, census, skipped) =
-            self.plan_around(&config, objects, |object| self.is_unplaced(object))?;
+        let Self { local, cluster, .. } = self;
+        let objects = cluster.objects_for(local, &config);
+        let (changes, skipped) = local.apply_config(cluster, config, routings, objects)?;
         let reloaded = Reloaded {
             left_out: skipped.iter().map(ToString::to_string).collect(),
-            needs_restart: self.host.keys_needing_restart(&config.host),
-            ..count_changes(&plan.changes)
+            needs_restart: local.host().keys_needing_restart(&local.config().host),
+            ..count_changes(&changes)
         };
-        let before = std::mem::replace(&mut self.switch.manual, manual);
-        self.switch.host_network.settings = config.outside.clone();
-        if let Err(error) = self.carry_out(plan, &[]) {
-            self.switch.host_network.settings = self.config.outside.clone();
-            self.switch.manual = before;
-            return Err(error);
-        }
-        self.switch.renew_way_out();
-        let done = self.switch.leave_shared_link(true).and_then(|()| self.switch.secure());
-        self.followed(done)?;
-        (self.config, self.census, self.skipped) = (config, census, skipped);
-        self.keep_stored(stored);
-        self.follow_again();
-        self.follow_sharing();
-        self.warn_of_skipped();
-        self.warn_of_mistakes();
+        cluster.on_objects_replaced(local);
+        cluster.resync(local);
+        local.update_key_peers();
+        local.warn_of_skipped();
+        local.warn_of_mistakes();
         for key in &reloaded.needs_restart {
             tracing::warn!(key, "the new value takes effect after a restart");
         }
         let Reloaded { added, changed, removed, .. } = reloaded;
         tracing::info!(added, changed, removed, "reloaded");
-        let ports = self.switch.ports.iter().filter_map(|(_, port)| {
+        let ports = local.switch().ports.iter().filter_map(|(_, port)| {
             port.reason()
                 .map(|reason| format!("{} is waiting for its device: {reason}", port.name()))
         });
-        let waiting = ports.chain(unresolved_references(self.switch.inventory.model())).collect();
+        let waiting = ports.chain(unresolved_references(local.model())).collect();
         Ok(Reloaded { waiting, ..reloaded })
     }
 }
@@ -117,7 +98,7 @@ fn count_changes(changes: &[Change]) -> Reloaded {
             Change::UnderlayAdded(_)
             | Change::UnderlayRemoved(_)
             | Change::UnderlayChanged { .. } => {}
-            // They come and go with their networks.
+            // Uplinks are added and removed with their networks.
             Change::UplinkAdded(_) | Change::UplinkRemoved(_) | Change::UplinkChanged { .. } => {}
         }
     }

@@ -7,39 +7,37 @@ use tokio::sync::Notify;
 /// A shutdown request that the main loop can wait for.
 #[derive(Debug, Default)]
 pub struct ShutdownSignal {
-    wish: Cell<Option<ShutdownMode>>,
-    wished: Notify,
+    mode: Cell<Option<ShutdownMode>>,
+    requested: Notify,
 }
 
 /// Why the daemon exits, which decides what it leaves in place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShutdownMode {
-    /// Containers keep their devices, for a successor.
+    /// Containers keep their devices for the next start.
     Leave,
-    /// Nothing of heddle stays.
+    /// All devices that heddle created are removed.
     Detach,
-    /// The data plane failed, and a successor is to take over.
+    /// The data plane failed; devices stay for the next start.
     Failed,
-    /// A successor has taken over.
+    /// A new process has taken over in a hot restart.
     Succeeded,
 }
 
 impl ShutdownSignal {
-    /// Wishes for the end. The first wish counts.
-    pub fn wish(&self, end: ShutdownMode) {
-        if self.wish.get().is_none() {
-            self.wish.set(Some(end));
-        }
-        self.wished.notify_one();
+    /// Requests a shutdown. The mode of the first request applies.
+    pub fn wish(&self, mode: ShutdownMode) {
+        self.mode.set(self.mode.get().or(Some(mode)));
+        self.requested.notify_one();
     }
 
-    /// Waits for the wish. One waits at a time.
+    /// Waits for a shutdown request. Only one task may wait at a time.
     pub async fn wished(&self) -> ShutdownMode {
         loop {
-            if let Some(end) = self.wish.get() {
-                return end;
+            if let Some(mode) = self.mode.get() {
+                return mode;
             }
-            self.wished.notified().await;
+            self.requested.notified().await;
         }
     }
 }

@@ -9,9 +9,9 @@ use crate::{Daemon, Error};
 
 /// A daemon and the directory of its configuration and state.
 pub struct TestDaemon {
-    /// The daemon.
+    /// The daemon under test.
     pub daemon: Daemon,
-    /// Removed when this is dropped.
+    /// The temporary directory, which is removed on drop.
     pub directory: TempDir,
 }
 

@@ -23,29 +23,30 @@ impl TestDaemon {
         configure(&self.directory, objects);
     }
 
-    /// A heddle that finds what a crash of this one at this moment would leave on the disk.
+    /// Starts a daemon from the files that a crash of this one would leave.
     pub(crate) fn after_crash(&self, objects: &str) -> Result<Self, Error> {
         Self::start(self.copy(), objects)
     }
 
-    /// One to which this one leaves what its cluster says, before it hears more of that.
-    pub(crate) fn successor(&self, objects: &str) -> Self {
+    /// Starts a daemon that inherits this one's cluster records, as in a hot restart.
+    pub(crate) fn after_hot_restart(&self, objects: &str) -> Self {
         let directory = self.copy();
         configure(&directory, objects);
-        let cluster = &self.daemon.cluster;
-        let estate = HandoffState {
-            said: self.daemon.heard(),
-            services: cluster.services_of_others(),
-            ..HandoffState::default()
-        };
+        let (remote_records, services) = self.daemon.cluster.export_records(&self.daemon.local);
+        let state = HandoffState { remote_records, services, ..HandoffState::default() };
         let path = directory.path().join("heddle.toml");
-        let mut daemon = Daemon::begin(&path, estate, &[], &mut FdList::default()).unwrap();
-        // There is no card on the disk, with which it would be a member.
-        daemon.cluster.known = self.daemon.known_of_cluster().clone();
+        let mut daemon = Daemon::start_from(&path, state, &[], &mut FdList::default()).unwrap();
+        // The state directory has no node credentials, so the daemon would ignore an inherited view.
+        daemon.cluster.set_view_for_test(self.daemon.known_of_cluster().clone());
         Self { daemon, directory }
     }
 
-    /// A copy of what is on the disk.
+    /// The stored state that a crash at this moment would leave.
+    pub(crate) fn stored_state(&self) -> store::State {
+        store::Store::open(&self.copy().path().join("state")).unwrap().load().unwrap()
+    }
+
+    /// A copy of the state directory.
     fn copy(&self) -> TempDir {
         let directory = tempfile::tempdir().unwrap();
         let state = directory.path().join("state");
@@ -57,7 +58,7 @@ impl TestDaemon {
         directory
     }
 
-    /// All objects in force.
+    /// All applied objects.
     fn objects(&self) -> Vec<Value> {
         let model = self.daemon.switch().inventory.model();
         let of = |kind, name: &String| self.daemon.inspect(kind, name).unwrap();
@@ -83,14 +84,14 @@ fn endpoint(name: &str) -> Value {
 }
 
 #[test]
-fn what_was_made_is_there_after_a_crash() {
+fn created_objects_and_quarantine_survive_a_crash() {
     let mut world = TestDaemon::new(WEB);
     let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
     world.daemon.create(Kind::Network, network).unwrap();
     let on_db = json!({ "name": "x", "network": "db", "kind": "memory" });
     assert_eq!(world.daemon.create(Kind::Endpoint, on_db).unwrap(), "x");
     world.daemon.create(Kind::Endpoint, endpoint("gone")).unwrap();
-    let rests = world.endpoint("gone")["address"][0].clone();
+    let quarantined = world.endpoint("gone")["address"][0].clone();
     world.daemon.remove(Kind::Endpoint, "gone").unwrap();
 
     let mut next = world.after_crash(WEB).unwrap();
@@ -98,11 +99,11 @@ fn what_was_made_is_there_after_a_crash() {
     assert_eq!(next.endpoint("x")["origin"], "api");
     assert_eq!(next.endpoint("x")["address"], json!(["10.1.0.2/24"]));
     next.daemon.create(Kind::Endpoint, endpoint("new")).unwrap();
-    assert_ne!(next.endpoint("new")["address"][0], rests, "it did not rest");
+    assert_ne!(next.endpoint("new")["address"][0], quarantined, "a quarantined address was reused");
 }
 
 #[test]
-fn networks_are_plugged_in_at_run_time() {
+fn vlan_networks_are_created_changed_and_removed_at_run_time() {
     // A device that no machine has.
     let parent = "heddle-none0";
     let mut world = TestDaemon::new(WEB);
@@ -140,7 +141,7 @@ fn networks_are_plugged_in_at_run_time() {
 }
 
 #[test]
-fn the_file_owns_what_it_names() {
+fn file_objects_are_read_only_and_override_api_objects() {
     let mut world = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let daemon = &mut world.daemon;
     let patch = json!({ "mtu": 9000 });
@@ -163,7 +164,7 @@ fn the_file_owns_what_it_names() {
 }
 
 #[test]
-fn what_is_refused_changes_nothing() {
+fn refused_request_changes_neither_model_nor_store() {
     let mut world = TestDaemon::new(WEB);
     let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
     world.daemon.create(Kind::Network, network).unwrap();
@@ -191,11 +192,13 @@ fn what_is_refused_changes_nothing() {
 }
 
 #[test]
-fn a_wrong_file_is_not_taken_up() {
+fn reload_rejects_invalid_file_and_reports_keys_that_need_restart() {
     let mut world = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let before = world.objects();
     world.configure("[[network]]\nnane = \"web\"\n");
-    let Err(Error::Config(report)) = world.daemon.reload() else { panic!("it was taken up") };
+    let Err(Error::Config(report)) = world.daemon.reload() else {
+        panic!("the invalid file was applied")
+    };
     assert!(report.to_string().contains("did you mean `name`?"), "{report}");
     assert_eq!(world.objects(), before);
 
@@ -210,7 +213,7 @@ fn a_wrong_file_is_not_taken_up() {
 }
 
 #[test]
-fn a_reload_names_what_is_not_there() {
+fn reload_reports_missing_devices_and_unresolved_names() {
     let mut world = TestDaemon::new(WEB);
     let late = "kind = \"device\"\ndevice = \"nobodys\"\nacl = [\"deny any to web-22\"]\n";
     world.configure(&format!("{WEB}[[port]]\nnetwork = \"web\"\nname = \"late\"\n{late}"));
@@ -223,23 +226,23 @@ fn a_reload_names_what_is_not_there() {
 }
 
 #[test]
-fn the_file_is_served_whatever_was_made_at_run_time() {
+fn static_address_in_file_wins_over_stored_leases() {
     let mut world = TestDaemon::new(WEB);
     world.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();
     let address = world.endpoint("x")["address"][0].as_str().unwrap().to_owned();
-    // While heddle is down, the file comes to want the address.
-    let wants = format!("{WEB}{}address = \"{address}\"\n", port("a"));
-    let next = world.after_crash(&wants).unwrap();
+    // While heddle is down, the file is changed to use the address.
+    let conflicting = format!("{WEB}{}address = \"{address}\"\n", port("a"));
+    let next = world.after_crash(&conflicting).unwrap();
     assert_eq!(next.endpoint("a")["address"], json!([address]));
     assert_ne!(next.endpoint("x")["address"], json!([address]));
-    // Nor does one that rests keep the file from having it.
+    // A quarantined address does not block the file either.
     world.daemon.remove(Kind::Endpoint, "x").unwrap();
-    let next = world.after_crash(&wants).unwrap();
+    let next = world.after_crash(&conflicting).unwrap();
     assert_eq!(next.endpoint("a")["address"], json!([address]));
 }
 
 #[test]
-fn what_finds_no_place_waits_and_keeps_nobody_from_changes() {
+fn endpoint_without_free_address_is_skipped_and_blocks_no_changes() {
     let web = |prefix: u8| WEB.replace("/24", &format!("/{prefix}"));
     let mut world = TestDaemon::new(&web(30));
     world.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();
@@ -260,23 +263,23 @@ fn what_finds_no_place_waits_and_keeps_nobody_from_changes() {
 }
 
 #[test]
-fn a_device_is_known_until_it_is_gone_for_good() {
+fn device_stays_in_store_until_it_is_removed_and_not_recreated() {
     let mut world = TestDaemon::new(WEB);
     let tap = json!({ "name": "t", "network": "web", "kind": "tap", "netns": "heddle-nowhere" });
-    let known = |world: &TestDaemon| world.daemon.store.load().unwrap().sites.len();
+    let stored_devices = |world: &TestDaemon| world.stored_state().sites.len();
     world.daemon.create(Kind::Endpoint, tap.clone()).unwrap();
-    assert_eq!(known(&world), 1);
+    assert_eq!(stored_devices(&world), 1);
     world.daemon.remove(Kind::Endpoint, "t").unwrap();
     world.daemon.create(Kind::Endpoint, tap).unwrap();
     world.daemon.expire().unwrap();
-    assert_eq!(known(&world), 1, "it came back before it was forgotten");
+    assert_eq!(stored_devices(&world), 1, "the device was recreated before it expired");
     world.daemon.remove(Kind::Endpoint, "t").unwrap();
     world.daemon.expire().unwrap();
-    assert_eq!(known(&world), 0);
+    assert_eq!(stored_devices(&world), 0);
 }
 
 #[test]
-fn two_of_one_state_directory_are_refused() {
+fn second_daemon_on_one_state_directory_is_refused() {
     let world = TestDaemon::new(WEB);
     let second = Daemon::start(&world.directory.path().join("heddle.toml"));
     assert!(matches!(second.err(), Some(Error::Store(store::Error::InUse { .. }))));
@@ -287,7 +290,7 @@ const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.9.0.0/24\"]\n";
 
 #[test]
-fn a_peer_on_an_encrypted_network_keeps_its_fingerprint() {
+fn peer_in_encrypted_network_cannot_lose_its_fingerprint() {
     let mut world = TestDaemon::new(&format!("{FAR}encrypted = true\n"));
     for (name, number) in [("b", 12), ("c", 13)] {
         let fingerprint = format!("sha256:{}", number.to_string().repeat(32));
@@ -305,7 +308,7 @@ fn a_peer_on_an_encrypted_network_keeps_its_fingerprint() {
 }
 
 #[test]
-fn hosts_and_what_they_have_come_and_go() {
+fn peers_and_remotes_are_created_updated_and_removed() {
     let mut world = TestDaemon::new(FAR);
     for (name, address) in [("b", "192.0.2.12"), ("c", "192.0.2.13")] {
         world.daemon.create(Kind::Peer, json!({ "name": name, "address": address })).unwrap();
@@ -341,7 +344,7 @@ fn hosts_and_what_they_have_come_and_go() {
 }
 
 #[test]
-fn services_have_their_addresses_for_as_long_as_they_live() {
+fn service_keeps_its_vip_across_update_reload_and_crash() {
     let mut world = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let ports = json!([{ "target": 80 }]);
     let service = json!({ "name": "s", "network": "web", "ports": ports });
@@ -355,16 +358,16 @@ fn services_have_their_addresses_for_as_long_as_they_live() {
     let mut next = world.after_crash(&format!("{WEB}{}", port("a"))).unwrap();
     assert_eq!((&shown(&next)["vip"], &shown(&next)["backends"]), (&vip, &backends["backends"]));
 
-    let wants = json!({ "name": "x", "network": "web", "kind": "memory", "address": vip[0] });
-    let refused = next.daemon.create(Kind::Endpoint, wants.clone()).unwrap_err().to_string();
+    let conflicting = json!({ "name": "x", "network": "web", "kind": "memory", "address": vip[0] });
+    let refused = next.daemon.create(Kind::Endpoint, conflicting.clone()).unwrap_err().to_string();
     assert!(refused.contains("belongs to `service s`"), "{refused}");
     let in_use = next.daemon.remove(Kind::Network, "web").unwrap_err();
     assert!(matches!(in_use, Error::OwnedByFile { .. }));
     next.daemon.remove(Kind::Service, "s").unwrap();
-    let refused = next.daemon.create(Kind::Endpoint, wants).unwrap_err().to_string();
+    let refused = next.daemon.create(Kind::Endpoint, conflicting).unwrap_err().to_string();
     assert!(refused.contains("is quarantined"), "{refused}");
 
-    // The file's own comes first.
+    // The file's service overrides the stored one.
     next.daemon.create(Kind::Service, service).unwrap();
     let file = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 81 }]\n";
     next.configure(&format!("{WEB}{file}"));
@@ -374,7 +377,7 @@ fn services_have_their_addresses_for_as_long_as_they_live() {
 }
 
 #[test]
-fn backends_that_fail_are_in_no_table() {
+fn failing_backends_are_removed_from_the_tables() {
     let mut world = TestDaemon::new(&format!("{WEB}{}{}", port("a"), port("b")));
     let service = json!({
         "name": "s", "network": "web", "ports": [{ "target": 80 }], "health": { "check": "tcp" },
@@ -387,23 +390,23 @@ fn backends_that_fail_are_in_no_table() {
         let (_, service) = services.all().next().unwrap();
         service.backends().iter().map(|backend| backend.weight).collect::<Vec<_>>()
     };
-    let find = |world: &mut TestDaemon, is_up: bool| {
-        let finding = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
+    let report_health = |world: &mut TestDaemon, is_up: bool| {
+        let result = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
         let switch = world.daemon.switch_mut();
-        switch.tell("s", &BackendTarget::Endpoint("a".to_owned()), finding);
+        switch.tell("s", &BackendTarget::Endpoint("a".to_owned()), result);
         switch.examine().unwrap();
     };
     assert_eq!(weights(&world), [1, 2]);
-    find(&mut world, false);
+    report_health(&mut world, false);
     assert_eq!(weights(&world), [2]);
     world.daemon.update(Kind::Service, "s", json!({ "drain": "5s" })).unwrap();
     world.daemon.create(Kind::Endpoint, endpoint("c")).unwrap();
     assert_eq!(weights(&world), [2], "it still fails");
-    find(&mut world, true);
+    report_health(&mut world, true);
     assert_eq!(weights(&world), [1, 2]);
-    find(&mut world, false);
+    report_health(&mut world, false);
     world.daemon.update(Kind::Service, "s", json!({ "health": null })).unwrap();
-    assert_eq!(weights(&world), [1, 2], "nobody asks any more");
+    assert_eq!(weights(&world), [1, 2], "the health check was removed");
 }
 
 #[derive(Debug, Clone)]
@@ -424,9 +427,9 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn take(daemon: &mut Daemon, step: &Step) {
+fn apply_step(daemon: &mut Daemon, step: &Step) {
     let subnets = |x: u8| json!([format!("10.{x}.0.0/29"), format!("fd00:{x}::/64")]);
-    // Much of it is refused, which must not show either.
+    // Many steps are refused, and those must leave no trace either.
     let _ = match step.clone() {
         Step::Create(Kind::Network, n, x) => {
             let body =
@@ -485,10 +488,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn a_crash_at_any_moment_loses_nothing(steps in prop::collection::vec(step(), 1..17)) {
+    fn crash_after_any_request_sequence_loses_nothing(steps in prop::collection::vec(step(), 1..17)) {
         let mut world = TestDaemon::new(FAR);
         for step in &steps {
-            take(&mut world.daemon, step);
+            apply_step(&mut world.daemon, step);
         }
         let next = world.after_crash(FAR).unwrap();
         prop_assert_eq!(next.objects(), world.objects());

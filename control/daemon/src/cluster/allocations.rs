@@ -1,7 +1,7 @@
 //! Reconciles this host's cluster allocations with its model: published ports, and address blocks
 //! of its own, from which endpoints start while no manager is reachable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,90 +21,38 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::ingress_ports::to_allocate;
-use super::networks::creation;
-use super::services::settled;
-use super::{Daemon, Kind};
+use super::networks::create_request;
+use super::services::resolved_spec;
+use super::{ClusterSync, SharedState};
+use crate::Kind;
+use crate::reconcile::{ClusterHooks, LocalState};
 
-type Answer = oneshot::Receiver<Result<Grant, GrantError>>;
+type GrantReceiver = oneshot::Receiver<Result<Grant, GrantError>>;
 
 /// The state of the requests that the daemon sends to the managers on its own.
 #[derive(Default)]
 pub(super) struct AllocationState {
-    pub(super) asked: Vec<(AllocRequest, PendingGrant, Answer)>,
-    pub(super) refused: Vec<(AllocRequest, Instant)>,
-    /// What people were told, until managers say something else.
-    pub(super) told: BTreeSet<String>,
-    pub(super) returned: PendingReleases,
-    /// Since when nothing of this host is on a network.
-    pub(super) idle: BTreeMap<String, Instant>,
+    in_flight: Vec<(AllocRequest, PendingGrant, GrantReceiver)>,
+    refused: Vec<(AllocRequest, Instant)>,
+    pub(super) releases: PendingReleases,
+    /// When each idle cluster network lost its last local endpoint or service.
+    pub(super) idle_since: BTreeMap<String, Instant>,
 }
 
-impl Daemon {
-    /// What managers have to be asked for before an object can be made as `body` says; `None` if nothing is missing.
-    pub fn needs(&self, kind: Kind, body: &Value) -> Option<AllocRequest> {
-        let (network, fixed, chooses) = match kind {
-            Kind::Network => return self.found(body),
-            Kind::Endpoint => {
-                let port = config::Port::from_json(body.clone()).ok()?;
-                if self.is_addressed_by_swarm(&port) {
-                    return None;
-                }
-                let chooses = port.takes_more();
-                (port.network, port.addresses.iter().map(|a| a.ip).collect::<Vec<_>>(), chooses)
-            }
-            Kind::Service => {
-                let service = config::Service::from_json(body.clone()).ok()?;
-                if let Some(ask) =
-                    self.unpublished(&service, &self.cluster.thread.held().ports).next()
-                {
-                    return Some(ask);
-                }
-                let (chooses, mut vips) = (service.is_allocated(), service.vips);
-                let old = self.cluster.catalog.services.get(&service.name);
-                let old = old.and_then(|old| old.spec.as_ref().ok());
-                vips.retain(|vip| old.is_none_or(|old| !old.vips.contains(vip)));
-                (service.network, vips, chooses)
-            }
-            Kind::Peer | Kind::Remote => return None,
-        };
-        let definition = self.shared(&network)?;
-        let (ipam, own) = (self.switch.inventory.ipam(), self.slices());
-        local_pool::missing(ipam, (definition, &own), (&fixed, chooses), since_epoch())
-    }
-
-    /// Says that somebody is about to ask managers for something.
-    pub fn wait(&self) -> PendingGrant {
-        self.cluster.supplies.returned.wait(Instant::now())
-    }
-
-    /// Takes up what managers have given somebody, so that the next thing is done with it.
-    pub fn take(&mut self, grant: Grant, by: &PendingGrant) {
-        match grant {
-            Grant::Network(definition) if self.definition(&definition.name).is_none() => {
-                self.cluster.known.networks.push(definition);
-            }
-            Grant::Addresses { network, first, last } => {
-                self.cluster.supplies.returned.take(&AddressBlock { network, first, last }, by);
-            }
-            _ => {}
-        }
-        self.follow_slices();
-    }
-
-    /// Why managers have refused something, with the names of hosts.
-    pub fn reason(&self, refusal: &AllocError) -> String {
-        let named = |host: &HostId| match self.cluster.known.members.get(host) {
+impl SharedState {
+    pub(crate) fn refusal_message(&self, refusal: &AllocError) -> String {
+        let host_name = |host: &HostId| match self.view.members.get(host) {
             Some(member) => format!("`{}`", member.name),
             None if *host == HostId::default() => "the cluster's services".to_owned(),
             None => format!("host {host}"),
         };
         match refusal {
             AllocError::InUse { network, hosts } => {
-                let hosts: Vec<_> = hosts.iter().map(named).collect();
+                let hosts: Vec<_> = hosts.iter().map(host_name).collect();
                 format!("the network `{network}` is in use on {}", hosts.join(", "))
             }
             AllocError::Taken { network, address, host } if *host != HostId::default() => {
-                let host = named(host);
+                let host = host_name(host);
                 format!("{address} in the network `{network}` is allocated to {host}")
             }
             AllocError::PortTaken { port, service, host } if *host == HostId::default() => {
@@ -114,158 +62,206 @@ impl Daemon {
         }
     }
 
-    /// The addresses that managers have given this host, but for those that it gives back.
-    pub(super) fn slices(&self) -> Vec<AddressBlock> {
-        self.cluster.supplies.returned.left_of(self.cluster.thread.held().slices)
-    }
-
-    /// Asks for the ports by which all hosts are to lead to a service, and which are not its own yet.
-    fn unpublished(
+    /// The requests for a service's ingress ports that the managers have not granted yet.
+    fn missing_port_grants(
         &self,
+        model: &Model,
         service: &config::Service,
         held: &[PortGrant],
     ) -> impl Iterator<Item = AllocRequest> {
-        let is_shared = self.shared(&service.network).is_some();
-        let defined = self.cluster.catalog.services.get(&service.name);
-        let defined = defined.map_or(&[][..], |one| &one.definition.ports);
+        let is_shared = self.shared_network(model, &service.network).is_some();
+        let defined = self.catalog.services.get(&service.name);
+        let defined = defined.map_or(&[][..], |service| &service.definition.ports);
         to_allocate(service).filter(move |_| is_shared).filter_map(|(protocol, port)| {
             let (service, network) = (service.name.clone(), service.network.clone());
-            let own = |one: &PortGrant| {
-                (one.protocol, Some(one.port), &one.service, &one.network)
+            let is_same_port = |grant: &PortGrant| {
+                (grant.protocol, Some(grant.port), &grant.service, &grant.network)
                     == (protocol, port, &service, &network)
             };
-            let is_own = held.iter().any(own)
+            let is_granted = held.iter().any(is_same_port)
                 || port.is_some_and(|port| defined.contains(&(protocol, port)));
-            (!is_own).then_some(AllocRequest::Publish { protocol, port, service, network })
+            (!is_granted).then_some(AllocRequest::Publish { protocol, port, service, network })
         })
     }
+}
 
-    /// Chooses addresses from those that are this host's to choose.
-    pub(crate) fn follow_slices(&mut self) {
-        let held = self.cluster.thread.held().slices;
-        let own = self.cluster.supplies.returned.choice(&held, Instant::now());
-        self.switch.inventory.choose_from(own);
-    }
-
-    /// Sees to it that this host has what it uses of the cluster's networks, and not much more.
-    pub(super) fn attend_networks(&mut self) {
-        let is_changed = std::mem::take(&mut self.cluster.are_own_others);
-        self.follow_slices();
-        if self.cluster.known.members.is_empty() {
-            return;
-        }
-        self.quit_idle();
-        let is_answered = self.hear_managers();
-        let is_due = self
-            .cluster
-            .supplies
-            .refused
-            .iter()
-            .any(|(_, when)| when.elapsed() >= REFUSAL_RETRY_INTERVAL);
-        if !(is_changed || is_answered || is_due) {
-            return;
-        }
-        self.follow_numbers();
-        self.follow_network_updates();
-        self.enter_publishing();
-        if !self.cluster.supplies.asked.is_empty() {
-            return;
-        }
-        for ask in self.wishes() {
-            let (waiting, answer) = (self.wait(), self.cluster.thread.ask(ask.clone()));
-            self.cluster.supplies.asked.push((ask, waiting, answer));
-        }
-        self.follow_slices();
-    }
-
-    /// Takes up answers of managers; says whether there were any.
-    fn hear_managers(&mut self) -> bool {
-        let asked = std::mem::take(&mut self.cluster.supplies.asked);
-        let before = asked.len();
-        for (ask, waiting, mut answer) in asked {
-            match answer.try_recv() {
-                Err(TryRecvError::Empty) => {
-                    self.cluster.supplies.asked.push((ask, waiting, answer));
+impl ClusterSync {
+    pub(crate) fn missing_allocation(
+        &self,
+        local: &LocalState,
+        kind: Kind,
+        body: &Value,
+    ) -> Option<AllocRequest> {
+        let (network, static_addresses, needs_allocation) = match kind {
+            Kind::Network => return self.shared.network_request(body),
+            Kind::Endpoint => {
+                let port = config::Port::from_json(body.clone()).ok()?;
+                if self.is_addressed_by_swarm(&port) {
+                    return None;
                 }
-                Ok(Err(denied)) => self.hear_no(ask, &denied),
+                let needs_allocation = port.takes_more();
+                (
+                    port.network,
+                    port.addresses.iter().map(|a| a.ip).collect::<Vec<_>>(),
+                    needs_allocation,
+                )
+            }
+            Kind::Service => {
+                let service = config::Service::from_json(body.clone()).ok()?;
+                if let Some(request) = self
+                    .shared
+                    .missing_port_grants(local.model(), &service, &self.thread.held().ports)
+                    .next()
+                {
+                    return Some(request);
+                }
+                let (needs_allocation, mut vips) = (service.is_allocated(), service.vips);
+                let old = self.shared.catalog.services.get(&service.name);
+                let old = old.and_then(|old| old.spec.as_ref().ok());
+                vips.retain(|vip| old.is_none_or(|old| !old.vips.contains(vip)));
+                (service.network, vips, needs_allocation)
+            }
+            Kind::Peer | Kind::Remote => return None,
+        };
+        let definition = self.shared.shared_network(local.model(), &network)?;
+        let (ipam, blocks) = (local.switch().inventory.ipam(), self.address_blocks());
+        local_pool::missing(
+            ipam,
+            (definition, &blocks),
+            (&static_addresses, needs_allocation),
+            since_epoch(),
+        )
+    }
+
+    pub(crate) fn begin_request(&self) -> PendingGrant {
+        self.allocations.releases.wait(Instant::now())
+    }
+
+    pub(crate) fn apply_grant(
+        &mut self,
+        local: &mut LocalState,
+        grant: Grant,
+        pending: &PendingGrant,
+    ) {
+        match grant {
+            Grant::Network(definition)
+                if self.shared.network_definition(&definition.name).is_none() =>
+            {
+                self.shared.view.networks.push(definition);
+            }
+            Grant::Addresses { network, first, last } => {
+                self.allocations.releases.take(&AddressBlock { network, first, last }, pending);
+            }
+            _ => {}
+        }
+        self.assign_address_blocks(&mut local.switch_mut().inventory);
+    }
+
+    /// This host's address blocks, except those that it is releasing.
+    pub(crate) fn address_blocks(&self) -> Vec<AddressBlock> {
+        self.allocations.releases.left_of(self.thread.held().slices)
+    }
+
+    /// Requests the allocations that this host uses, and releases its surplus.
+    pub(super) fn reconcile_allocations(&mut self, local: &mut LocalState) {
+        let is_changed = std::mem::take(&mut self.local_model_changed);
+        self.assign_address_blocks(&mut local.switch_mut().inventory);
+        if self.shared.view.members.is_empty() {
+            return;
+        }
+        self.leave_idle_networks(local);
+        let has_replies = self.poll_replies(local);
+        let is_expired = |(_, at): &(_, Instant)| at.elapsed() >= REFUSAL_RETRY_INTERVAL;
+        if !(is_changed || has_replies || self.allocations.refused.iter().any(is_expired)) {
+            return;
+        }
+        self.apply_assigned_vnis(local);
+        self.apply_network_updates(local);
+        self.join_ingress_networks(local);
+        if !self.allocations.in_flight.is_empty() {
+            return;
+        }
+        for request in self.allocation_requests(local) {
+            let (pending, reply) = (self.begin_request(), self.thread.ask(request.clone()));
+            self.allocations.in_flight.push((request, pending, reply));
+        }
+        self.assign_address_blocks(&mut local.switch_mut().inventory);
+    }
+
+    /// Handles the managers' replies. Returns whether any request has finished.
+    fn poll_replies(&mut self, local: &mut LocalState) -> bool {
+        let in_flight = std::mem::take(&mut self.allocations.in_flight);
+        let before = in_flight.len();
+        for (request, pending, mut reply) in in_flight {
+            match reply.try_recv() {
+                Err(TryRecvError::Empty) => {
+                    self.allocations.in_flight.push((request, pending, reply));
+                }
+                Ok(Err(denied)) => self.on_denied(local, request, &denied),
                 Ok(Ok(grant)) => {
-                    self.cluster.supplies.refused.retain(|(refused, _)| *refused != ask);
-                    self.take(grant, &waiting);
+                    self.allocations.refused.retain(|(refused, _)| *refused != request);
+                    self.apply_grant(local, grant, &pending);
                 }
                 Err(TryRecvError::Closed) => {}
             }
         }
-        self.cluster.supplies.asked.len() < before
+        self.allocations.in_flight.len() < before
     }
 
-    fn hear_no(&mut self, ask: AllocRequest, denied: &GrantError) {
-        match (&ask, denied) {
-            // That is as good as if this host had made it.
+    fn on_denied(&mut self, local: &mut LocalState, request: AllocRequest, denied: &GrantError) {
+        match (&request, denied) {
+            // Another host has created the network first, which is equivalent.
             (AllocRequest::CreateNetwork { .. }, GrantError::Refused(AllocError::Exists(_))) => {}
             // The port went to the cluster with its service.
             (AllocRequest::Unpublish { .. }, GrantError::Refused(AllocError::NotHeld)) => return,
             (
                 AllocRequest::Claim { network, address },
                 GrantError::Refused(refusal @ AllocError::Taken { .. }),
-            ) if self.is_chosen(network, *address) => {
+            ) if is_auto_allocated(local.model(), network, *address) => {
                 tracing::warn!(
                     "address conflict, choosing another address: {}",
-                    self.reason(refusal)
+                    self.shared.refusal_message(refusal)
                 );
-                self.switch.inventory.yield_address(network, *address);
-                if let Err(error) = self.plan_again() {
-                    self.warn_once(format!(
-                        "no address is available to replace {address}: {error}"
-                    ));
+                local.switch_mut().inventory.yield_address(network, *address);
+                if let Err(error) = local.replan(self) {
+                    self.warnings
+                        .warn(format!("no address is available to replace {address}: {error}"));
                 }
             }
             (_, GrantError::Refused(refusal)) => {
-                let why = self.reason(refusal);
-                self.warn_once(format!(
-                    "managers refused an allocation that this host needs: {why}"
-                ));
+                let why = self.shared.refusal_message(refusal);
+                self.warnings
+                    .warn(format!("managers refused an allocation that this host needs: {why}"));
             }
             (_, GrantError::Unanswered(why)) => {
-                self.warn_once(format!(
-                    "an allocation that this host needs is still pending: {why}"
-                ));
+                self.warnings
+                    .warn(format!("an allocation that this host needs is still pending: {why}"));
             }
         }
-        self.cluster.supplies.refused.push((ask, Instant::now()));
+        self.allocations.refused.push((request, Instant::now()));
     }
 
-    /// Whether an address was chosen here, and nobody has asked for it.
-    fn is_chosen(&self, network: &str, address: IpAddr) -> bool {
-        let model = self.switch.inventory.model();
-        let has = |nets: &[IpNet]| nets.iter().any(|net| net.addr() == address);
-        let mut endpoints = model.endpoints_of(network).filter(|one| has(&one.addresses));
-        let asked = |one: &Arc<Endpoint>| one.spec.addresses.iter().any(|own| own.ip == address);
-        let services = model.services.values().filter(|one| one.spec.network == network);
-        endpoints.any(|one| !asked(one))
-            || services.filter(|one| one.vips.contains(&address)).any(|one| one.spec.is_allocated())
-    }
-
-    /// What managers are to be asked for, but for what they have just refused.
-    fn wishes(&mut self) -> Vec<AllocRequest> {
-        let mut slices: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
-        for slice in self.slices() {
-            slices.entry(slice.network.clone()).or_default().push(slice);
+    /// The allocation and release requests to send, except those that were refused recently.
+    fn allocation_requests(&mut self, local: &LocalState) -> Vec<AllocRequest> {
+        let mut blocks: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
+        for block in self.address_blocks() {
+            blocks.entry(block.network.clone()).or_default().push(block);
         }
-        let model = self.switch.inventory.model();
-        let (mut asks, mut idle, mut others) = (Vec::new(), Vec::new(), Vec::new());
+        let model = local.model();
+        let (mut requests, mut idle, mut mismatched) = (Vec::new(), Vec::new(), Vec::new());
         for network in model.networks.values().filter(|n| n.spec.driver == Driver::Overlay) {
-            let own = slices.remove(&network.spec.name).unwrap_or_default();
-            if self.shared(&network.spec.name).is_some() {
-                let ipam = self.switch.inventory.ipam();
+            let network_blocks = blocks.remove(&network.spec.name).unwrap_or_default();
+            if self.shared.shared_network(local.model(), &network.spec.name).is_some() {
+                let ipam = local.switch().inventory.ipam();
                 // A block would collide with the addresses that a swarm gives to other hosts.
-                let may_lease = own.iter().any(|slice| slice.first != slice.last)
+                let may_lease = network_blocks.iter().any(|block| block.first != block.last)
                     || allocates_in(model, &network.spec.name);
-                let (mut missing, more) = if self.is_needed(network) {
-                    local_pool::rebalance(ipam, &network.spec.name, &own, since_epoch())
+                let (mut missing, surplus) = if self.shared.is_needed(local.model(), network) {
+                    local_pool::rebalance(ipam, &network.spec.name, &network_blocks, since_epoch())
                 } else {
-                    (Vec::new(), own)
+                    (Vec::new(), network_blocks)
                 };
-                missing.retain(|ask| match ask {
+                missing.retain(|request| match request {
                     AllocRequest::Lease { .. } => may_lease,
                     AllocRequest::Claim { address, .. } => {
                         let owner =
@@ -275,53 +271,69 @@ impl Daemon {
                     }
                     _ => true,
                 });
-                asks.extend(missing);
-                idle.extend(more);
-            } else if self.definition(&network.spec.name).is_none() {
-                asks.push(creation(&network.spec, model.routing(&network.spec.name), true));
+                requests.extend(missing);
+                idle.extend(surplus);
+            } else if self.shared.network_definition(&network.spec.name).is_none() {
+                requests.push(create_request(
+                    &network.spec,
+                    model.routing(&network.spec.name),
+                    true,
+                ));
             } else {
-                others.push(network.spec.name.clone());
-                idle.extend(own);
+                mismatched.push(network.spec.name.clone());
+                idle.extend(network_blocks);
             }
         }
-        let is_awaited = self.cluster.supplies.returned.is_awaited();
-        let held = self.cluster.thread.held().ports;
+        let is_awaited = self.allocations.releases.is_awaited();
+        let held = self.thread.held().ports;
         let (mut ports, mut unpublished) = (held.clone(), Vec::new());
-        for service in model.services.values().filter_map(|service| settled(service)) {
-            unpublished.extend(self.unpublished(&service, &held));
-            let own = to_allocate(&service).filter_map(|(protocol, port)| Some((protocol, port?)));
-            let own: Vec<_> = own.collect();
-            ports.retain(|one| {
-                one.service != service.name || !own.contains(&(one.protocol, one.port))
+        for service in model.services.values().filter_map(|service| resolved_spec(service)) {
+            unpublished.extend(self.shared.missing_port_grants(local.model(), &service, &held));
+            let in_use =
+                to_allocate(&service).filter_map(|(protocol, port)| Some((protocol, port?)));
+            let in_use: Vec<_> = in_use.collect();
+            ports.retain(|grant| {
+                grant.service != service.name || !in_use.contains(&(grant.protocol, grant.port))
             });
         }
-        // One that was granted for a service which is still to be made has no service yet.
+        // A port may have been granted for a service that is about to be created.
         ports.retain(|_| !is_awaited);
-        // Another service may have what one gives back.
-        asks.extend(ports.into_iter().map(|PortGrant { protocol, port, service, .. }| {
+        // Releases go first, because another service may need a released port.
+        requests.extend(ports.into_iter().map(|PortGrant { protocol, port, service, .. }| {
             AllocRequest::Unpublish { protocol, port, service }
         }));
-        asks.extend(unpublished);
-        idle.extend(slices.into_values().flatten());
-        for name in others {
-            self.warn_once(format!(
+        requests.extend(unpublished);
+        idle.extend(blocks.into_values().flatten());
+        for name in mismatched {
+            self.warnings.warn(format!(
                 "the cluster has a network `{name}` with different subnets: this host's network of \
                  that name stays local"
             ));
         }
-        let refused = &mut self.cluster.supplies.refused;
+        let refused = &mut self.allocations.refused;
         refused.retain(|(_, when)| when.elapsed() < REFUSAL_RETRY_INTERVAL);
-        let is_new = |ask: &AllocRequest| !refused.iter().any(|(refused, _)| refused == ask);
-        asks.retain(is_new);
-        idle.retain(|slice| !is_awaited && is_new(&release_request(slice)));
-        asks.extend(idle.into_iter().map(|slice| self.give_back(slice)));
-        asks
+        let is_new =
+            |request: &AllocRequest| !refused.iter().any(|(refused, _)| refused == request);
+        requests.retain(is_new);
+        idle.retain(|block| !is_awaited && is_new(&release_request(block)));
+        requests.extend(idle.into_iter().map(|block| self.release_block(block)));
+        requests
     }
 
-    /// From now on, a slice is not this host's to choose.
-    pub fn give_back(&mut self, slice: AddressBlock) -> AllocRequest {
-        self.cluster.supplies.returned.put(slice, Instant::now())
+    pub(crate) fn release_block(&mut self, block: AddressBlock) -> AllocRequest {
+        self.allocations.releases.put(block, Instant::now())
     }
+}
+
+/// Whether this host's IPAM allocated an address that is in use, as opposed to a static one.
+fn is_auto_allocated(model: &Model, network: &str, address: IpAddr) -> bool {
+    let has_address = |nets: &[IpNet]| nets.iter().any(|net| net.addr() == address);
+    let mut endpoints = model.endpoints_of(network).filter(|one| has_address(&one.addresses));
+    let is_static =
+        |one: &Arc<Endpoint>| one.spec.addresses.iter().any(|configured| configured.ip == address);
+    let services = model.services.values().filter(|one| one.spec.network == network);
+    endpoints.any(|one| !is_static(one))
+        || services.filter(|one| one.vips.contains(&address)).any(|one| one.spec.is_allocated())
 }
 
 /// Whether heddle may choose addresses for an endpoint or service of a network.
@@ -331,13 +343,16 @@ fn allocates_in(model: &Model, network: &str) -> bool {
         || services.any(|one| one.spec.is_allocated())
 }
 
-/// A service with a port that managers have chosen for it, where it leaves one to heddle.
+/// Returns the service `body` with `port` in its first ingress port of `protocol` that is `auto`.
 pub fn publish(body: &Value, protocol: u8, port: u16) -> Option<Value> {
     let mut service = config::Service::from_json(body.clone()).ok()?;
-    let mut published = service.ports.iter_mut().filter(|one| one.protocol == protocol);
-    let open = published.find_map(|one| {
-        one.published.as_mut().filter(|published| published.port.is_none() && !published.is_local)
+    let mut published = service.ports.iter_mut().filter(|listener| listener.protocol == protocol);
+    let automatic = published.find_map(|listener| {
+        listener
+            .published
+            .as_mut()
+            .filter(|published| published.port.is_none() && !published.is_local)
     })?;
-    open.port = Some(port);
+    automatic.port = Some(port);
     Some(service.to_json())
 }

@@ -8,8 +8,9 @@ use cluster::raft::view::View;
 use cluster::state::catalog::{CATALOG_VERSION, CatalogEntry, ServiceDefinition, SwarmObject};
 use serde_json::Value;
 
+use super::SharedState;
+use crate::Kind;
 use crate::error::list;
-use crate::{Daemon, Kind};
 
 /// The `host` of a service that belongs to the cluster. It is not a valid name of a host.
 pub const CLUSTER_OWNER: &str = "*";
@@ -32,14 +33,14 @@ pub(super) struct DefinedService {
 }
 
 impl Catalog {
-    pub(super) fn of(view: &View) -> Self {
+    pub(super) fn from_view(view: &View) -> Self {
         let mut catalog = Self::default();
-        catalog.follow(view);
+        catalog.update(view);
         catalog
     }
 
-    /// Takes the entries of a new view. Only changed services are parsed.
-    pub(super) fn follow(&mut self, view: &View) {
+    /// Replaces the entries with those of a new view. Only changed services are parsed.
+    pub(super) fn update(&mut self, view: &View) {
         let envelopes = || view.networks.iter().filter(|one| CatalogEntry::is_in(one));
         if envelopes().eq(&self.envelopes) {
             return;
@@ -83,16 +84,15 @@ impl DefinedService {
     }
 }
 
-impl Daemon {
+impl SharedState {
     /// Whether this host is in a cluster whose members all support the catalog.
     pub(crate) fn has_catalog(&self) -> bool {
-        let members = &self.cluster.known.members;
+        let members = &self.view.members;
         !members.is_empty() && members.values().all(|member| member.version >= CATALOG_VERSION)
     }
 
-    /// The revision of a service or an updated network in the cluster's catalog.
-    pub fn catalog_revision(&self, kind: Kind, name: &str) -> Option<u64> {
-        let catalog = &self.cluster.catalog;
+    pub(crate) fn catalog_revision(&self, kind: Kind, name: &str) -> Option<u64> {
+        let catalog = &self.catalog;
         match kind {
             Kind::Service => catalog.services.get(name).map(|one| one.definition.revision),
             Kind::Network => catalog.networks.get(name).copied(),

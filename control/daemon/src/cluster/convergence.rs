@@ -11,20 +11,23 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use cluster::HostId;
+use cluster::raft::view::View;
 use cluster::records::EndpointRecord;
 use config::Remote;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::pipeline::Egress;
 use dataplane::wire::greeting::Greeting;
-use model::{Change, Network};
+use model::{Change, Network, Stored};
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use pipelines::tables::Role;
 use protocols::host_stack::ProbeEvent;
 use protocols::snooping::Outgoing;
+use switch::Switch;
 
-use super::Daemon;
+use super::WarnOnce;
+use super::endpoints::EndpointKey;
+use crate::kind::network_with_vni;
 
-/// How many convergence times are kept.
 const MAX_SAMPLES: usize = 256;
 /// A probe is repeated after a quarter of the time elapsed so far, but no sooner than this.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -33,16 +36,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outstanding probes and the results of earlier ones.
 #[derive(Debug, Default)]
-pub(super) struct ConvergenceProbes {
-    /// When endpoints of this host were made, by name: those that were while it has been a member.
-    made: HashMap<String, Instant>,
-    /// Since when this host hears of each network, by its number on the wire.
-    since: BTreeMap<u32, Instant>,
-    /// By host and network.
-    open: BTreeMap<(HostId, u32), PendingProbe>,
-    /// When the next of them is to be sent.
-    due: Option<Instant>,
-    /// The latest first.
+pub(crate) struct ConvergenceProbes {
+    /// Creation times of the local endpoints that were created while this host was a member.
+    created_at: HashMap<String, Instant>,
+    /// When this host joined each network, by VNI.
+    joined_at: BTreeMap<u32, Instant>,
+    /// Keyed by host and VNI.
+    pending: BTreeMap<(HostId, u32), PendingProbe>,
+    next_send: Option<Instant>,
+    /// Convergence times, newest first.
     delays: VecDeque<Duration>,
     unanswered: u64,
 }
@@ -52,175 +54,197 @@ pub(super) struct ConvergenceProbes {
 struct PendingProbe {
     name: String,
     mac: MacAddr,
-    heard: Instant,
-    due: Instant,
+    learned_at: Instant,
+    next_send: Instant,
+}
+
+/// The state that probes read.
+pub(super) struct ProbeContext<'a> {
+    pub(super) switch: &'a Switch,
+    pub(super) view: &'a View,
+    pub(super) rejected_endpoints: &'a BTreeMap<EndpointKey, Option<Stored>>,
 }
 
 impl ConvergenceProbes {
-    /// Notes which endpoints of this host come and go by changes that began then.
-    pub(super) fn note(&mut self, changes: &[Change], begun: Instant) {
+    pub(crate) fn delays(&self) -> impl Iterator<Item = Duration> {
+        self.delays.iter().copied()
+    }
+
+    pub(crate) fn unanswered(&self) -> u64 {
+        self.unanswered
+    }
+
+    pub(crate) fn next_send(&self) -> Option<Instant> {
+        self.next_send
+    }
+
+    /// Records `started` as the creation time of the local endpoints that `changes` add.
+    pub(super) fn on_changes(&mut self, changes: &[Change], started: Instant) {
         for change in changes {
             match change {
-                Change::EndpointAdded(one) => _ = self.made.insert(one.spec.name.clone(), begun),
-                Change::EndpointRemoved(one) => _ = self.made.remove(&one.spec.name),
-                // Others hear of old endpoints as if they were new.
-                Change::NetworkChanged { old, new } if old.vni != new.vni => self.made.clear(),
+                Change::EndpointAdded(new) => {
+                    _ = self.created_at.insert(new.spec.name.clone(), started)
+                }
+                Change::EndpointRemoved(old) => _ = self.created_at.remove(&old.spec.name),
+                // After a VNI change, other hosts see old endpoints as new.
+                Change::NetworkChanged { old, new } if old.vni != new.vni => {
+                    self.created_at.clear()
+                }
                 _ => {}
             }
         }
     }
 
-    /// Notes which networks this host hears of from now on.
-    pub(super) fn attend(&mut self, networks: &BTreeSet<u32>) {
-        self.since.retain(|vni, _| networks.contains(vni));
-        networks.iter().for_each(|vni| _ = self.since.entry(*vni).or_insert_with(Instant::now));
+    pub(super) fn set_networks(&mut self, vnis: &BTreeSet<u32>) {
+        self.joined_at.retain(|vni, _| vnis.contains(vni));
+        vnis.iter().for_each(|vni| _ = self.joined_at.entry(*vni).or_insert_with(Instant::now));
     }
 
-    /// Has a new endpoint of a host greeted, unless another one is.
-    pub(super) fn expect(&mut self, host: HostId, record: &EndpointRecord) {
+    /// Starts probing a new endpoint, unless its host has a pending probe in that network.
+    pub(super) fn start(&mut self, host: HostId, record: &EndpointRecord) {
         if let (Entry::Vacant(entry), Ok(mac)) =
-            (self.open.entry((host, record.vni)), record.mac.parse())
+            (self.pending.entry((host, record.vni)), record.mac.parse())
         {
-            let now = Instant::now();
-            entry.insert(PendingProbe { name: record.name.clone(), mac, heard: now, due: now });
-            self.due = Some(now);
+            let (name, now) = (record.name.clone(), Instant::now());
+            entry.insert(PendingProbe { name, mac, learned_at: now, next_send: now });
+            self.next_send = Some(now);
         }
     }
-}
 
-impl Daemon {
-    /// How long it took until a first packet got through to each of other hosts' last endpoints: the latest first.
-    pub fn delays_of_cluster(&self) -> impl Iterator<Item = Duration> {
-        self.cluster.greetings.delays.iter().copied()
-    }
-
-    /// To how many none got through, although their hosts were alive.
-    pub fn unreached_in_cluster(&self) -> u64 {
-        self.cluster.greetings.unanswered
-    }
-
-    /// When [`greet`](Self::greet) has something to send.
-    pub fn next_greeting(&self) -> Option<Instant> {
-        self.cluster.greetings.due
-    }
-
-    /// Answers greetings that have come, takes up answers, and sends what is due.
-    pub fn greet(&mut self, now: Instant) {
-        let mut frames = Vec::new();
-        for greeted in self.switch.plane.greeted() {
-            match greeted.greeting {
-                Greeting::Hello { to } => frames.extend(self.answer(&greeted, to)),
+    /// Answers the `received` probes, records replies and sends the probes that are due. Returns the
+    /// replies that match no pending probe, each with its endpoint's MAC address.
+    pub(super) fn poll(
+        &mut self,
+        context: &ProbeContext<'_>,
+        received: Vec<ProbeEvent>,
+        warnings: &mut WarnOnce,
+        now: Instant,
+    ) -> Vec<(ProbeEvent, MacAddr)> {
+        let (mut frames, mut unmatched) = (Vec::new(), Vec::new());
+        for event in received {
+            match event.greeting {
+                Greeting::Hello { to } => frames.extend(self.reply(context, &event, to)),
                 Greeting::Answer { of, age } => {
-                    if self.take_answer(&greeted, of, age).is_none() {
-                        self.take_path_answer(&greeted, of);
+                    if self.on_reply(context, &event, of, age).is_none() {
+                        unmatched.push((event, of));
                     }
                 }
             }
         }
-        if self.next_greeting().is_some_and(|due| due <= now) {
-            let mut open = std::mem::take(&mut self.cluster.greetings.open);
-            open.retain(|&whose, open| {
-                open.due > now || self.try_again(whose, open, now, &mut frames)
-            });
-            self.cluster.greetings.due = open.values().map(|open| open.due).min();
-            self.cluster.greetings.open = open;
+        if self.next_send.is_some_and(|due| due <= now) {
+            self.send_due(context, warnings, now, &mut frames);
         }
-        self.switch.plane.say(frames);
+        context.switch.plane.say(frames);
+        unmatched
     }
 
-    /// Greets an endpoint as soon as its tunnel is ready. Answers whether it is still waited for.
-    fn try_again(
+    /// Sends each due probe if its tunnel is ready, and drops the obsolete and expired ones.
+    fn send_due(
         &mut self,
-        (host, vni): (HostId, u32),
-        open: &mut PendingProbe,
+        context: &ProbeContext<'_>,
+        warnings: &mut WarnOnce,
         now: Instant,
         frames: &mut Vec<Outgoing>,
-    ) -> bool {
-        let model = self.switch.inventory.model();
-        let Some(network) = self.numbered(vni).filter(|network| self.greets_in(network)) else {
-            return false;
-        };
-        let remote = model.remotes.get(&(network.id, open.mac));
-        let remote = remote.filter(|remote| self.is_behind(host, remote.peer));
-        // It may have gone, or its host died.
-        if remote.is_none() && !self.cluster.unfit.contains_key(&(host, open.name.clone())) {
-            return false;
-        }
-        let waited = now.saturating_duration_since(open.heard);
-        if waited >= PROBE_TIMEOUT {
-            // People know of one that does not fit.
-            if let Some(Remote { peer, network, .. }) = remote.map(|remote| &*remote.spec) {
-                self.warn_once(format!(
-                    "peer `{peer}` is alive but does not answer probes in network `{network}`: see \
-                     `heddle show peers`, and check whether the underlay drops VXLAN or ESP"
-                ));
+    ) {
+        let model = context.switch.inventory.model();
+        self.pending.retain(|&(host, vni), probe| {
+            if probe.next_send > now {
+                return true;
             }
-            self.cluster.greetings.unanswered += 1;
-            return false;
-        }
-        if remote.is_some_and(|one| self.is_ready(Egress { port: one.peer, segment: network.id })) {
-            let frame = Greeting::Hello { to: open.mac }.frame(SNOOPING_MAC).into();
-            frames.push(Outgoing { host: network.host, to: None, frame });
-        }
-        open.due = now + MIN_PROBE_INTERVAL.max(waited / 4);
-        true
+            let network = network_with_vni(model, vni).filter(|network| context.can_probe(network));
+            let Some(network) = network else { return false };
+            let remote = model.remotes.get(&(network.id, probe.mac));
+            let remote = remote.filter(|remote| context.is_peer_port(host, remote.peer));
+            // The endpoint was removed, or its host died.
+            if remote.is_none()
+                && !context.rejected_endpoints.contains_key(&(host, probe.name.clone()))
+            {
+                return false;
+            }
+            let waited = now.saturating_duration_since(probe.learned_at);
+            if waited >= PROBE_TIMEOUT {
+                // A rejected endpoint has already been logged.
+                if let Some(Remote { peer, network, .. }) = remote.map(|remote| &*remote.spec) {
+                    warnings.warn(format!(
+                        "peer `{peer}` is alive but does not answer probes in network `{network}`: \
+                         see `heddle show peers`, and check whether the underlay drops VXLAN or ESP"
+                    ));
+                }
+                self.unanswered += 1;
+                return false;
+            }
+            let egress = remote.map(|remote| Egress { port: remote.peer, segment: network.id });
+            if egress.is_some_and(|egress| context.is_tunnel_ready(egress)) {
+                let frame = Greeting::Hello { to: probe.mac }.frame(SNOOPING_MAC).into();
+                frames.push(Outgoing { host: network.host, to: None, frame });
+            }
+            probe.next_send = now + MIN_PROBE_INTERVAL.max(waited / 4);
+            true
+        });
+        self.next_send = self.pending.values().map(|probe| probe.next_send).min();
     }
 
-    fn answer(&self, greeted: &ProbeEvent, mac: MacAddr) -> Option<Outgoing> {
-        let segment = self.switch.plane.tables().port(greeted.host).role.segment();
-        let endpoint = self.switch.inventory.model().residents.get(&(segment, mac))?;
-        let made = self.cluster.greetings.made.get(&endpoint.spec.name);
-        let age = made.map(|made| greeted.came.saturating_duration_since(*made));
+    fn reply(
+        &self,
+        context: &ProbeContext<'_>,
+        probe: &ProbeEvent,
+        mac: MacAddr,
+    ) -> Option<Outgoing> {
+        let segment = context.switch.plane.tables().port(probe.host).role.segment();
+        let endpoint = context.switch.inventory.model().residents.get(&(segment, mac))?;
+        let created_at = self.created_at.get(&endpoint.spec.name);
+        let age = created_at.map(|created_at| probe.came.saturating_duration_since(*created_at));
         let frame = Greeting::Answer { of: mac, age }.frame(SNOOPING_MAC).into();
-        let back = Egress { port: greeted.from, segment };
-        self.is_ready(back).then_some(Outgoing { host: greeted.host, to: Some(back), frame })
+        let egress = Egress { port: probe.from, segment };
+        let reply = Outgoing { host: probe.host, to: Some(egress), frame };
+        context.is_tunnel_ready(egress).then_some(reply)
     }
 
-    /// `None` if nobody has waited for it.
-    fn take_answer(
+    /// Returns `None` if the reply matches no pending probe.
+    fn on_reply(
         &mut self,
-        greeted: &ProbeEvent,
+        context: &ProbeContext<'_>,
+        reply: &ProbeEvent,
         mac: MacAddr,
         age: Option<Duration>,
     ) -> Option<()> {
-        let mut networks = self.switch.inventory.model().networks.values();
-        let vni = networks.find(|network| network.host == greeted.host)?.vni?.to_u32();
-        let is_it = |&(&(host, own), open): &(&(HostId, u32), &PendingProbe)| {
-            (own, open.mac) == (vni, mac) && self.is_behind(host, greeted.from)
-        };
-        let (&whose, _) = self.cluster.greetings.open.iter().find(is_it)?;
-        let ConvergenceProbes { open, since, delays, .. } = &mut self.cluster.greetings;
-        open.remove(&whose);
-        // One that was there before this host has not waited for it.
-        if let Some(age) =
-            age.filter(|age| since.get(&vni).is_some_and(|since| since.elapsed() >= *age))
-        {
-            delays.truncate(MAX_SAMPLES - 1);
-            delays.push_front(age);
+        let mut networks = context.switch.inventory.model().networks.values();
+        let vni = networks.find(|network| network.host == reply.host)?.vni?.to_u32();
+        let (&key, _) = self.pending.iter().find(|&(&(host, probed_vni), probe)| {
+            (probed_vni, probe.mac) == (vni, mac) && context.is_peer_port(host, reply.from)
+        })?;
+        self.pending.remove(&key);
+        // The age of an endpoint from before this host joined the network is no convergence time.
+        let membership_age = self.joined_at.get(&vni).map(Instant::elapsed);
+        if let Some(age) = age.filter(|age| membership_age >= Some(*age)) {
+            self.delays.truncate(MAX_SAMPLES - 1);
+            self.delays.push_front(age);
         }
         Some(())
     }
+}
 
-    /// Whether heddle is a host in a network, and others take this one's packets there, since it has an endpoint.
-    fn greets_in(&self, network: &Network) -> bool {
-        let mut residents =
+impl ProbeContext<'_> {
+    /// Probes need a gateway to send from, and a local endpoint, without which peers drop this
+    /// host's packets in the network.
+    fn can_probe(&self, network: &Network) -> bool {
+        let mut endpoints =
             self.switch.inventory.model().residents.from(&(network.id, MacAddr::default()));
         network.spec.subnets.iter().any(|subnet| subnet.gateway.is_some())
-            && residents.next().is_some_and(|((segment, _), _)| *segment == network.id)
+            && endpoints.next().is_some_and(|((segment, _), _)| *segment == network.id)
     }
 
-    /// Whether a port is that of a host's peer.
-    fn is_behind(&self, host: HostId, port: PortId) -> bool {
+    fn is_peer_port(&self, host: HostId, port: PortId) -> bool {
         let peers = &self.switch.inventory.model().peers;
-        let peer = self.cluster.known.members.get(&host).and_then(|member| peers.get(&member.name));
+        let peer = self.view.members.get(&host).and_then(|member| peers.get(&member.name));
         peer.is_some_and(|peer| peer.id == port)
     }
 
-    /// Whether a frame would leave for a peer, which has a next hop, and keys if it needs some.
-    fn is_ready(&self, way: Egress) -> bool {
+    /// Whether a tunnel has a next hop, and an outbound SA if the network is encrypted.
+    fn is_tunnel_ready(&self, egress: Egress) -> bool {
         let tables = self.switch.plane.tables();
-        let Role::Tunnel(tunnel) = &tables.port(way.port).role else { return false };
-        let network = tunnel.network(way.segment).filter(|_| !tunnel.hops.is_empty());
+        let Role::Tunnel(tunnel) = &tables.port(egress.port).role else { return false };
+        let network = tunnel.network(egress.segment).filter(|_| !tunnel.hops.is_empty());
         network.is_some_and(|network| !network.sealed || tunnel.sealing.is_some())
     }
 }

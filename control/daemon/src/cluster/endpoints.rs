@@ -5,10 +5,13 @@ use std::sync::Arc;
 
 use cluster::HostId;
 use cluster::records::EndpointRecord;
-use model::{Desired, Origin, PlanError, Stored};
+use model::{Desired, Model, Origin, PlanError, Stored};
 use serde_json::{Value, json};
 
-use super::{CLUSTER_KEY_SEPARATOR, Daemon, Error, Kind, is_of_cluster};
+use super::ClusterSync;
+use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni};
+use crate::reconcile::LocalState;
+use crate::{Error, Kind};
 
 /// A full plan costs about one incremental step per this many objects, and at least [`MIN_FULL_PLAN_STEPS`]
 /// steps.
@@ -21,79 +24,80 @@ pub(super) type EndpointKey = (HostId, String);
 /// A storage key and its new remote, or `None` to remove it.
 type RemoteUpdate = (String, Option<Stored>);
 
-impl Daemon {
-    /// Has these endpoints for remotes, as their hosts say them by now: many by one plan of the whole, and few by steps.
-    /// Either way the tables change once, unless something does not fit.
-    pub(super) fn follow_endpoints(&mut self, named: BTreeSet<EndpointKey>) {
-        let mut wanted: Vec<_> = named.into_iter().map(|one| (self.wanted(&one), one)).collect();
-        // What moves goes before it comes.
+impl ClusterSync {
+    /// Applies the current records of these endpoints as remotes: many with one full plan, few
+    /// incrementally. Either way the tables change once, unless there is a conflict.
+    pub(super) fn apply_endpoints(&mut self, local: &mut LocalState, keys: BTreeSet<EndpointKey>) {
+        let mut wanted: Vec<_> =
+            keys.into_iter().map(|key| (self.remote_update(local.model(), &key), key)).collect();
+        // Removals go first, so that a moved endpoint does not conflict with its old remote.
         wanted.sort_by_key(|((_, object), _)| object.is_some());
-        let all = wanted.iter().map(|(wanted, _)| wanted);
-        let news: Vec<_> = all.filter(|wanted| !self.has(wanted)).cloned().collect();
-        if news.len() > MIN_FULL_PLAN_STEPS.max(self.stored.len() / OBJECTS_PER_STEP) {
-            self.take_remotes(news);
+        let updates = wanted.iter().map(|(wanted, _)| wanted);
+        let changed: Vec<_> =
+            updates.filter(|wanted| !is_applied(local, wanted)).cloned().collect();
+        if changed.len() > MIN_FULL_PLAN_STEPS.max(local.objects().len() / OBJECTS_PER_STEP) {
+            self.apply_remotes_in_bulk(local, changed);
         } else {
-            self.step_together(news);
+            local.set_remotes(self, changed);
         }
-        for (wanted, named) in wanted {
-            let before = self.cluster.unfit.remove(&named);
-            if self.has(&wanted) {
+        for (wanted, endpoint_key) in wanted {
+            let was_rejected = self.rejected_endpoints.remove(&endpoint_key);
+            if is_applied(local, &wanted) {
                 continue;
             }
             let (key, object) = wanted;
-            let Err(error) = self.go_on(Kind::Remote, &key, object.clone()) else { continue };
-            if before.as_ref() != Some(&object) {
+            let Err(error) = local.set_object(self, Kind::Remote, &key, object.clone()) else {
+                continue;
+            };
+            if was_rejected.as_ref() != Some(&object) {
                 tracing::warn!(key, %error, "cannot apply another host's endpoint yet");
             }
-            self.cluster.unfit.insert(named, object);
-            // What it was before is not so any more.
-            if !self.has(&(key.clone(), None)) {
-                let _ = self.go_on(Kind::Remote, &key, None);
+            self.rejected_endpoints.insert(endpoint_key, object);
+            // The previous version of the remote is outdated.
+            if !is_applied(local, &(key.clone(), None)) {
+                let _ = local.set_object(self, Kind::Remote, &key, None);
             }
         }
     }
 
-    /// Has those remotes that fit beside what there is, by one plan. What is not among them stays: who has an address
-    /// keeps it.
-    fn take_remotes(&mut self, wanted: Vec<RemoteUpdate>) {
-        let mut stored = self.stored.clone();
+    /// Applies the remotes that have no conflict, with one full plan. Existing objects keep their
+    /// addresses.
+    fn apply_remotes_in_bulk(&mut self, local: &mut LocalState, wanted: Vec<RemoteUpdate>) {
+        let mut stored = local.objects().clone();
         wanted.iter().for_each(|(key, _)| _ = stored.remove(&(Kind::Remote, key.clone())));
         let objects: Vec<_> = stored.values().cloned().collect();
-        let (mut desired, _) = Desired::new(&self.config, &objects);
+        let (mut desired, _) = Desired::new(local.config(), &objects);
         let mut new = HashMap::new();
         for (key, object) in wanted.into_iter().filter_map(|(key, object)| Some((key, object?))) {
             let Ok(remote) = config::Remote::from_json(object.body().clone()) else { continue };
-            let shown = remote.to_string();
+            let label = remote.to_string();
             if desired.add_remote(Origin::Api, Arc::new(remote)).is_ok() {
-                new.insert(shown, (Kind::Remote, key.clone()));
+                new.insert(label, (Kind::Remote, key.clone()));
                 stored.insert((Kind::Remote, key), object);
             }
         }
-        // Some have addresses that endpoints of this host were given.
-        while let Err(Error::Plan(errors)) = self.go_on_with(&stored) {
+        // Drop the remotes whose addresses are allocated to local endpoints.
+        while let Err(Error::Plan(errors)) = local.replace_objects(self, stored.clone(), &[]) {
             let refused = errors.iter().filter_map(|error| match error {
                 PlanError::RemoteAddress { remote, .. } => new.remove(remote),
                 _ => None,
             });
-            if refused.map(|place| stored.remove(&place)).count() == 0 {
+            if refused.map(|key| stored.remove(&key)).count() == 0 {
                 return;
             }
         }
     }
 
-    fn has(&self, (key, object): &RemoteUpdate) -> bool {
-        self.stored.get(&(Kind::Remote, key.clone())) == object.as_ref()
-    }
-
-    /// What it comes to that a host says of an endpoint, or says nothing.
-    fn wanted(&self, (host, name): &EndpointKey) -> RemoteUpdate {
+    /// The update for an endpoint's current record, which is a removal if there is no usable
+    /// record.
+    fn remote_update(&self, model: &Model, (host, name): &EndpointKey) -> RemoteUpdate {
         let body = || {
-            let member = self.cluster.known.members.get(host)?;
-            let counts = !self.cluster.missing.contains_key(&member.name);
-            let records = self.cluster.said.get(host).filter(|_| counts)?.endpoints_called(name);
-            let mut records = records.filter(|record| self.is_reachable(*host, record));
+            let member = self.shared.view.members.get(host)?;
+            let is_peer = !self.rejected_peers.contains_key(&member.name);
+            let records = self.remote_records.get(host).filter(|_| is_peer)?.endpoints_called(name);
+            let mut records = records.filter(|record| self.is_reachable(model, *host, record));
             records.find_map(|EndpointRecord { vni, name, aliases, addresses, mac }| {
-                let network = &self.numbered(*vni)?.spec.name;
+                let network = &network_with_vni(model, *vni)?.spec.name;
                 let mut body =
                     json!({ "name": name, "network": network, "peer": member.name, "mac": mac });
                 let lists = [("address", json!(addresses)), ("aliases", json!(aliases))];
@@ -106,47 +110,60 @@ impl Daemon {
         (format!("{host}{CLUSTER_KEY_SEPARATOR}{name}"), body().map(Stored::Remote))
     }
 
-    /// The remotes that a host's endpoints are here, by where they are stored.
-    pub(super) fn remotes_of(&self, host: HostId) -> BTreeMap<String, Value> {
-        let first = (Kind::Remote, format!("{host}{CLUSTER_KEY_SEPARATOR}"));
-        let is_its = |(kind, key): &(Kind, String)| *kind == first.0 && key.starts_with(&first.1);
-        let its = self.stored.from(&first).take_while(|(place, _)| is_its(place));
-        its.map(|((_, key), object)| (key.clone(), object.body().clone())).collect()
+    /// The endpoints in a host's records, and those of its endpoints that are still applied.
+    pub(super) fn endpoints_of(&self, local: &LocalState, host: HostId) -> BTreeSet<EndpointKey> {
+        let advertised = self
+            .remote_records
+            .get(&host)
+            .into_iter()
+            .flat_map(|advertised| advertised.endpoints());
+        let applied = remotes_of(local, host).into_keys();
+        let applied =
+            applied.filter_map(|key| Some(key.split_once(CLUSTER_KEY_SEPARATOR)?.1.to_owned()));
+        advertised
+            .map(|record| record.name.clone())
+            .chain(applied)
+            .map(|name| (host, name))
+            .collect()
     }
 
-    /// All endpoints that a host says it has, and all that are still known here.
-    pub(super) fn endpoints_of(&self, host: HostId) -> BTreeSet<EndpointKey> {
-        let said = self.cluster.said.get(&host).into_iter().flat_map(|said| said.endpoints());
-        let there = self.remotes_of(host).into_keys();
-        let there =
-            there.filter_map(|key| Some(key.split_once(CLUSTER_KEY_SEPARATOR)?.1.to_owned()));
-        said.map(|record| record.name.clone()).chain(there).map(|name| (host, name)).collect()
-    }
-
-    /// Has all endpoints of these hosts looked at again.
-    pub(super) fn heed_anew(&mut self, hosts: Vec<HostId>) {
+    /// Queues all endpoints of these hosts to be applied again.
+    pub(super) fn requeue_endpoints(&mut self, local: &LocalState, hosts: Vec<HostId>) {
         for host in hosts {
-            self.cluster.unheeded.extend(self.endpoints_of(host));
+            self.pending_endpoints.extend(self.endpoints_of(local, host));
         }
     }
 
-    /// The bodies of all remotes that are the cluster's, with where they are stored.
-    pub(super) fn remotes(&self) -> impl Iterator<Item = (&String, &Value)> {
-        let all = self
-            .stored
-            .iter()
-            .filter(|((kind, key), _)| *kind == Kind::Remote && is_of_cluster(key));
-        all.map(|((_, key), object)| (key, object.body()))
-    }
-
-    /// Forgets the cluster's remotes and services in a network that is to go. They are taken up again if it stays.
-    pub(crate) fn leave_network(&mut self, network: &str) {
-        self.leave_services(network);
-        let within = self.remotes().filter(|(_, body)| body["network"] == network);
-        for key in within.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            // One that stays keeps its network here, which says so.
-            let _ = self.go_on(Kind::Remote, &key, None);
+    /// Removes the cluster's remotes and services from a network that is about to be removed. They
+    /// are applied again if the removal fails.
+    pub(crate) fn clear_network(&mut self, local: &mut LocalState, network: &str) {
+        self.remove_services_in(local, network);
+        let in_network = cluster_remotes(local).filter(|(_, body)| body["network"] == network);
+        for key in in_network.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            // A remote that remains makes the network's removal fail, which reports the error.
+            let _ = local.set_object(self, Kind::Remote, &key, None);
         }
-        self.cluster.are_networks_others = true;
+        self.networks_changed = true;
     }
+}
+
+fn is_applied(local: &LocalState, (key, object): &RemoteUpdate) -> bool {
+    local.objects().get(&(Kind::Remote, key.clone())) == object.as_ref()
+}
+
+/// The remotes of a host's endpoints, by storage key.
+pub(super) fn remotes_of(local: &LocalState, host: HostId) -> BTreeMap<String, Value> {
+    let first = (Kind::Remote, format!("{host}{CLUSTER_KEY_SEPARATOR}"));
+    let is_on_host = |(kind, key): &(Kind, String)| *kind == first.0 && key.starts_with(&first.1);
+    let remotes = local.objects().from(&first).take_while(|(key, _)| is_on_host(key));
+    remotes.map(|((_, key), object)| (key.clone(), object.body().clone())).collect()
+}
+
+/// The storage key and body of each remote that comes from the cluster.
+pub(super) fn cluster_remotes(local: &LocalState) -> impl Iterator<Item = (&String, &Value)> {
+    let all = local
+        .objects()
+        .iter()
+        .filter(|((kind, key), _)| *kind == Kind::Remote && is_cluster_key(key));
+    all.map(|((_, key), object)| (key, object.body()))
 }

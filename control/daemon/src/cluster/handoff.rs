@@ -1,40 +1,76 @@
-//! Exports and imports other hosts' records at a hot restart.
+//! Exports and imports the cluster's state at a hot restart.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
-use cluster::Liveness;
+use cluster::{ClusterEvent, Liveness, Thread};
+use keys::Identity;
 use model::Stored;
 use serde_json::Value;
 
+use super::ClusterSync;
 use super::convergence::ConvergenceProbes;
-use crate::hot_restart::HandoffRecords;
-use crate::{Daemon, Kind};
+use super::endpoints::remotes_of;
+use super::services::storage_key;
+use crate::handoff::HandoffRecords;
+use crate::reconcile::LocalState;
+use crate::{Error, Kind};
 
-impl Daemon {
-    /// What other hosts have said, for another process.
-    pub(crate) fn heard(&self) -> Vec<HandoffRecords> {
-        let said = |(&host, records)| {
-            let mut said = HandoffRecords::new(host, records);
-            (said.remotes, said.is_dead) = (self.remotes_of(host), self.is_dead(host));
-            said
-        };
-        self.cluster.said.iter().map(said).collect()
+impl ClusterSync {
+    /// Stops the cluster thread, so that the new process can start its own.
+    pub(crate) fn stop_thread(&mut self) {
+        self.thread.end();
     }
 
-    /// Notes what other hosts have said to the heddle before, and what it has made of that, to be planned with all else.
-    pub(crate) fn hear_again(&mut self, said: Vec<HandoffRecords>, services: Vec<Value>) {
-        for said in said {
-            self.hear(said.host, said.records(), &BTreeSet::new());
-            if said.is_dead {
-                self.cluster.liveness.insert(said.host, (Liveness::Dead, Instant::now()));
+    /// Starts a new cluster thread after a failed hot restart.
+    pub(crate) fn restart_thread(
+        &mut self,
+        local: &mut LocalState,
+        identity: Identity,
+    ) -> Result<(), Error> {
+        let (thread, events, stored) = Thread::start(identity, local.host().state.clone())?;
+        (self.thread, self.events, self.published) = (thread, Some(events), None);
+        (self.local_model_changed, self.probes) = (true, ConvergenceProbes::default());
+        // The managers send a newer view again, but not to a host that was removed meanwhile.
+        let view = stored.map(|_| self.shared.view.clone());
+        self.apply_events(local, [ClusterEvent::Cluster(view.unwrap_or_default())]);
+        self.report_node_info(local);
+        Ok(())
+    }
+
+    /// Returns other hosts' records, and the bodies of the remote services that are applied.
+    pub(crate) fn export_records(&self, local: &LocalState) -> (Vec<HandoffRecords>, Vec<Value>) {
+        let hosts = self.remote_records.iter().map(|(&host, records)| {
+            let mut exported = HandoffRecords::new(host, records);
+            (exported.remotes, exported.is_dead) =
+                (remotes_of(local, host), self.reachability.is_dead(host));
+            exported
+        });
+        (hosts.collect(), self.services.applied_bodies())
+    }
+
+    /// Adds exported records, and the remotes and services derived from them, to the first plan.
+    pub(crate) fn import_records(
+        &mut self,
+        local: &mut LocalState,
+        hosts: Vec<HandoffRecords>,
+        services: Vec<Value>,
+    ) {
+        let mut objects = local.objects().clone();
+        for imported in hosts {
+            self.store_records(imported.host, imported.records(), &BTreeSet::new());
+            if imported.is_dead {
+                self.reachability.set_liveness(imported.host, Liveness::Dead);
             }
-            for (key, body) in said.remotes {
-                self.stored.insert((Kind::Remote, key), Stored::Remote(body));
+            for (key, body) in imported.remotes {
+                objects.insert((Kind::Remote, key), Stored::Remote(body));
             }
         }
-        // None of them is new.
-        self.cluster.greetings = ConvergenceProbes::default();
-        self.have_services(services);
+        for service in services.into_iter().map(Stored::Service) {
+            objects.insert((Kind::Service, storage_key(service.name())), service);
+        }
+        // Imported endpoints are not new, so they are not probed.
+        self.probes = ConvergenceProbes::default();
+        self.services.reload_applied(&objects);
+        local.preload_objects(objects);
     }
 }

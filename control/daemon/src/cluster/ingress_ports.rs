@@ -5,22 +5,18 @@
 
 use std::ops::RangeInclusive;
 
-use super::Daemon;
+use model::Model;
 
 /// The ports that managers choose from.
-const AUTOMATIC: RangeInclusive<u16> = 30_000..=32_767;
+const AUTO_PORT_RANGE: RangeInclusive<u16> = 30_000..=32_767;
 
-impl Daemon {
-    /// A port for `published = "auto"`: the one that managers have `chosen`, unless a range has it.
-    /// Then it is the next one that no service has, which still has to be allocated.
-    pub fn outside_ranges(&self, protocol: u8, chosen: u16) -> u16 {
-        let services = self.switch.inventory.model().services.values();
-        let listeners = services.flat_map(|service| &service.ports);
-        let own = listeners.filter(|listener| listener.protocol == protocol);
-        let taken: Vec<_> = own.filter_map(|listener| listener.published_ports()).collect();
-        let mut candidates = (chosen..=*AUTOMATIC.end()).chain(*AUTOMATIC.start()..chosen);
-        candidates.find(|port| !taken.iter().any(|ports| ports.contains(port))).unwrap_or(chosen)
-    }
+pub(crate) fn free_ingress_port(model: &Model, protocol: u8, chosen: u16) -> u16 {
+    let services = model.services.values();
+    let listeners = services.flat_map(|service| &service.ports);
+    let listeners = listeners.filter(|listener| listener.protocol == protocol);
+    let taken: Vec<_> = listeners.filter_map(|listener| listener.published_ports()).collect();
+    let mut candidates = (chosen..=*AUTO_PORT_RANGE.end()).chain(*AUTO_PORT_RANGE.start()..chosen);
+    candidates.find(|port| !taken.iter().any(|ports| ports.contains(port))).unwrap_or(chosen)
 }
 
 /// The protocol and number of each port to allocate; `None` is a port for managers to choose.
@@ -38,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ingress_range_takes_one_allocation() {
+    fn ingress_port_range_takes_one_allocation() {
         let ports = json!([
             { "target": "20000-29999", "published": "20000-29999" },
             { "target": 90, "published": "auto" },

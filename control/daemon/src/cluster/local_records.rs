@@ -11,7 +11,7 @@ use model::store::DataKey;
 use model::{Endpoint, Model, Network, Service};
 
 use super::catalog::is_defined;
-use super::services::settled;
+use super::services::resolved_spec;
 
 /// How long the record of a service stays after its handover to the cluster. Other hosts would reset
 /// its connections if the record were withdrawn before the definition has reached them.
@@ -20,7 +20,7 @@ const HANDOVER_OVERLAP: Duration = Duration::from_secs(10);
 /// The records last published, and the model objects that they were derived from.
 #[derive(Debug, Default)]
 pub(super) struct PublishedRecords {
-    pub(super) own: LocalRecords,
+    pub(super) current: LocalRecords,
     networks: Map<String, Arc<Network>>,
     endpoints: Map<String, Arc<Endpoint>>,
     services: Map<String, Arc<Service>>,
@@ -35,26 +35,27 @@ impl PublishedRecords {
         !self.handed_over.is_empty()
     }
 
-    /// Says what there is now. Answers whether that is anything else.
-    pub(super) fn follow(&mut self, model: &Model, data: &Map<DataKey, String>) -> bool {
-        let before = self.own.clone();
-        // Any record may be in another one now.
+    /// Updates the records from the model and the plugin data. Returns whether they changed.
+    pub(super) fn update(&mut self, model: &Model, data: &Map<DataKey, String>) -> bool {
+        let before = self.current.clone();
+        // A network change may change the VNI of any record.
         if model.networks.changes(&self.networks).next().is_some() {
             *self = Self::default();
-            self.own.networks = model.networks.keys().filter_map(|name| vni(model, name)).collect();
+            self.current.networks =
+                model.networks.keys().filter_map(|name| vni(model, name)).collect();
         }
-        let records = &mut self.own.records;
-        let mut concerned = BTreeSet::new();
+        let records = &mut self.current.records;
+        let mut affected_services = BTreeSet::new();
         for (_, old, new) in model.endpoints.changes(&self.endpoints) {
             old.and_then(|old| endpoint(model, old)).inspect(|old| records.remove(old));
             new.and_then(|new| endpoint(model, new)).into_iter().for_each(|new| records.put(new));
             let backed = old.into_iter().chain(new).flat_map(|one| model.backed_here(one));
-            concerned.extend(backed.map(|service| &service.spec.name));
+            affected_services.extend(backed.map(|service| &service.spec.name));
         }
-        let is_clusters =
+        let is_cluster_service =
             |name: &String| model.services.get(name).is_some_and(|one| is_defined(&one.spec));
         self.handed_over.retain(|name, (record, since)| {
-            let stays = is_clusters(name) && since.elapsed() < HANDOVER_OVERLAP;
+            let stays = is_cluster_service(name) && since.elapsed() < HANDOVER_OVERLAP;
             if !stays {
                 records.remove(record);
             }
@@ -62,34 +63,36 @@ impl PublishedRecords {
         });
         for (name, old, new) in model.services.changes(&self.services) {
             match old.and_then(|old| service(model, old)) {
-                Some(old) if is_clusters(name) => {
+                Some(old) if is_cluster_service(name) => {
                     self.handed_over.insert(name.clone(), (old, Instant::now()));
                 }
                 Some(old) => records.remove(&old),
                 None => {}
             }
             new.and_then(|new| service(model, new)).into_iter().for_each(|new| records.put(new));
-            concerned.insert(name);
+            affected_services.insert(name);
         }
-        for name in concerned {
+        for name in affected_services {
             let old: Vec<_> = records.failing_of(name).cloned().map(Item::Failing).collect();
             old.iter().for_each(|old| records.remove(old));
             let new = model.services.get(name).into_iter().flat_map(|one| failing(model, one));
             new.for_each(|new| records.put(new));
         }
         for (id, old, new) in data.changes(&self.data) {
-            old.and_then(|old| datum(model, id, old)).inspect(|old| records.remove(old));
-            new.and_then(|new| datum(model, id, new)).into_iter().for_each(|new| records.put(new));
+            old.and_then(|old| data_record(model, id, old)).inspect(|old| records.remove(old));
+            new.and_then(|new| data_record(model, id, new))
+                .into_iter()
+                .for_each(|new| records.put(new));
         }
         self.data = data.clone();
         let Model { networks, endpoints, services, .. } = model.clone();
         (self.networks, self.endpoints, self.services) = (networks, endpoints, services);
-        self.own.networks != before.networks
-            || self.own.records.changes(&before.records).next().is_some()
+        self.current.networks != before.networks
+            || self.current.records.changes(&before.records).next().is_some()
     }
 }
 
-/// A network's number on the wire, if it is an overlay.
+/// A network's VNI, if it is an overlay.
 fn vni(model: &Model, network: &str) -> Option<u32> {
     Some(model.networks.get(network)?.vni?.to_u32())
 }
@@ -106,19 +109,19 @@ fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
 }
 
 fn service(model: &Model, service: &Service) -> Option<Item> {
-    let (vni, body) = (vni(model, &service.spec.network)?, settled(service)?.to_json());
+    let (vni, body) = (vni(model, &service.spec.network)?, resolved_spec(service)?.to_json());
     Some(Item::Service(records::Service { vni, body }))
 }
 
-fn datum(model: &Model, id: &DataKey, value: &str) -> Option<Item> {
+fn data_record(model: &Model, id: &DataKey, value: &str) -> Option<Item> {
     let (table, key, value) = (id.table.clone(), id.key.clone(), BASE64_STANDARD.encode(value));
     Some(Item::Data(DataRecord { vni: vni(model, &id.network)?, table, key, value }))
 }
 
 fn failing(model: &Model, service: &Service) -> impl Iterator<Item = Item> {
-    service.failing_here(model).filter_map(|place| {
+    service.failing_here(model).filter_map(|target| {
         let vni = vni(model, &service.spec.network)?;
-        let (service, backend) = (service.spec.name.clone(), place.to_string());
+        let (service, backend) = (service.spec.name.clone(), target.to_string());
         Some(Item::Failing(FailingBackend { vni, service, backend }))
     })
 }

@@ -1,7 +1,6 @@
 //! Keeps the peers in step with the members of the cluster and their liveness.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
 
 use cluster::raft::view::View;
 use cluster::state::members::Member;
@@ -10,56 +9,57 @@ use config::Fingerprint;
 use model::{Origin, Stored};
 use serde_json::Value;
 
-use super::unreachable::Silence;
-use crate::{Daemon, Error, Kind};
+use super::ClusterSync;
+use super::unreachable::GraceReason;
+use crate::reconcile::{ClusterHooks, LocalState};
+use crate::{Error, Kind};
 
-impl Daemon {
-    /// Has the hosts of the cluster for peers. What was there by the same name, and not by the configuration file,
-    /// becomes what the cluster says.
-    pub(super) fn follow_members(&mut self, view: View) {
-        let wanted = peers(&view, self.fingerprint());
+impl ClusterSync {
+    /// Applies a new view, in which members become peers. They replace peers of the same name,
+    /// except those of the configuration file.
+    pub(super) fn apply_view(&mut self, local: &mut LocalState, view: View) {
+        let wanted = peer_specs(&view, local.fingerprint());
         let is_near = |host: &HostId| view.members.contains_key(host) && view.is_near(*host);
-        let far: Vec<_> = self.cluster.said.extract_if(.., |host, _| !is_near(host)).collect();
-        self.cluster.services.retain(is_near);
-        self.cluster.liveness.retain(|host, _| view.members.contains_key(host));
-        self.cluster.unreachable.retain(|host, _| is_near(host));
-        self.cluster.suspected.retain(|host, _| view.members.contains_key(host));
-        self.cluster
-            .swarm_networks
-            .retain(|name| view.networks.iter().any(|one| one.name == *name));
-        let has_left_swarm = view.members.is_empty() && self.is_swarm_node();
-        self.cluster.catalog.follow(&view);
-        // What is on a peer that is called otherwise now goes with it, and comes again.
-        let known = std::mem::replace(&mut self.cluster.known, view);
-        self.forget_networks(&known, has_left_swarm);
-        self.cluster.are_own_others = true;
+        let departed: Vec<_> =
+            self.remote_records.extract_if(.., |host, _| !is_near(host)).collect();
+        self.services.retain_hosts(is_near);
+        self.reachability.retain_members(&view);
+        self.swarm.retain_networks(&view);
+        let has_left_swarm = view.members.is_empty() && self.is_swarm_node(local);
+        self.shared.catalog.update(&view);
+        // The remotes of a renamed peer are removed with it, and then added again.
+        let old_view = std::mem::replace(&mut self.shared.view, view);
+        self.leave_deleted_networks(local, &old_view, has_left_swarm);
+        self.local_model_changed = true;
         let is_renamed = |(host, before): &(&HostId, &Member)| {
-            self.cluster.known.members.get(host).is_some_and(|now| now.name != before.name)
+            self.shared.view.members.get(host).is_some_and(|member| member.name != before.name)
         };
-        let renamed: Vec<_> = known.members.iter().filter(is_renamed).map(|(h, _)| *h).collect();
-        let moved: Vec<_> =
-            renamed.iter().filter_map(|host| self.cluster.said.remove_entry(host)).collect();
-        // What is on a peer goes before it.
-        let gone = far.iter().chain(&moved).flat_map(|(host, _)| self.endpoints_of(*host));
-        self.follow_endpoints(gone.collect());
-        self.lose_peers(&wanted);
-        self.cluster.said.extend(moved);
-        self.heed_anew(renamed);
-        self.gain_peers(wanted);
-        self.tell_cluster();
+        let renamed: Vec<_> = old_view.members.iter().filter(is_renamed).map(|(h, _)| *h).collect();
+        let renamed_records: Vec<_> =
+            renamed.iter().filter_map(|host| self.remote_records.remove_entry(host)).collect();
+        // Remotes must be removed before their peer.
+        let gone = departed
+            .iter()
+            .chain(&renamed_records)
+            .flat_map(|(host, _)| self.endpoints_of(local, *host));
+        self.apply_endpoints(local, gone.collect());
+        self.remove_peers(local, &wanted);
+        self.remote_records.extend(renamed_records);
+        self.requeue_endpoints(local, renamed);
+        self.add_peers(local, wanted);
+        self.publish_records(local);
     }
 
-    /// Does without peers that are not wanted any more.
-    fn lose_peers(&mut self, wanted: &BTreeMap<String, Value>) {
-        let gone = self.cluster.peers.keys().filter(|&name| !wanted.contains_key(name));
+    fn remove_peers(&mut self, local: &mut LocalState, wanted: &BTreeMap<String, Value>) {
+        let gone = self.applied_peers.keys().filter(|&name| !wanted.contains_key(name));
         for name in gone.cloned().collect::<Vec<String>>() {
-            match self.go_on(Kind::Peer, &name, None) {
+            match local.set_object(self, Kind::Peer, &name, None) {
                 Ok(()) => {
                     tracing::info!(
                         name,
                         "peer removed: the host left the cluster or shares no network with this one"
                     );
-                    self.cluster.peers.remove(&name);
+                    self.applied_peers.remove(&name);
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot remove the peer of a former cluster host")
@@ -68,98 +68,90 @@ impl Daemon {
         }
     }
 
-    /// Has hosts for peers, but for those that the configuration file names.
-    fn gain_peers(&mut self, wanted: BTreeMap<String, Value>) {
-        let missing = std::mem::take(&mut self.cluster.missing);
-        let mut gained: BTreeSet<_> = missing.keys().cloned().collect();
+    /// Adds or updates the members' peers, except those that the configuration file defines.
+    fn add_peers(&mut self, local: &mut LocalState, wanted: BTreeMap<String, Value>) {
+        let rejected = std::mem::take(&mut self.rejected_peers);
+        let mut added: BTreeSet<_> = rejected.keys().cloned().collect();
         for (name, body) in wanted {
-            let there = self.stored.get(&(Kind::Peer, name.clone())).map(Stored::body);
-            if there == Some(&body) && self.cluster.peers.get(&name) == Some(&body) {
+            let stored_body = local.objects().get(&(Kind::Peer, name.clone())).map(Stored::body);
+            if stored_body == Some(&body) && self.applied_peers.get(&name) == Some(&body) {
                 continue;
             }
-            let model = self.switch.inventory.model();
+            let model = local.model();
             if Kind::Peer.origin(model, &name) == Some(Origin::File) {
                 continue;
             }
-            match self.go_on(Kind::Peer, &name, Some(Stored::Peer(body.clone()))) {
+            match local.set_object(self, Kind::Peer, &name, Some(Stored::Peer(body.clone()))) {
                 Ok(()) => {
                     tracing::info!(name, "cluster host added as a peer");
-                    gained.insert(name.clone());
-                    self.cluster.peers.insert(name, body);
+                    added.insert(name.clone());
+                    self.applied_peers.insert(name, body);
                 }
                 Err(error) => {
-                    if missing.get(&name) != Some(&body) {
+                    if rejected.get(&name) != Some(&body) {
                         tracing::error!(name, %error, "cannot add a cluster host as a peer yet");
                     }
-                    gained.remove(&name);
-                    self.cluster.missing.insert(name.clone(), body);
+                    added.remove(&name);
+                    self.rejected_peers.insert(name.clone(), body);
                     if matches!(error, Error::Clash { .. }) {
-                        self.lose_former(&name);
+                        self.remove_outdated_peer(local, &name);
                     }
                 }
             }
         }
-        let members = self.cluster.known.members.iter();
-        let gained = members.filter(|(_, member)| gained.contains(&member.name));
-        self.heed_anew(gained.map(|(host, _)| *host).collect());
+        let members = self.shared.view.members.iter();
+        let added = members.filter(|(_, member)| added.contains(&member.name));
+        self.requeue_endpoints(local, added.map(|(host, _)| *host).collect());
     }
 
-    /// Does without what a host was before it moved: another one may be there by now.
-    fn lose_former(&mut self, name: &str) {
-        if self.cluster.peers.contains_key(name) {
-            let hosts = self.cluster.known.members.iter().filter(|(_, member)| member.name == name);
-            self.follow_endpoints(hosts.flat_map(|(host, _)| self.endpoints_of(*host)).collect());
-            if self.go_on(Kind::Peer, name, None).is_ok() {
-                self.cluster.peers.remove(name);
+    /// Removes the old peer of a host whose address has changed: another host may have it now.
+    fn remove_outdated_peer(&mut self, local: &mut LocalState, name: &str) {
+        if self.applied_peers.contains_key(name) {
+            let hosts = self.shared.view.members.iter().filter(|(_, member)| member.name == name);
+            self.apply_endpoints(
+                local,
+                hosts.flat_map(|(host, _)| self.endpoints_of(local, *host)).collect(),
+            );
+            if local.set_object(self, Kind::Peer, name, None).is_ok() {
+                self.applied_peers.remove(name);
             }
         }
     }
 
-    /// Takes up whether a host answers. What a dead one has said is kept until it is back.
-    pub(super) fn follow_liveness(&mut self, host: HostId, liveness: Liveness) {
-        let Some(Member { name, address, .. }) = self.cluster.known.members.get(&host) else {
+    /// Applies a change of liveness. A dead host's records are kept until it returns.
+    pub(super) fn apply_liveness(&mut self, local: &LocalState, host: HostId, liveness: Liveness) {
+        let Some(Member { name, address, .. }) = self.shared.view.members.get(&host) else {
             return;
         };
-        let was_dead = self.is_dead(host);
-        // That is what everybody is to a detector that has just begun.
+        let was_dead = self.reachability.is_dead(host);
+        // A failure detector that has just started reports every host as suspect.
         if was_dead && liveness == Liveness::Suspect {
             return;
         }
-        let now = Instant::now();
-        match (self.cluster.liveness.insert(host, (liveness, now)), liveness) {
-            (Some((Liveness::Alive, _)), Liveness::Suspect) => {
-                self.cluster.suspected.insert(host, now);
-            }
-            (_, Liveness::Suspect) => {}
-            _ => _ = self.cluster.suspected.remove(&host),
-        }
+        self.reachability.set_liveness(host, liveness);
         match liveness {
             Liveness::Dead => {
                 tracing::warn!(name, %address, "cluster host is dead: no response to UDP probes");
                 if !was_dead {
-                    self.begin_grace(host, Silence::Dead);
+                    self.begin_grace(host, GraceReason::Dead);
                 }
             }
             _ if was_dead => {
                 tracing::info!(name, "cluster host is alive again");
-                self.end_grace(host, Silence::Dead);
+                self.end_grace(local, host, GraceReason::Dead);
             }
             _ => return,
         }
-        self.heed_anew(vec![host]);
+        self.requeue_endpoints(local, vec![host]);
         // Its tasks and its health checks no longer apply, or apply again.
-        self.cluster.services.unsettle();
-    }
-
-    /// Whether another host is dead, as far as this one knows.
-    pub(super) fn is_dead(&self, host: HostId) -> bool {
-        matches!(self.liveness(host), Some((Liveness::Dead, _)))
+        self.services.invalidate();
     }
 }
 
-/// Those who share a network with this host, as the API takes peers.
-pub(super) fn peers(view: &View, own: Fingerprint) -> BTreeMap<String, Value> {
+/// The API bodies of the peers for all members that share a network with this host.
+pub(super) fn peer_specs(view: &View, local_fingerprint: Fingerprint) -> BTreeMap<String, Value> {
     let others = view.members.iter().filter(|(host, _)| view.is_near(**host));
-    let others = others.map(|(_, member)| member).filter(|member| member.fingerprint != own);
+    let others =
+        others.map(|(_, member)| member).filter(|member| member.fingerprint != local_fingerprint);
     others.map(|member| (member.name.clone(), member.as_peer())).collect()
 }

@@ -4,48 +4,50 @@ use cluster::state::catalog::CatalogChange;
 use model::Stored;
 use serde_json::Value;
 
-use super::networks::body;
+use super::ClusterSync;
+use super::networks::network_body;
 use crate::merge_patch::merge;
-use crate::{Daemon, Error, Kind};
+use crate::reconcile::LocalState;
+use crate::{Error, Kind};
 
-impl Daemon {
-    /// The change that applies `patch` to a network of the cluster; `None` for any other network.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::SharedNetwork`] if the patch changes a fixed key, or why this host could not apply it.
-    pub fn network_update(
+impl ClusterSync {
+    pub(crate) fn network_update(
         &self,
+        local: &LocalState,
         name: &str,
         patch: &Value,
     ) -> Result<Option<CatalogChange>, Error> {
         let kind = Kind::Network;
-        let definition = self.definition(name).filter(|_| self.is_everywhere(name));
-        let Some(old) = definition.map(body) else { return Ok(None) };
+        let definition = self
+            .shared
+            .network_definition(name)
+            .filter(|_| self.shared.owns_network(local.model(), name));
+        let Some(old) = definition.map(network_body) else { return Ok(None) };
         let mut new = old.clone();
         merge(&mut new, patch.clone());
         kind.check(&new)?;
         let [before, after] = [&old, &new].map(|one| config::Network::from_json(one.clone()).ok());
-        if !self.has_catalog() || before.map(fixed_part) != after.map(fixed_part) {
+        if !self.shared.has_catalog() || before.map(fixed_part) != after.map(fixed_part) {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
-        let (settings, expected) = (new.to_string(), self.catalog_revision(kind, name));
-        self.check_plan(kind, name, Stored::Network(new))?;
+        let (settings, expected) = (new.to_string(), self.shared.catalog_revision(kind, name));
+        local.check_plan(self, kind, name, Stored::Network(new))?;
         Ok(Some(CatalogChange::UpdateNetwork { name: name.to_owned(), settings, expected }))
     }
 
     /// Applies the settings of updated networks, except where the configuration file has its own.
-    pub(super) fn follow_network_updates(&mut self) {
+    pub(super) fn apply_network_updates(&mut self, local: &mut LocalState) {
         let outdated = |name: &String| {
-            let new = Stored::Network(body(self.definition(name)?));
-            let old = self.stored.get(&(Kind::Network, name.clone()))?;
-            (self.is_everywhere(name) && *old != new).then(|| (name.clone(), new))
+            let new = Stored::Network(network_body(self.shared.network_definition(name)?));
+            let old = local.objects().get(&(Kind::Network, name.clone()))?;
+            (self.shared.owns_network(local.model(), name) && *old != new)
+                .then(|| (name.clone(), new))
         };
-        let outdated: Vec<_> = self.cluster.catalog.networks.keys().filter_map(outdated).collect();
+        let outdated: Vec<_> = self.shared.catalog.networks.keys().filter_map(outdated).collect();
         for (name, new) in outdated {
-            match self.go_on(Kind::Network, &name, Some(new)) {
+            match local.set_object(self, Kind::Network, &name, Some(new)) {
                 Ok(()) => tracing::info!(name, "cluster network updated on this host"),
-                Err(error) => self.warn_once(format!(
+                Err(error) => self.warnings.warn(format!(
                     "network `{name}` keeps its previous settings on this host: {error}"
                 )),
             }
@@ -53,7 +55,8 @@ impl Daemon {
     }
 }
 
-/// What the managers' allocations depend on, and what hosts would have to change at the same moment.
+/// The keys that cannot be updated: the managers' allocations depend on them, or all hosts would
+/// have to change them at the same moment.
 fn fixed_part(network: config::Network) -> impl PartialEq {
     let overlay = network.overlay.map(|overlay| (overlay.vni, overlay.encrypted));
     (network.name, network.driver, network.subnets, network.reserved, overlay)

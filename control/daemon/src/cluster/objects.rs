@@ -1,86 +1,53 @@
-//! Tells the cluster's objects from this host's own, and selects those that stay when all objects
-//! are planned again.
+//! Distinguishes the cluster's objects from local ones, and selects those that a full plan keeps.
 
 use std::collections::HashSet;
 
-use base::cow_map::Map;
 use config::Config;
-use model::{Model, Origin, Stored};
+use model::Stored;
 use serde_json::Value;
 
-use super::is_of_cluster;
-use crate::{Daemon, Error, Kind, kind};
+use super::ClusterSync;
+use super::endpoints::cluster_remotes;
+use crate::Kind;
+use crate::kind::is_cluster_key;
+use crate::reconcile::{LocalState, ObjectMap};
 
-impl Daemon {
-    /// Goes on with these objects made at run time instead of those that there are, unless they can't be had.
-    pub(crate) fn go_on_with(&mut self, stored: &Map<(Kind, String), Stored>) -> Result<(), Error> {
-        let before = std::mem::replace(&mut self.stored, stored.clone());
-        self.plan_again().inspect_err(|_| self.stored = before)
+impl ClusterSync {
+    /// Whether a peer was created for a cluster member.
+    pub(crate) fn owns_peer(&self, name: &str) -> bool {
+        let mut members = self.shared.view.members.values();
+        self.applied_peers.contains_key(name) && members.any(|member| member.name == name)
     }
 
-    /// Whether a peer is there because the cluster says so.
-    pub(crate) fn is_of_cluster(&self, kind: Kind, name: &str) -> bool {
-        let mut members = self.cluster.known.members.values();
-        kind == Kind::Peer
-            && self.cluster.peers.contains_key(name)
-            && members.any(|member| member.name == name)
-    }
-
-    /// The endpoints and services of other hosts that the cluster says there are, as they are shown.
-    pub(crate) fn said(&self) -> HashSet<String> {
-        let all = self.remotes().map(|(_, body)| body);
-        let shown = |body: &Value| {
+    /// The cluster's remotes and services, as an "in use" error would list them.
+    pub(crate) fn object_labels(&self, local: &LocalState) -> HashSet<String> {
+        let label = |(_, body): (_, &Value)| {
             Some(format!("`{}` on `{}`", body["name"].as_str()?, body["peer"].as_str()?))
         };
-        all.filter_map(shown).chain(self.cluster.services.shown()).collect()
+        cluster_remotes(local).filter_map(label).chain(self.services.labels()).collect()
     }
 
-    /// The objects made at run time, but for the cluster's remotes in networks that there won't be, and its services
-    /// that won't fit.
-    pub(crate) fn stored_beside(&self, config: &Config) -> Map<(Kind, String), Stored> {
-        let is_there = |network: &str| {
-            let key = (Kind::Network, network.to_owned());
+    /// The run-time objects to plan with `config`: without the cluster's remotes in networks that
+    /// will not exist, and without its services that would conflict.
+    pub(crate) fn objects_for(&self, local: &LocalState, config: &Config) -> ObjectMap {
+        let will_exist = |network: &str| {
             config.networks.iter().any(|other| other.name == network)
-                || self.stored.contains_key(&key)
+                || local.objects().contains_key(&(Kind::Network, network.to_owned()))
         };
-        let fits = |((_, key), object): &(&(Kind, String), &Stored)| {
-            !is_of_cluster(key) || object.body()["network"].as_str().is_some_and(is_there)
+        let is_kept = |((kind, key), object): &(&(Kind, String), &Stored)| {
+            let network = object.body()["network"].as_str();
+            !is_cluster_key(key) || (*kind != Kind::Service && network.is_some_and(will_exist))
         };
-        let fitting = self
-            .stored
-            .iter()
-            .filter(fits)
-            .filter(|((kind, key), _)| *kind != Kind::Service || !is_of_cluster(key));
-        let fitting = fitting.map(|(key, object)| (key.clone(), object.clone())).collect();
-        self.with_services(config, fitting)
+        let kept = local.objects().iter().filter(is_kept);
+        self.with_services(
+            local,
+            config,
+            kept.map(|(key, object)| (key.clone(), object.clone())).collect(),
+        )
     }
 
-    /// Forgets what the cluster has and a plan has no room for: it is tried again. Answers whether there was any.
-    pub(crate) fn leave_out_of_cluster(&mut self, model: &Model) -> bool {
-        let is_there = |object: &Stored| match object {
-            Stored::Service(_) => {
-                let service = model.services.get(object.name());
-                service.is_some_and(|service| service.origin == Origin::Cluster)
-            }
-            Stored::Remote(body) => {
-                kind::remote(model, body).is_some_and(|remote| remote.origin != Origin::File)
-            }
-            _ => true,
-        };
-        let fitting =
-            self.stored.iter().filter(|((_, key), object)| !is_of_cluster(key) || is_there(object));
-        let fitting: Map<_, _> =
-            fitting.map(|(key, object)| (key.clone(), object.clone())).collect();
-        let is_less = fitting.len() < self.stored.len();
-        if is_less {
-            self.keep_stored(fitting);
-        }
-        is_less
-    }
-
-    /// Takes up that only these objects are left.
-    pub(crate) fn keep_stored(&mut self, stored: Map<(Kind, String), Stored>) {
-        self.cluster.services.keep(&stored);
-        self.stored = stored;
+    /// Must be called after a start or a reload has replaced the run-time objects.
+    pub(crate) fn on_objects_replaced(&mut self, local: &LocalState) {
+        self.services.reload_applied(local.objects());
     }
 }

@@ -9,37 +9,45 @@ use cluster::records::{Item, Records};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::tasks::TASK_TABLE;
-use super::unreachable::Silence;
-use crate::Daemon;
-use crate::hot_restart::HandoffRecords;
+use super::ClusterSync;
+use super::endpoints::remotes_of;
+use super::unreachable::GraceReason;
+use crate::handoff::HandoffRecords;
+use crate::reconcile::LocalState;
+use crate::reconcile::records::TASK_TABLE;
 
-/// When the file has to be written.
+/// The write schedule of the cache file.
 #[derive(Debug, Default)]
 pub(super) struct RecordCache {
-    pub(super) is_outdated: bool,
+    is_outdated: bool,
     not_before: Option<Instant>,
 }
 
+impl RecordCache {
+    pub(super) fn invalidate(&mut self) {
+        self.is_outdated = true;
+    }
+}
+
 #[derive(Serialize, Deserialize)]
-struct Contents {
+struct CacheFile {
     hosts: Vec<HandoffRecords>,
-    /// The services of the cluster and of other hosts that were in force.
+    /// The applied services of the cluster and of other hosts.
     services: Vec<Value>,
 }
 
-impl Daemon {
+impl ClusterSync {
     /// Adds the cached records to the objects of the first plan.
-    pub(crate) fn load_record_cache(&mut self) {
-        self.cluster.cache.is_outdated = true;
-        if self.cluster.known.members.is_empty() {
+    pub(crate) fn load_record_cache(&mut self, local: &mut LocalState) {
+        self.record_cache.is_outdated = true;
+        if self.shared.view.members.is_empty() {
             return;
         }
-        let text = fs::read(self.host.state.join(FILE_NAME));
+        let text = fs::read(local.host().state.join(FILE_NAME));
         match text.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
-            Ok(Contents { hosts, services }) => {
-                hosts.iter().for_each(|one| self.begin_grace(one.host, Silence::Unconfirmed));
-                self.hear_again(hosts, services);
+            Ok(CacheFile { hosts, services }) => {
+                hosts.iter().for_each(|one| self.begin_grace(one.host, GraceReason::Unconfirmed));
+                self.import_records(local, hosts, services);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(%error, "ignoring {FILE_NAME}, which cannot be read"),
@@ -47,38 +55,39 @@ impl Daemon {
     }
 
     /// Writes the file if it is outdated, and was not written recently.
-    pub(super) fn store_record_cache(&mut self, now: Instant) {
-        let cache = &mut self.cluster.cache;
+    pub(super) fn store_record_cache(&mut self, local: &LocalState, now: Instant) {
+        let cache = &mut self.record_cache;
         if !cache.is_outdated || cache.not_before.is_some_and(|earliest| now < earliest) {
             return;
         }
-        let begun = Instant::now();
-        let written = self.write_record_cache();
-        let not_before = Some(now + MIN_INTERVAL.max(begun.elapsed() * INTERVAL_FACTOR));
-        self.cluster.cache = RecordCache { is_outdated: written.is_err(), not_before };
+        let started = Instant::now();
+        let written = self.write_record_cache(local);
+        let not_before = Some(now + MIN_INTERVAL.max(started.elapsed() * INTERVAL_FACTOR));
+        self.record_cache = RecordCache { is_outdated: written.is_err(), not_before };
         if let Err(error) = written {
-            self.warn_once(format!("cannot write {FILE_NAME}: {error}"));
+            self.warnings.warn(format!("cannot write {FILE_NAME}: {error}"));
         }
     }
 
-    fn write_record_cache(&self) -> io::Result<()> {
-        if self.cluster.said.is_empty() && self.cluster.catalog.services.is_empty() {
-            return match fs::remove_file(self.host.state.join(FILE_NAME)) {
+    fn write_record_cache(&self, local: &LocalState) -> io::Result<()> {
+        if self.remote_records.is_empty() && self.shared.catalog.services.is_empty() {
+            return match fs::remove_file(local.host().state.join(FILE_NAME)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
                 removed => removed,
             };
         }
         // Plugin data is only valid while its host is alive.
-        let is_cached = |item: &&Item| !matches!(item, Item::Data(own) if own.table != TASK_TABLE);
-        let hosts = self.cluster.said.iter().map(|(&host, all)| {
-            let records: Records = all.iter().filter(is_cached).cloned().collect();
+        let is_cached =
+            |item: &&Item| !matches!(item, Item::Data(record) if record.table != TASK_TABLE);
+        let hosts = self.remote_records.iter().map(|(&host, records)| {
+            let records: Records = records.iter().filter(is_cached).cloned().collect();
             let mut cached = HandoffRecords::new(host, &records);
-            cached.remotes = self.remotes_of(host);
+            cached.remotes = remotes_of(local, host);
             cached
         });
-        let services = self.cluster.services_of_others();
-        let text = serde_json::to_string(&Contents { hosts: hosts.collect(), services })?;
-        write_private(&self.host.state, FILE_NAME, &text)
+        let services = self.services.applied_bodies();
+        let text = serde_json::to_string(&CacheFile { hosts: hosts.collect(), services })?;
+        write_private(&local.host().state, FILE_NAME, &text)
     }
 }
 

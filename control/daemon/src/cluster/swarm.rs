@@ -7,14 +7,16 @@
 use std::collections::BTreeMap;
 
 use cluster::state::catalog::{CatalogChange, SwarmObject};
-use model::Origin;
+use model::{Model, Origin};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::defined_services::{definition, is_same_service, parse};
 use super::swarm_node::SwarmMember;
-use crate::{Daemon, Error, Kind};
+use super::{ClusterSync, SharedState};
+use crate::reconcile::LocalState;
+use crate::{Error, Kind};
 
 /// What the cluster has recorded about swarms.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -47,7 +49,7 @@ pub(super) struct SwarmService {
     pub(super) spec: Value,
 }
 
-/// What a submission of a swarm's services leads to.
+/// The catalog changes and errors that result from a submission of a swarm's services.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct SwarmChanges {
@@ -59,18 +61,10 @@ pub struct SwarmChanges {
     pub is_stale: bool,
 }
 
-impl Daemon {
-    /// What the cluster has recorded about swarms.
-    pub fn swarm_status(&self) -> SwarmStatus {
-        let revisions = self.cluster.catalog.services.values().map(|one| one.definition.revision);
-        let revision = self.has_catalog().then(|| revisions.max().unwrap_or_default());
-        SwarmStatus { revision, members: self.swarm_members() }
-    }
-
-    /// The changes that make the catalog match a swarm's services.
-    pub fn swarm_changes(&self, submitted: &SwarmServices) -> SwarmChanges {
+impl SharedState {
+    pub(crate) fn swarm_changes(&self, model: &Model, submitted: &SwarmServices) -> SwarmChanges {
         let mut result = SwarmChanges::default();
-        for (name, old) in &self.cluster.catalog.services {
+        for (name, old) in &self.catalog.services {
             let origin = old.definition.swarm.as_ref();
             if origin.is_some_and(|origin| origin.swarm == submitted.swarm)
                 && !submitted.services.contains_key(name)
@@ -84,7 +78,7 @@ impl Daemon {
         for (name, service) in &submitted.services {
             let Some(SwarmService { id, spec }) = service else { continue };
             let origin = SwarmObject::new(submitted.swarm.clone(), id.clone());
-            match self.swarm_change(origin, spec) {
+            match self.swarm_change(model, origin, spec) {
                 Ok(change) => result.changes.extend(change.map(|change| (name.clone(), change))),
                 Err(error) => _ = result.errors.insert(name.clone(), error),
             }
@@ -99,11 +93,12 @@ impl Daemon {
     /// `None` if the definition is up to date.
     fn swarm_change(
         &self,
+        model: &Model,
         origin: SwarmObject,
         body: &Value,
     ) -> Result<Option<CatalogChange>, Error> {
         let spec = parse(body)?;
-        let old = self.cluster.catalog.services.get(&spec.name);
+        let old = self.catalog.services.get(&spec.name);
         let old_origin = old.and_then(|old| old.definition.swarm.as_ref());
         let old_spec = old.and_then(|old| old.spec.as_ref().ok());
         let is_equal =
@@ -113,10 +108,10 @@ impl Daemon {
         }
         if old_origin.is_none_or(|old| old.swarm != origin.swarm) {
             // The same service may exist already: before protocol 2, a host owned it.
-            let here = self.switch.inventory.model().services.get(&spec.name);
-            let other = old_spec.or(here.map(|service| &*service.spec));
+            let applied = model.services.get(&spec.name);
+            let other = old_spec.or(applied.map(|service| &*service.spec));
             if other.is_some_and(|other| !is_same_service(other, &spec)) {
-                let origin = here.map_or(Origin::Cluster, |service| service.origin);
+                let origin = applied.map_or(Origin::Cluster, |service| service.origin);
                 return Err(Error::Exists { kind: Kind::Service, name: spec.name, origin });
             }
         }
@@ -124,5 +119,13 @@ impl Daemon {
         service.swarm = Some(origin);
         let expected = old.map(|old| old.definition.revision);
         Ok(Some(CatalogChange::PutService { service, expected }))
+    }
+}
+
+impl ClusterSync {
+    pub(crate) fn swarm_status(&self, local: &LocalState) -> SwarmStatus {
+        let revisions = self.shared.catalog.services.values().map(|one| one.definition.revision);
+        let revision = self.shared.has_catalog().then(|| revisions.max().unwrap_or_default());
+        SwarmStatus { revision, members: self.swarm_members(local) }
     }
 }

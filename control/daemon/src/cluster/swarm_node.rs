@@ -1,18 +1,48 @@
 //! This host as a node of a swarm: the swarm's nodes among the members, the address that the swarm
 //! advertises, and the addresses that it assigns.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::Path;
 use std::{fs, io};
 
 use base::files::write_private;
+use cluster::raft::view::View;
 use cluster::state::catalog::SwarmObject;
 use cluster::{HostId, Liveness, Role};
-use config::Fingerprint;
+use config::{Fingerprint, Host};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::Daemon;
+use super::ClusterSync;
+use crate::reconcile::LocalState;
+use model::Model;
+
+/// The state of this host as a swarm node.
+pub(super) struct SwarmNode {
+    /// The address behind NAT that the swarm advertises for this host.
+    address: Option<IpAddr>,
+    /// `host.swarm_setup`, without which the address is not used.
+    is_setup_enabled: bool,
+    /// The cluster networks whose addresses the plug-in has reported as assigned by the swarm.
+    networks: BTreeSet<String>,
+}
+
+impl SwarmNode {
+    /// The node set-up reports the address again, so an unreadable file is ignored.
+    pub(super) fn load(host: &Host) -> Self {
+        let text = fs::read_to_string(host.state.join(ADDRESS_FILE)).ok();
+        let address = text.and_then(|text| text.parse().ok());
+        Self { address, is_setup_enabled: host.swarm_setup, networks: BTreeSet::new() }
+    }
+
+    pub(super) fn advertised_address(&self) -> Option<IpAddr> {
+        self.address.filter(|_| self.is_setup_enabled)
+    }
+
+    pub(super) fn retain_networks(&mut self, view: &View) {
+        self.networks.retain(|name| view.networks.iter().any(|network| network.name == *name));
+    }
+}
 
 /// The file in the state directory that has the advertised address.
 const ADDRESS_FILE: &str = "swarm-address";
@@ -40,72 +70,61 @@ pub(super) struct SwarmMember {
     node: Option<SwarmObject>,
 }
 
-impl Daemon {
-    /// Sets the address behind NAT that the swarm advertises for this host. It is the default of
-    /// `underlay.advertise`.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be stored or applied.
-    pub fn set_swarm_address(&mut self, address: Option<IpAddr>) -> io::Result<()> {
-        if address != self.cluster.swarm_address {
+impl ClusterSync {
+    pub(crate) fn set_swarm_address(
+        &mut self,
+        local: &mut LocalState,
+        address: Option<IpAddr>,
+    ) -> io::Result<()> {
+        if address != self.swarm.address {
             match address {
                 Some(address) => {
-                    write_private(&self.host.state, ADDRESS_FILE, &address.to_string())?
+                    write_private(&local.host().state, ADDRESS_FILE, &address.to_string())?
                 }
-                None => fs::remove_file(self.host.state.join(ADDRESS_FILE))?,
+                None => fs::remove_file(local.host().state.join(ADDRESS_FILE))?,
             }
-            self.cluster.swarm_address = address;
-            self.plan_again().map_err(|error| io::Error::other(error.to_string()))?;
+            self.swarm.address = address;
+            local.replan(self).map_err(|error| io::Error::other(error.to_string()))?;
         }
         Ok(())
     }
 
-    /// Notes that a swarm assigns a network's addresses. Only a network of the cluster is affected.
-    pub fn note_swarm_network(&mut self, name: String) {
-        if self.shared(&name).is_some() {
-            self.cluster.swarm_networks.insert(name);
+    pub(crate) fn note_swarm_network(&mut self, model: &Model, name: String) {
+        if self.shared.shared_network(model, &name).is_some() {
+            self.swarm.networks.insert(name);
         }
     }
 
-    pub(crate) fn swarm_address(&self) -> Option<IpAddr> {
-        self.cluster.swarm_address.filter(|_| self.host.swarm_setup)
-    }
-
-    pub(super) fn swarm_members(&self) -> Vec<SwarmMember> {
-        let members = self.cluster.known.members.iter().map(|(&host, member)| {
-            let own = member.fingerprint == self.fingerprint();
+    pub(super) fn swarm_members(&self, local: &LocalState) -> Vec<SwarmMember> {
+        let members = self.shared.view.members.iter().map(|(&host, member)| {
+            let own = member.fingerprint == local.fingerprint();
             SwarmMember {
                 host,
                 name: member.name.clone(),
                 role: member.role,
-                votes: self.cluster.known.deciding.contains(&host),
+                votes: self.shared.view.deciding.contains(&host),
                 fingerprint: member.fingerprint,
                 own,
-                alive: own || matches!(self.liveness(host), Some((Liveness::Alive, _))),
+                alive: own
+                    || matches!(self.reachability.liveness(host), Some((Liveness::Alive, _))),
                 addresses: member.underlay.iter().copied().chain([member.address.ip()]).collect(),
-                node: self.cluster.catalog.nodes.get(&host).cloned(),
+                node: self.shared.catalog.nodes.get(&host).cloned(),
             }
         });
         members.collect()
     }
 
-    pub(super) fn is_swarm_node(&self) -> bool {
-        self.swarm_members().iter().any(|member| member.own && member.node.is_some())
+    pub(super) fn is_swarm_node(&self, local: &LocalState) -> bool {
+        self.swarm_members(local).iter().any(|member| member.own && member.node.is_some())
     }
 
     /// Whether a swarm has assigned an endpoint's addresses, so that the cluster does not allocate them.
     /// A task may start before its service is in the catalog, and a restart forgets the plug-in's reports.
     pub(super) fn is_addressed_by_swarm(&self, endpoint: &config::Port) -> bool {
-        let mut services = self.cluster.catalog.services_in(&endpoint.network);
+        let mut services = self.shared.catalog.services_in(&endpoint.network);
         endpoint.device.is_an_engines()
             && !endpoint.takes_more()
-            && (self.cluster.swarm_networks.contains(&endpoint.network)
+            && (self.swarm.networks.contains(&endpoint.network)
                 || services.any(|one| one.swarm.is_some()))
     }
-}
-
-/// The stored address. The node set-up reports it again, so an unreadable file is ignored.
-pub(crate) fn load_address(state: &Path) -> Option<IpAddr> {
-    fs::read_to_string(state.join(ADDRESS_FILE)).ok()?.parse().ok()
 }

@@ -8,14 +8,14 @@ use std::net::IpAddr;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::records::Item;
 use config::service::{Backend, BackendTarget, State};
-use model::store::{DataKey, Edit};
+use model::store::DataKey;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Daemon, Error};
-
-/// The table of the announcements, whose keys are the names of endpoints.
-pub(crate) const TASK_TABLE: &str = "@tasks";
+use super::ClusterSync;
+use crate::Error;
+use crate::reconcile::records::TASK_TABLE;
+use crate::reconcile::{ClusterHooks, LocalState};
 
 /// A container of a swarm service on this host.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -64,54 +64,53 @@ pub(super) struct AnnouncedTasks {
     covered: HashSet<(u32, IpAddr)>,
 }
 
-impl Daemon {
-    /// Replaces this host's announcements. Tasks without an endpoint on this host are ignored.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Store`].
-    pub fn announce_tasks(&mut self, tasks: Vec<SwarmTask>) -> Result<(), Error> {
-        let endpoints = &self.switch.inventory.model().endpoints;
-        let services = self.cluster.catalog.services.values();
+impl ClusterSync {
+    pub(crate) fn announce_tasks(
+        &mut self,
+        local: &mut LocalState,
+        tasks: Vec<SwarmTask>,
+    ) -> Result<(), Error> {
+        let endpoints = &local.model().endpoints;
+        let services = self.shared.catalog.services.values();
         let newest = services.map(|one| one.definition.revision).max().unwrap_or_default();
         let record = |SwarmTask { endpoint: key, service, state }| {
             let endpoint = endpoints.get(&key).filter(|_| service.len() <= MAX_ID_BYTES)?;
             let (network, address) = (endpoint.spec.network.clone(), endpoint.addresses.first()?);
             let id = DataKey { network, table: TASK_TABLE.to_owned(), key };
-            let earlier = self.data.own.get(&id).and_then(|text| serde_json::from_str(text).ok());
+            let earlier = local
+                .plugin_data()
+                .records()
+                .get(&id)
+                .and_then(|text| serde_json::from_str(text).ok());
             let revision = earlier.map_or(newest, |earlier: Announcement| earlier.revision);
             let value = Announcement { service, address: address.addr(), state, revision };
             Some((id, serde_json::to_string(&value).ok()))
         };
-        let own = &self.data.own;
-        let old = own.keys().filter(|id| id.table == TASK_TABLE).map(|id| (id.clone(), None));
+        let records = local.plugin_data().records();
+        let old = records.keys().filter(|id| id.table == TASK_TABLE).map(|id| (id.clone(), None));
         let mut changes: BTreeMap<_, _> = old.collect();
         changes.extend(tasks.into_iter().filter_map(record));
-        changes.retain(|id, value| own.get(id) != value.as_ref());
+        changes.retain(|id, value| records.get(id) != value.as_ref());
         if changes.is_empty() {
             return Ok(());
         }
-        let edits = changes.iter().map(|(id, value)| Edit::Data(id.clone(), value.clone()));
-        self.write(&[], edits.collect())?;
-        for (id, value) in changes {
-            match value {
-                Some(value) => _ = self.data.own.insert(id, value),
-                None => _ = self.data.own.remove(&id),
-            }
-        }
-        // This host refuses the clients that others send to a backend which it does not have yet.
-        self.cluster.services.unsettle();
-        self.follow_services();
-        self.tell_cluster();
+        local.edit_records(changes.into_iter().collect())?;
+        // Apply before publishing: this host refuses clients that others send to an unknown
+        // backend.
+        self.services.invalidate();
+        self.apply_services(local);
+        self.publish_records(local);
         Ok(())
     }
 
-    pub(super) fn announced_tasks(&self) -> AnnouncedTasks {
+    pub(super) fn announced_tasks(&self, local: &LocalState) -> AnnouncedTasks {
         let mut all = AnnouncedTasks::default();
         // For an address that was reused, the later announcement replaces the earlier one.
-        let mut hosts: Vec<_> = self.cluster.said.iter().collect();
-        hosts.retain(|(host, _)| !self.is_dead(**host) || self.is_unreachable(**host));
-        hosts.sort_by_key(|(host, _)| !self.is_unreachable(**host));
+        let mut hosts: Vec<_> = self.remote_records.iter().collect();
+        hosts.retain(|(host, _)| {
+            !self.reachability.is_dead(**host) || self.reachability.is_in_grace(**host)
+        });
+        hosts.sort_by_key(|(host, _)| !self.reachability.is_in_grace(**host));
         for (_, records) in hosts {
             for record in records.data(TASK_TABLE) {
                 all.insert(record.vni, &BASE64_STANDARD.decode(&record.value).unwrap_or_default());
@@ -123,13 +122,14 @@ impl Daemon {
                 }
             }
         }
-        let model = self.switch.inventory.model();
+        let model = local.model();
         let vni = |network: &str| Some(model.networks.get(network)?.vni?.to_u32());
-        let own = || self.data.own.iter().filter(|(id, _)| id.table == TASK_TABLE);
-        for (id, value) in own() {
+        let local_tasks =
+            || local.plugin_data().records().iter().filter(|(id, _)| id.table == TASK_TABLE);
+        for (id, value) in local_tasks() {
             vni(&id.network).into_iter().for_each(|vni| all.insert(vni, value.as_bytes()));
         }
-        if own().next().is_some() {
+        if local_tasks().next().is_some() {
             for endpoint in model.endpoints.values() {
                 let Some(vni) = vni(&endpoint.spec.network) else { continue };
                 all.covered.extend(endpoint.addresses.iter().map(|net| (vni, net.addr())));
@@ -147,7 +147,8 @@ impl AnnouncedTasks {
     pub(super) fn backends(
         &self,
         vni: u32,
-        (service, revision): (&str, u64),
+        service: &str,
+        revision: u64,
         listed: Vec<Backend>,
     ) -> Vec<Backend> {
         let serves =
@@ -165,7 +166,8 @@ impl AnnouncedTasks {
             BackendTarget::Endpoint(_) => true,
         };
         let listed = listed.into_iter().filter(is_confirmed);
-        let mut all: BTreeMap<_, _> = listed.map(|one| (one.place.clone(), one)).collect();
+        let mut all: BTreeMap<_, _> =
+            listed.map(|backend| (backend.place.clone(), backend)).collect();
         let addresses = self.addresses.get(&(vni, service.to_owned())).into_iter().flatten();
         let tasks = addresses.filter_map(|address| self.tasks.get(&(vni, *address)));
         for task in tasks.filter(|task| serves(task)) {

@@ -14,6 +14,12 @@ use serde_json::json;
 use crate::Kind;
 use crate::testing::TestDaemon;
 
+impl super::ClusterSync {
+    pub(crate) fn set_view_for_test(&mut self, view: View) {
+        self.shared.view = view;
+    }
+}
+
 /// An underlay that waits for its device, a network over it, and an endpoint.
 pub(super) const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.1\"\n\
                    [[network]]\nname = \"far\"\ndriver = \"overlay\"\nvni = 5000\n\
@@ -21,7 +27,7 @@ pub(super) const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.
                    [[port]]\nnetwork = \"far\"\nname = \"own\"\nkind = \"memory\"\n\
                    address = \"10.9.0.9/24\"\n";
 
-/// Hosts of a cluster, of which this heddle is the first.
+/// A view with these members. The local host is host 1.
 fn view(world: &TestDaemon, hosts: &[u8]) -> ClusterEvent {
     let member = |&number: &u8| {
         let address = IpAddr::from([192, 0, 2, number]);
@@ -39,7 +45,7 @@ fn view(world: &TestDaemon, hosts: &[u8]) -> ClusterEvent {
     ClusterEvent::Cluster(View { members: hosts.iter().map(member).collect(), ..View::default() })
 }
 
-/// The same, with networks that managers have made.
+/// Adds cluster networks to a view.
 fn with_networks(view: ClusterEvent, networks: &[(&str, u32, &str)]) -> ClusterEvent {
     let ClusterEvent::Cluster(view) = view else { panic!("{view:?}") };
     let network = |&(name, vni, subnet): &(&str, u32, &str)| NetworkDefinition {
@@ -51,31 +57,31 @@ fn with_networks(view: ClusterEvent, networks: &[(&str, u32, &str)]) -> ClusterE
     ClusterEvent::Cluster(View { networks: networks.iter().map(network).collect(), ..view })
 }
 
-/// That a host has these endpoints, and no others.
-fn said(host: u64, records: Vec<EndpointRecord>) -> ClusterEvent {
+/// An event that replaces a host's records by these endpoints.
+fn records_event(host: u64, records: Vec<EndpointRecord>) -> ClusterEvent {
     ClusterEvent::Said(
         HostId(host),
         RemoteRecords { records: records.into_iter().collect(), ..RemoteRecords::default() },
     )
 }
 
-/// An endpoint of each name, at this address.
+/// One endpoint record for each name and last address octet.
 fn records(vni: u32, endpoints: &[(&str, u8)]) -> Vec<EndpointRecord> {
-    let record = |&(name, at): &(&str, u8)| EndpointRecord {
+    let record = |&(name, last_octet): &(&str, u8)| EndpointRecord {
         vni,
         name: name.to_owned(),
         aliases: vec![format!("also-{name}")],
-        addresses: vec![format!("10.9.0.{at}/24").parse().unwrap()],
-        mac: format!("02:42:0a:09:00:{at:02x}"),
+        addresses: vec![format!("10.9.0.{last_octet}/24").parse().unwrap()],
+        mac: format!("02:42:0a:09:00:{last_octet:02x}"),
     };
     endpoints.iter().map(record).collect()
 }
 
-/// Who is where: names, peers and addresses.
+/// The name, peer and address of each remote.
 fn remotes(world: &TestDaemon) -> Vec<String> {
     let model = world.daemon.switch().inventory.model();
-    let told = |remote: &model::Remote| format!("{} {}", remote.spec, remote.addresses[0]);
-    let mut all: Vec<_> = model.remotes.values().map(|remote| told(remote)).collect();
+    let describe = |remote: &model::Remote| format!("{} {}", remote.spec, remote.addresses[0]);
+    let mut all: Vec<_> = model.remotes.values().map(|remote| describe(remote)).collect();
     all.sort();
     all
 }
@@ -85,24 +91,24 @@ fn peers(world: &TestDaemon) -> Vec<String> {
 }
 
 #[test]
-fn hosts_are_peers_and_their_endpoints_remotes() {
+fn members_become_peers_and_their_endpoints_remotes() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2, 3]);
-    // They may be heard before it is known who they are.
-    world.daemon.follow_cluster([said(2, records(5000, &[("web", 20), ("db", 21)]))]);
+    // Records may arrive before the view that has their host.
+    world.daemon.follow_cluster([records_event(2, records(5000, &[("web", 20), ("db", 21)]))]);
     assert!(remotes(&world).is_empty());
     world.daemon.follow_cluster([all]);
     assert_eq!(peers(&world), ["host-2", "host-3"]);
     let refused = world.daemon.remove(Kind::Peer, "host-2").unwrap_err().to_string();
     assert!(refused.contains("`heddle cluster rm`"), "{refused}");
-    world.daemon.follow_cluster([said(3, records(5000, &[("web", 30), ("own", 9)]))]);
+    world.daemon.follow_cluster([records_event(3, records(5000, &[("web", 30), ("own", 9)]))]);
     let three = [
         "`db` on `host-2` 10.9.0.21/24",
         "`web` on `host-2` 10.9.0.20/24",
         "`web` on `host-3` 10.9.0.30/24",
     ];
-    assert_eq!(remotes(&world), three, "but for one whose address this host has");
-    world.daemon.follow_cluster([said(2, records(5000, &[("web", 22)]))]);
+    assert_eq!(remotes(&world), three, "a remote with a local address is rejected");
+    world.daemon.follow_cluster([records_event(2, records(5000, &[("web", 22)]))]);
     assert_eq!(remotes(&world), ["`web` on `host-2` 10.9.0.22/24", three[2]]);
 
     let next = world.after_crash(FAR).unwrap();
@@ -118,10 +124,10 @@ fn hosts_are_peers_and_their_endpoints_remotes() {
 }
 
 #[test]
-fn a_host_that_has_moved_is_the_same_peer() {
+fn member_with_new_address_keeps_its_peer_and_remotes() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2]);
-    world.daemon.follow_cluster([all, said(2, records(5000, &[("web", 20)]))]);
+    world.daemon.follow_cluster([all, records_event(2, records(5000, &[("web", 20)]))]);
     let ClusterEvent::Cluster(mut moved) = view(&world, &[1, 2]) else { panic!("no view") };
     let member = moved.members.get_mut(&HostId(2)).unwrap();
     member.underlay = vec![[192, 0, 2, 67].into()];
@@ -132,13 +138,14 @@ fn a_host_that_has_moved_is_the_same_peer() {
 }
 
 #[test]
-fn hosts_may_have_swapped_their_addresses() {
+fn members_can_swap_underlay_addresses() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2, 3]);
-    world.daemon.follow_cluster([all, said(2, records(5000, &[("web", 20)]))]);
+    world.daemon.follow_cluster([all, records_event(2, records(5000, &[("web", 20)]))]);
     let ClusterEvent::Cluster(mut moved) = view(&world, &[1, 2, 3]) else { panic!("no view") };
-    for (host, at) in [(2, 3), (3, 2)] {
-        moved.members.get_mut(&HostId(host)).unwrap().underlay = vec![[192, 0, 2, at].into()];
+    for (host, last_octet) in [(2, 3), (3, 2)] {
+        moved.members.get_mut(&HostId(host)).unwrap().underlay =
+            vec![[192, 0, 2, last_octet].into()];
     }
     world.daemon.follow_cluster([ClusterEvent::Cluster(moved)]);
     let peers = world.daemon.switch().inventory.model().peers.values();
@@ -147,13 +154,13 @@ fn hosts_may_have_swapped_their_addresses() {
 }
 
 #[test]
-fn a_dead_host_stays_so_for_the_next_heddle_until_it_answers() {
+fn dead_host_stays_dead_across_hot_restart_until_it_is_alive() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2]);
-    world.daemon.follow_cluster([all, said(2, records(5000, &[("web", 20)]))]);
+    world.daemon.follow_cluster([all, records_event(2, records(5000, &[("web", 20)]))]);
     world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), Liveness::Dead)]);
-    let mut next = world.successor(FAR);
-    next.daemon.follow_again();
+    let mut next = world.after_hot_restart(FAR);
+    next.daemon.cluster.resync(&mut next.daemon.local);
     for (liveness, count) in [(Liveness::Suspect, 0), (Liveness::Alive, 1)] {
         next.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), liveness)]);
         assert_eq!(remotes(&next).len(), count);
@@ -161,8 +168,8 @@ fn a_dead_host_stays_so_for_the_next_heddle_until_it_answers() {
 }
 
 #[test]
-fn others_are_told_where_this_host_listens() {
-    let introduced = |cluster: &str, advertise: &str| {
+fn node_info_has_listen_and_advertised_addresses() {
+    let node_addresses = |cluster: &str, advertise: &str| {
         let underlay = format!("[underlay]\n{advertise}");
         let world =
             TestDaemon::new(&format!("{cluster}\n{}", FAR.replace("[underlay]", &underlay)));
@@ -171,36 +178,43 @@ fn others_are_told_where_this_host_listens() {
         [listen.to_string(), address.to_string(), underlay[0].to_string()]
     };
     let (own, nat) = ("192.0.2.1", "198.51.100.7");
-    let standard = |ip: &str| format!("{ip}:7946");
-    assert_eq!(introduced("", ""), [standard(own), standard(own), own.to_owned()]);
+    let with_default_port = |ip: &str| format!("{ip}:7946");
+    assert_eq!(
+        node_addresses("", ""),
+        [with_default_port(own), with_default_port(own), own.to_owned()]
+    );
     let advertise = format!("advertise = \"{nat}\"");
-    assert_eq!(introduced("", &advertise), [standard(own), standard(nat), nat.to_owned()]);
+    assert_eq!(
+        node_addresses("", &advertise),
+        [with_default_port(own), with_default_port(nat), nat.to_owned()]
+    );
     let port = "[cluster]\nlisten = \"192.0.2.1:7000\"";
     let with_port = [format!("{own}:7000"), format!("{nat}:7000"), nat.to_owned()];
-    assert_eq!(introduced(port, &advertise), with_port);
-    let apart = "[cluster]\nlisten = \"203.0.113.5\"";
-    let apart_from_it = [standard("203.0.113.5"), standard("203.0.113.5"), nat.to_owned()];
-    assert_eq!(introduced(apart, &advertise), apart_from_it);
+    assert_eq!(node_addresses(port, &advertise), with_port);
+    let separate_listen = "[cluster]\nlisten = \"203.0.113.5\"";
+    let with_separate_listen =
+        [with_default_port("203.0.113.5"), with_default_port("203.0.113.5"), nat.to_owned()];
+    assert_eq!(node_addresses(separate_listen, &advertise), with_separate_listen);
 }
 
 #[test]
-fn an_endpoint_that_moves_is_where_it_came_to() {
+fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2, 3]);
     world.daemon.follow_cluster([all]);
-    let say = |world: &mut TestDaemon, host, endpoints: &[(&str, u8)]| {
-        world.daemon.follow_cluster([said(host, records(5000, endpoints))]);
+    let advertise = |world: &mut TestDaemon, host, endpoints: &[(&str, u8)]| {
+        world.daemon.follow_cluster([records_event(host, records(5000, endpoints))]);
     };
-    say(&mut world, 2, &[("web", 20)]);
-    say(&mut world, 3, &[("web", 20), ("db", 21)]);
+    advertise(&mut world, 2, &[("web", 20)]);
+    advertise(&mut world, 3, &[("web", 20), ("db", 21)]);
     assert_eq!(remotes(&world)[1], "`web` on `host-2` 10.9.0.20/24");
-    say(&mut world, 2, &[]);
+    advertise(&mut world, 2, &[]);
     assert_eq!(remotes(&world)[1], "`web` on `host-3` 10.9.0.20/24");
     let here = json!({
         "network": "far", "name": "here", "kind": "memory", "address": "10.9.0.30/24",
     });
     world.daemon.create(Kind::Endpoint, here).unwrap();
-    say(&mut world, 2, &[("here", 30)]);
+    advertise(&mut world, 2, &[("here", 30)]);
     assert_eq!(remotes(&world).len(), 2);
     world.daemon.remove(Kind::Endpoint, "here").unwrap();
     world.daemon.fit_in();
@@ -208,7 +222,7 @@ fn an_endpoint_that_moves_is_where_it_came_to() {
 }
 
 #[test]
-fn a_network_goes_with_what_the_cluster_has_in_it() {
+fn removing_a_network_removes_its_cluster_remotes() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2]);
     world.daemon.follow_cluster([all]);
@@ -217,10 +231,10 @@ fn a_network_goes_with_what_the_cluster_has_in_it() {
     });
     world.daemon.create(Kind::Network, network).unwrap();
     let both = [records(5000, &[("web", 20)]), records(6000, &[("db", 21)])].concat();
-    world.daemon.follow_cluster([said(2, both)]);
+    world.daemon.follow_cluster([records_event(2, both)]);
     assert_eq!(remotes(&world).len(), 2);
-    let on_it = json!({ "network": "db", "name": "on-it", "kind": "memory" });
-    world.daemon.create(Kind::Endpoint, on_it).unwrap();
+    let endpoint = json!({ "network": "db", "name": "on-it", "kind": "memory" });
+    world.daemon.create(Kind::Endpoint, endpoint).unwrap();
     let in_use = world.daemon.remove(Kind::Network, "db").unwrap_err().to_string();
     assert!(in_use.contains("(on-it)") && remotes(&world).len() == 2, "{in_use}");
     world.daemon.remove(Kind::Endpoint, "on-it").unwrap();
@@ -235,7 +249,7 @@ fn a_network_goes_with_what_the_cluster_has_in_it() {
 }
 
 #[test]
-fn a_network_of_the_cluster_is_there_for_the_first_endpoint_on_it() {
+fn cluster_network_is_created_locally_for_its_first_endpoint() {
     let mut world = TestDaemon::new(FAR);
     let networks = [("db", 7000, "10.8.0.0/24")];
     let all = with_networks(view(&world, &[1, 2]), &networks);
@@ -261,7 +275,7 @@ fn a_network_of_the_cluster_is_there_for_the_first_endpoint_on_it() {
             .map(|network| (network.vni.unwrap().to_u32(), network.spec.internal))
     };
     assert_eq!(network(&world), Some((7000, true)));
-    world.daemon.follow_cluster([said(2, records(7000, &[("web", 20)]))]);
+    world.daemon.follow_cluster([records_event(2, records(7000, &[("web", 20)]))]);
     assert_eq!(remotes(&world), ["`web` on `host-2` 10.9.0.20/24"; 0], "it is in no subnet");
     let none = view(&world, &[1, 2]);
     world.daemon.follow_cluster([none]);
@@ -275,38 +289,38 @@ fn a_network_of_the_cluster_is_there_for_the_first_endpoint_on_it() {
 }
 
 #[test]
-fn a_network_of_the_file_takes_the_number_that_the_cluster_gives_it() {
+fn file_network_without_vni_takes_the_cluster_assigned_vni() {
     let open = FAR.replace("vni = 5000\n", "");
     let mut world = TestDaemon::new(&open);
-    let number = |world: &TestDaemon| world.daemon.switch().inventory.model().networks["far"].vni;
-    assert_eq!(number(&world).unwrap().to_u32(), 4096);
+    let vni = |world: &TestDaemon| world.daemon.switch().inventory.model().networks["far"].vni;
+    assert_eq!(vni(&world).unwrap().to_u32(), 4096);
     let all = with_networks(view(&world, &[1, 2]), &[("far", 7000, "10.9.0.0/24")]);
     world.daemon.follow_cluster([all]);
-    assert_eq!(number(&world).unwrap().to_u32(), 7000);
-    world.daemon.follow_cluster([said(2, records(7000, &[("web", 20)]))]);
+    assert_eq!(vni(&world).unwrap().to_u32(), 7000);
+    world.daemon.follow_cluster([records_event(2, records(7000, &[("web", 20)]))]);
     assert_eq!(remotes(&world), ["`web` on `host-2` 10.9.0.20/24"]);
     world.configure(FAR);
     world.daemon.reload().unwrap();
-    assert_eq!(number(&world).unwrap().to_u32(), 5000, "the file says so");
+    assert_eq!(vni(&world).unwrap().to_u32(), 5000, "the file's VNI wins");
 }
 
 #[test]
-fn nothing_is_sent_to_a_dead_host_until_it_is_back() {
+fn dead_host_remotes_are_removed_until_it_returns() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2, 3]);
     world.daemon.follow_cluster([all]);
-    world.daemon.follow_cluster([said(2, records(5000, &[("web", 20)]))]);
-    world.daemon.follow_cluster([said(3, records(5000, &[("db", 21), ("web", 20)]))]);
+    world.daemon.follow_cluster([records_event(2, records(5000, &[("web", 20)]))]);
+    world.daemon.follow_cluster([records_event(3, records(5000, &[("db", 21), ("web", 20)]))]);
     let before = ["`db` on `host-3` 10.9.0.21/24", "`web` on `host-2` 10.9.0.20/24"];
-    let mut turn = |liveness| {
+    let mut set_liveness = |liveness| {
         world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), liveness)]);
         assert_eq!(peers(&world), ["host-2", "host-3"]);
         remotes(&world)
     };
-    assert_eq!(turn(Liveness::Suspect), before);
-    assert_eq!(turn(Liveness::Dead), [before[0], "`web` on `host-3` 10.9.0.20/24"]);
-    // Its endpoint runs elsewhere by now, until that host says something else.
-    assert_eq!(turn(Liveness::Alive).len(), 2);
+    assert_eq!(set_liveness(Liveness::Suspect), before);
+    assert_eq!(set_liveness(Liveness::Dead), [before[0], "`web` on `host-3` 10.9.0.20/24"]);
+    // The moved endpoint stays on its new host until that host withdraws it.
+    assert_eq!(set_liveness(Liveness::Alive).len(), 2);
     world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Dead)]);
     assert_eq!(remotes(&world), [before[1]]);
     world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive)]);
@@ -314,34 +328,40 @@ fn nothing_is_sent_to_a_dead_host_until_it_is_back() {
 }
 
 #[test]
-fn an_endpoint_is_unreached_only_if_it_is_still_there_and_its_host_alive() {
+fn probe_counts_as_unanswered_only_for_existing_endpoint_on_live_host() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2, 3, 4]);
-    let of =
-        |host: u8| said(host.into(), records(5000, &[("web", 10 * host), ("db", 10 * host + 1)]));
+    let of = |host: u8| {
+        records_event(host.into(), records(5000, &[("web", 10 * host), ("db", 10 * host + 1)]))
+    };
     world.daemon.follow_cluster([all, of(2), of(3), of(4)]);
-    world
-        .daemon
-        .follow_cluster([said(2, Vec::new()), ClusterEvent::Liveness(HostId(3), Liveness::Dead)]);
-    let begun = Instant::now();
-    let tries =
+    world.daemon.follow_cluster([
+        records_event(2, Vec::new()),
+        ClusterEvent::Liveness(HostId(3), Liveness::Dead),
+    ]);
+    let started = Instant::now();
+    let attempts =
         std::iter::from_fn(|| world.daemon.next_greeting().inspect(|due| world.daemon.greet(*due)));
-    let tries: Vec<_> = tries.take(100).map(|due| due.saturating_duration_since(begun)).collect();
-    assert!(tries.len() < 40 && tries[tries.len() - 1] < Duration::from_secs(13), "{tries:?}");
+    let attempts: Vec<_> =
+        attempts.take(100).map(|due| due.saturating_duration_since(started)).collect();
+    assert!(
+        attempts.len() < 40 && attempts[attempts.len() - 1] < Duration::from_secs(13),
+        "{attempts:?}"
+    );
     assert_eq!(
         (world.daemon.unreached_in_cluster(), world.daemon.delays_of_cluster().count()),
         (1, 0)
     );
     world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive)]);
-    assert_eq!(world.daemon.next_greeting(), None, "what comes back is not new");
+    assert_eq!(world.daemon.next_greeting(), None, "a returning host's endpoints are not probed");
 }
 
-/// As after an upgrade, when a host's networks are heard of one after the other.
+/// After an upgrade, a host's networks are synchronised one after the other.
 #[test]
-fn what_is_known_of_a_network_counts_until_it_is_heard_again() {
+fn records_of_an_awaited_network_stay_until_it_is_synchronised() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2]);
-    world.daemon.follow_cluster([all, said(2, records(5000, &[("web", 20)]))]);
+    world.daemon.follow_cluster([all, records_event(2, records(5000, &[("web", 20)]))]);
     for (awaited, left) in [([5000].into(), 1), ([6000].into(), 0)] {
         world.daemon.follow_cluster([ClusterEvent::Said(
             HostId(2),
@@ -349,19 +369,20 @@ fn what_is_known_of_a_network_counts_until_it_is_heard_again() {
         )]);
         assert_eq!(remotes(&world).len(), left);
     }
-    assert!(world.daemon.cluster.said.is_empty());
+    assert!(world.daemon.cluster.remote_records.is_empty());
 }
 
 #[test]
-fn what_a_host_says_while_it_is_no_peer_counts_when_it_is_again() {
+fn records_of_a_rejected_peer_apply_once_it_is_accepted() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2, 3]);
     world.daemon.follow_cluster([all]);
     let ClusterEvent::Cluster(mut moved) = view(&world, &[1, 2, 3]) else { panic!("no view") };
     moved.members.get_mut(&HostId(2)).unwrap().underlay = vec![[192, 0, 2, 3].into()];
-    world
-        .daemon
-        .follow_cluster([ClusterEvent::Cluster(moved), said(2, records(5000, &[("web", 20)]))]);
+    world.daemon.follow_cluster([
+        ClusterEvent::Cluster(moved),
+        records_event(2, records(5000, &[("web", 20)])),
+    ]);
     assert!(remotes(&world).is_empty());
     let back = view(&world, &[1, 2, 3]);
     world.daemon.follow_cluster([back]);
@@ -369,7 +390,7 @@ fn what_a_host_says_while_it_is_no_peer_counts_when_it_is_again() {
 }
 
 #[test]
-fn an_address_that_another_host_has_is_given_up() {
+fn yielded_address_is_replaced_by_a_stable_new_one() {
     let mut world = TestDaemon::new(FAR);
     let chosen = json!({ "network": "far", "name": "x", "kind": "memory" });
     world.daemon.create(Kind::Endpoint, chosen).unwrap();
@@ -378,17 +399,17 @@ fn an_address_that_another_host_has_is_given_up() {
         model.endpoints[name].addresses[0].addr()
     };
     let (x, own) = (address(&world, "x"), address(&world, "own"));
-    world.daemon.switch.inventory.yield_address("far", x);
-    world.daemon.plan_again().unwrap();
+    world.daemon.switch_mut().inventory.yield_address("far", x);
+    world.daemon.local.replan(&mut world.daemon.cluster).unwrap();
     let next = address(&world, "x");
     assert_ne!(next, x);
     assert_eq!(address(&world, "own"), own);
-    world.daemon.plan_again().unwrap();
+    world.daemon.local.replan(&mut world.daemon.cluster).unwrap();
     assert_eq!(address(&world, "x"), next);
 }
 
 #[test]
-fn a_network_of_this_host_is_not_the_clusters_because_of_its_name() {
+fn local_network_with_a_cluster_network_name_stays_local() {
     let mut world = TestDaemon::new(FAR);
     let bridge = json!({ "name": "db", "driver": "bridge", "subnets": ["10.8.0.0/24"] });
     world.daemon.create(Kind::Network, bridge).unwrap();
@@ -398,8 +419,8 @@ fn a_network_of_this_host_is_not_the_clusters_because_of_its_name() {
     );
     world.daemon.follow_cluster([all]);
     for network in ["db", "far"] {
-        let on_it = json!({ "network": network, "name": "x", "kind": "memory" });
-        assert_eq!(world.daemon.needs(Kind::Endpoint, &on_it), None);
+        let endpoint = json!({ "network": network, "name": "x", "kind": "memory" });
+        assert_eq!(world.daemon.needs(Kind::Endpoint, &endpoint), None);
         assert_eq!(world.daemon.give_up(network).unwrap(), None);
     }
     let none = view(&world, &[1, 2]);
@@ -413,8 +434,8 @@ fn a_network_of_this_host_is_not_the_clusters_because_of_its_name() {
 }
 
 #[test]
-fn many_endpoints_come_and_go_at_once() {
-    const MANY: u16 = 3_000;
+fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
+    const ENDPOINTS: u16 = 3_000;
     let wide = FAR.replace("10.9.0.0/24", "10.9.0.0/16").replace("10.9.0.9/24", "10.9.0.9");
     let mut world = TestDaemon::new(&wide);
     let all = view(&world, &[1, 2, 3]);
@@ -429,30 +450,31 @@ fn many_endpoints_come_and_go_at_once() {
             mac: format!("02:42:0a:{host:02x}:{high:02x}:{low:02x}"),
         }
     };
-    // The first numbers are those of the network, the gateway, and an endpoint of this host.
-    let records = |host, many: u16| said(host, (2..many).map(|n| endpoint(host, n)).collect());
-    let begun = Instant::now();
-    world.daemon.follow_cluster([all, records(2, MANY), records(3, MANY)]);
-    println!("figure: {} endpoints of other hosts in {:.2?}", 2 * MANY, begun.elapsed());
+    // The lowest addresses belong to the network, the gateway and a local endpoint.
+    let records =
+        |host, many: u16| records_event(host, (2..many).map(|n| endpoint(host, n)).collect());
+    let started = Instant::now();
+    world.daemon.follow_cluster([all, records(2, ENDPOINTS), records(3, ENDPOINTS)]);
+    println!("figure: {} endpoints of other hosts in {:.2?}", 2 * ENDPOINTS, started.elapsed());
     let count = |world: &TestDaemon| world.daemon.switch().inventory.model().remotes.len();
-    let each = usize::from(MANY) - 2;
+    let each = usize::from(ENDPOINTS) - 2;
     assert_eq!(count(&world), 2 * each - 1, "this host has the address of one");
-    let has = |world: &TestDaemon, name: &str| {
-        world.daemon.cluster.unfit.contains_key(&(HostId(2), name.to_owned()))
+    let is_rejected = |world: &TestDaemon, name: &str| {
+        world.daemon.cluster.rejected_endpoints.contains_key(&(HostId(2), name.to_owned()))
     };
-    assert!(has(&world, "web-9") && world.daemon.cluster.unfit.len() == 1);
+    assert!(is_rejected(&world, "web-9") && world.daemon.cluster.rejected_endpoints.len() == 1);
     world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Dead)]);
     assert_eq!(count(&world), each - 1);
     world
         .daemon
         .follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive), records(2, 9)]);
     assert_eq!(count(&world), each + 7);
-    let time = |world: &mut TestDaemon, news: ClusterEvent| {
-        let begun = Instant::now();
-        world.daemon.follow_cluster([news]);
-        begun.elapsed()
+    let time = |world: &mut TestDaemon, event: ClusterEvent| {
+        let started = Instant::now();
+        world.daemon.follow_cluster([event]);
+        started.elapsed()
     };
-    let whole = time(&mut world, records(2, 200));
+    let bulk_time = time(&mut world, records(2, 200));
     assert_eq!(count(&world), each + 198 - 1);
     // The fastest of several: on a busy machine, preemption can lengthen any of them.
     let removal = |_| {
@@ -461,40 +483,40 @@ fn many_endpoints_come_and_go_at_once() {
     };
     let one = (0..5).map(removal).min().unwrap();
     assert_eq!(count(&world), each + 197 - 1);
-    println!("figure: many changes take {whole:.2?}, and one alone {one:.2?}");
-    assert!(one < whole / 4, "one alone is no matter of the whole");
-    // It does not fit beside this host's own, which only a plan finds out.
-    assert!(has(&world, "web-9") && world.daemon.cluster.unfit.len() == 1);
+    println!("figure: many changes take {bulk_time:.2?}, and one alone {one:.2?}");
+    assert!(one < bulk_time / 4, "a single change must not need a full plan");
+    // Only planning detects the conflict with the local endpoint.
+    assert!(is_rejected(&world, "web-9") && world.daemon.cluster.rejected_endpoints.len() == 1);
 }
 
 #[test]
-fn who_has_an_address_keeps_it_when_many_come() {
+fn applied_remotes_keep_their_addresses_in_a_bulk_update() {
     let mut world = TestDaemon::new(FAR);
     let all = view(&world, &[1, 2, 3]);
     let names: Vec<String> = (0..30).map(|number| format!("web-{number}")).collect();
     let many = |count| -> Vec<(&str, u8)> {
-        names.iter().zip(20..).take(count).map(|(name, at)| (&**name, at)).collect()
+        names.iter().zip(20..).take(count).map(|(name, last_octet)| (&**name, last_octet)).collect()
     };
     let on = |world: &TestDaemon, host: &str| {
         remotes(world).iter().filter(|remote| remote.contains(host)).count()
     };
-    world.daemon.follow_cluster([all, said(2, records(5000, &many(20)))]);
+    world.daemon.follow_cluster([all, records_event(2, records(5000, &many(20)))]);
     world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), Liveness::Dead)]);
-    world.daemon.follow_cluster([said(3, records(5000, &many(20)))]);
+    world.daemon.follow_cluster([records_event(3, records(5000, &many(20)))]);
     world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), Liveness::Alive)]);
     assert_eq!((on(&world, "host-2"), on(&world, "host-3")), (0, 20));
-    world.daemon.follow_cluster([said(3, records(5000, &many(21)))]);
+    world.daemon.follow_cluster([records_event(3, records(5000, &many(21)))]);
     assert_eq!((on(&world, "host-2"), on(&world, "host-3")), (0, 21));
 }
 
 #[test]
-fn a_host_that_is_no_peer_costs_nothing() {
+fn rejected_peer_is_not_retried_without_a_change() {
     let mut world =
         TestDaemon::new(&format!("{FAR}[[peer]]\nname = \"old\"\naddress = \"192.0.2.2\"\n"));
     let all = view(&world, &[1, 2, 3]);
-    world.daemon.follow_cluster([all, said(2, records(5000, &[("web-1", 20)]))]);
-    assert_eq!(world.daemon.cluster.missing.len(), 1);
-    assert!(remotes(&world).is_empty() && world.daemon.cluster.unfit.is_empty());
+    world.daemon.follow_cluster([all, records_event(2, records(5000, &[("web-1", 20)]))]);
+    assert_eq!(world.daemon.cluster.rejected_peers.len(), 1);
+    assert!(remotes(&world).is_empty() && world.daemon.cluster.rejected_endpoints.is_empty());
     world.daemon.fit_in();
-    assert!(!world.daemon.cluster.is_stale, "nothing is tried again before something changes");
+    assert!(!world.daemon.cluster.should_retry, "nothing is tried again before something changes");
 }

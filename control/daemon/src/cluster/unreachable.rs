@@ -4,92 +4,141 @@
 //! A host that has just been declared dead, or that has not been heard since this host started from
 //! its cache, is kept for a grace period. One that stays suspect is kept for as long as that lasts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use cluster::HostId;
+use cluster::raft::view::View;
 use cluster::records::{EndpointRecord, Item};
+use cluster::{HostId, Liveness};
 use config::service::BackendTarget;
-use model::Avoidance;
+use model::{Avoidance, Model};
 
-use super::Cluster;
-use crate::Daemon;
+use super::ClusterSync;
+use crate::kind::network_with_vni;
+use crate::reconcile::LocalState;
 
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// A host is avoided when it has been suspect for this long. Most suspicions are refuted sooner.
 pub(super) const SUSPICION_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a host is in its grace period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Silence {
+pub(super) enum GraceReason {
     Dead,
-    /// Its records come from the cache.
+    /// The host's records come from the cache.
     Unconfirmed,
 }
 
-impl Daemon {
-    pub(super) fn is_unreachable(&self, host: HostId) -> bool {
-        self.cluster.unreachable.contains_key(&host)
+/// The liveness and the grace periods of other members, each with its start time.
+#[derive(Debug, Default)]
+pub(super) struct Reachability {
+    liveness: BTreeMap<HostId, (Liveness, Instant)>,
+    grace_periods: BTreeMap<HostId, (GraceReason, Instant)>,
+    /// Excludes hosts that were never alive: only their UDP probes may be blocked.
+    suspect_since: BTreeMap<HostId, Instant>,
+}
+
+impl Reachability {
+    pub(super) fn liveness(&self, host: HostId) -> Option<(Liveness, Instant)> {
+        self.liveness.get(&host).copied()
     }
 
-    pub(super) fn begin_grace(&mut self, host: HostId, silence: Silence) {
-        self.cluster.unreachable.entry(host).or_insert((silence, Instant::now()));
-        self.cluster.services.unsettle();
+    pub(super) fn is_dead(&self, host: HostId) -> bool {
+        matches!(self.liveness(host), Some((Liveness::Dead, _)))
     }
 
-    /// Ends a host's grace period, if that has this cause.
-    pub(super) fn end_grace(&mut self, host: HostId, silence: Silence) {
-        if self.cluster.unreachable.get(&host).is_some_and(|(cause, _)| *cause == silence) {
-            self.cluster.unreachable.remove(&host);
-            self.cluster.services.unsettle();
-            self.heed_anew(vec![host]);
-        }
+    pub(super) fn is_in_grace(&self, host: HostId) -> bool {
+        self.grace_periods.contains_key(&host)
     }
 
-    /// Ends the grace periods that are over. Of cached records, only the services remain.
-    pub(super) fn expire_grace(&mut self, now: Instant) {
-        let is_over = |since: &Instant| now.saturating_duration_since(*since) >= GRACE_PERIOD;
-        let over = self.cluster.unreachable.iter().filter(|(_, (_, since))| is_over(since));
-        for (host, silence) in over.map(|(host, (why, _))| (*host, *why)).collect::<Vec<_>>() {
-            self.end_grace(host, silence);
-            if silence == Silence::Unconfirmed {
-                let cached = self.cluster.said.get(&host).into_iter().flat_map(|all| all.iter());
-                let services = cached.filter(|item| matches!(item, Item::Service(_))).cloned();
-                self.hear(host, services.collect(), &BTreeSet::new());
+    pub(super) fn set_liveness(&mut self, host: HostId, liveness: Liveness) {
+        let now = Instant::now();
+        match (self.liveness.insert(host, (liveness, now)), liveness) {
+            (Some((Liveness::Alive, _)), Liveness::Suspect) => {
+                _ = self.suspect_since.insert(host, now)
             }
+            (_, Liveness::Suspect) => {}
+            _ => _ = self.suspect_since.remove(&host),
         }
     }
 
-    /// Whether an endpoint of another host is to be a remote, as far as the host's liveness decides.
-    pub(super) fn is_reachable(&self, host: HostId, endpoint: &EndpointRecord) -> bool {
-        if !self.is_unreachable(host) {
-            return !self.is_dead(host);
-        }
-        let is_it = |target: &BackendTarget| match target {
-            BackendTarget::Endpoint(name) => *name == endpoint.name,
-            BackendTarget::Address(ip, _) => endpoint.addresses.iter().any(|net| net.addr() == *ip),
-        };
-        let (model, network) = (self.switch.inventory.model(), self.numbered(endpoint.vni));
-        let services = network.into_iter().flat_map(|network| model.services_of(network.id));
-        !self.is_dead(host) || services.flat_map(|service| service.targets()).any(is_it)
+    pub(super) fn retain_members(&mut self, view: &View) {
+        self.liveness.retain(|host, _| view.members.contains_key(host));
+        self.suspect_since.retain(|host, _| view.members.contains_key(host));
+        self.grace_periods.retain(|host, _| view.members.contains_key(host) && view.is_near(*host));
     }
 
     /// Backends on a dead host get no new connections. Those on a suspect host, and those from the
     /// cache, get some only if no other backend can.
-    pub(super) fn avoid_unreachable(&mut self, now: Instant) {
-        let Cluster { suspected, unreachable, known, .. } = &self.cluster;
-        let is_lasting = |since: Instant| now.saturating_duration_since(since) >= SUSPICION_DELAY;
-        let suspected = suspected.iter().filter(|(_, since)| is_lasting(**since));
+    fn hosts_to_avoid(&self, now: Instant) -> impl Iterator<Item = (HostId, Avoidance)> {
+        let is_lasting = move |since| now.saturating_duration_since(since) >= SUSPICION_DELAY;
+        let suspect = self.suspect_since.iter().filter(move |(_, since)| is_lasting(**since));
         // A dead host's remotes outlast its grace period by one plan.
-        let dead = known.members.keys().filter(|host| self.is_dead(**host));
-        let hosts = suspected.map(|(host, _)| host).chain(unreachable.keys()).chain(dead);
-        let peers = hosts.filter_map(|host| {
-            let when = if self.is_dead(*host) { Avoidance::Always } else { Avoidance::IfPossible };
-            Some((known.members.get(host)?.name.clone(), when))
-        });
-        let Some(plan) = self.switch.inventory.avoid(peers.collect()) else { return };
-        let done = self.switch.carry_out(plan);
-        if let Err(error) = self.followed(done) {
+        let dead = self.liveness.keys().filter(|host| self.is_dead(**host));
+        let hosts = suspect.map(|(host, _)| host).chain(self.grace_periods.keys()).chain(dead);
+        hosts.map(|&host| {
+            (host, if self.is_dead(host) { Avoidance::Always } else { Avoidance::IfPossible })
+        })
+    }
+}
+
+impl ClusterSync {
+    pub(super) fn begin_grace(&mut self, host: HostId, reason: GraceReason) {
+        self.reachability.grace_periods.entry(host).or_insert((reason, Instant::now()));
+        self.services.invalidate();
+    }
+
+    /// Ends a host's grace period, if it began for `reason`.
+    pub(super) fn end_grace(&mut self, local: &LocalState, host: HostId, reason: GraceReason) {
+        let periods = &mut self.reachability.grace_periods;
+        if periods.get(&host).is_some_and(|(cause, _)| *cause == reason) {
+            periods.remove(&host);
+            self.services.invalidate();
+            self.requeue_endpoints(local, vec![host]);
+        }
+    }
+
+    /// Ends the grace periods that are over. Of cached records, only the services remain.
+    pub(super) fn expire_grace(&mut self, local: &LocalState, now: Instant) {
+        let mut expired = self.reachability.grace_periods.clone();
+        expired.retain(|_, (_, since)| now.saturating_duration_since(*since) >= GRACE_PERIOD);
+        for (host, (reason, _)) in expired {
+            self.end_grace(local, host, reason);
+            if reason == GraceReason::Unconfirmed {
+                let cached = self.remote_records.get(&host).into_iter().flat_map(|all| all.iter());
+                let services = cached.filter(|item| matches!(item, Item::Service(_))).cloned();
+                self.store_records(host, services.collect(), &BTreeSet::new());
+            }
+        }
+    }
+
+    /// Whether an endpoint gets a remote. A dead host's do only if they are backends, and only
+    /// during its grace period.
+    pub(super) fn is_reachable(
+        &self,
+        model: &Model,
+        host: HostId,
+        endpoint: &EndpointRecord,
+    ) -> bool {
+        if !self.reachability.is_in_grace(host) {
+            return !self.reachability.is_dead(host);
+        }
+        let is_endpoint = |target: &BackendTarget| match target {
+            BackendTarget::Endpoint(name) => *name == endpoint.name,
+            BackendTarget::Address(ip, _) => endpoint.addresses.iter().any(|net| net.addr() == *ip),
+        };
+        let network = network_with_vni(model, endpoint.vni);
+        let services = network.into_iter().flat_map(|network| model.services_of(network.id));
+        !self.reachability.is_dead(host)
+            || services.flat_map(|service| service.targets()).any(is_endpoint)
+    }
+
+    pub(super) fn avoid_unreachable(&mut self, local: &mut LocalState, now: Instant) {
+        let members = &self.shared.view.members;
+        let hosts = self.reachability.hosts_to_avoid(now);
+        let peers = hosts.filter_map(|(host, when)| Some((members.get(&host)?.name.clone(), when)));
+        let Some(plan) = local.switch_mut().inventory.avoid(peers.collect()) else { return };
+        let result = local.switch_mut().carry_out(plan);
+        if let Err(error) = local.exit_on_error(result) {
             tracing::error!(%error, "cannot avoid the backends of unreachable hosts");
         }
     }

@@ -30,28 +30,23 @@ const MAX_MESSAGE_BYTES: u64 = 1 << 30;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum HandoffMessage {
-    /// It is there, and has read its configuration.
-    Here {
-        /// Its version.
-        version: String,
-        /// Its process.
-        pid: u32,
-    },
-    /// It could begin.
+    /// The new process has loaded its configuration.
+    #[serde(rename = "here")]
+    Hello { version: String, pid: u32 },
+    /// The new process has imported the state, and its workers are paused.
     Ready {
-        /// What it has to begin anew, a sentence each.
-        anew: Vec<String>,
+        /// One message for each piece of state that was reinitialized instead.
+        #[serde(rename = "anew")]
+        reinitialized: Vec<String>,
     },
-    /// It has begun.
-    Forwards {
-        /// Nanoseconds in which nobody did.
-        pause_ns: u64,
-    },
-    /// It can't.
-    Refuses(String),
+    /// The new process forwards packets, after a pause of this length.
+    #[serde(rename = "forwards")]
+    Forwarding { pause_ns: u64 },
+    /// The new process cannot take over, for this reason.
+    #[serde(rename = "refuses")]
+    Refused(String),
 }
 
-/// One end of the socket.
 #[derive(Debug)]
 pub(super) struct HandoffChannel(UnixStream);
 
@@ -60,23 +55,22 @@ impl HandoffChannel {
         Self(stream)
     }
 
-    /// Waits no longer than that for anything.
-    pub(super) fn set_patience(&self, patience: Duration) -> io::Result<()> {
-        self.0.set_read_timeout(Some(patience))?;
-        self.0.set_write_timeout(Some(patience))
+    pub(super) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.0.set_read_timeout(Some(timeout))?;
+        self.0.set_write_timeout(Some(timeout))
     }
 
-    /// Sends bytes, and copies of descriptors with them.
+    /// Sends a message, with duplicates of the file descriptors.
     pub(super) fn send(&mut self, bytes: &[u8], files: &FdList) -> io::Result<()> {
         let files: Vec<BorrowedFd<'_>> = files.iter().collect();
-        let head = [bytes.len() as u64, files.len() as u64].map(u64::to_le_bytes);
-        self.0.write_all(head.as_flattened())?;
-        for some in files.chunks(MAX_FDS_PER_MESSAGE) {
+        let header = [bytes.len() as u64, files.len() as u64].map(u64::to_le_bytes);
+        self.0.write_all(header.as_flattened())?;
+        for chunk in files.chunks(MAX_FDS_PER_MESSAGE) {
             let mut space =
                 [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
             let mut control = SendAncillaryBuffer::new(&mut space);
-            control.push(SendAncillaryMessage::ScmRights(some));
-            // At least one byte has to go with them.
+            control.push(SendAncillaryMessage::ScmRights(chunk));
+            // `SCM_RIGHTS` needs at least one byte of data.
             retry_on_intr(|| {
                 sendmsg(&self.0, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)
             })?;
@@ -84,11 +78,11 @@ impl HandoffChannel {
         self.0.write_all(bytes)
     }
 
-    /// Receives what was sent at once. The bytes may be secret.
+    /// Receives one message. The bytes may be key material.
     pub(super) fn receive(&mut self) -> io::Result<(Zeroizing<Vec<u8>>, FdList)> {
-        let mut head = [0; 16];
-        self.0.read_exact(&mut head)?;
-        let (words, _) = head.as_chunks();
+        let mut header = [0; 16];
+        self.0.read_exact(&mut header)?;
+        let (words, _) = header.as_chunks();
         let [length, count] = [0, 1].map(|at| u64::from_le_bytes(words[at]));
         if length > MAX_MESSAGE_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
@@ -103,8 +97,8 @@ impl HandoffChannel {
             let vectors = &mut [IoSliceMut::new(&mut byte)];
             retry_on_intr(|| recvmsg(&self.0, vectors, &mut control, RecvFlags::CMSG_CLOEXEC))?;
             for message in control.drain() {
-                if let RecvAncillaryMessage::ScmRights(some) = message {
-                    files.extend(some);
+                if let RecvAncillaryMessage::ScmRights(chunk) = message {
+                    files.extend(chunk);
                 }
             }
             if files.len() == before {
@@ -116,68 +110,67 @@ impl HandoffChannel {
         Ok((bytes, files.into_iter().collect()))
     }
 
-    pub(super) fn say(&mut self, word: &HandoffMessage) -> io::Result<()> {
-        self.send(&serde_json::to_vec(word)?, &FdList::default())
+    pub(super) fn send_message(&mut self, message: &HandoffMessage) -> io::Result<()> {
+        self.send(&serde_json::to_vec(message)?, &FdList::default())
     }
 
-    pub(super) fn hear(&mut self) -> Result<HandoffMessage, Error> {
+    pub(super) fn receive_message(&mut self) -> Result<HandoffMessage, Error> {
         let (bytes, _) = self.receive()?;
         serde_json::from_slice(&bytes).map_err(|_| Error::Confused)
     }
 
-    /// Waits until nobody has the other end any more, and the process that has made the line has let go of all that it
-    /// had. Answers whether that is so.
-    pub(super) fn wait_for_end(&mut self) -> bool {
+    /// Waits for the peer to close the socket and exit, which releases all its resources. Returns
+    /// false on a timeout.
+    pub(super) fn wait_for_exit(&mut self) -> bool {
         // A read with a timeout is interrupted even by an ignored SIGCHLD; `read_exact` tries again.
         if !self.0.read_exact(&mut [0]).is_err_and(|end| end.kind() == io::ErrorKind::UnexpectedEof)
         {
             return false;
         }
-        // Its files are closed one by one, and then it has ended.
-        let process = self.maker().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        let patience = self.0.read_timeout().ok().flatten();
-        let patience = patience.and_then(|patience| Timespec::try_from(patience).ok());
+        // An exiting process closes its files one by one, so end of file is not enough.
+        let process = self.peer_pid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+        let timeout = self.0.read_timeout().ok().flatten();
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         process.is_none_or(|process| {
-            retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], patience.as_ref()))
+            retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], timeout.as_ref()))
                 == Ok(1)
         })
     }
 
-    /// Ends the process that has made the line, and waits until it has ended.
-    pub(super) fn end_other(&mut self) {
-        if let Some(maker) = self.maker() {
-            // One that has ended meanwhile needs nothing more.
-            let _ = kill_process(maker, Signal::KILL);
-            self.wait_for_end();
+    /// Kills the process that created the socket pair, and waits for its exit.
+    pub(super) fn kill_peer(&mut self) {
+        if let Some(peer_pid) = self.peer_pid() {
+            // An error means that the process has already exited.
+            let _ = kill_process(peer_pid, Signal::KILL);
+            self.wait_for_exit();
         }
     }
 
-    /// The process that has made the line, if that is another one.
-    fn maker(&self) -> Option<Pid> {
-        let maker = socket_peercred(&self.0).ok()?;
-        (maker.pid != getpid()).then_some(maker.pid)
+    /// The process that created the socket pair, unless that is this process.
+    fn peer_pid(&self) -> Option<Pid> {
+        let peer_pid = socket_peercred(&self.0).ok()?;
+        (peer_pid.pid != getpid()).then_some(peer_pid.pid)
     }
 }
 
-/// How far each security association is, and when the workers began to rest.
-pub(super) fn write_progress(started: Duration, progress: &[Vec<u64>]) -> Vec<u8> {
+/// Encodes the time at which the workers paused, and the sequence number state of each SA.
+pub(super) fn encode_sa_counters(started: Duration, sa_counters: &[Vec<u64>]) -> Vec<u8> {
     let started = u64::try_from(started.as_nanos()).unwrap_or(u64::MAX);
-    let each = progress.iter().flat_map(|one| [one.len() as u64].into_iter().chain(one.clone()));
+    let each = sa_counters.iter().flat_map(|one| [one.len() as u64].into_iter().chain(one.clone()));
     [started].into_iter().chain(each).flat_map(u64::to_le_bytes).collect()
 }
 
-/// The same, read again.
-pub(super) fn read_progress(bytes: &[u8]) -> Option<(Duration, Vec<Vec<u64>>)> {
+pub(super) fn decode_sa_counters(bytes: &[u8]) -> Option<(Duration, Vec<Vec<u64>>)> {
     let (words, rest) = bytes.as_chunks();
-    let words: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
+    let words: Vec<u64> = words.iter().map(|message| u64::from_le_bytes(*message)).collect();
     let (started, mut words) = words.split_first().filter(|_| rest.is_empty())?;
-    let mut progress = Vec::new();
+    let mut sa_counters = Vec::new();
     while let Some((length, more)) = words.split_first() {
         let (one, more) = more.split_at_checked(usize::try_from(*length).ok()?)?;
-        progress.push(one.to_vec());
+        sa_counters.push(one.to_vec());
         words = more;
     }
-    Some((Duration::from_nanos(*started), progress))
+    Some((Duration::from_nanos(*started), sa_counters))
 }
 
 #[cfg(test)]
@@ -190,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_and_many_descriptors_cross() {
+    fn channel_carries_large_message_with_hundreds_of_descriptors() {
         let (one, other) = UnixStream::pair().unwrap();
         let [mut one, mut other] = [one, other].map(HandoffChannel::new);
         let directory = tempfile::tempdir().unwrap();
@@ -205,24 +198,24 @@ mod tests {
         let bytes = sent.clone();
         let sending = thread::spawn(move || {
             one.send(&bytes, &files).unwrap();
-            one.say(&HandoffMessage::Refuses("no".to_owned())).unwrap();
+            one.send_message(&HandoffMessage::Refused("no".to_owned())).unwrap();
         });
         let (received, files) = other.receive().unwrap();
         assert!(*received == sent && inodes(&files) == expected);
-        assert!(matches!(other.hear(), Ok(HandoffMessage::Refuses(why)) if why == "no"));
+        assert!(matches!(other.receive_message(), Ok(HandoffMessage::Refused(why)) if why == "no"));
         sending.join().unwrap();
-        assert!(other.wait_for_end());
-        assert!(matches!(other.hear(), Err(Error::Broken(_))));
+        assert!(other.wait_for_exit());
+        assert!(matches!(other.receive_message(), Err(Error::Broken(_))));
     }
 
     #[test]
-    fn progress_is_read_as_it_was_written() {
-        let progress = vec![vec![1, 2], vec![], vec![u64::MAX; 20]];
+    fn sa_counters_round_trip_and_truncation_is_rejected() {
+        let sa_counters = vec![vec![1, 2], vec![], vec![u64::MAX; 20]];
         let started = Duration::from_nanos(67);
-        let bytes = write_progress(started, &progress);
-        assert_eq!(read_progress(&bytes), Some((started, progress)));
+        let bytes = encode_sa_counters(started, &sa_counters);
+        assert_eq!(decode_sa_counters(&bytes), Some((started, sa_counters)));
         for end in [0, 7, 15, 17, bytes.len() - 8] {
-            assert_eq!(read_progress(&bytes[..end]), None, "{end}");
+            assert_eq!(decode_sa_counters(&bytes[..end]), None, "{end}");
         }
     }
 }

@@ -3,162 +3,116 @@
 
 use std::collections::HashMap;
 use std::iter;
-use std::path::Path;
 
 use base::descriptors::FdList;
-use cluster::ClusterEvent;
 use cluster::raft::view::View;
 use cluster::state::gossip_keys::GossipKeyring;
-use keys::{Batch, Command, Direction, Identity, PeerId};
-use switch::plane::remove_forgotten;
+use keys::{Batch, Command, Direction, Identity};
 use switch::sa::end::SaEnd;
 use switch::sa::handoff::HandoffSa;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use crate::hot_restart::{self, FixedSettings, HandoffState};
-use crate::keys::KeyExchange;
-use crate::{Daemon, Error};
+use crate::Error;
+use crate::cluster::ClusterSync;
+use crate::handoff::{FixedSettings, HandoffState};
+use crate::keys::keying_spec;
+use crate::reconcile::LocalState;
 
-impl Daemon {
-    /// All that the next heddle needs but the sockets at which this one is asked, with copies of descriptors, and the ends of security associations whose progress
-    /// it gets last. What one process alone can have open is closed, until [`stay`](Self::stay).
-    ///
-    /// # Errors
-    ///
-    /// [`enum@hot_restart::Error`]. The caller must then call `stay` as well.
-    pub fn bequeath(
-        &mut self,
-        agreements: &mut UnboundedReceiver<Batch>,
+/// Moves state out of, or into, the two owners that a hot restart affects.
+pub(crate) struct StateTransfer<'a> {
+    local: &'a mut LocalState,
+    cluster: &'a mut ClusterSync,
+}
+
+impl<'a> StateTransfer<'a> {
+    pub(crate) fn new(local: &'a mut LocalState, cluster: &'a mut ClusterSync) -> Self {
+        Self { local, cluster }
+    }
+
+    pub(crate) fn export(
+        self,
+        sa_batches: &mut UnboundedReceiver<Batch>,
         files: &mut FdList,
-    ) -> Result<(HandoffState, Vec<SaEnd>), hot_restart::Error> {
-        let keys = self.keys.save();
-        // What was agreed on before counts, and nothing else comes.
-        let agreed = iter::from_fn(|| agreements.try_recv().ok()).collect();
-        self.agree(agreed).map_err(Error::Switch)?;
-        self.cluster.pause();
-        self.store.close();
-        let switch = &self.switch;
-        let associations = switch.ways().ends().map(|(peer, is_given, sa, end)| {
+    ) -> Result<(HandoffState, Vec<SaEnd>), super::Error> {
+        let Self { local, cluster } = self;
+        let keys = local.keys_mut().stop();
+        // The key exchange has stopped, so these are its last SAs.
+        let queued = iter::from_fn(|| sa_batches.try_recv().ok()).collect();
+        local.switch_mut().agree(queued).map_err(Error::Switch)?;
+        cluster.stop_thread();
+        local.close_store();
+        let switch = local.switch();
+        let associations = switch.ways().ends().map(|(peer, is_static, sa, end)| {
             let first_iv = if let SaEnd::Outbound(end) = &end { end.first_iv() } else { 0 };
-            (HandoffSa::of(peer, is_given, first_iv, end.direction(), sa), end)
+            (HandoffSa::of(peer, is_static, first_iv, end.direction(), sa), end)
         });
-        let (associations, ends) = associations.unzip();
-        let plane = switch.plane.bequeath(&switch.ports, switch.cores(), files)?;
-        let estate = HandoffState {
-            settings: Some(FixedSettings::of(&self.host)),
-            register: Some(switch.inventory.register()),
-            plane: Some(plane),
+        let (associations, sa_ends) = associations.unzip();
+        let (remote_records, services) = cluster.export_records(local);
+        let state = HandoffState {
+            settings: Some(FixedSettings::from_host(local.host())),
+            ids: Some(switch.inventory.register()),
+            plane: Some(switch.plane.bequeath(&switch.ports, switch.cores(), files)?),
             keys,
             associations,
             mtus: switch.ways().mtus().iter().map(|(peer, mtu)| (peer.0, *mtu)).collect(),
             failing: switch.failing(),
-            known: Some(View { ring: GossipKeyring::default(), ..self.known_of_cluster().clone() }),
-            said: self.heard(),
-            services: self.cluster.services_of_others(),
+            view: Some(View { ring: GossipKeyring::default(), ..cluster.shared().view().clone() }),
+            remote_records,
+            services,
             ..HandoffState::default()
         };
-        Ok((estate, ends))
+        Ok((state, sa_ends))
     }
 
-    /// Goes on after all, where nobody has taken over.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`start`](Self::start) for keys and cluster.
-    pub fn stay(&mut self) -> Result<(), Error> {
-        let identity = Identity::open(&self.host.state)?;
-        let saved = self.keys.saved();
-        self.keys = KeyExchange::start(&identity, self.switch.cores().len(), saved)?;
-        self.follow_sharing();
-        let (thread, news, known) = cluster::Thread::start(identity, self.host.state.clone())?;
-        self.cluster.resume(thread, news);
-        // Managers say again what is new, but nobody that this host has been taken out of its cluster meanwhile.
-        let known = known.map(|_| self.known_of_cluster().clone());
-        self.follow_cluster([ClusterEvent::Cluster(known.unwrap_or_default())]);
-        self.introduce();
-        self.switch.renew_way_out();
+    pub(crate) fn roll_back(self) -> Result<(), Error> {
+        let Self { local, cluster } = self;
+        let (identity, workers) =
+            (Identity::open(&local.host().state)?, local.switch().cores().len());
+        local.keys_mut().restart(&identity, workers)?;
+        local.update_key_peers();
+        cluster.restart_thread(local, identity)?;
+        local.switch_mut().renew_way_out();
         Ok(())
     }
 
-    /// Begins with what another heddle leaves, which goes on meanwhile: the workers rest. Answers the ends of its
-    /// security associations, in their order: none seals before it is told how far the other one has come.
-    ///
-    /// # Errors
-    ///
-    /// As [`start`](Self::start).
-    pub fn succeed(
-        path: &Path,
-        mut estate: HandoffState,
-        files: &mut FdList,
-    ) -> Result<(Self, Vec<Option<SaEnd>>), Error> {
-        let associations = std::mem::take(&mut estate.associations);
-        let mut daemon = Self::begin(path, estate, &associations, files)?;
-        daemon.agree(daemon.inherited(&associations)).map_err(Error::Switch)?;
-        let ends = daemon.ends_of(&associations);
+    /// Installs the old process's SAs. Returns this process's end of each one that has the same key.
+    pub(crate) fn import_sas(self, sas: &[HandoffSa]) -> Result<Vec<Option<SaEnd>>, Error> {
+        // Only peers that still share an encrypted network keep their negotiated SAs.
+        let peers = keying_spec(self.local.config(), self.local.switch()).peers;
+        let batches = peers.into_iter().map(|peer| {
+            let negotiated = sas.iter().filter(|sa| sa.peer == peer.id.port.0 && !sa.is_given);
+            Batch::inherited(peer.id, negotiated.filter_map(install_command).collect())
+        });
+        self.local.switch_mut().agree(batches.collect()).map_err(Error::Switch)?;
+
+        let installed = self.local.switch().ways().ends().map(|(peer, is_static, sa, end)| {
+            ((peer.0, is_static, end.direction(), sa.spi), (sa, end))
+        });
+        let installed: HashMap<_, _> = installed.collect();
+        let matching_end = |old: &HandoffSa| {
+            let sa = old.sa()?;
+            let (new, end) = installed.get(&(old.peer, old.is_given, old.direction(), sa.spi))?;
+            (new.material.bytes() == sa.material.bytes()).then(|| end.clone())
+        };
+        let ends: Vec<_> = sas.iter().map(matching_end).collect();
         for end in ends.iter().flatten().filter(|end| end.direction() == Direction::Outbound) {
-            // It has the numbers of the other one's, and no count yet.
+            // The SA must not encrypt until it has the old process's sequence number.
             let _ = end.give_away();
         }
-        Ok((daemon, ends))
+        Ok(ends)
     }
 
-    /// Takes up what the heddle before had for itself, and removes what nobody wants any more: the one that counts is this
-    /// one now, and the other one has ended.
-    ///
-    /// # Errors
-    ///
-    /// The first thing that did not go; the rest is done.
-    pub fn settle_in(&mut self) -> Result<(), Error> {
-        let stored = self.store.release();
-        let settled = self.switch.settle_in();
-        self.clear_stale(&self.switch.inventory.model().clone());
-        self.sweep();
-        self.followed(settled)?;
-        self.follow_again();
-        Ok(stored?)
+    pub(crate) fn finish(self) -> Result<(), Error> {
+        let store_result = self.local.finish_takeover()?;
+        self.cluster.resync(self.local);
+        store_result
     }
+}
 
-    /// Removes what earlier runs have left in heddle's own namespaces and nobody wants any more.
-    pub(crate) fn sweep(&mut self) {
-        let endpoints = &self.switch.inventory.model().endpoints;
-        let is_known = |name: &str| endpoints.contains_key(name);
-        if let Err(error) = remove_forgotten(self.switch.instance(), is_known) {
-            tracing::warn!(%error, "cannot remove stale devices of an earlier run");
-        }
-        if let Err(error) = self.switch.plane.backstage_mut().sweep() {
-            tracing::warn!(%error, "cannot clean up heddle's private network namespace");
-        }
-    }
-
-    /// What the heddle before has agreed on with those who still share an encrypted network with this host.
-    fn inherited(&self, associations: &[HandoffSa]) -> Vec<Batch> {
-        let batches = self.sharing().map(|peer: PeerId| {
-            let own = associations.iter().filter(|one| one.peer == peer.port.0 && !one.is_given);
-            let commands = own.filter_map(|association| {
-                let sa = association.sa()?;
-                Some(match association.direction() {
-                    Direction::Inbound => Command::InstallInbound(sa),
-                    Direction::Outbound => Command::InstallOutbound(sa),
-                })
-            });
-            Batch::inherited(peer, commands.collect())
-        });
-        batches.collect()
-    }
-
-    /// The own end of each association that the heddle before has had, where it is made of the same secret.
-    fn ends_of(&self, associations: &[HandoffSa]) -> Vec<Option<SaEnd>> {
-        let own = self.switch.ways().ends();
-        let own = own.map(|(peer, is_given, sa, end)| {
-            ((peer.0, is_given, end.direction(), sa.spi), (sa, end))
-        });
-        let own: HashMap<_, _> = own.collect();
-        let end = |association: &HandoffSa| {
-            let sa = association.sa()?;
-            let HandoffSa { peer, is_given, .. } = *association;
-            let (found, end) = own.get(&(peer, is_given, association.direction(), sa.spi))?;
-            (found.material.bytes() == sa.material.bytes()).then(|| end.clone())
-        };
-        associations.iter().map(end).collect()
-    }
+fn install_command(inherited: &HandoffSa) -> Option<Command> {
+    let sa = inherited.sa()?;
+    Some(match inherited.direction() {
+        Direction::Inbound => Command::InstallInbound(sa),
+        Direction::Outbound => Command::InstallOutbound(sa),
+    })
 }

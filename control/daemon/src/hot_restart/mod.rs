@@ -5,14 +5,14 @@
 //!
 //! ```text
 //! old process                                  new process
-//!                   ◀───────────────────────   Here: configuration loaded
+//!                   ◀───────────────────────   Hello: configuration loaded
 //! releases exclusive resources: state file,
 //! key exchange and cluster threads
 //!     handoff state ───────────────────────▶   starts from it, with workers paused
 //!                   ◀───────────────────────   Ready, and what was reinitialized
 //! workers finish their batches and pause
 //!     SA sequence numbers ─────────────────▶   workers start
-//!                   ◀───────────────────────   Forwards
+//!                   ◀───────────────────────   Forwarding
 //!     port counters ───────────────────────▶
 //! responds to the API request and exits        acquires the exclusive resources
 //! ```
@@ -21,7 +21,7 @@
 //! shared-memory tables are passed on. Port and segment IDs are preserved, because the tables
 //! contain them.
 //!
-//! On any failure before *Forwards*, the old process kills the new one and resumes. It also resumes
+//! On any failure before *Forwarding*, the old process kills the new one and resumes. It also resumes
 //! if the new one exits right afterwards. Until then the new process modifies nothing shared: no
 //! device, no row of a shared table, and no file except updates from the cluster's managers.
 //!
@@ -36,7 +36,7 @@
 //! the new process may have used.
 
 mod channel;
-pub(crate) mod daemon_state;
+mod daemon_state;
 mod new_process;
 mod old_process;
 
@@ -54,18 +54,19 @@ use tokio::sync::oneshot;
 
 pub use crate::handoff::{FixedSettings, HandoffRecords, HandoffState};
 
+pub(crate) use daemon_state::StateTransfer;
 pub use new_process::{OldProcess, TakenOver};
 pub use old_process::hand_over;
 
-/// The version of the conversation: it is raised when the meaning of what is said changes.
+/// The hot restart protocol version. It increases when the meaning of a message changes.
 pub const PROTOCOL: u32 = 1;
 
 /// A request for a hot restart, with the channel for its result.
 #[derive(Debug)]
 pub struct UpgradeRequest {
-    /// The program; without one it is the file that this one was started from, which may be another by now.
+    /// The new executable. Default: the file now at the path that this process was started from.
     pub binary: Option<PathBuf>,
-    /// Where that is said.
+    /// The channel for the result.
     pub answer: oneshot::Sender<Result<Report, Error>>,
 }
 
@@ -84,51 +85,51 @@ pub struct Report {
     pub anew: Vec<String>,
 }
 
-/// Why the running heddle goes on.
+/// The reason that a hot restart failed. The old process keeps running.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// There is no such program, or it can't be run.
+    /// The new executable cannot be started.
     #[error("cannot start {}: {source}", path.display())]
     Start {
-        /// The program.
+        /// The executable's path.
         path: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// It says why not.
+    /// The new process refused, for this reason.
     #[error("the new process refused to take over: {0}")]
     Refused(String),
-    /// It ended without a word.
+    /// The new process exited without a message.
     #[error("the new process exited before it took over ({0}): see the log")]
     Ended(ExitStatus),
-    /// It has not answered in time.
+    /// The new process timed out.
     #[error("the new process did not respond within {0:?}")]
     Silent(Duration),
-    /// It is not the program that was started, but one that this has started.
+    /// The new heddle is a child of the started program, not that program itself.
     #[error(
         "the new heddle (pid {0}) is a child of the program that was started: the wrapper must \
          `exec` it"
     )]
     Indirect(u32),
-    /// It says something else than is expected.
+    /// A message was malformed or out of order.
     #[error("unexpected message in the hot restart protocol")]
     Confused,
-    /// The conversation broke off.
+    /// The socket between the processes failed.
     #[error("the connection between the old and the new process failed: {0}")]
     Broken(#[from] io::Error),
-    /// Ports and tables can't be left to it.
+    /// Ports and tables cannot be exported.
     #[error(transparent)]
     Legacy(#[from] PlaneHandoffError),
-    /// A worker is gone.
+    /// A worker thread has exited.
     #[error(transparent)]
     Worker(#[from] WorkerError),
-    /// The daemon can't do its part.
+    /// The daemon cannot export or import its state.
     #[error(transparent)]
     Daemon(Box<crate::Error>),
-    /// Nobody has left anything.
+    /// Standard input is not a socket to an old process.
     #[error("`--take-over` is internal to a hot restart: use `heddle upgrade`")]
     Alone,
-    /// The running heddle speaks another version.
+    /// The old process uses another protocol version.
     #[error(
         "the running heddle uses hot restart protocol version {0}, and this one version \
          {PROTOCOL}: stop it, then start this one"

@@ -12,7 +12,7 @@ use config::Config;
 use switch::plane::{Plane, monotonic};
 use switch::sa::end::SaEnd;
 
-use super::channel::{HandoffChannel, HandoffMessage, read_progress};
+use super::channel::{HandoffChannel, HandoffMessage, decode_sa_counters};
 use super::{Error, HandoffState, PROTOCOL};
 use crate::Daemon;
 
@@ -27,102 +27,104 @@ pub struct OldProcess(HandoffChannel);
 
 /// The daemon after a completed hot restart, with the listening sockets that it inherited.
 pub struct TakenOver {
-    /// It forwards already.
+    /// The daemon, which is already forwarding.
     pub daemon: Daemon,
-    /// Clients may be waiting there.
+    /// The API's listening socket, which may have queued connections.
     pub api: Option<OwnedFd>,
-    /// The socket of Docker Engine, and the path that is removed with it.
+    /// The path and listening socket of the Docker plug-in.
     pub docker: Option<(PathBuf, OwnedFd)>,
 }
 
 impl OldProcess {
-    /// The one at the other end of the standard input, which speaks this version of the protocol.
+    /// Connects to the old process on standard input. `protocol` is that process's version.
     ///
     /// # Errors
     ///
-    /// [`Error::Alone`] if nobody is there, [`Error::Protocol`] if he speaks another one.
+    /// [`Error::Alone`] without an old process, [`Error::Protocol`] if the versions differ.
     pub fn meet(protocol: u32) -> Result<Self, Error> {
         let stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         stream.peer_addr().map_err(|_| Error::Alone)?;
-        let mut this = Self(HandoffChannel::new(stream));
-        this.0.set_patience(HANDOFF_TIMEOUT)?;
+        let mut old_process = Self(HandoffChannel::new(stream));
+        old_process.0.set_timeout(HANDOFF_TIMEOUT)?;
         if protocol != PROTOCOL {
             let error = Error::Protocol(protocol);
-            this.refuse(&error);
+            old_process.refuse(&error);
             return Err(error);
         }
-        Ok(this)
+        Ok(old_process)
     }
 
-    /// Takes over from it, and returns once it has ended.
+    /// Takes over from the old process, and returns after it has exited.
     ///
     /// # Errors
     ///
-    /// [`enum@Error`]; then it goes on, and this process has to end.
+    /// [`enum@Error`]. The old process then keeps running, and this one must exit.
     pub fn succeed(&mut self, path: &Path) -> Result<TakenOver, Error> {
-        // Before it does anything for this one.
+        // Validate the configuration before the old process releases anything.
         Config::load(path).map_err(crate::Error::from)?;
         let (version, pid) = (env!("CARGO_PKG_VERSION").to_owned(), std::process::id());
-        self.0.say(&HandoffMessage::Here { version, pid })?;
+        self.0.send_message(&HandoffMessage::Hello { version, pid })?;
         let (text, mut files) = self.0.receive()?;
-        let mut estate: HandoffState =
-            serde_json::from_slice(&text).map_err(|_| Error::Confused)?;
+        let mut state: HandoffState = serde_json::from_slice(&text).map_err(|_| Error::Confused)?;
         let (secrets, _) = self.0.receive()?;
-        estate.unlock(&secrets);
+        state.set_secrets(&secrets);
         drop(secrets);
-        let api = estate.api.and_then(|api| files.take(api));
-        let docker = estate.docker.take();
+        let api = state.api.and_then(|api| files.take(api));
+        let docker = state.docker.take();
         let docker = docker.and_then(|(path, docker)| Some((path, files.take(docker)?)));
-        let (mut daemon, ends) = Daemon::succeed(path, estate, &mut files)?;
-        let anew = daemon.switch().plane.anew();
-        for sentence in &anew {
-            tracing::warn!("{sentence}");
+        let (mut daemon, sa_ends) = Daemon::succeed(path, state, &mut files)?;
+        let reinitialized = daemon.switch().plane.anew();
+        for message in &reinitialized {
+            tracing::warn!("{message}");
         }
         let plane = &daemon.switch().plane;
-        let pause = plane.urgently(|| self.begin(plane, &ends, anew))??;
+        let pause = plane.urgently(|| self.start_forwarding(plane, &sa_ends, reinitialized))??;
         tracing::info!(?pause, "hot restart: taken over from the old process");
-        self.settle_in(&mut daemon);
+        self.finish(&mut daemon);
         Ok(TakenOver { daemon, api, docker })
     }
 
-    /// Has the workers go on as soon as those of the other one rest. Answers how long packets have waited.
-    fn begin(
+    /// Starts the workers as soon as the old ones have paused. Returns the length of the pause.
+    fn start_forwarding(
         &mut self,
         plane: &Plane,
-        ends: &[Option<SaEnd>],
-        anew: Vec<String>,
+        sa_ends: &[Option<SaEnd>],
+        reinitialized: Vec<String>,
     ) -> Result<Duration, Error> {
-        self.0.say(&HandoffMessage::Ready { anew })?;
-        let (progress, _) = self.0.receive()?;
-        let (started, progress) = read_progress(&progress).ok_or(Error::Confused)?;
-        for (end, progress) in ends.iter().zip(&progress) {
-            end.iter().for_each(|end| end.take_over(progress));
+        self.0.send_message(&HandoffMessage::Ready { reinitialized })?;
+        let (sa_counters, _) = self.0.receive()?;
+        let (started, sa_counters) = decode_sa_counters(&sa_counters).ok_or(Error::Confused)?;
+        for (end, sa_counters) in sa_ends.iter().zip(&sa_counters) {
+            end.iter().for_each(|end| end.take_over(sa_counters));
         }
         plane.resume()?;
         let pause = monotonic().saturating_sub(started);
         let pause_ns = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
-        // From here on there is no way back: if it does not hear this, it has ended, or ends this one.
-        let _ = self.0.say(&HandoffMessage::Forwards { pause_ns });
+        // No rollback from here: if this message is lost, the old process has exited or kills this
+        // one.
+        let _ = self.0.send_message(&HandoffMessage::Forwarding { pause_ns });
         Ok(pause)
     }
 
-    /// Says why this one does not take over, if anybody listens.
+    /// Sends the reason for not taking over, if the old process is still connected.
     pub fn refuse(&mut self, why: &dyn Display) {
         let why = why.to_string();
         let why = why.strip_prefix("error: ").unwrap_or(&why);
-        let _ = self.0.say(&HandoffMessage::Refuses(why.to_owned()));
+        let _ = self.0.send_message(&HandoffMessage::Refused(why.to_owned()));
     }
 
-    /// Takes up what the other one had for itself until it has ended.
-    fn settle_in(&mut self, daemon: &mut Daemon) {
-        let _ = self.0.set_patience(EXIT_TIMEOUT);
-        let counted = self.0.receive().ok();
-        if let Some(counted) = counted.and_then(|(text, _)| serde_json::from_slice(&text).ok()) {
-            daemon.switch_mut().count_on(&counted);
+    /// Waits for the old process to exit, then acquires its exclusive resources.
+    fn finish(&mut self, daemon: &mut Daemon) {
+        let _ = self.0.set_timeout(EXIT_TIMEOUT);
+        let port_counters = self.0.receive().ok();
+        if let Some(port_counters) =
+            port_counters.and_then(|(text, _)| serde_json::from_slice(&text).ok())
+        {
+            daemon.switch_mut().count_on(&port_counters);
         }
-        if !self.0.wait_for_end() {
+        if !self.0.wait_for_exit() {
             tracing::warn!("the old process did not exit within {EXIT_TIMEOUT:?}: killing it");
-            self.0.end_other();
+            self.0.kill_peer();
         }
         if let Err(error) = daemon.settle_in() {
             tracing::error!(%error, "cannot complete the cleanup after the hot restart");

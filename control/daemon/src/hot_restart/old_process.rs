@@ -15,7 +15,7 @@ use switch::plane::{Plane, monotonic};
 use switch::sa::end::SaEnd;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::channel::{HandoffChannel, HandoffMessage, write_progress};
+use super::channel::{HandoffChannel, HandoffMessage, encode_sa_counters};
 use super::{Error, PROTOCOL, Report};
 use crate::Daemon;
 
@@ -32,29 +32,34 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The argument that tells the new process to take over.
 const TAKE_OVER_FLAG: &str = "--take-over";
 
-/// Has another heddle take over, and answers what came of it. Whatever fails before that one forwards, this one goes on
-/// as it was; but the [agreements](Daemon::agreements) and the [news of the cluster](Daemon::news_of_cluster) come by new
-/// channels then. Changes wait meanwhile, and packets do not.
+/// Hands over to a new process. API changes wait meanwhile, but packets are forwarded. After a
+/// failure this process continues, with new channels for [`Daemon::agreements`] and
+/// [`Daemon::news_of_cluster`].
 ///
 /// # Errors
 ///
-/// [`enum@Error`] says why this one goes on.
+/// [`enum@Error`], after the rollback.
 pub fn hand_over(
     daemon: &mut Daemon,
-    agreements: &mut UnboundedReceiver<Batch>,
+    sa_batches: &mut UnboundedReceiver<Batch>,
     sockets: (BorrowedFd<'_>, Option<&Socket>),
     binary: Option<PathBuf>,
 ) -> Result<Report, Error> {
-    let began = Instant::now();
-    let mut successor = NewProcess::start(binary)?;
-    let version = successor.greeting()?;
-    tracing::info!(version, pid = successor.pid(), "hot restart: handing over to the new process");
-    let done = transfer_state(daemon, agreements, sockets, &mut successor);
-    match done {
-        Ok((anew, pause)) => {
-            let pid = successor.release();
+    let started = Instant::now();
+    let mut new_process = NewProcess::start(binary)?;
+    let version = new_process.receive_hello()?;
+    tracing::info!(
+        version,
+        pid = new_process.pid(),
+        "hot restart: handing over to the new process"
+    );
+    let (api, docker) = sockets;
+    let result = transfer_state(daemon, sa_batches, api, docker, &mut new_process);
+    match result {
+        Ok((reinitialized, pause)) => {
+            let pid = new_process.release();
             let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-            let (pause_us, took_ms) = (micros(pause), micros(began.elapsed()) / 1000);
+            let (pause_us, took_ms) = (micros(pause), micros(started.elapsed()) / 1000);
             tracing::info!(
                 version,
                 pid,
@@ -62,11 +67,11 @@ pub fn hand_over(
                 took_ms,
                 "hot restart: the new process has taken over"
             );
-            Ok(Report { version, pid, pause_us, took_ms, anew })
+            Ok(Report { version, pid, pause_us, took_ms, anew: reinitialized })
         }
         Err(error) => {
-            // It has what this one needs now.
-            drop(successor);
+            // Kill the new process first: it holds the exclusive resources.
+            drop(new_process);
             if let Err(error) = daemon.stay() {
                 tracing::error!(%error, "hot restart rollback failed: restart heddle");
             }
@@ -79,33 +84,35 @@ pub fn hand_over(
 /// forwarding was paused.
 fn transfer_state(
     daemon: &mut Daemon,
-    agreements: &mut UnboundedReceiver<Batch>,
-    (api, docker): (BorrowedFd<'_>, Option<&Socket>),
-    successor: &mut NewProcess,
+    sa_batches: &mut UnboundedReceiver<Batch>,
+    api: BorrowedFd<'_>,
+    docker: Option<&Socket>,
+    new_process: &mut NewProcess,
 ) -> Result<(Vec<String>, Duration), Error> {
     let mut files = FdList::default();
-    let (mut estate, ends) = daemon.bequeath(agreements, &mut files)?;
-    estate.api = Some(files.add(api.try_clone_to_owned()?));
+    let (mut state, sa_ends) = daemon.bequeath(sa_batches, &mut files)?;
+    state.api = Some(files.add(api.try_clone_to_owned()?));
     if let Some(docker) = docker {
-        estate.docker = Some((docker.path().to_owned(), files.add(docker.copy()?)));
+        state.docker = Some((docker.path().to_owned(), files.add(docker.copy()?)));
     }
-    successor.line.set_patience(READY_TIMEOUT)?;
-    successor.line.send(&serde_json::to_vec(&estate).map_err(io::Error::from)?, &files)?;
-    successor.line.send(&estate.secrets(), &FdList::default())?;
+    new_process.channel.set_timeout(READY_TIMEOUT)?;
+    new_process.channel.send(&serde_json::to_vec(&state).map_err(io::Error::from)?, &files)?;
+    new_process.channel.send(&state.secrets(), &FdList::default())?;
     drop(files);
-    let HandoffMessage::Ready { anew } = successor.hear(READY_TIMEOUT)? else {
+    let HandoffMessage::Ready { reinitialized } = new_process.receive_message(READY_TIMEOUT)?
+    else {
         return Err(Error::Confused);
     };
     let plane = &daemon.switch().plane;
-    let (pause, progress) = plane.urgently(|| switch_over(plane, &ends, successor))??;
-    // If it does not hear that, it has ended, or counts from zero.
-    let counted = serde_json::to_vec(&daemon.switch().counted()).map_err(io::Error::from)?;
-    let _ = successor.line.send(&counted, &FdList::default());
-    if let Some(status) = successor.ends_within(ROLLBACK_WINDOW) {
-        roll_back(plane, &ends, &progress)?;
+    let (pause, sa_counters) = plane.urgently(|| switch_over(plane, &sa_ends, new_process))??;
+    // If this message is lost, the new process has exited or counts from zero.
+    let port_counters = serde_json::to_vec(&daemon.switch().counted()).map_err(io::Error::from)?;
+    let _ = new_process.channel.send(&port_counters, &FdList::default());
+    if let Some(status) = new_process.wait_for_exit(ROLLBACK_WINDOW) {
+        roll_back(plane, &sa_ends, &sa_counters)?;
         return Err(Error::Ended(status));
     }
-    Ok((anew, pause))
+    Ok((reinitialized, pause))
 }
 
 /// The sequence number state of each security association.
@@ -115,40 +122,40 @@ type SaCounters = Vec<Vec<u64>>;
 /// it must be fast.
 fn switch_over(
     plane: &Plane,
-    ends: &[SaEnd],
-    successor: &mut NewProcess,
+    sa_ends: &[SaEnd],
+    new_process: &mut NewProcess,
 ) -> Result<(Duration, SaCounters), Error> {
     let started = monotonic();
     plane.rest()?;
-    let progress: SaCounters = ends.iter().map(SaEnd::give_away).collect();
-    match successor.begin(&write_progress(started, &progress)) {
-        Ok(pause) => Ok((pause, progress)),
+    let sa_counters: SaCounters = sa_ends.iter().map(SaEnd::give_away).collect();
+    match new_process.start_forwarding(&encode_sa_counters(started, &sa_counters)) {
+        Ok(pause) => Ok((pause, sa_counters)),
         Err(error) => {
-            // Two that seal with one key would repeat nonces.
-            successor.end();
-            roll_back(plane, ends, &progress)?;
+            // Two processes that encrypt with one key would repeat nonces.
+            new_process.kill();
+            roll_back(plane, sa_ends, &sa_counters)?;
             Err(error)
         }
     }
 }
 
 /// Resumes forwarding after the new process has exited.
-fn roll_back(plane: &Plane, ends: &[SaEnd], progress: &SaCounters) -> Result<(), Error> {
-    ends.iter().zip(progress).for_each(|(end, progress)| end.take_back(progress));
+fn roll_back(plane: &Plane, sa_ends: &[SaEnd], sa_counters: &SaCounters) -> Result<(), Error> {
+    sa_ends.iter().zip(sa_counters).for_each(|(end, sa_counters)| end.take_back(sa_counters));
     Ok(plane.resume()?)
 }
 
 /// The new process. It is killed on drop, unless it was [released](NewProcess::release).
 struct NewProcess {
     child: Child,
-    line: HandoffChannel,
+    channel: HandoffChannel,
 }
 
 impl NewProcess {
-    /// Starts a program with the arguments of this one.
+    /// Starts an executable with this process's arguments.
     fn start(binary: Option<PathBuf>) -> Result<Self, Error> {
         let path = binary.map_or_else(own_binary, Ok)?;
-        let (line, other) = UnixStream::pair()?;
+        let (channel, other) = UnixStream::pair()?;
         let mut command = Command::new(&path);
         command.args(env::args_os().skip(1).take_while(|argument| argument != TAKE_OVER_FLAG));
         command
@@ -156,53 +163,52 @@ impl NewProcess {
             .arg(PROTOCOL.to_string())
             .stdin(Stdio::from(OwnedFd::from(other)));
         let child = command.spawn().map_err(|source| Error::Start { path, source })?;
-        Ok(Self { child, line: HandoffChannel::new(line) })
+        Ok(Self { child, channel: HandoffChannel::new(channel) })
     }
 
     fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Waits until it is there, and answers its version.
-    fn greeting(&mut self) -> Result<String, Error> {
-        match self.hear(HELLO_TIMEOUT)? {
-            // Only what this process has started can it end, if it has to.
-            HandoffMessage::Here { pid, .. } if pid != self.pid() => Err(Error::Indirect(pid)),
-            HandoffMessage::Here { version, .. } => Ok(version),
+    /// Waits for the first message, and returns the new process's version.
+    fn receive_hello(&mut self) -> Result<String, Error> {
+        match self.receive_message(HELLO_TIMEOUT)? {
+            // A rollback can kill only a direct child.
+            HandoffMessage::Hello { pid, .. } if pid != self.pid() => Err(Error::Indirect(pid)),
+            HandoffMessage::Hello { version, .. } => Ok(version),
             _ => Err(Error::Confused),
         }
     }
 
-    /// What it says next.
-    fn hear(&mut self, patience: Duration) -> Result<HandoffMessage, Error> {
-        self.line.set_patience(patience)?;
-        match self.line.hear() {
-            Ok(HandoffMessage::Refuses(why)) => Err(Error::Refused(why)),
-            Err(Error::Broken(error)) => Err(self.why(error, patience)),
-            heard => heard,
+    fn receive_message(&mut self, timeout: Duration) -> Result<HandoffMessage, Error> {
+        self.channel.set_timeout(timeout)?;
+        match self.channel.receive_message() {
+            Ok(HandoffMessage::Refused(why)) => Err(Error::Refused(why)),
+            Err(Error::Broken(error)) => Err(self.diagnose(error, timeout)),
+            result => result,
         }
     }
 
-    /// Has it begin, and answers how long nobody has forwarded.
-    fn begin(&mut self, progress: &[u8]) -> Result<Duration, Error> {
-        self.line.send(progress, &FdList::default())?;
-        match self.hear(SWITCHOVER_TIMEOUT)? {
-            HandoffMessage::Forwards { pause_ns } => Ok(Duration::from_nanos(pause_ns)),
+    /// Tells the new process to start forwarding. Returns the length of the pause.
+    fn start_forwarding(&mut self, sa_counters: &[u8]) -> Result<Duration, Error> {
+        self.channel.send(sa_counters, &FdList::default())?;
+        match self.receive_message(SWITCHOVER_TIMEOUT)? {
+            HandoffMessage::Forwarding { pause_ns } => Ok(Duration::from_nanos(pause_ns)),
             _ => Err(Error::Confused),
         }
     }
 
-    /// Why nothing more comes.
-    fn why(&mut self, error: io::Error, patience: Duration) -> Error {
+    /// Classifies a socket error as a timeout, an exit of the new process, or a broken channel.
+    fn diagnose(&mut self, error: io::Error, timeout: Duration) -> Error {
         if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
-            return Error::Silent(patience);
+            return Error::Silent(timeout);
         }
-        self.ends_within(HELLO_TIMEOUT).map_or(Error::Broken(error), Error::Ended)
+        self.wait_for_exit(HELLO_TIMEOUT).map_or(Error::Broken(error), Error::Ended)
     }
 
-    /// How it has ended, if it does so within a time.
-    fn ends_within(&mut self, patience: Duration) -> Option<ExitStatus> {
-        let deadline = Instant::now() + patience;
+    /// The exit status, if the process exits within `timeout`.
+    fn wait_for_exit(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let deadline = Instant::now() + timeout;
         while Instant::now() < deadline {
             if let Ok(Some(status)) = self.child.try_wait() {
                 return Some(status);
@@ -212,14 +218,15 @@ impl NewProcess {
         None
     }
 
-    /// Ends it, and waits until it has.
-    fn end(&mut self) {
-        // Both do nothing if it has ended already.
+    /// Kills the process and reaps it.
+    fn kill(&mut self) {
+        // Both calls do nothing if it has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Lets it go on by itself. The socket stays open until this process has ended, which the other one waits for.
+    /// Lets the process continue. The socket stays open until this process exits, which the new
+    /// process waits for.
     fn release(self) -> u32 {
         let pid = self.pid();
         std::mem::forget(self);
@@ -229,11 +236,11 @@ impl NewProcess {
 
 impl Drop for NewProcess {
     fn drop(&mut self) {
-        self.end();
+        self.kill();
     }
 }
 
-/// The file that this program was started from: if it was replaced, the one that has its name now.
+/// The path that this process was started from, even if the file has been replaced.
 fn own_binary() -> Result<PathBuf, Error> {
     let path = env::current_exe()?;
     let name = path.to_string_lossy();

@@ -10,7 +10,7 @@ pub(super) fn translate(filter: &str) -> String {
     for directive in filter.split(',') {
         let (target, rest) =
             directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
-        match current(target) {
+        match current_targets(target) {
             Some((targets, submodule)) => directives.extend(
                 targets.split(' ').map(|new| (target.len(), format!("{new}{submodule}{rest}"))),
             ),
@@ -23,7 +23,7 @@ pub(super) fn translate(filter: &str) -> String {
 }
 
 /// The current targets of the longest released prefix of `target`, and the path below that prefix.
-fn current(target: &str) -> Option<(&'static str, &str)> {
+fn current_targets(target: &str) -> Option<(&'static str, &str)> {
     let target = target.trim_end_matches(':');
     if target == "control" {
         return Some((CRATES, ""));
@@ -64,7 +64,7 @@ const MODULES: &[(&str, &str)] = &[
     ("daemon", "daemon"),
     ("daemon::cluster::supplies", "daemon::cluster::allocations"),
     ("daemon::follow", "daemon::reconcile"),
-    ("daemon::succession", "daemon::hot_restart::daemon_state"),
+    ("daemon::succession", "daemon::reconcile::restore"),
     ("docker", "plugins::docker"),
     ("doors", "plugins::objects"),
     ("duplicates", "switch::duplicates"),
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn control_covers_every_crate_and_yields_to_a_module() {
+    fn control_target_covers_every_crate_unless_a_module_overrides_it() {
         let filter: Targets = translate("control::cluster=debug,control=warn").parse().unwrap();
         assert!(filter.would_enable("cluster::node", &Level::DEBUG));
         assert!(filter.would_enable("protocols::dns", &Level::WARN));

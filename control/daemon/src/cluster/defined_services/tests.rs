@@ -14,13 +14,13 @@ use config::{CLUSTER_PORT, Fingerprint};
 use serde_json::{from_value, json};
 
 use super::*;
-use crate::cluster::tasks::TASK_TABLE;
 use crate::cluster::tests::FAR;
 use crate::cluster::unreachable::GRACE_PERIOD;
+use crate::reconcile::records::TASK_TABLE;
 use crate::testing::TestDaemon;
 
-/// Gives the first of two hosts a view with these services.
-fn follow(world: &mut TestDaemon, services: &[ServiceDefinition]) {
+/// Applies a view of two hosts with these services, on the first host.
+fn apply_view(world: &mut TestDaemon, services: &[ServiceDefinition]) {
     let member = |number: u8, fingerprint| {
         let (name, ip) = (format!("host-{number}"), IpAddr::from([192, 0, 2, number]));
         let (role, address, underlay) = (Role::Worker, (ip, CLUSTER_PORT).into(), vec![ip]);
@@ -39,13 +39,12 @@ fn follow(world: &mut TestDaemon, services: &[ServiceDefinition]) {
 }
 
 fn body(backends: &[(u8, &str)]) -> Value {
-    let backend =
-        |(at, state): &(u8, &str)| json!({ "address": format!("10.9.0.{at}"), "state": state });
+    let backend = |(last_octet, state): &(u8, &str)| json!({ "address": format!("10.9.0.{last_octet}"), "state": state });
     let backends: Vec<_> = backends.iter().map(backend).collect();
     json!({ "name": "web", "network": "far", "vip": "10.9.0.2", "ports": [{ "target": 80 }], "backends": backends })
 }
 
-fn of_swarm(revision: u64, backends: &[(u8, &str)]) -> ServiceDefinition {
+fn swarm_service(revision: u64, backends: &[(u8, &str)]) -> ServiceDefinition {
     let body = body(backends);
     let mut service = definition(&parse(&body).unwrap(), &body);
     service.revision = revision;
@@ -58,30 +57,31 @@ const EXITED: &str = "exited";
 
 /// The second host announces tasks, each with its address, service and state.
 fn announce(world: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
-    let records = tasks.iter().flat_map(|(at, service, state)| {
-        let (vni, name, address) = (5000, format!("task-{at}"), format!("10.9.0.{at}"));
+    let records = tasks.iter().flat_map(|(last_octet, service, state)| {
+        let (vni, name, address) =
+            (5000, format!("task-{last_octet}"), format!("10.9.0.{last_octet}"));
         let value = json!({ "service": service, "address": address, "state": state }).to_string();
         let (table, value) = (TASK_TABLE.to_owned(), BASE64_STANDARD.encode(value));
         let addresses = vec![format!("{address}/24").parse().unwrap()];
-        let mac = format!("02:42:0a:09:00:{at:02x}");
+        let mac = format!("02:42:0a:09:00:{last_octet:02x}");
         let announcement = Item::Data(DataRecord { vni, table, key: name.clone(), value });
         let endpoint = EndpointRecord { vni, name, aliases: Vec::new(), addresses, mac };
         (*state != EXITED).then_some(announcement).into_iter().chain([Item::Endpoint(endpoint)])
     });
-    let said = RemoteRecords { records: records.collect(), ..RemoteRecords::default() };
-    world.daemon.follow_cluster([ClusterEvent::Said(HostId(2), said)]);
+    let update = RemoteRecords { records: records.collect(), ..RemoteRecords::default() };
+    world.daemon.follow_cluster([ClusterEvent::Said(HostId(2), update)]);
 }
 
 fn backends(world: &TestDaemon) -> Vec<String> {
-    let all = world.daemon.switch.inventory.model().services["web"].spec.backends.iter();
+    let all = world.daemon.switch().inventory.model().services["web"].spec.backends.iter();
     all.map(|one| format!("{} {}", one.place, one.state.name())).collect()
 }
 
 #[test]
-fn hosts_say_which_tasks_are_ready_and_managers_which_will_stop() {
+fn backends_combine_announced_readiness_with_draining_from_managers() {
     let mut world = TestDaemon::new(FAR);
     let listed = [(20, "draining"), (21, "active"), (22, "active"), (23, "active")];
-    follow(&mut world, &[of_swarm(1, &listed)]);
+    apply_view(&mut world, &[swarm_service(1, &listed)]);
     let tasks = [
         (20, "s1", "ready"),
         (21, "s1", "stopping"),
@@ -97,9 +97,9 @@ fn hosts_say_which_tasks_are_ready_and_managers_which_will_stop() {
 }
 
 #[test]
-fn an_outdated_definition_does_not_activate_a_task_that_has_exited() {
+fn outdated_definition_does_not_activate_exited_task() {
     let mut world = TestDaemon::new(FAR);
-    follow(&mut world, &[of_swarm(1, &[(20, "active")])]);
+    apply_view(&mut world, &[swarm_service(1, &[(20, "active")])]);
     announce(&mut world, &[(20, "s1", "stopping"), (21, "s1", "ready")]);
     assert_eq!(backends(&world), ["10.9.0.20 draining", "10.9.0.21 active"]);
     // The engine removes the endpoint some time after the container has exited.
@@ -108,35 +108,35 @@ fn an_outdated_definition_does_not_activate_a_task_that_has_exited() {
 }
 
 #[test]
-fn the_backends_of_a_dead_host_have_no_weight_until_its_grace_period_ends() {
+fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
     let mut world = TestDaemon::new(FAR);
-    follow(&mut world, &[of_swarm(1, &[])]);
+    apply_view(&mut world, &[swarm_service(1, &[])]);
     announce(&mut world, &[(20, "s1", "ready"), (21, "other", "ready")]);
-    let remotes = |world: &TestDaemon| world.daemon.switch.inventory.model().remotes.len();
+    let remotes = |world: &TestDaemon| world.daemon.switch().inventory.model().remotes.len();
     for (liveness, count, weight) in
         [(Liveness::Dead, 1, 0), (Liveness::Alive, 2, 1), (Liveness::Dead, 1, 0)]
     {
         world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), liveness)]);
-        let model = world.daemon.switch.inventory.model();
+        let model = world.daemon.switch().inventory.model();
         let (.., found) = model.weighted_backends(&model.services["web"]).next().unwrap();
         assert_eq!((remotes(&world), found), (count, weight));
     }
-    world.daemon.expire_grace(Instant::now() + GRACE_PERIOD);
-    world.daemon.avoid_unreachable(Instant::now());
-    let model = world.daemon.switch.inventory.model();
+    world.daemon.cluster.expire_grace(&world.daemon.local, Instant::now() + GRACE_PERIOD);
+    world.daemon.cluster.avoid_unreachable(&mut world.daemon.local, Instant::now());
+    let model = world.daemon.switch().inventory.model();
     let weights = model.weighted_backends(&model.services["web"]).map(|(.., weight)| weight);
     assert_eq!(weights.collect::<Vec<_>>(), [0], "until the remote is removed");
-    world.daemon.follow_said();
+    world.daemon.cluster.apply_records(&mut world.daemon.local);
     assert_eq!((remotes(&world), backends(&world).len()), (0, 0));
 }
 
 #[test]
-fn a_new_task_does_not_drain_because_an_earlier_one_at_its_address_did() {
+fn new_task_does_not_inherit_draining_from_reused_address() {
     let mut world = TestDaemon::new(FAR);
     for (revision, state, expected) in
         [(7, "starting", None), (7, "ready", Some("active")), (8, "ready", Some("draining"))]
     {
-        follow(&mut world, &[of_swarm(revision, &[(9, "draining")])]);
+        apply_view(&mut world, &[swarm_service(revision, &[(9, "draining")])]);
         let own = json!([{ "endpoint": "own", "service": "s1", "state": state }]);
         world.daemon.announce_tasks(from_value(own).unwrap()).unwrap();
         assert_eq!(
@@ -147,31 +147,31 @@ fn a_new_task_does_not_drain_because_an_earlier_one_at_its_address_did() {
 }
 
 #[test]
-fn a_handover_keeps_the_service_and_its_record() {
+fn handover_to_cluster_keeps_service_and_its_record() {
     let mut world = TestDaemon::new(FAR);
-    follow(&mut world, &[]);
+    apply_view(&mut world, &[]);
     world.daemon.create(Kind::Service, body(&[(9, "active")])).unwrap();
     let Some(CatalogChange::PutService { service, .. }) = world.daemon.service_handover("web")
     else {
-        panic!("it is not handed over");
+        panic!("the service was not handed over");
     };
     let is_advertised = |world: &TestDaemon| {
-        let records = &world.daemon.cluster.told.as_ref().unwrap().own.records;
+        let records = &world.daemon.cluster.published.as_ref().unwrap().current.records;
         records.iter().any(|record| matches!(record, Item::Service(_)))
     };
-    follow(&mut world, &[service]);
+    apply_view(&mut world, &[service]);
     assert_eq!(world.daemon.inspect(Kind::Service, "web").unwrap()["origin"], "cluster");
     assert!(is_advertised(&world), "others may lack the definition");
-    follow(&mut world, &[]);
+    apply_view(&mut world, &[]);
     assert!(!is_advertised(&world));
     let next = world.after_crash(FAR).unwrap();
     assert!(next.daemon.inspect(Kind::Service, "web").is_err(), "this host has no copy");
 }
 
 #[test]
-fn a_submission_never_undoes_a_later_one_or_touches_another_swarm() {
+fn swarm_submission_never_undoes_later_one_or_touches_another_swarm() {
     let mut world = TestDaemon::new(FAR);
-    follow(&mut world, &[of_swarm(7, &[])]);
+    apply_view(&mut world, &[swarm_service(7, &[])]);
     let submit = |swarm: &str, revision: u64, services: &Value| {
         let submitted = json!({ "swarm": swarm, "revision": revision, "services": services });
         let result = world.daemon.swarm_changes(&from_value(submitted).unwrap());

@@ -33,7 +33,7 @@ fn host(number: u8) -> TestDaemon {
     member(number, &file(number))
 }
 
-/// One of a cluster of four.
+/// Starts host `number` of a cluster of four.
 fn member(number: u8, file: &str) -> TestDaemon {
     let mut world = TestDaemon::new(file);
     let member = |other: u8| {
@@ -58,33 +58,33 @@ fn model(world: &TestDaemon) -> &Model {
     world.daemon.switch().inventory.model()
 }
 
-/// Has a host hear all that another one has to say.
-fn hear(world: &mut TestDaemon, (number, other): (u64, &TestDaemon)) {
-    tell(world, number, told(other).clone());
+/// Gives `world` all records of the host `other`, whose ID is `number`.
+fn replicate(world: &mut TestDaemon, number: u64, other: &TestDaemon) {
+    send_records(world, number, published_records(other).clone());
 }
 
-/// What a host says, which is what it would if it began anew.
-fn told(world: &TestDaemon) -> &Records {
-    let mut anew = PublishedRecords::default();
-    anew.follow(model(world), &Default::default());
-    let own = &world.daemon.cluster.told.as_ref().unwrap().own;
-    assert_eq!(*own, anew.own);
-    &own.records
+/// A host's published records, checked against records derived from scratch.
+fn published_records(world: &TestDaemon) -> &Records {
+    let mut fresh = PublishedRecords::default();
+    fresh.update(model(world), &Default::default());
+    let current = &world.daemon.cluster.published.as_ref().unwrap().current;
+    assert_eq!(*current, fresh.current);
+    &current.records
 }
 
-fn tell(world: &mut TestDaemon, number: u64, records: Records) {
-    let said = records::RemoteRecords { records, ..records::RemoteRecords::default() };
-    world.daemon.follow_cluster([ClusterEvent::Said(HostId(number), said)]);
+fn send_records(world: &mut TestDaemon, number: u64, records: Records) {
+    let remote_records = records::RemoteRecords { records, ..records::RemoteRecords::default() };
+    world.daemon.follow_cluster([ClusterEvent::Said(HostId(number), remote_records)]);
 }
 
-/// Has it hear of services alone, in a network by its number on the wire.
-fn say_in(world: &mut TestDaemon, vni: u32, number: u64, bodies: &[Value]) {
+/// Replaces the records of host `number` by these services in the network with `vni`.
+fn advertise_in(world: &mut TestDaemon, vni: u32, number: u64, bodies: &[Value]) {
     let own = bodies.iter().map(|body| records::Service { vni, body: body.clone() });
-    tell(world, number, own.map(Item::Service).collect());
+    send_records(world, number, own.map(Item::Service).collect());
 }
 
-fn say(world: &mut TestDaemon, number: u64, bodies: &[Value]) {
-    say_in(world, 5000, number, bodies);
+fn advertise(world: &mut TestDaemon, number: u64, bodies: &[Value]) {
+    advertise_in(world, 5000, number, bodies);
 }
 
 fn body(name: &str, vip: u8, port: u16) -> Value {
@@ -94,14 +94,14 @@ fn body(name: &str, vip: u8, port: u16) -> Value {
     })
 }
 
-/// The services that there are, each with its host and first address.
+/// Each applied service with its host and first VIP.
 fn services(world: &TestDaemon) -> Vec<String> {
     let host = |service: &Service| service.spec.host.clone().unwrap_or("here".to_owned());
     let services = model(world).services.values();
     services.map(|one| format!("{} {} {}", one.spec.name, host(one), one.vips[0])).collect()
 }
 
-/// The weights and addresses of who answers at a host's only service.
+/// The weight and address of each backend of a host's only service.
 fn backends(world: &TestDaemon) -> Vec<String> {
     let tables = world.daemon.switch().plane.tables();
     let all = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
@@ -110,22 +110,12 @@ fn backends(world: &TestDaemon) -> Vec<String> {
     backends.map(|one| format!("{} {}", one.weight, IpAddr::from(one.socket.address))).collect()
 }
 
-/// What a crash of a host at this moment would leave.
-fn on_disk(world: &TestDaemon) -> model::store::State {
-    let copy = tempfile::tempdir().unwrap();
-    for entry in std::fs::read_dir(world.directory.path().join("state")).unwrap() {
-        let entry = entry.unwrap();
-        std::fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
-    }
-    model::store::Store::open(copy.path()).unwrap().load().unwrap()
-}
-
 fn refused<T: std::fmt::Debug>(done: Result<T, Error>) -> String {
     done.unwrap_err().to_string()
 }
 
 #[test]
-fn a_service_is_the_same_on_all_hosts_and_belongs_to_one() {
+fn service_is_replicated_to_all_hosts_and_owned_by_one() {
     let [mut first, mut second] = [1, 2].map(host);
     let service = json!({
         "name": "frontend", "network": "far", "ports": [{ "target": 80, "published": 8080 }],
@@ -134,8 +124,8 @@ fn a_service_is_the_same_on_all_hosts_and_belongs_to_one() {
     });
     first.daemon.create(Kind::Service, service.clone()).unwrap();
     let vip = model(&first).services["frontend"].vips[0];
-    hear(&mut second, (1, &first));
-    hear(&mut first, (2, &second));
+    replicate(&mut second, 1, &first);
+    replicate(&mut first, 2, &second);
     assert_eq!(services(&second), [format!("frontend host-1 {vip}")]);
     let both = ["1 10.9.0.10", "2 10.9.0.20"];
     assert_eq!(
@@ -145,7 +135,7 @@ fn a_service_is_the_same_on_all_hosts_and_belongs_to_one() {
     let shown = second.daemon.inspect(Kind::Service, "frontend").unwrap();
     assert_eq!((&shown["origin"], &shown["host"]), (&json!("cluster"), &json!("host-1")));
 
-    // It is not for others to change, and nothing of it is on their disks.
+    // Other hosts can neither change the service nor store it.
     for refused in [
         refused(second.daemon.create(Kind::Service, service)),
         refused(second.daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" }))),
@@ -158,68 +148,68 @@ fn a_service_is_the_same_on_all_hosts_and_belongs_to_one() {
     assert!(taken.contains("service `frontend` of host `host-1`"), "{taken}");
     let draining = json!({ "backends": { "web-1": { "state": "draining" } } });
     first.daemon.update(Kind::Service, "frontend", draining).unwrap();
-    hear(&mut second, (1, &first));
+    replicate(&mut second, 1, &first);
     assert_eq!(backends(&second), ["0 10.9.0.10", "2 10.9.0.20"]);
-    let kept = on_disk(&second);
+    let kept = second.stored_state();
     assert!(
         kept.drains.is_empty() && kept.objects.iter().all(|object| object.name() != "frontend")
     );
     assert!(kept.leases.iter().all(|lease| lease.address != vip), "{:?}", kept.leases);
 
-    // A reload leaves it alone, and a network goes with it.
+    // A reload keeps the service, and its owner can remove it.
     second.daemon.reload().unwrap();
     assert_eq!(services(&second).len(), 1);
     first.daemon.remove(Kind::Service, "frontend").unwrap();
-    hear(&mut second, (1, &first));
+    replicate(&mut second, 1, &first);
     assert!(services(&second).is_empty());
 }
 
 #[test]
-fn the_next_heddle_begins_with_others_services_as_far_as_its_file_has_room() {
+fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
     let [mut first, mut second] = [1, 2].map(host);
     let service = json!({
         "name": "frontend", "network": "far", "ports": [{ "target": 80, "published": 8080 }],
     });
     first.daemon.create(Kind::Service, service).unwrap();
-    hear(&mut second, (1, &first));
+    replicate(&mut second, 1, &first);
     let remotes = |world: &TestDaemon| model(world).remotes.len();
-    let mut next = second.successor(&file(2));
+    let mut next = second.after_hot_restart(&file(2));
     for _ in 0..2 {
         assert_eq!((services(&next), remotes(&next)), (services(&second), 1));
-        next.daemon.follow_again();
+        next.daemon.cluster.resync(&mut next.daemon.local);
     }
     let own = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.77\"\n\
                ports = [{ target = 80 }]\n";
-    let mut next = second.successor(&(file(2) + own));
+    let mut next = second.after_hot_restart(&(file(2) + own));
     for _ in 0..2 {
         assert_eq!((services(&next), remotes(&next)), (vec!["frontend here 10.9.0.77".into()], 1));
-        next.daemon.follow_again();
+        next.daemon.cluster.resync(&mut next.daemon.local);
     }
     assert_eq!(services(&next), ["frontend here 10.9.0.77"]);
 }
 
 #[test]
-fn a_backend_that_fails_on_its_host_is_nowhere_asked() {
+fn backend_failing_on_its_host_is_removed_on_all_hosts() {
     let [mut first, mut second] = [1, 2].map(host);
     let service = json!({
         "name": "frontend", "network": "far", "ports": [{ "target": 80 }], "vip": "10.9.0.200",
         "backends": [{ "endpoint": "web-1" }, { "endpoint": "web-2" }], "health": { "check": "tcp" },
     });
     first.daemon.create(Kind::Service, service).unwrap();
-    hear(&mut second, (1, &first));
-    hear(&mut first, (2, &second));
-    let find = |world: &mut TestDaemon, backend: &str, is_up: bool| {
-        let finding = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
+    replicate(&mut second, 1, &first);
+    replicate(&mut first, 2, &second);
+    let report_health = |world: &mut TestDaemon, backend: &str, is_up: bool| {
+        let result = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
         world.daemon.switch().tell(
             "frontend",
             &BackendTarget::Endpoint(backend.to_owned()),
-            finding,
+            result,
         );
         world.daemon.examine().unwrap();
-        told(world).failing().count()
+        published_records(world).failing().count()
     };
-    assert_eq!(find(&mut second, "web-2", false), 1, "others are told at once");
-    hear(&mut first, (2, &second));
+    assert_eq!(report_health(&mut second, "web-2", false), 1, "others are told at once");
+    replicate(&mut first, 2, &second);
     assert_eq!(
         (backends(&first), backends(&second)),
         (vec!["1 10.9.0.10".to_owned()], vec!["1 10.9.0.10".to_owned()])
@@ -228,22 +218,22 @@ fn a_backend_that_fails_on_its_host_is_nowhere_asked() {
     let health =
         first.daemon.switch().backend_health(service, &web_2, service.standings[1]).unwrap();
     assert_eq!(health.to_string(), "down (reported by host-2)");
-    // What changes otherwise changes nothing of that.
+    // An unrelated update keeps the health check result.
     first.daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" })).unwrap();
     assert_eq!(backends(&first).len(), 1);
-    // Nobody is believed what he says of others' backends.
-    let lie =
+    // A host's report about another host's backend is ignored.
+    let forged =
         FailingBackend { vni: 5000, service: "frontend".to_owned(), backend: "web-1".to_owned() };
-    tell(&mut first, 3, [Item::Failing(lie)].into_iter().collect());
+    send_records(&mut first, 3, [Item::Failing(forged)].into_iter().collect());
     assert_eq!(backends(&first), ["1 10.9.0.10"]);
-    assert_eq!(find(&mut second, "web-2", true), 0);
-    hear(&mut first, (2, &second));
+    assert_eq!(report_health(&mut second, "web-2", true), 0);
+    replicate(&mut first, 2, &second);
     assert_eq!(backends(&first).len(), 2);
-    // Nor does it fail for a service that is gone.
-    assert_eq!(find(&mut second, "web-2", false), 1);
+    // Removing the service withdraws its failure records.
+    assert_eq!(report_health(&mut second, "web-2", false), 1);
     first.daemon.remove(Kind::Service, "frontend").unwrap();
-    hear(&mut second, (1, &first));
-    assert_eq!(told(&second).failing().count(), 0);
+    replicate(&mut second, 1, &first);
+    assert_eq!(published_records(&second).failing().count(), 0);
 }
 
 /// The first two hosts. The first one's file has a service with a backend on each.
@@ -251,85 +241,92 @@ fn with_service_in_file() -> [TestDaemon; 2] {
     let service = "[[service]]\nname = \"web\"\nnetwork = \"far\"\nvip = \"10.9.0.200\"\nports = [80]\n\
                    backends = [{ endpoint = \"web-1\" }, { endpoint = \"web-2\" }]";
     let [mut first, mut second] = [member(1, &format!("{}\n{service}", file(1))), host(2)];
-    hear(&mut second, (1, &first));
-    hear(&mut first, (2, &second));
+    replicate(&mut second, 1, &first);
+    replicate(&mut first, 2, &second);
     [first, second]
 }
 
-fn turn(world: &mut TestDaemon, host: u64, liveness: Liveness) {
+fn set_liveness(world: &mut TestDaemon, host: u64, liveness: Liveness) {
     world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(host), liveness)]);
 }
 
 #[test]
-fn a_service_of_a_file_keeps_the_backends_of_a_dead_host_for_the_grace_period() {
+fn file_service_keeps_dead_host_backends_for_the_grace_period() {
     let [mut first, mut second] = with_service_in_file();
-    let advertised = told(&first).clone();
-    turn(&mut first, 2, Liveness::Dead);
-    first.daemon.plan_again().unwrap();
+    let advertised = published_records(&first).clone();
+    set_liveness(&mut first, 2, Liveness::Dead);
+    first.daemon.local.replan(&mut first.daemon.cluster).unwrap();
     assert_eq!(backends(&first), ["1 10.9.0.10", "0 10.9.0.20"]);
-    assert_eq!(*told(&first), advertised, "other hosts may reach it");
-    turn(&mut first, 2, Liveness::Alive);
+    assert_eq!(*published_records(&first), advertised, "other hosts may reach it");
+    set_liveness(&mut first, 2, Liveness::Alive);
     assert_eq!(backends(&first), ["1 10.9.0.10", "1 10.9.0.20"]);
 
-    turn(&mut second, 1, Liveness::Dead);
+    set_liveness(&mut second, 1, Liveness::Dead);
     assert_eq!(backends(&second), ["0 10.9.0.10", "1 10.9.0.20"]);
-    second.daemon.expire_grace(Instant::now() + GRACE_PERIOD);
-    second.daemon.follow_said();
+    second.daemon.cluster.expire_grace(&second.daemon.local, Instant::now() + GRACE_PERIOD);
+    second.daemon.cluster.apply_records(&mut second.daemon.local);
     assert_eq!(backends(&second), ["1 10.9.0.20"]);
 }
 
 #[test]
-fn a_host_that_stays_suspect_is_avoided_while_there_are_other_backends() {
+fn lasting_suspect_host_is_avoided_while_other_backends_exist() {
     let [mut first, _] = with_service_in_file();
     let later = |world: &mut TestDaemon| {
-        world.daemon.avoid_unreachable(Instant::now() + SUSPICION_DELAY);
+        world
+            .daemon
+            .cluster
+            .avoid_unreachable(&mut world.daemon.local, Instant::now() + SUSPICION_DELAY);
         backends(world)
     };
-    turn(&mut first, 2, Liveness::Suspect);
-    assert_eq!(later(&mut first), ["1 10.9.0.10", "1 10.9.0.20"], "it was never heard");
-    turn(&mut first, 2, Liveness::Alive);
-    turn(&mut first, 2, Liveness::Suspect);
+    set_liveness(&mut first, 2, Liveness::Suspect);
+    assert_eq!(later(&mut first), ["1 10.9.0.10", "1 10.9.0.20"], "the host was never alive");
+    set_liveness(&mut first, 2, Liveness::Alive);
+    set_liveness(&mut first, 2, Liveness::Suspect);
     assert_eq!(later(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
 
     let mut third = host(3);
-    hear(&mut third, (2, &host(2)));
+    replicate(&mut third, 2, &host(2));
     let mut only = body("only", 201, 8080);
     only["backends"] = json!([{ "endpoint": "web-2" }, { "endpoint": "missing" }]);
-    say(&mut third, 4, &[only]);
-    turn(&mut third, 2, Liveness::Alive);
-    turn(&mut third, 2, Liveness::Suspect);
+    advertise(&mut third, 4, &[only]);
+    set_liveness(&mut third, 2, Liveness::Alive);
+    set_liveness(&mut third, 2, Liveness::Suspect);
     assert_eq!(later(&mut third), ["1 10.9.0.20"]);
 }
 
 #[test]
-fn hosts_agree_on_whose_service_it_is() {
+fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     let frontend = |vip| body("frontend", vip, 8080);
     for order in [[2, 3], [3, 2]] {
         let mut world = host(1);
         for number in order {
             let vip = u8::try_from(200 + number).unwrap();
-            say(&mut world, number, &[frontend(vip), body("db", 99, 9000 + u16::from(vip))]);
+            advertise(&mut world, number, &[frontend(vip), body("db", 99, 9000 + u16::from(vip))]);
         }
         assert_eq!(services(&world), ["db host-2 10.9.0.99", "frontend host-2 10.9.0.202"]);
-        let left_out: Vec<_> = world.daemon.cluster.services.left_out.iter().collect();
-        let [(db, _), (service, why)] = &left_out[..] else { panic!("{left_out:?}") };
+        let excluded: Vec<_> = world.daemon.cluster.services.excluded.iter().collect();
+        let [(db, _), (service, why)] = &excluded[..] else { panic!("{excluded:?}") };
         assert_eq!(
             [&**db, service],
             ["service `db` of host `host-3`", "service `frontend` of host `host-3`"]
         );
         assert_eq!(*why, "its name is already used by service `frontend` of host `host-2`");
-        // The one that was left out takes its place.
-        say(&mut world, 2, &[]);
+        // The excluded service replaces the withdrawn one.
+        advertise(&mut world, 2, &[]);
         assert_eq!(services(&world), ["db host-3 10.9.0.99", "frontend host-3 10.9.0.203"]);
-        assert!(world.daemon.cluster.services.left_out.is_empty());
+        assert!(world.daemon.cluster.services.excluded.is_empty());
     }
     let mut world = host(1);
-    say(&mut world, 2, &[frontend(200), body("db", 201, 8081)]);
-    // The same table on several hosts is no conflict.
-    say(&mut world, 3, &[frontend(200), body("a", 201, 1), body("b", 202, 8081), body("c", 10, 2)]);
+    advertise(&mut world, 2, &[frontend(200), body("db", 201, 8081)]);
+    // An identical service on several hosts is no conflict.
+    advertise(
+        &mut world,
+        3,
+        &[frontend(200), body("a", 201, 1), body("b", 202, 8081), body("c", 10, 2)],
+    );
     assert_eq!(services(&world), ["db host-2 10.9.0.201", "frontend host-2 10.9.0.200"]);
     let why = |name: &str| {
-        &world.daemon.cluster.services.left_out[&format!("service `{name}` of host `host-3`")]
+        &world.daemon.cluster.services.excluded[&format!("service `{name}` of host `host-3`")]
     };
     assert_eq!(why("a"), "its address 10.9.0.201 is already used by service `db` of host `host-2`");
     assert_eq!(
@@ -338,7 +335,7 @@ fn hosts_agree_on_whose_service_it_is() {
     );
     assert!(why("c").contains("port `web-1`"), "{}", why("c"));
 
-    // What the file says comes first, and others' take its place when it goes.
+    // The file's service wins, and the remote one returns when it is removed.
     let file = std::fs::read_to_string(world.directory.path().join("heddle.toml")).unwrap();
     let (_, objects) = file.split_once("masquerade = false\n").unwrap();
     let own = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.210\"\nports = [{ target = 81 }]\n";
@@ -346,18 +343,18 @@ fn hosts_agree_on_whose_service_it_is() {
     assert_eq!(world.daemon.reload().unwrap().left_out, [""; 0]);
     assert_eq!(services(&world), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
     world.daemon.fit_in();
-    let why = &world.daemon.cluster.services.left_out["service `frontend` of host `host-2`"];
+    let why = &world.daemon.cluster.services.excluded["service `frontend` of host `host-2`"];
     assert_eq!(why, "its name is already used by service `frontend` of host `host-1`");
     world.configure(objects);
     world.daemon.reload().unwrap();
     assert_eq!(services(&world)[1], "frontend host-2 10.9.0.200");
-    // They go with their hosts.
+    // Remote services are removed with their hosts.
     world.daemon.follow_cluster([ClusterEvent::Cluster(View::default())]);
     assert!(services(&world).is_empty());
 }
 
 #[test]
-fn what_others_say_is_checked_and_what_they_know_beyond_is_left_out() {
+fn invalid_remote_services_are_excluded_and_unknown_keys_ignored() {
     let mut world = host(1);
     let mut newer = body("newer", 200, 8080);
     newer["colour"] = json!("red");
@@ -375,48 +372,48 @@ fn what_others_say_is_checked_and_what_they_know_beyond_is_left_out() {
         json!({ "name": "x", "network": "far", "mode": "dnsrr", "ports": [{ "target": 0 }] }),
     ];
     for wrong in wrong {
-        say(&mut world, 2, &[wrong, newer.clone()]);
+        advertise(&mut world, 2, &[wrong, newer.clone()]);
         assert_eq!(services(&world), ["newer host-2 10.9.0.200"]);
     }
     let many: Vec<_> =
         (0..=MAX_SERVICES_PER_HOST).map(|number| body(&format!("s{number}"), 201, 81)).collect();
-    say(&mut world, 2, &many);
-    let left_out = &world.daemon.cluster.services.left_out;
-    assert_eq!(left_out["service `…` of host `host-2`"], "the host has more than 10000 services");
+    advertise(&mut world, 2, &many);
+    let excluded = &world.daemon.cluster.services.excluded;
+    assert_eq!(excluded["service `…` of host `host-2`"], "the host has more than 10000 services");
     assert_eq!(
-        (services(&world).len(), left_out.len()),
+        (services(&world).len(), excluded.len()),
         (1, MAX_SERVICES_PER_HOST),
-        "nor is the last one looked at"
+        "services beyond the limit are not examined"
     );
-    // A network goes with other hosts' services.
+    // Removing a network removes its remote services.
     let network =
         json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
     world.daemon.create(Kind::Network, network).unwrap();
-    say_in(&mut world, 6000, 2, &[body("db", 200, 8080)]);
+    advertise_in(&mut world, 6000, 2, &[body("db", 200, 8080)]);
     assert_eq!(services(&world), ["db host-2 10.9.0.200"]);
     world.daemon.remove(Kind::Network, "db").unwrap();
     assert!(services(&world).is_empty());
 }
 
 #[test]
-fn a_range_of_another_host_excludes_services_that_overlap_it() {
+fn remote_port_range_excludes_overlapping_services() {
     let mut world = host(1);
     let mut range = body("range", 200, 0);
     range["ports"] = json!([{ "target": "80-90", "published": "8080-8090" }]);
-    say(&mut world, 2, &[range]);
+    advertise(&mut world, 2, &[range]);
     // A value of a later version excludes only its own service.
     let mut later = body("later", 203, 0);
     later["ports"][0]["published"] = json!("eth0:9000");
-    say(&mut world, 3, &[body("inside", 201, 8090), body("outside", 202, 8091), later]);
+    advertise(&mut world, 3, &[body("inside", 201, 8090), body("outside", 202, 8091), later]);
     assert_eq!(services(&world), ["outside host-3 10.9.0.202", "range host-2 10.9.0.200"]);
     assert_eq!(
-        world.daemon.cluster.services.left_out["service `inside` of host `host-3`"],
+        world.daemon.cluster.services.excluded["service `inside` of host `host-3`"],
         "its published port tcp 8090 is already used by service `range` of host `host-2`"
     );
 }
 
 #[test]
-fn many_services_come_and_go_at_once() {
+fn many_remote_services_are_added_and_removed_at_once() {
     let mut world = host(1);
     let chosen = json!({ "name": "x", "network": "far", "kind": "memory" });
     world.daemon.create(Kind::Endpoint, chosen).unwrap();
@@ -427,16 +424,16 @@ fn many_services_come_and_go_at_once() {
         others.chain([first]).collect::<Vec<_>>()
     };
     let mut taken = body("taken", 0, 9000);
-    // One clashes with what was asked for, and one with what heddle has chosen.
+    // One VIP conflicts with a static address, and one with an allocated address.
     for (address, owner) in
         [("10.9.0.10".to_owned(), "port `web-1`"), (chosen.to_string(), "used by `x` on this host")]
     {
         taken["vip"] = json!(address);
-        say(&mut world, 2, &many(taken.clone()));
+        advertise(&mut world, 2, &many(taken.clone()));
         assert_eq!(services(&world).len(), 67);
-        let why = &world.daemon.cluster.services.left_out["service `taken` of host `host-2`"];
+        let why = &world.daemon.cluster.services.excluded["service `taken` of host `host-2`"];
         assert!(why.contains(owner), "{why}");
-        say(&mut world, 2, &[]);
+        advertise(&mut world, 2, &[]);
         assert!(services(&world).is_empty());
     }
 }
@@ -447,12 +444,12 @@ fn endpoint(name: String, [high, low]: [u8; 2]) -> Item {
     Item::Endpoint(EndpointRecord { vni: 5000, name, aliases: Vec::new(), addresses, mac })
 }
 
-fn wide() -> TestDaemon {
+fn host_with_large_subnet() -> TestDaemon {
     member(1, &file(1).replace("/24", "/16"))
 }
 
-/// But for who listens to multicast, which is not in the model.
-fn rows(tables: &Tables) -> Vec<String> {
+/// The printed tables without multicast snooping state, which is not in the model.
+fn table_rows(tables: &Tables) -> Vec<String> {
     print_tables(tables)
         .lines()
         .filter(|line| !line.contains("Snooping"))
@@ -460,12 +457,12 @@ fn rows(tables: &Tables) -> Vec<String> {
         .collect()
 }
 
-/// What happens somewhere: on this host if that is the first one.
+/// A change on a host. Host 1 is the local one.
 #[derive(Debug, Clone)]
 enum Event {
-    /// A service by the numbers of its name, and of its address and port if it is there.
+    /// The host, the service's index, and its VIP and port, or `None` for a removal.
     Service(u64, u8, Option<(u8, u16)>),
-    /// An endpoint by the numbers of its name, and of its address if it is there.
+    /// The host, the endpoint's index, and its address, or `None` for a removal.
     Endpoint(u64, u8, Option<u8>),
 }
 
@@ -479,9 +476,9 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// Has it happen, as far as it may on this host.
-fn happen(world: &mut TestDaemon, said: &mut BTreeMap<u64, Records>, event: Event) {
-    let (host, kind, mut body, item, is_there) = match event {
+/// Applies an event. A local change may be refused.
+fn apply_event(world: &mut TestDaemon, remote_records: &mut BTreeMap<u64, Records>, event: Event) {
+    let (host, kind, mut body, item, is_present) = match event {
         Event::Service(host, name, at) => {
             let (vip, port) = at.unwrap_or_default();
             let mut body = body(&format!("service-{name}"), vip, port);
@@ -499,45 +496,45 @@ fn happen(world: &mut TestDaemon, said: &mut BTreeMap<u64, Records>, event: Even
     if host == 1 {
         body["network"] = "far".into();
         let _ = world.daemon.remove(kind, body["name"].as_str().unwrap());
-        let _ = is_there.then(|| world.daemon.create(kind, body));
+        let _ = is_present.then(|| world.daemon.create(kind, body));
     } else {
-        let records = said.entry(host).or_default();
-        if is_there { records.put(item) } else { records.remove(&item) }
+        let records = remote_records.entry(host).or_default();
+        if is_present { records.put(item) } else { records.remove(&item) }
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// In the model, in the tables, and in what others are told.
+    /// Compares the model, the tables and the published records.
     #[test]
-    fn changes_come_to_what_a_look_at_everything_does(
+    fn incremental_updates_equal_a_full_resynchronisation(
         batches in prop::collection::vec(prop::collection::vec(event(), 1..4), 1..20),
     ) {
-        let (mut world, mut said) = (wide(), BTreeMap::new());
+        let (mut world, mut remote_records) = (host_with_large_subnet(), BTreeMap::new());
         for events in batches {
-            events.into_iter().for_each(|event| happen(&mut world, &mut said, event));
-            let news = said.iter().map(|(host, records)| {
-                let said = records::RemoteRecords { records: records.clone(), ..records::RemoteRecords::default() };
-                ClusterEvent::Said(HostId(*host), said)
+            events.into_iter().for_each(|event| apply_event(&mut world, &mut remote_records, event));
+            let events = remote_records.iter().map(|(host, records)| {
+                let remote_records = records::RemoteRecords { records: records.clone(), ..records::RemoteRecords::default() };
+                ClusterEvent::Said(HostId(*host), remote_records)
             });
-            world.daemon.follow_cluster(news);
-            // What has gone by now may have made room.
-            (0..2).for_each(|_| world.daemon.follow_said());
-            told(&world);
+            world.daemon.follow_cluster(events);
+            // Removals may have resolved conflicts.
+            (0..2).for_each(|_| world.daemon.cluster.apply_records(&mut world.daemon.local, ));
+            published_records(&world);
             let before = model(&world).clone();
-            world.daemon.follow_again();
+            world.daemon.cluster.resync(&mut world.daemon.local, );
             prop_assert_eq!(Model::diff(&before, model(&world)), []);
             let switch = world.daemon.switch();
-            let anew = compile_all(model(&world), switch.ways(), SEED);
-            prop_assert_eq!(rows(&switch.plane.tables()), rows(&anew));
+            let fresh = compile_all(model(&world), switch.ways(), SEED);
+            prop_assert_eq!(table_rows(&switch.plane.tables()), table_rows(&fresh));
         }
     }
 }
 
-/// Allocations for what happens among so many endpoints of another host, a tenth as many services, and as many endpoints of
-/// this host as services.
-fn costs(count: u16) -> [u64; 4] {
+/// Heap allocations for four kinds of change, with `count` remote endpoints and a tenth as many
+/// services and local endpoints.
+fn allocation_counts(count: u16) -> [u64; 4] {
     let port = |number| {
         format!("[[port]]\nnetwork = \"far\"\nname = \"own-{number}\"\nkind = \"memory\"\n")
     };
@@ -552,38 +549,40 @@ fn costs(count: u16) -> [u64; 4] {
         });
         Item::Service(records::Service { vni: 5000, body })
     };
-    let end = |number: u16| endpoint(format!("end-{number}"), (0x1000 + number).to_be_bytes());
+    let remote_endpoint =
+        |number: u16| endpoint(format!("end-{number}"), (0x1000 + number).to_be_bytes());
     let services = (0..count / 10).map(|number| service(number, 5 * number));
-    let mut records: Records = (1..count).map(end).chain(services).collect();
-    tell(&mut world, 2, records.clone());
-    world.daemon.follow_said();
+    let mut records: Records = (1..count).map(remote_endpoint).chain(services).collect();
+    send_records(&mut world, 2, records.clone());
+    world.daemon.cluster.apply_records(&mut world.daemon.local);
     let cost = |work: &mut dyn FnMut()| {
         let before = allocations();
         work();
         allocations() - before
     };
-    let [other, backend, service] = [end(count), end(0), service(1, 6)].map(|item| {
-        records.put(item);
-        let tables = world.daemon.switch().plane.tables();
-        let cost = cost(&mut || tell(&mut world, 2, records.clone()));
-        assert_ne!(print_tables(&world.daemon.switch().plane.tables()), print_tables(&tables));
-        cost
-    });
+    let [other, backend, service] = [remote_endpoint(count), remote_endpoint(0), service(1, 6)]
+        .map(|item| {
+            records.put(item);
+            let tables = world.daemon.switch().plane.tables();
+            let cost = cost(&mut || send_records(&mut world, 2, records.clone()));
+            assert_ne!(print_tables(&world.daemon.switch().plane.tables()), print_tables(&tables));
+            cost
+        });
     let mut before = PublishedRecords::default();
-    before.follow(model(&world), &Default::default());
+    before.update(model(&world), &Default::default());
     let new = json!({ "network": "far", "name": "new", "kind": "memory" });
     world.daemon.create(Kind::Endpoint, new).unwrap();
     [
         other,
         backend,
         service,
-        cost(&mut || assert!(before.follow(model(&world), &Default::default()))),
+        cost(&mut || assert!(before.update(model(&world), &Default::default()))),
     ]
 }
 
 #[test]
-fn a_change_costs_the_same_however_much_there_is() {
-    let [few, many] = [1_000, 8_000].map(costs);
+fn allocations_per_change_do_not_grow_with_the_model() {
+    let [few, many] = [1_000, 8_000].map(allocation_counts);
     println!(
         "figure: a remote, a backend, a service and an own record take {few:?} allocations, and {many:?} among eight times as many"
     );
@@ -594,8 +593,8 @@ fn a_change_costs_the_same_however_much_there_is() {
 }
 
 #[test]
-fn endpoints_that_are_heard_of_together_change_the_tables_once() {
-    let mut world = wide();
+fn batch_of_remote_endpoints_causes_one_table_update() {
+    let mut world = host_with_large_subnet();
     let all = |lows: std::ops::Range<u8>| {
         lows.map(|low| endpoint(format!("end-{low}"), [1, low])).collect()
     };
@@ -603,10 +602,10 @@ fn endpoints_that_are_heard_of_together_change_the_tables_once() {
         (0..12).map(|low| json!({ "address": format!("10.9.1.{low}") })).collect();
     let mut service = body("all", 200, 8080);
     service["backends"] = backends.into();
-    say(&mut world, 3, &[service]);
-    tell(&mut world, 2, all(0..5));
+    advertise(&mut world, 3, &[service]);
+    send_records(&mut world, 2, all(0..5));
     let changes = |world: &TestDaemon| world.daemon.switch().plane.tables().served;
     let before = changes(&world);
-    tell(&mut world, 2, all(5..12));
+    send_records(&mut world, 2, all(5..12));
     assert_eq!((self::backends(&world).len(), changes(&world)), (7, before + 1));
 }

@@ -1,0 +1,374 @@
+//! The methods of [`Daemon`] that only delegate to the owner of the state.
+
+use std::io;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use ::cluster::ipam::allocator::{AllocError, AllocRequest, Grant, NetworkDefinition};
+use ::cluster::ipam_client::local_pool::PendingGrant;
+use ::cluster::raft::view::View;
+use ::cluster::state::catalog::CatalogChange;
+use ::cluster::{AddressBlock, ClusterEvent, HostId, Liveness, NodeInfo, Thread};
+use base::descriptors::FdList;
+use config::{Config, Fingerprint, Host, Seed};
+use keys::{Batch, Status};
+use protocols::path_probe::PathResult;
+use serde_json::Value;
+use switch::sa::end::SaEnd;
+use switch::{Switch, SwitchError};
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::watch;
+
+use crate::hot_restart::{self, HandoffState, StateTransfer};
+use crate::path_probes::PathProbes;
+use crate::{
+    Daemon, Error, Kind, ShutdownSignal, SwarmChanges, SwarmServices, SwarmStatus, SwarmTask,
+    cluster,
+};
+
+/// Local state, keys and path probes.
+impl Daemon {
+    /// The switch that the objects are applied to.
+    pub fn switch(&self) -> &Switch {
+        self.local.switch()
+    }
+
+    /// The switch, for periodic maintenance.
+    pub fn switch_mut(&mut self) -> &mut Switch {
+        self.local.switch_mut()
+    }
+
+    /// The configuration file, as it was last loaded.
+    pub fn config(&self) -> &Config {
+        self.local.config()
+    }
+
+    /// The `[host]` settings that the process started with.
+    pub fn host(&self) -> &Host {
+        self.local.host()
+    }
+
+    /// The signal for shutdown requests.
+    pub fn ending(&self) -> Rc<ShutdownSignal> {
+        self.local.shutdown()
+    }
+
+    /// Releases addresses whose quarantine has ended, and deletes the records of removed devices.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Store`]. After a restart, the addresses are then quarantined again.
+    pub fn expire(&mut self) -> Result<(), Error> {
+        self.local.expire()
+    }
+
+    /// Reconciles the switch with the host's devices, including the underlay's address and MTU.
+    ///
+    /// # Errors
+    ///
+    /// [`SwitchError`] when a worker is gone or stuck.
+    pub fn look_after(&mut self) -> Result<(), SwitchError> {
+        self.local.reconcile_devices(&mut self.cluster)
+    }
+
+    /// A channel that is signalled when any plugin data table may have changed.
+    pub fn watch_tables(&self) -> watch::Receiver<()> {
+        self.local.plugin_data().watch()
+    }
+
+    /// The fingerprint of this host's certificate.
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.local.fingerprint()
+    }
+
+    /// The state of the key exchange with each peer.
+    pub fn keys(&self) -> Vec<Status> {
+        self.local.keys().status()
+    }
+
+    /// Takes the receiver of the SA batches for [`agree`](Self::agree). Later calls return `None`.
+    pub fn agreements(&mut self) -> Option<UnboundedReceiver<Batch>> {
+        self.local.keys_mut().take_sa_batches()
+    }
+
+    /// Installs and removes negotiated SAs in the switch.
+    ///
+    /// # Errors
+    ///
+    /// [`SwitchError`] when a worker is gone or stuck.
+    pub fn agree(&mut self, batches: Vec<Batch>) -> Result<(), SwitchError> {
+        self.switch_mut().agree(batches)
+    }
+
+    /// Reports the SAs' traffic counters, which trigger rekeying. Call it every few seconds.
+    pub fn report_usage(&self) {
+        self.local.keys().report_usage(self.switch());
+    }
+
+    /// Starts probing the paths to all peers, in place of an earlier run.
+    pub fn start_path_probes(&mut self) {
+        self.path_probes = PathProbes::start(self.switch());
+    }
+
+    /// Sends the path probes that are due, and returns the results at the end of the run. Call it
+    /// every [`TICK`](protocols::path_probe::TICK).
+    pub fn tick_path_probes(&mut self) -> Option<Vec<PathResult>> {
+        self.path_probes.tick(self.local.switch())
+    }
+}
+
+/// Hot restart.
+impl Daemon {
+    /// Exports the state for a new process, except the listening sockets, and returns it with the SA
+    /// ends whose counters are sent last. Exclusive resources are closed until [`stay`](Self::stay).
+    ///
+    /// # Errors
+    ///
+    /// [`enum@hot_restart::Error`]. The caller must then call `stay` as well.
+    pub fn bequeath(
+        &mut self,
+        sa_batches: &mut UnboundedReceiver<Batch>,
+        files: &mut FdList,
+    ) -> Result<(HandoffState, Vec<SaEnd>), hot_restart::Error> {
+        self.state_transfer().export(sa_batches, files)
+    }
+
+    /// Rolls back a hot restart in the old process.
+    ///
+    /// # Errors
+    ///
+    /// The key exchange and cluster errors of [`start`](Self::start).
+    pub fn stay(&mut self) -> Result<(), Error> {
+        self.state_transfer().roll_back()
+    }
+
+    /// Completes a hot restart after the old process has exited: acquires its exclusive resources
+    /// and removes stale devices.
+    ///
+    /// # Errors
+    ///
+    /// The first failure. The other steps are still done.
+    pub fn settle_in(&mut self) -> Result<(), Error> {
+        self.state_transfer().finish()
+    }
+
+    pub(crate) fn state_transfer(&mut self) -> StateTransfer<'_> {
+        StateTransfer::new(&mut self.local, &mut self.cluster)
+    }
+}
+
+/// Cluster synchronisation.
+impl Daemon {
+    /// The managers' addresses from the configuration file.
+    pub fn seeds(&self) -> &[Seed] {
+        &self.config().cluster.join
+    }
+
+    /// The convergence times of other hosts' latest endpoints, newest first.
+    pub fn delays_of_cluster(&self) -> impl Iterator<Item = Duration> {
+        self.cluster.probes().delays()
+    }
+
+    /// The number of convergence probes that timed out although their host was alive.
+    pub fn unreached_in_cluster(&self) -> u64 {
+        self.cluster.probes().unanswered()
+    }
+
+    /// When [`greet`](Self::greet) next has a convergence probe to send.
+    pub fn next_greeting(&self) -> Option<Instant> {
+        self.cluster.probes().next_send()
+    }
+
+    /// Handles received convergence and path probes, and sends the convergence probes that are due.
+    pub fn greet(&mut self, now: Instant) {
+        for (reply, mac) in self.cluster.poll_probes(self.local.switch_mut(), now) {
+            self.path_probes.on_reply(self.local.switch(), &reply, mac);
+        }
+    }
+
+    /// The handle of the cluster thread.
+    pub fn cluster(&self) -> &Thread {
+        self.cluster.thread()
+    }
+
+    /// The managers' latest view; empty outside a cluster.
+    pub fn known_of_cluster(&self) -> &View {
+        self.cluster.shared().view()
+    }
+
+    /// The liveness of another member and the time of its last change; `None` before the first
+    /// probe.
+    pub fn liveness(&self, host: HostId) -> Option<(Liveness, Instant)> {
+        self.cluster.liveness(host)
+    }
+
+    /// The number of gossip datagrams that failed authentication or parsing.
+    pub fn refused_by_cluster(&self) -> u64 {
+        self.cluster.rejected_datagrams()
+    }
+
+    /// Takes the receiver of the events for [`follow_cluster`](Self::follow_cluster). Later calls
+    /// return `None`.
+    pub fn news_of_cluster(&mut self) -> Option<UnboundedReceiver<ClusterEvent>> {
+        self.cluster.take_events()
+    }
+
+    /// Reports this host's current address and protocol version to the managers.
+    pub fn introduce(&self) {
+        self.cluster.report_node_info(&self.local)
+    }
+
+    /// This host's name and addresses for the cluster; `None` without an underlay address.
+    pub fn introduction(&self) -> Option<NodeInfo> {
+        cluster::node_info(&self.local)
+    }
+
+    /// Applies cluster events. A batch of events causes one table update.
+    pub fn follow_cluster(&mut self, events: impl IntoIterator<Item = ClusterEvent>) {
+        self.cluster.apply_events(&mut self.local, events);
+        self.greet(Instant::now());
+    }
+
+    /// Periodic cluster work: expires grace periods, reconciles networks and allocations, and
+    /// retries rejected records. Once a second is enough, because events trigger it too.
+    pub fn fit_in(&mut self) {
+        self.cluster.tick(&mut self.local)
+    }
+
+    /// Applies the local health check results, and publishes them to other hosts.
+    ///
+    /// # Errors
+    ///
+    /// [`SwitchError`] when a worker is gone or stuck.
+    pub fn examine(&mut self) -> Result<(), SwitchError> {
+        self.cluster.apply_local_health(&mut self.local)
+    }
+
+    /// A port for `published = "auto"`: the one that the managers have `chosen`, unless it is
+    /// inside a published range. Then it is the next free port, which still has to be allocated.
+    pub fn outside_ranges(&self, protocol: u8, chosen: u16) -> u16 {
+        cluster::ingress_ports::free_ingress_port(self.local.model(), protocol, chosen)
+    }
+
+    /// What the cluster has recorded about swarms.
+    pub fn swarm_status(&self) -> SwarmStatus {
+        self.cluster.swarm_status(&self.local)
+    }
+
+    /// The changes that make the catalog match a swarm's services.
+    pub fn swarm_changes(&self, submitted: &SwarmServices) -> SwarmChanges {
+        self.cluster.shared().swarm_changes(self.local.model(), submitted)
+    }
+
+    /// Replaces this host's announcements. Tasks without an endpoint on this host are ignored.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Store`].
+    pub fn announce_tasks(&mut self, tasks: Vec<SwarmTask>) -> Result<(), Error> {
+        self.cluster.announce_tasks(&mut self.local, tasks)
+    }
+
+    /// The revision of a service or an updated network in the cluster's catalog.
+    pub fn catalog_revision(&self, kind: Kind, name: &str) -> Option<u64> {
+        self.cluster.shared().catalog_revision(kind, name)
+    }
+
+    /// The change that applies `patch` to a network of the cluster; `None` for any other network.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::SharedNetwork`] if the patch changes a fixed key, or why this host could not apply it.
+    pub fn network_update(
+        &self,
+        name: &str,
+        patch: &Value,
+    ) -> Result<Option<CatalogChange>, Error> {
+        self.cluster.network_update(&self.local, name, patch)
+    }
+
+    /// The allocation that the managers must grant before the object in `body` can be created, if
+    /// any.
+    pub fn needs(&self, kind: Kind, body: &Value) -> Option<AllocRequest> {
+        self.cluster.missing_allocation(&self.local, kind, body)
+    }
+
+    /// Registers an allocation request that is about to be sent to the managers.
+    pub fn wait(&self) -> PendingGrant {
+        self.cluster.begin_request()
+    }
+
+    /// Applies a grant from the managers, so that the next change can use it.
+    pub fn take(&mut self, grant: Grant, pending: &PendingGrant) {
+        self.cluster.apply_grant(&mut self.local, grant, pending)
+    }
+
+    /// The message for a refused allocation, with host names in place of IDs.
+    pub fn reason(&self, refusal: &AllocError) -> String {
+        self.cluster.shared().refusal_message(refusal)
+    }
+
+    /// Stops allocating from an address block, and returns the request that releases it.
+    pub fn give_back(&mut self, block: AddressBlock) -> AllocRequest {
+        self.cluster.release_block(block)
+    }
+
+    /// The managers' definition of a cluster network.
+    pub fn definition(&self, name: &str) -> Option<&NetworkDefinition> {
+        self.cluster.shared().network_definition(name)
+    }
+
+    /// The cluster networks that this host has not joined.
+    pub fn networks_elsewhere(&self) -> Vec<config::Network> {
+        self.cluster.shared().unjoined_networks(self.local.model())
+    }
+
+    /// The change that hands a service of this host over to the cluster. `None` if it stays here, as
+    /// the published ports of a single container do.
+    pub fn service_handover(&self, name: &str) -> Option<CatalogChange> {
+        self.cluster.shared().service_handover(&self.local, name)
+    }
+
+    /// The body of a service of the cluster after `patch`; `None` for any other service.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NoBackend`], [`Error::Invalid`], [`Error::Renamed`].
+    pub fn patch_defined_service(&self, name: &str, patch: &Value) -> Result<Option<Value>, Error> {
+        self.cluster.shared().patch_defined_service(self.local.model(), name, patch)
+    }
+
+    /// The change that gives a service of the cluster a new body, if its revision is still `expected`.
+    ///
+    /// # Errors
+    ///
+    /// The reason that this host could not apply the updated service.
+    pub fn service_update(
+        &mut self,
+        body: Value,
+        expected: Option<u64>,
+    ) -> Result<CatalogChange, Error> {
+        self.cluster.service_update(&mut self.local, body, expected)
+    }
+
+    /// The change that removes a service of the cluster; `None` for any other service.
+    pub fn service_removal(&self, name: &str) -> Option<CatalogChange> {
+        self.cluster.shared().service_removal(self.local.model(), name)
+    }
+
+    /// Sets the address behind NAT that the swarm advertises for this host. It is the default of
+    /// `underlay.advertise`.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be stored or applied.
+    pub fn set_swarm_address(&mut self, address: Option<IpAddr>) -> io::Result<()> {
+        self.cluster.set_swarm_address(&mut self.local, address)
+    }
+
+    /// Notes that a swarm assigns a network's addresses. Only a network of the cluster is affected.
+    pub fn note_swarm_network(&mut self, name: String) {
+        self.cluster.note_swarm_network(self.local.model(), name)
+    }
+}

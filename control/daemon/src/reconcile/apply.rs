@@ -1,0 +1,180 @@
+//! The path of every change: plan it, store its records, then apply it to the switch.
+
+use std::time::Instant;
+
+use base::clock::since_epoch;
+use base::host_listeners;
+use config::{Config, ObjectValidator, Routings};
+use model::store::Edit;
+use model::{Change, Desired, DrainRecord, Origin, Plan, Skipped, Stored, ipam};
+use switch::SwitchError;
+use switch::plane::site;
+
+use super::{ClusterHooks, LocalState};
+use crate::{Error, kind};
+
+/// A plan of all objects, with their uniqueness index and the objects that it leaves out.
+pub(super) struct FullPlan {
+    pub(super) plan: Plan,
+    pub(super) validator: ObjectValidator,
+    pub(super) skipped: Vec<Skipped>,
+}
+
+impl LocalState {
+    pub(crate) fn expire(&mut self) -> Result<(), Error> {
+        let records = self.switch.inventory.expire(since_epoch());
+        self.write(&records, Vec::new())
+    }
+
+    /// Plans the current file and `objects`. Only objects that are already skipped may be skipped.
+    pub(super) fn plan_all(
+        &self,
+        cluster: &impl ClusterHooks,
+        objects: Vec<Stored>,
+    ) -> Result<FullPlan, Error> {
+        self.plan_with(cluster, &self.config, &self.routings, objects, |one| self.is_unplaced(one))
+    }
+
+    /// Plans a file and `objects`. An object that cannot get its resources is skipped if `may_skip`
+    /// allows it, and otherwise fails the plan.
+    pub(super) fn plan_with(
+        &self,
+        cluster: &impl ClusterHooks,
+        config: &Config,
+        routings: &Routings,
+        mut objects: Vec<Stored>,
+        may_skip: impl Fn(&Stored) -> bool,
+    ) -> Result<FullPlan, Error> {
+        let mut unplaced = Vec::new();
+        loop {
+            let (mut desired, mut skipped) = Desired::new(config, &objects);
+            if let Some(underlay) = &config.underlay {
+                let advertise = underlay.advertise.or(cluster.advertised_address());
+                desired.set_underlay(config::Underlay { advertise, ..underlay.clone() });
+            }
+            desired.number(&cluster.assigned_vnis());
+            desired.route(routings);
+            desired.lead_out(&config.outside, &mut skipped);
+            if desired.chooses_ports() {
+                desired.leave_out(host_listeners::ports());
+            }
+            let errors = match self.switch.plan(&desired) {
+                Ok(plan) => {
+                    skipped.append(&mut unplaced);
+                    return Ok(FullPlan { plan, validator: desired.into_census(), skipped });
+                }
+                Err(SwitchError::Plan(errors)) => errors,
+                Err(error) => return Err(Error::Switch(error)),
+            };
+            let count = objects.len();
+            objects.retain(|object| {
+                let error =
+                    errors.iter().find(|e| kind::is_caused_by(e, object) && may_skip(object));
+                unplaced.extend(error.map(|error| Skipped::Unplaced {
+                    object: object.clone(),
+                    reason: error.to_string(),
+                }));
+                error.is_none()
+            });
+            if objects.len() == count {
+                return Err(Error::Plan(errors));
+            }
+        }
+    }
+
+    /// Whether this exact object is already skipped for lack of a resource.
+    pub(super) fn is_unplaced(&self, object: &Stored) -> bool {
+        let is_same = |skipped: &Skipped| matches!(skipped, Skipped::Unplaced { object: o, .. } if o == object);
+        self.skipped.iter().any(is_same)
+    }
+
+    /// Stores a plan's records and `edits`, then applies the plan. A device is in the store from
+    /// before its creation until after its removal.
+    pub(super) fn commit(
+        &mut self,
+        cluster: &mut impl ClusterHooks,
+        plan: Plan,
+        edits: &[Edit],
+    ) -> Result<(), Error> {
+        let (started, mut added, mut removed) = (Instant::now(), Vec::new(), Vec::new());
+        for change in &plan.changes {
+            match change {
+                Change::EndpointAdded(e) => added.extend(site(self.switch.instance(), e)),
+                Change::EndpointRemoved(e) => removed.extend(site(self.switch.instance(), e)),
+                _ => {}
+            }
+        }
+        let new = added.iter().filter(|&device| !self.stored_devices.contains(device)).cloned();
+        let edits = edits.iter().cloned().chain(new.map(Edit::Occupy));
+        let edits = edits.chain(plan.vnis.iter().cloned().map(Edit::Number));
+        let drains = plan.drains.iter().filter(|record| self.is_local_drain(&plan, record));
+        let edits = edits.chain(drains.cloned().map(Edit::Drain));
+        let edits = edits.chain(plan.published.iter().cloned().map(Edit::Publish)).collect();
+        // A device that is recreated at the same location keeps its record.
+        self.departing_devices.retain(|device| !added.contains(device));
+        self.write(&plan.records, edits)?;
+        self.departing_devices.extend(removed.into_iter().filter(|device| !added.contains(device)));
+        self.stored_devices.extend(added);
+        self.apply(cluster, plan, started)
+    }
+
+    /// Applies a plan whose records are already stored, and whose processing began at `started`.
+    pub(super) fn apply(
+        &mut self,
+        cluster: &mut impl ClusterHooks,
+        plan: Plan,
+        started: Instant,
+    ) -> Result<(), Error> {
+        let affects_keys = plan.changes.iter().any(|change| {
+            let is_endpoint =
+                matches!(change, Change::EndpointAdded(_) | Change::EndpointRemoved(_));
+            change.is_of_sharing() || change.is_of_service() || is_endpoint
+        });
+        // Local backends that fail their health checks may belong to another host's service.
+        let affects_records = plan
+            .changes
+            .iter()
+            .any(|change| !kind::is_remote_change(change) || change.is_of_service());
+        let removes_network =
+            plan.changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_)));
+        cluster.on_changes(&plan.changes, started);
+        let result = self.switch.carry_out(plan);
+        self.exit_on_error(result)?;
+        if removes_network {
+            self.prune_records();
+        }
+        if affects_keys {
+            self.update_key_peers();
+        }
+        if affects_records {
+            cluster.publish_records(self);
+        }
+        Ok(())
+    }
+
+    /// Stores records and edits, and deletes the records of departing devices that are gone.
+    pub(super) fn write(
+        &mut self,
+        records: &[ipam::Record],
+        edits: Vec<Edit>,
+    ) -> Result<(), Error> {
+        let departing = self.departing_devices.iter();
+        let gone: Vec<_> =
+            departing.filter(|one| !self.switch.ports.is_orphan(one)).cloned().collect();
+        let edits: Vec<_> = gone.iter().cloned().map(Edit::Vacate).chain(edits).collect();
+        if records.is_empty() && edits.is_empty() {
+            return Ok(());
+        }
+        self.store.write(records, &edits)?;
+        self.departing_devices.retain(|device| !gone.contains(device));
+        gone.iter().for_each(|device| _ = self.stored_devices.remove(device));
+        Ok(())
+    }
+
+    /// Only the drain start times of this host's own services are stored.
+    fn is_local_drain(&self, plan: &Plan, record: &DrainRecord) -> bool {
+        let [current, next] =
+            [self.model(), plan.next.model()].map(|model| model.services.get(&record.service));
+        next.or(current).is_none_or(|service| service.origin != Origin::Cluster)
+    }
+}

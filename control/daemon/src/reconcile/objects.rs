@@ -1,0 +1,179 @@
+//! Changes to run-time objects: by an incremental plan where possible, and otherwise by a full one.
+
+use std::time::Instant;
+
+use base::clock::since_epoch;
+use config::{Problem, Step};
+use model::store::Edit;
+use model::{Plan, Skipped, Stored};
+
+use super::apply::FullPlan;
+use super::{ClusterHooks, LocalState, ObjectMap};
+use crate::{Error, Kind, kind};
+
+impl LocalState {
+    /// Creates or replaces the object at a storage key, or removes it if `new` is `None`.
+    pub(crate) fn set_object(
+        &mut self,
+        cluster: &mut impl ClusterHooks,
+        kind: Kind,
+        key: &str,
+        new: Option<Stored>,
+    ) -> Result<(), Error> {
+        let old = self.objects.get(&(kind, key.to_owned()));
+        if let Some(step) = kind.step(old, new.as_ref())
+            && self.skipped.iter().all(Skipped::is_for_good)
+        {
+            // A step takes constant time. There is none for an object that others depend on.
+            self.validator.step(&step).map_err(|problems| conflict(kind, key, problems))?;
+            let edits = edits(kind, key, new.as_ref());
+            let plan = self.switch.step(&step).map_err(Error::Plan);
+            let applied = plan
+                .and_then(|plan| plan.map(|plan| self.commit(cluster, plan, &edits)).transpose());
+            if let Ok(Some(())) = applied {
+                put(&mut self.objects, kind, key, new);
+                return Ok(());
+            }
+            self.undo_validation(step);
+            applied?;
+        }
+        self.set_object_by_full_plan(cluster, kind, key, new)
+    }
+
+    /// Applies changes to cluster remotes in one table update. Those that have no incremental plan
+    /// are omitted: [`set_object`](Self::set_object) applies them or reports their errors.
+    pub(crate) fn set_remotes(
+        &mut self,
+        cluster: &mut impl ClusterHooks,
+        remotes: Vec<(String, Option<Stored>)>,
+    ) {
+        if remotes.is_empty() || !self.skipped.iter().all(Skipped::is_for_good) {
+            return;
+        }
+        let started = Instant::now();
+        let mut plan = Plan { next: self.switch.inventory.clone(), ..Plan::default() };
+        for (key, new) in remotes {
+            let old = self.objects.get(&(Kind::Remote, key.clone()));
+            let step = Kind::Remote.step(old, new.as_ref());
+            let Some(step) = step.filter(|step| self.validator.step(step).is_ok()) else {
+                continue;
+            };
+            if let Ok(Some(step_plan)) = plan.next.step(&step, since_epoch()) {
+                plan.join(step_plan);
+                put(&mut self.objects, Kind::Remote, &key, new);
+            } else {
+                self.undo_validation(step);
+            }
+        }
+        if let Err(error) = self.apply(cluster, plan, started) {
+            tracing::error!(%error, "cannot apply changes to remote endpoints");
+        }
+    }
+
+    /// Replaces all run-time objects with one full plan, and stores `edits` with it.
+    pub(crate) fn replace_objects(
+        &mut self,
+        cluster: &mut impl ClusterHooks,
+        objects: ObjectMap,
+        edits: &[Edit],
+    ) -> Result<(), Error> {
+        let FullPlan { plan, validator, skipped } =
+            self.plan_all(cluster, objects.values().cloned().collect())?;
+        self.commit(cluster, plan, edits)?;
+        (self.objects, self.validator, self.skipped) = (objects, validator, skipped);
+        Ok(())
+    }
+
+    /// Plans the same objects again, over the current underlay device and cluster VNIs.
+    pub(crate) fn replan(&mut self, cluster: &mut impl ClusterHooks) -> Result<(), Error> {
+        self.replace_objects(cluster, self.objects.clone(), &[])
+    }
+
+    /// Checks that all objects could stay applied with `new` at `key`.
+    pub(crate) fn check_plan(
+        &self,
+        cluster: &impl ClusterHooks,
+        kind: Kind,
+        key: &str,
+        new: Stored,
+    ) -> Result<(), Error> {
+        self.plan_replacement(cluster, kind, key, Some(new)).map(drop)
+    }
+
+    fn set_object_by_full_plan(
+        &mut self,
+        cluster: &mut impl ClusterHooks,
+        kind: Kind,
+        key: &str,
+        new: Option<Stored>,
+    ) -> Result<(), Error> {
+        let FullPlan { plan, validator, skipped } =
+            self.plan_replacement(cluster, kind, key, new.clone())?;
+        // The object may have been skipped together with one that was already skipped.
+        if new.as_ref().is_some_and(|object| !is_planned(&plan, kind, object)) {
+            return Err(Error::NotFound { kind, name: key.to_owned() });
+        }
+        self.commit(cluster, plan, &edits(kind, key, new.as_ref()))?;
+        put(&mut self.objects, kind, key, new);
+        (self.validator, self.skipped) = (validator, skipped);
+        Ok(())
+    }
+
+    /// A full plan with `new` at `key`. It fails if an object is skipped for a new conflict.
+    fn plan_replacement(
+        &self,
+        cluster: &impl ClusterHooks,
+        kind: Kind,
+        key: &str,
+        new: Option<Stored>,
+    ) -> Result<FullPlan, Error> {
+        let others = self.objects.iter().filter(|(other, _)| (other.0, &*other.1) != (kind, key));
+        // The new object comes last, so that it loses any conflict.
+        let full =
+            self.plan_all(cluster, others.map(|(_, object)| object.clone()).chain(new).collect())?;
+        full.skipped.iter().find_map(|skipped| self.new_conflict(skipped)).map_or(Ok(full), Err)
+    }
+
+    /// The error for a conflict of an object that was not skipped before. An object that the file
+    /// overrides is no error.
+    fn new_conflict(&self, skipped: &Skipped) -> Option<Error> {
+        let Skipped::Clash { name, problem } = skipped else { return None };
+        let same = |old: &Skipped| matches!(old, Skipped::Clash { name: old, .. } if old == name);
+        let (name, problem) = (name.clone(), problem.clone());
+        (!self.skipped.iter().any(same)).then_some(Error::Clash { name, problem })
+    }
+
+    fn undo_validation(&mut self, step: Step) {
+        let restored = self.validator.step(&step.inverse());
+        debug_assert!(restored.is_ok(), "the previous objects had no conflict");
+    }
+}
+
+fn put(objects: &mut ObjectMap, kind: Kind, key: &str, object: Option<Stored>) {
+    match object {
+        Some(object) => _ = objects.insert((kind, key.to_owned()), object),
+        None => _ = objects.remove(&(kind, key.to_owned())),
+    }
+}
+
+fn edits(kind: Kind, key: &str, new: Option<&Stored>) -> Vec<Edit> {
+    if kind::is_cluster_key(key) {
+        return Vec::new();
+    }
+    vec![new.map_or_else(|| kind.removal(key), |object| Edit::Put(object.clone()))]
+}
+
+fn conflict(kind: Kind, name: &str, problems: Vec<Problem>) -> Error {
+    match problems.into_iter().next() {
+        Some(first) => Error::Clash { name: name.to_owned(), problem: Box::new(first) },
+        None => Error::Invalid { kind, problems: Vec::new() },
+    }
+}
+
+fn is_planned(plan: &Plan, kind: Kind, object: &Stored) -> bool {
+    let model = plan.next.model();
+    match kind {
+        Kind::Remote => kind::remote(model, object.body()).is_some(),
+        _ => kind.origin(model, object.name()).is_some(),
+    }
+}

@@ -1,0 +1,93 @@
+//! This host's stored plugin data records.
+
+use std::collections::BTreeMap;
+
+use base::cow_map::Map;
+use model::Skipped;
+use model::store::{DataKey, Edit};
+use tokio::sync::watch;
+
+use super::LocalState;
+use crate::{Error, Kind};
+
+/// The table of swarm task announcements, keyed by endpoint name. API clients cannot name it.
+pub(crate) const TASK_TABLE: &str = "@tasks";
+
+/// The values of a table, by key and by the name of the owning host.
+pub type Table = BTreeMap<(String, String), String>;
+
+#[derive(Debug, Default)]
+pub(crate) struct PluginData {
+    pub(super) records: Map<DataKey, String>,
+    /// Signalled when any table may have changed.
+    pub(super) changed: watch::Sender<()>,
+}
+
+impl PluginData {
+    pub(crate) fn records(&self) -> &Map<DataKey, String> {
+        &self.records
+    }
+
+    pub(crate) fn in_network<'a>(
+        &'a self,
+        network: &'a str,
+    ) -> impl Iterator<Item = (&'a DataKey, &'a String)> {
+        let first = DataKey { network: network.to_owned(), ..DataKey::default() };
+        self.records.from(&first).take_while(move |(id, _)| id.network == network)
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    pub(crate) fn notify_watchers(&self) {
+        self.changed.send_replace(());
+    }
+}
+
+impl LocalState {
+    pub(crate) fn plugin_data(&self) -> &PluginData {
+        &self.plugin_data
+    }
+
+    /// Stores records. A value of `None` deletes one.
+    pub(crate) fn edit_records(
+        &mut self,
+        changes: Vec<(DataKey, Option<String>)>,
+    ) -> Result<(), Error> {
+        self.write(
+            &[],
+            changes.iter().cloned().map(|(id, value)| Edit::Data(id, value)).collect(),
+        )?;
+        for (id, value) in changes {
+            match value {
+                Some(value) => _ = self.plugin_data.records.insert(id, value),
+                None => _ = self.plugin_data.records.remove(&id),
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the records of networks that have been removed.
+    pub(super) fn prune_records(&mut self) {
+        let is_kept = |name: &String| {
+            self.model().networks.contains_key(name)
+                || self.skipped.iter().any(|skipped| is_unplaced_network(skipped, name))
+        };
+        let ids = self.plugin_data.records.keys();
+        let gone: Vec<_> = ids.filter(|id| !is_kept(&id.network)).cloned().collect();
+        gone.iter().for_each(|id| _ = self.plugin_data.records.remove(id));
+        let edits: Vec<_> = gone.into_iter().map(|id| Edit::Data(id, None)).collect();
+        if !edits.is_empty()
+            && let Err(error) = self.write(&[], edits)
+        {
+            tracing::error!(%error, "cannot delete the plugin data of a removed network");
+        }
+        self.plugin_data.notify_watchers();
+    }
+}
+
+fn is_unplaced_network(skipped: &Skipped, name: &str) -> bool {
+    matches!(skipped, Skipped::Unplaced { object, .. }
+        if Kind::of(object) == Kind::Network && object.name() == name)
+}

@@ -1,0 +1,196 @@
+//! Restores stored objects and address leases, except those that conflict with the configuration
+//! file, and removes stale devices.
+
+use std::collections::HashSet;
+use std::rc::Rc;
+
+use base::clock::since_epoch;
+use config::{Config, OUTSIDE, ObjectValidator, Routings};
+use model::device_location::DeviceLocation;
+use model::ipam::{self, Ipam};
+use model::store::{State, Store};
+use model::{IdTable, Inventory, ListenerKey, Model, Origin, PlanError, Stored};
+use switch::Switch;
+use switch::plane::{remove_forgotten, site};
+
+use super::apply::FullPlan;
+use super::records::PluginData;
+use super::{ClusterHooks, LocalState, ObjectMap};
+use crate::error::list;
+use crate::keys::KeyExchange;
+use crate::{Error, Kind, kind};
+
+impl LocalState {
+    /// Nothing is applied until [`restore`](Self::restore).
+    pub(crate) fn new(
+        config: Config,
+        routings: Routings,
+        store: Store,
+        stored: &mut State,
+        switch: Switch,
+        keys: KeyExchange,
+    ) -> Result<Self, Error> {
+        let records = store.load_data()?.into_iter().collect();
+        let with_key = |object: Stored| ((Kind::of(&object), object.name().to_owned()), object);
+        Ok(Self {
+            host: config.host.clone(),
+            config,
+            routings,
+            store,
+            objects: stored.objects.drain(..).map(with_key).collect(),
+            validator: ObjectValidator::default(),
+            skipped: Vec::new(),
+            switch,
+            stored_devices: stored.sites.drain(..).collect(),
+            departing_devices: Vec::new(),
+            keys,
+            plugin_data: PluginData { records, ..PluginData::default() },
+            shutdown: Rc::default(),
+        })
+    }
+
+    /// Replaces the run-time objects before the first plan.
+    pub(crate) fn preload_objects(&mut self, objects: ObjectMap) {
+        self.objects = objects;
+    }
+
+    /// Applies the first plan. The file's objects win over run-time objects and stored leases.
+    pub(crate) fn restore(
+        &mut self,
+        cluster: &mut impl ClusterHooks,
+        stored: State,
+        ids: Option<IdTable>,
+    ) -> Result<(), Error> {
+        let State { mut leases, mut published, vnis, drains, .. } = stored;
+        let FullPlan { mut plan, validator, skipped } = loop {
+            let ipam = Ipam::restore(ipam::QUARANTINE, leases.iter().cloned(), since_epoch());
+            let inventory = Inventory::new(ipam).numbered(vnis.iter().cloned());
+            let inventory = inventory.publishing(published.iter().cloned());
+            let inventory = inventory.draining(drains.iter().cloned());
+            self.switch.inventory = match &ids {
+                Some(ids) => inventory.registered(ids.clone()),
+                None => inventory,
+            };
+            cluster.assign_address_blocks(&mut self.switch.inventory);
+            let objects = self.objects.values().cloned().collect();
+            match self.plan_with(cluster, &self.config, &self.routings, objects, |_| true) {
+                Err(Error::Plan(errors)) => {
+                    let counts = (leases.len(), published.len());
+                    leases.retain(|lease| !errors.iter().any(|e| is_lease_conflict(e, lease)));
+                    published.retain(|port| !errors.iter().any(|e| is_port_conflict(e, port)));
+                    if (leases.len(), published.len()) == counts {
+                        return Err(Error::Plan(errors));
+                    }
+                    tracing::error!(
+                        error = list(&errors),
+                        "releasing stored addresses or published ports that conflict with the \
+                         configuration"
+                    );
+                }
+                full => {
+                    let full = full?;
+                    // The previous process may have had another configuration.
+                    if !self.drop_unplanned_cluster_objects(full.plan.next.model()) {
+                        break full;
+                    }
+                }
+            }
+        };
+        (self.validator, self.skipped) = (validator, skipped);
+        self.warn_of_skipped();
+        plan.next.forget_owners();
+        if self.stored_devices.iter().any(|device| self.is_shared_link(device)) {
+            self.switch.host_network.inherit(plan.next.model());
+        }
+        if !self.switch.plane.is_heir() {
+            self.remove_stale_devices(plan.next.model());
+        }
+        self.commit(cluster, plan, &[])?;
+        self.warn_of_mistakes();
+        self.prune_records();
+        Ok(())
+    }
+
+    /// Closes the store, so that the new process of a hot restart can open it.
+    pub(crate) fn close_store(&mut self) {
+        self.store.close();
+    }
+
+    /// Acquires the store and the devices after the old process has exited. The outer error is the
+    /// data plane's, and the inner one the store's.
+    pub(crate) fn finish_takeover(&mut self) -> Result<Result<(), Error>, Error> {
+        let store_result = self.store.release();
+        let switch_result = self.switch.settle_in();
+        self.remove_stale_devices(&self.model().clone());
+        self.clean_private_namespaces();
+        self.exit_on_error(switch_result)?;
+        Ok(store_result.map_err(Error::Store))
+    }
+
+    /// Removes the unused devices that earlier runs have left in heddle's own namespaces.
+    pub(crate) fn clean_private_namespaces(&mut self) {
+        let is_known = |name: &str| self.model().endpoints.contains_key(name);
+        if let Err(error) = remove_forgotten(self.switch.instance(), is_known) {
+            tracing::warn!(%error, "cannot remove stale devices of an earlier run");
+        }
+        if let Err(error) = self.switch.plane.backstage_mut().sweep() {
+            tracing::warn!(%error, "cannot clean up heddle's private network namespace");
+        }
+    }
+
+    /// Drops the cluster's remotes and services that `model` lacks; the cluster retries them later.
+    /// Returns whether there were any.
+    fn drop_unplanned_cluster_objects(&mut self, model: &Model) -> bool {
+        let is_planned = |object: &Stored| match object {
+            Stored::Service(_) => {
+                let service = model.services.get(object.name());
+                service.is_some_and(|service| service.origin == Origin::Cluster)
+            }
+            Stored::Remote(body) => {
+                kind::remote(model, body).is_some_and(|remote| remote.origin != Origin::File)
+            }
+            _ => true,
+        };
+        let (count, objects) = (self.objects.len(), self.objects.iter());
+        let kept =
+            objects.filter(|((_, key), object)| !kind::is_cluster_key(key) || is_planned(object));
+        self.objects = kept.map(|(key, object)| (key.clone(), object.clone())).collect();
+        self.objects.len() < count
+    }
+
+    /// Removes the devices of endpoints that were removed while heddle was down, or just before a
+    /// crash.
+    fn remove_stale_devices(&mut self, model: &Model) {
+        let in_use = model.endpoints.values().filter_map(|e| site(self.switch.instance(), e));
+        let in_use: HashSet<DeviceLocation> = in_use.collect();
+        for device in self.stored_devices.difference(&in_use) {
+            if self.is_shared_link(device) {
+                self.switch.host_network.clear(device);
+            }
+            self.switch.ports.clear(device.clone());
+            self.departing_devices.push(device.clone());
+        }
+    }
+
+    fn is_shared_link(&self, device: &DeviceLocation) -> bool {
+        device.alias.strip_prefix(self.switch.instance()) == Some(OUTSIDE)
+    }
+}
+
+fn is_lease_conflict(error: &PlanError, lease: &ipam::Record) -> bool {
+    let (network, address) = match error {
+        PlanError::RemoteAddress { network, address, .. } => (network, address),
+        PlanError::Address { source, .. } | PlanError::Vip { source, .. } => match source {
+            ipam::Error::Taken { network, address, .. }
+            | ipam::Error::Resting { network, address, .. } => (network, address),
+            _ => return false,
+        },
+        _ => return false,
+    };
+    (network, address) == (&lease.network, &lease.address)
+}
+
+/// Whether an error is caused by a stored, automatically chosen port.
+fn is_port_conflict(error: &PlanError, ((name, ..), chosen): &(ListenerKey, u16)) -> bool {
+    matches!(error, PlanError::Published { port, owner, .. } if (owner, port) == (name, chosen))
+}
