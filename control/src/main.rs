@@ -3,10 +3,10 @@
 
 use std::process::ExitCode;
 
-/// Counts what each thread allocates, so that `perf` can show that the walk allocates nothing.
+/// Counts each thread's allocations, so that `heddle perf` can show that the pipeline makes none.
 #[global_allocator]
 static ALLOCATOR: dataplane::alloc::Counting = dataplane::alloc::Counting;
 
 fn main() -> ExitCode {
-    control::cli::main()
+    control::cli::main_with_commit(git_commit::short_id!())
 }

@@ -30,7 +30,7 @@ use std::env;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, FromArgMatches};
 use client::Client;
 use plugins::cni;
 use plugins::cni::netavark::Netavark;
@@ -41,34 +41,39 @@ use args::{Arguments, Command};
 use output::{print, print_reply};
 use perf::Perf;
 
-/// Runs the process: reads its arguments, does what they say, and reports how it went.
+/// Parses the command line, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    // Wrong usage ends here, with the exit code 2.
-    let arguments = Arguments::parse_from(words());
-    match run(arguments) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
-    }
+    main_with_commit(None)
 }
 
-/// The command line. Container runtimes and netavark run a link to heddle, and leave the first word out.
-fn words() -> Vec<OsString> {
-    let mut words: Vec<OsString> = env::args_os().collect();
-    let is_flag = |word: &OsString| word.as_encoded_bytes().starts_with(b"-");
-    match words.get(1) {
-        None if env::var_os(cni::COMMAND).is_some() => words.push("cni".into()),
+/// Like [`main`], with the commit that `--version` prints after the version.
+pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
+    let commit = commit.map_or_else(String::new, |commit| format!(" ({commit})"));
+    let version: &str = format!("{}{commit}", env!("CARGO_PKG_VERSION")).leak();
+    // A usage error exits here, with code 2.
+    let matches = Arguments::command().version(version).get_matches_from(argv());
+    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    run(arguments).map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
+}
+
+/// The command line. Container runtimes and netavark run a link to heddle, and omit the subcommand.
+fn argv() -> Vec<OsString> {
+    let mut argv: Vec<OsString> = env::args_os().collect();
+    let is_flag = |argument: &OsString| argument.as_encoded_bytes().starts_with(b"-");
+    match argv.get(1) {
+        None if env::var_os(cni::COMMAND).is_some() => argv.push("cni".into()),
         // netavark's `setup` has a namespace as its argument.
-        Some(word) if word == "setup" && words[2..].iter().all(is_flag) => {}
-        Some(word) if Netavark::NAMES.iter().any(|name| word == name) => {
-            words.insert(1, "netavark".into());
+        Some(argument) if argument == "setup" && argv[2..].iter().all(is_flag) => {}
+        Some(argument) if Netavark::NAMES.iter().any(|name| argument == name) => {
+            argv.insert(1, "netavark".into());
         }
         _ => {}
     }
-    words
+    argv
 }
 
 fn run(arguments: Arguments) -> Result<(), Failure> {
-    let heddle = || Client::new(&arguments.api).map_err(Failure::from);
+    let connect = || Client::new(&arguments.api).map_err(Failure::from);
     match arguments.command {
         Command::Run { config, take_over } => {
             log::start();
@@ -80,20 +85,20 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Doctor(options) => doctor::run(&arguments.api, &options),
         Command::Lab(options) => lab::run(options),
         Command::Replay(options) => replay::run(options),
-        Command::Show(options) => show::run(&heddle()?, &options),
-        Command::Top(options) => top::run(&heddle()?, &options),
-        Command::Trace(options) => trace::run(&heddle()?, &options),
-        Command::Explain(options) => explain::run(heddle, options),
-        Command::Capture(options) => capture::run(&heddle()?, &options),
-        Command::Reload { json } => control::reload(&heddle()?, json),
-        Command::Stop { detach } => control::stop(&heddle()?, detach),
-        Command::Upgrade { binary, json } => control::upgrade(&heddle()?, binary, json),
-        Command::Network(command) => objects::run(&heddle()?, command),
-        Command::Endpoint(command) => objects::run(&heddle()?, command),
-        Command::Peer(command) => objects::run(&heddle()?, command),
-        Command::Remote(command) => hosts::run(&heddle()?, command),
-        Command::Service(command) => services::run(&heddle()?, command),
-        Command::Cluster(command) => cluster::run(&heddle()?, command),
+        Command::Show(options) => show::run(&connect()?, &options),
+        Command::Top(options) => top::run(&connect()?, &options),
+        Command::Trace(options) => trace::run(&connect()?, &options),
+        Command::Explain(options) => explain::run(connect, options),
+        Command::Capture(options) => capture::run(&connect()?, &options),
+        Command::Reload { json } => control::reload(&connect()?, json),
+        Command::Stop { detach } => control::stop(&connect()?, detach),
+        Command::Upgrade { binary, json } => control::upgrade(&connect()?, binary, json),
+        Command::Network(command) => objects::run(&connect()?, command),
+        Command::Endpoint(command) => objects::run(&connect()?, command),
+        Command::Peer(command) => objects::run(&connect()?, command),
+        Command::Remote(command) => hosts::run(&connect()?, command),
+        Command::Service(command) => services::run(&connect()?, command),
+        Command::Cluster(command) => cluster::run(&connect()?, command),
         Command::DockerPlugin { managed: Some(directory), state, .. } => {
             Ok(docker::managed::write(&directory, &arguments.api, &state.join("swarm"))?)
         }
