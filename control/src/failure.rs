@@ -14,9 +14,7 @@ pub struct Failure {
     code: u8,
 }
 
-/// Exit code for success.
 const EXIT_SUCCESS: u8 = 0;
-/// Exit code for a failed operation.
 const EXIT_FAILURE: u8 = 1;
 /// Exit code for a usage or configuration error.
 const EXIT_USAGE: u8 = 2;

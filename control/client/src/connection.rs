@@ -24,13 +24,12 @@ pub struct AsyncClient {
 /// Blocking API client for commands.
 #[derive(Debug)]
 pub struct Client {
-    heddle: AsyncClient,
+    inner: AsyncClient,
     runtime: Runtime,
 }
 
 /// Timeout for a response; streams may pause for longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Polling interval while waiting for the daemon to exit.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Client {
@@ -38,7 +37,7 @@ impl Client {
     pub fn new(socket: &Path) -> Result<Self, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Error::System("start the async runtime", error))?;
-        Ok(Self { heddle: AsyncClient::at(socket), runtime })
+        Ok(Self { inner: AsyncClient::at(socket), runtime })
     }
 
     /// Sends a GET request.
@@ -48,19 +47,20 @@ impl Client {
 
     /// Sends a request and returns the response body.
     pub fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
-        self.runtime.block_on(self.heddle.call(method, path, body))
+        self.runtime.block_on(self.inner.call(method, path, body))
     }
 
-    /// Passes each line of a streamed response to `take`, until the stream ends or `take` fails.
+    /// Passes each line of a streamed response to `consume`, until the stream ends or `consume`
+    /// fails.
     pub fn lines<E: From<Error>>(
         &self,
         path: &str,
-        mut take: impl FnMut(&str) -> Result<(), E>,
+        mut consume: impl FnMut(&str) -> Result<(), E>,
     ) -> Result<(), E> {
         self.runtime.block_on(async {
-            let mut lines = self.heddle.lines(path).await?;
+            let mut lines = self.inner.lines(path).await?;
             while let Some(line) = lines.next().await? {
-                take(&line)?;
+                consume(&line)?;
             }
             Ok(())
         })
@@ -68,7 +68,7 @@ impl Client {
 
     /// The underlying asynchronous client.
     pub fn heddle(&self) -> &AsyncClient {
-        &self.heddle
+        &self.inner
     }
 
     /// Runs a future on the client's runtime.
@@ -76,23 +76,23 @@ impl Client {
         self.runtime.block_on(work)
     }
 
-    /// Passes each chunk of a streamed response to `take`, until the stream ends or `take` fails.
-    /// The first SIGINT or SIGTERM deletes `path`, which ends the stream cleanly; the second
+    /// Passes each chunk of a streamed response to `consume`, until the stream ends or `consume`
+    /// fails. The first SIGINT or SIGTERM deletes `path`, which ends the stream cleanly; the second
     /// returns at once.
     pub fn until_interrupted<E: From<Error>>(
         &self,
         path: &str,
         query: &str,
-        mut take: impl FnMut(&[u8]) -> Result<(), E>,
+        mut consume: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         self.runtime.block_on(async {
             let mut signals = Signals::listen()?;
-            let mut body = self.heddle.open(&format!("{path}?{query}")).await?;
+            let mut body = self.inner.open(&format!("{path}?{query}")).await?;
             let mut interrupted = false;
             loop {
                 tokio::select! {
-                    chunk = self.heddle.chunk(&mut body) => match chunk? {
-                        Some(chunk) => take(&chunk)?,
+                    chunk = self.inner.chunk(&mut body) => match chunk? {
+                        Some(chunk) => consume(&chunk)?,
                         None => return Ok(()),
                     },
                     () = signals.next() => {
@@ -100,7 +100,7 @@ impl Client {
                             return Ok(());
                         }
                         // The stream may have ended already, so the status is ignored.
-                        let _ = self.heddle.send(Method::DELETE, path, None).await?;
+                        let _ = self.inner.send(Method::DELETE, path, None).await?;
                     }
                 }
             }
@@ -110,13 +110,14 @@ impl Client {
     /// Waits until the socket no longer accepts connections.
     pub fn wait_until_gone(&self) -> Result<(), Error> {
         let gone = async {
-            while self.heddle.is_listening().await {
+            while self.inner.is_listening().await {
                 tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             }
         };
-        let late = |_| Error::StillRunning(RESPONSE_TIMEOUT);
-        self.runtime
-            .block_on(async { tokio::time::timeout(RESPONSE_TIMEOUT, gone).await.map_err(late) })
+        let timed_out = |_| Error::StillRunning(RESPONSE_TIMEOUT);
+        self.runtime.block_on(async {
+            tokio::time::timeout(RESPONSE_TIMEOUT, gone).await.map_err(timed_out)
+        })
     }
 }
 
@@ -139,13 +140,13 @@ impl AsyncClient {
         body: Option<&Value>,
     ) -> Result<Value, Error> {
         let exchange = async { self.read(self.send(method, path, body).await?).await };
-        let late = || Error::Timeout(RESPONSE_TIMEOUT);
-        tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| late())?
+        let timed_out = || Error::Timeout(RESPONSE_TIMEOUT);
+        tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| timed_out())?
     }
 
     /// Opens a streamed response for reading by line.
     pub async fn lines(&self, path: &str) -> Result<Lines<'_>, Error> {
-        Ok(Lines { heddle: self, body: self.open(path).await?, text: Vec::new() })
+        Ok(Lines { client: self, body: self.open(path).await?, text: Vec::new() })
     }
 
     /// Sends a GET request and returns the body as a stream.
@@ -182,7 +183,6 @@ impl AsyncClient {
         sender.send_request(request).await.map_err(|e| self.disconnected(e))
     }
 
-    /// The body of a successful response, or the error that it reports.
     async fn read(&self, response: Response<Incoming>) -> Result<Value, Error> {
         let status = response.status();
         let body = self.json(response).await?;
@@ -203,7 +203,7 @@ impl AsyncClient {
 
 /// The lines of a streamed response.
 pub struct Lines<'h> {
-    heddle: &'h AsyncClient,
+    client: &'h AsyncClient,
     body: Incoming,
     text: Vec<u8>,
 }
@@ -216,7 +216,7 @@ impl Lines<'_> {
                 let line: Vec<u8> = self.text.drain(..=end).collect();
                 return Ok(Some(String::from_utf8_lossy(&line).trim_end().to_owned()));
             }
-            match self.heddle.chunk(&mut self.body).await? {
+            match self.client.chunk(&mut self.body).await? {
                 Some(chunk) => self.text.extend_from_slice(&chunk),
                 None => return Ok(None),
             }

@@ -18,11 +18,11 @@ pub type Keys = Map<String, Value>;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Network {
-    /// Its name.
+    /// The network's name.
     pub name: String,
     /// `bridge`, `vlan` or `overlay`.
     pub driver: String,
-    /// Its subnets.
+    /// The network's subnets.
     #[serde(deserialize_with = "prefixes")]
     pub subnets: Vec<IpNet>,
     /// The ranges that automatic addresses come from.
@@ -81,11 +81,11 @@ impl Network {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct NetworkSummary {
-    /// Its name.
+    /// The network's name.
     pub name: String,
-    /// The number of its endpoints.
+    /// The number of endpoints in the network.
     pub endpoints: Option<u64>,
-    /// Its parent device.
+    /// The network's parent device.
     pub parent: Option<String>,
     subnets: Vec<Subnet>,
 }
@@ -98,20 +98,22 @@ struct Subnet {
 impl NetworkSummary {
     /// Whether one of its subnets overlaps `other`.
     pub fn overlaps(&self, other: &IpNet) -> bool {
-        self.subnets.iter().any(|own| own.prefix.contains(other) || other.contains(&own.prefix))
+        self.subnets
+            .iter()
+            .any(|subnet| subnet.prefix.contains(other) || other.contains(&subnet.prefix))
     }
 }
 
 /// A request to create an endpoint. The daemon chooses what is `None`.
 #[derive(Debug, Default, Serialize)]
 pub struct EndpointSpec<'a> {
-    /// Its name.
+    /// The endpoint's name.
     pub name: &'a str,
-    /// The name of its network.
+    /// The name of the endpoint's network.
     pub network: &'a str,
-    /// The type of its device.
+    /// The type of the endpoint's device.
     pub kind: EndpointKind,
-    /// The name of its device.
+    /// The name of the endpoint's device.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<&'a str>,
     /// The path of the device's network namespace.
@@ -132,7 +134,7 @@ pub struct EndpointSpec<'a> {
     /// Rate limits by direction, `ingress` or `egress`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<&'a str, RateLimit>,
-    /// Whether it may take its static addresses while they are in quarantine.
+    /// Whether the endpoint may take its static addresses while they are in quarantine.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reuse: bool,
     /// Whether the daemon allocates addresses.
@@ -143,11 +145,11 @@ pub struct EndpointSpec<'a> {
 /// A member of the cluster.
 #[derive(Debug, Deserialize)]
 pub struct ClusterMember {
-    /// Its ID.
+    /// The member's host ID.
     pub host: u64,
-    /// Its role.
+    /// The member's role.
     pub role: ClusterRole,
-    /// Its address for cluster traffic.
+    /// The member's address for cluster traffic.
     pub address: SocketAddr,
 }
 
@@ -155,9 +157,9 @@ pub struct ClusterMember {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClusterRole {
-    /// It forwards traffic.
+    /// A host that only forwards traffic.
     Worker,
-    /// It also votes on changes of the cluster.
+    /// A host that also votes on changes of the cluster.
     Manager,
 }
 
@@ -193,9 +195,9 @@ pub struct RateLimit {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Endpoint {
-    /// Its MAC address.
+    /// The endpoint's MAC address.
     pub mac: Option<String>,
-    /// Its addresses, with the prefix lengths of their subnets.
+    /// The endpoint's addresses, with the prefix lengths of their subnets.
     #[serde(deserialize_with = "prefixes")]
     pub address: Vec<IpNet>,
 }
@@ -206,19 +208,19 @@ pub struct Endpoint {
 pub struct Port {
     /// The endpoint's name.
     pub name: String,
-    /// The name of its network.
+    /// The name of the endpoint's network.
     pub network: String,
-    /// The type of its device.
+    /// The type of the endpoint's device.
     pub kind: EndpointKind,
     /// Whether the switch forwards its frames.
     pub state: PortState,
-    /// Why it is not served.
+    /// The reason that the port is not served.
     pub reason: Option<String>,
-    /// The current name of its device.
+    /// The current name of the endpoint's device.
     pub device: Option<String>,
     /// The device's network namespace.
     pub netns: Option<String>,
-    /// Its addresses.
+    /// The endpoint's addresses.
     #[serde(deserialize_with = "prefixes")]
     pub addresses: Vec<IpNet>,
 }
@@ -227,9 +229,9 @@ pub struct Port {
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PortState {
-    /// It does.
+    /// The switch forwards the port's frames.
     Serving,
-    /// It does not.
+    /// The port is waiting for its device.
     #[default]
     #[serde(other)]
     Waiting,
@@ -238,9 +240,9 @@ pub enum PortState {
 /// A request to create a service.
 #[derive(Debug, Default, Clone, PartialEq, Serialize)]
 pub struct ServiceSpec {
-    /// Its name.
+    /// The service's name.
     pub name: String,
-    /// The name of its network.
+    /// The name of the service's network.
     pub network: String,
     /// `vip`, the default, or `dnsrr`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -248,10 +250,10 @@ pub struct ServiceSpec {
     /// Static virtual IP addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub vip: Vec<IpAddr>,
-    /// Its ports, unless `options` has them.
+    /// The service's ports, unless `options` has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<HostPort>,
-    /// Its backends.
+    /// The service's backends.
     pub backends: Vec<BackendSpec>,
     /// Further keys of `[[service]]`.
     #[serde(flatten)]
@@ -276,7 +278,7 @@ pub struct HostPort {
 pub enum BackendSpec {
     /// An endpoint.
     Endpoint {
-        /// Its name.
+        /// The endpoint's name.
         endpoint: String,
     },
     /// An address in the service's network.
@@ -296,7 +298,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Whether another host of the cluster created it.
+    /// Whether the service comes from the cluster, and not from this host.
     pub fn is_from_cluster(&self) -> bool {
         self.origin == "cluster"
     }

@@ -79,9 +79,10 @@ impl ServiceKeys {
 
     /// All backends as a list, or those that change as a table.
     fn backends(&self) -> Option<Value> {
-        let gone = self.backend_rm.iter().map(|name| (name.clone(), Value::Null));
-        let come = self.backend_add.iter().map(|one| (one.name.clone(), json!(one.keys)));
-        let changes: Map<String, Value> = gone.chain(come).collect();
+        let removed = self.backend_rm.iter().map(|name| (name.clone(), Value::Null));
+        let added =
+            self.backend_add.iter().map(|backend| (backend.name.clone(), json!(backend.keys)));
+        let changes: Map<String, Value> = removed.chain(added).collect();
         if !changes.is_empty() {
             return Some(changes.into());
         }
@@ -94,7 +95,7 @@ impl ServiceKeys {
 pub struct Backend {
     /// An endpoint's name, or an address.
     pub name: String,
-    /// Its other keys, as the API takes them.
+    /// The backend's other keys, in the API's format.
     pub keys: Map<String, Value>,
 }
 
@@ -186,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_written_as_in_docker() {
+    fn port_flag_accepts_docker_syntax() {
         for (text, expected) in [
             ("80-90/udp", json!(["80-90", null])),
             ("8080:80", json!([80, 8080])),

@@ -188,8 +188,10 @@ fn origin(local: &LocalState, kind: Kind, name: &str) -> Option<Origin> {
 
 fn warn_of_rules(model: &Model, kind: Kind, name: &str) {
     let rules = match kind {
-        Kind::Network => model.networks.get(name).map(|one| (one.id, &one.spec.acl)),
-        Kind::Endpoint => model.endpoints.get(name).map(|one| (one.segment, &one.spec.acl)),
+        Kind::Network => model.networks.get(name).map(|network| (network.id, &network.spec.acl)),
+        Kind::Endpoint => {
+            model.endpoints.get(name).map(|endpoint| (endpoint.segment, &endpoint.spec.acl))
+        }
         _ => None,
     };
     let Some((segment, Some(acl))) = rules else { return };

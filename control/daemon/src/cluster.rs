@@ -177,7 +177,11 @@ impl ClusterSync {
 impl ClusterHooks for ClusterSync {
     fn assigned_vnis(&self) -> BTreeMap<&str, (Vni, &[IpNet])> {
         let networks = self.shared.view.networks.iter();
-        networks.filter_map(|one| Some((&*one.name, (Vni::new(one.vni)?, &*one.subnets)))).collect()
+        networks
+            .filter_map(|network| {
+                Some((&*network.name, (Vni::new(network.vni)?, &*network.subnets)))
+            })
+            .collect()
     }
 
     fn advertised_address(&self) -> Option<IpAddr> {
@@ -398,7 +402,7 @@ pub(crate) fn node_info(local: &LocalState) -> Option<NodeInfo> {
     let underlay = local.model().underlay.as_ref();
     let underlay = underlay.filter(|underlay| !underlay.address.is_unspecified())?;
     let advertised =
-        underlay.spec.advertise.filter(|own| own.is_ipv4() == underlay.address.is_ipv4());
+        underlay.spec.advertise.filter(|ip| ip.is_ipv4() == underlay.address.is_ipv4());
     let advertised = advertised.unwrap_or(underlay.address);
     let listen = local.config().cluster.address(underlay.address);
     // `advertise` replaces only the underlay's address, not a separate listen address.

@@ -251,7 +251,7 @@ impl Daemon {
         cluster::ingress_ports::free_ingress_port(self.local.model(), protocol, chosen)
     }
 
-    /// What the cluster has recorded about swarms.
+    /// The latest service revision, and the members with their swarm nodes.
     pub fn swarm_status(&self) -> SwarmStatus {
         self.cluster.swarm_status(&self.local)
     }

@@ -102,9 +102,9 @@ impl HandoffRecords {
 
     pub(crate) fn records(&self) -> Records {
         let endpoints = self.records.iter().cloned().map(Item::Endpoint);
-        let own = self.services.own.iter().cloned().map(Item::Service);
+        let services = self.services.own.iter().cloned().map(Item::Service);
         endpoints
-            .chain(own)
+            .chain(services)
             .chain(self.data.iter().cloned().map(Item::Data))
             .chain(self.services.failing.iter().cloned().map(Item::Failing))
             .collect()
@@ -128,7 +128,7 @@ impl FixedSettings {
 impl HandoffState {
     /// The concatenated key material of all SAs.
     pub(crate) fn secrets(&self) -> Zeroizing<Vec<u8>> {
-        let all = || self.associations.iter().filter_map(|one| one.material.as_ref());
+        let all = || self.associations.iter().filter_map(|sa| sa.material.as_ref());
         // Allocate once: a reallocation would leave an unwiped copy of the keys.
         let mut bytes = Vec::with_capacity(all().map(|material| material.bytes().len()).sum());
         all().for_each(|material| bytes.extend_from_slice(material.bytes()));

@@ -85,7 +85,8 @@ pub(crate) fn keying_spec(config: &Config, switch: &Switch) -> KeyingSpec {
     let encrypted: BTreeSet<_> = networks.iter().map(|network| network.id).collect();
     // A host without endpoints still relays the clients of published ports to this host's.
     let mut publishing = networks.iter().filter(|network| network.publishes);
-    let serves_all = publishing.any(|one| model.endpoints_of(&one.spec.name).next().is_some());
+    let serves_all =
+        publishing.any(|network| model.endpoints_of(&network.spec.name).next().is_some());
     let peers = model.peers.values();
     let peers = peers.filter(|peer| serves_all || !peer.segments.is_disjoint(&encrypted));
     let peers = peers.filter(|peer| !static_sas.iter().any(|sa| sa.spec.peer == peer.spec.name));

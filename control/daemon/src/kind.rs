@@ -162,8 +162,10 @@ impl Kind {
         };
         let parsed: Result<(), Vec<Problem>> = match self {
             Self::Peer => config::Peer::from_json(body).map(drop),
-            Self::Network => config::Network::from_json(body).and_then(|one| check_rules(one.acl)),
-            Self::Endpoint => config::Port::from_json(body).and_then(|one| check_rules(one.acl)),
+            Self::Network => {
+                config::Network::from_json(body).and_then(|spec| check_rules(spec.acl))
+            }
+            Self::Endpoint => config::Port::from_json(body).and_then(|spec| check_rules(spec.acl)),
             Self::Remote => config::Remote::from_json(body).map(drop),
             Self::Service => config::Service::from_json(body).map(drop),
         };

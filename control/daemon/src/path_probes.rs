@@ -11,7 +11,6 @@ use protocols::snooping::Outgoing;
 use switch::Switch;
 use switch::plane::sum;
 
-/// The current run of path probes.
 #[derive(Debug, Default)]
 pub(crate) struct PathProbes {
     probes: Probes,

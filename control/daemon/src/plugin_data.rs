@@ -39,10 +39,6 @@ pub enum DataError {
 
 impl Daemon {
     /// Stores a record and publishes it, in place of this host's one with the same key.
-    ///
-    /// # Errors
-    ///
-    /// [`DataError`].
     pub fn put_record(&mut self, id: DataKey, value: String) -> Result<(), DataError> {
         check_name(&id.table)?;
         check_name(&id.key)?;
@@ -61,10 +57,6 @@ impl Daemon {
     }
 
     /// Deletes one of this host's records.
-    ///
-    /// # Errors
-    ///
-    /// [`DataError`].
     pub fn delete_record(&mut self, id: &DataKey) -> Result<(), DataError> {
         if id.table == TASK_TABLE || !self.local.plugin_data().records().contains_key(id) {
             return Err(DataError::NoRecord(id.key.clone()));

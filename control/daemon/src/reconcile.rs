@@ -153,7 +153,7 @@ impl LocalState {
     ) -> Result<(Vec<Change>, Vec<Skipped>), Error> {
         let static_sas = StaticSa::load(&config, self.switch.cores().len())?;
         let (list, is_skipped) =
-            (objects.values().cloned().collect(), |one: &_| self.is_unplaced(one));
+            (objects.values().cloned().collect(), |object: &_| self.is_unplaced(object));
         let full = self.plan_with(cluster, &config, &routings, list, is_skipped)?;
         let changes = full.plan.changes.clone();
         let old_static_sas = std::mem::replace(&mut self.switch.manual, static_sas);

@@ -323,9 +323,9 @@ fn peers_and_remotes_are_created_updated_and_removed() {
     assert!(matches!(world.daemon.create(Kind::Remote, twice), Err(Error::Clash { .. })));
 
     world.daemon.update(Kind::Remote, "r", json!({ "peer": "c" })).unwrap();
-    let shown = world.daemon.inspect(Kind::Remote, "r").unwrap();
-    assert_eq!((&shown["peer"], &shown["mac"]), (&json!("c"), &json!("02:42:0a:09:00:07")));
-    assert_eq!(shown["address"], json!(["10.9.0.7/24"]));
+    let inspected = world.daemon.inspect(Kind::Remote, "r").unwrap();
+    assert_eq!((&inspected["peer"], &inspected["mac"]), (&json!("c"), &json!("02:42:0a:09:00:07")));
+    assert_eq!(inspected["address"], json!(["10.9.0.7/24"]));
     let peer = |world: &TestDaemon, name| world.daemon.inspect(Kind::Peer, name).unwrap();
     assert_eq!(peer(&world, "b")["networks"], json!([]));
     assert_eq!(peer(&world, "c")["networks"], json!(["far"]));
@@ -333,8 +333,9 @@ fn peers_and_remotes_are_created_updated_and_removed() {
     assert!(matches!(in_use, Error::InUse { users, .. } if users == ["`r` on `c`"]));
     world.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.99" })).unwrap();
     assert_eq!(peer(&world, "c")["address"], "192.0.2.99");
-    let own = world.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
-    assert!(matches!(own, Error::Clash { .. }), "{own}");
+    let conflict =
+        world.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
+    assert!(matches!(conflict, Error::Clash { .. }), "{conflict}");
 
     let mut next = world.after_crash(FAR).unwrap();
     assert_eq!(next.objects(), world.objects());
@@ -349,14 +350,17 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     let ports = json!([{ "target": 80 }]);
     let service = json!({ "name": "s", "network": "web", "ports": ports });
     world.daemon.create(Kind::Service, service.clone()).unwrap();
-    let shown = |world: &TestDaemon| world.daemon.inspect(Kind::Service, "s").unwrap();
-    let vip = shown(&world)["vip"].clone();
+    let inspected = |world: &TestDaemon| world.daemon.inspect(Kind::Service, "s").unwrap();
+    let vip = inspected(&world)["vip"].clone();
     assert_eq!(vip, json!(["10.0.9.3"]), "the one after that of `a`");
     let backends = json!({ "backends": [{ "endpoint": "a", "weight": 2, "state": "draining" }] });
     world.daemon.update(Kind::Service, "s", backends.clone()).unwrap();
     world.daemon.reload().unwrap();
     let mut next = world.after_crash(&format!("{WEB}{}", port("a"))).unwrap();
-    assert_eq!((&shown(&next)["vip"], &shown(&next)["backends"]), (&vip, &backends["backends"]));
+    assert_eq!(
+        (&inspected(&next)["vip"], &inspected(&next)["backends"]),
+        (&vip, &backends["backends"])
+    );
 
     let conflicting = json!({ "name": "x", "network": "web", "kind": "memory", "address": vip[0] });
     let refused = next.daemon.create(Kind::Endpoint, conflicting.clone()).unwrap_err().to_string();
@@ -373,7 +377,7 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     next.configure(&format!("{WEB}{file}"));
     let left_out = next.daemon.reload().unwrap().left_out;
     assert!(matches!(&left_out[..], [why] if why.contains("the service `s`")), "{left_out:?}");
-    assert_eq!(shown(&next)["origin"], "file");
+    assert_eq!(inspected(&next)["origin"], "file");
 }
 
 #[test]

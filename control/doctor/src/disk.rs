@@ -6,9 +6,9 @@ use rustix::fs::statvfs;
 
 use crate::Check;
 
-/// Below so many MiB, a store cannot grow, or soon will not.
-const FULL_MIB: u64 = 1;
-const LOW_MIB: u64 = 64;
+/// Free space below which a store cannot grow, and below which it soon will not.
+const FULL_THRESHOLD_MIB: u64 = 1;
+const LOW_THRESHOLD_MIB: u64 = 64;
 
 pub(crate) fn check(state: &Path) -> Check {
     let check = Check::new("disk", state.display());
@@ -18,13 +18,13 @@ pub(crate) fn check(state: &Path) -> Check {
     };
     let free_mib = disk.f_bavail.saturating_mul(disk.f_frsize) >> 20;
     let fix = "free space on that file system";
-    if free_mib < FULL_MIB {
+    if free_mib < FULL_THRESHOLD_MIB {
         check.fail("the disk is full, so changes are refused and a manager cannot vote", fix)
     } else if disk.f_files > 0 && disk.f_favail == 0 {
         check.fail("the disk is full: it has no free inodes", fix)
-    } else if free_mib < LOW_MIB {
+    } else if free_mib < LOW_THRESHOLD_MIB {
         check.warn(format!("only {free_mib} MiB are free"), fix)
     } else {
-        check.ok(format!("at least {LOW_MIB} MiB are free"))
+        check.ok(format!("at least {LOW_THRESHOLD_MIB} MiB are free"))
     }
 }

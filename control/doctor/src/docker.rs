@@ -63,18 +63,18 @@ pub(crate) async fn check(node: &Node, health: &Health) -> Vec<Check> {
     let (plugins, info) = tokio::join!(fetch(&engine, "/plugins"), fetch(&engine, "/info"));
     let (plugins, Info { swarm }): (Vec<Plugin>, _) = match (plugins, info) {
         (Ok(plugins), Ok(info)) => (plugins, info),
-        (Err(why), _) | (_, Err(why)) => {
-            checks.push(Check::new("docker", socket.display()).skip(why));
+        (Err(reason), _) | (_, Err(reason)) => {
+            checks.push(Check::new("docker", socket.display()).skip(reason));
             return checks;
         }
     };
     checks.extend(node.swarm_setup.then(|| managed_plugin(&plugins)));
     if swarm.local_node_state == "active" {
-        checks.push(own_enrolment(node, health));
+        checks.push(local_enrolment(node, health));
         if swarm.control_available && !health.members.is_empty() {
             checks.push(match fetch::<Vec<SwarmNode>>(&engine, "/nodes").await {
                 Ok(nodes) => enrolment_of_all(&nodes, health),
-                Err(why) => Check::new("swarm", "nodes").skip(why),
+                Err(reason) => Check::new("swarm", "nodes").skip(reason),
             });
         }
     }
@@ -105,7 +105,7 @@ fn managed_plugin(plugins: &[Plugin]) -> Check {
     }
 }
 
-fn own_enrolment(node: &Node, health: &Health) -> Check {
+fn local_enrolment(node: &Node, health: &Health) -> Check {
     let check = Check::new("swarm", "this node");
     if !health.members.is_empty() {
         return check.ok("enrolled in the cluster");

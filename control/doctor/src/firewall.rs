@@ -44,20 +44,23 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     checks.extend(matching);
     let (egress, published) = (setup.egress_subnets(), setup.published_subnets());
     let will_allow = setup.adds_allow_rules && !daemon.is_running();
-    for all in report.forwarding.chunk_by(|one, next| one.subnet == next.subnet) {
+    for all in report.forwarding.chunk_by(|entry, next| entry.subnet == next.subnet) {
         let subnet = all[0].subnet;
-        let is_used = |one: &&Forwarding| match one.traffic {
+        let is_used = |entry: &&Forwarding| match entry.traffic {
             Traffic::Published => published.contains(&subnet),
             _ => egress.contains(&subnet),
         };
         let used: Vec<_> = all.iter().filter(is_used).cloned().collect();
         checks.push(forwarding(&used, will_allow));
     }
-    let members = setup.networks.iter().filter(|one| one.includes_host && one.unrouted.is_empty());
+    let members = setup
+        .networks
+        .iter()
+        .filter(|network| network.includes_host && network.unrouted.is_empty());
     for &subnet in members.flat_map(|network| &network.subnets) {
         let outcome =
             report.to_gateway(&device_of(setup, daemon, &outside, subnet), subnet, will_allow);
-        // That is what a host's firewall is for, and a Linux bridge is no different.
+        // Closing the host's ports is the purpose of its firewall, also with a Linux bridge.
         if let Outcome::Blocked(rule) = outcome {
             let detail = format!(
                 "{rule} closes the host's ports to endpoints, except those with a rule of their own"
@@ -92,8 +95,9 @@ fn device_of(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: IpNet) -
 
 /// The rules that were written for the shared link, and the networks that are still on it.
 fn shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
-    let members =
-        || setup.networks.iter().filter(|one| one.includes_host && one.unrouted.is_empty());
+    let members = || {
+        setup.networks.iter().filter(|network| network.includes_host && network.unrouted.is_empty())
+    };
     let is_shared = |network: &&Network| {
         network
             .subnets
@@ -124,7 +128,8 @@ fn shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> 
     checks
 }
 
-/// A warning if a rule blocks a published port that the proxy serves. Of a range, both ends count.
+/// A warning if a rule blocks a published port that the proxy serves. For a range, both ends are
+/// checked.
 fn proxied(report: &Report, setup: &Setup, port: &Port, version: Version) -> Option<Check> {
     let is_ipv4 = version == Version::V4;
     let has_backends = port.backend_subnets.iter().any(|net| net.addr().is_ipv4() == is_ipv4);
@@ -139,38 +144,38 @@ fn proxied(report: &Report, setup: &Setup, port: &Port, version: Version) -> Opt
 }
 
 /// Whether a device other than heddle's has an IPv6 address of global scope.
-fn has_global_ipv6(own: &Outside) -> bool {
+fn has_global_ipv6(outside: &Outside) -> bool {
     let addresses = fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap_or_default();
     addresses.lines().any(|line| {
         let columns: Vec<_> = line.split_whitespace().collect();
-        matches!(columns[..], [_, _, _, "00", _, device] if device != own.device && !device.starts_with(&own.device_prefix()))
+        matches!(columns[..], [_, _, _, "00", _, device] if device != outside.device && !device.starts_with(&outside.device_prefix()))
     })
 }
 
 fn warning(subject: String, outcome: &Outcome, traffic: &str) -> Option<Check> {
-    let check = || judge(Check::new("firewall", subject), outcome, traffic, false, "");
+    let check = || check_outcome(Check::new("firewall", subject), outcome, traffic, false, "");
     (*outcome != Outcome::Passes).then(check)
 }
 
 /// The worst outcome of one subnet's kinds of traffic.
 fn forwarding(all: &[Forwarding], will_allow: bool) -> Check {
     let check = Check::new("firewall", all[0].subnet);
-    let outcomes = all
-        .iter()
-        .map(|one| (if will_allow { &one.with_allow_rules } else { &one.now }, one.traffic));
+    let outcomes = all.iter().map(|entry| {
+        (if will_allow { &entry.with_allow_rules } else { &entry.now }, entry.traffic)
+    });
     // A rule for some containers or ports is not a fault of the subnet.
     let outcomes = outcomes.filter(|(outcome, traffic)| {
         *traffic != Traffic::Published || !matches!(outcome, Outcome::Unknown(_))
     });
     let worst = outcomes.rev().max_by_key(|(outcome, _)| rank(outcome));
-    let passes = match all.iter().all(|one| one.now == Outcome::Passes) {
+    let passes = match all.iter().all(|entry| entry.now == Outcome::Passes) {
         true => "no IP filter chain blocks the evaluated traffic",
         false => {
             "no IP filter chain blocks the evaluated traffic once heddle has added its allow rules"
         }
     };
     match worst {
-        Some((outcome, traffic)) => judge(check, outcome, traffic, true, passes),
+        Some((outcome, traffic)) => check_outcome(check, outcome, traffic, true, passes),
         None => check.ok(passes),
     }
 }
@@ -185,26 +190,33 @@ fn inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
         if setup.peers.is_empty() { vec![None] } else { peers.collect() };
     let number = if port.is_tcp { protocol::TCP } else { protocol::UDP };
     let evaluate = |from| (report.inbound(version, from, number, Some(port.first)), from);
-    let (outcome, from) = sources.into_iter().map(evaluate).max_by_key(|(one, _)| rank(one))?;
+    let (outcome, from) =
+        sources.into_iter().map(evaluate).max_by_key(|(outcome, _)| rank(outcome))?;
     let source = from.map_or_else(|| "other hosts".to_owned(), |address| address.to_string());
     let (check, traffic) = (Check::new("firewall", port), port.purpose.name());
     // Without a peer, rules that admit only certain addresses cannot be told from a block.
     let passes = format!("no IP filter chain blocks incoming {traffic}");
-    Some(judge(check, &outcome, format!("{traffic} from {source}"), from.is_some(), &passes))
+    Some(check_outcome(
+        check,
+        &outcome,
+        format!("{traffic} from {source}"),
+        from.is_some(),
+        &passes,
+    ))
 }
 
-fn judge(
+fn check_outcome(
     check: Check,
     outcome: &Outcome,
     traffic: impl std::fmt::Display,
-    matters: bool,
+    is_failure: bool,
     passes: &str,
 ) -> Check {
     match outcome {
         Outcome::Passes => check.ok(passes),
         Outcome::Unknown(rule) => check.warn(format!("{rule} may block {traffic}"), advice(rule)),
         Outcome::Blocked(rule) => {
-            check.problem(matters, format!("{rule} blocks {traffic}"), advice(rule))
+            check.problem(is_failure, format!("{rule} blocks {traffic}"), advice(rule))
         }
     }
 }

@@ -82,8 +82,8 @@ pub(crate) fn subnets(setup: &Setup) -> Vec<Check> {
             let subnets: Vec<_> = network.subnets.iter().map(ToString::to_string).collect();
             return check.ok(format!("no overlap with {}", subnets.join(" or ")));
         }
-        let reasons: Vec<_> = network.unrouted.iter().map(|one| &*one.reason).collect();
-        let is_failure = network.unrouted.iter().any(|one| !one.is_duplicate);
+        let reasons: Vec<_> = network.unrouted.iter().map(|subnet| &*subnet.reason).collect();
+        let is_failure = network.unrouted.iter().any(|subnet| !subnet.is_duplicate);
         check.problem(
             is_failure,
             reasons.join("; "),

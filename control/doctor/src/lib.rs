@@ -46,11 +46,11 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// The state of heddle on the host.
 #[derive(Debug)]
 pub enum Daemon {
-    /// It runs, and has probed its peers; or the reason why it has not.
+    /// heddle runs. Carries the results of its peer probes, or the reason that there are none.
     Running(Result<Vec<PathResult>, String>),
-    /// It does not run, so the checks probe these paths themselves.
+    /// heddle does not run, so the checks probe these paths themselves.
     Stopped(Vec<Path>),
-    /// It may be running, but its API is not usable.
+    /// heddle may be running, but its API is not usable.
     Inaccessible,
 }
 
@@ -64,7 +64,7 @@ impl Daemon {
 ///
 /// # Errors
 ///
-/// Those of the system, if the async runtime cannot start.
+/// An I/O error if the async runtime cannot start.
 pub fn run(setup: &Setup, daemon: &Daemon) -> io::Result<Vec<Check>> {
     // Each peer takes a few sockets. One that cannot be opened is reported as a skipped check.
     let maximum = getrlimit(Resource::Nofile).maximum;

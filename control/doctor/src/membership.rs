@@ -18,9 +18,9 @@ pub(crate) fn check(health: &Health) -> Vec<Check> {
         Check::new("membership", "this host").fail(problem, "see docs/cluster-operations.md")
     });
     let mut checks: Vec<_> = problem.into_iter().collect();
-    if let Some(own) = health.members.iter().find(|member| member.is_own) {
+    if let Some(this_member) = health.members.iter().find(|member| member.is_own) {
         checks.push(voters(&health.members));
-        checks.extend(nat(own, &health.members));
+        checks.extend(nat(this_member, &health.members));
         checks.extend(clocks(&health.members));
     }
     checks.extend(health.certificate_expires_in.map(certificate));
@@ -30,22 +30,25 @@ pub(crate) fn check(health: &Health) -> Vec<Check> {
 fn voters(members: &[MemberHealth]) -> Check {
     let check = Check::new("quorum", "voters");
     let voters = || members.iter().filter(|member| member.is_voter);
-    let lost = voters().filter_map(|it| Some(format!("{} ({})", it.name, it.error.as_ref()?)));
+    let lost =
+        voters().filter_map(|member| Some(format!("{} ({})", member.name, member.error.as_ref()?)));
     let lost: Vec<_> = lost.collect();
-    let (all, left) = (voters().count(), voters().count() - lost.len());
-    let (found, majority) = (format!("{left} of {all} voters are reachable"), all / 2 + 1);
+    let (total, reachable) = (voters().count(), voters().count() - lost.len());
+    let (found, majority) = (format!("{reachable} of {total} voters are reachable"), total / 2 + 1);
     let lost = lost.join(", ");
-    if left < majority {
+    if reachable < majority {
         let fix = "start them, or run `heddle cluster recover` if they are gone for good";
         check.fail(format!("too few voters for a quorum: {found}, but not {lost}"), fix)
-    } else if left < all {
+    } else if reachable < total {
         check.warn(format!("{found}, but not {lost}"), "start or replace them")
-    } else if let Some(late) = members.iter().find(|it| it.is_manager && !it.is_voter) {
+    } else if let Some(non_voter) =
+        members.iter().find(|member| member.is_manager && !member.is_voter)
+    {
         let fix = "allow the leader to reach its cluster port";
-        check.warn(format!("the manager {} cannot vote yet", late.name), fix)
-    } else if all == 2 || all == 1 && members.len() >= 3 {
+        check.warn(format!("the manager {} cannot vote yet", non_voter.name), fix)
+    } else if total == 2 || total == 1 && members.len() >= 3 {
         let fix = "run three managers: `heddle cluster promote HOST`";
-        check.warn(format!("too few voters: with {all}, the loss of one stops all changes"), fix)
+        check.warn(format!("too few voters: with {total}, the loss of one stops all changes"), fix)
     } else {
         check.ok(found)
     }
@@ -55,9 +58,9 @@ fn contacts(members: &[MemberHealth]) -> impl Iterator<Item = (&MemberHealth, Co
     members.iter().filter_map(|member| Some((member, member.contact?)))
 }
 
-fn nat(own: &MemberHealth, members: &[MemberHealth]) -> Vec<Check> {
+fn nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check> {
     let fix = |address: IpAddr| format!("set advertise = \"{address}\" in [underlay]");
-    let advertised = own.address.ip();
+    let advertised = this_member.address.ip();
     let is_translated = |seen_as| seen_as != advertised && !is_local(seen_as);
     let translated = contacts(members).find(|(_, contact)| is_translated(contact.seen_as));
     let check = Check::new("nat", "this host");

@@ -27,7 +27,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// That of a daemon, or without `cluster` that of a configuration file.
+    /// The node of a running daemon, or without `cluster` that of a configuration file.
     pub fn new(host: &config::Host, cluster: Option<Health>) -> Self {
         let config::Host { state, docker, swarm, swarm_setup, .. } = host.clone();
         Self { state, docker, swarm, swarm_setup, cluster }
@@ -37,7 +37,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Those of the system, if the async runtime cannot start.
+    /// An I/O error if the async runtime cannot start.
     pub fn check(&self) -> io::Result<Vec<Check>> {
         let mut checks = vec![disk::check(&self.state)];
         if let Some(health) = &self.cluster {

@@ -11,8 +11,7 @@ use protocols::path_probe::{Outcome, Path, PathResult};
 
 use crate::{Check, Daemon, Peer, Setup, concurrently, probes};
 
-/// What the probes found.
-struct Evidence<'a> {
+struct ProbeResults<'a> {
     /// By peer name and whether the path is encrypted; or why nothing was probed.
     paths: Result<HashMap<(&'a str, bool), &'a PathResult>, &'a str>,
     /// For each address that answers this command's echo requests, whether at the full size.
@@ -34,8 +33,11 @@ pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let connections = concurrently(members.map(|to| (None, to)).chain(keys).map(connect));
     let (paths, echoes) = tokio::join!(paths(setup, daemon), echoes(setup, daemon));
     let by_peer = |path| (PathResult::key(path), path);
-    let evidence = Evidence {
-        paths: paths.as_deref().map(|all| all.iter().map(by_peer).collect()).map_err(|why| &**why),
+    let evidence = ProbeResults {
+        paths: paths
+            .as_deref()
+            .map(|all| all.iter().map(by_peer).collect())
+            .map_err(|reason| &**reason),
         echoes,
         connections: connections.await.into_iter().collect(),
         vxlan_port: setup.vxlan_port,
@@ -81,7 +83,7 @@ async fn paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, String
 
 /// A program that a stopped heddle has left drops heddle's traffic. It may be on a lower device.
 fn has_xdp_program(setup: &Setup) -> bool {
-    let look = || {
+    let find_program = || {
         let name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
         let mut netlink = Netlink::open().ok()?;
         let links = netlink.links().ok()?;
@@ -93,12 +95,12 @@ fn has_xdp_program(setup: &Setup) -> bool {
             let lower = link.lower.filter(|_| link.vlan.is_some());
             let all = links.iter();
             pending.extend(
-                all.filter(|one| one.master == Some(link.index) || Some(one.index) == lower),
+                all.filter(|other| other.master == Some(link.index) || Some(other.index) == lower),
             );
         }
         None
     };
-    look().is_some()
+    find_program().is_some()
 }
 
 /// A running daemon probes by echo itself. Without `CAP_NET_RAW` there are no answers.
@@ -112,7 +114,7 @@ async fn echoes(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
     probes::echo(source, &peers, first.underlay_mtu).await.unwrap_or_default()
 }
 
-impl Evidence<'_> {
+impl ProbeResults<'_> {
     fn checks(&self, peer: &Peer) -> Vec<Check> {
         let named = |check| Check::new(check, &peer.name);
         let gossip = |is_alive| match is_alive {
@@ -172,17 +174,17 @@ impl Evidence<'_> {
             true => "allow UDP port 4500, or IP protocol 50, in both directions".to_owned(),
             false => format!("allow UDP port {} in both directions", self.vxlan_port),
         };
-        let silent = format!("no probe in network `{network}` is answered");
+        let no_reply = format!("no probe in network `{network}` is answered");
         match outcome {
             Outcome::FullSize | Outcome::ShortOnly => {
                 check.ok(format!("probes in network `{network}` pass in both directions"))
             }
             Outcome::Lost => check.fail(
-                silent,
+                no_reply,
                 format!("{allow}; the peer must run with the same VNI and this host's endpoints"),
             ),
             Outcome::Unconfirmed => check.warn(
-                format!("frames arrive from the peer, but {silent}, which only heddle can do"),
+                format!("frames arrive from the peer, but {no_reply}, which only heddle can do"),
                 format!("if the peer runs heddle, {allow}"),
             ),
             Outcome::Rejected => check
@@ -197,8 +199,9 @@ impl Evidence<'_> {
 
     /// Probes in the tunnels are the best evidence; ICMP echo stands in where there are none.
     fn mtu(&self, check: Check, peer: &Peer) -> Check {
-        let with = |outcome| {
-            let paths = [false, true].into_iter().filter_map(|sealed| self.path(peer, sealed));
+        let largest_with = |outcome| {
+            let paths =
+                [false, true].into_iter().filter_map(|encrypted| self.path(peer, encrypted));
             paths.filter(|path| path.outcome == outcome).max_by_key(|path| path.mtu)
         };
         let (mtu, smaller) = (peer.underlay_mtu, peer.path_mtu.filter(|&n| n < peer.underlay_mtu));
@@ -208,12 +211,12 @@ impl Evidence<'_> {
             }
             None => "raise the path's MTU, or lower underlay.mtu on all hosts".to_owned(),
         };
-        if let Some(PathResult { network, mtu, .. }) = with(Outcome::ShortOnly) {
+        if let Some(PathResult { network, mtu, .. }) = largest_with(Outcome::ShortOnly) {
             let lost =
                 format!("packets of {mtu} bytes in network `{network}` do not reach the peer");
             return check.fail(lost, fix);
         }
-        if let Some(PathResult { network, mtu, .. }) = with(Outcome::FullSize) {
+        if let Some(PathResult { network, mtu, .. }) = largest_with(Outcome::FullSize) {
             return check
                 .ok(format!("packets of {mtu} bytes in network `{network}` reach the peer"));
         }
@@ -255,12 +258,13 @@ mod tests {
         });
         let paths = Ok(path.iter().map(|path| (path.key(), path)).collect());
         let (echoes, connections) = Default::default();
-        let evidence = Evidence { paths, echoes, connections, vxlan_port: 4789, is_running: true };
+        let evidence =
+            ProbeResults { paths, echoes, connections, vxlan_port: 4789, is_running: true };
         evidence.checks(&peer).iter().map(|check| check.status).collect()
     }
 
     #[test]
-    fn only_an_answer_makes_a_check_pass() {
+    fn path_check_passes_only_if_a_probe_is_answered() {
         assert_eq!(statuses(None, None), [Skipped, Skipped]);
         assert_eq!(statuses(Some(Outcome::Lost), None), [Failed, Skipped]);
         assert_eq!(statuses(Some(Outcome::Unconfirmed), None), [Warning, Skipped]);

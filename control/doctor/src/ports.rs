@@ -67,15 +67,17 @@ pub enum Purpose {
 pub fn find_conflicts(ports: &mut [Port], netns: &str) {
     // In this order, so that a socket which this process opens meanwhile does not count as foreign.
     let (listeners, inodes) = (listeners(), own_sockets());
-    let (own, foreign): (Vec<_>, Vec<_>) =
+    let (local, foreign): (Vec<_>, Vec<_>) =
         listeners.into_iter().partition(|listener| inodes.contains(&listener.inode));
-    let own: HashSet<_> = own.iter().map(|own| (own.protocol, own.address.port())).collect();
+    let local: HashSet<_> =
+        local.iter().map(|local| (local.protocol, local.address.port())).collect();
     let mut lookups = 0..MAX_OWNER_LOOKUPS;
-    let is_own =
+    let is_heddle_vxlan =
         |port: &Port| port.purpose == Purpose::Vxlan && has_vxlan_device(netns, port.first);
-    for port in ports.iter_mut().filter(|port| !is_own(port)) {
+    for port in ports.iter_mut().filter(|port| !is_heddle_vxlan(port)) {
         let accepts_ipv4 = |listener: &Listener| {
-            !own.contains(&(listener.protocol, listener.address.port())) && !is_ipv6_only(listener)
+            !local.contains(&(listener.protocol, listener.address.port()))
+                && !is_ipv6_only(listener)
         };
         if let Some(other) = foreign.iter().find(|other| port.collides(other, accepts_ipv4)) {
             let owner = lookups.next().and_then(|_| other.owner());
@@ -85,8 +87,13 @@ pub fn find_conflicts(ports: &mut [Port], netns: &str) {
     }
 }
 
-/// The ports of a model. An underlay on AF_XDP (`is_raw`) needs no sockets for tunnels.
-pub(crate) fn of(config: &Config, model: &Model, is_raw: bool, is_member: bool) -> Vec<Port> {
+/// The ports of a model. An underlay on AF_XDP (`uses_af_xdp`) needs no sockets for tunnels.
+pub(crate) fn used_by(
+    config: &Config,
+    model: &Model,
+    uses_af_xdp: bool,
+    is_member: bool,
+) -> Vec<Port> {
     let mut ports = Vec::new();
     let mut add = |purpose, is_tcp, at: SocketAddr, is_required| {
         let (address, first, last) = (Some(at.ip()), at.port(), at.port());
@@ -107,7 +114,7 @@ pub(crate) fn of(config: &Config, model: &Model, is_raw: bool, is_member: bool) 
         let at = |port| SocketAddr::new(underlay.address, port);
         let has_overlay = model.networks.values().any(|network| network.vni.is_some());
         let encrypts = model.networks.values().any(|network| network.spec.is_encrypted());
-        if !is_raw {
+        if !uses_af_xdp {
             add(Purpose::Vxlan, false, at(underlay.spec.vxlan_port), has_overlay);
             add(Purpose::Esp, false, at(esp::UDP_PORT), encrypts);
         }
@@ -120,15 +127,17 @@ pub(crate) fn of(config: &Config, model: &Model, is_raw: bool, is_member: bool) 
     }
     config.host.metrics.into_iter().for_each(|at| add(Purpose::Metrics, true, at, true));
     for service in model.services.values() {
-        let subnets = model.networks.get(&service.spec.network).map(|one| &one.spec.subnets);
+        let subnets =
+            model.networks.get(&service.spec.network).map(|network| &network.spec.subnets);
         let prefixes = subnets.into_iter().flatten().map(|subnet| subnet.prefix);
         let backend_subnets: Vec<_> =
             prefixes.filter(|net| may_serve(&service.spec, net)).collect();
         ports.extend(service.ports.iter().filter_map(|listener| {
-            let is_here =
-                |one: &config::service::Published| !one.is_local || service.has_backend_here(model);
+            let is_published_here = |published: &config::service::Published| {
+                !published.is_local || service.has_backend_here(model)
+            };
             let (published, range) =
-                (listener.published.filter(is_here)?, listener.published_ports()?);
+                (listener.published.filter(is_published_here)?, listener.published_ports()?);
             Some(Port {
                 purpose: Purpose::Published,
                 service: Some(service.spec.name.clone()),
@@ -178,7 +187,9 @@ impl Port {
     /// Whether it is published for other hosts in an IP version.
     pub(crate) fn is_exposed(&self, is_ipv4: bool) -> bool {
         self.purpose == Purpose::Published
-            && self.address.is_none_or(|own| own.is_ipv4() == is_ipv4 && !own.is_loopback())
+            && self
+                .address
+                .is_none_or(|address| address.is_ipv4() == is_ipv4 && !address.is_loopback())
     }
 
     /// `accepts_ipv4` is asked about a listener at `::` if the answer depends on it.
@@ -224,7 +235,6 @@ impl Purpose {
     }
 }
 
-/// The inode numbers of this process's sockets.
 fn own_sockets() -> HashSet<u64> {
     let inode = |entry: fs::DirEntry| {
         let target = fs::read_link(entry.path()).ok()?;
@@ -263,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_needs_the_same_port_and_an_overlapping_address() {
+    fn port_conflict_needs_same_port_and_overlapping_address() {
         for (ours, theirs, is_dual_stack, collides) in [
             (None, "[::1]:80", false, true),
             (None, "0.0.0.0:81", false, true),

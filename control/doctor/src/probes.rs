@@ -20,7 +20,6 @@ use crate::TIMEOUT;
 
 /// Datagrams read per tick, so that a peer's traffic cannot prolong the run.
 const MAX_READS_PER_TICK: usize = 4096;
-/// Bytes of a short echo request.
 const SHORT_ECHO_BYTES: u16 = 64;
 /// Each peer gets echo requests in one of this many ticks.
 const ECHO_INTERVAL_TICKS: usize = 50;
@@ -94,12 +93,12 @@ pub(crate) async fn echo(
     let (socket, token) = (icmp::Socket::open(source)?, u64::from(std::process::id()));
     let (mut answers, mut buffer) = (HashMap::new(), vec![0; icmp::MAX_PACKET_LEN]);
     for tick in 0..ECHO_ROUNDS * ECHO_INTERVAL_TICKS {
-        let is_open = |peer: &&IpAddr| answers.get(*peer) != Some(&true);
-        if !peers.iter().any(|peer| is_open(&peer)) {
+        let is_unconfirmed = |peer: &&IpAddr| answers.get(*peer) != Some(&true);
+        if !peers.iter().any(|peer| is_unconfirmed(&peer)) {
             break;
         }
         let due = peers.iter().skip(tick % ECHO_INTERVAL_TICKS).step_by(ECHO_INTERVAL_TICKS);
-        for peer in due.filter(is_open) {
+        for peer in due.filter(is_unconfirmed) {
             for size in [mtu, SHORT_ECHO_BYTES] {
                 // A request that cannot be sent counts as lost.
                 let _ = socket.send(*peer, Probe { size, identifier: 0, sequence: 0, token });

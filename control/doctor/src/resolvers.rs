@@ -17,10 +17,10 @@ const ATTEMPTS: u32 = 3;
 const MAX_LINES: usize = 16;
 
 pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
-    let own = || setup.networks.iter().map(|network| network.upstreams.as_ref());
+    let network_upstreams = || setup.networks.iter().map(|network| network.upstreams.as_ref());
     let (mut checks, mut servers) = (Vec::new(), Vec::new());
     // Without networks, the check is for those that are created later.
-    if setup.networks.is_empty() || own().any(|upstreams| upstreams.is_none()) {
+    if setup.networks.is_empty() || network_upstreams().any(|upstreams| upstreams.is_none()) {
         let file = || Check::new("resolver", ResolvConf::PATH);
         match ResolvConf::read(ResolvConf::PATH) {
             Ok(conf) => {
@@ -31,9 +31,10 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
             Err(error) => checks.push(file().skip(error)),
         }
     }
-    let of_file = servers.clone();
-    let lists: Vec<_> = own().flatten().chain([&of_file]).map(Vec::as_slice).collect();
-    for server in own().flatten().flatten() {
+    let file_servers = servers.clone();
+    let lists: Vec<_> =
+        network_upstreams().flatten().chain([&file_servers]).map(Vec::as_slice).collect();
+    for server in network_upstreams().flatten().flatten() {
         if !servers.contains(server) {
             servers.push(*server);
         }
@@ -42,20 +43,20 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
     let results = || servers.iter().copied().zip(&responses);
     let working = results().filter(|(_, response)| matches!(response, Ok(0 | 3)));
     let working: Vec<_> = working.map(|(server, _)| server).collect();
-    checks.extend(
-        results().map(|(one, response)| judge(one, response, is_spare(one, &lists, &working))),
-    );
+    checks.extend(results().map(|(server, response)| {
+        check_response(server, response, is_fallback(server, &lists, &working))
+    }));
     checks
 }
 
 /// Whether a `working` server precedes `server` in every list that has it.
-fn is_spare(server: SocketAddr, lists: &[&[SocketAddr]], working: &[SocketAddr]) -> bool {
+fn is_fallback(server: SocketAddr, lists: &[&[SocketAddr]], working: &[SocketAddr]) -> bool {
     lists.iter().filter(|list| list.contains(&server)).all(|list| {
-        list.iter().take_while(|one| **one != server).any(|earlier| working.contains(earlier))
+        list.iter().take_while(|other| **other != server).any(|earlier| working.contains(earlier))
     })
 }
 
-fn judge(server: SocketAddr, response: &io::Result<u8>, is_spare: bool) -> Check {
+fn check_response(server: SocketAddr, response: &io::Result<u8>, is_fallback: bool) -> Check {
     let check = Check::new("resolver", server);
     let fix = "repair the server, or remove it from /etc/resolv.conf or from dns.upstreams";
     match response {
@@ -69,7 +70,7 @@ fn judge(server: SocketAddr, response: &io::Result<u8>, is_spare: bool) -> Check
             };
             check.warn(format!("answers {code} for the root zone; public names may fail"), fix)
         }
-        Err(error) if is_spare => {
+        Err(error) if is_fallback => {
             check.warn(format!("does not answer, but an earlier server does: {error}"), fix)
         }
         Err(error) => check.fail(format!("does not answer: {error}"), fix),
@@ -107,11 +108,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_spare_only_behind_a_working_one_in_every_list() {
+    fn resolver_is_a_fallback_only_behind_a_working_one_in_every_list() {
         let [good, dead] = [1, 2].map(|last| SocketAddr::from(([192, 0, 2, last], 53)));
-        assert!(is_spare(dead, &[&[good, dead], &[good]], &[good]));
-        assert!(!is_spare(dead, &[&[dead, good]], &[good]));
-        assert!(!is_spare(dead, &[&[good, dead], &[dead]], &[good]));
-        assert!(!is_spare(dead, &[&[good, dead]], &[]));
+        assert!(is_fallback(dead, &[&[good, dead], &[good]], &[good]));
+        assert!(!is_fallback(dead, &[&[dead, good]], &[good]));
+        assert!(!is_fallback(dead, &[&[good, dead], &[dead]], &[good]));
+        assert!(!is_fallback(dead, &[&[good, dead]], &[]));
     }
 }

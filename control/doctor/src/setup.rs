@@ -121,10 +121,10 @@ impl Setup {
     /// The setup of `model`, without the run-time state of peers and without port conflicts.
     /// `is_member` says whether the host is in a cluster.
     pub fn new(config: &Config, model: &Model, devices: Vec<Device>, is_member: bool) -> Self {
-        Self::build(config, model, (devices, false), is_member)
+        Self::build(config, model, devices, false, is_member)
     }
 
-    /// The same for a running switch, whose underlay may use AF_XDP only for ESP.
+    /// Like [`new`](Self::new), for a running switch, whose underlay may use AF_XDP only for ESP.
     pub fn of_switch(
         config: &Config,
         switch: &Switch,
@@ -134,13 +134,14 @@ impl Setup {
         let model = switch.inventory.model();
         let underlay = model.underlay.as_ref().and_then(|underlay| switch.ports.port(underlay.id));
         let has_kernel_vxlan = underlay.is_some_and(switch::plane::Port::has_kernel_vxlan);
-        Self::build(config, model, (devices, has_kernel_vxlan), is_member)
+        Self::build(config, model, devices, has_kernel_vxlan, is_member)
     }
 
     fn build(
         config: &Config,
         model: &Model,
-        (mut devices, has_kernel_vxlan): (Vec<Device>, bool),
+        mut devices: Vec<Device>,
+        has_kernel_vxlan: bool,
         is_member: bool,
     ) -> Self {
         let endpoints = || model.endpoints.values().map(|endpoint| &endpoint.spec.device);
@@ -158,17 +159,24 @@ impl Setup {
             },
             unrouted: Vec::new(),
         };
-        let raw = devices.iter_mut().find(|device| device.kind == "underlay" && device.uses_xdp());
-        let mut is_raw = false;
-        if let Some((io, underlay)) = raw.and_then(|device| device.io.as_mut()).zip(underlay) {
-            is_raw = !has_kernel_vxlan;
-            *io +=
-                &format!("; {} the host's firewall and IPsec policies", bypassed(underlay, is_raw));
+        let xdp_underlay =
+            devices.iter_mut().find(|device| device.kind == "underlay" && device.uses_xdp());
+        let mut vxlan_on_xdp = false;
+        if let Some((io, underlay)) =
+            xdp_underlay.and_then(|device| device.io.as_mut()).zip(underlay)
+        {
+            vxlan_on_xdp = !has_kernel_vxlan;
+            *io += &format!(
+                "; {} the host's firewall and IPsec policies",
+                bypassed(underlay, vxlan_on_xdp)
+            );
         }
         Self {
             is_assumed: false,
             netns: Self::current_netns(),
-            underlay: underlay.map(|one| one.address).filter(|address| !address.is_unspecified()),
+            underlay: underlay
+                .map(|underlay| underlay.address)
+                .filter(|address| !address.is_unspecified()),
             vxlan_port: underlay.map_or(0, |underlay| underlay.spec.vxlan_port),
             host_device: has_host_device.then(|| config.outside.device_name()),
             installs_nat: config.outside.firewall != Firewall::Off,
@@ -181,8 +189,8 @@ impl Setup {
                 || model.uplinks.values().any(|uplink| uplink.io == Io::AfXdp)
                 || endpoints().any(|device| device.io() == Some(Io::AfXdp)),
             devices,
-            ports: ports::of(config, model, is_raw, is_member),
-            networks: networks.map(|one| network(&one.spec)).collect(),
+            ports: ports::used_by(config, model, vxlan_on_xdp, is_member),
+            networks: networks.map(|applied| network(&applied.spec)).collect(),
             peers: peers(config, model),
             seeds: if is_member { Vec::new() } else { config.cluster.join.clone() },
         }
@@ -291,7 +299,8 @@ pub fn assumed_config() -> Config {
     let with_underlay = || {
         let mut netlink = Netlink::open().ok()?;
         let routes = netlink.host_routes().ok()?;
-        let index = routes.iter().filter(|route| route.prefix.1 == 0).find_map(|one| one.device)?;
+        let index =
+            routes.iter().filter(|route| route.prefix.1 == 0).find_map(|route| route.device)?;
         let device = netlink.link_at(index).ok()??.name;
         Config::parse(&format!("[underlay]\ndevice = {device:?}"), "defaults").ok()
     };
@@ -302,7 +311,7 @@ pub fn assumed_config() -> Config {
 ///
 /// # Errors
 ///
-/// Everything that would keep the daemon from starting.
+/// All errors that would keep the daemon from starting.
 pub fn plan(config: &Config) -> Result<Model, Vec<PlanError>> {
     let (mut desired, mut skipped) = Desired::new(config, &[]);
     desired.lead_out(&config.outside, &mut skipped);
@@ -332,7 +341,7 @@ fn peers(config: &Config, model: &Model) -> Vec<Peer> {
             unreachable: None,
         }
     };
-    model.peers.values().map(|one| peer(one)).collect()
+    model.peers.values().map(|applied| peer(applied)).collect()
 }
 
 /// The subnet for which the firewall is evaluated if there is no configuration.
@@ -343,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_underlay_on_af_xdp_says_what_it_bypasses() {
+    fn af_xdp_underlay_reports_the_traffic_that_bypasses_the_firewall() {
         for (key, io, has_kernel_vxlan, expected) in [
             (
                 "io = \"af_xdp\"\nmasquerade = true",
@@ -367,7 +376,8 @@ mod tests {
             let setup = Setup::build(
                 &config,
                 &plan(&config).unwrap(),
-                (vec![device], has_kernel_vxlan),
+                vec![device],
+                has_kernel_vxlan,
                 false,
             );
             let note = |what| format!("; {what} the host's firewall and IPsec policies");

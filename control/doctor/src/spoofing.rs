@@ -43,10 +43,11 @@ impl SpoofingEndpoint {
             Some(container) => format!("container {} (endpoint {name})", container.escape_debug()),
             None => format!("endpoint {name}"),
         };
-        let own: Vec<_> = addresses.iter().map(IpAddr::to_string).collect();
-        let own = if own.is_empty() { "none".to_owned() } else { own.join(", ") };
+        let address_list: Vec<_> = addresses.iter().map(IpAddr::to_string).collect();
+        let address_list =
+            if address_list.is_empty() { "none".to_owned() } else { address_list.join(", ") };
         format!(
-            "{sender} in network {network} uses an address other than its own ({own}); \
+            "{sender} in network {network} uses an address other than its address_list ({address_list}); \
              packets dropped by anti-spoofing: {packets}"
         )
     }

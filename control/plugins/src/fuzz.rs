@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use crate::cni::{self, netavark};
 use crate::docker;
 
-/// What a front end has acknowledged.
+/// The effect of a request that a front end has acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// This endpoint exists.
@@ -120,8 +120,7 @@ mod tests {
         })
     }
 
-    /// An arbitrary JSON value.
-    fn other() -> impl Strategy<Value = Value> {
+    fn any_json() -> impl Strategy<Value = Value> {
         let leaf = prop_oneof![
             Just(Value::Null),
             any::<bool>().prop_map(Value::from),
@@ -140,8 +139,8 @@ mod tests {
         })
     }
 
-    /// Replaces the value at `path` with `other`.
-    fn replace(value: &mut Value, path: &[prop::sample::Index], other: Value) {
+    /// Replaces the value at `path` with `replacement`.
+    fn replace(value: &mut Value, path: &[prop::sample::Index], replacement: Value) {
         let parts: Vec<&mut Value> = match value {
             Value::Object(members) => members.values_mut().collect(),
             Value::Array(list) => list.iter_mut().collect(),
@@ -154,9 +153,9 @@ mod tests {
                     .into_iter()
                     .nth(step)
                     .into_iter()
-                    .for_each(|part| replace(part, rest, other.clone()));
+                    .for_each(|part| replace(part, rest, replacement.clone()));
             }
-            _ => *value = other,
+            _ => *value = replacement,
         }
     }
 
@@ -164,13 +163,13 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2_570))]
 
         #[test]
-        fn no_request_causes_a_panic(
+        fn mutated_request_never_causes_a_panic(
             target in prop::sample::select(TARGETS.to_vec()),
-            changes in prop::collection::vec((prop::collection::vec(any::<prop::sample::Index>(), 1..5), other()), 0..3),
+            changes in prop::collection::vec((prop::collection::vec(any::<prop::sample::Index>(), 1..5), any_json()), 0..3),
         ) {
             let mut request = request();
-            for (path, other) in changes {
-                replace(&mut request, &path, other);
+            for (path, replacement) in changes {
+                replace(&mut request, &path, replacement);
             }
             knock(&format!("{target}\n{request}"));
         }

@@ -26,10 +26,13 @@ pub(crate) struct Mismatch {
 /// addresses belong to the LAN's routers and are reserved instead.
 pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
     for (key, router, is_v4) in [("gateway", "router", true), ("gateway6", "router6", false)] {
-        let own: Vec<_> = gateways.iter().filter(|gateway| gateway.is_ipv4() == is_v4).collect();
-        let Some(first) = own.first().filter(|_| !network.contains_key(key)) else { continue };
+        let of_family: Vec<_> =
+            gateways.iter().filter(|gateway| gateway.is_ipv4() == is_v4).collect();
+        let Some(first) = of_family.first().filter(|_| !network.contains_key(key)) else {
+            continue;
+        };
         if !network.contains_key("parent") {
-            network.insert(key.to_owned(), json!(own));
+            network.insert(key.to_owned(), json!(of_family));
         } else if let Value::Object(reserved) = network.entry("reserved").or_insert(json!({})) {
             reserved.entry(router).or_insert(json!(first));
         }
@@ -46,7 +49,9 @@ pub(crate) async fn prefer_offload(
     let has_mode = keys.contains_key("io") || keys.get("ipvlan").is_some_and(|is| *is == true);
     let parent = keys.get("parent").and_then(Value::as_str).filter(|_| !has_mode);
     let Some(parent) = parent else { return Ok(()) };
-    for other in api.networks().await?.iter().filter(|one| one.parent.as_deref() == Some(parent)) {
+    for other in
+        api.networks().await?.iter().filter(|network| network.parent.as_deref() == Some(parent))
+    {
         let has_other_mode = |other: client::objects::Network| {
             let is = |key: &str, value: Value| other.keys.get(key) == Some(&value);
             !is("io", "af_packet".into()) && !is("prefer_offload", true.into())
@@ -88,14 +93,16 @@ pub(crate) fn check(network: &Network, requested: &Keys) -> Result<(), Mismatch>
 /// Whether a network has this value for `key`, in any spelling. It may have more subnets and
 /// reserved addresses than are requested.
 fn satisfies(network: &Keys, key: &str, value: &Value) -> bool {
-    let has = network.get(key).unwrap_or(&Value::Bool(false));
-    if has == value || *value == "auto" || *value == json!([]) {
+    let actual = network.get(key).unwrap_or(&Value::Bool(false));
+    if actual == value || *value == "auto" || *value == json!([]) {
         return true;
     }
     if key == "subnets" && value.is_array() {
-        let [named, own] = [value, has].map(|list| Vec::<IpNet>::deserialize(list).ok());
-        let own = own.unwrap_or_default();
-        return named.is_some_and(|named| named.iter().all(|subnet| own.contains(subnet)));
+        let [requested, existing] =
+            [value, actual].map(|list| Vec::<IpNet>::deserialize(list).ok());
+        let existing = existing.unwrap_or_default();
+        return requested
+            .is_some_and(|requested| requested.iter().all(|subnet| existing.contains(subnet)));
     }
     let mut patched = network.clone();
     match (patched.get_mut(key), value) {
@@ -114,15 +121,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_existing_network_must_match_the_request() {
+    fn existing_network_must_match_the_requested_keys() {
         let web = json!({
             "name": "web", "driver": "overlay", "subnets": ["10.67.0.0/24", "fd00:66::/64"],
             "reserved": { "router": "10.67.0.9", "printer": "10.67.0.8" },
         });
-        let mut shown = config::Network::from_json(web).unwrap().to_json();
-        (shown["origin"], shown["mtu"]) = ("api".into(), 1450.into());
-        let shown = Network::from_keys(shown.as_object().unwrap().clone()).unwrap();
-        let compare = |requested: Value| check(&shown, requested.as_object().unwrap());
+        let mut existing = config::Network::from_json(web).unwrap().to_json();
+        (existing["origin"], existing["mtu"]) = ("api".into(), 1450.into());
+        let existing = Network::from_keys(existing.as_object().unwrap().clone()).unwrap();
+        let compare = |requested: Value| check(&existing, requested.as_object().unwrap());
         let same = json!({
             "subnets": ["FD00:66:0::/64"], "gateway6": [], "mtu": "auto", "encrypted": false,
             "gateway": "10.67.0.1", "reserved": { "router": "10.67.0.9" },

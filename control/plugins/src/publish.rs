@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_ports_in_any_order_are_one_range() {
+    fn ten_thousand_ports_in_any_order_coalesce_into_one_range() {
         let mut mappings = Mappings::default();
         for step in 0..10_000_u32 {
             let port = u16::try_from(55_536 + step * 67 % 10_000).unwrap();
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn protocols_and_addresses_stay_apart() {
+    fn mappings_with_different_protocol_or_address_are_not_merged() {
         let mut mappings = Mappings::default();
         for (protocol, host, port) in
             [("tcp", "::", 80), ("tcp", "0.0.0.0", 80), ("tcp", "", 81), ("udp", "", 82)]

@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_grammar_is_valid_and_everything_has_help_text() {
+    fn grammar_is_valid_and_every_argument_has_help_text() {
         let mut root = Arguments::command();
         root.build();
         root.clone().debug_assert();
@@ -358,8 +358,8 @@ mod tests {
             for argument in command.get_arguments() {
                 assert!(argument.get_help().is_some(), "{} {argument}", command.get_name());
             }
-            let further = command.get_subcommands().filter(|c| c.get_name() != "help");
-            commands.extend(further.cloned());
+            let subcommands = command.get_subcommands().filter(|c| c.get_name() != "help");
+            commands.extend(subcommands.cloned());
         }
     }
 }

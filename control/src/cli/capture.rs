@@ -24,130 +24,127 @@ const SUMMARY_SNAPLEN: u32 = 128;
 /// Upper bound on a frame's original length, which comes from untrusted input.
 const MAX_FRAME_LEN: u32 = 1 << 18;
 
-/// Captures frames until they are enough, or Ctrl-C.
+/// Captures until the frame count is reached, or until Ctrl-C.
 pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
-    let to_output = arguments.write.as_deref() == Some(Path::new("-"));
-    if to_output && io::stdout().is_terminal() {
+    let to_stdout = arguments.write.as_deref() == Some(Path::new("-"));
+    if to_stdout && io::stdout().is_terminal() {
         let advice = "refusing to write pcapng to a terminal: pipe it to a program, name a file \
                       with -w, or omit -w to print one line per frame";
         return Err(Failure::wrong(advice));
     }
     let mut sink = match &arguments.write {
-        None => Sink::Lines,
-        Some(_) if to_output => Sink::Output,
+        None => Sink::Summaries,
+        Some(_) if to_stdout => Sink::Stdout,
         Some(path) => Sink::NewFile(path.clone()),
     };
     if let Some(path) = &arguments.keys {
         write_keys(client, path)?;
     }
-    let (mut blocks, mut reader) = (Blocks::default(), Reader::default());
-    let done = client.until_interrupted("/v1/capture", &query_string(arguments), |piece| {
-        blocks.add(piece);
+    let (mut blocks, mut reader) = (BlockSplitter::default(), BlockReader::default());
+    let result = client.until_interrupted("/v1/capture", &query_string(arguments), |chunk| {
+        blocks.add(chunk);
         while let Some(block) = blocks.next() {
             reader.read(block, &mut sink)?;
             sink.write(block)?;
         }
         sink.flush()
     });
-    if let (Err(_), None, Some(path)) = (&done, &reader.parser, &arguments.keys) {
-        // Nothing was captured, and the right command comes next.
+    if let (Err(_), None, Some(path)) = (&result, &reader.parser, &arguments.keys) {
+        // The capture was refused: remove the key file, so that a corrected command can create it.
         let _ = std::fs::remove_file(path);
     }
-    done?;
+    result?;
     eprintln!("{}", reader.summary());
     Ok(())
 }
 
-/// Writes the keys that are in use now, for the file's owner alone.
+/// Writes the current ESP keys to a new file that only its owner can read.
 fn write_keys(client: &Client, path: &Path) -> Result<(), Failure> {
     let secrets = client.fetch("/v1/secrets")?;
     let secrets: Secrets = serde_json::from_value(secrets).map_err(Failure::version_mismatch)?;
-    // Never into a file that others have open or may read.
+    // `create_new`: other users may have an existing file open.
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-    let mut file = file.map_err(|error| of_file(path, &error))?;
-    file.write_all(secrets.to_string().as_bytes()).map_err(|error| of_file(path, &error))
+    let mut file = file.map_err(|error| file_error(path, &error))?;
+    file.write_all(secrets.to_string().as_bytes()).map_err(|error| file_error(path, &error))
 }
 
-/// What the API is asked for.
 fn query_string(arguments: &Capture) -> String {
     let Capture { port, filter, write, count, snaplen, buffer, keys: _ } = arguments;
     let (port, filter) = (query::encode(port), query::encode(&filter.join(" ")));
-    let mut asked = format!("port={port}&filter={filter}");
+    let mut query = format!("port={port}&filter={filter}");
     let snaplen = snaplen.or(write.is_none().then_some(SUMMARY_SNAPLEN));
     for (key, value) in [
         ("count", *count),
         ("snaplen", snaplen.map(u64::from)),
         ("buffer", buffer.as_ref().map(|buffer| buffer.0)),
     ] {
-        asked.extend(value.map(|value| format!("&{key}={value}")));
+        query.extend(value.map(|value| format!("&{key}={value}")));
     }
-    asked
+    query
 }
 
-/// Destination of captured frames.
 enum Sink {
-    Lines,
-    Output,
-    /// Made with the first block, so that a request that is refused leaves no file.
+    Summaries,
+    Stdout,
+    /// Created with the first block, so that a refused request leaves no file.
     NewFile(PathBuf),
     File(PathBuf, File),
 }
 
 impl Sink {
-    fn is_for_people(&self) -> bool {
-        matches!(self, Self::Lines)
+    fn prints_summaries(&self) -> bool {
+        matches!(self, Self::Summaries)
     }
 
-    /// Writes a block of the file.
     fn write(&mut self, block: &[u8]) -> Result<(), Failure> {
         if let Self::NewFile(path) = self {
-            let file = File::create(&*path).map_err(|error| of_file(path, &error))?;
+            let file = File::create(&*path).map_err(|error| file_error(path, &error))?;
             *self = Self::File(std::mem::take(path), file);
         }
         match self {
-            Self::Lines | Self::NewFile(_) => Ok(()),
-            Self::Output => io::stdout().lock().write_all(block).map_err(|e| of_output(&e)),
-            Self::File(path, file) => file.write_all(block).map_err(|e| of_file(path, &e)),
+            Self::Summaries | Self::NewFile(_) => Ok(()),
+            Self::Stdout => io::stdout().lock().write_all(block).map_err(|e| stdout_error(&e)),
+            Self::File(path, file) => file.write_all(block).map_err(|e| file_error(path, &e)),
         }
     }
 
-    /// Shows whoever reads beside us what there is so far.
+    /// Flushes standard output, so that a live reader such as Wireshark is not delayed.
     fn flush(&mut self) -> Result<(), Failure> {
         match self {
-            Self::Output => io::stdout().lock().flush().map_err(|e| of_output(&e)),
+            Self::Stdout => io::stdout().lock().flush().map_err(|e| stdout_error(&e)),
             _ => Ok(()),
         }
     }
 }
 
-fn of_file(path: &Path, error: &io::Error) -> Failure {
+fn file_error(path: &Path, error: &io::Error) -> Failure {
     Failure::failed(format!("{}: {error}", path.display()))
 }
 
-fn of_output(error: &io::Error) -> Failure {
+fn stdout_error(error: &io::Error) -> Failure {
     match error.kind() {
         ErrorKind::BrokenPipe => Failure::enough(),
         _ => Failure::failed(format!("standard output: {error}")),
     }
 }
 
-/// Finds the ends of blocks, so that a file never ends within one.
+/// Splits the stream into pcapng blocks, so that a file never ends inside one.
 #[derive(Default)]
-struct Blocks {
+struct BlockSplitter {
     bytes: Vec<u8>,
-    /// Where the next block begins.
+    /// The offset of the next block in `bytes`.
     next: usize,
 }
 
-impl Blocks {
-    fn add(&mut self, piece: &[u8]) {
+impl BlockSplitter {
+    fn add(&mut self, chunk: &[u8]) {
         self.bytes.drain(..self.next);
         self.next = 0;
-        self.bytes.extend_from_slice(piece);
+        self.bytes.extend_from_slice(chunk);
     }
 
-    /// The next block, if all of it has come. Its second word is its length; heddle writes it
-    /// with the low byte first.
+    /// The next block, if it is complete. Its second word is its length, which heddle writes
+    /// little-endian.
     fn next(&mut self) -> Option<&[u8]> {
         let rest = self.bytes.get(self.next..)?;
         let length = u32::from_le_bytes(*rest.get(4..)?.first_chunk()?);
@@ -157,25 +154,25 @@ impl Blocks {
     }
 }
 
-/// Reads blocks back: frames for people, and statistics.
+/// Parses pcapng blocks for frame summaries and statistics.
 #[derive(Default)]
-struct Reader {
+struct BlockReader {
     parser: Option<PcapNgParser>,
     frames: u64,
     missed: u64,
     comments: Vec<String>,
-    /// Whether statistics have come, which end a capture.
-    whole: bool,
+    /// Whether the statistics block, which ends a capture, has arrived.
+    has_statistics: bool,
 }
 
-/// What begins blocks with frames.
-const FRAME: [u8; 4] = 6_u32.to_le_bytes();
+/// The pcapng block type of a captured frame.
+const ENHANCED_PACKET_BLOCK: [u8; 4] = 6_u32.to_le_bytes();
 
-impl Reader {
+impl BlockReader {
     fn read(&mut self, block: &[u8], sink: &mut Sink) -> Result<(), Failure> {
-        let frame = block.starts_with(&FRAME);
+        let frame = block.starts_with(&ENHANCED_PACKET_BLOCK);
         self.frames += u64::from(frame);
-        if frame && !sink.is_for_people() {
+        if frame && !sink.prints_summaries() {
             return Ok(());
         }
         let Some(parser) = &mut self.parser else {
@@ -183,9 +180,9 @@ impl Reader {
             return Ok(());
         };
         match parser.next_block(block).map_err(Failure::version_mismatch)?.1 {
-            Block::EnhancedPacket(frame) => print(line(&frame, &port(parser, &frame))),
+            Block::EnhancedPacket(frame) => print(summary_line(&frame, &port_name(parser, &frame))),
             Block::InterfaceStatistics(statistics) => {
-                self.whole = true;
+                self.has_statistics = true;
                 for option in &statistics.options {
                     match option {
                         InterfaceStatisticsOption::IsbIfDrop(missed) => self.missed += missed,
@@ -209,7 +206,7 @@ impl Reader {
                  --buffer to miss fewer"
             ),
         }];
-        if !self.whole {
+        if !self.has_statistics {
             let why = "note: the capture is truncated and has no count of missed frames: heddle \
                        ends a capture that is not read for 30 seconds";
             lines.push(why.to_owned());
@@ -219,8 +216,8 @@ impl Reader {
     }
 }
 
-/// The name of the port that a frame was seen at.
-fn port(parser: &PcapNgParser, frame: &EnhancedPacketBlock<'_>) -> String {
+/// The name of the port that a frame was captured on.
+fn port_name(parser: &PcapNgParser, frame: &EnhancedPacketBlock<'_>) -> String {
     let options = parser.packet_interface(frame).map_or(&[][..], |i| &i.options);
     let name = options.iter().find_map(|option| match option {
         InterfaceDescriptionOption::IfName(name) => Some(name.to_string()),
@@ -229,8 +226,8 @@ fn port(parser: &PcapNgParser, frame: &EnhancedPacketBlock<'_>) -> String {
     name.unwrap_or_default()
 }
 
-/// A frame for people: time of day (UTC), port, direction, length, headers, comments.
-fn line(frame: &EnhancedPacketBlock<'_>, port: &str) -> String {
+/// The time of day (UTC), port, direction, length, headers and comments of a frame.
+fn summary_line(frame: &EnhancedPacketBlock<'_>, port: &str) -> String {
     let mut direction = "in";
     let mut comments = String::new();
     for option in &frame.options {
@@ -240,15 +237,15 @@ fn line(frame: &EnhancedPacketBlock<'_>, port: &str) -> String {
             _ => {}
         }
     }
-    // What was cut off does not change where headers are.
+    // Pad a truncated frame to its original length, so that its headers parse.
     let mut bytes = frame.data.to_vec();
     bytes.resize(
         bytes.len().max(usize::try_from(frame.original_len.min(MAX_FRAME_LEN)).unwrap_or(0)),
         0,
     );
-    let head = FrameSummary { layers: pipelines::packet::parse::parse(&bytes), bytes: &bytes };
+    let summary = FrameSummary { layers: pipelines::packet::parse::parse(&bytes), bytes: &bytes };
     let (time, length) = (time_of_day(frame.timestamp), frame.original_len);
-    format!("{time} {port} {direction}, {length} bytes: {head}{comments}")
+    format!("{time} {port} {direction}, {length} bytes: {summary}{comments}")
 }
 
 fn time_of_day(since_epoch: Duration) -> String {
@@ -266,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_are_whole_wherever_pieces_end() {
+    fn blocks_are_reassembled_from_chunks_of_any_size() {
         let block = |kind: u32, words: usize| {
             let length = u32::try_from(4 * words).unwrap();
             let mut block = [kind.to_le_bytes(), length.to_le_bytes()].concat();
@@ -276,24 +273,24 @@ mod tests {
         let written = [block(1, 3), block(6, 67), block(5, 4), block(6, 257)];
         let bytes = written.concat();
         for size in [1, 3, 7, 67, 257, bytes.len()] {
-            let mut blocks = Blocks::default();
+            let mut blocks = BlockSplitter::default();
             let mut found = Vec::new();
-            for piece in bytes.chunks(size) {
-                blocks.add(piece);
+            for chunk in bytes.chunks(size) {
+                blocks.add(chunk);
                 while let Some(block) = blocks.next() {
                     found.push(block.to_vec());
                 }
             }
-            assert_eq!(found, written, "pieces of {size}");
+            assert_eq!(found, written, "chunks of {size}");
         }
-        // A length that can't be does not stop it for ever.
-        let mut blocks = Blocks::default();
+        // A length of zero must not cause an endless loop.
+        let mut blocks = BlockSplitter::default();
         blocks.add(&[0; 24]);
         assert_eq!((blocks.next().map(<[u8]>::len), blocks.next.min(12)), (Some(12), 12));
     }
 
     #[test]
-    fn a_frame_reads_like_a_line() {
+    fn frame_summary_has_time_port_direction_headers_and_comment() {
         let mut data = Vec::new();
         let ip = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4([10, 0, 9, 65], [10, 0, 9, 66], 64);
         ip.tcp(49_152, 443, 1, 2).write(&mut data, &[7; 257]).unwrap();
@@ -313,13 +310,13 @@ mod tests {
         let expected = "22:13:20.000000067 web-1 in, 311 bytes: 02:02:02:02:02:02 > \
                         04:04:04:04:04:04 ip 10.0.9.65 > 10.0.9.66 tcp 49152 > 443; \
                         dropped, spoofed_mac: It was.";
-        assert_eq!(line(&frame, "web-1"), expected);
+        assert_eq!(summary_line(&frame, "web-1"), expected);
         frame.options = vec![EnhancedPacketOption::Flags(2)];
-        assert!(line(&frame, "web-1").contains(" web-1 out, 311 bytes: "));
+        assert!(summary_line(&frame, "web-1").contains(" web-1 out, 311 bytes: "));
     }
 
     #[test]
-    fn a_capture_is_asked_for_as_the_api_reads_it() {
+    fn capture_arguments_become_the_api_query() {
         let arguments = Capture {
             port: "web-1".to_owned(),
             filter: vec!["tcp".to_owned(), "l4 port 443".to_owned()],

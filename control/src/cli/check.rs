@@ -1,4 +1,4 @@
-//! `heddle check`: the summary of a configuration, or what is wrong with it or with its key files.
+//! `heddle check`: prints a configuration's summary, or the errors in it and in its key files.
 
 use std::path::Path;
 
@@ -30,7 +30,7 @@ mod tests {
     }
 
     #[test]
-    fn key_files_are_read() {
+    fn unreadable_key_file_is_an_error() {
         let error = error(
             "[underlay]\ndevice = \"eth0\"\n[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
              [[sa]]\npeer = \"b\"\ndirection = \"in\"\nspi = 257\nkey_file = \"/nonexistent/key\"\n",
@@ -39,7 +39,7 @@ mod tests {
     }
 
     #[test]
-    fn the_advice_fits_the_conflict() {
+    fn mac_conflict_advises_removing_the_mac() {
         let error = error(
             "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n[[port]]\n\
              network = \"web\"\nname = \"a\"\nkind = \"memory\"\nmac = \"02:42:0a:00:09:01\"\n",
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_that_do_not_prevent_a_start_are_errors_here() {
+    fn warnings_of_a_start_are_errors_of_check() {
         let error = error(
             "[outside]\ndevice = 'a\"b'\n[[network]]\nname = \"web\"\ndriver = \"bridge\"\n\
              acl = [\"deny tcp to 10.0.9.066\"]\n",

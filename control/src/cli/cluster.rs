@@ -61,7 +61,7 @@ pub(super) enum Cluster {
     Pools {
         /// Replace the pools from which new networks get subnets. Each is a prefix and a subnet
         /// length, as in 10.0.0.0/8=24; repeatable.
-        #[arg(long, value_name = "PREFIX=LENGTH", value_parser = pool)]
+        #[arg(long, value_name = "PREFIX=LENGTH", value_parser = parse_pool)]
         set: Vec<Pool>,
         /// Print JSON.
         #[arg(long)]
@@ -108,36 +108,35 @@ impl Role {
     }
 }
 
-/// Does what a command asks for.
 pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
-    let ask = |action: &str, body: Value| {
+    let post = |action: &str, body: Value| {
         client
             .call(Method::POST, &format!("/v1/cluster/{action}"), Some(&body))
             .map_err(Failure::from)
     };
     match command {
-        Cluster::Init => ask("init", json!({})).map(drop),
+        Cluster::Init => post("init", json!({})).map(drop),
         Cluster::Token { role, rotate } => {
-            let body = ask("token", json!({ "role": role.name(), "rotate": rotate }))?;
+            let body = post("token", json!({ "role": role.name(), "rotate": rotate }))?;
             print(body["token"].as_str().unwrap_or_default())
         }
         Cluster::Join { token, manager } => {
-            ask("join", json!({ "token": token, "manager": manager })).map(drop)
+            post("join", json!({ "token": token, "manager": manager })).map(drop)
         }
-        Cluster::Leave { force } => ask("leave", json!({ "force": force })).map(drop),
+        Cluster::Leave { force } => post("leave", json!({ "force": force })).map(drop),
         Cluster::Promote { host } => {
-            ask("appoint", json!({ "host": host, "role": "manager" })).map(drop)
+            post("appoint", json!({ "host": host, "role": "manager" })).map(drop)
         }
         Cluster::Demote { host } => {
-            ask("appoint", json!({ "host": host, "role": "worker" })).map(drop)
+            post("appoint", json!({ "host": host, "role": "worker" })).map(drop)
         }
         Cluster::Pools { set, json } if set.is_empty() => {
             let body = client.fetch("/v1/cluster/pools")?;
-            print(if json { pretty(&body)? } else { usage(&body).to_string() })
+            print(if json { pretty(&body)? } else { usage_table(&body).to_string() })
         }
-        Cluster::Pools { set, .. } => ask("pools", json!({ "pools": set })).map(drop),
-        Cluster::Rm { host } => ask("dismiss", json!({ "host": host })).map(drop),
-        Cluster::RotateKeys => ask("rotate-keys", json!({})).map(drop),
+        Cluster::Pools { set, .. } => post("pools", json!({ "pools": set })).map(drop),
+        Cluster::Rm { host } => post("dismiss", json!({ "host": host })).map(drop),
+        Cluster::RotateKeys => post("rotate-keys", json!({})).map(drop),
         Cluster::RotateCa => cluster_maintenance::rotate_ca(client),
         Cluster::Backup { file } => cluster_maintenance::backup(client, &file),
         Cluster::Recover { from } => cluster_maintenance::recover(client, from.as_deref()),
@@ -148,20 +147,20 @@ pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
     }
 }
 
-/// How much is taken of what.
-fn usage(body: &Value) -> Table {
+/// The used and total counts of each pool.
+fn usage_table(body: &Value) -> Table {
     let mut table = Table::new(
         &[("pool", Align::Left), ("used", Align::Right), ("total", Align::Right)],
         "the cluster has no pools",
     );
     for usage in body["usage"].as_array().into_iter().flatten() {
-        let what = usage["of"].as_str().unwrap_or_default().to_owned();
-        table.row([what, usage["taken"].to_string(), usage["all"].to_string()]);
+        let pool = usage["of"].as_str().unwrap_or_default().to_owned();
+        table.row([pool, usage["taken"].to_string(), usage["all"].to_string()]);
     }
     table
 }
 
-fn pool(text: &str) -> Result<Pool, String> {
+fn parse_pool(text: &str) -> Result<Pool, String> {
     let (base, length) = text.split_once('=').ok_or("expected PREFIX=LENGTH")?;
     let base = base.parse().map_err(|_| format!("{base:?} is not a prefix such as 10.0.0.0/8"))?;
     let length =

@@ -18,7 +18,8 @@ pub(super) fn backup(client: &Client, file: &Path) -> Result<(), Failure> {
     if fs::symlink_metadata(file).is_ok_and(|found| !found.is_file()) {
         return Err(failed(file, "exists and is not a regular file"));
     }
-    let directory = file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory =
+        file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let backup = client.call(Method::POST, "/v1/cluster/backup", None)?;
     write_private(directory, name, &backup.to_string()).map_err(|error| failed(file, error))
 }

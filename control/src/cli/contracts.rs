@@ -2,21 +2,20 @@
 
 use std::path::{Path, PathBuf};
 
-use super::Failure;
-use super::print;
 use clap::{CommandFactory, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use serde_json::Value;
 
 use super::args::Arguments;
 use super::show::pretty;
+use super::{Failure, print};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Contract {
     /// Print the schema of the configuration file, of the API or of `heddle doctor --json`.
     Schema {
         /// The schema to print.
-        of: Described,
+        of: Schema,
     },
     /// Print a shell completion script.
     ///
@@ -33,7 +32,7 @@ pub(super) enum Contract {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(super) enum Described {
+pub(super) enum Schema {
     /// The configuration file, as a JSON Schema. Editors validate a file whose first line is
     /// `#:schema PATH`.
     Config,
@@ -56,7 +55,7 @@ pub(super) fn run(contract: &Contract) -> Result<(), Failure> {
     }
 }
 
-impl Described {
+impl Schema {
     fn document(self) -> Value {
         match self {
             Self::Config => config::json_schema(),
@@ -76,24 +75,24 @@ fn write_pages(directory: &Path) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Whoever changes one has to publish it: the commands are in the message.
+    /// After a change, the failure message gives the command that regenerates the file.
     #[test]
-    fn published_files_are_what_is_printed() {
+    fn checked_in_schemas_match_the_generated_ones() {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/contracts");
-        for (of, word, file) in [
-            (Described::Config, "config", "heddle.schema.json"),
-            (Described::Api, "api", "openapi.json"),
-            (Described::Doctor, "doctor", "doctor.schema.json"),
+        for (of, argument, file) in [
+            (Schema::Config, "config", "heddle.schema.json"),
+            (Schema::Api, "api", "openapi.json"),
+            (Schema::Doctor, "doctor", "doctor.schema.json"),
         ] {
             let published = std::fs::read_to_string(format!("{directory}/{file}")).unwrap();
             let printed = pretty(&of.document()).unwrap();
-            let command = format!("cargo run -- schema {word} > control/contracts/{file}");
+            let command = format!("cargo run -- schema {argument} > control/contracts/{file}");
             assert!(printed.trim_end() == published.trim_end(), "run `{command}`");
         }
     }
 
     #[test]
-    fn every_command_has_a_page() {
+    fn man_pages_cover_commands_and_configuration_keys() {
         let directory = tempfile::tempdir().unwrap();
         write_pages(directory.path()).unwrap();
         for page in ["heddle.1", "heddle-run.1", "heddle-network-create.1", "heddle.toml.5"] {

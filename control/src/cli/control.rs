@@ -3,8 +3,6 @@
 
 use std::path::{PathBuf, absolute};
 
-use super::Failure;
-use super::print;
 use client::Client;
 use daemon::Reloaded;
 use daemon::hot_restart::Report;
@@ -12,26 +10,24 @@ use hyper::Method;
 use serde_json::json;
 
 use super::show::pretty;
+use super::{Failure, print};
 
-/// Has the changed configuration taken up, and says what came of it.
 pub(super) fn reload(client: &Client, json: bool) -> Result<(), Failure> {
     let body = client.call(Method::POST, "/v1/reload", None)?;
     if json {
         return print(pretty(&body)?);
     }
     let reloaded: Reloaded = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
-    print(text(&reloaded))
+    print(reload_summary(&reloaded))
 }
 
-/// Has heddle stop, and waits for its end.
 pub(super) fn stop(client: &Client, detach: bool) -> Result<(), Failure> {
     client.call(Method::POST, "/v1/stop", Some(&json!({ "detach": detach })))?;
     Ok(client.wait_until_gone()?)
 }
 
-/// Has another heddle take over, and says how that went.
 pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> Result<(), Failure> {
-    // The running one may be in another directory.
+    // The daemon may have another working directory.
     let binary = binary.map(absolute).transpose();
     let binary = binary.map_err(|error| Failure::wrong(format!("--binary: {error}")))?;
     let body = client.call(Method::POST, "/v1/upgrade", Some(&json!({ "binary": binary })))?;
@@ -39,23 +35,23 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
         return print(pretty(&body)?);
     }
     let report: Report = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
-    print(outcome(&report))
+    print(upgrade_summary(&report))
 }
 
-fn outcome(report: &Report) -> String {
-    let Report { version, pid, pause_us, took_ms, anew } = report;
+fn upgrade_summary(report: &Report) -> String {
+    let Report { version, pid, pause_us, took_ms, .. } = report;
     let first = format!(
         "heddle {version} has taken over as process {pid} after {took_ms} ms; forwarding \
          paused for {pause_us} µs"
     );
-    let anew = anew.iter().map(|sentence| format!("note: {sentence}"));
-    [first].into_iter().chain(anew).collect::<Vec<_>>().join("\n")
+    let notes = report.anew.iter().map(|message| format!("note: {message}"));
+    [first].into_iter().chain(notes).collect::<Vec<_>>().join("\n")
 }
 
-fn text(reloaded: &Reloaded) -> String {
+fn reload_summary(reloaded: &Reloaded) -> String {
     let Reloaded { added, changed, removed, left_out, needs_restart, waiting } = reloaded;
     let mut lines = vec![format!("reloaded: {added} added, {changed} changed, {removed} removed")];
-    lines.extend(left_out.iter().chain(waiting).map(|sentence| format!("note: {sentence}")));
+    lines.extend(left_out.iter().chain(waiting).map(|message| format!("note: {message}")));
     let restart = needs_restart.iter();
     lines.extend(restart.map(|key| format!("note: `{key}` takes effect after a restart")));
     lines.join("\n")
@@ -66,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reload_says_what_changed_and_what_did_not() {
+    fn reload_summary_lists_counts_and_keys_that_need_restart() {
         let reloaded = Reloaded {
             added: 2,
             removed: 1,
@@ -75,6 +71,6 @@ mod tests {
         };
         let expected = "reloaded: 2 added, 0 changed, 1 removed\n\
                         note: `host.memory` takes effect after a restart";
-        assert_eq!(text(&reloaded), expected);
+        assert_eq!(reload_summary(&reloaded), expected);
     }
 }

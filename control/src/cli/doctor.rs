@@ -18,7 +18,7 @@ use super::{Failure, print};
 
 pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
     let mut checks = Vec::new();
-    if let Some((setup, daemon)) = gather(api, options.config.as_deref(), &mut checks)? {
+    if let Some((setup, daemon)) = gather_input(api, options.config.as_deref(), &mut checks)? {
         let found = doctor::run(&setup, &daemon);
         checks.extend(found.map_err(|error| Failure::failed(format!("cannot check: {error}")))?);
     }
@@ -34,29 +34,29 @@ pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
 
 /// Finds the input of the checks, and adds lines about its source to `checks`. `None` if there is
 /// nothing to check.
-fn gather(
+fn gather_input(
     api: &Path,
     file: Option<&Path>,
     checks: &mut Vec<Check>,
 ) -> Result<Option<(Setup, Daemon)>, Failure> {
-    let error = match ask(api, checks) {
+    let error = match query_daemon(api, checks) {
         Ok(found) => return Ok(found),
         Err(error) => error,
     };
     let path = file.unwrap_or(Path::new(CONFIG));
-    let of_file = Check::new("config", path.display());
-    let (config, of_file, is_assumed) = match std::fs::File::open(path) {
+    let file_check = Check::new("config", path.display());
+    let (config, file_check, is_assumed) = match std::fs::File::open(path) {
         Err(error) if file.is_none() => {
             let assumed = format!("{error}; assuming defaults and the default route's device");
-            (doctor::assumed_config(), of_file.skip(assumed), true)
+            (doctor::assumed_config(), file_check.skip(assumed), true)
         }
         _ => {
             let valid = "valid; objects created at run time are checked only while heddle runs";
-            (Config::load(path)?, of_file.ok(valid), false)
+            (Config::load(path)?, file_check.ok(valid), false)
         }
     };
-    let (api, error) = match is_absent(&error) && !is_assumed && config.host.api != api {
-        true => match ask(&config.host.api, checks) {
+    let (api, error) = match is_not_running(&error) && !is_assumed && config.host.api != api {
+        true => match query_daemon(&config.host.api, checks) {
             Ok(found) => return Ok(found),
             Err(error) => (&*config.host.api, error),
         },
@@ -67,13 +67,13 @@ fn gather(
         Ok(model) => model,
         Err(errors) => {
             let fix = "correct the file; heddle does not start with it on this host";
-            checks.extend(errors.iter().map(|error| of_file.clone().fail(error, fix)));
+            checks.extend(errors.iter().map(|error| file_check.clone().fail(error, fix)));
             return Ok(None);
         }
     };
-    checks.push(of_file);
+    checks.push(file_check);
     checks.extend(check_node(Ok(Node::new(&config.host, None))));
-    let daemon = match is_absent(&error) {
+    let daemon = match is_not_running(&error) {
         true => Daemon::Stopped(path_probe::Path::all(&model)),
         false => Daemon::Inaccessible,
     };
@@ -82,9 +82,12 @@ fn gather(
 }
 
 /// Gets the setup and the results of path probes from the daemon at `api`.
-fn ask(api: &Path, checks: &mut Vec<Check>) -> Result<Option<(Setup, Daemon)>, client::Error> {
+fn query_daemon(
+    api: &Path,
+    checks: &mut Vec<Check>,
+) -> Result<Option<(Setup, Daemon)>, client::Error> {
     let (client, check) = (Client::new(api)?, Check::new("daemon", api.display()));
-    let DoctorInput { setup, spoofing, .. } = serde_json::from_value(client.fetch(PATH)?)?;
+    let DoctorInput { setup, spoofing, .. } = serde_json::from_value(client.fetch(DOCTOR_PATH)?)?;
     if setup.netns != Setup::current_netns() {
         checks.push(check.fail("runs in another network namespace", "run `heddle doctor` there"));
         return Ok(None);
@@ -103,17 +106,17 @@ fn fetch_node(client: &Client) -> Result<Node, client::Error> {
 fn check_node(node: Result<Node, client::Error>) -> Vec<Check> {
     let checks = node.map_err(|error| error.to_string());
     let checks = checks.and_then(|node| node.check().map_err(|error| error.to_string()));
-    checks.unwrap_or_else(|why| vec![Check::new("membership", "this host").skip(why)])
+    checks.unwrap_or_else(|reason| vec![Check::new("membership", "this host").skip(reason)])
 }
 
 fn probe(client: &Client) -> Result<Vec<PathResult>, client::Error> {
-    Ok(serde_json::from_value::<ProbedPaths>(client.call(Method::POST, PATH, None)?)?.paths)
+    Ok(serde_json::from_value::<ProbedPaths>(client.call(Method::POST, DOCTOR_PATH, None)?)?.paths)
 }
 
 fn unavailable(api: &Path, error: &client::Error) -> Check {
     let check = Check::new("daemon", api.display());
     match error {
-        _ if is_absent(error) => check.skip("not running"),
+        _ if is_not_running(error) => check.skip("not running"),
         client::Error::Unreachable { .. } => check.skip(error),
         client::Error::Rejected { status, .. } if *status == hyper::StatusCode::FORBIDDEN => {
             check.skip(error)
@@ -123,9 +126,9 @@ fn unavailable(api: &Path, error: &client::Error) -> Check {
     }
 }
 
-fn is_absent(error: &client::Error) -> bool {
+fn is_not_running(error: &client::Error) -> bool {
     matches!(error, client::Error::Unreachable { source, .. }
         if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
 }
 
-const PATH: &str = "/v1/doctor";
+const DOCTOR_PATH: &str = "/v1/doctor";

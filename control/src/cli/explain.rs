@@ -4,8 +4,6 @@
 use std::fs::File;
 use std::path::Path;
 
-use super::Failure;
-use super::print;
 use client::Client;
 use dataplane::port::pcap::Reader;
 use diagnostics::explain::{Error, Explanation, Flow, Packet, Question, Simulator};
@@ -14,32 +12,34 @@ use serde_json::json;
 
 use super::args::Explain;
 use super::show::pretty;
+use super::{Failure, print};
 
-/// Says what becomes of a packet: by the running heddle, which is only asked for if it is needed, or by a configuration.
+/// Explains a packet in the daemon, or offline from a configuration file, which needs no
+/// connection.
 pub(super) fn run(
-    heddle: impl FnOnce() -> Result<Client, Failure>,
+    connect: impl FnOnce() -> Result<Client, Failure>,
     arguments: Explain,
 ) -> Result<(), Failure> {
     let (json, config) = (arguments.json, arguments.config.clone());
-    let question = question(arguments)?;
+    let request = build_request(arguments)?;
     let explanation = match config {
-        Some(file) => Simulator::planned(&file)?.explain(&question)?,
-        None => ask(&heddle()?, &question)?,
+        Some(file) => Simulator::planned(&file)?.explain(&request)?,
+        None => explain_in_daemon(&connect()?, &request)?,
     };
     if json { print(pretty(&json!(explanation))?) } else { print(explanation.text) }
 }
 
-fn ask(client: &Client, question: &Question) -> Result<Explanation, Failure> {
-    let answer = client.call(Method::POST, "/v1/explain", Some(&json!(question)))?;
-    serde_json::from_value(answer).map_err(Failure::version_mismatch)
+fn explain_in_daemon(client: &Client, request: &Question) -> Result<Explanation, Failure> {
+    let response = client.call(Method::POST, "/v1/explain", Some(&json!(request)))?;
+    serde_json::from_value(response).map_err(Failure::version_mismatch)
 }
 
-fn question(arguments: Explain) -> Result<Question, Failure> {
+fn build_request(arguments: Explain) -> Result<Question, Failure> {
     let Explain { protocol, source, destination, from, payload, vlan, capture, frame, .. } =
         arguments;
     let flow = protocol.zip(source.zip(destination));
     let packet = match (capture, flow) {
-        (Some(file), _) => Packet::Frame(read(&file, frame)?),
+        (Some(file), _) => Packet::Frame(read_frame(&file, frame)?),
         (None, Some((protocol, (source, destination)))) => {
             Packet::Flow(Flow { protocol, source, destination, payload, vlan })
         }
@@ -48,8 +48,8 @@ fn question(arguments: Explain) -> Result<Question, Failure> {
     Ok(Question { from, packet })
 }
 
-/// A frame of a capture in hex, counted from one.
-fn read(path: &Path, number: u64) -> Result<String, Failure> {
+/// Frame `number` of a capture, counted from one, in hex.
+fn read_frame(path: &Path, number: u64) -> Result<String, Failure> {
     let failed =
         |error: &dyn std::fmt::Display| Failure::failed(format!("{}: {error}", path.display()));
     let file = File::open(path).map_err(|error| failed(&error))?;

@@ -8,8 +8,6 @@ use std::str::FromStr;
 use std::time::Duration;
 use std::{fmt, thread};
 
-use super::Failure;
-use super::print;
 use ::perf::document::Document;
 use ::perf::generator::replay::Replay;
 use ::perf::generator::{
@@ -28,16 +26,17 @@ use dataplane::wire::vlan::{Marking, Tag, Vid};
 
 use super::lab::cancel_on_signals;
 use super::perf::Output;
+use super::{Failure, print};
 
 #[derive(Debug, Args)]
 pub(super) struct Generate {
     #[command(flatten)]
-    ways: DeviceArgs,
+    devices: DeviceArgs,
     #[command(flatten)]
     stream: StreamArgs,
     /// The rate, in frames or frame bits: 100kpps, 1Gbps. Default: as fast as possible.
     #[arg(long, value_name = "RATE")]
-    rate: Option<Speed>,
+    rate: Option<RateArg>,
     /// Frames per burst. Bursts are evenly spaced.
     #[arg(long, value_name = "N", default_value_t = 1)]
     burst: u64,
@@ -133,7 +132,7 @@ pub(super) struct StreamArgs {
     flows: u32,
     /// Flow selection: round-robin, uniform, or zipf with an optional exponent, as in zipf:1.2.
     #[arg(long, value_name = "ORDER", default_value = "round-robin")]
-    order: Sequence,
+    order: OrderArg,
     /// Frames per TCP connection, from SYN to FIN. The flow then opens a new connection.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..))]
     connection: Option<u32>,
@@ -173,37 +172,35 @@ enum Protocol {
     Echo,
 }
 
-/// Default for `--time`.
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 
 /// How long `gen` waits for missing frames (RFC 2544, section 23).
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What tells this process's frames from those of others: as good as random, and never zero.
-fn run_number() -> u16 {
+/// A non-zero ID that distinguishes this process's frames from those of other runs.
+fn run_id() -> u16 {
     let [low, high, ..] = std::process::id().to_le_bytes();
     u16::from_le_bytes([low, high]).max(1)
 }
 
-/// Sends what was asked for, and shows what became of it.
 pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
     let cancel = Cancel::new();
     cancel_on_signals(&cancel)?;
-    let Generate { ways, stream, rate, burst, output, .. } = arguments;
+    let Generate { devices, stream, rate, burst, output, .. } = arguments;
     let amount = match (arguments.count, arguments.time) {
         (Some(count), _) => Amount::Frames(count),
         (None, time) => Amount::Time(time.map_or(DEFAULT_DURATION, Interval::duration)),
     };
-    if ways.engine == EngineName::Kernel {
-        return by_kernel(arguments, amount);
+    if devices.engine == EngineName::Kernel {
+        return run_pktgen(arguments, amount);
     }
     let source = match &arguments.replay {
         Some(path) => Source::Replay(replay(path, arguments.speed)?),
-        None => Source::Stream(Box::new(stream.stream(ways)?)),
+        None => Source::Stream(Box::new(stream.stream(devices)?)),
     };
-    let rate = rate.and_then(|Speed(rate)| rate.packets_per_second(source.mean_len()));
+    let rate = rate.and_then(|RateArg(rate)| rate.packets_per_second(source.mean_len()));
     let plan = Plan { rate, burst: *burst, amount };
-    let run = ways.send(source, &plan, &cancel)?;
+    let run = devices.send(source, &plan, &cancel)?;
     let mut document = Document::new(std::env::args().skip(1));
     (document.figures, document.seconds) = (run.figures(), run.seconds);
     output.show(&document, &run)
@@ -215,22 +212,22 @@ fn replay(path: &PathBuf, speed: f64) -> Result<Replay, Failure> {
     Replay::read(BufReader::new(file), speed).map_err(|error| wrong(&error))
 }
 
-/// The kernel's generator says only what it has sent.
-fn by_kernel(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
-    let Generate { ways, stream, rate, .. } = arguments;
-    let device = ways.to.as_deref().unwrap_or_default();
-    let shape = stream.shape(ways)?;
-    let rate = rate.and_then(|Speed(rate)| rate.packets_per_second(shape.sizes[0].0.into()));
-    let netns = netns(ways.to_netns.as_ref())?;
-    let core = ways.core()?;
+/// The kernel's pktgen reports only the frames that it sent.
+fn run_pktgen(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
+    let Generate { devices, stream, rate, .. } = arguments;
+    let device = devices.to.as_deref().unwrap_or_default();
+    let spec = stream.spec(devices)?;
+    let rate = rate.and_then(|RateArg(rate)| rate.packets_per_second(spec.sizes[0].0.into()));
+    let netns = netns(devices.to_netns.as_ref())?;
+    let core = devices.core()?;
     let sent =
-        netns.run(|| pktgen::run(pktgen::ROOT.as_ref(), (device, core), &shape, rate, amount));
+        netns.run(|| pktgen::run(pktgen::ROOT.as_ref(), (device, core), &spec, rate, amount));
     let sent = sent.map_err(failed)?.map_err(failed)?;
     print(format!("{} frames sent, {} rejected by the device", sent.frames, sent.errors))
 }
 
 impl DeviceArgs {
-    /// Opens the ports, sends, and gives devices back.
+    /// Opens the ports, sends the traffic and releases the devices.
     pub(super) fn send(
         &self,
         source: Source,
@@ -238,7 +235,7 @@ impl DeviceArgs {
         cancel: &Cancel,
     ) -> Result<Run, Failure> {
         let mut run = None;
-        self.with(source, |bench| {
+        self.with_bench(source, |bench| {
             if self.from.is_some() || self.engine == EngineName::Memory {
                 bench.set_drain_timeout(DRAIN_TIMEOUT);
             }
@@ -247,8 +244,8 @@ impl DeviceArgs {
         run.ok_or_else(|| Failure::failed("nothing was sent"))
     }
 
-    /// Has `work` done with open ports, on the generator's core.
-    pub(super) fn with(
+    /// Runs `work` with open ports, on the generator's core.
+    pub(super) fn with_bench(
         &self,
         source: Source,
         work: impl FnOnce(&mut Bench),
@@ -258,7 +255,7 @@ impl DeviceArgs {
         let pins = Pins::open(MOUNT_POINT, &pins).map_err(failed)?;
         let mut bench = match &self.to {
             Some(device) if self.engine != EngineName::Memory => {
-                let by = if self.engine == EngineName::AfPacket {
+                let backend = if self.engine == EngineName::AfPacket {
                     SendBackend::PacketSocket
                 } else {
                     SendBackend::AfXdp
@@ -266,7 +263,7 @@ impl DeviceArgs {
                 let (to, from) = (netns(self.to_netns.as_ref())?, netns(self.from_netns.as_ref())?);
                 let receiver =
                     self.from.as_deref().map(|device| DeviceRef { netns: &from, device });
-                Bench::between(&pins, (DeviceRef { netns: &to, device }, by), receiver, source)
+                Bench::between(&pins, (DeviceRef { netns: &to, device }, backend), receiver, source)
             }
             _ => Bench::in_memory(other, source),
         }
@@ -282,24 +279,24 @@ impl DeviceArgs {
         self.core.map_or_else(last, Ok).map_err(failed)
     }
 
-    /// The station addresses of the devices that frames leave and arrive by.
+    /// The MAC addresses of the transmit and receive devices.
     fn macs(&self) -> Result<[Option<MacAddr>; 2], Failure> {
-        let of = |device: Option<&String>, place: Option<&PathBuf>| {
+        let mac_of = |device: Option<&String>, netns_path: Option<&PathBuf>| {
             let Some(device) = device else { return Ok::<_, Failure>(None) };
-            let link = netns(place)?.run(|| Netlink::open()?.link(device));
+            let link = netns(netns_path)?.run(|| Netlink::open()?.link(device));
             let link = link.map_err(failed)?.map_err(failed)?;
             let link = link.ok_or_else(|| Failure::wrong(format!("no device `{device}`")))?;
             Ok(Some(link.mac))
         };
         Ok([
-            of(self.to.as_ref(), self.to_netns.as_ref())?,
-            of(self.from.as_ref(), self.from_netns.as_ref())?,
+            mac_of(self.to.as_ref(), self.to_netns.as_ref())?,
+            mac_of(self.from.as_ref(), self.from_netns.as_ref())?,
         ])
     }
 }
 
-fn netns(place: Option<&PathBuf>) -> Result<Netns, Failure> {
-    place.map_or_else(Netns::current, Netns::open).map_err(failed)
+fn netns(netns_path: Option<&PathBuf>) -> Result<Netns, Failure> {
+    netns_path.map_or_else(Netns::current, Netns::open).map_err(failed)
 }
 
 fn failed(error: impl fmt::Display) -> Failure {
@@ -307,32 +304,31 @@ fn failed(error: impl fmt::Display) -> Failure {
 }
 
 impl StreamArgs {
-    /// The frames, from the first one on.
-    pub(super) fn stream(&self, ways: &DeviceArgs) -> Result<Stream, Failure> {
-        Stream::new(self.shape(ways)?, run_number())
+    pub(super) fn stream(&self, devices: &DeviceArgs) -> Result<Stream, Failure> {
+        Stream::new(self.spec(devices)?, run_id())
             .map_err(|error| Failure::wrong(error.to_string()))
     }
 
-    fn shape(&self, ways: &DeviceArgs) -> Result<StreamSpec, Failure> {
-        let devices = ways.macs()?;
-        let tunnel = self.tunnel(devices)?;
-        // What is inside a tunnel does not say which devices lead there.
-        let inner = if tunnel.is_some() || ways.engine == EngineName::Memory {
+    fn spec(&self, devices: &DeviceArgs) -> Result<StreamSpec, Failure> {
+        let device_macs = devices.macs()?;
+        let tunnel = self.tunnel(device_macs)?;
+        // The inner frames of a tunnel do not have the devices' MAC addresses.
+        let inner = if tunnel.is_some() || devices.engine == EngineName::Memory {
             DEFAULT_MACS.map(Some)
         } else {
-            devices
+            device_macs
         };
         let mac = |given: Option<MacAddr>, known: Option<MacAddr>| {
             given.or(known).ok_or_else(|| {
                 Failure::wrong("destination MAC unknown: use --destination-mac or --from")
             })
         };
-        let station =
+        let address_range =
             |mac, address, count| AddressRange { mac, address, count, routed: self.routed };
         Ok(StreamSpec {
             flows: Flows {
-                sources: station(mac(self.source_mac, inner[0])?, self.source, self.sources),
-                destinations: station(
+                sources: address_range(mac(self.source_mac, inner[0])?, self.source, self.sources),
+                destinations: address_range(
                     mac(self.destination_mac, inner[1])?,
                     self.destination,
                     self.destinations,
@@ -403,9 +399,9 @@ impl From<Protocol> for Transport {
 
 /// A rate in frames or in bits.
 #[derive(Debug, Clone, Copy)]
-struct Speed(Rate);
+struct RateArg(Rate);
 
-impl FromStr for Speed {
+impl FromStr for RateArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -421,7 +417,7 @@ impl FromStr for Speed {
 #[derive(Debug, Clone)]
 struct Sizes(Vec<(u16, f64)>);
 
-/// Seven small frames, four of middle length and a long one: the simple mix that testers call so.
+/// The simple IMIX: seven small frames, four medium ones and a large one.
 const IMIX: &str = "60:7,590:4,1514:1";
 
 impl FromStr for Sizes {
@@ -429,20 +425,20 @@ impl FromStr for Sizes {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let text = if text == "imix" { IMIX } else { text };
-        let one = |part: &str| {
+        let parse_size = |part: &str| {
             let (size, weight) = part.split_once(':').unwrap_or((part, "1"));
             Some((size.parse().ok()?, weight.parse().ok().filter(|weight| *weight >= 0.0)?))
         };
-        let sizes: Option<_> = text.split(',').map(one).collect();
+        let sizes: Option<_> = text.split(',').map(parse_size).collect();
         sizes.map(Self).ok_or_else(|| "expected sizes such as 64 or 60:7,590:4,1514:1".to_owned())
     }
 }
 
 /// How the next flow is chosen.
 #[derive(Debug, Clone, Copy)]
-struct Sequence(Order);
+struct OrderArg(Order);
 
-impl FromStr for Sequence {
+impl FromStr for OrderArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -462,8 +458,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_sizes_and_orders_are_read() {
-        let rate = |text: &str| text.parse::<Speed>().map(|Speed(rate)| rate);
+    fn rate_size_and_order_arguments_are_parsed() {
+        let rate = |text: &str| text.parse::<RateArg>().map(|RateArg(rate)| rate);
         assert_eq!(rate("100kpps"), Ok(Rate::Packets(1e5)));
         assert_eq!(rate("2Gbps"), Ok(Rate::Bits(2e9)));
         assert!(rate("7 per minute").is_err());
@@ -471,7 +467,7 @@ mod tests {
         assert_eq!(sizes("67"), Ok(vec![(67, 1.0)]));
         assert_eq!(sizes("imix").unwrap().len(), 3);
         assert!(sizes("67:-1").is_err() && sizes("").is_err() && sizes("70000").is_err());
-        let order = |text: &str| text.parse::<Sequence>().map(|Sequence(order)| order);
+        let order = |text: &str| text.parse::<OrderArg>().map(|OrderArg(order)| order);
         assert_eq!(order("zipf:1.2"), Ok(Order::Zipf(1.2)));
         assert!(order("random").is_err());
     }

@@ -53,7 +53,6 @@ pub(super) struct RemoteKeys {
     pub(super) alias: Vec<String>,
 }
 
-/// Does what a command asks for, of remotes, which move.
 pub(super) fn run(client: &Client, command: Remotes) -> Result<(), Failure> {
     match command {
         Remotes::Object(command) => objects::run(client, command),
@@ -67,7 +66,7 @@ pub(super) fn run(client: &Client, command: Remotes) -> Result<(), Failure> {
 impl Keys for PeerKeys {
     const PATH: &'static str = "peers";
     const LIST: Topic = Topic::Peers;
-    const USUAL: Option<(&'static str, &'static str)> = None;
+    const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
 
     fn json(&self) -> Map<String, Value> {
         given([
@@ -80,7 +79,7 @@ impl Keys for PeerKeys {
 impl Keys for RemoteKeys {
     const PATH: &'static str = "remotes";
     const LIST: Topic = Topic::Neighbors;
-    const USUAL: Option<(&'static str, &'static str)> = None;
+    const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
 
     fn json(&self) -> Map<String, Value> {
         given([
@@ -101,12 +100,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_other_hosts_have_comes_and_moves() {
+    fn remote_and_peer_subcommands_are_parsed() {
         let command = |words: &str| Arguments::parse_from(words.split(' ')).command;
         let added =
             command("heddle remote add web-7 --network web --peer b --address 10.0.9.70/24");
         let Command::Remote(Remotes::Object(Object::Create { name, keys })) = added else {
-            panic!("another command");
+            panic!("unexpected subcommand");
         };
         assert_eq!((&*name, keys.peer.as_deref(), keys.mac), ("web-7", Some("b"), None));
         let moved = command("heddle remote move web-7 c");

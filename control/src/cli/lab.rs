@@ -12,17 +12,17 @@ use super::{Failure, print};
 
 /// Runs a scenario with this executable on each host and prints the report.
 pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
-    let heddle = own_path()?;
+    let heddle = executable_path()?;
     let cancel = Cancel::new();
     cancel_on_signals(&cancel)?;
     let Lab { scenario, plain_underlay, keep, json } = arguments;
     let options = Options { scenario, heddle, plain_underlay, keep };
-    let mut shown = Ok(());
-    let report = match lab::run(&options, &cancel, |report| shown = show(report, json)) {
+    let mut printed = Ok(());
+    let report = match lab::run(&options, &cancel, |report| printed = show(report, json)) {
         Err(Error::NeedsRoot) => return Err(exec_with_sudo(&options.heddle)),
         result => result?,
     };
-    shown?;
+    printed?;
     if report.passed() { Ok(()) } else { Err(Failure::shown()) }
 }
 
@@ -38,8 +38,7 @@ fn exec_with_sudo(heddle: &Path) -> Failure {
     Failure::failed(format!("cannot run sudo: {error}; run `{line}` as root"))
 }
 
-/// The path of this executable.
-pub(super) fn own_path() -> Result<PathBuf, Failure> {
+pub(super) fn executable_path() -> Result<PathBuf, Failure> {
     std::env::current_exe()
         .map_err(|error| Failure::failed(format!("cannot locate the heddle executable: {error}")))
 }
@@ -52,7 +51,7 @@ fn show(report: &Report, json: bool) -> Result<(), Failure> {
     print(text.map_err(|error| Failure::failed(error.to_string()))?)
 }
 
-/// Ctrl-C and SIGTERM end the lab early, which then cleans up.
+/// Cancels the run on Ctrl-C or SIGTERM, so that it can clean up.
 pub(super) fn cancel_on_signals(cancel: &Cancel) -> Result<(), Failure> {
     let failed = |error| Failure::failed(format!("cannot install signal handlers: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

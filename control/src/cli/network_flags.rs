@@ -58,7 +58,7 @@ pub(super) struct NetworkKeys {
     #[arg(long, value_name = "PREFIX")]
     ip_range: Vec<String>,
     /// A named address that is never allocated; repeatable.
-    #[arg(long, value_name = "NAME=ADDRESS", value_parser = pair)]
+    #[arg(long, value_name = "NAME=ADDRESS", value_parser = parse_reservation)]
     reserved: Vec<(String, String)>,
     /// No external connectivity: endpoints get no default route.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -69,7 +69,7 @@ pub(super) struct NetworkKeys {
     /// How external hosts reach endpoints over IPv4: nat (default), nat-unprotected, routed or isolated.
     #[arg(long, value_name = "MODE")]
     gateway_mode: Option<String>,
-    /// The same over IPv6.
+    /// How external hosts reach endpoints over IPv6, with the same modes.
     #[arg(long, value_name = "MODE")]
     gateway_mode6: Option<String>,
     /// The host translates the source address of outgoing connections. Default: true.
@@ -142,7 +142,7 @@ pub(super) struct EndpointKeys {
     dscp: Option<String>,
 }
 
-fn pair(text: &str) -> Result<(String, String), String> {
+fn parse_reservation(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=ADDRESS")?;
     Ok((name.to_owned(), value.to_owned()))
 }
@@ -150,7 +150,7 @@ fn pair(text: &str) -> Result<(String, String), String> {
 impl Keys for NetworkKeys {
     const PATH: &'static str = "networks";
     const LIST: Topic = Topic::Networks;
-    const USUAL: Option<(&'static str, &'static str)> = Some(("driver", "bridge"));
+    const DEFAULT_KEY: Option<(&'static str, &'static str)> = Some(("driver", "bridge"));
 
     fn json(&self) -> Map<String, Value> {
         let reserved = self.reserved.iter().map(|(name, address)| (name.clone(), json!(address)));
@@ -190,7 +190,7 @@ impl Keys for NetworkKeys {
 impl Keys for EndpointKeys {
     const PATH: &'static str = "endpoints";
     const LIST: Topic = Topic::Ports;
-    const USUAL: Option<(&'static str, &'static str)> = Some(("kind", "tap"));
+    const DEFAULT_KEY: Option<(&'static str, &'static str)> = Some(("kind", "tap"));
 
     fn json(&self) -> Map<String, Value> {
         let limits = given([
@@ -225,28 +225,31 @@ mod tests {
     use crate::cli::objects::Object;
 
     #[test]
-    fn flags_become_keys() {
-        let words = "heddle network create db --subnet 10.1.0.0/24 --internal --anti-spoof=false";
+    fn network_flags_are_parsed_into_keys() {
+        let command_line =
+            "heddle network create db --subnet 10.1.0.0/24 --internal --anti-spoof=false";
         let Command::Network(Object::Create { name, keys }) =
-            Arguments::parse_from(words.split(' ')).command
+            Arguments::parse_from(command_line.split(' ')).command
         else {
-            panic!("another command");
+            panic!("unexpected subcommand");
         };
         assert_eq!((&*name, &*keys.subnet), ("db", &["10.1.0.0/24".to_owned()][..]));
         assert_eq!((keys.internal, keys.anti_spoof), (Some(true), Some(false)));
         assert_eq!(keys.isolated, None);
-        let words = "heddle network create all --driver vlan --parent eth1 --trunk 10 --trunk 20";
+        let command_line =
+            "heddle network create all --driver vlan --parent eth1 --trunk 10 --trunk 20";
         let Command::Network(Object::Create { keys, .. }) =
-            Arguments::parse_from(words.split(' ')).command
+            Arguments::parse_from(command_line.split(' ')).command
         else {
-            panic!("another command");
+            panic!("unexpected subcommand");
         };
         assert_eq!((keys.parent.as_deref(), &*keys.trunk), (Some("eth1"), &[10, 20][..]));
-        let words = "heddle network create far --driver overlay --vni 5000 --unknown-neighbor drop";
+        let command_line =
+            "heddle network create far --driver overlay --vni 5000 --unknown-neighbor drop";
         let Command::Network(Object::Create { keys, .. }) =
-            Arguments::parse_from(words.split(' ')).command
+            Arguments::parse_from(command_line.split(' ')).command
         else {
-            panic!("another command");
+            panic!("unexpected subcommand");
         };
         assert_eq!((keys.vni, keys.unknown_neighbor.as_deref()), (Some(5000), Some("drop")));
     }

@@ -58,28 +58,27 @@ pub(super) trait Keys {
     /// The topic that lists them.
     const LIST: Topic;
     /// A key that the API requires, and its default on the command line.
-    const USUAL: Option<(&'static str, &'static str)>;
+    const DEFAULT_KEY: Option<(&'static str, &'static str)>;
 
     /// The keys that were given, as the API takes them.
     fn json(&self) -> Map<String, Value>;
 }
 
-/// Runs a subcommand.
 pub(super) fn run<K: Keys + Args>(client: &Client, command: Object<K>) -> Result<(), Failure> {
     let path = |name: &str| format!("/v1/{}/{name}", K::PATH);
     match command {
         Object::Create { name, keys } => {
             let mut body = keys.json();
             body.insert("name".to_owned(), name.clone().into());
-            if let Some((key, usual)) = K::USUAL {
-                body.entry(key).or_insert_with(|| usual.into());
+            if let Some((key, default)) = K::DEFAULT_KEY {
+                body.entry(key).or_insert_with(|| default.into());
             }
-            submit(client, (Method::POST, &format!("/v1/{}", K::PATH)), &name, body)
+            submit(client, Method::POST, &format!("/v1/{}", K::PATH), &name, body)
         }
         Object::Update { name, unset, keys } => {
             let mut body = keys.json();
             body.extend(unset.into_iter().map(|key| (key, Value::Null)));
-            submit(client, (Method::PATCH, &path(&name)), &name, body)
+            submit(client, Method::PATCH, &path(&name), &name, body)
         }
         Object::Rm { names } => names
             .iter()
@@ -96,7 +95,8 @@ pub(super) fn run<K: Keys + Args>(client: &Client, command: Object<K>) -> Result
 /// Creates or changes an object, prints it, and warns of its new access rules that match nothing.
 fn submit(
     client: &Client,
-    (method, path): (Method, &str),
+    method: Method,
+    path: &str,
     name: &str,
     body: Map<String, Value>,
 ) -> Result<(), Failure> {
@@ -111,9 +111,9 @@ fn submit(
     if has_rules {
         let rules = client.fetch(&format!("/v1/{}", Topic::Rules.name()))?;
         let view: rules::View = serde_json::from_value(rules).map_err(Failure::version_mismatch)?;
-        let own =
+        let object_rules =
             view.rules.iter().filter(|row| row.endpoint.as_ref().unwrap_or(&row.network) == name);
-        for row in own.filter(|row| !row.unknown_names.is_empty()) {
+        for row in object_rules.filter(|row| !row.unknown_names.is_empty()) {
             eprintln!("warning: rule {} matches nothing yet: {}", row.number, row.annotated());
         }
     }
@@ -124,9 +124,9 @@ fn submit(
 fn summary(verb: &str, name: &str, object: &Value) -> String {
     let values = ["address", "vip", "subnets"].iter().flat_map(|key| match &object[key] {
         Value::Array(list) => list.as_slice(),
-        one => std::slice::from_ref(one),
+        value => std::slice::from_ref(value),
     });
-    let addresses = values.filter_map(|one| one.as_str().or_else(|| one["subnet"].as_str()));
+    let addresses = values.filter_map(|value| value.as_str().or_else(|| value["subnet"].as_str()));
     [verb, name].into_iter().chain(addresses).collect::<Vec<_>>().join(" ")
 }
 
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_summary_has_the_addresses() {
+    fn summary_line_lists_the_subnets() {
         let body = serde_json::json!({ "name": "web", "driver": "bridge", "subnets": ["10.0.9.0/24", "fd00:9::/64"] });
         let network = config::Network::from_json(body).unwrap().to_json();
         assert_eq!(summary("created", "web", &network), "created web 10.0.9.0/24 fd00:9::/64");

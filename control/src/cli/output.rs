@@ -6,13 +6,13 @@ use serde_json::Value;
 
 use super::Failure;
 
-/// Writes to standard output. Whoever closes it early, such as `head`, ends the command with it.
-/// Control characters are escaped.
+/// Writes to standard output, with control characters escaped. A reader that closes the pipe early,
+/// such as `head`, ends the command successfully.
 pub(crate) fn print(text: impl std::fmt::Display) -> Result<(), Failure> {
     print_raw(&escape_controls(&text.to_string(), LAYOUT))
 }
 
-/// The same for text with terminal commands.
+/// Like [`print()`], but keeps terminal escape sequences.
 pub(super) fn print_raw(text: &str) -> Result<(), Failure> {
     use std::io::Write;
     let mut out = std::io::stdout().lock();

@@ -5,8 +5,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use super::Failure;
-use super::print;
 use ::perf::compare;
 use ::perf::document::diff::Diff;
 use ::perf::document::{self, Document};
@@ -21,8 +19,9 @@ use pipelines::tables::Tables;
 use switch::adjacency::PeerPaths;
 
 use super::generate::Generate;
-use super::lab::{cancel_on_signals, own_path};
+use super::lab::{cancel_on_signals, executable_path};
 use super::search::SearchArgs;
+use super::{Failure, print};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Perf {
@@ -185,7 +184,6 @@ pub(super) struct Pipeline {
     pub(super) under_callgrind: Option<String>,
 }
 
-/// Measures the pipeline, and shows what came out.
 pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
     pipeline::set_compiler(compile);
     if let Some(workload) = &arguments.under_callgrind {
@@ -197,11 +195,12 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
     if report.passed() { Ok(()) } else { Err(Failure::failed(report.failures().join("\n"))) }
 }
 
-/// Measures heddle beside its peers, and shows what came out.
+/// Compares heddle with the baselines and prints the report.
 pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
     pipeline::set_compiler(compile);
     let Compare { tables, binary, quick, pairs, output } = arguments;
-    let options = compare::Options { heddle: binary.map_or_else(own_path, Ok)?, tables, quick };
+    let options =
+        compare::Options { heddle: binary.map_or_else(executable_path, Ok)?, tables, quick };
     let run = |options: &_, cancel: &_, document: &mut _| {
         compare::run_pairs(options, pairs, cancel, document)
     };
@@ -211,7 +210,7 @@ pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
 /// Measures rate limits and shows the figures; fails if one misses its target.
 pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
     let Limits { quick, output } = arguments;
-    let options = compare::Options { heddle: own_path()?, tables: Vec::new(), quick };
+    let options = compare::Options { heddle: executable_path()?, tables: Vec::new(), quick };
     let missed = measure(compare::limits, &options, &output)?;
     if quick || missed.is_empty() { Ok(()) } else { Err(Failure::failed(missed.join("\n"))) }
 }
@@ -219,7 +218,7 @@ pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
 /// Measures times and shows them; fails if one misses its target.
 pub(super) fn deadlines(arguments: Deadlines) -> Result<(), Failure> {
     let Deadlines { groups, quick, output } = arguments;
-    let options = compare::Options { heddle: own_path()?, tables: groups, quick };
+    let options = compare::Options { heddle: executable_path()?, tables: groups, quick };
     let failures = measure(compare::deadlines, &options, &output)?;
     if failures.is_empty() { Ok(()) } else { Err(Failure::failed(failures.join("\n"))) }
 }
@@ -233,9 +232,9 @@ fn compile(text: &str, seed: u64) -> io::Result<Tables> {
     let underlay = Link { mtu: Mtu::new(9000), ..Link::unseen() };
     let plan = Inventory::default().plan_over(&desired, &underlay, Duration::ZERO);
     let plan = plan.map_err(|errors| io::Error::other(format!("{errors:?}")))?;
-    let (model, mut ways) = (plan.next.model(), PeerPaths::default());
-    switch::host_network::planned(model, &mut ways);
-    Ok(switch::compile::compile_all(model, &ways, seed))
+    let (model, mut peer_paths) = (plan.next.model(), PeerPaths::default());
+    switch::host_network::planned(model, &mut peer_paths);
+    Ok(switch::compile::compile_all(model, &peer_paths, seed))
 }
 
 /// Runs a benchmark that a signal can cancel, and shows its report.
@@ -253,7 +252,7 @@ fn measure<T>(
     Ok(outcome)
 }
 
-/// Shows what differs between two reports; fails if anything got worse.
+/// Prints the differences between two reports, and fails on a regression.
 pub(super) fn diff(arguments: &DiffArgs) -> Result<(), Failure> {
     let read = |path| Document::read(path).map_err(|error| Failure::wrong(error.to_string()));
     let diff = Diff::between(&read(&arguments.old)?, &read(&arguments.new)?);
@@ -267,7 +266,8 @@ pub(super) fn diff(arguments: &DiffArgs) -> Result<(), Failure> {
 }
 
 impl Output {
-    /// Prints a document, as JSON or as `text` has it for people, and writes it where it is wanted.
+    /// Prints the report as JSON or as `text`, and writes it to the report directory if one was
+    /// given.
     pub(super) fn show(
         &self,
         document: &Document,
@@ -287,17 +287,17 @@ impl From<document::Error> for Failure {
 }
 
 impl Pipeline {
-    /// Where figures go, and what is measured.
+    /// Separates the output options from the measurement options.
     fn split(self) -> (Output, Options) {
-        let usual = Options::default();
+        let defaults = Options::default();
         let Self { bless, instructions, output, .. } = self;
         let options = Options {
             workloads: self.workloads,
-            batches: if self.batch.is_empty() { usual.batches } else { self.batch },
-            repeats: self.repeats.unwrap_or(usual.repeats),
-            packets: self.packets.unwrap_or(usual.packets),
-            sweeps: self.sweeps.unwrap_or(usual.sweeps),
-            core: self.core.unwrap_or(usual.core),
+            batches: if self.batch.is_empty() { defaults.batches } else { self.batch },
+            repeats: self.repeats.unwrap_or(defaults.repeats),
+            packets: self.packets.unwrap_or(defaults.packets),
+            sweeps: self.sweeps.unwrap_or(defaults.sweeps),
+            core: self.core.unwrap_or(defaults.core),
             clocks: !self.no_clocks,
             instructions: instructions.map(|baseline| Instructions { baseline, bless }),
             curves: self.curves,

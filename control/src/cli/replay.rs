@@ -2,13 +2,11 @@
 
 use std::io::BufWriter;
 
-use super::Failure;
-use super::print;
 use diagnostics::replay::{self, Error, Options};
 
 use super::args::Replay;
+use super::{Failure, print};
 
-/// Replays captures, and says what came of them.
 pub(super) fn run(arguments: Replay) -> Result<(), Failure> {
     let Replay { config, input: inputs, out, json } = arguments;
     let mut lines = BufWriter::new(std::io::stdout().lock());

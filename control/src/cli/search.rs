@@ -17,7 +17,7 @@ use super::perf::Output;
 #[derive(Debug, Args)]
 pub(super) struct SearchArgs {
     #[command(flatten)]
-    ways: DeviceArgs,
+    devices: DeviceArgs,
     #[command(flatten)]
     stream: StreamArgs,
     /// Allowed loss ratio per trial, from 0 to below 1; repeatable. Default: 0 and 0.005.
@@ -49,46 +49,45 @@ pub(super) struct SearchArgs {
     output: Output,
 }
 
-/// Searches, and shows what was found.
 pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
     let cancel = Cancel::new();
     cancel_on_signals(&cancel)?;
     let search = arguments.search();
     let mut document = Document::new(std::env::args().skip(1));
-    let source = Source::Stream(Box::new(arguments.stream.stream(&arguments.ways)?));
-    let mut found = None;
-    arguments.ways.with(source, |bench| {
+    let source = Source::Stream(Box::new(arguments.stream.stream(&arguments.devices)?));
+    let mut result = None;
+    arguments.devices.with_bench(source, |bench| {
         let (worker, burst) = (None, arguments.burst);
         let mut trials = Trials { bench, worker, burst, cancel: &cancel, conditions: None };
-        found = Some((search.run(&mut trials), trials.conditions));
+        result = Some((search.run(&mut trials), trials.conditions));
     })?;
-    let Some((found, conditions)) = found else { return Err(Failure::shown()) };
+    let Some((result, conditions)) = result else { return Err(Failure::shown()) };
     if cancel.is_cancelled() {
         return Err(Failure::failed("cancelled"));
     }
-    let found = found.map_err(|error| match error {
+    let result = result.map_err(|error| match error {
         Error::BadLoads { .. } | Error::BadGoal(_) => Failure::wrong(error.to_string()),
         _ => Failure::failed(error.to_string()),
     })?;
-    for (goal, throughput) in search.goals.iter().zip(found) {
+    for (goal, throughput) in search.goals.iter().zip(result) {
         let figures = figures(goal.loss_ratio, throughput);
-        let under = |figure: Figure| match conditions {
+        let with_conditions = |figure: Figure| match conditions {
             Some(conditions) => figure.under(conditions),
             None => figure,
         };
-        document.figures.extend(figures.into_iter().map(under));
+        document.figures.extend(figures.into_iter().map(with_conditions));
     }
     arguments.output.show(&document, &document)
 }
 
-/// Zero where even the least rate loses more.
-fn figures(loss_ratio: f64, found: Option<Throughput>) -> Vec<Figure> {
+/// The figures of one goal. The lower bound is zero if even the lowest rate exceeds the loss ratio.
+fn figures(loss_ratio: f64, result: Option<Throughput>) -> Vec<Figure> {
     let workload = format!("at most {} % lost", loss_ratio * 100.0);
     let figure = |quantity, per_second: f64| {
         let key = Key::new("throughput", &workload, quantity, HEDDLE);
         Figure::new(key, "Mpps", Better::Higher, [per_second / 1e6])
     };
-    let Some(Throughput { lower_bound, upper_bound, conditional }) = found else {
+    let Some(Throughput { lower_bound, upper_bound, conditional }) = result else {
         return vec![figure("lower bound", 0.0)];
     };
     let mut figures = vec![figure("lower bound", lower_bound)];
@@ -99,15 +98,15 @@ fn figures(loss_ratio: f64, found: Option<Throughput>) -> Vec<Figure> {
 
 impl SearchArgs {
     fn search(&self) -> Search {
-        let usual = Goal::no_drop();
-        let final_trial = self.trial.map_or(usual.final_trial, Interval::duration);
+        let defaults = Goal::no_drop();
+        let final_trial = self.trial.map_or(defaults.final_trial, Interval::duration);
         let goal = |loss_ratio: &f64| Goal {
             loss_ratio: *loss_ratio,
             width: self.width,
-            initial_trial: usual.initial_trial.min(final_trial),
+            initial_trial: defaults.initial_trial.min(final_trial),
             final_trial,
             duration_sum: self.sum.map_or(final_trial * 21, Interval::duration),
-            ..usual
+            ..defaults
         };
         let losses = if self.loss.is_empty() { &[0.0, 0.005][..] } else { &self.loss };
         Search {

@@ -31,10 +31,9 @@ pub(super) enum Services {
     },
 }
 
-/// Does what a command asks for.
 pub(super) fn run(client: &Client, command: Services) -> Result<(), Failure> {
     match command {
-        // One that is made has no backends yet, to which others could be added.
+        // A new service has no backends, so `--backend-add` equals `--backend`.
         Services::Object(command) => match *command {
             Object::Create { name, mut keys } => {
                 keys.backend.append(&mut keys.backend_add);
@@ -57,7 +56,7 @@ fn set_state(client: &Client, name: String, backend: String, state: &str) -> Res
 impl Keys for ServiceKeys {
     const PATH: &'static str = "services";
     const LIST: Topic = Topic::Services;
-    const USUAL: Option<(&'static str, &'static str)> = None;
+    const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
 
     fn json(&self) -> Map<String, Value> {
         Self::json(self)
@@ -72,21 +71,21 @@ mod tests {
     use super::super::args::{Arguments, Command};
     use super::*;
 
-    fn keys(words: &str) -> Value {
+    fn keys(command_line: &str) -> Value {
         let Command::Service(Services::Object(command)) =
-            Arguments::parse_from(words.split(' ')).command
+            Arguments::parse_from(command_line.split(' ')).command
         else {
-            panic!("another command");
+            panic!("unexpected subcommand");
         };
         let (Object::Create { keys, .. } | Object::Update { keys, .. }) = *command else {
-            panic!("it has no keys");
+            panic!("the subcommand has no keys");
         };
         keys.json().into()
     }
 
     #[test]
-    fn services_are_written_in_a_line() {
-        let words = "heddle service create frontend --network web --port 80 --port 53/udp \
+    fn service_flags_become_api_keys() {
+        let command_line = "heddle service create frontend --network web --port 80 --port 53/udp \
                      --backend web-1 --backend 10.0.9.66:8000,weight=2 --health http,path=/up,fall=5";
         let expected = json!({
             "network": "web",
@@ -94,8 +93,8 @@ mod tests {
             "backends": [{ "endpoint": "web-1" }, { "address": "10.0.9.66:8000", "weight": 2 }],
             "health": { "check": "http", "path": "/up", "fall": 5 },
         });
-        assert_eq!(keys(words), expected);
-        let words = "heddle service create web --network web --port 8080:80 --port auto:53 --port 53:5300/udp,mode=host \
+        assert_eq!(keys(command_line), expected);
+        let command_line = "heddle service create web --network web --port 8080:80 --port auto:53 --port 53:5300/udp,mode=host \
                      --balance local_first --affinity none --idle tcp=12h,udp=1m --masquerade true";
         let expected = json!({
             "network": "web", "balance": "local_first", "affinity": "none",
@@ -106,10 +105,10 @@ mod tests {
                 { "target": 5300, "protocol": "udp", "published": 53, "mode": "host" },
             ],
         });
-        assert_eq!(keys(words), expected);
-        let words =
+        assert_eq!(keys(command_line), expected);
+        let command_line =
             "heddle service update frontend --backend-add web-2,weight=3 --backend-rm web-1";
         let expected = json!({ "backends": { "web-2": { "weight": 3 }, "web-1": null } });
-        assert_eq!(keys(words), expected);
+        assert_eq!(keys(command_line), expected);
     }
 }

@@ -18,16 +18,17 @@ use super::args::CONFIG;
 use super::{Failure, print};
 
 /// The file in the state directory that `heddle run` generates.
-const GENERATED: &str = "default.toml";
+const GENERATED_FILE: &str = "default.toml";
 /// Documentation addresses (RFC 5737, RFC 3849), whose route is the default one.
-const ELSEWHERE: [IpAddr; 2] = [
+const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
 ];
 /// Exists while systemd is the init system (sd_booted(3)).
-const SYSTEMD: &str = "/run/systemd/system";
-/// Those of the default configuration.
-const PORTS: &str = "other hosts must reach UDP 4500, 4790 and 7950, and TCP 7947, 7950 and 7951";
+const SYSTEMD_DIRECTORY: &str = "/run/systemd/system";
+/// The ports of the default configuration.
+const OPEN_PORTS_ADVICE: &str =
+    "other hosts must reach UDP 4500, 4790 and 7950, and TCP 7947, 7950 and 7951";
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The file for `heddle run` without `--config`. It is generated once, so that the network keeps its
@@ -37,7 +38,7 @@ pub(super) fn default_file() -> Result<PathBuf, Failure> {
         return Ok(CONFIG.into());
     }
     let state = Host::default().state;
-    let path = state.join(GENERATED);
+    let path = state.join(GENERATED_FILE);
     let text = match path.exists().then(|| Config::load(&path)).transpose()? {
         Some(Config { underlay: Some(_), .. }) => None,
         Some(_) => Some(fs::read_to_string(&path).map_err(failed(&path))? + &underlay()?),
@@ -45,34 +46,33 @@ pub(super) fn default_file() -> Result<PathBuf, Failure> {
     };
     if let Some(text) = text {
         let written =
-            fs::create_dir_all(&state).and_then(|()| write_private(&state, GENERATED, &text));
+            fs::create_dir_all(&state).and_then(|()| write_private(&state, GENERATED_FILE, &text));
         written.map_err(failed(&path))?;
     }
     tracing::info!("there is no {CONFIG}; using {}", path.display());
     Ok(path)
 }
 
-/// `heddle setup`.
 pub(super) fn run() -> Result<(), Failure> {
     let path = Path::new(CONFIG);
     let existing = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
     if existing == Config::default() {
-        let generated = fs::read_to_string(Host::default().state.join(GENERATED));
+        let generated = fs::read_to_string(Host::default().state.join(GENERATED_FILE));
         let text = generated.or_else(|_| generate())?;
         path.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed(path))?;
         fs::write(path, &text).map_err(failed(path))?;
-        print(format!("wrote {CONFIG}; {PORTS}"))?;
+        print(format!("wrote {CONFIG}; {OPEN_PORTS_ADVICE}"))?;
     } else if !existing.host.swarm_setup {
         let text = generate()?;
-        let why =
+        let message =
             format!("{CONFIG} has settings of its own; add what it lacks of these:\n\n{text}");
-        return Err(Failure::failed(why));
+        return Err(Failure::failed(message));
     }
     let config = Config::load(path)?;
     if config.underlay.is_none() {
         print("this host has no default route: for overlays, add [underlay] with a `device`")?;
     }
-    if !Path::new(SYSTEMD).exists() {
+    if !Path::new(SYSTEMD_DIRECTORY).exists() {
         return print("systemd is not running: start the daemon with `heddle run`");
     }
     for action in ["enable", "restart"] {
@@ -97,7 +97,7 @@ fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
 }
 
 fn generate() -> Result<String, Failure> {
-    let routes = hostnet::routes::foreign(&Outside::default().device).map_err(unreadable)?;
+    let routes = hostnet::routes::foreign(&Outside::default().device).map_err(netlink_failure)?;
     let network = free_subnet(&routes).map_or_else(String::new, |subnet| {
         format!(
             "\n[[network]]\nname    = \"default\"\ndriver  = \"bridge\"\nsubnets = [\"{subnet}\"]\n"
@@ -116,13 +116,13 @@ fn generate() -> Result<String, Failure> {
     ))
 }
 
-/// The table for the device of the default route; empty without one.
+/// The `[underlay]` table for the device of the default route; empty without one.
 fn underlay() -> Result<String, Failure> {
-    let mut netlink = Netlink::open().map_err(unreadable)?;
-    for address in ELSEWHERE {
-        let route = netlink.route(address, None).map_err(unreadable)?.unwrap_or_default();
+    let mut netlink = Netlink::open().map_err(netlink_failure)?;
+    for address in DEFAULT_ROUTE_PROBES {
+        let route = netlink.route(address, None).map_err(netlink_failure)?.unwrap_or_default();
         let Some(hop) = route.hops.first() else { continue };
-        if let Some(link) = netlink.link_at(hop.device).map_err(unreadable)? {
+        if let Some(link) = netlink.link_at(hop.device).map_err(netlink_failure)? {
             let name = serde_json::Value::from(link.name);
             return Ok(format!("\n[underlay]\ndevice     = {name}\nvxlan_port = 4790\n"));
         }
@@ -130,12 +130,13 @@ fn underlay() -> Result<String, Failure> {
     Ok(String::new())
 }
 
-/// The first that overlaps no route. Swarms and clusters allocate from the other end of 10.0.0.0/8, and
-/// Docker from 172.17.0.0 up to 192.168.255.255.
+/// The first candidate subnet that overlaps no route. Swarms and clusters allocate from the other
+/// end of 10.0.0.0/8, and Docker from 172.17.0.0 up to 192.168.255.255.
 fn free_subnet(routes: &[IpNet]) -> Option<IpNet> {
     let private = (240..=254).map(|second| [10, second, 0, 0]).chain([[172, 16, 0, 0]]);
     let mut subnets = private.map(|first| IpNet::new_assert(first.into(), 16));
-    subnets.find(|own| !routes.iter().any(|route| route.contains(own) || own.contains(route)))
+    subnets
+        .find(|subnet| !routes.iter().any(|route| route.contains(subnet) || subnet.contains(route)))
 }
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure {
@@ -143,7 +144,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]
-fn unreadable(error: netlink::Error) -> Failure {
+fn netlink_failure(error: netlink::Error) -> Failure {
     Failure::failed(error.to_string())
 }
 

@@ -16,7 +16,7 @@ use super::{Failure, print};
 
 #[derive(Debug, Args)]
 pub(super) struct Show {
-    /// What to show.
+    /// The topic to show.
     topic: TopicName,
     /// Print the API response, whose keys are stable; with --watch, one line per refresh.
     #[arg(long)]
@@ -100,10 +100,8 @@ impl From<TopicName> for Topic {
 const CURSOR_HOME: &str = "\x1b[H";
 /// ANSI escapes that erase to the end of the line and to the end of the screen.
 const ERASE: (&str, &str) = ("\x1b[K", "\x1b[J");
-/// Shortest interval that `--watch` accepts.
 const MIN_WATCH_INTERVAL: Interval = Interval::from_millis(100);
 
-/// Shows a topic once, or again and again.
 pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
     let topic = Topic::from(arguments.topic);
     let mut path = format!("/v1/{}", topic.name());
@@ -127,12 +125,12 @@ pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
     }
 }
 
-/// Draws a topic again and again: at the same place of a terminal, otherwise one below the other.
+/// Refreshes a topic: in place on a terminal, and otherwise by appending.
 fn watch(client: &Client, topic: Topic, path: &str, interval: Interval) -> Result<(), Failure> {
     let is_terminal = std::io::stdout().is_terminal();
     let mut before: Option<(Instant, Table)> = None;
     loop {
-        let (now, shown) = (Instant::now(), shown(topic, client.fetch(path)?)?);
+        let (now, shown) = (Instant::now(), render(topic, client.fetch(path)?)?);
         let text = match shown {
             Shown::Text(text) => text,
             Shown::Counts(table) => {
@@ -143,14 +141,10 @@ fn watch(client: &Client, topic: Topic, path: &str, interval: Interval) -> Resul
         };
         if is_terminal {
             let title = format!("heddle show {}, every {interval}", topic.name());
-            // Some terminals don't know how large they are.
+            // Some terminals report a size of zero.
             let size = terminal::size().ok().filter(|(width, height)| *width > 0 && *height > 0);
             let (width, height) = size.unwrap_or((80, 24));
-            print_raw(&page(
-                &title,
-                &escape_controls(&text, LAYOUT),
-                (width.into(), height.into()),
-            ))?;
+            print_raw(&page(&title, &escape_controls(&text, LAYOUT), width.into(), height.into()))?;
         } else {
             print(format!("{}\n", text.trim_end()))?;
         }
@@ -158,30 +152,32 @@ fn watch(client: &Client, topic: Topic, path: &str, interval: Interval) -> Resul
     }
 }
 
-/// What fits a terminal, in the place of what was there.
-fn page(title: &str, text: &str, (width, height): (usize, usize)) -> String {
-    let all = text.lines().count();
-    // A line for the title, and one for the cursor.
-    let room = height.saturating_sub(2);
-    let (shown, hidden) = if all > room { (room.saturating_sub(1), true) } else { (all, false) };
-    let more = hidden.then(|| format!("and {} more lines", all - shown));
+/// The text cut to the terminal's size, with escapes that overwrite the previous page.
+fn page(title: &str, text: &str, width: usize, height: usize) -> String {
+    let line_count = text.lines().count();
+    // Reserve a line for the title and one for the cursor.
+    let available_lines = height.saturating_sub(2);
+    let (shown, hidden) = if line_count > available_lines {
+        (available_lines.saturating_sub(1), true)
+    } else {
+        (line_count, false)
+    };
+    let more = hidden.then(|| format!("and {} more lines", line_count - shown));
     let lines = [title].into_iter().chain(text.lines().take(shown)).chain(more.as_deref());
     let cut = |line: &str| line.chars().take(width).collect::<String>();
     let lines: Vec<String> = lines.map(|line| format!("{}{}", cut(line), ERASE.0)).collect();
     format!("{CURSOR_HOME}{}{}", lines.join("\n"), ERASE.1)
 }
 
-/// A body of the API as people see it.
-pub(super) fn shown(topic: Topic, body: Value) -> Result<Shown, Failure> {
+/// Renders an API response as text or as a table.
+pub(super) fn render(topic: Topic, body: Value) -> Result<Shown, Failure> {
     topic.shown(body).map_err(Failure::version_mismatch)
 }
 
-/// The same as a text.
 pub(super) fn text(topic: Topic, body: Value) -> Result<String, Failure> {
-    Ok(shown(topic, body)?.to_string())
+    Ok(render(topic, body)?.to_string())
 }
 
-/// JSON for people who read JSON.
 pub(super) fn pretty(body: &Value) -> Result<String, Failure> {
     serde_json::to_string_pretty(body).map_err(|error| Failure::failed(error.to_string()))
 }
@@ -191,10 +187,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_no_larger_than_the_terminal() {
+    fn watch_page_is_cut_to_the_terminal_size() {
         let text = "one two\nthree\nfour\nfive\n";
-        let lines = |size| {
-            let page = page("title", text, size).replace(ERASE.0, "").replace(ERASE.1, "");
+        let lines = |(width, height)| {
+            let page = page("title", text, width, height).replace(ERASE.0, "").replace(ERASE.1, "");
             page.strip_prefix(CURSOR_HOME).unwrap().lines().map(str::to_owned).collect::<Vec<_>>()
         };
         assert_eq!(lines((80, 24)), ["title", "one two", "three", "four", "five"]);

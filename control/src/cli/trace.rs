@@ -1,14 +1,13 @@
 //! `heddle trace`: prints the packet traces that the API streams.
 
-use super::Failure;
-use super::print;
 use api::query;
 use client::Client;
 use serde_json::Value;
 
 use super::args::Trace;
+use super::{Failure, print};
 
-/// Prints what the walks of packets tell, as they are walked.
+/// Prints each packet trace as it arrives.
 pub(super) fn run(client: &Client, arguments: &Trace) -> Result<(), Failure> {
     let mut path = format!("/v1/trace?filter={}", query::encode(&arguments.filter.join(" ")));
     if let Some(count) = arguments.count {

@@ -15,14 +15,12 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use super::RunError;
 
-/// The running API server.
 pub(super) struct ApiServer {
     pub(super) daemon: Rc<RefCell<Daemon>>,
-    end: Rc<Notify>,
+    stop: Rc<Notify>,
     task: JoinHandle<Socket>,
     /// A duplicate of the listening socket, for a hot restart.
     pub(super) socket: OwnedFd,
-    /// Requests for a hot restart.
     pub(super) upgrades: UnboundedReceiver<UpgradeRequest>,
 }
 
@@ -37,27 +35,27 @@ impl ApiServer {
         let copied = listening.copy();
         let socket =
             copied.map_err(|error| RunError::System("duplicating the API socket", error))?;
-        let (daemon, end) = (Rc::new(RefCell::new(daemon)), Rc::new(Notify::new()));
+        let (daemon, stop) = (Rc::new(RefCell::new(daemon)), Rc::new(Notify::new()));
         let (requests, upgrades) = unbounded_channel();
         let api = Api::new(Rc::clone(&daemon)).with_upgrades(requests);
-        let task = spawn_local(api.serve(listening, Rc::clone(&end)));
-        Ok(Self { daemon, end, task, socket, upgrades })
+        let task = spawn_local(api.serve(listening, Rc::clone(&stop)));
+        Ok(Self { daemon, stop, task, socket, upgrades })
     }
 
     /// Stops the API server and shuts the daemon down in the given mode.
-    pub(super) async fn close(self, end: ShutdownMode) -> Result<(), RunError> {
-        if end == ShutdownMode::Detach {
+    pub(super) async fn close(self, mode: ShutdownMode) -> Result<(), RunError> {
+        if mode == ShutdownMode::Detach {
             self.daemon.borrow_mut().switch_mut().remove_devices()?;
         }
-        self.end.notify_one();
+        self.stop.notify_one();
         let socket = self.task.await;
         drop((self.daemon, self.socket));
         tracing::info!("stopped");
         match socket {
-            Ok(socket) if end == ShutdownMode::Succeeded => socket.leave(),
+            Ok(socket) if mode == ShutdownMode::Succeeded => socket.leave(),
             // Closed last: a client that waits for this may restart with the same state.
             socket => drop(socket),
         }
-        if end == ShutdownMode::Failed { Err(RunError::Failed) } else { Ok(()) }
+        if mode == ShutdownMode::Failed { Err(RunError::Failed) } else { Ok(()) }
     }
 }

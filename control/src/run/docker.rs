@@ -12,7 +12,7 @@ use super::RunError;
 
 /// Subdirectory of the state directory that records which services belong to a swarm.
 const SWARM_SERVICES_DIR: &str = "services";
-/// That of the managed plug-in.
+/// The state subdirectory of the managed plug-in.
 const SWARM_PLUGIN_DIR: &str = "swarm";
 
 /// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
@@ -29,7 +29,7 @@ impl DockerTasks {
         host: &Host,
         inherited: Option<(PathBuf, OwnedFd)>,
     ) -> Result<Self, RunError> {
-        let mut this = Self::default();
+        let mut started = Self::default();
         let inherited =
             inherited.map(|(path, socket)| Socket::taken_over(&path, socket)).transpose()?;
         if let Some(path) = &host.docker {
@@ -40,18 +40,21 @@ impl DockerTasks {
                 copied.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
             let duplicate = Socket::taken_over(Path::new(""), copied)?;
             let plugin = Plugin::open(&host.api, duplicate, &host.state, Scope::Local);
-            this.tasks.spawn_local(plugin.map_err(|error| RunError::Docker(error.into()))?.serve());
-            this.docker = Some(socket);
+            started
+                .tasks
+                .spawn_local(plugin.map_err(|error| RunError::Docker(error.into()))?.serve());
+            started.docker = Some(socket);
         }
         if let Some(engine) = &host.swarm {
             let watcher = Watcher::open(engine, &host.api, &host.state.join(SWARM_SERVICES_DIR));
-            this.tasks
+            started
+                .tasks
                 .spawn_local(watcher.map_err(|error| RunError::Docker(error.into()))?.watch());
             if host.swarm_setup {
                 let state = host.state.join(SWARM_PLUGIN_DIR);
-                this.tasks.spawn_local(NodeSetup::new(engine, &host.api, &state).run());
+                started.tasks.spawn_local(NodeSetup::new(engine, &host.api, &state).run());
             }
         }
-        Ok(this)
+        Ok(started)
     }
 }

@@ -13,6 +13,8 @@ use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
+/// Interval at which containers and their devices are reconciled, unless the switch is idle.
+pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long reconciliation stays frequent after a change.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 
@@ -26,7 +28,8 @@ impl Pacing {
     /// Must be called in the control thread's `LocalSet`.
     pub(super) fn start(switch: &Switch) -> Self {
         let changes = switch.changes();
-        let watcher = open().map(|sockets| watch_host(sockets, Arc::clone(&changes)));
+        let watcher = open_monitor()
+            .map(|(monitor, socket)| watch_host(monitor, socket, Arc::clone(&changes)));
         let settled_at =
             watcher.map(tokio::task::spawn_local).map(|_| Instant::now() + SETTLING_TIME);
         Self { changes, settled_at }
@@ -46,14 +49,15 @@ impl Pacing {
     }
 }
 
-/// A monitor, and its socket again for readiness: tokio has no type for netlink sockets.
-fn open() -> Option<(Monitor, UdpSocket)> {
+/// A netlink monitor, and a duplicate of its socket for readiness: tokio has no type for netlink
+/// sockets.
+fn open_monitor() -> Option<(Monitor, UdpSocket)> {
     let monitor = Monitor::open().ok()?;
     let socket = UdpSocket::from_std(monitor.as_fd().try_clone_to_owned().ok()?.into()).ok()?;
     Some((monitor, socket))
 }
 
-async fn watch_host((mut monitor, socket): (Monitor, UdpSocket), changes: Arc<Notify>) {
+async fn watch_host(mut monitor: Monitor, socket: UdpSocket, changes: Arc<Notify>) {
     let mut take = || match monitor.take() {
         events if events.is_empty() => Err(io::ErrorKind::WouldBlock.into()),
         events => Ok(events),
@@ -69,6 +73,6 @@ async fn watch_host((mut monitor, socket): (Monitor, UdpSocket), changes: Arc<No
         if !events.is_empty() {
             changes.notify_one();
         }
-        sleep(super::RECONCILE_INTERVAL).await;
+        sleep(RECONCILE_INTERVAL).await;
     }
 }

@@ -267,7 +267,7 @@ impl ClusterSync {
                         let owner =
                             model.resident(network.id, &BackendTarget::Address(*address, None));
                         let endpoint = owner.and_then(|owner| owner.endpoint);
-                        !endpoint.is_some_and(|one| self.is_addressed_by_swarm(&one.spec))
+                        !endpoint.is_some_and(|endpoint| self.is_addressed_by_swarm(&endpoint.spec))
                     }
                     _ => true,
                 });
@@ -328,19 +328,23 @@ impl ClusterSync {
 /// Whether this host's IPAM allocated an address that is in use, as opposed to a static one.
 fn is_auto_allocated(model: &Model, network: &str, address: IpAddr) -> bool {
     let has_address = |nets: &[IpNet]| nets.iter().any(|net| net.addr() == address);
-    let mut endpoints = model.endpoints_of(network).filter(|one| has_address(&one.addresses));
-    let is_static =
-        |one: &Arc<Endpoint>| one.spec.addresses.iter().any(|configured| configured.ip == address);
-    let services = model.services.values().filter(|one| one.spec.network == network);
-    endpoints.any(|one| !is_static(one))
-        || services.filter(|one| one.vips.contains(&address)).any(|one| one.spec.is_allocated())
+    let mut endpoints =
+        model.endpoints_of(network).filter(|endpoint| has_address(&endpoint.addresses));
+    let is_static = |endpoint: &Arc<Endpoint>| {
+        endpoint.spec.addresses.iter().any(|configured| configured.ip == address)
+    };
+    let services = model.services.values().filter(|service| service.spec.network == network);
+    endpoints.any(|endpoint| !is_static(endpoint))
+        || services
+            .filter(|service| service.vips.contains(&address))
+            .any(|service| service.spec.is_allocated())
 }
 
 /// Whether heddle may choose addresses for an endpoint or service of a network.
 fn allocates_in(model: &Model, network: &str) -> bool {
-    let mut services = model.services.values().filter(|one| one.spec.network == network);
-    model.endpoints_of(network).any(|one| one.spec.takes_more())
-        || services.any(|one| one.spec.is_allocated())
+    let mut services = model.services.values().filter(|service| service.spec.network == network);
+    model.endpoints_of(network).any(|endpoint| endpoint.spec.takes_more())
+        || services.any(|service| service.spec.is_allocated())
 }
 
 /// Returns the service `body` with `port` in its first ingress port of `protocol` that is `auto`.

@@ -24,11 +24,10 @@ pub(super) struct Catalog {
     envelopes: Vec<NetworkDefinition>,
 }
 
-/// A service of the catalog.
 #[derive(Debug)]
 pub(super) struct DefinedService {
     pub(super) definition: ServiceDefinition,
-    /// Its parsed body with [`CLUSTER_OWNER`] as the host, or why that is invalid.
+    /// The parsed body with [`CLUSTER_OWNER`] as the host, or why that is invalid.
     pub(super) spec: Result<config::Service, String>,
 }
 
@@ -41,7 +40,7 @@ impl Catalog {
 
     /// Replaces the entries with those of a new view. Only changed services are parsed.
     pub(super) fn update(&mut self, view: &View) {
-        let envelopes = || view.networks.iter().filter(|one| CatalogEntry::is_in(one));
+        let envelopes = || view.networks.iter().filter(|network| CatalogEntry::is_in(network));
         if envelopes().eq(&self.envelopes) {
             return;
         }
@@ -65,7 +64,10 @@ impl Catalog {
         &'c self,
         network: &'c str,
     ) -> impl Iterator<Item = &'c ServiceDefinition> {
-        self.services.values().map(|one| &one.definition).filter(move |one| one.network == network)
+        self.services
+            .values()
+            .map(|service| &service.definition)
+            .filter(move |service| service.network == network)
     }
 }
 
@@ -94,7 +96,7 @@ impl SharedState {
     pub(crate) fn catalog_revision(&self, kind: Kind, name: &str) -> Option<u64> {
         let catalog = &self.catalog;
         match kind {
-            Kind::Service => catalog.services.get(name).map(|one| one.definition.revision),
+            Kind::Service => catalog.services.get(name).map(|service| service.definition.revision),
             Kind::Network => catalog.networks.get(name).copied(),
             Kind::Endpoint | Kind::Peer | Kind::Remote => None,
         }

@@ -105,7 +105,7 @@ impl ClusterSync {
         local: &LocalState,
     ) -> Vec<(&String, Result<config::Service, String>)> {
         let (services, model) = (&self.shared.catalog.services, local.model());
-        let has_swarm = services.values().any(|one| one.definition.swarm.is_some());
+        let has_swarm = services.values().any(|service| service.definition.swarm.is_some());
         let tasks = if has_swarm { self.announced_tasks(local) } else { Default::default() };
         let with_backends = |DefinedService { definition, spec }: &DefinedService| {
             model.networks.get(&definition.network)?;
@@ -118,7 +118,10 @@ impl ClusterSync {
                 spec
             }))
         };
-        services.iter().filter_map(|(name, one)| Some((name, with_backends(one)?))).collect()
+        services
+            .iter()
+            .filter_map(|(name, service)| Some((name, with_backends(service)?)))
+            .collect()
     }
 
     /// Replaces the services that this host has handed over by the cluster's. That takes one plan, so
@@ -128,8 +131,8 @@ impl ClusterSync {
         let local_spec = |name: &String| {
             services
                 .get(name)
-                .filter(|one| one.origin == Origin::Api)
-                .and_then(|one| resolved_spec(one))
+                .filter(|service| service.origin == Origin::Api)
+                .and_then(|service| resolved_spec(service))
         };
         if !self.shared.catalog.services.keys().any(|name| local_spec(name).is_some()) {
             return;
@@ -157,8 +160,8 @@ impl ClusterSync {
 }
 
 /// Whether two specifications of one name describe the same service to its clients.
-pub(super) fn is_same_service(one: &config::Service, other: &config::Service) -> bool {
-    one.network == other.network && one.vips == other.vips
+pub(super) fn is_same_service(first: &config::Service, second: &config::Service) -> bool {
+    first.network == second.network && first.vips == second.vips
 }
 
 pub(super) fn parse(body: &Value) -> Result<config::Service, Error> {

@@ -49,11 +49,13 @@ impl PublishedRecords {
         for (_, old, new) in model.endpoints.changes(&self.endpoints) {
             old.and_then(|old| endpoint(model, old)).inspect(|old| records.remove(old));
             new.and_then(|new| endpoint(model, new)).into_iter().for_each(|new| records.put(new));
-            let backed = old.into_iter().chain(new).flat_map(|one| model.backed_here(one));
+            let backed =
+                old.into_iter().chain(new).flat_map(|endpoint| model.backed_here(endpoint));
             affected_services.extend(backed.map(|service| &service.spec.name));
         }
-        let is_cluster_service =
-            |name: &String| model.services.get(name).is_some_and(|one| is_defined(&one.spec));
+        let is_cluster_service = |name: &String| {
+            model.services.get(name).is_some_and(|service| is_defined(&service.spec))
+        };
         self.handed_over.retain(|name, (record, since)| {
             let stays = is_cluster_service(name) && since.elapsed() < HANDOVER_OVERLAP;
             if !stays {
@@ -75,7 +77,8 @@ impl PublishedRecords {
         for name in affected_services {
             let old: Vec<_> = records.failing_of(name).cloned().map(Item::Failing).collect();
             old.iter().for_each(|old| records.remove(old));
-            let new = model.services.get(name).into_iter().flat_map(|one| failing(model, one));
+            let new =
+                model.services.get(name).into_iter().flat_map(|service| failing(model, service));
             new.for_each(|new| records.put(new));
         }
         for (id, old, new) in data.changes(&self.data) {

@@ -143,7 +143,7 @@ impl ClusterSync {
             _ => return,
         }
         self.requeue_endpoints(local, vec![host]);
-        // Its tasks and its health checks no longer apply, or apply again.
+        // The host's tasks and health checks no longer apply, or apply again.
         self.services.invalidate();
     }
 }

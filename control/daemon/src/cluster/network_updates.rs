@@ -26,7 +26,8 @@ impl ClusterSync {
         let mut new = old.clone();
         merge(&mut new, patch.clone());
         kind.check(&new)?;
-        let [before, after] = [&old, &new].map(|one| config::Network::from_json(one.clone()).ok());
+        let [before, after] =
+            [&old, &new].map(|body| config::Network::from_json(body.clone()).ok());
         if !self.shared.has_catalog() || before.map(fixed_part) != after.map(fixed_part) {
             return Err(Error::SharedNetwork(name.to_owned()));
         }

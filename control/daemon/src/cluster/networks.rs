@@ -73,16 +73,19 @@ impl SharedState {
 
     pub(crate) fn unjoined_networks(&self, model: &Model) -> Vec<config::Network> {
         let joined = &model.networks;
-        let others = self.view.networks.iter().filter(|one| !joined.contains_key(&one.name));
-        let others = others.filter(|one| !CatalogEntry::is_in(one));
-        others.filter_map(|one| config::Network::from_json(network_body(one)).ok()).collect()
+        let others =
+            self.view.networks.iter().filter(|network| !joined.contains_key(&network.name));
+        let others = others.filter(|network| !CatalogEntry::is_in(network));
+        others
+            .filter_map(|network| config::Network::from_json(network_body(network)).ok())
+            .collect()
     }
 
     /// Whether this host keeps a network and its address blocks. Services that were created through
     /// the API count, because any host may create the next one.
     pub(super) fn is_needed(&self, model: &Model, network: &Network) -> bool {
         is_used(model, network)
-            || self.catalog.services_in(&network.spec.name).any(|one| one.swarm.is_none())
+            || self.catalog.services_in(&network.spec.name).any(|service| service.swarm.is_none())
     }
 }
 
@@ -177,7 +180,8 @@ impl ClusterSync {
             network.is_some_and(|network| !self.shared.is_needed(local.model(), network))
                 && local.plugin_data().in_network(name).next().is_none()
         };
-        let networks = self.shared.view.networks.iter().filter(|one| !CatalogEntry::is_in(one));
+        let networks =
+            self.shared.view.networks.iter().filter(|network| !CatalogEntry::is_in(network));
         let names = networks.map(|network| &network.name);
         let names = names.filter(|&name| !self.shared.view.publishing.contains(name));
         let idle: Vec<_> = names.filter(|name| is_idle(name)).cloned().collect();

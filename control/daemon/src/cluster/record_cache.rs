@@ -46,7 +46,9 @@ impl ClusterSync {
         let text = fs::read(local.host().state.join(FILE_NAME));
         match text.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
             Ok(CacheFile { hosts, services }) => {
-                hosts.iter().for_each(|one| self.begin_grace(one.host, GraceReason::Unconfirmed));
+                hosts
+                    .iter()
+                    .for_each(|cached| self.begin_grace(cached.host, GraceReason::Unconfirmed));
                 self.import_records(local, hosts, services);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -108,7 +108,7 @@ impl RemoteServices {
     ) {
         let failing = all
             .take(MAX_SERVICES_PER_HOST)
-            .map(|one| (one.service.clone(), BackendTarget::named(&one.backend)));
+            .map(|failure| (failure.service.clone(), BackendTarget::named(&failure.backend)));
         self.failing.insert(host, failing.collect());
         self.health_changed = true;
     }
@@ -337,8 +337,8 @@ impl ClusterSync {
         let failing = failing.filter(|(host, _)| !self.reachability.is_dead(**host));
         let failing = failing
             .filter_map(|(host, failing)| Some((members.get(host)?.name.clone(), failing.clone())));
-        let done = local.switch_mut().hear_of_failing(failing.collect());
-        if let Err(error) = local.exit_on_error(done) {
+        let result = local.switch_mut().hear_of_failing(failing.collect());
+        if let Err(error) = local.exit_on_error(result) {
             tracing::error!(%error,
                 "cannot apply other hosts' health checks; failing backends still get traffic");
         }

@@ -124,7 +124,8 @@ impl SharedState {
 
 impl ClusterSync {
     pub(crate) fn swarm_status(&self, local: &LocalState) -> SwarmStatus {
-        let revisions = self.shared.catalog.services.values().map(|one| one.definition.revision);
+        let revisions =
+            self.shared.catalog.services.values().map(|service| service.definition.revision);
         let revision = self.shared.has_catalog().then(|| revisions.max().unwrap_or_default());
         SwarmStatus { revision, members: self.swarm_members(local) }
     }

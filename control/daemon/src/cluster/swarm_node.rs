@@ -125,6 +125,6 @@ impl ClusterSync {
         endpoint.device.is_an_engines()
             && !endpoint.takes_more()
             && (self.swarm.networks.contains(&endpoint.network)
-                || services.any(|one| one.swarm.is_some()))
+                || services.any(|service| service.swarm.is_some()))
     }
 }

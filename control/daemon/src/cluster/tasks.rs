@@ -41,7 +41,6 @@ pub(super) enum TaskState {
     Stopping,
 }
 
-/// The value of a record.
 #[derive(Debug, Serialize, Deserialize)]
 struct Announcement {
     service: String,
@@ -52,7 +51,6 @@ struct Announcement {
     revision: u64,
 }
 
-/// The announcements of all hosts.
 #[derive(Debug, Default)]
 pub(super) struct AnnouncedTasks {
     /// By VNI and address.
@@ -72,7 +70,7 @@ impl ClusterSync {
     ) -> Result<(), Error> {
         let endpoints = &local.model().endpoints;
         let services = self.shared.catalog.services.values();
-        let newest = services.map(|one| one.definition.revision).max().unwrap_or_default();
+        let newest = services.map(|service| service.definition.revision).max().unwrap_or_default();
         let record = |SwarmTask { endpoint: key, service, state }| {
             let endpoint = endpoints.get(&key).filter(|_| service.len() <= MAX_ID_BYTES)?;
             let (network, address) = (endpoint.spec.network.clone(), endpoint.addresses.first()?);
@@ -117,8 +115,9 @@ impl ClusterSync {
             }
             if records.data(TASK_TABLE).next().is_some() {
                 for item in records.iter() {
-                    let Item::Endpoint(one) = item else { continue };
-                    all.covered.extend(one.addresses.iter().map(|net| (one.vni, net.addr())));
+                    let Item::Endpoint(endpoint) = item else { continue };
+                    all.covered
+                        .extend(endpoint.addresses.iter().map(|net| (endpoint.vni, net.addr())));
                 }
             }
         }

@@ -27,21 +27,17 @@ pub(super) const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.
                    [[port]]\nnetwork = \"far\"\nname = \"own\"\nkind = \"memory\"\n\
                    address = \"10.9.0.9/24\"\n";
 
+/// The member `host-NUMBER` at 192.0.2.NUMBER, with protocol version 1.
+pub(super) fn member(world: &TestDaemon, number: u8, is_local: bool) -> (HostId, Member) {
+    let (name, ip) = (format!("host-{number}"), IpAddr::from([192, 0, 2, number]));
+    let fingerprint = if is_local { world.daemon.fingerprint() } else { Fingerprint([number; 32]) };
+    let (role, address, underlay) = (Role::Worker, (ip, CLUSTER_PORT).into(), vec![ip]);
+    (HostId(number.into()), Member { name, role, address, underlay, fingerprint, version: 1 })
+}
+
 /// A view with these members. The local host is host 1.
 fn view(world: &TestDaemon, hosts: &[u8]) -> ClusterEvent {
-    let member = |&number: &u8| {
-        let address = IpAddr::from([192, 0, 2, number]);
-        let other = Fingerprint([number; 32]);
-        let member = Member {
-            name: format!("host-{number}"),
-            role: Role::Worker,
-            address: (address, CLUSTER_PORT).into(),
-            underlay: vec![address],
-            fingerprint: if number == 1 { world.daemon.fingerprint() } else { other },
-            version: 1,
-        };
-        (HostId(number.into()), member)
-    };
+    let member = |&number: &u8| member(world, number, number == 1);
     ClusterEvent::Cluster(View { members: hosts.iter().map(member).collect(), ..View::default() })
 }
 
@@ -254,8 +250,8 @@ fn cluster_network_is_created_locally_for_its_first_endpoint() {
     let networks = [("db", 7000, "10.8.0.0/24")];
     let all = with_networks(view(&world, &[1, 2]), &networks);
     world.daemon.follow_cluster([all]);
-    let shown = world.daemon.inspect(Kind::Network, "db").unwrap();
-    assert_eq!((&shown["origin"], &shown["vni"]), (&json!("cluster"), &json!(7000)));
+    let inspected = world.daemon.inspect(Kind::Network, "db").unwrap();
+    assert_eq!((&inspected["origin"], &inspected["vni"]), (&json!("cluster"), &json!(7000)));
     let endpoint = json!({ "network": "db", "name": "x", "kind": "memory" });
     let v4 = AllocRequest::Lease { network: "db".to_owned(), v6: false };
     assert_eq!(world.daemon.needs(Kind::Endpoint, &endpoint), Some(v4));
@@ -481,10 +477,10 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
         world.daemon.follow_cluster([records(2, 200)]);
         time(&mut world, records(2, 199))
     };
-    let one = (0..5).map(removal).min().unwrap();
+    let single_time = (0..5).map(removal).min().unwrap();
     assert_eq!(count(&world), each + 197 - 1);
-    println!("figure: many changes take {bulk_time:.2?}, and one alone {one:.2?}");
-    assert!(one < bulk_time / 4, "a single change must not need a full plan");
+    println!("figure: many changes take {bulk_time:.2?}, and one alone {single_time:.2?}");
+    assert!(single_time < bulk_time / 4, "a single change must not need a full plan");
     // Only planning detects the conflict with the local endpoint.
     assert!(is_rejected(&world, "web-9") && world.daemon.cluster.rejected_endpoints.len() == 1);
 }

@@ -1,7 +1,7 @@
 //! Hosts that this one cannot reach. Services avoid their backends but keep them, so established
 //! connections survive a short fault.
 //!
-//! A host that has just been declared dead, or that has not been heard since this host started from
+//! A host that has just been declared dead, or that has sent no records since this host started from
 //! its cache, is kept for a grace period. One that stays suspect is kept for as long as that lasts.
 
 use std::collections::{BTreeMap, BTreeSet};

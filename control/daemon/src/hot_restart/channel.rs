@@ -156,7 +156,9 @@ impl HandoffChannel {
 /// Encodes the time at which the workers paused, and the sequence number state of each SA.
 pub(super) fn encode_sa_counters(started: Duration, sa_counters: &[Vec<u64>]) -> Vec<u8> {
     let started = u64::try_from(started.as_nanos()).unwrap_or(u64::MAX);
-    let each = sa_counters.iter().flat_map(|one| [one.len() as u64].into_iter().chain(one.clone()));
+    let each = sa_counters
+        .iter()
+        .flat_map(|counters| [counters.len() as u64].into_iter().chain(counters.clone()));
     [started].into_iter().chain(each).flat_map(u64::to_le_bytes).collect()
 }
 
@@ -165,10 +167,10 @@ pub(super) fn decode_sa_counters(bytes: &[u8]) -> Option<(Duration, Vec<Vec<u64>
     let words: Vec<u64> = words.iter().map(|message| u64::from_le_bytes(*message)).collect();
     let (started, mut words) = words.split_first().filter(|_| rest.is_empty())?;
     let mut sa_counters = Vec::new();
-    while let Some((length, more)) = words.split_first() {
-        let (one, more) = more.split_at_checked(usize::try_from(*length).ok()?)?;
-        sa_counters.push(one.to_vec());
-        words = more;
+    while let Some((length, tail)) = words.split_first() {
+        let (counters, tail) = tail.split_at_checked(usize::try_from(*length).ok()?)?;
+        sa_counters.push(counters.to_vec());
+        words = tail;
     }
     Some((Duration::from_nanos(*started), sa_counters))
 }
@@ -184,8 +186,8 @@ mod tests {
 
     #[test]
     fn channel_carries_large_message_with_hundreds_of_descriptors() {
-        let (one, other) = UnixStream::pair().unwrap();
-        let [mut one, mut other] = [one, other].map(HandoffChannel::new);
+        let (sender, receiver) = UnixStream::pair().unwrap();
+        let [mut sender, mut receiver] = [sender, receiver].map(HandoffChannel::new);
         let directory = tempfile::tempdir().unwrap();
         let file = |number: usize| File::create(directory.path().join(number.to_string())).unwrap();
         let files: FdList =
@@ -197,15 +199,17 @@ mod tests {
         let sent = vec![67; 1 << 20];
         let bytes = sent.clone();
         let sending = thread::spawn(move || {
-            one.send(&bytes, &files).unwrap();
-            one.send_message(&HandoffMessage::Refused("no".to_owned())).unwrap();
+            sender.send(&bytes, &files).unwrap();
+            sender.send_message(&HandoffMessage::Refused("no".to_owned())).unwrap();
         });
-        let (received, files) = other.receive().unwrap();
+        let (received, files) = receiver.receive().unwrap();
         assert!(*received == sent && inodes(&files) == expected);
-        assert!(matches!(other.receive_message(), Ok(HandoffMessage::Refused(why)) if why == "no"));
+        assert!(
+            matches!(receiver.receive_message(), Ok(HandoffMessage::Refused(why)) if why == "no")
+        );
         sending.join().unwrap();
-        assert!(other.wait_for_exit());
-        assert!(matches!(other.receive_message(), Err(Error::Broken(_))));
+        assert!(receiver.wait_for_exit());
+        assert!(matches!(receiver.receive_message(), Err(Error::Broken(_))));
     }
 
     #[test]

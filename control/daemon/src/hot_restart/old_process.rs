@@ -27,7 +27,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(18);
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// If the new process exits within this time after the switchover, the old one resumes.
 const ROLLBACK_WINDOW: Duration = Duration::from_millis(100);
-/// Interval between checks for the exit of the new process.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The argument that tells the new process to take over.
 const TAKE_OVER_FLAG: &str = "--take-over";

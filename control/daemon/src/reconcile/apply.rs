@@ -32,7 +32,9 @@ impl LocalState {
         cluster: &impl ClusterHooks,
         objects: Vec<Stored>,
     ) -> Result<FullPlan, Error> {
-        self.plan_with(cluster, &self.config, &self.routings, objects, |one| self.is_unplaced(one))
+        self.plan_with(cluster, &self.config, &self.routings, objects, |object| {
+            self.is_unplaced(object)
+        })
     }
 
     /// Plans a file and `objects`. An object that cannot get its resources is skipped if `may_skip`
@@ -160,7 +162,7 @@ impl LocalState {
     ) -> Result<(), Error> {
         let departing = self.departing_devices.iter();
         let gone: Vec<_> =
-            departing.filter(|one| !self.switch.ports.is_orphan(one)).cloned().collect();
+            departing.filter(|device| !self.switch.ports.is_orphan(device)).cloned().collect();
         let edits: Vec<_> = gone.iter().cloned().map(Edit::Vacate).chain(edits).collect();
         if records.is_empty() && edits.is_empty() {
             return Ok(());

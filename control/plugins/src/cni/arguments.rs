@@ -33,7 +33,7 @@ impl StaticAddresses {
     /// Drops the addresses that a network with these subnets cannot have, with a warning. Unlike
     /// capabilities, arguments are optional, and may be meant for another network of the container.
     fn usable(mut self, subnets: &[IpNet]) -> Self {
-        let is_inside = |text: &str| {
+        let is_in_network = |text: &str| {
             let address =
                 text.parse::<IpAddr>().or_else(|_| text.parse().map(|net: IpNet| net.addr()));
             address.is_ok_and(|address| {
@@ -41,7 +41,7 @@ impl StaticAddresses {
                     || subnets.iter().any(|net| net.contains(&address))
             })
         };
-        for address in self.ips.extract_if(.., |text| !is_inside(text)) {
+        for address in self.ips.extract_if(.., |text| !is_in_network(text)) {
             tracing::warn!(address, "ignoring a CNI argument: not an address of this network");
         }
         let is_unicast = |mac: MacAddr| !mac.is_group() && !mac.is_zero();
@@ -51,13 +51,14 @@ impl StaticAddresses {
         self
     }
 
-    /// Other keys are for other plug-ins of the chain.
+    /// Parses `CNI_ARGS`. Other keys in it are for other plug-ins of the chain.
     fn parse(variable: &str) -> Self {
         let values = |key| {
             let pairs = variable.split(';').filter_map(|pair| pair.split_once('='));
-            let own = pairs.filter(move |(name, _)| *name == key);
-            own.flat_map(|(_, list)| list.split(','))
-                .filter(|one| !one.is_empty())
+            let matching = pairs.filter(move |(name, _)| *name == key);
+            matching
+                .flat_map(|(_, list)| list.split(','))
+                .filter(|value| !value.is_empty())
                 .map(str::to_owned)
         };
         Self { ips: values("IP").collect(), mac: values("MAC").next() }
@@ -65,7 +66,7 @@ impl StaticAddresses {
 
     fn or(mut self, mut other: Self) -> Self {
         let is_v6 = |address: &String| address.contains(':');
-        other.ips.retain(|address| self.ips.iter().all(|own| is_v6(own) != is_v6(address)));
+        other.ips.retain(|address| self.ips.iter().all(|chosen| is_v6(chosen) != is_v6(address)));
         self.ips.append(&mut other.ips);
         Self { ips: self.ips, mac: self.mac.or(other.mac) }
     }
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_address_comes_from_the_first_place_that_has_one() {
+    fn static_address_comes_from_the_source_with_highest_precedence() {
         let variable =
             "IgnoreUnknown=1;IP=10.66.0.3,fd00::3;MAC=02:00:00:00:00:03;K8S_POD_NAME=a=b";
         let subnets = ["10.66.0.0/24", "fd00::/64"].map(|net| net.parse().unwrap());

@@ -26,21 +26,21 @@ const ID_PREFIX_LEN: usize = 20;
 /// The endpoint name for a container's device: a readable prefix and a unique hash.
 pub(super) fn name(prefix: &str, container: &str, device: &str) -> String {
     let digest = digest(&SHA256, format!("{container}/{device}").as_bytes());
-    let unique: String = digest.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    let is_shown = |letter: &char| letter.is_ascii_alphanumeric() || "_.-".contains(*letter);
-    let shown: String = container.chars().filter(is_shown).take(ID_PREFIX_LEN).collect();
-    format!("{prefix}-{shown}-{unique}")
+    let hash: String = digest.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    let is_allowed = |letter: &char| letter.is_ascii_alphanumeric() || "_.-".contains(*letter);
+    let id_prefix: String = container.chars().filter(is_allowed).take(ID_PREFIX_LEN).collect();
+    format!("{prefix}-{id_prefix}-{hash}")
 }
 
 impl Attachments {
     /// Connects to the daemon at `api`. Failure is temporary: the daemon may be starting.
     pub(super) fn at(api: &Path) -> Result<Self, CniError> {
-        let absent = |error| {
-            let why =
+        let connect_error = |error| {
+            let message =
                 format!("cannot connect to heddle at {}: {error}; is it running?", api.display());
-            CniError::new(Code::TryAgainLater, why)
+            CniError::new(Code::TryAgainLater, message)
         };
-        UnixStream::connect(api).map_err(absent)?;
+        UnixStream::connect(api).map_err(connect_error)?;
         Ok(Self { client: Client::new(api)? })
     }
 
@@ -70,8 +70,7 @@ impl Attachments {
         Ok(found)
     }
 
-    /// The names of the endpoints in a network.
-    pub(super) fn names(&self, network: &str) -> Result<Vec<String>, CniError> {
+    pub(super) fn endpoint_names(&self, network: &str) -> Result<Vec<String>, CniError> {
         let network = self.client.block_on(self.client.heddle().network(network))?;
         Ok(network.unwrap_or_default().endpoints)
     }
@@ -117,12 +116,10 @@ impl Attachments {
         Ok(())
     }
 
-    /// Changes keys of a network.
-    pub(super) fn extend(&self, network: &str, patch: &Keys) -> Result<Network, CniError> {
+    pub(super) fn update_network(&self, network: &str, patch: &Keys) -> Result<Network, CniError> {
         Ok(self.client.block_on(self.client.heddle().update_network(network, patch))?)
     }
 
-    /// Replaces the addresses of an endpoint.
     pub(super) fn set_addresses(
         &self,
         name: &str,
@@ -143,7 +140,7 @@ impl Attachments {
 
     /// Removes the endpoints with this name prefix whose namespaces are gone. Containers from before
     /// a reboot get no teardown.
-    pub(super) fn sweep(&self, prefix: &str) -> Result<(), CniError> {
+    pub(super) fn remove_stale(&self, prefix: &str) -> Result<(), CniError> {
         let ports = self.client.block_on(self.client.heddle().ports())?;
         let is_gone = |netns: &str| netns.starts_with('/') && !Path::new(netns).exists();
         let stale = ports.iter().filter(|port| port.netns.as_deref().is_some_and(is_gone));
@@ -181,13 +178,13 @@ pub(super) type Mapping<'m> = (&'m str, &'m str, (u16, u16), u16);
 
 /// The ports and ranges to publish for a runtime's mappings.
 pub(super) fn published<'m>(
-    given: impl Iterator<Item = Mapping<'m>>,
+    runtime_mappings: impl Iterator<Item = Mapping<'m>>,
 ) -> Result<Vec<HostPort>, CniError> {
-    let invalid = |why: PortSyntaxError| {
-        CniError::new(Code::UnsupportedField, format!("port mapping: {why}"))
+    let invalid = |message: PortSyntaxError| {
+        CniError::new(Code::UnsupportedField, format!("port mapping: {message}"))
     };
     let mut mappings = publish::Mappings::default();
-    for (protocol, address, ports, count) in given {
+    for (protocol, address, ports, count) in runtime_mappings {
         let protocol = if protocol.is_empty() { "tcp" } else { protocol };
         let address = publish::address(address).map_err(invalid)?;
         mappings.add(&protocol.to_ascii_lowercase(), address, ports, count);
@@ -200,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subnets_follow_from_addresses() {
+    fn subnets_and_gateways_are_derived_from_ipam_addresses() {
         let ip = |address: &str, gateway: &str| Ip {
             address: address.parse().unwrap(),
             gateway: gateway.parse().ok(),
@@ -214,7 +211,7 @@ mod tests {
             "gateway": ["10.66.0.254"],
         });
         assert_eq!(json!(network), expected);
-        // Beside a parent, the gateway is the LAN's router.
+        // With a parent device, the gateway is the LAN's router.
         let mut network = Keys::from_iter([("parent".to_owned(), json!("eth1"))]);
         set_subnets(&mut network, &[ip("10.66.0.7/24", "10.66.0.254")]);
         let expected = json!({
@@ -224,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_short_and_unique() {
+    fn endpoint_names_are_short_and_unique() {
         let id = "c0ffee0123456789".repeat(4);
         let name_of = |device| name("cni", &id, device);
         assert!(name_of("eth0").starts_with("cni-c0ffee0123456789c0ff-"));

@@ -19,27 +19,27 @@ pub(super) fn add(request: &Request) -> Result<Value, CniError> {
     request.reject_unknown()?;
     let sandbox = sandbox(request)?;
     if sandbox.addresses()?.is_some() {
-        let why =
+        let message =
             format!("CNI_IFNAME is `{}`, which already exists in the container", sandbox.device);
-        return Err(CniError::new(Code::InvalidEnvironment, why));
+        return Err(CniError::new(Code::InvalidEnvironment, message));
     }
-    let heddle = Attachments::at(&request.api)?;
+    let client = Attachments::at(&request.api)?;
     let allocated = if request.uses_dhcp() { IpamResult::default() } else { ipam::add(request)? };
-    attach(request, &heddle, &sandbox, allocated).inspect_err(|_| {
+    attach(request, &client, &sandbox, allocated).inspect_err(|_| {
         _ = ipam::delegate(request, "DEL");
-        _ = request.endpoint().and_then(|name| heddle.detach(&name));
+        _ = request.endpoint().and_then(|name| client.detach(&name));
     })
 }
 
 /// DEL: removes whatever remains of an attachment.
 pub(super) fn delete(request: &Request) -> Result<(), CniError> {
-    let (heddle, name) = (Attachments::at(&request.api)?, request.endpoint()?);
+    let (client, name) = (Attachments::at(&request.api)?, request.endpoint()?);
     let release = || ipam::delegate(request, "DEL").map(drop);
     if request.uses_dhcp() {
         // The lease is released through the device.
-        return release().and(heddle.detach(&name));
+        return release().and(client.detach(&name));
     }
-    heddle.detach(&name).and_then(|()| release())
+    client.detach(&name).and_then(|()| release())
 }
 
 /// CHECK: verifies that the container still has what [`add`] configured.
@@ -52,40 +52,42 @@ pub(super) fn check(request: &Request) -> Result<(), CniError> {
     let device = &sandbox.device;
     let gone = || CniError::new(Code::Heddle, format!("the container has no device `{device}`"));
     let addresses = sandbox.addresses()?.ok_or_else(gone)?;
-    if let Some(lost) = expected(&sandbox, result).find(|address| !addresses.contains(address)) {
+    if let Some(lost) =
+        expected_addresses(&sandbox, result).find(|address| !addresses.contains(address))
+    {
         return Err(CniError::new(Code::Heddle, format!("`{device}` has lost {lost}")));
     }
     // Only destinations are compared: other plug-ins may have changed the next hops.
-    let routes = sandbox.at(|netlink, _| netlink.destinations())?.unwrap_or_default();
-    let is_there = |dst: &IpNet| routes.contains(&(dst.network(), dst.prefix_len()));
-    if let Some(lost) = destinations(result).find(|dst| !is_there(dst)) {
-        let why = format!("the container has lost its route to {lost}");
-        return Err(CniError::new(Code::Heddle, why));
+    let routes = sandbox.with_device(|netlink, _| netlink.destinations())?.unwrap_or_default();
+    let has_route = |dst: &IpNet| routes.contains(&(dst.network(), dst.prefix_len()));
+    if let Some(lost) = destinations(result).find(|dst| !has_route(dst)) {
+        let message = format!("the container has lost its route to {lost}");
+        return Err(CniError::new(Code::Heddle, message));
     }
     ipam::delegate(request, "CHECK").map(drop)
 }
 
 /// GC: removes the endpoints that are not valid attachments, and continues after errors.
-pub(super) fn collect(request: &Request) -> Result<(), CniError> {
-    let heddle = Attachments::at(&request.api)?;
-    let mut lost = heddle.names(&request.config.name)?;
-    lost.retain(|name| name.starts_with(&format!("{NAME_PREFIX}-")));
-    match request.known()? {
-        Some(known) => lost.retain(|name| !known.contains(name)),
+pub(super) fn garbage_collect(request: &Request) -> Result<(), CniError> {
+    let client = Attachments::at(&request.api)?;
+    let mut stale = client.endpoint_names(&request.config.name)?;
+    stale.retain(|name| name.starts_with(&format!("{NAME_PREFIX}-")));
+    match request.valid_endpoints()? {
+        Some(valid) => stale.retain(|name| !valid.contains(name)),
         // `cnitool gc` sends no list, after deleting all attachments that it knows.
-        None if lost.is_empty() => {}
+        None if stale.is_empty() => {}
         None => {
-            let why = format!(
+            let message = format!(
                 "{VALID_ATTACHMENTS} is missing, but network `{}` has containers",
                 request.config.name
             );
-            return Err(CniError::new(Code::InvalidConfig, why));
+            return Err(CniError::new(Code::InvalidConfig, message));
         }
     }
-    let lost = lost.into_iter();
-    let done =
-        lost.map(|name| heddle.detach(&name)).chain([ipam::delegate(request, "GC").map(drop)]);
-    let errors: Vec<_> = done.filter_map(Result::err).collect();
+    let stale = stale.into_iter();
+    let results =
+        stale.map(|name| client.detach(&name)).chain([ipam::delegate(request, "GC").map(drop)]);
+    let errors: Vec<_> = results.filter_map(Result::err).collect();
     if errors.is_empty() {
         return Ok(());
     }
@@ -104,18 +106,19 @@ fn sandbox(request: &Request) -> Result<Sandbox, CniError> {
 }
 
 /// The addresses that a result has for a container's device.
-fn expected(sandbox: &Sandbox, result: &Keys) -> impl Iterator<Item = IpNet> {
+fn expected_addresses(sandbox: &Sandbox, result: &Keys) -> impl Iterator<Item = IpNet> {
     let interfaces = entries::<Interface>(result, "interfaces");
-    let is_here = move |ip: &IpConfig| {
+    let is_on_device = move |ip: &IpConfig| {
         let interface = interfaces.get(ip.interface).and_then(Option::as_ref);
-        interface.is_some_and(|one| one.name == sandbox.device && one.sandbox == sandbox.netns)
+        interface
+            .is_some_and(|entry| entry.name == sandbox.device && entry.sandbox == sandbox.netns)
     };
-    entries(result, "ips").into_iter().flatten().filter(is_here).map(|ip| ip.address)
+    entries(result, "ips").into_iter().flatten().filter(is_on_device).map(|ip| ip.address)
 }
 
 fn attach(
     request: &Request,
-    heddle: &Attachments,
+    client: &Attachments,
     sandbox: &Sandbox,
     allocated: IpamResult,
 ) -> Result<Value, CniError> {
@@ -125,16 +128,16 @@ fn attach(
         attachments::published(mappings.map(|port| {
             (&*port.protocol, &*port.host_ip, (port.host_port, port.container_port), 1)
         }))?;
-    let network = heddle.network(
+    let network = client.network(
         &request.config.name,
         &network(request, &allocated),
         &security_keys(request.network()),
     )?;
     let arguments = request.variable("CNI_ARGS").unwrap_or_default();
-    let wanted = StaticAddresses::of(&request.config, &arguments, &network.subnets);
+    let static_addresses = StaticAddresses::of(&request.config, &arguments, &network.subnets);
     let addresses: Vec<String> = match request.ipam() {
         Some(_) => allocated.ips.iter().map(|ip| ip.address.to_string()).collect(),
-        None => wanted.ips,
+        None => static_addresses.ips,
     };
     let name = request.endpoint()?;
     let spec = EndpointSpec {
@@ -144,28 +147,27 @@ fn attach(
         netns: Some(&sandbox.netns),
         device: Some(&sandbox.device),
         address: Some(addresses),
-        mac: wanted.mac.as_deref(),
+        mac: static_addresses.mac.as_deref(),
         aliases: Some(options.aliases.iter().flatten().map(String::as_str).collect()),
         limits: options.bandwidth.as_ref().map(Bandwidth::limits).unwrap_or_default(),
         reuse: true,
         ..EndpointSpec::default()
     };
     let (network, endpoint, allocated) = if request.uses_dhcp() {
-        dhcp::attach(request, heddle, network, spec)?
+        dhcp::attach(request, client, network, spec)?
     } else {
-        (network, heddle.attach(&spec, Vec::new())?, allocated)
+        (network, client.attach(&spec, Vec::new())?, allocated)
     };
-    heddle.publish(&network.name, &name, ports)?;
+    client.publish(&network.name, &name, ports)?;
     let attached = Attached::new(&endpoint, &network, &allocated);
     // heddle sets default routes and no others.
-    let others = attached.routes.iter().filter(|route| route.dst.prefix_len() > 0);
-    let mtu = sandbox.add_routes(&others.copied().collect::<Vec<_>>())?;
+    let extra_routes = attached.routes.iter().filter(|route| route.dst.prefix_len() > 0);
+    let mtu = sandbox.add_routes(&extra_routes.copied().collect::<Vec<_>>())?;
     let (name, netns) = (sandbox.device.clone(), sandbox.netns.clone());
     Ok(attached
         .result(request, Interface { name, sandbox: netns, mac: None, mtu: mtu.map(u64::from) }))
 }
 
-/// The destinations of a result's routes.
 fn destinations(result: &Keys) -> impl Iterator<Item = IpNet> {
     entries::<Route>(result, "routes").into_iter().flatten().map(|route| route.dst)
 }

@@ -12,24 +12,25 @@ use super::request::Request;
 /// Creates the endpoint and leases its addresses. The caller cleans up after a failure.
 pub(super) fn attach(
     request: &Request,
-    heddle: &Attachments,
+    client: &Attachments,
     network: Network,
     spec: EndpointSpec<'_>,
 ) -> Result<(Network, Endpoint, IpamResult), CniError> {
-    // The default would change with the first IPv4 address.
+    // The default MAC address would change with the first IPv4 address.
     let derived = config::derive_mac([], spec.name, 0).to_string();
     let mac = spec.mac.or(Some(&derived));
     let spec = EndpointSpec { mac, allocate: Some(false), ..spec };
-    heddle.attach(&spec, Vec::new())?;
+    client.attach(&spec, Vec::new())?;
     let lease = ipam::add(request)?;
-    let patch = additions(&network, &lease.ips);
-    let network = if patch.is_empty() { network } else { heddle.extend(&network.name, &patch)? };
+    let patch = lease_patch(&network, &lease.ips);
+    let network =
+        if patch.is_empty() { network } else { client.update_network(&network.name, &patch)? };
     let addresses: Vec<_> = lease.ips.iter().map(|ip| ip.address).collect();
-    Ok((network, heddle.set_addresses(spec.name, &addresses)?, lease))
+    Ok((network, client.set_addresses(spec.name, &addresses)?, lease))
 }
 
 /// The keys that give a network the subnets and the router of a lease, as far as it lacks them.
-fn additions(network: &Network, leased: &[Ip]) -> Keys {
+fn lease_patch(network: &Network, leased: &[Ip]) -> Keys {
     let mut patch = Keys::new();
     let subnets = leased.iter().map(|ip| ip.address.trunc());
     let new: Vec<_> = subnets.filter(|subnet| !network.subnets.contains(subnet)).collect();

@@ -3,7 +3,6 @@
 use serde_json::{Value, json};
 use thiserror::Error;
 
-/// Why a CNI or netavark command failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{message}")]
 pub(super) struct CniError {
@@ -11,7 +10,6 @@ pub(super) struct CniError {
     message: String,
 }
 
-/// The kind of a [`CniError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Code {
     IncompatibleVersion,

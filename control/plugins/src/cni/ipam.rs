@@ -46,12 +46,12 @@ struct Failure {
 
 /// Allocates addresses, and releases them again if that fails.
 pub(super) fn add(request: &Request) -> Result<IpamResult, CniError> {
-    let answer = delegate(request, "ADD").inspect_err(|_| _ = delegate(request, "DEL"))?;
-    if answer.is_null() {
+    let output = delegate(request, "ADD").inspect_err(|_| _ = delegate(request, "DEL"))?;
+    if output.is_null() {
         return Ok(IpamResult::default());
     }
     let decode = |error| CniError::new(Code::Decode, format!("invalid IPAM result: {error}"));
-    serde_json::from_value(answer).map_err(decode)
+    serde_json::from_value(output).map_err(decode)
 }
 
 /// Runs the configured IPAM plug-in, if there is one, and returns its output.
@@ -59,7 +59,7 @@ pub(super) fn delegate(request: &Request, command: &str) -> Result<Value, CniErr
     let Some(plugin) = request.ipam() else { return Ok(Value::Null) };
     let failed =
         |error| CniError::new(Code::Io, format!("cannot run IPAM plug-in `{plugin}`: {error}"));
-    let mut process = Command::new(find(plugin, &request.variable("CNI_PATH")?)?);
+    let mut process = Command::new(find_plugin(plugin, &request.variable("CNI_PATH")?)?);
     process.env(COMMAND, command).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut process = process.spawn().map_err(failed)?;
     // A plug-in that reads no configuration may have exited already.
@@ -79,11 +79,11 @@ pub(super) fn delegate(request: &Request, command: &str) -> Result<Value, CniErr
     Err(CniError::new(code.map_or(Code::Io, Code::Delegated), message))
 }
 
-fn find(plugin: &str, path: &str) -> Result<PathBuf, CniError> {
+fn find_plugin(plugin: &str, path: &str) -> Result<PathBuf, CniError> {
     // The type must be a file name, not a path.
     let mut directories = env::split_paths(path).filter(|_| !plugin.contains('/'));
     let found = directories
         .find_map(|directory| Some(directory.join(plugin)).filter(|file| file.is_file()));
-    let absent = || format!("IPAM plug-in `{plugin}` not found in CNI_PATH ({path})");
-    found.ok_or_else(|| CniError::new(Code::InvalidConfig, absent()))
+    let not_found = || format!("IPAM plug-in `{plugin}` not found in CNI_PATH ({path})");
+    found.ok_or_else(|| CniError::new(Code::InvalidConfig, not_found()))
 }

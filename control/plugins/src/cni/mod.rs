@@ -32,7 +32,7 @@ pub const COMMAND: &str = "CNI_COMMAND";
 /// TCP and UDP port takes about 11 MiB.
 const MAX_INPUT_BYTES: u64 = 16 << 20;
 
-/// What a plug-in prints for its caller: a result, which may be null, or an error object.
+/// A plug-in's output: a result, which may be null, or an error object.
 pub type Reply = Result<Value, Value>;
 
 /// Runs the CNI command in the environment against the daemon at `api`, unless the configuration
@@ -43,14 +43,13 @@ pub fn run(api: &Path) -> Reply {
     text.and_then(|text| dispatch(api, &text)).map_err(|error| error.to_json(&version))
 }
 
-/// Reads standard input.
 fn input() -> Result<String, CniError> {
-    let wrong = |why: String| CniError::new(Code::Io, format!("standard input: {why}"));
+    let io_error = |message: String| CniError::new(Code::Io, format!("standard input: {message}"));
     let mut text = String::new();
     let read = std::io::stdin().take(MAX_INPUT_BYTES + 1).read_to_string(&mut text);
-    match read.map_err(|error| wrong(error.to_string()))? {
+    match read.map_err(|error| io_error(error.to_string()))? {
         length if length as u64 > MAX_INPUT_BYTES => {
-            Err(wrong(format!("more than {MAX_INPUT_BYTES} bytes")))
+            Err(io_error(format!("more than {MAX_INPUT_BYTES} bytes")))
         }
         _ => Ok(text),
     }
@@ -60,7 +59,7 @@ fn input() -> Result<String, CniError> {
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let request = Request::read(Path::new("/"), text)?;
-    request.known()?;
+    request.valid_endpoints()?;
     request.reject_unknown()?;
     arguments::StaticAddresses::of(&request.config, "", &[]);
     let ipam = ipam::IpamResult::default();
@@ -102,11 +101,11 @@ fn execute(command: &str, request: &Request) -> Result<Value, CniError> {
         "ADD" => commands::add(request),
         "DEL" => commands::delete(request).map(|()| Value::Null),
         "CHECK" => commands::check(request).map(|()| Value::Null),
-        "GC" => commands::collect(request).map(|()| Value::Null),
+        "GC" => commands::garbage_collect(request).map(|()| Value::Null),
         "STATUS" => commands::status(request).map(|()| Value::Null),
         _ => {
-            let why = format!("{COMMAND} is `{command}`, which is not a CNI command");
-            Err(CniError::new(Code::InvalidEnvironment, why))
+            let message = format!("{COMMAND} is `{command}`, which is not a CNI command");
+            Err(CniError::new(Code::InvalidEnvironment, message))
         }
     }
 }

@@ -103,7 +103,7 @@ const NAME_PREFIX: &str = "podman";
 /// Runs a netavark command against the daemon at `api`, unless the network's option `api` names
 /// another socket.
 pub fn run(api: &Path, command: &Netavark) -> super::Reply {
-    let answer = match command {
+    let result = match command {
         Netavark::Create => input().and_then(|text| create(api, read(&text)?)),
         Netavark::Setup { netns } => input().and_then(|text| setup(api, netns, &read(&text)?)),
         Netavark::Teardown { .. } => input().and_then(|text| teardown(api, &read(&text)?)),
@@ -111,12 +111,12 @@ pub fn run(api: &Path, command: &Netavark) -> super::Reply {
             Ok(json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }))
         }
     };
-    answer.map_err(|error| json!({ "error": error.message() }))
+    result.map_err(|error| json!({ "error": error.message() }))
 }
 
 fn read<T: DeserializeOwned>(text: &str) -> Result<T, CniError> {
-    let wrong = |error| CniError::new(Code::Decode, format!("standard input: {error}"));
-    serde_json::from_str(text).map_err(wrong)
+    let decode_error = |error| CniError::new(Code::Decode, format!("standard input: {error}"));
+    serde_json::from_str(text).map_err(decode_error)
 }
 
 /// Processes a container as far as is possible without a daemon.
@@ -149,9 +149,9 @@ fn create(api: &Path, mut network: Value) -> Result<Value, CniError> {
     let decode = |error: serde_json::Error| CniError::new(Code::Decode, error.to_string());
     let spec: Network = serde_json::from_value(network.clone()).map_err(decode)?;
     let (api, requested) = spec.requested(api)?;
-    let heddle = Attachments::at(&api)?;
-    let keys = body(requested.clone());
-    let find_or_create = |keys: &Keys| heddle.network(name(&requested), keys, &requested);
+    let client = Attachments::at(&api)?;
+    let keys = with_default_driver(requested.clone());
+    let find_or_create = |keys: &Keys| client.network(name(&requested), keys, &requested);
     let actual = match spec.with_ipv6_subnet(&keys) {
         // Other settings may rule out IPv6, such as an MTU below 1280.
         Some(extended) => find_or_create(&extended).or_else(|_| find_or_create(&keys))?,
@@ -176,15 +176,15 @@ fn create(api: &Path, mut network: Value) -> Result<Value, CniError> {
 fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, CniError> {
     let options = &container.network_options;
     let (api, requested) = container.network.requested(api)?;
-    let heddle = Attachments::at(&api)?;
-    let network = heddle.network(
+    let client = Attachments::at(&api)?;
+    let network = client.network(
         name(&requested),
-        &body(requested.clone()),
+        &with_default_driver(requested.clone()),
         &security_keys(requested.clone()),
     )?;
-    heddle.sweep(&format!("{NAME_PREFIX}-"))?;
-    let own = Some(&container.container_name).filter(|name| is_name(name));
-    let aliases = options.aliases.iter().flatten().chain(own);
+    client.remove_stale(&format!("{NAME_PREFIX}-"))?;
+    let container_name = Some(&container.container_name).filter(|name| is_name(name));
+    let aliases = options.aliases.iter().flatten().chain(container_name);
     let aliases: BTreeSet<&str> = aliases.map(String::as_str).collect();
     let name = container.endpoint();
     let spec = EndpointSpec {
@@ -199,7 +199,7 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, CniErr
         reuse: true,
         ..EndpointSpec::default()
     };
-    let endpoint = heddle.attach(&spec, container.ports()?)?;
+    let endpoint = client.attach(&spec, container.ports()?)?;
     let sandbox = Sandbox { netns: netns.to_owned(), device: options.interface_name.clone() };
     static_routes::install(&sandbox, container.network.routes.as_deref().unwrap_or_default());
     let actual = Attached::new(&endpoint, &network, &IpamResult::default());
@@ -231,9 +231,9 @@ impl Container {
             protocols.map(move |protocol| (protocol, &*mapping.host_ip, ports, mapping.range))
         }))?;
         if published.len() > MAX_PORTS {
-            let why =
+            let message =
                 format!("heddle publishes at most {MAX_PORTS} ports or ranges of a container");
-            return Err(CniError::new(Code::UnsupportedField, why));
+            return Err(CniError::new(Code::UnsupportedField, message));
         }
         Ok(published)
     }
@@ -268,24 +268,26 @@ impl Network {
     fn requested(&self, api: &Path) -> Result<(PathBuf, Keys), CniError> {
         let subnets = || self.subnets.iter().flatten();
         if subnets().any(|subnet| subnet.lease_range.is_some()) {
-            let why = "lease ranges are not supported; use `-o ip_range=10.66.0.64/26`";
-            return Err(CniError::new(Code::UnsupportedField, why));
+            let message = "lease ranges are not supported; use `-o ip_range=10.66.0.64/26`";
+            return Err(CniError::new(Code::UnsupportedField, message));
         }
-        let mut body = Map::new();
-        body.insert("name".to_owned(), self.name.as_str().into());
+        let mut keys = Map::new();
+        keys.insert("name".to_owned(), self.name.as_str().into());
         if self.internal {
-            body.insert("internal".to_owned(), true.into());
+            keys.insert("internal".to_owned(), true.into());
         }
         // Podman passes numbers and booleans as strings.
         let value = |text: &String| serde_json::from_str(text).unwrap_or_else(|_| json!(text));
         let options = self.options.iter().flatten();
-        body.extend(options.map(|(key, text)| (key.clone(), value(text))));
+        keys.extend(options.map(|(key, text)| (key.clone(), value(text))));
         let ip = |subnet: &Subnet| Ip { address: subnet.subnet, gateway: subnet.gateway };
-        attachments::set_subnets(&mut body, &subnets().map(ip).collect::<Vec<_>>());
-        let own = body.remove("api");
-        let api =
-            own.as_ref().and_then(Value::as_str).map_or_else(|| api.to_owned(), PathBuf::from);
-        Ok((api, body))
+        attachments::set_subnets(&mut keys, &subnets().map(ip).collect::<Vec<_>>());
+        let api_option = keys.remove("api");
+        let api = api_option
+            .as_ref()
+            .and_then(Value::as_str)
+            .map_or_else(|| api.to_owned(), PathBuf::from);
+        Ok((api, keys))
     }
 }
 
@@ -294,7 +296,7 @@ fn has_ipv6(subnets: &[IpNet]) -> bool {
 }
 
 /// The keys for creating the network.
-fn body(mut requested: Keys) -> Keys {
+fn with_default_driver(mut requested: Keys) -> Keys {
     requested.entry("driver").or_insert_with(|| "bridge".into());
     requested
 }

@@ -18,10 +18,8 @@ use super::error::{CniError, Code};
 /// The supported CNI versions, the newest last.
 pub(super) const VERSIONS: [&str; 3] = ["0.4.0", "1.0.0", "1.1.0"];
 
-/// A parsed CNI request.
 #[derive(Debug)]
 pub(super) struct Request {
-    /// The API socket.
     pub(super) api: PathBuf,
     /// The configuration text, for the IPAM plug-in.
     pub(super) text: String,
@@ -30,16 +28,15 @@ pub(super) struct Request {
     pub(super) variables: BTreeMap<String, String>,
 }
 
-/// The configuration's keys that CNI knows; the others are those of `[[network]]`.
+/// The network configuration. Keys that CNI does not define are those of `[[network]]`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Config {
     #[serde(default)]
     pub(super) cni_version: String,
-    /// The network's name.
     #[serde(default)]
     pub(super) name: String,
-    /// Where heddle's API is.
+    /// The API socket, if it is not the default one.
     api: Option<PathBuf>,
     #[serde(default)]
     ipam: Ipam,
@@ -87,7 +84,7 @@ pub(super) struct PortMapping {
     pub(super) host_ip: String,
 }
 
-/// Bits, and bits a second; zero is no limit.
+/// Rates in bits per second and bursts in bits; zero means no limit.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub(super) struct Bandwidth {
@@ -132,7 +129,6 @@ pub(super) struct Resolver {
     pub(super) options: Option<Vec<String>>,
 }
 
-/// A container's device.
 #[derive(Debug, Deserialize)]
 struct Attachment {
     #[serde(rename = "containerID")]
@@ -141,8 +137,8 @@ struct Attachment {
     device: String,
 }
 
-/// CNI keys that are none of the network's; `[outside]` configures masquerading.
-const IGNORED: [&str; 4] = ["type", "args", "capabilities", "ipMasq"];
+/// CNI keys that do not belong to the network; `[outside]` configures masquerading.
+const IGNORED_KEYS: [&str; 4] = ["type", "args", "capabilities", "ipMasq"];
 /// The keys of `dns` that belong to the network. The others are for the runtime.
 pub(super) const NETWORK_DNS: [&str; 2] = ["loopback", "upstreams"];
 /// The prefix of keys that runtimes add to the configuration.
@@ -158,12 +154,12 @@ impl Request {
         let config: Config = serde_json::from_str(text).map_err(decode)?;
         if !VERSIONS.contains(&&*config.cni_version) {
             let (found, known) = (&config.cni_version, VERSIONS.join(", "));
-            let why = format!("unsupported cniVersion `{found}`; supported: {known}");
-            return Err(CniError::new(Code::IncompatibleVersion, why));
+            let message = format!("unsupported cniVersion `{found}`; supported: {known}");
+            return Err(CniError::new(Code::IncompatibleVersion, message));
         }
         if !is_identifier(&config.name) {
-            let why = format!("invalid network name `{}`", config.name);
-            return Err(CniError::new(Code::InvalidConfig, why));
+            let message = format!("invalid network name `{}`", config.name);
+            return Err(CniError::new(Code::InvalidConfig, message));
         }
         let api = config.api.clone().unwrap_or_else(|| api.to_owned());
         let variables = env::vars_os().filter(|(_, value)| !value.is_empty());
@@ -178,7 +174,6 @@ impl Request {
         self.variables.get(name).cloned().ok_or_else(|| not_set(name))
     }
 
-    /// The name of the container's endpoint.
     pub(super) fn endpoint(&self) -> Result<String, CniError> {
         let (container, device) = (self.variable("CNI_CONTAINERID")?, self.variable("CNI_IFNAME")?);
         Ok(attachments::name(NAME_PREFIX, &container, &device))
@@ -190,8 +185,8 @@ impl Request {
         if let Some((key, value)) = network.iter().find(|(key, _)| !NETWORK.has(key)) {
             let nearest = NETWORK.nearest(key).map(|known| format!("; did you mean `{known}`?"));
             let nearest = nearest.unwrap_or_default();
-            let why = format!("unknown key `{key}`, which is {value}{nearest}");
-            return Err(CniError::new(Code::UnsupportedField, why));
+            let message = format!("unknown key `{key}`, which is {value}{nearest}");
+            return Err(CniError::new(Code::UnsupportedField, message));
         }
         self.reject_unknown_capabilities()
     }
@@ -206,8 +201,9 @@ impl Request {
             return Ok(());
         };
         let known = "portMappings, ips, mac, aliases, dns and bandwidth";
-        let why = format!("unsupported capability `{key}` with value {value}; supported: {known}");
-        Err(CniError::new(Code::UnsupportedField, why))
+        let message =
+            format!("unsupported capability `{key}` with value {value}; supported: {known}");
+        Err(CniError::new(Code::UnsupportedField, message))
     }
 
     /// The IPAM plug-in, if one is configured.
@@ -221,20 +217,22 @@ impl Request {
     }
 
     /// The endpoints of the runtime's valid attachments; `None` if it sent no list.
-    pub(super) fn known(&self) -> Result<Option<BTreeSet<String>>, CniError> {
+    pub(super) fn valid_endpoints(&self) -> Result<Option<BTreeSet<String>>, CniError> {
         let Some(valid) = self.config.others.get(VALID_ATTACHMENTS) else { return Ok(None) };
-        let wrong =
+        let invalid =
             |error| CniError::new(Code::InvalidConfig, format!("{VALID_ATTACHMENTS}: {error}"));
         let valid: Option<Vec<Attachment>> =
-            serde_json::from_value(valid.clone()).map_err(wrong)?;
-        let name = |one: Attachment| attachments::name(NAME_PREFIX, &one.container, &one.device);
+            serde_json::from_value(valid.clone()).map_err(invalid)?;
+        let name =
+            |entry: Attachment| attachments::name(NAME_PREFIX, &entry.container, &entry.device);
         Ok(Some(valid.into_iter().flatten().map(name).collect()))
     }
 
-    /// The network as a body that heddle's API takes.
+    /// The network's keys, as a request body for the API.
     pub(super) fn network(&self) -> Map<String, Value> {
         let mut network = self.config.others.clone();
-        network.retain(|key, _| !IGNORED.contains(&&**key) && !key.starts_with(RUNTIME_PREFIX));
+        network
+            .retain(|key, _| !IGNORED_KEYS.contains(&&**key) && !key.starts_with(RUNTIME_PREFIX));
         network.insert("name".to_owned(), self.config.name.clone().into());
         network.entry("driver").or_insert_with(|| "bridge".into());
         let mut dns = self.config.dns.clone();
@@ -253,26 +251,26 @@ pub(super) fn check_variables(command: &str) -> Result<(), CniError> {
         "DEL" => &["CNI_CONTAINERID", "CNI_IFNAME"],
         _ => &[],
     };
-    let wrong = needed.iter().filter_map(|name| {
+    let invalid = needed.iter().filter_map(|name| {
         let value = env::var(name).unwrap_or_default();
-        let is_good = match *name {
+        let is_valid = match *name {
             "CNI_CONTAINERID" => is_identifier(&value),
             "CNI_IFNAME" => is_device(&value),
             _ => !value.is_empty(),
         };
-        (!is_good).then(|| format!("{name} is `{value}`"))
+        (!is_valid).then(|| format!("{name} is `{value}`"))
     });
-    let wrong: Vec<_> = wrong.collect();
-    if wrong.is_empty() {
+    let invalid: Vec<_> = invalid.collect();
+    if invalid.is_empty() {
         return Ok(());
     }
-    Err(CniError::new(Code::InvalidEnvironment, wrong.join(", ")))
+    Err(CniError::new(Code::InvalidEnvironment, invalid.join(", ")))
 }
 
 /// Whether `text` is a valid container ID or network name.
 fn is_identifier(text: &str) -> bool {
-    let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.bytes().all(is_good)
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.bytes().all(is_valid)
 }
 
 /// The prefix of the names of CNI endpoints.
@@ -288,7 +286,7 @@ mod tests {
 
     use super::*;
 
-    fn read(more: Value) -> Result<Request, CniError> {
+    fn read(overrides: Value) -> Result<Request, CniError> {
         let mut config = json!({
             "cniVersion": "1.1.0",
             "name": "pods",
@@ -299,31 +297,35 @@ mod tests {
             "cni.dev/valid-attachments": null,
             "vni": 67,
         });
-        config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        config.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
         Request::read(Path::new("/heddle.sock"), &config.to_string())
     }
 
     #[test]
-    fn other_keys_configure_the_network() {
+    fn non_cni_keys_configure_the_network() {
         let request = read(json!({ "api": "/other.sock", "driver": "overlay" })).unwrap();
         assert_eq!(request.api, Path::new("/other.sock"));
         let network = json!({ "name": "pods", "driver": "overlay", "vni": 67 });
         assert_eq!(Value::Object(request.network()), network);
-        assert_eq!(request.known(), Ok(Some(BTreeSet::new())), "null differs from a missing key");
+        assert_eq!(
+            request.valid_endpoints(),
+            Ok(Some(BTreeSet::new())),
+            "null differs from a missing key"
+        );
         assert_eq!(request.reject_unknown(), Ok(()));
     }
 
     #[test]
     fn errors_name_the_key_and_value() {
         let error = read(json!({ "subnet": "10.66.0.0/24" })).unwrap().reject_unknown();
-        let why = "unknown key `subnet`, which is \"10.66.0.0/24\"; did you mean `subnets`?";
-        assert_eq!(error, Err(CniError::new(Code::UnsupportedField, why)));
+        let message = "unknown key `subnet`, which is \"10.66.0.0/24\"; did you mean `subnets`?";
+        assert_eq!(error, Err(CniError::new(Code::UnsupportedField, message)));
         let error = read(json!({ "name": "../pods" })).unwrap_err();
         assert!(error.message().contains("`../pods`"), "{error:?}");
     }
 
     #[test]
-    fn containerd_is_understood() {
+    fn capitalized_capability_keys_of_containerd_are_accepted() {
         let options = json!({
             "portMappings": [{ "HostPort": 8080, "ContainerPort": 80, "Protocol": "udp", "HostIP": "::" }],
             "bandwidth": { "IngressRate": 1_000_000, "IngressBurst": u32::MAX, "EgressRate": 0, "EgressBurst": 0 },
@@ -342,8 +344,8 @@ mod tests {
     #[test]
     fn unsupported_capabilities_are_rejected() {
         let ranges = json!({ "ipRanges": [], "bandwidth": null });
-        let own = read(json!({ "runtimeConfig": ranges })).unwrap();
-        let error = own.reject_unknown().unwrap_err();
+        let undelegated = read(json!({ "runtimeConfig": ranges })).unwrap();
+        let error = undelegated.reject_unknown().unwrap_err();
         assert!(error.message().contains("`ipRanges`"), "{error:?}");
         let delegated = json!({ "runtimeConfig": ranges, "ipam": { "type": "host-local" } });
         let delegated = read(delegated).unwrap();

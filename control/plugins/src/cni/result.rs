@@ -59,18 +59,19 @@ impl Attached {
     /// Combines an endpoint, its network and the IPAM plug-in's result.
     pub(super) fn new(endpoint: &Endpoint, network: &Network, ipam: &IpamResult) -> Self {
         let hops = network.next_hops();
-        let hop =
-            |dst: IpNet| hops.iter().find(|hop| hop.is_ipv4() == dst.addr().is_ipv4()).copied();
-        let everywhere = [Ipv4Net::default().into(), Ipv6Net::default().into()].into_iter();
-        let defaults = everywhere.filter(|_| !network.internal);
-        let defaults = defaults.filter_map(|dst| Some(Route { dst, gw: Some(hop(dst)?) }));
-        let others = ipam.routes.iter().filter(|route| route.dst.prefix_len() > 0);
-        let others =
-            others.map(|route| Route { gw: route.gw.or_else(|| hop(route.dst)), ..*route });
+        let next_hop = |dst: IpNet| {
+            hops.iter().find(|next_hop| next_hop.is_ipv4() == dst.addr().is_ipv4()).copied()
+        };
+        let default_prefixes = [Ipv4Net::default().into(), Ipv6Net::default().into()].into_iter();
+        let defaults = default_prefixes.filter(|_| !network.internal);
+        let defaults = defaults.filter_map(|dst| Some(Route { dst, gw: Some(next_hop(dst)?) }));
+        let ipam_routes = ipam.routes.iter().filter(|route| route.dst.prefix_len() > 0);
+        let ipam_routes = ipam_routes
+            .map(|route| Route { gw: route.gw.or_else(|| next_hop(route.dst)), ..*route });
         Self {
             mac: endpoint.mac.clone(),
             ips: ips(&endpoint.address, network),
-            routes: defaults.chain(others).collect(),
+            routes: defaults.chain(ipam_routes).collect(),
             gateways: network.gateways(),
             dns: ipam.dns.clone(),
         }
@@ -116,7 +117,7 @@ impl Attached {
 pub(super) fn ips(addresses: &[IpNet], network: &Network) -> Vec<Ip> {
     let hops = network.next_hops();
     let ip = |address: IpNet| {
-        let gateway = hops.iter().find(|hop| address.contains(*hop)).copied();
+        let gateway = hops.iter().find(|next_hop| address.contains(*next_hop)).copied();
         Ip { address, gateway }
     };
     addresses.iter().copied().map(ip).collect()
@@ -136,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_previous_result_is_kept() {
+    fn result_extends_the_previous_plugins_result() {
         let network = json!({
             "gateway": ["10.66.0.1"],
             "gateway6": [],

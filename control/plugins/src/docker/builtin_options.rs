@@ -5,7 +5,7 @@ use super::options::OptionError;
 /// The default host address of published ports, and the prefix of containers' device names.
 pub(super) const HOST_ADDRESS: &str = "com.docker.network.bridge.host_binding_ipv4";
 pub(super) const DEVICE_PREFIX: &str = "com.docker.network.container_iface_prefix";
-/// The engine allocates subnets for these. Older ones pass them on instead.
+/// The engine allocates subnets for these options. Older engines pass them on instead.
 pub(super) const IP_VERSIONS: [&str; 2] =
     ["com.docker.network.enable_ipv4", "com.docker.network.enable_ipv6"];
 
@@ -15,7 +15,7 @@ pub(super) fn translate<'o>(
     key: &'o str,
     text: &'o str,
 ) -> Result<Option<(&'o str, &'o str)>, OptionError> {
-    let only = |is_supported: bool, reason| {
+    let accept_if = |is_supported: bool, reason| {
         let (key, value) = (key.to_owned(), text.to_owned());
         if is_supported { Ok(None) } else { Err(OptionError::Unsupported { key, value, reason }) }
     };
@@ -23,21 +23,23 @@ pub(super) fn translate<'o>(
     match key.strip_prefix("com.docker.network.").unwrap_or(key) {
         "driver.mtu" => Ok((text != "0").then_some(("mtu", text))),
         "driver.overlay.vxlanid_list" if !text.contains(',') => Ok(Some(("vni", text))),
-        "driver.overlay.vxlanid_list" => only(false, "a network has one VNI for all its subnets"),
+        "driver.overlay.vxlanid_list" => {
+            accept_if(false, "a network has one VNI for all its subnets")
+        }
         "bridge.enable_icc" => Ok((!flag(key, text)?).then_some(isolated)),
         "macvlan_mode" if text == "private" => Ok(Some(isolated)),
-        "macvlan_mode" => only(text == "bridge", "the modes are bridge and private"),
+        "macvlan_mode" => accept_if(text == "bridge", "the modes are bridge and private"),
         "ipvlan_mode" if text == "l2" => Ok(Some(("ipvlan", "true"))),
-        "ipvlan_mode" => only(false, "the only mode is l2"),
+        "ipvlan_mode" => accept_if(false, "the only mode is l2"),
         "ipvlan_flag" if text == "private" => Ok(Some(isolated)),
-        "ipvlan_flag" => only(text == "bridge", "the flags are bridge and private"),
+        "ipvlan_flag" => accept_if(text == "bridge", "the flags are bridge and private"),
         "bridge.name" => Ok(Some(("bridge", text))),
         "bridge.trusted_host_interfaces" => {
-            only(false, "use the gateway mode nat-unprotected or routed")
+            accept_if(false, "use the gateway mode nat-unprotected or routed")
         }
-        "bridge.default_bridge" => only(!flag(key, text)?, "the default network is Docker's"),
+        "bridge.default_bridge" => accept_if(!flag(key, text)?, "the default network is Docker's"),
         "bridge.inhibit_ipv4" => {
-            only(!flag(key, text)?, "only a network with a parent has no gateway")
+            accept_if(!flag(key, text)?, "only a network with a parent has no gateway")
         }
         "bridge.enable_ip_masquerade" => Ok((!flag(key, text)?).then_some(("masquerade", "false"))),
         "bridge.gateway_mode_ipv4" => Ok((text != "nat").then_some(("gateway_mode", text))),

@@ -25,13 +25,13 @@ pub(super) struct Driver {
     pub(super) state: StateFile,
     pub(super) pools: Pools,
     /// Held while freed swarm networks are removed.
-    pub(super) removing: Mutex<()>,
+    pub(super) removal_lock: Mutex<()>,
     /// Whether Docker Engine has restarted since the last orphan clean-up.
-    pub(super) engine_is_new: Cell<bool>,
+    pub(super) needs_orphan_cleanup: Cell<bool>,
     /// Held during orphan clean-up.
-    pub(super) cleaning: Mutex<()>,
+    pub(super) cleanup_lock: Mutex<()>,
     /// The IDs of the networks that the running engine has created.
-    pub(super) created: RefCell<BTreeSet<String>>,
+    pub(super) created_networks: RefCell<BTreeSet<String>>,
     /// The requested device names, by endpoint name. Docker does not repeat them in `Join`.
     pub(super) ifnames: RefCell<BTreeMap<String, String>>,
     pub(super) cleanup_needed: Notify,
@@ -54,7 +54,6 @@ const HANDSHAKE_METHODS: [&str; 5] = [
     "IpamDriver.GetCapabilities",
     "IpamDriver.GetDefaultAddressSpaces",
 ];
-/// The length of a short Docker ID.
 const SHORT_ID_LEN: usize = 12;
 
 /// heddle's name for a Docker network or endpoint.
@@ -64,19 +63,20 @@ pub(super) fn object_name(id: &str) -> String {
 
 impl Driver {
     pub(super) fn new(client: AsyncClient, state: StateFile, scope: Scope) -> Self {
-        let (pools, removing, cleaning, created, daemon_is_down) = Default::default();
+        let (pools, removal_lock, cleanup_lock, created_networks, daemon_is_down) =
+            Default::default();
         // A managed plug-in restarts together with the engine.
-        let engine_is_new = Cell::new(scope == Scope::Swarm);
+        let needs_orphan_cleanup = Cell::new(scope == Scope::Swarm);
         let cleanup_needed = Notify::new();
         Self {
             client,
             scope,
             state,
             pools,
-            removing,
-            engine_is_new,
-            cleaning,
-            created,
+            removal_lock,
+            needs_orphan_cleanup,
+            cleanup_lock,
+            created_networks,
             ifnames: RefCell::default(),
             cleanup_needed,
             daemon_is_down,
@@ -93,7 +93,7 @@ impl Driver {
             |body| from_value(body).map(|request: EndpointRequest| object_name(&request.endpoint));
         Ok(Some(match method {
             "Plugin.Activate" => {
-                self.created.take();
+                self.created_networks.take();
                 self.engine_changed();
                 json!({ "Implements": ["NetworkDriver", "IpamDriver"] })
             }
@@ -148,7 +148,7 @@ impl Driver {
     }
 
     async fn create_network(&self, request: &CreateNetwork) -> Result<()> {
-        self.created.borrow_mut().insert(request.network.clone());
+        self.created_networks.borrow_mut().insert(request.network.clone());
         let mut subnets = request.v4.iter().chain(&request.v6).flatten();
         if let Some(subnet) = subnets.find(|subnet| ADDRESS_SPACES.contains(&&*subnet.space)) {
             return self.share_network(request, subnet.pool).await;
@@ -157,7 +157,7 @@ impl Driver {
         if options::has_veths(request, true)? {
             prefer_offload(self.api().await, &mut network.keys).await?;
         }
-        let entry = Entry { is_made: true, ..options::entry(request, &network)? };
+        let entry = Entry { is_owned: true, ..options::entry(request, &network)? };
         self.remove_conflicting_networks(&request.network, &network.subnets).await?;
         match self.api().await.network(&network.name).await? {
             None => self.create_owned(&request.network, entry, &network.keys).await,
@@ -179,17 +179,17 @@ impl Driver {
     }
 
     async fn delete_network(&self, request: &NetworkRequest) -> Result<()> {
-        let Some(Entry { name, is_made, .. }) = self.state.find(&request.network) else {
+        let Some(Entry { name, is_owned, .. }) = self.state.find(&request.network) else {
             return Ok(());
         };
-        if is_made || self.scope == Scope::Swarm {
+        if is_owned || self.scope == Scope::Swarm {
             // Docker drops its record of endpoints that it failed to delete.
             let network = self.api().await.network(&name).await?.unwrap_or_default();
             for endpoint in network.endpoints.iter().filter(|name| name.starts_with(NAME_PREFIX)) {
                 self.remove_endpoint(endpoint).await?;
             }
         }
-        if is_made {
+        if is_owned {
             self.api().await.delete_network(&name).await?;
         }
         Ok(self.state.write(&request.network, None)?)

@@ -60,7 +60,7 @@ impl Driver {
                     io: entry.has_veths.then_some("auto"),
                     ..EndpointSpec::default()
                 };
-                let is_exclusive = entry.is_made && self.state.sharers(&entry.name).is_empty();
+                let is_exclusive = entry.is_owned && self.state.shared_by(&entry.name).is_empty();
                 self.create_replacing_orphans(&spec, &nets, is_exclusive).await?
             }
         };
@@ -144,8 +144,9 @@ impl Driver {
         {
             return Ok(());
         }
-        for (index, wanted) in publications.iter().enumerate() {
-            if let Err(error) = self.publish_port(&entry.name, &endpoint, index, wanted).await {
+        for (index, publication) in publications.iter().enumerate() {
+            if let Err(error) = self.publish_port(&entry.name, &endpoint, index, publication).await
+            {
                 // The first error is the one to report; deleting the endpoint repeats the removal.
                 let _ = self.unpublish(&endpoint).await;
                 return Err(error);
@@ -160,14 +161,14 @@ impl Driver {
         network: &str,
         endpoint: &str,
         index: usize,
-        wanted: &Publication,
+        publication: &Publication,
     ) -> Result<()> {
-        let mut service = publish::service(network, endpoint, index, wanted.port.clone());
+        let mut service = publish::service(network, endpoint, index, publication.port.clone());
         if self.api().await.service(&service.name).await?.is_some() {
             return Ok(());
         }
         let mut result = self.api().await.create_service(&service).await;
-        for host_port in wanted.fallbacks.clone() {
+        for host_port in publication.fallbacks.clone() {
             if result.is_ok() {
                 break;
             }
@@ -192,7 +193,6 @@ impl Driver {
     }
 }
 
-/// A port or range to publish.
 struct Publication {
     port: HostPort,
     /// The host ports to try if the first is refused, as for `-p 8000-8010:80`.
@@ -234,9 +234,9 @@ mod tests {
         let binding = |(host_ip, host_port, host_port_end, port): (&str, u16, u16, u16)| {
             PortBinding { proto: 6, port, host_ip: host_ip.to_owned(), host_port, host_port_end }
         };
-        let given =
+        let bindings =
             [("", 8000, 8010, 80), ("::1", 0, 0, 81), ("", 8002, 8002, 82), ("", 8001, 0, 81)];
-        let found = publications(&given.map(binding), None).unwrap();
+        let found = publications(&bindings.map(binding), None).unwrap();
         let text = |Publication { port, fallbacks }: &Publication| {
             format!("{}:{} {}", port.published, port.target, fallbacks.len())
         };

@@ -21,7 +21,6 @@ use tokio::time::timeout;
 
 use super::engine_objects::{Event, Info, NodeState};
 
-/// Why a request to Docker failed.
 #[derive(Debug, Error)]
 pub(super) enum EngineError {
     #[error("cannot connect to Docker at {}: {source}", socket.display())]
@@ -47,7 +46,6 @@ pub(super) struct Engine {
     socket: PathBuf,
 }
 
-/// A stream of the engine's events.
 pub(super) struct Events {
     body: Incoming,
     /// The start of a line that is not complete yet.
@@ -95,7 +93,6 @@ impl Engine {
         })
     }
 
-    /// Gets one object.
     pub(super) async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
         let response = self.send(Request::get(path), Vec::new(), RESPONSE_TIMEOUT).await?;
         Ok(serde_json::from_slice(response.body())?)
@@ -105,10 +102,10 @@ impl Engine {
     pub(super) async fn post(
         &self,
         path: &str,
-        kind: &str,
+        content_type: &str,
         body: Vec<u8>,
     ) -> Result<(), EngineError> {
-        let request = Request::post(path).header("content-type", kind);
+        let request = Request::post(path).header("content-type", content_type);
         self.send(request, body, POST_TIMEOUT).await.map(drop)
     }
 
@@ -135,13 +132,13 @@ impl Engine {
     ) -> Result<Response<Incoming>, EngineError> {
         let unreachable = |source| EngineError::Unreachable { socket: self.socket.clone(), source };
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
-        let broken = |error: hyper::Error| EngineError::Http(error.into());
+        let http_error = |error: hyper::Error| EngineError::Http(error.into());
         let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
+            http1::handshake(TokioIo::new(stream)).await.map_err(http_error)?;
         tokio::spawn(connection);
         let request = request.header("host", "docker").body(Full::new(Bytes::from(body)));
         let request = request.map_err(|error| EngineError::Http(error.into()))?;
-        sender.send_request(request).await.map_err(broken)
+        sender.send_request(request).await.map_err(http_error)
     }
 
     async fn exchange(

@@ -40,7 +40,7 @@ enum Request {
     Identify {},
 }
 
-/// What a node needs to join the cluster. It has no `Debug`, so that the token is never logged.
+/// The token and address for joining the cluster. It has no `Debug`, so that the token is never logged.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Invitation {
     pub(super) token: String,
@@ -80,7 +80,7 @@ pub(super) enum EnrolmentError {
 }
 
 impl Credentials {
-    /// Reads them from the engine's data directory. The swarm renews them there.
+    /// Reads the credentials from the engine's data directory, where the swarm renews them.
     pub(super) fn read(docker_root: &Path) -> Result<Self, EnrolmentError> {
         let read = |name| {
             let path = docker_root.join("swarm/certificates").join(name);
@@ -127,11 +127,11 @@ impl Credentials {
         request: &Request,
     ) -> Result<T, EnrolmentError> {
         let exchange =
-            async { self.ask(TcpStream::connect((manager, PORT)).await?, request).await };
+            async { self.send_request(TcpStream::connect((manager, PORT)).await?, request).await };
         timeout(TIMEOUT, exchange).await.map_err(|_| EnrolmentError::Timeout)?
     }
 
-    async fn ask<T: DeserializeOwned>(
+    async fn send_request<T: DeserializeOwned>(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
         request: &Request,
@@ -150,7 +150,7 @@ impl Credentials {
     pub(super) async fn respond(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
-        own: Fingerprint,
+        fingerprint: Fingerprint,
         invite: impl AsyncFnOnce(&str) -> Result<Invitation, String>,
     ) -> Result<(), EnrolmentError> {
         let provider = Arc::new(default_provider());
@@ -163,10 +163,10 @@ impl Credentials {
         let exchange = async {
             let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
             let Request::Invite(node) = receive(&mut stream).await? else {
-                return send(&mut stream, &Ok::<_, String>(own)).await;
+                return send(&mut stream, &Ok::<_, String>(fingerprint)).await;
             };
-            let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            if !shown.is_some_and(|certificate| is_of_node(certificate, &node)) {
+            let peer_certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            if !peer_certificate.is_some_and(|certificate| belongs_to_node(certificate, &node)) {
                 return Err(EnrolmentError::OtherNode(node));
             }
             send(&mut stream, &invite(&node).await).await
@@ -176,9 +176,9 @@ impl Credentials {
 }
 
 /// A node's ID is a DNS name in its certificate.
-fn is_of_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
-    let both = ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
-    both.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
+fn belongs_to_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
+    let parsed = ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
+    parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
 }
 
 async fn send(
@@ -219,17 +219,22 @@ mod tests {
         Credentials::parse(&trusted.pem(), &certificate.pem(), &key).unwrap()
     }
 
-    const OWN: Fingerprint = Fingerprint([67; 32]);
+    const FINGERPRINT: Fingerprint = Fingerprint([67; 32]);
 
     async fn exchange<T: DeserializeOwned>(
         server: &Credentials,
         client: &Credentials,
         request: Request,
     ) -> Option<T> {
-        let (near, far) = tokio::io::duplex(1 << 16);
+        let (server_end, client_end) = tokio::io::duplex(1 << 16);
         let manager = ([192, 0, 2, 1], 7950).into();
         let invite = async |node: &str| Ok(Invitation { token: node.to_owned(), manager });
-        tokio::join!(server.respond(near, OWN, invite), client.ask(far, &request)).1.ok()
+        tokio::join!(
+            server.respond(server_end, FINGERPRINT, invite),
+            client.send_request(client_end, &request)
+        )
+        .1
+        .ok()
     }
 
     /// The token that a client gets, which is the ID that the server has authenticated.
@@ -239,11 +244,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_manager_of_the_swarm_can_identify_itself() {
+    async fn identify_succeeds_only_with_a_manager_of_the_same_swarm() {
         let (swarm, other) = (authority(), authority());
         let client = node(&swarm, &swarm, ["swarm-worker", "w1"]);
         for (issuer, name, expected) in [
-            (&swarm, MANAGER_NAME, Some(OWN)),
+            (&swarm, MANAGER_NAME, Some(FINGERPRINT)),
             (&swarm, "swarm-worker", None),
             (&other, MANAGER_NAME, None),
         ] {
@@ -253,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_manager_invites_and_only_nodes_of_its_swarm() {
+    async fn invitation_needs_a_manager_and_a_node_of_the_same_swarm() {
         let (swarm, other) = (authority(), authority());
         let manager = node(&swarm, &swarm, [MANAGER_NAME, "m1"]);
         let worker = node(&swarm, &swarm, ["swarm-worker", "w1"]);

@@ -11,7 +11,6 @@ use crate::network::Mismatch;
 
 pub(super) type Result<T, E = DriverError> = std::result::Result<T, E>;
 
-/// Why a request from Docker failed.
 #[derive(Debug, Error)]
 pub(super) enum DriverError {
     #[error("cannot read Docker's request: {0}")]
@@ -80,7 +79,6 @@ pub(super) enum DriverError {
     AmbiguousPool(IpNet, String),
 }
 
-/// The state file could not be written.
 #[derive(Debug, Error)]
 #[error("cannot write docker.json: {0}")]
 pub(super) struct WriteError(#[from] io::Error);

@@ -21,12 +21,12 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The swarm services that this host owns.
 pub(super) struct HostServices {
-    heddle: AsyncClient,
+    client: AsyncClient,
     /// The services created by this host.
     state: StateFile,
-    /// Their specifications as last applied.
+    /// The specifications of the owned services, as last applied.
     applied: BTreeMap<String, ServiceSpec>,
-    /// Those that have been applied since the last full resync.
+    /// The services that have been applied since the last full resync.
     verified: BTreeSet<String>,
     /// The time of the last full resync.
     resynced: Instant,
@@ -37,7 +37,7 @@ impl HostServices {
     pub(super) fn open(api: &Path, state: &Path) -> Result<Self, Error> {
         let (applied, verified) = Default::default();
         let (state, resynced) = (StateFile::open(state)?, Instant::now());
-        Ok(Self { heddle: AsyncClient::at(api), state, applied, verified, resynced })
+        Ok(Self { client: AsyncClient::at(api), state, applied, verified, resynced })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -77,8 +77,8 @@ impl HostServices {
     }
 
     async fn delete(&mut self, name: &str) -> Result<(), SyncError> {
-        if self.heddle.service(name).await?.is_some_and(|service| !service.is_from_cluster()) {
-            self.heddle.delete_service(name).await?;
+        if self.client.service(name).await?.is_some_and(|service| !service.is_from_cluster()) {
+            self.client.delete_service(name).await?;
         }
         self.forget(name)
     }
@@ -88,8 +88,8 @@ impl HostServices {
     async fn announce_backends(&mut self, desired: &Services) {
         let mut has_announced = false;
         for (name, service) in desired {
-            let both = self.applied.get(name).zip(service.as_ref());
-            if let Some(staged) = both.and_then(|(old, new)| staged(old, &new.spec)) {
+            let old_and_new = self.applied.get(name).zip(service.as_ref());
+            if let Some(staged) = old_and_new.and_then(|(old, new)| staged(old, &new.spec)) {
                 has_announced |= self.apply(name, staged).await.is_ok();
             }
         }
@@ -106,20 +106,21 @@ impl HostServices {
     }
 
     async fn apply(&mut self, name: &str, spec: ServiceSpec) -> Result<(), SyncError> {
-        let is_own = self.state.find(name).is_some();
-        match self.heddle.service(name).await? {
+        let is_owned_here = self.state.find(name).is_some();
+        match self.client.service(name).await? {
             // The watcher next to another manager created it.
             Some(existing) if existing.is_from_cluster() => return self.forget(name),
-            Some(_) if !is_own => return Err(SyncError::NameConflict),
+            Some(_) if !is_owned_here => return Err(SyncError::NameConflict),
             Some(_) => {
                 let keys = [&SWARM_KEYS[..], &LABEL_KEYS].concat();
-                self.heddle.update_service(&spec, &keys).await?;
+                self.client.update_service(&spec, &keys).await?;
             }
             None => {
                 // Written first, so that a crash leaves no service without an owner.
-                let entry = Entry { name: spec.network.clone(), is_made: true, ..Entry::default() };
+                let entry =
+                    Entry { name: spec.network.clone(), is_owned: true, ..Entry::default() };
                 self.state.write(name, Some(entry))?;
-                if let Err(error) = self.heddle.create_service(&spec).await {
+                if let Err(error) = self.client.create_service(&spec).await {
                     self.state.write(name, None)?;
                     return Err(error.into());
                 }

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_valid_name_is_returned_whole_and_as_a_prefix_if_possible() {
+    fn valid_ifname_is_returned_as_name_and_as_prefix_if_it_ends_in_zero() {
         for (name, expected) in [
             ("db0", json!(["db", "db0"])),
             ("uplink", json!(["lan", "uplink"])),

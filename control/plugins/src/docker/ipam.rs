@@ -53,7 +53,7 @@ impl Driver {
         };
         let offered = check(&network, &body).map_err(DriverError::from);
         let offered = offered.and_then(|()| self.offer(&name, &network, request));
-        if offered.is_err() && self.state.sharers(&name).is_empty() {
+        if offered.is_err() && self.state.shared_by(&name).is_empty() {
             self.release_network(&name).await?;
         }
         offered
@@ -74,7 +74,7 @@ impl Driver {
             body.entry("ip_range").or_insert_with(|| json!([request.sub_pool]));
         }
         prefer_offload(self.api().await, &mut body).await?;
-        let entry = Entry { name: name.to_owned(), is_made: true, ..Entry::default() };
+        let entry = Entry { name: name.to_owned(), is_owned: true, ..Entry::default() };
         self.state.write(&pool_key(name), Some(entry))?;
         match self.api().await.create_network(&body).await {
             Ok(network) => Ok(network),
@@ -110,7 +110,7 @@ impl Driver {
         let (network, _) = parse_pool_id(&request.pool)?;
         let was_offered = self.pools.offered.borrow_mut().remove(&request.pool);
         // Docker releases the pool before it deletes the network, or after failing to create it.
-        if self.state.sharers(network).len() <= usize::from(!was_offered) {
+        if self.state.shared_by(network).len() <= usize::from(!was_offered) {
             self.release_network(network).await?;
         }
         Ok(())
@@ -135,9 +135,10 @@ impl Driver {
         let network = self.api().await.network(&name).await?.unwrap_or_default();
         let entry = Entry { name: name.clone(), ..options::entry(request, &network)? };
         let hops = network.next_hops();
-        let is_first =
-            |own: &IpAddr| hops.iter().find(|hop| hop.is_ipv4() == own.is_ipv4()) == Some(own);
-        for gateway in options::default_gateways(request).filter(|own| !is_first(own)) {
+        let is_router = |address: &IpAddr| {
+            hops.iter().find(|hop| hop.is_ipv4() == address.is_ipv4()) == Some(address)
+        };
+        for gateway in options::default_gateways(request).filter(|address| !is_router(address)) {
             tracing::warn!(
                 network = name,
                 "ignoring default gateway {gateway}, which is not the network's router; \
@@ -150,7 +151,7 @@ impl Driver {
         if !network.endpoints.iter().any(|endpoint| endpoint.starts_with(NAME_PREFIX)) {
             // Entries that are still valid are recovered with their next endpoint.
             for stale in
-                self.state.sharers(&name).iter().filter(|id| self.is_from_previous_engine(id))
+                self.state.shared_by(&name).iter().filter(|id| self.is_from_previous_engine(id))
             {
                 self.state.write(stale, None)?;
             }
@@ -170,7 +171,7 @@ impl Driver {
             let found = self.api().await.network(network).await?.unwrap_or_default();
             return reply(gateway(&found, pool, &request.address)?);
         }
-        let is_new = self.state.sharers(network).is_empty();
+        let is_new = self.state.shared_by(network).is_empty();
         if is_new && self.pools.offered.borrow().contains(&request.pool) {
             // Before it creates the network, Docker requests only `--aux-address` addresses.
             let found = self.api().await.network(network).await?.unwrap_or_default();
@@ -188,16 +189,17 @@ impl Driver {
         };
         let held = self.api().await.create_endpoint(&spec).await?;
         // Docker names its first subnet even if only another one has free addresses.
-        let is_wanted = |given: &IpNet| given.addr().is_ipv4() == pool.addr().is_ipv4();
-        let Some(given) = held.address.into_iter().find(is_wanted) else {
+        let is_same_family =
+            |allocated: &IpNet| allocated.addr().is_ipv4() == pool.addr().is_ipv4();
+        let Some(allocated) = held.address.into_iter().find(is_same_family) else {
             self.api().await.delete_endpoint(&reservation).await?;
             return Err(DriverError::NoAddress { network: network.to_owned(), pool });
         };
         self.pools
             .reservations
             .borrow_mut()
-            .insert((network.to_owned(), given.addr()), reservation);
-        Ok(Address { address: given, data: Empty {} })
+            .insert((network.to_owned(), allocated.addr()), reservation);
+        Ok(Address { address: allocated, data: Empty {} })
     }
 
     pub(super) async fn release_address(&self, request: &AddressRequest) -> Result<()> {
@@ -210,11 +212,11 @@ impl Driver {
 
     /// Removes the reservation of an address, if there is one.
     pub(super) async fn release_reservation(&self, network: &str, address: IpAddr) -> Result<()> {
-        let place = (network.to_owned(), address);
-        let reservation = self.pools.reservations.borrow().get(&place).cloned();
+        let key = (network.to_owned(), address);
+        let reservation = self.pools.reservations.borrow().get(&key).cloned();
         if let Some(reservation) = reservation {
             self.api().await.delete_endpoint(&reservation).await?;
-            self.pools.reservations.borrow_mut().remove(&place);
+            self.pools.reservations.borrow_mut().remove(&key);
         }
         Ok(())
     }
@@ -226,9 +228,9 @@ impl Driver {
         for Port { name, .. } in
             ports.iter().filter(|port| port.name.starts_with(RESERVATION_PREFIX))
         {
-            let is_own =
+            let is_current =
                 self.pools.reservations.borrow().values().any(|reservation| reservation == name);
-            if !is_own {
+            if !is_current {
                 self.api().await.delete_endpoint(name).await?;
             }
         }
@@ -239,7 +241,8 @@ impl Driver {
     async fn network_with(&self, pool: IpNet) -> Result<String> {
         let offered = self.pools.offered.borrow().clone();
         let names = offered.iter().filter_map(|id| parse_pool_id(id).ok());
-        let names: Vec<_> = names.filter(|(_, own)| *own == pool).map(|(name, _)| name).collect();
+        let names: Vec<_> =
+            names.filter(|(_, offered_pool)| *offered_pool == pool).map(|(name, _)| name).collect();
         match names[..] {
             [name] => Ok(name.to_owned()),
             [] => Err(DriverError::PoolNotOffered(pool)),
@@ -249,7 +252,7 @@ impl Driver {
 }
 
 /// The default gateway of a subnet: `wanted`, or the preferred one if that is empty.
-fn gateway(network: &Network, pool: IpNet, wanted: &str) -> Result<IpAddr> {
+fn gateway(network: &Network, pool: IpNet, requested: &str) -> Result<IpAddr> {
     let mut hops = network.next_hops();
     hops.retain(|hop| pool.contains(hop));
     let Some(&first) = hops.first() else {
@@ -260,7 +263,7 @@ fn gateway(network: &Network, pool: IpNet, wanted: &str) -> Result<IpAddr> {
         (false, IpAddr::V4(_)) => "gateway",
         (false, IpAddr::V6(_)) => "gateway6",
     };
-    if wanted.is_empty() { Ok(first) } else { one_of(network, key, &hops, wanted) }
+    if requested.is_empty() { Ok(first) } else { one_of(network, key, &hops, requested) }
 }
 
 /// Parses `requested`, which must be one of the network's `values` for `key`.
@@ -280,8 +283,8 @@ fn one_of<T: FromStr + PartialEq + Serialize>(
 }
 
 fn parse_pool_id(pool: &str) -> Result<(&str, IpNet)> {
-    let parse_pool_id = pool
+    let parsed = pool
         .split_once(POOL_ID_SEPARATOR)
         .and_then(|(name, pool)| Some((name, pool.parse().ok()?)));
-    parse_pool_id.ok_or_else(|| DriverError::UnknownPool(pool.to_owned()))
+    parsed.ok_or_else(|| DriverError::UnknownPool(pool.to_owned()))
 }

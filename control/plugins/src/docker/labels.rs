@@ -24,10 +24,8 @@ pub(super) const SWARM_KEYS: [&str; 4] = ["network", "mode", "vip", "backends"];
 pub(super) const LABEL_KEYS: [&str; 7] =
     ["ports", "drain", "health", "balance", "affinity", "idle", "masquerade"];
 
-/// The desired services by name.
 pub(super) type Desired = BTreeMap<String, Result<SwarmService, SpecError>>;
 
-/// Why a swarm service cannot be translated.
 #[derive(Debug, Error)]
 pub(super) enum SpecError {
     #[error("Docker does not list the service's network")]
@@ -53,8 +51,8 @@ pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]
         let tasks = by_service.get(&service.id).map_or(&[][..], Vec::as_slice);
         let targets = service.spec.task_template.networks.iter().flatten();
         let targets = targets.filter_map(|target| target.id.as_ref());
-        let own = targets.filter(|id| networks.get(id) != Some(&None));
-        for (index, id) in own.enumerate() {
+        let heddle_networks = targets.filter(|id| networks.get(id) != Some(&None));
+        for (index, id) in heddle_networks.enumerate() {
             let name = match index {
                 0 => first_name.clone(),
                 _ => format!("{}-{}", object_name(&service.id), id.get(..12).unwrap_or(id)),
@@ -136,7 +134,7 @@ mod tests {
     use super::*;
     use crate::docker::engine::decode_each;
 
-    fn wanted(services: &[Value], networks: &[Value], tasks: &[Value]) -> Desired {
+    fn translate(services: &[Value], networks: &[Value], tasks: &[Value]) -> Desired {
         let (services, networks) = (decode_each(services.to_vec()), decode_each(networks.to_vec()));
         desired(&services, &networks, &decode_each(tasks.to_vec()))
     }
@@ -153,16 +151,16 @@ mod tests {
         })
     }
 
-    fn task(service: &str, address: &str, wanted: &str, state: &str) -> Value {
+    fn task(service: &str, address: &str, desired_state: &str, state: &str) -> Value {
         json!({
             "ServiceID": service,
-            "DesiredState": wanted,
+            "DesiredState": desired_state,
             "Status": { "State": state },
             "NetworksAttachments": [{ "Network": { "ID": "n1" }, "Addresses": [address] }],
         })
     }
 
-    fn one(service: Value) -> Result<Value, String> {
+    fn app_spec(service: Value) -> Result<Value, String> {
         let networks =
             [json!({ "Id": "n1", "Options": { "name": "web" } }), json!({ "Id": "other" })];
         let tasks = [
@@ -172,7 +170,7 @@ mod tests {
             task("s1", "10.0.1.6/24", "shutdown", "failed"),
             task("s2", "10.0.1.7/24", "running", "running"),
         ];
-        let spec = wanted(&[service], &networks, &tasks).remove("app").unwrap();
+        let spec = translate(&[service], &networks, &tasks).remove("app").unwrap();
         spec.map(|service| json!(service.spec)).map_err(|error| error.to_string())
     }
 
@@ -194,10 +192,10 @@ mod tests {
                 { "address": "10.0.1.4", "state": "draining" },
             ],
         });
-        assert_eq!(one(service(&labels)), Ok(expected));
+        assert_eq!(app_spec(service(&labels)), Ok(expected));
         let mut without = service(&labels);
         without["Endpoint"] = json!({ "Spec": {} });
-        let without = one(without).unwrap();
+        let without = app_spec(without).unwrap();
         assert_eq!((&without["mode"], &without["vip"]), (&json!("dnsrr"), &Value::Null));
     }
 
@@ -205,7 +203,7 @@ mod tests {
     fn a_round_robin_service_needs_no_ports() {
         let mut service = service(&json!({}));
         service["Endpoint"] = json!({});
-        let parsed = config::Service::from_json(one(service).unwrap()).unwrap();
+        let parsed = config::Service::from_json(app_spec(service).unwrap()).unwrap();
         assert_eq!((parsed.mode, parsed.is_published()), (config::service::Mode::Dnsrr, false));
     }
 
@@ -216,22 +214,22 @@ mod tests {
             ("heddle.colour", "red", "--colour"),
             ("heddle.vip", "10.0.1.9", "vip"),
         ] {
-            let error = one(service(&json!({ (label): value }))).unwrap_err();
+            let error = app_spec(service(&json!({ (label): value }))).unwrap_err();
             assert!(error.contains(named), "{error}");
         }
     }
 
     #[test]
-    fn a_service_without_its_network_is_left_alone() {
+    fn service_on_unlisted_network_is_an_error_and_on_foreign_network_is_omitted() {
         let app = [service(&json!({ "heddle.port": "80" }))];
-        assert!(wanted(&app, &[], &[])["app"].is_err());
+        assert!(translate(&app, &[], &[])["app"].is_err());
         let others = [json!({ "Id": "n1" }), json!({ "Id": "other" })];
-        assert!(wanted(&app, &others, &[]).is_empty(), "none of heddle's");
+        assert!(translate(&app, &others, &[]).is_empty(), "no network is heddle's");
     }
 
     #[test]
     fn malformed_objects_are_skipped() {
-        let strange = [json!({}), json!([]), json!({ "Spec": { "Name": 7 } }), Value::Null];
-        assert!(wanted(&strange, &strange, &strange).is_empty());
+        let malformed = [json!({}), json!([]), json!({ "Spec": { "Name": 7 } }), Value::Null];
+        assert!(translate(&malformed, &malformed, &malformed).is_empty());
     }
 }

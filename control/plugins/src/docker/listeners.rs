@@ -13,15 +13,15 @@ use super::engine_objects::PortConfig;
 pub(super) fn all_ports(published: &[PortConfig]) -> Vec<Listener> {
     let mut listeners = Vec::new();
     for (protocol, name) in [(TCP, "tcp"), (UDP, "udp")] {
-        let is_ingress = |one: &&PortConfig| {
-            one.protocol == name
-                && one.publish_mode == "ingress"
-                && one.target_port != 0
-                && one.published_port != 0
+        let is_ingress = |port: &&PortConfig| {
+            port.protocol == name
+                && port.publish_mode == "ingress"
+                && port.target_port != 0
+                && port.published_port != 0
         };
         let ports = published.iter().rev().filter(is_ingress);
         let ports: BTreeMap<_, _> =
-            ports.map(|one| (one.target_port, one.published_port)).collect();
+            ports.map(|port| (port.target_port, port.published_port)).collect();
         let range = |port, count| Listener { port, protocol, published: None, count };
         let mut covered = 0;
         for (target, host_port) in ports {
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_port_has_one_listener() {
+    fn listeners_cover_every_port_exactly_once() {
         let port = |(protocol, publish_mode, target_port, published_port): (&str, &str, _, _)| {
             let (protocol, publish_mode) = (protocol.to_owned(), publish_mode.to_owned());
             PortConfig { protocol, publish_mode, target_port, published_port }
@@ -55,7 +55,9 @@ mod tests {
             ("udp", "ingress", 1, 7),
             ("udp", "ingress", 65_535, 8),
         ];
-        let text = |one: &Listener| (one.to_string(), one.published.and_then(|own| own.port));
+        let text = |listener: &Listener| {
+            (listener.to_string(), listener.published.and_then(|published| published.port))
+        };
         let expected = [
             ("tcp 1-79", None),
             ("tcp 80", Some(8080)),

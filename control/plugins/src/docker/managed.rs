@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 
 /// The name of the plug-in's socket, in a directory shared with Docker.
 const SOCKET: &str = "heddle.sock";
-/// The name of the executable in the plug-in.
 const PROGRAM: &str = "heddle";
 /// The directories of its shared libraries.
 const LIBRARIES: [&str; 3] = ["/usr", "/lib", "/lib64"];
@@ -24,12 +23,12 @@ const STATE: &str = "/host/state";
 /// An environment variable of the plug-in that `swarm_setup` installs.
 pub(super) const CLUSTER_EXPECTED: &str = "HEDDLE_CLUSTER_EXPECTED";
 
-/// Makes a directory for `docker plugin create`. The plugin talks to the heddle whose API is at `api`, and keeps what it must
-/// in `state`, on the host.
+/// Creates a directory for `docker plugin create`. The plug-in uses the daemon at `api`, and keeps
+/// its state in the host directory `state`.
 ///
 /// # Errors
 ///
-/// [`Error`] when something can't be written, or the directory is there already.
+/// [`Error`] if a file cannot be written, or the directory exists.
 pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
     let failed = |path: &Path| {
         let path = path.display().to_string();
@@ -48,7 +47,7 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
     fs::write(&path, format!("{:#}\n", config(&api, &state))).map_err(failed(&path))
 }
 
-/// The same as a tar archive, for `swarm_setup`.
+/// The plug-in as a tar archive, for `swarm_setup`.
 pub(super) fn archive(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
     // The file at the program's path may have been replaced.
     archive_of(fs::File::open("/proc/self/exe")?, api, state)
@@ -72,19 +71,19 @@ fn archive_of(mut program: fs::File, api: &Path, state: &Path) -> io::Result<Vec
     archive.into_inner()
 }
 
-/// As moby's `types.PluginConfig` has it.
+/// The plug-in's `config.json` (moby's `types.PluginConfig`).
 fn config(api: &Path, state: &Path) -> Value {
     let libraries = LIBRARIES.iter().map(Path::new).filter(|path| path.exists());
     let libraries = libraries.map(|path| mount(path, path, "ro"));
-    let (apis, api) = api_mount(api);
-    let states = mount(state, Path::new(STATE), "rw");
+    let (api_bind, api) = api_mount(api);
+    let state_bind = mount(state, Path::new(STATE), "rw");
     json!({
         "description": "heddle for swarm mode",
         "entrypoint": [format!("/{PROGRAM}"), "--api", api, "docker-plugin", "--swarm", "--state", STATE],
         "interface": { "types": ["docker.networkdriver/1.0"], "socket": SOCKET },
         "network": { "type": "none" },
         "linux": { "capabilities": [], "allowAllDevices": false, "devices": [] },
-        "mounts": libraries.chain([apis, states]).collect::<Vec<_>>(),
+        "mounts": libraries.chain([api_bind, state_bind]).collect::<Vec<_>>(),
     })
 }
 
@@ -92,8 +91,8 @@ fn config(api: &Path, state: &Path) -> Value {
 /// directory needs to exist yet.
 fn api_mount(socket: &Path) -> (Value, PathBuf) {
     let top = socket.ancestors().take(3).last().unwrap_or(socket);
-    let own = Path::new(API).join(socket.strip_prefix(top).unwrap_or(socket));
-    (mount(top, Path::new(API), "ro"), own)
+    let path_in_plugin = Path::new(API).join(socket.strip_prefix(top).unwrap_or(socket));
+    (mount(top, Path::new(API), "ro"), path_in_plugin)
 }
 
 /// A non-recursive bind mount: a container's namespace lives as long as it is mounted anywhere.
@@ -123,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_api_mount_does_not_need_the_socket() {
+    fn api_mount_does_not_require_the_socket_to_exist() {
         let api = Path::new("/run/heddle/heddle.sock");
         let config = config(api, Path::new("/var/lib/heddle/swarm"));
         assert_eq!(config["entrypoint"][2], "/host/api/heddle/heddle.sock");

@@ -14,33 +14,32 @@ use client::{AsyncClient, Error};
 use super::engine_objects::{Manager, Node};
 use super::swarm_api::{self, Member, SwarmObject};
 
-/// A change of the cluster.
 #[derive(Debug, PartialEq)]
 pub(super) enum Action<'m> {
     Bind(&'m Member, SwarmObject),
-    /// With the address of the swarm manager that has to confirm that it is this member.
+    /// Carries the address of the swarm manager that must confirm that it is this member.
     Promote(&'m Member, IpAddr),
     Demote(&'m Member),
     Remove(&'m Member),
 }
 
 impl Action<'_> {
-    pub(super) async fn apply(&self, heddle: &AsyncClient) -> Result<(), Error> {
+    pub(super) async fn apply(&self, client: &AsyncClient) -> Result<(), Error> {
         let (member, change) = match self {
-            Self::Bind(member, node) => return swarm_api::bind(heddle, member.host, node).await,
+            Self::Bind(member, node) => return swarm_api::bind(client, member.host, node).await,
             Self::Promote(member, _) => {
-                swarm_api::set_role(heddle, &member.name, ClusterRole::Manager).await?;
+                swarm_api::set_role(client, &member.name, ClusterRole::Manager).await?;
                 (member, "promoted")
             }
             Self::Demote(member) => {
-                swarm_api::set_role(heddle, &member.name, ClusterRole::Worker).await?;
+                swarm_api::set_role(client, &member.name, ClusterRole::Worker).await?;
                 (member, "demoted")
             }
             Self::Remove(member) => {
                 // The node may have kept a token. The removal comes last, so a failure repeats both.
-                swarm_api::rotate_token(heddle, ClusterRole::Worker).await?;
-                swarm_api::rotate_token(heddle, ClusterRole::Manager).await?;
-                swarm_api::remove(heddle, &member.name).await?;
+                swarm_api::rotate_token(client, ClusterRole::Worker).await?;
+                swarm_api::rotate_token(client, ClusterRole::Manager).await?;
+                swarm_api::remove(client, &member.name).await?;
                 (member, "removed")
             }
         };
@@ -50,18 +49,20 @@ impl Action<'_> {
 }
 
 /// Leaves the cluster, if this host is a member as a node of the swarm that it has left.
-pub(super) async fn leave(heddle: &AsyncClient) -> Result<(), Error> {
-    let status = swarm_api::status(heddle).await?;
-    let Some(own) = status.own().filter(|own| own.node.is_some()) else { return Ok(()) };
+pub(super) async fn leave(client: &AsyncClient) -> Result<(), Error> {
+    let status = swarm_api::status(client).await?;
+    let Some(this_host) = status.own().filter(|this_host| this_host.node.is_some()) else {
+        return Ok(());
+    };
     // A manager keeps voting until the others have agreed to its removal.
-    if own.role == ClusterRole::Manager {
-        let is_removed = swarm_api::remove(heddle, &own.name).await.is_ok();
+    if this_host.role == ClusterRole::Manager {
+        let is_removed = swarm_api::remove(client, &this_host.name).await.is_ok();
         // Hosts outside the swarm may depend on it.
         if is_removed || status.members.iter().any(|member| member.node.is_none()) {
             return Ok(());
         }
     }
-    swarm_api::leave(heddle).await?;
+    swarm_api::leave(client).await?;
     tracing::info!("left the cluster of the swarm");
     Ok(())
 }
@@ -70,11 +71,11 @@ pub(super) async fn leave(heddle: &AsyncClient) -> Result<(), Error> {
 /// that add managers come first, and dead members go before live ones, which keeps the quorum.
 pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Vec<Action<'m>> {
     let bindings = bindings(members, swarm, nodes);
-    let is_settled = |member: &&Member| bindings.iter().all(|(other, _)| other != member);
+    let is_bound_already = |member: &&Member| bindings.iter().all(|(other, _)| other != member);
     let (mut promotions, mut others) = (Vec::new(), Vec::new());
-    let mut settled: Vec<_> = members.iter().filter(is_settled).collect();
-    settled.sort_by_key(|member| member.alive);
-    for member in settled {
+    let mut bound: Vec<_> = members.iter().filter(is_bound_already).collect();
+    bound.sort_by_key(|member| member.alive);
+    for member in bound {
         let Some(id) = member.node_in(swarm) else { continue };
         let Some(node) = nodes.iter().find(|node| node.id == id) else {
             others.push(Action::Remove(member));
@@ -109,13 +110,16 @@ pub(super) fn successors<'m>(members: &'m [Member], managers: &[Manager]) -> Vec
 /// no node out of that group; only an operator does.
 pub(super) fn needs_recovery(members: &[Member], swarm: &str, nodes: &[Node]) -> bool {
     let in_raft = |id: &str| nodes.iter().find(|node| node.id == id)?.manager_status.as_ref();
-    let own = members.iter().find(|member| member.own).and_then(|own| own.node_in(swarm));
+    let this_node =
+        members.iter().find(|member| member.own).and_then(|this_node| this_node.node_in(swarm));
     let is_lost = |member: &&Member| {
         !member.alive && member.node_in(swarm).is_some_and(|id| in_raft(id).is_none())
     };
     let voters = members.iter().filter(|member| member.votes);
     let lost = voters.clone().filter(is_lost).count();
-    own.and_then(in_raft).is_some_and(|own| own.leader) && lost > 0 && 2 * lost >= voters.count()
+    this_node.and_then(in_raft).is_some_and(|this_node| this_node.leader)
+        && lost > 0
+        && 2 * lost >= voters.count()
 }
 
 fn promotion<'m>(member: &'m Member, manager: &Manager) -> Option<Action<'m>> {
@@ -138,7 +142,8 @@ fn bindings<'m, 'n>(
     let mut pairs = Vec::new();
     for matches in [has_address, has_name] {
         free_members.retain(|member| {
-            let mut found = (0..free_nodes.len()).filter(|&at| matches(member, free_nodes[at]));
+            let mut found =
+                (0..free_nodes.len()).filter(|&index| matches(member, free_nodes[index]));
             let (Some(only), None) = (found.next(), found.next()) else { return true };
             pairs.push((*member, free_nodes.swap_remove(only)));
             false
@@ -187,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn only_members_of_this_swarm_follow_it() {
+    fn only_members_bound_to_this_swarm_follow_its_roles() {
         let members = [
             member(1, "manager", Some(("s", "a"))),
             member(2, "worker", Some(("s", "b"))),
@@ -210,12 +215,15 @@ mod tests {
     /// Three managers, of which this host is the first, and leads the swarm.
     fn managers() -> ([Member; 3], [Node; 3]) {
         let all = [(1, "a"), (2, "b"), (3, "c")];
-        let member = |(at, id)| Member { own: at == 1, ..member(at, "manager", Some(("s", id))) };
-        (all.map(member), all.map(|(at, id)| node(id, "manager", ("", at), "ready")))
+        let member = |(number, id)| Member {
+            own: number == 1,
+            ..member(number, "manager", Some(("s", id)))
+        };
+        (all.map(member), all.map(|(number, id)| node(id, "manager", ("", number), "ready")))
     }
 
     #[test]
-    fn a_recovery_needs_silent_voters_that_the_swarm_has_given_up() {
+    fn recovery_needs_dead_voters_outside_the_swarm_raft_group() {
         let (mut members, mut nodes) = managers();
         (members[1].alive, members[2].alive) = (false, false);
         assert!(!needs_recovery(&members, "s", &nodes), "a partition");

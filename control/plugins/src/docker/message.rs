@@ -58,14 +58,12 @@ pub(super) struct AddressRequest {
     pub(super) options: Option<BTreeMap<String, Value>>,
 }
 
-/// A request about a network.
 #[derive(Debug, Deserialize)]
 pub(super) struct NetworkRequest {
     #[serde(rename = "NetworkID")]
     pub(super) network: String,
 }
 
-/// A request about an endpoint.
 #[derive(Debug, Deserialize)]
 pub(super) struct EndpointRequest {
     #[serde(rename = "NetworkID")]
@@ -100,13 +98,11 @@ pub(super) struct Options {
     pub(super) others: BTreeMap<String, Value>,
 }
 
-/// A published port.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct PortBinding {
     /// The IP protocol number.
     pub(super) proto: u8,
-    /// The container port.
     pub(super) port: u16,
     #[serde(rename = "HostIP", default)]
     pub(super) host_ip: String,

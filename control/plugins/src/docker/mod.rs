@@ -66,7 +66,6 @@ pub use swarm::Scope;
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 /// The delay after accept(2) fails, for example for lack of descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval between clean-up attempts.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The engine is considered gone this long after its last connection closed.
 const ENGINE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,13 +88,13 @@ impl Plugin {
     pub async fn serve(self) {
         let Self { driver, socket } = self;
         let (mut connections, mut cleanups) = (JoinSet::new(), JoinSet::new());
-        let own = Rc::clone(&driver);
+        let task_driver = Rc::clone(&driver);
         cleanups.spawn_local(async move {
-            if own.scope == Scope::Local {
-                return retry(async || own.release_stale_reservations().await).await;
+            if task_driver.scope == Scope::Local {
+                return retry(async || task_driver.release_stale_reservations().await).await;
             }
             loop {
-                retry(async || own.remove_freed(|_| true).await).await;
+                retry(async || task_driver.remove_freed(|_| true).await).await;
                 tokio::time::sleep(CLEANUP_INTERVAL).await;
             }
         });
@@ -105,8 +104,8 @@ impl Plugin {
                 Some(_) = connections.join_next() => was_connected = true,
                 Some(_) = cleanups.join_next() => {}
                 () = driver.cleanup_needed.notified() => {
-                    let own = Rc::clone(&driver);
-                    cleanups.spawn_local(retry(async move || own.clean_up_once().await));
+                    let task_driver = Rc::clone(&driver);
+                    cleanups.spawn_local(retry(async move || task_driver.clean_up_once().await));
                 }
                 // A running engine keeps its connections open.
                 () = tokio::time::sleep(ENGINE_IDLE_TIMEOUT), if was_connected && connections.is_empty() => {
@@ -171,11 +170,11 @@ async fn serve_connection(stream: UnixStream, driver: Rc<Driver>) {
 /// Docker shows the text in `Err` to the user.
 async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<Bytes>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
-    let answer = match body(request).await {
+    let result = match body(request).await {
         Ok(body) => driver.handle(&method, body).await,
         Err(error) => Err(error),
     };
-    let (status, json) = match answer {
+    let (status, json) = match result {
         Ok(Some(json)) => (StatusCode::OK, json),
         // Docker recognizes an unimplemented method by this status.
         Ok(None) => (
@@ -211,8 +210,8 @@ pub(crate) fn dry_run(method: &str, request: &str) -> Result<(), Box<dyn std::er
     let driver = Driver::new(AsyncClient::at(Path::new("/")), StateFile::default(), Scope::Local);
     driver.daemon_is_down.set(true);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let answer = driver.handle(method, read(request.as_bytes())?);
-    runtime?.block_on(answer)?;
+    let result = driver.handle(method, read(request.as_bytes())?);
+    runtime?.block_on(result)?;
     Ok(())
 }
 

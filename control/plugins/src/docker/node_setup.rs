@@ -30,27 +30,27 @@ use super::{managed, membership, swarm_api, tasks};
 /// The managed plug-in. With the tag `latest`, it would hide the local driver `heddle`.
 const PLUGIN: &str = "heddle:swarm";
 /// The swarm config whose label of the same name has the ID of the node that creates the cluster.
-const FOUNDER: &str = "heddle-cluster";
-/// The polling interval while something is to be done, and otherwise.
+const CREATOR_CONFIG: &str = "heddle-cluster";
+/// The polling intervals while the set-up is incomplete, and afterwards.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A node has left its swarm when it was inactive in so many polls in a row.
-const LEFT_AFTER: u32 = 2;
+/// A node has left its swarm after this many consecutive polls in which it was inactive.
+const INACTIVE_POLLS_TO_LEAVE: u32 = 2;
 /// How long such a node waits for its engine to remove its tasks.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
-/// The cluster is recovered when it has needed that in so many polls in a row.
-const RECOVER_AFTER: u32 = 3;
+/// The cluster is recovered after this many consecutive polls that found its quorum lost.
+const POLLS_BEFORE_RECOVERY: u32 = 3;
 /// A request that the engine forwards to a failed leader would block for 20 s.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits on unauthenticated clients, whose handshakes run on the control thread.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_CLIENTS: usize = 256;
 /// An error is logged when it has occurred this often in a row. Earlier ones are usual during a start.
-const REPORT_AFTER: u32 = 5;
+const FAILURES_BEFORE_WARNING: u32 = 5;
 
 /// Sets up this host as a node of a swarm.
 pub struct NodeSetup {
-    peers: Rc<Peers>,
+    apis: Rc<LocalApis>,
     api: PathBuf,
     /// The plug-in's state directory.
     state: PathBuf,
@@ -59,18 +59,18 @@ pub struct NodeSetup {
     has_address: bool,
     /// The number of polls in a row in which the node was in no swarm.
     inactive_polls: u32,
-    /// The same for polls in which the cluster needed a recovery.
-    lost_polls: u32,
+    /// The number of consecutive polls in which the cluster needed a recovery.
+    quorum_lost_polls: u32,
     /// Whether this node's key was encrypted when it last was a manager.
     has_autolock: bool,
     /// The enrolment server, while this host is a swarm manager and a member of the cluster.
     server: JoinSet<()>,
 }
 
-/// The two local APIs.
-struct Peers {
+/// The clients of the local engine and of the daemon.
+struct LocalApis {
     engine: Engine,
-    heddle: AsyncClient,
+    client: AsyncClient,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -88,7 +88,7 @@ enum SetupError {
     #[error(
         "no swarm manager has sent a join token from TCP port {port} ({0}). With the swarm's \
          autolock, use `heddle cluster join`; if the node that created the cluster is lost, run \
-         `docker config rm {FOUNDER}`",
+         `docker config rm {CREATOR_CONFIG}`",
         port = enrolment::PORT
     )]
     NoInvitation(String),
@@ -105,16 +105,16 @@ enum SetupError {
 impl NodeSetup {
     /// For the Docker socket `engine` and the daemon at `api`. The plug-in keeps its files in `state`.
     pub fn new(engine: &Path, api: &Path, state: &Path) -> Self {
-        let peers = Rc::new(Peers { engine: Engine::at(engine), heddle: AsyncClient::at(api) });
+        let apis = Rc::new(LocalApis { engine: Engine::at(engine), client: AsyncClient::at(api) });
         let (api, state) = (api.to_owned(), state.to_owned());
         Self {
-            peers,
+            apis,
             api,
             state,
             has_plugin: false,
             has_address: false,
             inactive_polls: 0,
-            lost_polls: 0,
+            quorum_lost_polls: 0,
             has_autolock: false,
             server: JoinSet::new(),
         }
@@ -130,12 +130,12 @@ impl NodeSetup {
                 Ok(_) | Err(SetupError::Engine(EngineError::Unreachable { .. })) => failures = 0,
                 Err(error) => {
                     failures += 1;
-                    if failures == REPORT_AFTER {
+                    if failures == FAILURES_BEFORE_WARNING {
                         tracing::warn!(%error, "cannot set up this swarm node; retrying");
                     }
                 }
             }
-            let is_idle = matches!(polled, Ok(true)) || failures >= REPORT_AFTER;
+            let is_idle = matches!(polled, Ok(true)) || failures >= FAILURES_BEFORE_WARNING;
             sleep(if is_idle { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
@@ -153,9 +153,9 @@ impl NodeSetup {
         }
     }
 
-    /// Returns whether all is done.
+    /// Returns whether the set-up is complete.
     async fn poll(&mut self) -> Result<bool, SetupError> {
-        let state = self.peers.engine.node_state().await;
+        let state = self.apis.engine.node_state().await;
         self.has_address &= matches!(state, Ok(NodeState::Manager | NodeState::Worker));
         let is_inactive = matches!(state, Ok(NodeState::Inactive));
         self.inactive_polls = if is_inactive { self.inactive_polls.saturating_add(1) } else { 0 };
@@ -167,7 +167,7 @@ impl NodeSetup {
     }
 
     async fn install_plugin(&self) -> Result<(), SetupError> {
-        let engine = &self.peers.engine;
+        let engine = &self.apis.engine;
         let found = find_plugin(engine).await?;
         if found.is_none() {
             let (api, state) = (self.api.clone(), self.state.clone());
@@ -191,45 +191,45 @@ impl NodeSetup {
         if is_active && !self.has_address {
             self.report_address().await?;
         }
-        if self.inactive_polls == LEFT_AFTER {
+        if self.inactive_polls == INACTIVE_POLLS_TO_LEAVE {
             self.leave().await.inspect_err(|_| self.inactive_polls = 0)?;
         }
-        let own = if is_active { self.peers.heddle.cluster_member().await? } else { None };
-        let serves = is_manager && own.is_some();
-        if !serves {
+        let member = if is_active { self.apis.client.cluster_member().await? } else { None };
+        let serves_enrolment = is_manager && member.is_some();
+        if !serves_enrolment {
             self.server = JoinSet::new();
         }
         if is_active {
-            let joined = if own.is_some() { Ok(()) } else { self.join().await };
+            let joined = if member.is_some() { Ok(()) } else { self.join().await };
             self.record_enrolment(joined.as_ref().err());
             joined?;
         }
-        let served = if serves { self.start_server().await } else { Ok(()) };
-        if own.as_ref().is_some_and(|own| own.role == ClusterRole::Manager) {
-            self.follow_nodes(is_manager).await?;
+        let served = if serves_enrolment { self.start_server().await } else { Ok(()) };
+        if member.as_ref().is_some_and(|member| member.role == ClusterRole::Manager) {
+            self.sync_members(is_manager).await?;
         }
-        served.map(|()| own.is_some())
+        served.map(|()| member.is_some())
     }
 
     /// Tells the daemon the node's advertised address, if that is not one of this host.
     async fn report_address(&mut self) -> Result<(), SetupError> {
-        let info: Info = self.peers.engine.fetch("/info").await?;
+        let info: Info = self.apis.engine.fetch("/info").await?;
         let is_foreign = |address: &IpAddr| {
             let bound = UdpSocket::bind((*address, 0));
             bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
         };
         let address = info.swarm.node_addr.parse().ok().filter(is_foreign);
-        swarm_api::set_address(&self.peers.heddle, address).await?;
+        swarm_api::set_address(&self.apis.client, address).await?;
         self.has_address = true;
         Ok(())
     }
 
     async fn leave(&self) -> Result<(), SetupError> {
         // The engine is inactive before it has removed its tasks. A network that is in use would stay.
-        let _ = timeout(CLEANUP_TIMEOUT, tasks::wait_for_none(&self.peers.engine)).await;
-        membership::leave(&self.peers.heddle).await?;
+        let _ = timeout(CLEANUP_TIMEOUT, tasks::wait_for_none(&self.apis.engine)).await;
+        membership::leave(&self.apis.client).await?;
         self.record_enrolment(None);
-        Ok(swarm_api::set_address(&self.peers.heddle, None).await?)
+        Ok(swarm_api::set_address(&self.apis.client, None).await?)
     }
 
     /// Stores why this node is not in the cluster, for the plug-in, which then refuses tasks.
@@ -247,10 +247,10 @@ impl NodeSetup {
     }
 
     /// Applies every change that it can, and returns the first error.
-    async fn follow_nodes(&mut self, is_manager: bool) -> Result<(), SetupError> {
-        let lost_polls = mem::take(&mut self.lost_polls);
-        let Peers { engine, heddle } = &*self.peers;
-        let status = swarm_api::status(heddle).await?;
+    async fn sync_members(&mut self, is_manager: bool) -> Result<(), SetupError> {
+        let quorum_lost_polls = mem::take(&mut self.quorum_lost_polls);
+        let LocalApis { engine, client } = &*self.apis;
+        let status = swarm_api::status(client).await?;
         if status.revision.is_none() {
             return Ok(());
         }
@@ -265,11 +265,11 @@ impl NodeSetup {
             let read = timeout(NODES_TIMEOUT, read).await;
             let (swarm, nodes) = read.unwrap_or(Err(EngineError::Timeout(NODES_TIMEOUT)))?;
             if membership::needs_recovery(&status.members, &swarm, &nodes) {
-                if lost_polls + 1 < RECOVER_AFTER {
-                    self.lost_polls = lost_polls + 1;
+                if quorum_lost_polls + 1 < POLLS_BEFORE_RECOVERY {
+                    self.quorum_lost_polls = quorum_lost_polls + 1;
                     return Ok(());
                 }
-                match swarm_api::recover(heddle).await {
+                match swarm_api::recover(client).await {
                     Ok(()) => {
                         tracing::warn!(
                             "recovered the cluster: the swarm has dropped its lost managers"
@@ -295,13 +295,13 @@ impl NodeSetup {
         if let Action::Promote(member, address) = action {
             self.confirm(member, *address).await?;
         }
-        Ok(action.apply(&self.peers.heddle).await?)
+        Ok(action.apply(&self.apis.client).await?)
     }
 
     /// Checks that a member is the swarm manager at an address. It was bound to that node by what it
     /// reports of itself. With autolock, no manager can use its certificate for this.
     async fn confirm(&self, member: &Member, address: IpAddr) -> Result<(), SetupError> {
-        let info: Info = self.peers.engine.fetch("/info").await?;
+        let info: Info = self.apis.engine.fetch("/info").await?;
         let credentials = Credentials::read(&info.docker_root_dir);
         if self.has_autolock || matches!(credentials, Err(EnrolmentError::Locked)) {
             return Ok(());
@@ -315,62 +315,68 @@ impl NodeSetup {
     }
 
     async fn join(&self) -> Result<(), SetupError> {
-        let Info { swarm, docker_root_dir } = &self.peers.engine.fetch("/info").await?;
-        let heddle = &self.peers.heddle;
+        let Info { swarm, docker_root_dir } = &self.apis.engine.fetch("/info").await?;
+        let client = &self.apis.client;
         let mut errors = Vec::new();
-        let others = swarm.remote_managers.iter().flatten().filter(|one| one.id != swarm.node);
+        let others =
+            swarm.remote_managers.iter().flatten().filter(|manager| manager.id != swarm.node);
         for address in others.filter_map(Manager::address) {
             match Credentials::read(docker_root_dir)?.request(address, &swarm.node).await {
                 Ok(Invitation { token, manager }) => {
-                    heddle.join_cluster(&token, manager).await?;
+                    client.join_cluster(&token, manager).await?;
                     tracing::info!(%manager, "joined the cluster of the swarm");
                     return Ok(());
                 }
                 Err(error) => errors.push(format!("{address}: {error}")),
             }
         }
-        if swarm.state() != NodeState::Manager || self.founder(&swarm.node).await? != swarm.node {
+        if swarm.state() != NodeState::Manager
+            || self.cluster_creator(&swarm.node).await? != swarm.node
+        {
             return Err(SetupError::NoInvitation(errors.join("; ")));
         }
-        heddle.create_cluster().await?;
+        client.create_cluster().await?;
         tracing::info!("created the cluster of the swarm");
         Ok(())
     }
 
-    /// The node that creates the cluster. That is `own` unless another one was first.
-    async fn founder(&self, own: &str) -> Result<String, SetupError> {
-        let engine = &self.peers.engine;
+    /// The node that creates the cluster: `this_node`, unless another one was first.
+    async fn cluster_creator(&self, this_node: &str) -> Result<String, SetupError> {
+        let engine = &self.apis.engine;
         let configs: Vec<SwarmConfig> =
-            engine.list("/configs", &json!({ "label": [FOUNDER] })).await?;
-        if let Some(founder) = configs.into_iter().find_map(|own| own.spec.labels?.remove(FOUNDER))
+            engine.list("/configs", &json!({ "label": [CREATOR_CONFIG] })).await?;
+        if let Some(cluster_creator) =
+            configs.into_iter().find_map(|config| config.spec.labels?.remove(CREATOR_CONFIG))
         {
-            return Ok(founder);
+            return Ok(cluster_creator);
         }
         // A config cannot be empty. The data is a newline.
-        let config = json!({ "Name": FOUNDER, "Labels": { FOUNDER: own }, "Data": "Cg==" });
+        let config = json!({ "Name": CREATOR_CONFIG, "Labels": { CREATOR_CONFIG: this_node }, "Data": "Cg==" });
         engine.post_json("/configs/create", &config).await?;
-        Ok(own.to_owned())
+        Ok(this_node.to_owned())
     }
 
     async fn start_server(&mut self) -> Result<(), SetupError> {
         if !self.server.is_empty() {
             return Ok(());
         }
-        let info: Info = self.peers.engine.fetch("/info").await?;
+        let info: Info = self.apis.engine.fetch("/info").await?;
         // Also for a cluster that was created by hand, so that no manager creates a second one.
-        self.founder(&info.swarm.node).await?;
+        self.cluster_creator(&info.swarm.node).await?;
         let credentials = Credentials::read(&info.docker_root_dir);
         self.has_autolock = matches!(credentials, Err(EnrolmentError::Locked));
         credentials?;
-        let status = swarm_api::status(&self.peers.heddle).await?;
-        let Some(own) = status.own().and_then(|own| own.fingerprint) else { return Ok(()) };
+        let status = swarm_api::status(&self.apis.client).await?;
+        let Some(fingerprint) = status.own().and_then(|fingerprint| fingerprint.fingerprint) else {
+            return Ok(());
+        };
         let addresses: [SocketAddr; 2] = [
             (Ipv6Addr::UNSPECIFIED, enrolment::PORT).into(),
             (Ipv4Addr::UNSPECIFIED, enrolment::PORT).into(),
         ];
         let listener = TcpListener::bind(&addresses[..]).await.map_err(SetupError::Listen)?;
-        let (peers, root) = (Rc::clone(&self.peers), info.docker_root_dir);
-        self.server.spawn_local(peers.serve(listener, root.into(), own));
+        let (apis, root) = (Rc::clone(&self.apis), info.docker_root_dir);
+        self.server.spawn_local(apis.serve(listener, root.into(), fingerprint));
         tracing::debug!("inviting swarm nodes to the cluster");
         Ok(())
     }
@@ -381,22 +387,37 @@ async fn find_plugin(engine: &Engine) -> Result<Option<PluginState>, EngineError
     Ok(plugins.into_iter().find(|plugin| plugin.name == PLUGIN))
 }
 
-impl Peers {
-    async fn serve(self: Rc<Self>, listener: TcpListener, docker_root: Rc<Path>, own: Fingerprint) {
+impl LocalApis {
+    async fn serve(
+        self: Rc<Self>,
+        listener: TcpListener,
+        docker_root: Rc<Path>,
+        fingerprint: Fingerprint,
+    ) {
         let mut clients = JoinSet::new();
         loop {
             sleep(ACCEPT_INTERVAL).await;
             let Ok((stream, _)) = listener.accept().await else { continue };
             while clients.try_join_next().is_some() {}
             if clients.len() < MAX_CLIENTS {
-                clients.spawn_local(Rc::clone(&self).respond(stream, Rc::clone(&docker_root), own));
+                clients.spawn_local(Rc::clone(&self).respond(
+                    stream,
+                    Rc::clone(&docker_root),
+                    fingerprint,
+                ));
             }
         }
     }
 
-    async fn respond(self: Rc<Self>, stream: TcpStream, docker_root: Rc<Path>, own: Fingerprint) {
+    async fn respond(
+        self: Rc<Self>,
+        stream: TcpStream,
+        docker_root: Rc<Path>,
+        fingerprint: Fingerprint,
+    ) {
         let invite = async |node: &str| self.invite(node).await.map_err(|error| error.to_string());
-        let served = async { Credentials::read(&docker_root)?.respond(stream, own, invite).await };
+        let served =
+            async { Credentials::read(&docker_root)?.respond(stream, fingerprint, invite).await };
         if let Err(error) = served.await {
             tracing::debug!(%error, "an enrolment failed");
         }
@@ -405,11 +426,11 @@ impl Peers {
     /// A certificate outlives its node's removal, so the swarm is asked for the node and its role.
     async fn invite(&self, id: &str) -> Result<Invitation, SetupError> {
         let node: Node = self.engine.fetch(&format!("/nodes/{id}")).await?;
-        let own = self.heddle.cluster_member().await?;
+        let member = self.client.cluster_member().await?;
         // The engine also finds a node by its host name.
-        let own = own.filter(|_| node.id == id);
-        let own = own.ok_or_else(|| SetupError::UnknownNode(id.to_owned()))?;
-        let token = self.heddle.join_token(node.spec.role).await?;
-        Ok(Invitation { token, manager: own.address })
+        let member = member.filter(|_| node.id == id);
+        let member = member.ok_or_else(|| SetupError::UnknownNode(id.to_owned()))?;
+        let token = self.client.join_token(node.spec.role).await?;
+        Ok(Invitation { token, manager: member.address })
     }
 }

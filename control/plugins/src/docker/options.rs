@@ -15,7 +15,6 @@ use super::message::{CreateNetwork, Subnet};
 use super::state::Entry;
 use crate::network::set_gateways;
 
-/// An invalid option of a network or container.
 #[derive(Debug, PartialEq, Error)]
 pub(super) enum OptionError {
     #[error("heddle has no option `{0}`; valid options: {all}", all = OPTIONS.map(|(key, _)| key).join(", "))]
@@ -125,8 +124,9 @@ pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
         if let Some(address) = reserved.remove(name) {
             reserved.insert(router, address);
             // `--gateway` is then heddle's own address, also with a parent.
-            let own = gateways.iter().filter(|own| own.is_ipv4() == address.is_ipv4());
-            body.insert(key.to_owned(), json!(own.collect::<Vec<_>>()));
+            let of_family =
+                gateways.iter().filter(|gateway| gateway.is_ipv4() == address.is_ipv4());
+            body.insert(key.to_owned(), json!(of_family.collect::<Vec<_>>()));
         }
     }
     if !reserved.is_empty() {
@@ -161,12 +161,15 @@ pub(super) fn default_gateways(request: &CreateNetwork) -> impl Iterator<Item = 
 /// The `--opt` options that describe the network, and not how this engine attaches containers.
 pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
     let is_local = |key: &str| [PORT, HOST_ADDRESS, DEVICE_PREFIX].contains(&key);
-    given(request).filter(move |(key, _)| !is_local(key) && !IP_VERSIONS.contains(&key.as_str()))
+    generic_options(request)
+        .filter(move |(key, _)| !is_local(key) && !IP_VERSIONS.contains(&key.as_str()))
 }
 
 /// The record of a Docker network on heddle's `network`, with the remaining options.
 pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry, OptionError> {
-    let option = |key: &str| given(request).find(|(own, _)| *own == key).map(|(_, own)| text(own));
+    let option = |key: &str| {
+        generic_options(request).find(|(name, _)| *name == key).map(|(_, value)| text(value))
+    };
     for (key, is_v4) in IP_VERSIONS.into_iter().zip([true, false]) {
         let has_subnet = subnets(request).any(|subnet| subnet.pool.addr().is_ipv4() == is_v4);
         if let Some(value) = option(key)
@@ -181,28 +184,29 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
     };
     let device_prefix = option(DEVICE_PREFIX).map(Cow::into_owned);
     if let Some(prefix) =
-        device_prefix.as_ref().filter(|own| !config::is_device(&format!("{own}0")))
+        device_prefix.as_ref().filter(|prefix| !config::is_device(&format!("{prefix}0")))
     {
         return Err(OptionError::invalid(DEVICE_PREFIX, "the start of a device name", prefix));
     }
     let host_address = option(HOST_ADDRESS).map(parse).transpose()?;
     Ok(Entry {
         name: network.name.clone(),
-        is_made: false,
+        is_owned: false,
         has_veths: has_veths(request, network.has_offload())?,
         // To Docker, 0.0.0.0 here is the default: all addresses of both versions.
-        host_address: host_address.filter(|own| !(own.is_ipv4() && own.is_unspecified())),
+        host_address: host_address
+            .filter(|address| !(address.is_ipv4() && address.is_unspecified())),
         device_prefix: device_prefix.filter(|prefix| !prefix.is_empty()),
     })
 }
 
-fn given(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
+fn generic_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
     request.options.get(GENERIC).and_then(Value::as_object).into_iter().flatten()
 }
 
 /// Whether containers are to have veths on it. `default` applies without the option.
 pub(super) fn has_veths(request: &CreateNetwork, default: bool) -> Result<bool, OptionError> {
-    let port = given(request).find(|(option, _)| *option == PORT);
+    let port = generic_options(request).find(|(option, _)| *option == PORT);
     match port.map(|(_, port)| port.as_str()) {
         None => Ok(default),
         Some(Some("tap")) => Ok(false),
@@ -211,7 +215,6 @@ pub(super) fn has_veths(request: &CreateNetwork, default: bool) -> Result<bool, 
     }
 }
 
-/// Whether `--internal` was given.
 pub(super) fn is_internal(request: &CreateNetwork) -> bool {
     request.options.get(INTERNAL) == Some(&Value::Bool(true))
 }
@@ -231,10 +234,10 @@ pub(super) fn read_all<'o>(
         let Some((key, text)) = translate(option, text)? else { continue };
         let mut value = read(key, text)?;
         // Docker has one option for each IP version.
-        if let (Some((_, Value::Array(other))), Value::Array(own)) =
+        if let (Some((_, Value::Array(other))), Value::Array(addresses)) =
             (found.get_mut("snat").filter(|_| key == "snat"), &mut value)
         {
-            other.append(own);
+            other.append(addresses);
             continue;
         }
         if let Some((other, before)) = found.insert(key, (option, value.clone()))
@@ -255,7 +258,7 @@ pub(super) fn read_all<'o>(
 /// Reads `parent=eth0.10` as VLAN 10 of eth0, unless a device has that name or other keys say otherwise.
 fn split_vlan(keys: &mut Keys, has_device: impl Fn(&str) -> bool) {
     let may_split =
-        !keys.contains_key("vlan") && keys.get("driver").is_none_or(|own| own == "vlan");
+        !keys.contains_key("vlan") && keys.get("driver").is_none_or(|driver| driver == "vlan");
     let parent = keys.get("parent").and_then(Value::as_str).filter(|_| may_split);
     let split = parent.and_then(|parent| {
         let (device, vlan) = parent.rsplit_once('.')?;
@@ -276,8 +279,8 @@ fn text(value: &Value) -> Cow<'_, str> {
 
 /// A container's cluster-wide DNS aliases. Docker does not pass on the names that it knows.
 pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
-    let mut given = others.iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX));
-    if let Some((key, _)) = given.find(|(key, _)| *key != ALIASES) {
+    let mut generic_options = others.iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX));
+    if let Some((key, _)) = generic_options.find(|(key, _)| *key != ALIASES) {
         return Err(OptionError::UnknownForContainer(key.clone()));
     }
     let names = others.get(ALIASES).and_then(Value::as_str);
@@ -294,15 +297,15 @@ fn read(key: &str, text: &str) -> Result<Value, OptionError> {
     let Some((_, kind)) = OPTIONS.iter().find(|(known, _)| *known == key) else {
         return Err(OptionError::Unknown(key.to_owned()));
     };
-    let wrong = |expected| OptionError::invalid(key, expected, text);
+    let invalid = |expected| OptionError::invalid(key, expected, text);
     match kind {
         Kind::Text => Ok(text.into()),
-        Kind::Number => text.parse::<u32>().map(Value::from).map_err(|_| wrong("a number")),
+        Kind::Number => text.parse::<u32>().map(Value::from).map_err(|_| invalid("a number")),
         Kind::Flag => flag(key, text).map(Value::from),
         Kind::List => Ok(text.split(',').map(str::trim).collect()),
         Kind::Table => {
             let pairs = text.split(',').map(|pair| pair.trim().split_once('='));
-            pairs.collect::<Option<_>>().ok_or_else(|| wrong("a list of NAME=ADDRESS"))
+            pairs.collect::<Option<_>>().ok_or_else(|| invalid("a list of NAME=ADDRESS"))
         }
     }
 }
@@ -311,7 +314,7 @@ fn read(key: &str, text: &str) -> Result<Value, OptionError> {
 mod tests {
     use super::*;
 
-    fn asked(options: &Value) -> Result<Value, String> {
+    fn network_keys(options: &Value) -> Result<Value, String> {
         let request = json!({
             "NetworkID": "c0ffee0123456789",
             "Options": { GENERIC: options, "com.docker.network.enable_ipv6": true, INTERNAL: true },
@@ -329,8 +332,9 @@ mod tests {
 
     #[test]
     fn options_become_network_keys() {
-        let body =
-            asked(&json!({ MTU: "1400", "encrypted": "", "driver": "overlay", "vni": "67" }));
+        let body = network_keys(
+            &json!({ MTU: "1400", "encrypted": "", "driver": "overlay", "vni": "67" }),
+        );
         let expected = json!({
             "name": "docker-c0ffee012345",
             "driver": "overlay",
@@ -348,7 +352,8 @@ mod tests {
 
     #[test]
     fn gateways_are_reserved_with_a_parent() {
-        let body = asked(&json!({ "driver": "vlan", "parent": "eth1", "vlan": "10" })).unwrap();
+        let body =
+            network_keys(&json!({ "driver": "vlan", "parent": "eth1", "vlan": "10" })).unwrap();
         assert_eq!((&body["gateway"], &body["gateway6"]), (&Value::Null, &Value::Null));
         let reserved =
             json!({ "printer": "10.66.0.9", "router": "10.66.0.254", "router6": "fd00:66::1" });
@@ -359,7 +364,7 @@ mod tests {
     fn dockers_own_options_are_translated_or_refused() {
         let docker = |option: &str| format!("com.docker.network.{option}");
         let vnis = docker("driver.overlay.vxlanid_list");
-        let body = asked(&json!({ &vnis: "67", "vni": "67", MTU: "0" })).unwrap();
+        let body = network_keys(&json!({ &vnis: "67", "vni": "67", MTU: "0" })).unwrap();
         assert_eq!(json!([body["driver"], body["vni"], body["mtu"]]), json!(["overlay", 67, null]));
         let routed = json!({
             docker("bridge.enable_ip_masquerade"): "False",
@@ -367,60 +372,60 @@ mod tests {
             docker("host_ipv4"): "192.0.2.7",
             docker("host_ipv6"): "2001:db8::7",
         });
-        let body = asked(&routed).unwrap();
+        let body = network_keys(&routed).unwrap();
         let keys = json!([body["masquerade"], body["gateway_mode6"], body["snat"]]);
         assert_eq!(keys, json!([false, "routed", ["192.0.2.7", "2001:db8::7"]]));
-        assert_eq!(asked(&json!({ "macvlan_mode": "private" })).unwrap()["isolated"], true);
-        for (options, why) in [
+        assert_eq!(network_keys(&json!({ "macvlan_mode": "private" })).unwrap()["isolated"], true);
+        for (options, reason) in [
             (json!({ &vnis: "67", "vni": "68" }), "contradict"),
             (json!({ &vnis: "67,68" }), "one VNI"),
             (json!({ docker("bridge.trusted_host_interfaces"): "eth0" }), "gateway mode"),
             (json!({ docker("bridge.enable_icc"): "no" }), "true or false"),
             (json!({ "ipvlan_mode": "l3" }), "`ipvlan_mode=l3`"),
         ] {
-            let error = asked(&options).unwrap_err();
-            assert!(error.contains(why), "{error}");
+            let error = network_keys(&options).unwrap_err();
+            assert!(error.contains(reason), "{error}");
         }
     }
 
     #[test]
-    fn the_option_mtu_overrides_dockers() {
-        assert_eq!(asked(&json!({ MTU: "1400", "mtu": "1300" })).unwrap()["mtu"], 1300);
+    fn mtu_option_overrides_docker_mtu_option() {
+        assert_eq!(network_keys(&json!({ MTU: "1400", "mtu": "1300" })).unwrap()["mtu"], 1300);
     }
 
     #[test]
-    fn a_dotted_parent_is_a_vlan_unless_it_is_a_device() {
-        for (given, exists, expected) in [
+    fn dotted_parent_is_a_vlan_unless_the_device_exists() {
+        for (input, exists, expected) in [
             (json!({ "parent": "eth0.10" }), false, json!({ "parent": "eth0", "vlan": 10 })),
             (json!({ "parent": "eth0.10" }), true, Value::Null),
             (json!({ "parent": "eth0.10", "vlan": 20 }), false, Value::Null),
             (json!({ "parent": "eth0.10", "driver": "bridge" }), false, Value::Null),
             (json!({ "parent": "eth0.lan" }), false, Value::Null),
         ] {
-            let mut keys = given.as_object().unwrap().clone();
+            let mut keys = input.as_object().unwrap().clone();
             split_vlan(&mut keys, |_| exists);
-            assert_eq!(json!(keys), if expected.is_null() { given } else { expected });
+            assert_eq!(json!(keys), if expected.is_null() { input } else { expected });
         }
     }
 
     #[test]
     fn errors_name_the_option() {
-        let error = asked(&json!({ "colour": "red" })).unwrap_err();
+        let error = network_keys(&json!({ "colour": "red" })).unwrap_err();
         assert!(error.contains("`colour`") && error.contains("encrypted"), "{error}");
-        let error = asked(&json!({ "vni": "many" })).unwrap_err();
+        let error = network_keys(&json!({ "vni": "many" })).unwrap_err();
         assert!(error.contains("`vni` must be a number, not `many`"), "{error}");
     }
 
     #[test]
     fn aliases_are_the_only_container_option() {
-        let said = |key: &str| {
+        let container_options = |key: &str| {
             BTreeMap::from([
                 (key.to_owned(), json!("db, sql")),
                 (format!("{DOCKER_PREFIX}x"), json!([])),
             ])
         };
-        assert_eq!(aliases(&said("aliases")), Ok(vec!["db", "sql"]));
-        assert_eq!(aliases(&said("com.docker.network.endpoint.sysctls")), Ok(vec![]));
-        assert!(aliases(&said("alias")).unwrap_err().to_string().contains("`alias`"));
+        assert_eq!(aliases(&container_options("aliases")), Ok(vec!["db", "sql"]));
+        assert_eq!(aliases(&container_options("com.docker.network.endpoint.sysctls")), Ok(vec![]));
+        assert!(aliases(&container_options("alias")).unwrap_err().to_string().contains("`alias`"));
     }
 }

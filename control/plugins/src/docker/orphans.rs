@@ -13,16 +13,16 @@ use super::state::Entry;
 impl Driver {
     /// Schedules a clean-up, because the engine has exited or restarted.
     pub(super) fn engine_changed(&self) {
-        self.engine_is_new.set(true);
+        self.needs_orphan_cleanup.set(true);
         self.cleanup_needed.notify_one();
     }
 
     /// Removes the previous engine's orphans, once for each engine.
     pub(super) async fn clean_up_once(&self) -> Result<()> {
         // Other requests wait here, so that their objects are not mistaken for orphans.
-        let _guard = self.cleaning.lock().await;
-        if self.engine_is_new.take() {
-            self.remove_orphans().await.inspect_err(|_| self.engine_is_new.set(true))?;
+        let _guard = self.cleanup_lock.lock().await;
+        if self.needs_orphan_cleanup.take() {
+            self.remove_orphans().await.inspect_err(|_| self.needs_orphan_cleanup.set(true))?;
         }
         Ok(())
     }
@@ -78,13 +78,13 @@ impl Driver {
 
     /// Whether a previous engine created the network, so that it may be an orphan.
     pub(super) fn is_from_previous_engine(&self, network: &str) -> bool {
-        !self.created.borrow().contains(network)
+        !self.created_networks.borrow().contains(network)
     }
 
     /// Finds the network for an ID that Docker has not announced since it was killed: the one in
     /// which these addresses are reserved.
     pub(super) fn recover_network(&self, id: &str, addresses: &[IpNet]) -> Result<Option<Entry>> {
-        let is_requested = |address: &IpAddr| addresses.iter().any(|own| own.addr() == *address);
+        let is_requested = |address: &IpAddr| addresses.iter().any(|net| net.addr() == *address);
         let reservations = self.pools.reservations.borrow();
         let mut matches = reservations.keys().filter(|(_, address)| is_requested(address));
         let (Some((name, _)), None) = (matches.next(), matches.next()) else { return Ok(None) };

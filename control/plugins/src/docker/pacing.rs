@@ -11,11 +11,10 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 const MIN_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The durations of recent polls.
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
     last: Duration,
-    /// Those of the last two polls; zero for one that failed.
+    /// The durations of the last two polls; zero for one that failed.
     successes: [Duration; 2],
 }
 

@@ -7,7 +7,6 @@ use ipnet::IpNet;
 use serde::Serialize;
 use serde_json::Value;
 
-/// An empty JSON object.
 #[derive(Debug, Serialize)]
 pub(super) struct Empty {}
 

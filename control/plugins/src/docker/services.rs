@@ -25,7 +25,7 @@ use super::tasks;
 use crate::Error;
 
 /// The name under which errors are logged that concern no single service.
-const ALL: &str = "the swarm's services";
+const ALL_SERVICES: &str = "the swarm's services";
 /// The interval at which unchanged services are submitted again: a user may have changed one.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
 /// The cluster follows a promotion in the swarm within this time.
@@ -34,7 +34,6 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Why services are not in sync, by name.
 pub(super) type Failures = BTreeMap<String, String>;
 
-/// Why a service is not in sync.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SyncError {
     #[error(transparent)]
@@ -57,11 +56,11 @@ pub(super) enum SyncError {
 /// Synchronizes heddle's services with the services of a swarm.
 pub struct Watcher {
     engine: Engine,
-    heddle: AsyncClient,
-    own: HostServices,
+    client: AsyncClient,
+    host_services: HostServices,
     submitted: Option<Submission>,
-    /// Since when the node is a manager of the swarm only.
-    unpromoted: Option<Instant>,
+    /// Since when the node has been a swarm manager but a cluster worker.
+    unpromoted_since: Option<Instant>,
     /// The errors that have been logged.
     reported: Failures,
 }
@@ -73,10 +72,9 @@ struct Submission {
     time: Instant,
 }
 
-/// The result of a poll.
 struct Snapshot {
     state: NodeState,
-    /// That of the cluster's services before the poll; `None` if services belong to hosts.
+    /// The revision of the cluster's services before the poll; `None` if services belong to hosts.
     revision: Option<u64>,
     /// The swarm's ID, which is empty unless the node is a manager.
     swarm: String,
@@ -90,49 +88,49 @@ impl Watcher {
     /// Creates a watcher for the Docker socket `engine` and the daemon at `api`, and loads the
     /// state file from the directory `state`.
     pub fn open(engine: &Path, api: &Path, state: &Path) -> Result<Self, Error> {
-        let (engine, heddle) = (Engine::at(engine), AsyncClient::at(api));
-        let own = HostServices::open(api, state)?;
+        let (engine, client) = (Engine::at(engine), AsyncClient::at(api));
+        let host_services = HostServices::open(api, state)?;
         Ok(Self {
             engine,
-            heddle,
-            own,
+            client,
+            host_services,
             submitted: None,
-            unpromoted: None,
+            unpromoted_since: None,
             reported: Failures::new(),
         })
     }
 
     /// Follows Docker until the future is dropped.
     pub async fn watch(self) {
-        let tasks = tasks::announce(self.engine.clone(), self.heddle.clone());
-        tokio::join!(self.follow_services(), tasks);
+        let tasks = tasks::announce(self.engine.clone(), self.client.clone());
+        tokio::join!(self.sync_services(), tasks);
     }
 
-    async fn follow_services(mut self) {
+    async fn sync_services(mut self) {
         let mut pacing = Pacing::default();
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             let polled = timeout(pacing.timeout(), self.poll()).await;
             let polled = polled.unwrap_or(Err(SyncError::Timeout));
-            pacing.record(begun.elapsed(), polled.is_ok());
-            let done = match polled {
+            pacing.record(started.elapsed(), polled.is_ok());
+            let result = match polled {
                 Ok(snapshot) => self.reconcile(snapshot).await,
                 // Docker may be installed or started later.
                 Err(SyncError::Engine(EngineError::Unreachable { .. }))
-                    if self.own.is_empty() && self.submitted.is_none() =>
+                    if self.host_services.is_empty() && self.submitted.is_none() =>
                 {
                     Ok(Failures::new())
                 }
                 Err(error) => Err(error),
             };
-            self.report(done);
+            self.report(result);
             tokio::time::sleep(pacing.pause()).await;
         }
     }
 
     async fn poll(&self) -> Result<Snapshot, SyncError> {
         let state = self.engine.node_state().await?;
-        let status = swarm_api::status(&self.heddle).await?;
+        let status = swarm_api::status(&self.client).await?;
         // The engine of any other node would log an error for every request.
         let (swarm, desired) = match state {
             NodeState::Manager => {
@@ -140,8 +138,9 @@ impl Watcher {
             }
             _ => Default::default(),
         };
-        let own = status.own().filter(|own| own.node_in(&swarm).is_some());
-        let is_unpromoted = own.is_some_and(|own| own.role == ClusterRole::Worker);
+        let this_host = status.own().filter(|this_host| this_host.node_in(&swarm).is_some());
+        let is_unpromoted =
+            this_host.is_some_and(|this_host| this_host.role == ClusterRole::Worker);
         Ok(Snapshot { state, revision: status.revision, swarm, desired, is_unpromoted })
     }
 
@@ -152,16 +151,16 @@ impl Watcher {
         }
         let networks: Vec<Network> =
             self.engine.list("/networks", &json!({ "scope": ["swarm"] })).await?;
-        let own: BTreeSet<_> = networks
+        let heddle_networks: BTreeSet<_> = networks
             .iter()
-            .filter(|one| labels::heddle_name(one).is_some())
-            .map(|one| &one.id)
+            .filter(|network| labels::heddle_name(network).is_some())
+            .map(|network| &network.id)
             .collect();
-        let is_own = |service: &&Service| {
+        let uses_heddle = |service: &&Service| {
             let mut targets = service.spec.task_template.networks.iter().flatten();
-            targets.any(|target| target.id.as_ref().is_some_and(|id| own.contains(id)))
+            targets.any(|target| target.id.as_ref().is_some_and(|id| heddle_networks.contains(id)))
         };
-        let ids: Vec<_> = services.iter().filter(is_own).map(|service| &service.id).collect();
+        let ids: Vec<_> = services.iter().filter(uses_heddle).map(|service| &service.id).collect();
         let tasks = match ids.is_empty() {
             true => Vec::new(),
             false => self.engine.list("/tasks", &json!({ "service": ids })).await?,
@@ -171,9 +170,9 @@ impl Watcher {
 
     async fn reconcile(&mut self, snapshot: Snapshot) -> Result<Failures, SyncError> {
         let (mut services, mut failures) = (Services::new(), Failures::new());
-        self.unpromoted =
-            self.unpromoted.or(Some(Instant::now())).filter(|_| snapshot.is_unpromoted);
-        match self.unpromoted {
+        self.unpromoted_since =
+            self.unpromoted_since.or(Some(Instant::now())).filter(|_| snapshot.is_unpromoted);
+        match self.unpromoted_since {
             Some(since) if since.elapsed() > PROMOTION_TIMEOUT => {
                 return Err(SyncError::NotPromoted);
             }
@@ -188,19 +187,21 @@ impl Watcher {
         }
         match (snapshot.state, snapshot.revision) {
             (NodeState::Manager, Some(revision)) => {
-                failures.extend(self.own.release(|name| !services.contains_key(name)).await);
-                failures.extend(self.submit((&snapshot.swarm, revision), services).await?);
+                failures
+                    .extend(self.host_services.release(|name| !services.contains_key(name)).await);
+                failures.extend(self.submit(&snapshot.swarm, revision, services).await?);
             }
             // Another manager makes the cluster take over what a demoted one still owns.
             (NodeState::Unknown, _) | (NodeState::Worker, Some(_)) => {}
-            _ => failures.extend(self.own.reconcile(&services).await),
+            _ => failures.extend(self.host_services.reconcile(&services).await),
         }
         Ok(failures)
     }
 
     async fn submit(
         &mut self,
-        (swarm, revision): (&str, u64),
+        swarm: &str,
+        revision: u64,
         services: Services,
     ) -> Result<Failures, SyncError> {
         let is_recent = |last: &&Submission| last.time.elapsed() < RESUBMIT_INTERVAL;
@@ -210,10 +211,10 @@ impl Watcher {
             return Ok(last.failures.clone());
         }
         self.submitted = None;
-        let done = swarm_api::submit_services(&self.heddle, (swarm, revision), &services).await?;
-        let (failures, time) = (done.errors, Instant::now());
+        let result = swarm_api::submit_services(&self.client, swarm, revision, &services).await?;
+        let (failures, time) = (result.errors, Instant::now());
         self.submitted =
-            done.complete.then(|| Submission { services, failures: failures.clone(), time });
+            result.complete.then(|| Submission { services, failures: failures.clone(), time });
         Ok(failures)
     }
 
@@ -221,7 +222,7 @@ impl Watcher {
     fn report(&mut self, result: Result<Failures, SyncError>) {
         let failures = result.unwrap_or_else(|error| {
             let mut failures = self.reported.clone();
-            failures.insert(ALL.to_owned(), error.to_string());
+            failures.insert(ALL_SERVICES.to_owned(), error.to_string());
             failures
         });
         for (name, error) in &failures {

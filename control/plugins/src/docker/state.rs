@@ -13,20 +13,20 @@ use serde::{Deserialize, Serialize};
 use super::error::WriteError;
 use crate::Error;
 
-/// A Docker network.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Entry {
     /// The name of heddle's network.
     pub(super) name: String,
-    /// Whether it was created for Docker, and is deleted with the Docker network.
-    pub(super) is_made: bool,
+    /// Whether the network was created for Docker, and is deleted with the Docker network.
+    #[serde(rename = "is_made")]
+    pub(super) is_owned: bool,
     /// Whether containers get veth pairs instead of TAP devices.
     #[serde(default)]
     pub(super) has_veths: bool,
     /// The host address of published ports that name none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) host_address: Option<IpAddr>,
-    /// What replaces `eth` in the names of containers' devices.
+    /// The prefix that replaces `eth` in the names of containers' devices.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) device_prefix: Option<String>,
 }
@@ -38,12 +38,12 @@ pub(super) struct StateFile {
     networks: RefCell<BTreeMap<String, Entry>>,
 }
 
-const NAME: &str = "docker.json";
+const FILE_NAME: &str = "docker.json";
 
 impl StateFile {
     /// Loads the file from the directory `state`.
     pub(super) fn open(state: &Path) -> Result<Self, Error> {
-        let path = state.join(NAME);
+        let path = state.join(FILE_NAME);
         let failed = |error: &dyn std::fmt::Display| Error::State {
             path: path.clone(),
             reason: error.to_string(),
@@ -78,24 +78,24 @@ impl StateFile {
     }
 
     /// The Docker networks that share this existing network.
-    pub(super) fn sharers(&self, name: &str) -> Vec<String> {
+    pub(super) fn shared_by(&self, name: &str) -> Vec<String> {
         let networks = self.networks.borrow();
-        let shared = networks.iter().filter(|(_, entry)| entry.name == name && !entry.is_made);
+        let shared = networks.iter().filter(|(_, entry)| entry.name == name && !entry.is_owned);
         shared.map(|(id, _)| id.clone()).collect()
     }
 
     /// The Docker network for which this network was created.
     pub(super) fn owner(&self, name: &str) -> Option<String> {
         let networks = self.networks.borrow();
-        let mut made =
-            networks.iter().filter(|(id, entry)| entry.is_made && **id != pool_key(name));
-        made.find(|(_, entry)| entry.name == name).map(|(id, _)| id.clone())
+        let mut owned =
+            networks.iter().filter(|(id, entry)| entry.is_owned && **id != pool_key(name));
+        owned.find(|(_, entry)| entry.name == name).map(|(id, _)| id.clone())
     }
 
     /// Networks created by the IPAM driver that no Docker network uses.
     pub(super) fn unclaimed(&self) -> Vec<String> {
         let is_unclaimed =
-            |name: &String| self.find(&pool_key(name)).is_some() && self.sharers(name).is_empty();
+            |name: &String| self.find(&pool_key(name)).is_some() && self.shared_by(name).is_empty();
         self.names().into_iter().filter(is_unclaimed).collect()
     }
 
@@ -108,7 +108,7 @@ impl StateFile {
         }
         if *self.networks.borrow() != next {
             let text = serde_json::to_string(&next).map_err(io::Error::from)?;
-            write_private(&self.state, NAME, &text)?;
+            write_private(&self.state, FILE_NAME, &text)?;
             *self.networks.borrow_mut() = next;
         }
         Ok(())
@@ -125,26 +125,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_survive_a_restart() {
+    fn state_file_entries_survive_a_restart() {
         let state = tempfile::tempdir().unwrap();
         let file = StateFile::open(state.path()).unwrap();
         let entry = |name: &str| Entry {
             name: name.to_owned(),
-            is_made: name == "web",
+            is_owned: name == "web",
             ..Entry::default()
         };
         file.write("one", Some(entry("web"))).unwrap();
         file.write("two", Some(entry("db"))).unwrap();
         file.write("one", None).unwrap();
-        let again = StateFile::open(state.path()).unwrap();
-        assert_eq!((again.find("one"), again.find("two")), (None, Some(entry("db"))));
-        again.write("three", Some(entry("web"))).unwrap();
-        assert_eq!((again.owner("web"), again.owner("db")), (Some("three".to_owned()), None));
-        again.write(&pool_key("db"), Some(Entry { is_made: true, ..entry("db") })).unwrap();
-        assert_eq!((again.owner("db"), again.unclaimed()), (None, Vec::new()));
-        again.write("two", None).unwrap();
-        assert_eq!(again.unclaimed(), ["db"]);
-        fs::write(state.path().join(NAME), "{").unwrap();
+        let reopened = StateFile::open(state.path()).unwrap();
+        assert_eq!((reopened.find("one"), reopened.find("two")), (None, Some(entry("db"))));
+        reopened.write("three", Some(entry("web"))).unwrap();
+        assert_eq!((reopened.owner("web"), reopened.owner("db")), (Some("three".to_owned()), None));
+        reopened.write(&pool_key("db"), Some(Entry { is_owned: true, ..entry("db") })).unwrap();
+        assert_eq!((reopened.owner("db"), reopened.unclaimed()), (None, Vec::new()));
+        reopened.write("two", None).unwrap();
+        assert_eq!(reopened.unclaimed(), ["db"]);
+        fs::write(state.path().join(FILE_NAME), "{").unwrap();
         assert!(StateFile::open(state.path()).is_err());
     }
 }

@@ -37,8 +37,8 @@ impl Scope {
 
 /// Key prefixes in the state file: networks allocated on this host, and those to remove once they
 /// are empty.
-const ALLOCATED: &str = "allocated for ";
-const FREED: &str = "freed by ";
+const ALLOCATED_PREFIX: &str = "allocated for ";
+const FREED_PREFIX: &str = "freed by ";
 /// The file in the state directory in which the node set-up keeps why the node is in no cluster.
 pub(super) const ENROLMENT_ERROR_FILE: &str = "enrolment-error";
 /// Half of the engine's timeout for a request.
@@ -61,17 +61,17 @@ impl Driver {
         let name = requested.name.clone();
         wait_for_cluster(async || Ok(self.api().await.cluster_member().await?.is_some())).await?;
         self.remove_freed(|freed| freed == name).await?;
-        let key = format!("{ALLOCATED}{}", request.network);
+        let key = format!("{ALLOCATED_PREFIX}{}", request.network);
         // A repeated request carries the returned options, or reaches the same host.
         let is_repeat = name == object_name(&request.network)
             || shared.contains_key("vni")
             || self.state.find(&key).is_some();
         let network = match self.api().await.network(&name).await? {
-            Some(existing) if is_repeat && is_same(&existing, &requested) => existing,
+            Some(existing) if is_repeat && matches_request(&existing, &requested) => existing,
             Some(_) => return Err(DriverError::NameConflict(name)),
             None => self.api().await.create_network(&requested.keys).await?,
         };
-        let entry = Entry { name, is_made: true, ..Entry::default() };
+        let entry = Entry { name, is_owned: true, ..Entry::default() };
         self.state.write(&key, Some(entry))?;
         if let Some(vni) = network.vni {
             shared.insert("vni".to_owned(), vni.to_string().into());
@@ -82,9 +82,9 @@ impl Driver {
     /// Marks a network allocated on this host for removal. Other hosts may still have containers on
     /// it.
     pub(super) fn free_network(&self, request: &NetworkRequest) -> Result<()> {
-        let key = format!("{ALLOCATED}{}", request.network);
+        let key = format!("{ALLOCATED_PREFIX}{}", request.network);
         if let Some(entry) = self.state.find(&key) {
-            self.state.write(&format!("{FREED}{}", request.network), Some(entry))?;
+            self.state.write(&format!("{FREED_PREFIX}{}", request.network), Some(entry))?;
             self.state.write(&key, None)?;
         }
         Ok(())
@@ -92,17 +92,17 @@ impl Driver {
 
     /// Removes the freed networks whose names match. Tries all, and returns the last error.
     pub(super) async fn remove_freed(&self, matches: impl Fn(&str) -> bool) -> Result<()> {
-        let _removing = self.removing.lock().await;
-        let mut done = Ok(());
-        for (key, Entry { name, .. }) in self.state.with_prefix(FREED) {
+        let _guard = self.removal_lock.lock().await;
+        let mut result = Ok(());
+        for (key, Entry { name, .. }) in self.state.with_prefix(FREED_PREFIX) {
             if matches(&name) {
                 match self.api().await.delete_network(&name).await {
                     Ok(()) => self.state.write(&key, None)?,
-                    Err(error) => done = Err(error.into()),
+                    Err(error) => result = Err(error.into()),
                 }
             }
         }
-        done
+        result
     }
 
     /// Maps a swarm network to heddle's network. A host outside a cluster creates it.
@@ -110,7 +110,7 @@ impl Driver {
         let requested = options::network(request)?;
         let name = requested.name.clone();
         let shared = options::entry(request, &requested)?;
-        let entry = |is_made| Entry { is_made, ..shared.clone() };
+        let entry = |is_owned| Entry { is_owned, ..shared.clone() };
         let is_ready = async || {
             let has_network = self.api().await.network(&name).await?.is_some();
             Ok(has_network && self.enrolment_error().await?.is_none())
@@ -151,7 +151,7 @@ async fn wait_for_cluster(is_ready: impl AsyncFn() -> Result<bool>) -> Result<()
 }
 
 /// Whether an existing network is the requested one, as allocated by a previous swarm leader.
-fn is_same(existing: &Network, requested: &Network) -> bool {
+fn matches_request(existing: &Network, requested: &Network) -> bool {
     let subnets = |network: &Network| network.subnets.iter().copied().collect::<BTreeSet<_>>();
     existing.driver == requested.driver
         && requested.vni.is_none_or(|vni| existing.vni == Some(vni))

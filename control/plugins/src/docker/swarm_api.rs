@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// What the cluster has recorded about swarms.
+/// The response of `GET /v1/swarm`.
 #[derive(Debug, Deserialize)]
 pub(super) struct Status {
     /// `None` if services belong to single hosts.
@@ -19,7 +19,6 @@ pub(super) struct Status {
     pub(super) members: Vec<Member>,
 }
 
-/// A member of the cluster.
 #[derive(Debug, PartialEq, Deserialize)]
 pub(super) struct Member {
     pub(super) host: u64,
@@ -28,7 +27,7 @@ pub(super) struct Member {
     #[serde(default)]
     pub(super) votes: bool,
     pub(super) fingerprint: Option<Fingerprint>,
-    /// Whether it is this host.
+    /// Whether the member is this host.
     pub(super) own: bool,
     pub(super) alive: bool,
     pub(super) addresses: Vec<IpAddr>,
@@ -59,7 +58,7 @@ impl Member {
 /// A swarm service in one network.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct SwarmService {
-    /// Its ID in the swarm.
+    /// The service's ID in the swarm.
     pub(super) id: String,
     pub(super) spec: ServiceSpec,
 }
@@ -78,7 +77,7 @@ pub(super) struct Submitted {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Task {
     pub(super) endpoint: String,
-    /// The ID of its service.
+    /// The ID of the task's service.
     pub(super) service: String,
     pub(super) state: TaskState,
 }
@@ -91,75 +90,76 @@ pub(super) enum TaskState {
     Stopping,
 }
 
-pub(super) async fn status(heddle: &AsyncClient) -> Result<Status, Error> {
-    Ok(serde_json::from_value(heddle.call(Method::GET, "/v1/swarm", None).await?)?)
+pub(super) async fn status(client: &AsyncClient) -> Result<Status, Error> {
+    Ok(serde_json::from_value(client.call(Method::GET, "/v1/swarm", None).await?)?)
 }
 
 /// `revision` is that of the [`status`] before the services were read from the engine.
 pub(super) async fn submit_services(
-    heddle: &AsyncClient,
-    (swarm, revision): (&str, u64),
+    client: &AsyncClient,
+    swarm: &str,
+    revision: u64,
     services: &Services,
 ) -> Result<Submitted, Error> {
     let body = json!({ "swarm": swarm, "revision": revision, "services": services });
-    put(heddle, "services", &body).await
+    put(client, "services", &body).await
 }
 
-pub(super) async fn announce_tasks(heddle: &AsyncClient, tasks: &[Task]) -> Result<(), Error> {
-    put::<Value>(heddle, "tasks", &json!({ "tasks": tasks })).await.map(drop)
+pub(super) async fn announce_tasks(client: &AsyncClient, tasks: &[Task]) -> Result<(), Error> {
+    put::<Value>(client, "tasks", &json!({ "tasks": tasks })).await.map(drop)
 }
 
 pub(super) async fn set_address(
-    heddle: &AsyncClient,
+    client: &AsyncClient,
     address: Option<IpAddr>,
 ) -> Result<(), Error> {
-    put::<Value>(heddle, "address", &json!({ "address": address })).await.map(drop)
+    put::<Value>(client, "address", &json!({ "address": address })).await.map(drop)
 }
 
 /// Reports that the swarm assigns a network's addresses.
-pub(super) async fn report_network(heddle: &AsyncClient, name: &str) -> Result<(), Error> {
-    put::<Value>(heddle, "network", &json!({ "name": name })).await.map(drop)
+pub(super) async fn report_network(client: &AsyncClient, name: &str) -> Result<(), Error> {
+    put::<Value>(client, "network", &json!({ "name": name })).await.map(drop)
 }
 
-pub(super) async fn bind(heddle: &AsyncClient, host: u64, node: &SwarmObject) -> Result<(), Error> {
-    put::<Value>(heddle, "nodes", &json!({ "host": host, "node": node })).await.map(drop)
+pub(super) async fn bind(client: &AsyncClient, host: u64, node: &SwarmObject) -> Result<(), Error> {
+    put::<Value>(client, "nodes", &json!({ "host": host, "node": node })).await.map(drop)
 }
 
 pub(super) async fn set_role(
-    heddle: &AsyncClient,
+    client: &AsyncClient,
     host: &str,
     role: ClusterRole,
 ) -> Result<(), Error> {
-    administer(heddle, "appoint", &json!({ "host": host, "role": role })).await
+    administer(client, "appoint", &json!({ "host": host, "role": role })).await
 }
 
-pub(super) async fn remove(heddle: &AsyncClient, host: &str) -> Result<(), Error> {
-    administer(heddle, "dismiss", &json!({ "host": host })).await
+pub(super) async fn remove(client: &AsyncClient, host: &str) -> Result<(), Error> {
+    administer(client, "dismiss", &json!({ "host": host })).await
 }
 
-pub(super) async fn rotate_token(heddle: &AsyncClient, role: ClusterRole) -> Result<(), Error> {
-    administer(heddle, "token", &json!({ "role": role, "rotate": true })).await
+pub(super) async fn rotate_token(client: &AsyncClient, role: ClusterRole) -> Result<(), Error> {
+    administer(client, "token", &json!({ "role": role, "rotate": true })).await
 }
 
 /// Leaves the cluster, also if no manager responds.
-pub(super) async fn leave(heddle: &AsyncClient) -> Result<(), Error> {
-    administer(heddle, "leave", &json!({ "force": true })).await
+pub(super) async fn leave(client: &AsyncClient) -> Result<(), Error> {
+    administer(client, "leave", &json!({ "force": true })).await
 }
 
 /// Makes this host the only manager, unless it reaches a leader that has a quorum.
-pub(super) async fn recover(heddle: &AsyncClient) -> Result<(), Error> {
-    administer(heddle, "recover", &json!({})).await
+pub(super) async fn recover(client: &AsyncClient) -> Result<(), Error> {
+    administer(client, "recover", &json!({})).await
 }
 
-async fn administer(heddle: &AsyncClient, action: &str, body: &Value) -> Result<(), Error> {
-    heddle.call(Method::POST, &format!("/v1/cluster/{action}"), Some(body)).await.map(drop)
+async fn administer(client: &AsyncClient, action: &str, body: &Value) -> Result<(), Error> {
+    client.call(Method::POST, &format!("/v1/cluster/{action}"), Some(body)).await.map(drop)
 }
 
 async fn put<T: DeserializeOwned>(
-    heddle: &AsyncClient,
+    client: &AsyncClient,
     part: &str,
     body: &Value,
 ) -> Result<T, Error> {
     let path = format!("/v1/swarm/{part}");
-    Ok(serde_json::from_value(heddle.call(Method::PUT, &path, Some(body)).await?)?)
+    Ok(serde_json::from_value(client.call(Method::PUT, &path, Some(body)).await?)?)
 }

@@ -30,10 +30,10 @@ enum AnnounceError {
 }
 
 /// Runs until the future is dropped.
-pub(super) async fn announce(engine: Engine, heddle: AsyncClient) {
+pub(super) async fn announce(engine: Engine, client: AsyncClient) {
     let (mut stopping, mut reported) = (BTreeSet::new(), String::new());
     loop {
-        match follow(&engine, &heddle, &mut stopping).await {
+        match announce_on_events(&engine, &client, &mut stopping).await {
             // Docker is stopping, or may be installed later.
             Ok(()) | Err(AnnounceError::Engine(EngineError::Unreachable { .. })) => {}
             Err(error) if error.to_string() == reported => {}
@@ -48,9 +48,9 @@ pub(super) async fn announce(engine: Engine, heddle: AsyncClient) {
 
 /// Announces the tasks after each event, until the engine ends the stream. `stopping` has the IDs of
 /// the containers that were told to stop, which the engine lists as running.
-async fn follow(
+async fn announce_on_events(
     engine: &Engine,
-    heddle: &AsyncClient,
+    client: &AsyncClient,
     stopping: &mut BTreeSet<String>,
 ) -> Result<(), AnnounceError> {
     let actions = ["start", "health_status", "kill", "die", "pause", "unpause"];
@@ -60,9 +60,10 @@ async fn follow(
     loop {
         let containers: Vec<Container> = engine.list("/containers/json", &filters).await?;
         stopping.retain(|id| containers.iter().any(|container| container.id == *id));
-        let tasks: Vec<_> = containers.iter().flat_map(|one| tasks(one, stopping)).collect();
+        let tasks: Vec<_> =
+            containers.iter().flat_map(|container| tasks(container, stopping)).collect();
         if announced.as_ref() != Some(&tasks) {
-            swarm_api::announce_tasks(heddle, &tasks).await?;
+            swarm_api::announce_tasks(client, &tasks).await?;
             announced = Some(tasks);
         }
         if let Ok(batch) = timeout(RESYNC_INTERVAL, events.next()).await {
@@ -86,7 +87,7 @@ fn is_stop(event: &Event) -> bool {
     event.action == "die" || signal.is_some_and(|signal| STOP_SIGNALS.contains(&signal.as_str()))
 }
 
-/// One for each network of a container. The daemon ignores those of other drivers.
+/// One task entry for each network of a container. The daemon ignores those of other drivers.
 fn tasks(container: &Container, stopping: &BTreeSet<String>) -> Vec<Task> {
     let service = container.labels.as_ref().and_then(|labels| labels.get(SERVICE_LABEL));
     let Some(service) = service else { return Vec::new() };
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_is_ready_between_its_health_check_and_its_stop_signal() {
+    fn task_is_ready_from_health_check_until_stop_signal() {
         let state = |status: &str, signal: &str| {
             let container = json!({
                 "Id": "c1", "Names": [], "State": "running", "Status": status,
@@ -121,7 +122,8 @@ mod tests {
             let actor = json!({ "ID": "c1", "Attributes": { "signal": signal } });
             let event =
                 serde_json::from_value(json!({ "Action": "kill", "Actor": actor })).unwrap();
-            let stopping = [event].into_iter().filter(is_stop).map(|one| one.actor.id).collect();
+            let stopping =
+                [event].into_iter().filter(is_stop).map(|event| event.actor.id).collect();
             tasks(&serde_json::from_value(container).unwrap(), &stopping)[0].state
         };
         assert_eq!(state("Up 1 second (health: starting)", "1"), TaskState::Starting);

@@ -12,17 +12,19 @@ use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
 
 /// The variable with the log filter, such as `debug` or `switch::plane=trace`.
-const VARIABLE: &str = "HEDDLE_LOG";
+const FILTER_VARIABLE: &str = "HEDDLE_LOG";
 
 /// Libraries log only when the filter names them, as in `openraft=debug`.
-const LIBRARIES: &str = "openraft=off";
+const LIBRARY_DIRECTIVES: &str = "openraft=off";
 
 /// Starts logging, at `info` unless the environment says otherwise.
 pub(super) fn start() {
-    let filter = |wanted: &str| EnvFilter::try_new(format!("{LIBRARIES},{wanted}")).ok();
-    let wanted =
-        std::env::var(VARIABLE).ok().and_then(|wanted| filter(&released::translate(&wanted)));
-    let filter = wanted.or_else(|| filter("info")).unwrap_or_default();
+    let filter =
+        |directives: &str| EnvFilter::try_new(format!("{LIBRARY_DIRECTIVES},{directives}")).ok();
+    let directives = std::env::var(FILTER_VARIABLE)
+        .ok()
+        .and_then(|directives| filter(&released::translate(&directives)));
+    let filter = directives.or_else(|| filter("info")).unwrap_or_default();
     let colour = std::io::stderr().is_terminal();
     let log = tracing_subscriber::fmt()
         .fmt_fields(debug_fn(write_field).delimited(" "))

@@ -11,7 +11,6 @@ use super::views::{View, ViewTable};
 
 const HELP: &str = "q quit  1-7 view  ←→ sort  s by name  r reverse  / filter  ↑↓ row  t trace";
 
-/// Draws all of the state.
 pub(super) fn draw(state: &State, frame: &mut Frame<'_>) {
     let trace =
         if state.trace.is_some() { Constraint::Percentage(50) } else { Constraint::Length(0) };
@@ -22,61 +21,61 @@ pub(super) fn draw(state: &State, frame: &mut Frame<'_>) {
         trace,
         Constraint::Length(1),
     ];
-    let [title, table, detail, packets, help] = Layout::vertical(parts).areas(frame.area());
-    frame.render_widget(views(state.view), title);
-    match state.sheet() {
-        Ok(sheet) => rows(state, &sheet, (table, detail), frame),
-        Err(problem) => frame.render_widget(Paragraph::new(problem), table),
+    let [title, body, detail, packets, help] = Layout::vertical(parts).areas(frame.area());
+    frame.render_widget(view_tabs(state.view), title);
+    match state.table() {
+        Ok(table) => draw_rows(state, &table, body, detail, frame),
+        Err(error) => frame.render_widget(Paragraph::new(error), body),
     }
-    follow(state, packets, frame);
-    frame.render_widget(Paragraph::new(last_line(state)), help);
+    draw_trace(state, packets, frame);
+    frame.render_widget(Paragraph::new(status_line(state)), help);
 }
 
-fn views(own: View) -> Line<'static> {
+fn view_tabs(current: View) -> Line<'static> {
     let views = (1..).zip(View::ALL).map(|(number, view)| {
-        let style = if view == own { Modifier::REVERSED } else { Modifier::empty() };
+        let style = if view == current { Modifier::REVERSED } else { Modifier::empty() };
         Span::styled(format!(" {number} {} ", view.name()), style)
     });
     std::iter::once(Span::styled("heddle", Modifier::BOLD)).chain(views).collect()
 }
 
-fn rows(state: &State, sheet: &ViewTable, (table, detail): (Rect, Rect), frame: &mut Frame<'_>) {
+fn draw_rows(state: &State, table: &ViewTable, area: Rect, detail: Rect, frame: &mut Frame<'_>) {
     let (sorted, is_reversed) = state.sorting();
     let heading = |(column, heading): (usize, &&str)| match (column == sorted, is_reversed) {
         (false, _) => (*heading).to_owned(),
         (true, false) => format!("{heading}▼"),
         (true, true) => format!("{heading}▲"),
     };
-    let headings: Vec<String> = sheet.headings.iter().enumerate().map(heading).collect();
-    let widths = widths(sheet, &headings, table.width);
-    let all = sheet.rows.iter().map(|row| line(sheet, row.cells.iter().map(|cell| &*cell.text)));
-    let head = line(sheet, headings.iter().map(String::as_str)).style(Modifier::BOLD);
-    let selected = state.selected.min(sheet.rows.len().saturating_sub(1));
-    let mut place = TableState::new().with_selected(Some(selected));
+    let headings: Vec<String> = table.headings.iter().enumerate().map(heading).collect();
+    let widths = widths(table, &headings, area.width);
+    let all = table.rows.iter().map(|row| line(table, row.cells.iter().map(|cell| &*cell.text)));
+    let head = line(table, headings.iter().map(String::as_str)).style(Modifier::BOLD);
+    let selected = state.selected.min(table.rows.len().saturating_sub(1));
+    let mut table_state = TableState::new().with_selected(Some(selected));
     let drawn = Table::new(all, widths).header(head).row_highlight_style(Modifier::REVERSED);
-    frame.render_stateful_widget(drawn, table, &mut place);
-    let text = match sheet.rows.get(selected) {
+    frame.render_stateful_widget(drawn, area, &mut table_state);
+    let text = match table.rows.get(selected) {
         Some(row) => row.detail.clone(),
         None => format!("no {}", state.view.name()),
     };
     frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), detail);
 }
 
-/// Texts in their columns, those of numbers at the right.
-fn line<'t>(sheet: &ViewTable, texts: impl Iterator<Item = &'t str>) -> Row<'t> {
+/// A table row, with numeric columns aligned to the right.
+fn line<'t>(table: &ViewTable, texts: impl Iterator<Item = &'t str>) -> Row<'t> {
     let cells = texts.enumerate().map(|(column, text)| {
-        let first = sheet.rows.first().and_then(|row| row.cells.get(column));
+        let first = table.rows.first().and_then(|row| row.cells.get(column));
         let is_number = first.is_some_and(|cell| cell.number.is_some());
         Cell::from(if is_number { Line::from(text).right_aligned() } else { Line::from(text) })
     });
     Row::new(cells)
 }
 
-/// Columns are as wide as what is in them. Where that is too much, the widest ones give way.
-fn widths(sheet: &ViewTable, headings: &[String], width: u16) -> Vec<u16> {
+/// Each column is as wide as its content. If the total exceeds `width`, the widest ones shrink.
+fn widths(table: &ViewTable, headings: &[String], width: u16) -> Vec<u16> {
     let len = |text: &str| u16::try_from(text.chars().count()).unwrap_or(u16::MAX);
     let widest = |(column, heading): (usize, &String)| {
-        let cells = sheet.rows.iter().filter_map(|row| row.cells.get(column));
+        let cells = table.rows.iter().filter_map(|row| row.cells.get(column));
         cells.map(|cell| len(&cell.text)).max().unwrap_or_default().max(len(heading))
     };
     let mut widths: Vec<u16> = headings.iter().enumerate().map(widest).collect();
@@ -91,29 +90,29 @@ fn widths(sheet: &ViewTable, headings: &[String], width: u16) -> Vec<u16> {
     widths
 }
 
-/// The packets that were followed last.
-fn follow(state: &State, area: Rect, frame: &mut Frame<'_>) {
-    let Some((words, lines)) = &state.trace else { return };
-    let which = if words.is_empty() { "all packets" } else { words };
-    let block = Block::new().borders(Borders::TOP).title(format!(" trace: {which} (t to stop) "));
-    let room = usize::from(block.inner(area).height);
-    let last = lines.iter().skip(lines.len().saturating_sub(room));
+/// Draws the latest lines of the packet trace.
+fn draw_trace(state: &State, area: Rect, frame: &mut Frame<'_>) {
+    let Some((filter, lines)) = &state.trace else { return };
+    let title = if filter.is_empty() { "all packets" } else { filter };
+    let block = Block::new().borders(Borders::TOP).title(format!(" trace: {title} (t to stop) "));
+    let height = usize::from(block.inner(area).height);
+    let last = lines.iter().skip(lines.len().saturating_sub(height));
     let text: Vec<Line<'_>> = last.map(|line| Line::from(&**line)).collect();
     frame.render_widget(Paragraph::new(text).block(block), area);
 }
 
-/// What is being typed, what went wrong, or what can be done.
-fn last_line(state: &State) -> Line<'_> {
+/// The open prompt, the last error, or the key help.
+fn status_line(state: &State) -> Line<'_> {
     if let Some((prompt, text)) = &state.prompt {
-        let question = match prompt {
+        let label = match prompt {
             Prompt::Sort => "sort by column",
             Prompt::Filter => "filter rows",
             Prompt::Trace => "trace filter (such as tcp port web-1; empty for all)",
         };
-        return Line::from(format!("{question}: {text}_"));
+        return Line::from(format!("{label}: {text}_"));
     }
-    match &state.problem {
-        Some(problem) => Line::styled(&**problem, Style::new().add_modifier(Modifier::REVERSED)),
+    match &state.error {
+        Some(error) => Line::styled(&**error, Style::new().add_modifier(Modifier::REVERSED)),
         None if !state.filter.is_empty() => {
             Line::from(format!("filter `{}`  {HELP}", state.filter))
         }
@@ -136,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn all_of_it_fits_a_small_terminal_and_a_tiny_one() {
+    fn screen_draws_at_every_terminal_size() {
         let mut state = State::new(View::Drops);
         let drops: Vec<_> = (0..67)
             .map(|number| {
@@ -145,16 +144,19 @@ mod tests {
                         "sentence": "It was what it was." })
             })
             .collect();
-        state.look(json!({ "drops": drops }), 1.0);
-        let shown = screen(&state, 80, 24);
+        state.add_sample(json!({ "drops": drops }), 1.0);
+        let screen_text = screen(&state, 80, 24);
         for text in
             ["2 drops", "7 connections", "reason", "drops/s▼", "reason_0", "It was what", "t trace"]
         {
-            assert!(shown.contains(text), "{text} is not in\n{shown}");
+            assert!(screen_text.contains(text), "{text} is not in\n{screen_text}");
         }
         state.trace = Some(("tcp".to_owned(), ["  emit     on web-2".to_owned()].into()));
-        let shown = screen(&state, 80, 24);
-        assert!(shown.contains("trace: tcp") && shown.contains("emit     on web-2"), "{shown}");
+        let screen_text = screen(&state, 80, 24);
+        assert!(
+            screen_text.contains("trace: tcp") && screen_text.contains("emit     on web-2"),
+            "{screen_text}"
+        );
         for (width, height) in [(1, 1), (7, 3), (20, 5), (300, 100)] {
             screen(&state, width, height);
         }

@@ -28,7 +28,6 @@ pub(super) use views::View;
 
 /// Delay before a view's second sample, which is short because rates need two samples.
 const SECOND_SAMPLE_DELAY: Duration = Duration::from_millis(250);
-/// Redraw interval of the trace pane.
 const TRACE_REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// Traced packets queued for drawing. When the queue is full, the daemon reports fewer.
 const TRACE_QUEUE_LEN: usize = 256;
@@ -36,31 +35,31 @@ const TRACE_QUEUE_LEN: usize = 256;
 /// One API response for a view, and when it was requested.
 type Sample = (View, Instant, Result<Value, Failure>);
 
-/// Shows the running heddle until somebody has seen enough.
+/// Runs the live view until the user quits.
 pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
     if !std::io::stdout().is_terminal() || !std::io::stdin().is_terminal() {
         let advice = "heddle top needs a terminal; use `heddle show TOPIC --watch` instead";
         return Err(Failure::wrong(advice));
     }
-    // Before the screen is cleared: most likely it is this that goes wrong.
+    // Connect before the screen is cleared: this is the most likely error.
     client.fetch(&arguments.view.path())?;
     let failed = |error| Failure::failed(format!("terminal error: {error}"));
-    // This sees to it that a panic gives the terminal back as well.
+    // `try_init` also installs a panic hook that restores the terminal.
     let mut terminal = ratatui::try_init().map_err(failed)?;
-    let done = client.block_on(show(client.heddle(), arguments, &mut terminal));
+    let result = client.block_on(show(client.heddle(), arguments, &mut terminal));
     ratatui::try_restore().map_err(failed)?;
-    done
+    result
 }
 
 /// The tasks that poll the API and read the trace.
 struct BackgroundTasks {
     heddle: AsyncClient,
     view: watch::Sender<View>,
-    looks: Receiver<Sample>,
+    samples: Receiver<Sample>,
     packets: Receiver<String>,
-    /// Whoever follows packets now.
-    followers: JoinSet<()>,
-    _looking: JoinSet<()>,
+    /// The task that streams the current trace.
+    tracer: JoinSet<()>,
+    _poller: JoinSet<()>,
 }
 
 async fn show(
@@ -68,11 +67,11 @@ async fn show(
     arguments: &Top,
     terminal: &mut DefaultTerminal,
 ) -> Result<(), Failure> {
-    let (mut state, mut keys) = (State::new(arguments.view), listen());
+    let (mut state, mut keys) = (State::new(arguments.view), spawn_key_reader());
     let mut signals = Signals::listen()?;
-    let mut errands = BackgroundTasks::begin(heddle, arguments);
-    let mut frames = tokio::time::interval(TRACE_REDRAW_INTERVAL);
-    let mut seen: Option<(View, Instant)> = None;
+    let mut tasks = BackgroundTasks::start(heddle, arguments);
+    let mut redraw = tokio::time::interval(TRACE_REDRAW_INTERVAL);
+    let mut last_sample: Option<(View, Instant)> = None;
     loop {
         terminal
             .draw(|frame| draw::draw(&state, frame))
@@ -82,26 +81,26 @@ async fn show(
                 Some(Event::Key(key)) if key.kind != KeyEventKind::Release => {
                     match state.press(key) {
                         KeyAction::Quit => return Ok(()),
-                        wish => errands.fulfil(wish, state.view),
+                        action => tasks.perform(action, state.view),
                     }
                 }
-                // Others are drawn again, as after another size.
+                // Other events, such as a resize, only cause a redraw.
                 Some(_) => {}
                 None => return Err(Failure::failed("the terminal was closed")),
             },
-            Some((view, at, body)) = errands.looks.recv() => {
+            Some((view, at, body)) = tasks.samples.recv() => {
                 if view == state.view {
-                    let before = seen.replace((view, at)).filter(|(before, _)| *before == view);
+                    let before = last_sample.replace((view, at)).filter(|(before, _)| *before == view);
                     let seconds = before.map_or(0.0, |(_, before)| (at - before).as_secs_f64());
                     match body {
-                        Ok(body) => state.look(body, seconds),
-                        Err(failure) => state.problem = Some(failure.to_string()),
+                        Ok(body) => state.add_sample(body, seconds),
+                        Err(failure) => state.error = Some(failure.to_string()),
                     }
                 }
             }
-            _ = frames.tick(), if state.trace.is_some() => {
-                while let Ok(packet) = errands.packets.try_recv() {
-                    state.tell(&packet);
+            _ = redraw.tick(), if state.trace.is_some() => {
+                while let Ok(packet) = tasks.packets.try_recv() {
+                    state.add_trace(&packet);
                 }
             }
             () = signals.next() => return Ok(()),
@@ -109,8 +108,7 @@ async fn show(
     }
 }
 
-/// Waits for keys.
-fn listen() -> UnboundedReceiver<Event> {
+fn spawn_key_reader() -> UnboundedReceiver<Event> {
     let (events, keys) = unbounded_channel();
     std::thread::spawn(move || {
         while let Ok(event) = event::read() {
@@ -123,42 +121,47 @@ fn listen() -> UnboundedReceiver<Event> {
 }
 
 impl BackgroundTasks {
-    fn begin(heddle: &AsyncClient, arguments: &Top) -> Self {
-        let (view, wanted) = watch::channel(arguments.view);
-        let ((looked, looks), (_, packets)) = (channel(1), channel(1));
-        let mut looking = JoinSet::new();
-        looking.spawn(look(heddle.clone(), wanted, looked, arguments.interval.duration()));
-        let (heddle, followers) = (heddle.clone(), JoinSet::new());
-        Self { heddle, view, looks, packets, followers, _looking: looking }
+    fn start(heddle: &AsyncClient, arguments: &Top) -> Self {
+        let (view, current_view) = watch::channel(arguments.view);
+        let ((sender, samples), (_, packets)) = (channel(1), channel(1));
+        let mut poller = JoinSet::new();
+        poller.spawn(poll_view(
+            heddle.clone(),
+            current_view,
+            sender,
+            arguments.interval.duration(),
+        ));
+        let (heddle, tracer) = (heddle.clone(), JoinSet::new());
+        Self { heddle, view, samples, packets, tracer, _poller: poller }
     }
 
-    fn fulfil(&mut self, wish: KeyAction, view: View) {
-        match wish {
-            KeyAction::Look => _ = self.view.send(view),
-            KeyAction::Trace(words) => {
-                let (told, packets) = channel(TRACE_QUEUE_LEN);
+    fn perform(&mut self, action: KeyAction, view: View) {
+        match action {
+            KeyAction::ChangeView => _ = self.view.send(view),
+            KeyAction::Trace(filter) => {
+                let (sender, packets) = channel(TRACE_QUEUE_LEN);
                 self.packets = packets;
-                self.followers.abort_all();
-                self.followers.spawn(follow(self.heddle.clone(), words, told));
+                self.tracer.abort_all();
+                self.tracer.spawn(stream_trace(self.heddle.clone(), filter, sender));
             }
-            KeyAction::EndTrace => self.followers.abort_all(),
+            KeyAction::EndTrace => self.tracer.abort_all(),
             KeyAction::Nothing | KeyAction::Quit => {}
         }
     }
 }
 
-/// Looks at the view that is shown, again and again.
-async fn look(
+/// Polls the API for the current view.
+async fn poll_view(
     heddle: AsyncClient,
-    mut wanted: watch::Receiver<View>,
-    looked: Sender<Sample>,
+    mut current_view: watch::Receiver<View>,
+    sender: Sender<Sample>,
     interval: Duration,
 ) {
     let mut last = None;
     loop {
-        let (view, now) = (*wanted.borrow_and_update(), Instant::now());
+        let (view, now) = (*current_view.borrow_and_update(), Instant::now());
         let body = heddle.call(Method::GET, &view.path(), None).await;
-        if looked.send((view, now, body.map_err(Failure::from))).await.is_err() {
+        if sender.send((view, now, body.map_err(Failure::from))).await.is_err() {
             return;
         }
         let pause = if last.replace(view) == Some(view) {
@@ -166,24 +169,24 @@ async fn look(
         } else {
             interval.min(SECOND_SAMPLE_DELAY)
         };
-        // Whoever changes the view has the sender for as long as this goes on.
-        let _ = tokio::time::timeout(pause, wanted.changed()).await;
+        // A change of view ends the pause early. The sender outlives this task.
+        let _ = tokio::time::timeout(pause, current_view.changed()).await;
     }
 }
 
-/// Passes on what is told of packets, and at the end why there is no more.
-async fn follow(heddle: AsyncClient, words: String, told: Sender<String>) {
-    let path = format!("/v1/trace?filter={}", query::encode(&words));
-    let followed = async {
+/// Sends the text of each traced packet, and finally the reason that the trace ended.
+async fn stream_trace(heddle: AsyncClient, filter: String, sender: Sender<String>) {
+    let path = format!("/v1/trace?filter={}", query::encode(&filter));
+    let streamed = async {
         let mut packets = heddle.lines(&path).await?;
         while let Some(packet) = packets.next().await? {
             let packet: Value = serde_json::from_str(&packet).unwrap_or_default();
             let text = packet.get("text").and_then(Value::as_str).unwrap_or_default();
-            // Whoever wants no more ends this.
-            let _ = told.send(text.to_owned()).await;
+            // A send fails only when this task is about to be aborted.
+            let _ = sender.send(text.to_owned()).await;
         }
         Ok::<_, Failure>("the trace has ended".to_owned())
     };
-    let end = followed.await.unwrap_or_else(|failure| failure.to_string());
-    let _ = told.send(end).await;
+    let end = streamed.await.unwrap_or_else(|failure| failure.to_string());
+    let _ = sender.send(end).await;
 }

@@ -8,52 +8,46 @@ use serde_json::Value;
 use super::views::{View, ViewTable};
 use crate::failure::Failure;
 
-/// Maximum number of trace lines kept.
 const MAX_TRACE_LINES: usize = 500;
 
-/// All that is on the screen.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) view: View,
-    /// The column that each view is sorted by, and whether the other way round.
+    /// Each view's sort column, and whether the order is reversed.
     sorting: HashMap<View, (usize, bool)>,
-    /// The latest look at the view, and the one before with the seconds between them.
-    looks: Option<(Value, Option<(Value, f64)>)>,
-    /// What rows have to have.
+    /// The latest API response, and the previous one with the seconds between them.
+    samples: Option<(Value, Option<(Value, f64)>)>,
+    /// Only rows that contain this text are shown.
     pub(super) filter: String,
-    /// The row that is pointed to.
+    /// The index of the highlighted row.
     pub(super) selected: usize,
-    /// What is being typed.
+    /// The open prompt and the text typed so far.
     pub(super) prompt: Option<(Prompt, String)>,
-    /// What went wrong last, until something goes right.
-    pub(super) problem: Option<String>,
-    /// Which packets are followed, and what was told of them; `None` if none are.
+    /// The last error, until the next command key.
+    pub(super) error: Option<String>,
+    /// The filter and output lines of the running packet trace.
     pub(super) trace: Option<(String, VecDeque<String>)>,
 }
 
-/// What is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Prompt {
-    /// The name of a column.
+    /// The name of the column to sort by.
     Sort,
-    /// What rows have to have.
+    /// The row filter.
     Filter,
-    /// Which packets are to be followed.
+    /// The packet filter of a trace.
     Trace,
 }
 
 /// The action that a key press requests from the event loop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum KeyAction {
-    /// Nothing but another picture.
     Nothing,
-    /// The end.
     Quit,
-    /// Another view's numbers.
-    Look,
-    /// Packets that meet these words.
+    /// Poll the API for the newly selected view.
+    ChangeView,
+    /// Start a packet trace with this filter.
     Trace(String),
-    /// No more packets.
     EndTrace,
 }
 
@@ -62,63 +56,61 @@ impl State {
         Self {
             view,
             sorting: HashMap::new(),
-            looks: None,
+            samples: None,
             filter: String::new(),
             selected: 0,
             prompt: None,
-            problem: None,
+            error: None,
             trace: None,
         }
     }
 
-    /// The column that the view is sorted by, and whether the other way round.
+    /// The current view's sort column, and whether the order is reversed.
     pub(super) fn sorting(&self) -> (usize, bool) {
-        self.sorting.get(&self.view).copied().unwrap_or((self.view.first_sort(), false))
+        self.sorting.get(&self.view).copied().unwrap_or((self.view.default_sort_column(), false))
     }
 
-    /// Takes up a look at the view, so many seconds after the one before.
-    pub(super) fn look(&mut self, now: Value, seconds: f64) {
-        let before = self.looks.take().map(|(before, _)| (before, seconds));
-        self.looks = Some((now, before));
+    /// Stores an API response that was taken `seconds` after the previous one.
+    pub(super) fn add_sample(&mut self, now: Value, seconds: f64) {
+        let before = self.samples.take().map(|(before, _)| (before, seconds));
+        self.samples = Some((now, before));
     }
 
-    /// The rows as they are to be shown.
-    pub(super) fn sheet(&self) -> Result<ViewTable, String> {
-        let Some((now, before)) = &self.looks else { return Ok(ViewTable::default()) };
+    /// The current view's rows, filtered and sorted.
+    pub(super) fn table(&self) -> Result<ViewTable, String> {
+        let Some((now, before)) = &self.samples else { return Ok(ViewTable::default()) };
         let before = before.as_ref().map(|(before, seconds)| (before, *seconds));
-        let sheet = self.view.sheet(now, before);
-        let mut sheet = sheet.map_err(|error| Failure::version_mismatch(error).to_string())?;
-        sheet.filter(&self.filter);
+        let table = self.view.table(now, before);
+        let mut table = table.map_err(|error| Failure::version_mismatch(error).to_string())?;
+        table.filter(&self.filter);
         let (column, is_reversed) = self.sorting();
-        sheet.sort(column, is_reversed);
-        Ok(sheet)
+        table.sort(column, is_reversed);
+        Ok(table)
     }
 
-    /// Takes up what was told of packets.
-    pub(super) fn tell(&mut self, text: &str) {
+    /// Appends trace output, and drops the oldest lines beyond the limit.
+    pub(super) fn add_trace(&mut self, text: &str) {
         if let Some((_, lines)) = &mut self.trace {
             lines.extend(text.lines().map(str::to_owned));
             lines.drain(..lines.len().saturating_sub(MAX_TRACE_LINES));
         }
     }
 
-    /// Does what a key says.
     pub(super) fn press(&mut self, key: KeyEvent) -> KeyAction {
         let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
         if is_control && key.code == KeyCode::Char('c') {
             return KeyAction::Quit;
         }
         match self.prompt.take() {
-            Some(prompt) => self.write(prompt, key.code),
+            Some((prompt, text)) => self.edit_prompt(prompt, text, key.code),
             None => self.command(key.code),
         }
     }
 
-    /// Goes on with what is being typed.
-    fn write(&mut self, (prompt, mut text): (Prompt, String), key: KeyCode) -> KeyAction {
+    fn edit_prompt(&mut self, prompt: Prompt, mut text: String, key: KeyCode) -> KeyAction {
         match key {
             KeyCode::Esc => return KeyAction::Nothing,
-            KeyCode::Enter => return self.answer(prompt, text),
+            KeyCode::Enter => return self.submit_prompt(prompt, text),
             KeyCode::Backspace => _ = text.pop(),
             KeyCode::Char(letter) => text.push(letter),
             _ => {}
@@ -127,7 +119,7 @@ impl State {
         KeyAction::Nothing
     }
 
-    fn answer(&mut self, prompt: Prompt, text: String) -> KeyAction {
+    fn submit_prompt(&mut self, prompt: Prompt, text: String) -> KeyAction {
         match prompt {
             Prompt::Filter => self.filter = text,
             Prompt::Sort => self.sort_by(&text),
@@ -139,25 +131,25 @@ impl State {
         KeyAction::Nothing
     }
 
-    /// Sorts by the column whose name begins so.
+    /// Sorts by the first column whose heading starts with `name`.
     fn sort_by(&mut self, name: &str) {
-        let headings = self.sheet().map_or(&[][..], |sheet| sheet.headings);
+        let headings = self.table().map_or(&[][..], |table| table.headings);
         match headings.iter().position(|heading| heading.starts_with(name.trim())) {
             Some(column) => _ = self.sorting.insert(self.view, (column, false)),
-            None => self.problem = Some(format!("no column `{name}`: {}", headings.join(", "))),
+            None => self.error = Some(format!("no column `{name}`: {}", headings.join(", "))),
         }
     }
 
     fn command(&mut self, key: KeyCode) -> KeyAction {
-        self.problem = None;
-        let place = View::ALL.iter().position(|view| *view == self.view).unwrap_or_default();
+        self.error = None;
+        let index = View::ALL.iter().position(|view| *view == self.view).unwrap_or_default();
         let count = View::ALL.len();
         match key {
             KeyCode::Char('q') | KeyCode::Esc => return KeyAction::Quit,
-            KeyCode::Tab => return self.turn_to((place + 1) % count),
-            KeyCode::BackTab => return self.turn_to((place + count - 1) % count),
+            KeyCode::Tab => return self.select_view((index + 1) % count),
+            KeyCode::BackTab => return self.select_view((index + count - 1) % count),
             KeyCode::Char(digit @ '1'..='7') => {
-                return self.turn_to(digit as usize - '1' as usize);
+                return self.select_view(digit as usize - '1' as usize);
             }
             KeyCode::Char('t') if self.trace.is_some() => {
                 self.trace = None;
@@ -177,25 +169,24 @@ impl State {
             KeyCode::End => self.selected = usize::MAX,
             _ => {}
         }
-        self.confine();
+        self.clamp_selection();
         KeyAction::Nothing
     }
 
-    fn turn_to(&mut self, place: usize) -> KeyAction {
-        (self.view, self.looks, self.selected) = (View::ALL[place], None, 0);
-        KeyAction::Look
+    fn select_view(&mut self, index: usize) -> KeyAction {
+        (self.view, self.samples, self.selected) = (View::ALL[index], None, 0);
+        KeyAction::ChangeView
     }
 
     fn sort(&mut self, change: impl FnOnce(usize, bool) -> (usize, bool)) {
         let (column, is_reversed) = self.sorting();
-        let columns = self.sheet().map_or(0, |sheet| sheet.headings.len());
+        let columns = self.table().map_or(0, |table| table.headings.len());
         let (column, is_reversed) = change(column, is_reversed);
         self.sorting.insert(self.view, (column.min(columns.saturating_sub(1)), is_reversed));
     }
 
-    /// Points to a row that there is.
-    fn confine(&mut self) {
-        let rows = self.sheet().map_or(0, |sheet| sheet.rows.len());
+    fn clamp_selection(&mut self) {
+        let rows = self.table().map_or(0, |table| table.rows.len());
         self.selected = self.selected.min(rows.saturating_sub(1));
     }
 }
@@ -209,8 +200,10 @@ mod tests {
     fn state() -> State {
         let mut state = State::new(View::Drops);
         let drop = |reason, count| json!({ "reason": reason, "count": count, "ports": [], "sentence": "" });
-        state
-            .look(json!({ "drops": [drop("runt", 1), drop("storm", 9), drop("hairpin", 5)] }), 0.0);
+        state.add_sample(
+            json!({ "drops": [drop("runt", 1), drop("storm", 9), drop("hairpin", 5)] }),
+            0.0,
+        );
         state
     }
 
@@ -228,12 +221,12 @@ mod tests {
     }
 
     fn reasons(state: &State) -> Vec<String> {
-        let rows = state.sheet().unwrap().rows;
+        let rows = state.table().unwrap().rows;
         rows.into_iter().map(|row| row.cells[0].text.clone()).collect()
     }
 
     #[test]
-    fn rows_are_sorted_by_keys_and_by_name() {
+    fn keys_sort_and_filter_the_rows() {
         let mut state = state();
         press(&mut state, ">");
         assert_eq!(reasons(&state), ["storm", "hairpin", "runt"]);
@@ -242,7 +235,7 @@ mod tests {
         press(&mut state, "sreason\n");
         assert_eq!(reasons(&state), ["hairpin", "runt", "storm"]);
         press(&mut state, "snothing\n");
-        assert!(state.problem.as_deref().is_some_and(|problem| problem.contains("total")));
+        assert!(state.error.as_deref().is_some_and(|error| error.contains("total")));
         press(&mut state, "/r\n>>>>>>>>");
         assert_eq!((reasons(&state).len(), state.sorting()), (3, (3, false)));
         press(&mut state, "/u\nvvvv");
@@ -250,18 +243,18 @@ mod tests {
     }
 
     #[test]
-    fn keys_ask_for_what_they_say() {
+    fn keys_switch_view_start_trace_and_quit() {
         let mut state = state();
-        assert_eq!(press(&mut state, "3"), KeyAction::Look);
-        assert_eq!((state.view, state.sheet().unwrap().rows.len()), (View::Workers, 0));
+        assert_eq!(press(&mut state, "3"), KeyAction::ChangeView);
+        assert_eq!((state.view, state.table().unwrap().rows.len()), (View::Workers, 0));
         assert_eq!(press(&mut state, "ttcp port q\n"), KeyAction::Trace("tcp port q".to_owned()));
         for _ in 0..MAX_TRACE_LINES {
-            state.tell("one\ntwo");
+            state.add_trace("one\ntwo");
         }
         assert_eq!(state.trace.as_ref().unwrap().1.len(), MAX_TRACE_LINES);
         assert_eq!(press(&mut state, "t"), KeyAction::EndTrace);
         assert_eq!(press(&mut state, "q"), KeyAction::Quit);
-        // Whatever is being typed.
+        // Ctrl-C quits even inside a prompt.
         assert_eq!(press(&mut state, "sq"), KeyAction::Nothing);
         let interrupt = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
         assert_eq!(state.press(interrupt), KeyAction::Quit);

@@ -9,7 +9,7 @@ use api::show::{connections, drops, peers, ports, sas, services, workers};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// A view, by its number and name.
+/// A view of `heddle top`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, clap::ValueEnum)]
 pub(in crate::cli) enum View {
     /// Rates and drops of every port.
@@ -28,21 +28,20 @@ pub(in crate::cli) enum View {
     Connections,
 }
 
-/// The headings and rows of one view.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ViewTable {
     pub(super) headings: &'static [&'static str],
     pub(super) rows: Vec<Row>,
 }
 
-/// One row, and what else is known of it.
+/// One row, with the detail line that is shown while it is selected.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Row {
     pub(super) cells: Vec<Cell>,
     pub(super) detail: String,
 }
 
-/// A text, and the number that it stands for.
+/// A cell's text, and its numeric value for sorting.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Cell {
     pub(super) text: String,
@@ -53,7 +52,7 @@ pub(super) struct Cell {
 const MAX_CONNECTIONS: usize = 1000;
 
 impl View {
-    /// All of them, in the order of their numbers.
+    /// All views, in the order of their number keys.
     pub(super) const ALL: [Self; 7] = [
         Self::Ports,
         Self::Drops,
@@ -76,7 +75,7 @@ impl View {
         }
     }
 
-    /// Where the API has it.
+    /// The API path of the view's data.
     pub(super) fn path(self) -> String {
         match self {
             Self::Connections => format!("/v1/connections?limit={MAX_CONNECTIONS}"),
@@ -84,8 +83,8 @@ impl View {
         }
     }
 
-    /// The column that is worth most at first: that of what goes wrong, or else of what is busy.
-    pub(super) const fn first_sort(self) -> usize {
+    /// The initial sort column: the drop rate, or else a measure of load.
+    pub(super) const fn default_sort_column(self) -> usize {
         match self {
             Self::Ports | Self::Peers => 2,
             Self::Drops => 1,
@@ -95,51 +94,53 @@ impl View {
         }
     }
 
-    /// What two looks at the topic say, the earlier one so many seconds before.
+    /// Builds the table from the latest response, and from the previous one with its age in
+    /// seconds.
     ///
     /// # Errors
     ///
-    /// When a body is not this topic's: the two ends are of different versions.
-    pub(super) fn sheet(
+    /// If a body does not parse, because the daemon has another version.
+    pub(super) fn table(
         self,
         now: &Value,
         before: Option<(&Value, f64)>,
     ) -> Result<ViewTable, serde_json::Error> {
         match self {
-            Self::Ports => Samples::read(now, before).map(|looks| of_ports(&looks)),
-            Self::Drops => Samples::read(now, before).map(|looks| of_drops(&looks)),
-            Self::Workers => Samples::read(now, before).map(|looks| of_workers(&looks)),
-            Self::Peers => Samples::read(now, before).map(|looks| of_peers(&looks)),
-            Self::Sas => Samples::read(now, before).map(|looks| of_sas(&looks)),
-            Self::Services => read(now).map(|view| of_services(&view)),
-            Self::Connections => read(now).map(of_connections),
+            Self::Ports => Samples::read(now, before).map(|samples| ports_table(&samples)),
+            Self::Drops => Samples::read(now, before).map(|samples| drops_table(&samples)),
+            Self::Workers => Samples::read(now, before).map(|samples| workers_table(&samples)),
+            Self::Peers => Samples::read(now, before).map(|samples| peers_table(&samples)),
+            Self::Sas => Samples::read(now, before).map(|samples| sas_table(&samples)),
+            Self::Services => read(now).map(|view| services_table(&view)),
+            Self::Connections => read(now).map(connections_table),
         }
     }
 }
 
 impl ViewTable {
-    /// Puts rows in the order of a column: the largest numbers first, or texts as in a dictionary; or the other way round.
+    /// Sorts by a column: numbers descending and text alphabetically, unless `is_reversed`.
     pub(super) fn sort(&mut self, column: usize, is_reversed: bool) {
-        let order = |one: &Row, other: &Row| {
-            let (Some(one), Some(other)) = (one.cells.get(column), other.cells.get(column)) else {
+        let order = |left: &Row, right: &Row| {
+            let (Some(left), Some(right)) = (left.cells.get(column), right.cells.get(column))
+            else {
                 return Ordering::Equal;
             };
-            match (one.number, other.number) {
-                (Some(one), Some(other)) => other.total_cmp(&one),
-                (one_number, other_number) => other_number
+            match (left.number, right.number) {
+                (Some(left), Some(right)) => right.total_cmp(&left),
+                (left_number, right_number) => right_number
                     .is_some()
-                    .cmp(&one_number.is_some())
-                    .then(one.text.cmp(&other.text)),
+                    .cmp(&left_number.is_some())
+                    .then(left.text.cmp(&right.text)),
             }
         };
-        // Stable, so that equal rows don't dance.
-        self.rows.sort_by(|one, other| {
-            let order = order(one, other);
+        // A stable sort keeps equal rows in place between refreshes.
+        self.rows.sort_by(|left, right| {
+            let order = order(left, right);
             if is_reversed { order.reverse() } else { order }
         });
     }
 
-    /// Leaves the rows in which a word is.
+    /// Keeps the rows that contain `word`.
     pub(super) fn filter(&mut self, word: &str) {
         let has = |row: &Row| row.cells.iter().any(|cell| cell.text.contains(word));
         self.rows.retain(|row| word.is_empty() || has(row) || row.detail.contains(word));
@@ -164,28 +165,28 @@ impl<V: DeserializeOwned> Samples<V> {
         Ok(Self { now: read(now)?, before, seconds: seconds.unwrap_or(1.0).max(1e-3) })
     }
 
-    /// The objects of the earlier look, by what they are called.
+    /// The objects of the previous response, indexed by `name`.
     fn earlier<'l, T: 'l, K: Eq + Hash>(
         &'l self,
         all: impl Fn(&'l V) -> &'l [T],
         name: impl Fn(&'l T) -> K,
     ) -> HashMap<K, &'l T> {
         let before = self.before.iter().flat_map(all);
-        before.map(|one| (name(one), one)).collect()
+        before.map(|item| (name(item), item)).collect()
     }
 
-    /// How much of a count came each second. Nothing is known of what is new, or has begun anew.
+    /// A counter's increase per second. It is zero for a new object or a reset counter.
     fn rate<T>(&self, (now, before): (&T, Option<&&T>), count: impl Fn(&T) -> u64) -> f64 {
-        let grown = before.and_then(|before| count(now).checked_sub(count(before)));
-        number(grown.unwrap_or_default()) / self.seconds
+        let delta = before.and_then(|before| count(now).checked_sub(count(before)));
+        number(delta.unwrap_or_default()) / self.seconds
     }
 }
 
-fn of_ports(looks: &Samples<ports::View>) -> ViewTable {
-    let before = looks.earlier(|view| &*view.ports, |port| &*port.name);
+fn ports_table(samples: &Samples<ports::View>) -> ViewTable {
+    let before = samples.earlier(|view| &*view.ports, |port| &*port.name);
     let row = |port: &ports::Port| {
-        let both = (port, before.get(&*port.name));
-        let rate = |count: fn(&ports::Port) -> u64| looks.rate(both, count);
+        let pair = (port, before.get(&*port.name));
+        let rate = |count: fn(&ports::Port) -> u64| samples.rate(pair, count);
         let state = if port.state == ports::State::Serving { "serving" } else { "waiting" };
         let cells = vec![
             port.name.clone().into(),
@@ -199,45 +200,45 @@ fn of_ports(looks: &Samples<ports::View>) -> ViewTable {
         ];
         let device = port.device.as_deref().unwrap_or(&port.kind);
         let (mac, addresses) = (&port.mac, port.addresses.join(" "));
-        let why = port.reason.as_deref().unwrap_or_default();
-        Row { cells, detail: format!("{device} {mac} {addresses} {why}") }
+        let reason = port.reason.as_deref().unwrap_or_default();
+        Row { cells, detail: format!("{device} {mac} {addresses} {reason}") }
     };
     ViewTable {
         headings: &["port", "network", "drops/s", "rx pps", "rx bps", "tx pps", "tx bps", "state"],
-        rows: looks.now.ports.iter().map(row).collect(),
+        rows: samples.now.ports.iter().map(row).collect(),
     }
 }
 
-fn of_drops(looks: &Samples<drops::View>) -> ViewTable {
-    let before = looks.earlier(|view| &*view.drops, |drop| &*drop.reason);
+fn drops_table(samples: &Samples<drops::View>) -> ViewTable {
+    let before = samples.earlier(|view| &*view.drops, |drop| &*drop.reason);
     let row = |drop: &drops::Drop| {
-        let both = (drop, before.get(&*drop.reason));
+        let pair = (drop, before.get(&*drop.reason));
         let ports = drop.ports.iter().map(|at| format!("{} ({})", at.port, at.count));
         let cells = vec![
             drop.reason.clone().into(),
-            Cell::amount(looks.rate(both, |drop| drop.count)),
+            Cell::amount(samples.rate(pair, |drop| drop.count)),
             Cell::amount(number(drop.count)),
             ports.collect::<Vec<_>>().join(", ").into(),
         ];
         Row { cells, detail: drop.sentence.clone() }
     };
-    let drops = looks.now.drops.iter().filter(|drop| drop.count > 0);
+    let drops = samples.now.drops.iter().filter(|drop| drop.count > 0);
     ViewTable {
         headings: &["reason", "drops/s", "total", "top ports"],
         rows: drops.map(row).collect(),
     }
 }
 
-fn of_workers(looks: &Samples<workers::View>) -> ViewTable {
-    let before = looks.earlier(|view| &*view.workers, |worker| worker.worker);
-    let clocks = number(dataplane::cpu::tsc_frequency());
+fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
+    let before = samples.earlier(|view| &*view.workers, |worker| worker.worker);
+    let tsc_hz = number(dataplane::cpu::tsc_frequency());
     let row = |worker: &workers::Worker| {
         let earlier = before.get(&worker.worker);
-        let rate = |count: fn(&workers::Worker) -> u64| looks.rate((worker, earlier), count);
+        let rate = |count: fn(&workers::Worker) -> u64| samples.rate((worker, earlier), count);
         let (packets, batches) = (rate(|w| w.packets), rate(|w| w.batches));
         let asleep = earlier.map_or(0.0, |old| worker.asleep_seconds - old.asleep_seconds);
         let busy =
-            if earlier.is_some() { (1.0 - asleep / looks.seconds).clamp(0.0, 1.0) } else { 0.0 };
+            if earlier.is_some() { (1.0 - asleep / samples.seconds).clamp(0.0, 1.0) } else { 0.0 };
         let per = |whole: f64, parts: f64| if parts > 0.0 { whole / parts } else { 0.0 };
         let core = worker.core.map_or("any".to_owned(), |core| core.to_string());
         let cells = vec![
@@ -246,7 +247,7 @@ fn of_workers(looks: &Samples<workers::View>) -> ViewTable {
             Cell::new(format!("{:.1}%", busy * 100.0), busy),
             Cell::amount(packets),
             Cell::new(format!("{:.1}", per(packets, batches)), per(packets, batches)),
-            Cell::amount(per(busy * clocks, packets)),
+            Cell::amount(per(busy * tsc_hz, packets)),
             Cell::amount(rate(|w| w.sleeps)),
         ];
         let detail = "Cycles per packet include all time awake, busy polling too.";
@@ -254,17 +255,17 @@ fn of_workers(looks: &Samples<workers::View>) -> ViewTable {
     };
     ViewTable {
         headings: &["worker", "core", "awake", "pps", "per batch", "cycles/packet", "sleeps/s"],
-        rows: looks.now.workers.iter().map(row).collect(),
+        rows: samples.now.workers.iter().map(row).collect(),
     }
 }
 
-fn of_peers(looks: &Samples<peers::View>) -> ViewTable {
-    let before = looks.earlier(|view| &*view.peers, |peer| &*peer.name);
+fn peers_table(samples: &Samples<peers::View>) -> ViewTable {
+    let before = samples.earlier(|view| &*view.peers, |peer| &*peer.name);
     let row = |peer: &peers::Peer| {
-        let both = (peer, before.get(&*peer.name));
-        let rate = |count: fn(&peers::Peer) -> u64| looks.rate(both, count);
-        let trip = peer.path.and_then(|path| path.round_trip_us);
-        let trip = trip
+        let pair = (peer, before.get(&*peer.name));
+        let rate = |count: fn(&peers::Peer) -> u64| samples.rate(pair, count);
+        let round_trip = peer.path.and_then(|path| path.round_trip_us);
+        let round_trip = round_trip
             .map_or_else(|| "-".to_owned().into(), |us| Cell::new(format!("{us}us"), number(us)));
         let cells = vec![
             peer.name.clone().into(),
@@ -274,45 +275,46 @@ fn of_peers(looks: &Samples<peers::View>) -> ViewTable {
             Cell::amount(rate(|peer| peer.rx_bytes) * 8.0),
             Cell::amount(rate(|peer| peer.tx_packets)),
             Cell::amount(rate(|peer| peer.tx_bytes) * 8.0),
-            trip,
+            round_trip,
         ];
         let (networks, endpoints, mtu) = (peer.networks.join(" "), peer.endpoints, peer.mtu);
-        let why = peer.reason.as_deref().unwrap_or_default();
-        Row { cells, detail: format!("{endpoints} endpoints in {networks}, mtu {mtu} {why}") }
+        let reason = peer.reason.as_deref().unwrap_or_default();
+        Row { cells, detail: format!("{endpoints} endpoints in {networks}, mtu {mtu} {reason}") }
     };
     ViewTable {
         headings: &["peer", "address", "drops/s", "rx pps", "rx bps", "tx pps", "tx bps", "rtt"],
-        rows: looks.now.peers.iter().map(row).collect(),
+        rows: samples.now.peers.iter().map(row).collect(),
     }
 }
 
-fn of_sas(looks: &Samples<sas::View>) -> ViewTable {
+fn sas_table(samples: &Samples<sas::View>) -> ViewTable {
     let name = |sa: &sas::Sa| (sa.peer.clone(), sa.direction.clone(), sa.spi.clone());
-    let before = looks.earlier(|view| &*view.sas, name);
+    let before = samples.earlier(|view| &*view.sas, name);
     let row = |sa: &sas::Sa| {
-        let both = (sa, before.get(&name(sa)));
+        let pair = (sa, before.get(&name(sa)));
         let cells = vec![
             sa.peer.clone().into(),
             sa.direction.clone().into(),
             sa.spi.clone().into(),
             sa.cipher.clone().into(),
-            Cell::amount(looks.rate(both, |sa| sa.packets)),
-            Cell::amount(looks.rate(both, |sa| sa.bytes) * 8.0),
+            Cell::amount(samples.rate(pair, |sa| sa.packets)),
+            Cell::amount(samples.rate(pair, |sa| sa.bytes) * 8.0),
         ];
         let (packets, number) = (sa.packets, sa.sequence_number);
         Row { cells, detail: format!("{packets} packets so far, sequence number {number}") }
     };
     let headings = &["peer", "direction", "spi", "cipher", "pps", "bps"];
-    ViewTable { headings, rows: looks.now.sas.iter().map(row).collect() }
+    ViewTable { headings, rows: samples.now.sas.iter().map(row).collect() }
 }
 
-fn of_services(view: &services::View) -> ViewTable {
-    let rows = view.services.iter().flat_map(|one| {
-        one.backends.iter().map(|backend| {
-            let address = one.address.map_or("-".to_owned(), |address| one.with_range(address));
+fn services_table(view: &services::View) -> ViewTable {
+    let rows = view.services.iter().flat_map(|service| {
+        service.backends.iter().map(|backend| {
+            let address =
+                service.address.map_or("-".to_owned(), |address| service.with_range(address));
             let health = backend.health.as_ref().map_or("-".to_owned(), ToString::to_string);
             let cells = vec![
-                one.service.clone().into(),
+                service.service.clone().into(),
                 address.into(),
                 backend.backend.clone().into(),
                 Cell::amount(number(backend.connections.try_into().unwrap_or(u64::MAX))),
@@ -320,8 +322,8 @@ fn of_services(view: &services::View) -> ViewTable {
                 backend.state.clone().into(),
                 health.into(),
             ];
-            let at = backend.address.map_or("unresolved".to_owned(), |at| one.with_range(at));
-            let (network, protocol) = (&one.network, &one.protocol);
+            let at = backend.address.map_or("unresolved".to_owned(), |at| service.with_range(at));
+            let (network, protocol) = (&service.network, &service.protocol);
             Row { cells, detail: format!("{protocol} in {network}, backend address {at}") }
         })
     });
@@ -331,18 +333,18 @@ fn of_services(view: &services::View) -> ViewTable {
     }
 }
 
-fn of_connections(view: connections::View) -> ViewTable {
+fn connections_table(view: connections::View) -> ViewTable {
     let connections::View { connections, omitted, capacity, .. } = view;
     let all = connections.len() + omitted;
-    let row = |one: Connection| {
+    let row = |connection: Connection| {
         let texts = [
-            one.protocol,
-            one.client.to_string(),
-            one.service.to_string(),
-            one.backend.to_string(),
-            one.state,
+            connection.protocol,
+            connection.client.to_string(),
+            connection.service.to_string(),
+            connection.backend.to_string(),
+            connection.state,
         ];
-        let network = one.network;
+        let network = connection.network;
         let detail = format!("in {network}; {all} of at most {capacity} connections");
         Row { cells: texts.map(Cell::from).into(), detail }
     };
@@ -384,19 +386,19 @@ mod tests {
 
     use super::*;
 
-    fn texts(sheet: &ViewTable, row: usize) -> Vec<&str> {
-        sheet.rows[row].cells.iter().map(|cell| &*cell.text).collect()
+    fn texts(table: &ViewTable, row: usize) -> Vec<&str> {
+        table.rows[row].cells.iter().map(|cell| &*cell.text).collect()
     }
 
     #[test]
-    fn amounts_have_few_digits() {
+    fn amounts_are_abbreviated_with_si_prefixes() {
         let text = |number| Cell::amount(number).text;
         let all = [0.0, 0.25, 1.0, 67.0, 999.0, 1234.0, 99_960.0, 1e9, 1e15].map(text);
         assert_eq!(all, ["0", "0.2", "1", "67", "999", "1.2k", "100k", "1.0G", "1000T"]);
     }
 
     #[test]
-    fn rates_follow_from_two_looks() {
+    fn rates_are_computed_from_two_samples() {
         let drops = |counts: &[(&str, u64)]| {
             let drop = |(reason, count): &(&str, u64)| {
                 json!({ "reason": reason, "count": count, "sentence": "It was.",
@@ -406,30 +408,30 @@ mod tests {
         };
         let (old, new) =
             (drops(&[("runt", 7), ("storm", 0)]), drops(&[("runt", 67), ("storm", 2257)]));
-        let mut sheet = View::Drops.sheet(&new, Some((&old, 2.0))).unwrap();
-        assert_eq!(texts(&sheet, 0), ["runt", "30", "67", "a (67)"]);
-        sheet.sort(1, false);
-        assert_eq!(texts(&sheet, 0), ["storm", "1.1k", "2.3k", "a (2257)"]);
-        sheet.sort(0, false);
-        assert_eq!(texts(&sheet, 0)[0], "runt");
-        sheet.sort(0, true);
-        assert_eq!(texts(&sheet, 0)[0], "storm");
-        sheet.filter("run");
-        assert_eq!(sheet.rows.len(), 1);
-        assert!(View::Drops.sheet(&json!({}), None).is_err());
-        // Of a first look there are no rates.
-        assert_eq!(texts(&View::Drops.sheet(&new, None).unwrap(), 0)[1], "0");
+        let mut table = View::Drops.table(&new, Some((&old, 2.0))).unwrap();
+        assert_eq!(texts(&table, 0), ["runt", "30", "67", "a (67)"]);
+        table.sort(1, false);
+        assert_eq!(texts(&table, 0), ["storm", "1.1k", "2.3k", "a (2257)"]);
+        table.sort(0, false);
+        assert_eq!(texts(&table, 0)[0], "runt");
+        table.sort(0, true);
+        assert_eq!(texts(&table, 0)[0], "storm");
+        table.filter("run");
+        assert_eq!(table.rows.len(), 1);
+        assert!(View::Drops.table(&json!({}), None).is_err());
+        // A single sample gives no rates.
+        assert_eq!(texts(&View::Drops.table(&new, None).unwrap(), 0)[1], "0");
     }
 
     #[test]
-    fn workers_are_awake_for_as_long_as_they_don_t_sleep() {
+    fn worker_load_is_the_share_of_time_not_asleep() {
         let workers = |packets: u64, asleep: f64| {
             json!({ "workers": [{ "worker": 0, "core": null, "batches": packets / 4, "packets": packets,
                 "packets_per_batch": 4.0, "sleeps": 1, "asleep_share": 0.1, "asleep_seconds": asleep,
                 "tracing": false, "capturing": false }] })
         };
         let (old, new) = (workers(1000, 10.0), workers(3000, 11.5));
-        let sheet = View::Workers.sheet(&new, Some((&old, 2.0))).unwrap();
-        assert_eq!(texts(&sheet, 0)[..5], ["0", "any", "25.0%", "1.0k", "4.0"]);
+        let table = View::Workers.table(&new, Some((&old, 2.0))).unwrap();
+        assert_eq!(texts(&table, 0)[..5], ["0", "any", "25.0%", "1.0k", "4.0"]);
     }
 }

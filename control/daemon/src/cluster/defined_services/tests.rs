@@ -1,6 +1,5 @@
 //! Tests of the cluster's services, with a daemon that is handed views and records directly.
 
-use std::net::IpAddr;
 use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -9,27 +8,23 @@ use cluster::raft::view::View;
 use cluster::records::{DataRecord, EndpointRecord, Item, RemoteRecords};
 use cluster::state::catalog::{CatalogEntry, SwarmObject};
 use cluster::state::members::Member;
-use cluster::{ClusterEvent, HostId, Liveness, Role};
-use config::{CLUSTER_PORT, Fingerprint};
+use cluster::{ClusterEvent, HostId, Liveness};
 use serde_json::{from_value, json};
 
 use super::*;
-use crate::cluster::tests::FAR;
+use crate::cluster::tests::{FAR, member};
 use crate::cluster::unreachable::GRACE_PERIOD;
 use crate::reconcile::records::TASK_TABLE;
 use crate::testing::TestDaemon;
 
 /// Applies a view of two hosts with these services, on the first host.
 fn apply_view(world: &mut TestDaemon, services: &[ServiceDefinition]) {
-    let member = |number: u8, fingerprint| {
-        let (name, ip) = (format!("host-{number}"), IpAddr::from([192, 0, 2, number]));
-        let (role, address, underlay) = (Role::Worker, (ip, CLUSTER_PORT).into(), vec![ip]);
-        (HostId(number.into()), Member { name, role, address, underlay, fingerprint, version: 2 })
-    };
-    let members = [member(1, world.daemon.fingerprint()), member(2, Fingerprint([2; 32]))].into();
+    let members = [member(world, 1, true), member(world, 2, false)];
+    let members = members.map(|(host, member)| (host, Member { version: 2, ..member })).into();
     let (name, subnets) = ("far".to_owned(), vec!["10.9.0.0/24".parse().unwrap()]);
     let far = NetworkDefinition { name, vni: 5000, subnets, settings: String::new() };
-    let services = services.iter().map(|one| CatalogEntry::Service(one.clone()).to_envelope());
+    let services =
+        services.iter().map(|service| CatalogEntry::Service(service.clone()).to_envelope());
     let networks = services.chain([far]).collect();
     world.daemon.follow_cluster([ClusterEvent::Cluster(View {
         members,
@@ -74,7 +69,7 @@ fn announce(world: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
 
 fn backends(world: &TestDaemon) -> Vec<String> {
     let all = world.daemon.switch().inventory.model().services["web"].spec.backends.iter();
-    all.map(|one| format!("{} {}", one.place, one.state.name())).collect()
+    all.map(|backend| format!("{} {}", backend.place, backend.state.name())).collect()
 }
 
 #[test]
@@ -90,8 +85,8 @@ fn backends_combine_announced_readiness_with_draining_from_managers() {
         (25, "s1", "starting"),
     ];
     announce(&mut world, &tasks);
-    let own = json!([{ "endpoint": "own", "service": "s1", "state": "ready" }]);
-    world.daemon.announce_tasks(from_value(own).unwrap()).unwrap();
+    let local_tasks = json!([{ "endpoint": "own", "service": "s1", "state": "ready" }]);
+    world.daemon.announce_tasks(from_value(local_tasks).unwrap()).unwrap();
     let expected = ["9 active", "20 draining", "21 draining", "23 active", "24 active"];
     assert_eq!(backends(&world), expected.map(|rest| format!("10.9.0.{rest}")));
 }
@@ -137,8 +132,8 @@ fn new_task_does_not_inherit_draining_from_reused_address() {
         [(7, "starting", None), (7, "ready", Some("active")), (8, "ready", Some("draining"))]
     {
         apply_view(&mut world, &[swarm_service(revision, &[(9, "draining")])]);
-        let own = json!([{ "endpoint": "own", "service": "s1", "state": state }]);
-        world.daemon.announce_tasks(from_value(own).unwrap()).unwrap();
+        let local_tasks = json!([{ "endpoint": "own", "service": "s1", "state": state }]);
+        world.daemon.announce_tasks(from_value(local_tasks).unwrap()).unwrap();
         assert_eq!(
             backends(&world),
             Vec::from_iter(expected.map(|state| format!("10.9.0.9 {state}")))

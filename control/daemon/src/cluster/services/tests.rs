@@ -24,9 +24,9 @@ use crate::testing::TestDaemon;
 
 /// The configuration of a host with an endpoint `web-NUMBER` at 10.9.0.NUMBER0.
 fn file(number: u8) -> String {
-    let own =
+    let port =
         format!("name = \"web-{number}\"\nkind = \"memory\"\naddress = \"10.9.0.{number}0/24\"");
-    FAR.replace("name = \"own\"\nkind = \"memory\"\naddress = \"10.9.0.9/24\"", &own)
+    FAR.replace("name = \"own\"\nkind = \"memory\"\naddress = \"10.9.0.9/24\"", &port)
 }
 
 fn host(number: u8) -> TestDaemon {
@@ -38,13 +38,13 @@ fn member(number: u8, file: &str) -> TestDaemon {
     let mut world = TestDaemon::new(file);
     let member = |other: u8| {
         let address = IpAddr::from([192, 0, 2, 10 + other]);
-        let own = world.daemon.fingerprint();
+        let fingerprint = world.daemon.fingerprint();
         let member = Member {
             name: format!("host-{other}"),
             role: Role::Worker,
             address: (address, CLUSTER_PORT).into(),
             underlay: vec![address],
-            fingerprint: if other == number { own } else { Fingerprint([other; 32]) },
+            fingerprint: if other == number { fingerprint } else { Fingerprint([other; 32]) },
             version: 1,
         };
         (HostId(other.into()), member)
@@ -79,8 +79,8 @@ fn send_records(world: &mut TestDaemon, number: u64, records: Records) {
 
 /// Replaces the records of host `number` by these services in the network with `vni`.
 fn advertise_in(world: &mut TestDaemon, vni: u32, number: u64, bodies: &[Value]) {
-    let own = bodies.iter().map(|body| records::Service { vni, body: body.clone() });
-    send_records(world, number, own.map(Item::Service).collect());
+    let services = bodies.iter().map(|body| records::Service { vni, body: body.clone() });
+    send_records(world, number, services.map(Item::Service).collect());
 }
 
 fn advertise(world: &mut TestDaemon, number: u64, bodies: &[Value]) {
@@ -98,7 +98,9 @@ fn body(name: &str, vip: u8, port: u16) -> Value {
 fn services(world: &TestDaemon) -> Vec<String> {
     let host = |service: &Service| service.spec.host.clone().unwrap_or("here".to_owned());
     let services = model(world).services.values();
-    services.map(|one| format!("{} {} {}", one.spec.name, host(one), one.vips[0])).collect()
+    services
+        .map(|service| format!("{} {} {}", service.spec.name, host(service), service.vips[0]))
+        .collect()
 }
 
 /// The weight and address of each backend of a host's only service.
@@ -107,7 +109,9 @@ fn backends(world: &TestDaemon) -> Vec<String> {
     let all = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
     let (_, service) = all.all().next().unwrap();
     let backends = service.backends().iter();
-    backends.map(|one| format!("{} {}", one.weight, IpAddr::from(one.socket.address))).collect()
+    backends
+        .map(|backend| format!("{} {}", backend.weight, IpAddr::from(backend.socket.address)))
+        .collect()
 }
 
 fn refused<T: std::fmt::Debug>(done: Result<T, Error>) -> String {
@@ -132,8 +136,8 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
         (backends(&first), backends(&second)),
         (both.map(str::to_owned).into(), both.map(str::to_owned).into())
     );
-    let shown = second.daemon.inspect(Kind::Service, "frontend").unwrap();
-    assert_eq!((&shown["origin"], &shown["host"]), (&json!("cluster"), &json!("host-1")));
+    let inspected = second.daemon.inspect(Kind::Service, "frontend").unwrap();
+    assert_eq!((&inspected["origin"], &inspected["host"]), (&json!("cluster"), &json!("host-1")));
 
     // Other hosts can neither change the service nor store it.
     for refused in [
@@ -150,11 +154,11 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
     first.daemon.update(Kind::Service, "frontend", draining).unwrap();
     replicate(&mut second, 1, &first);
     assert_eq!(backends(&second), ["0 10.9.0.10", "2 10.9.0.20"]);
-    let kept = second.stored_state();
+    let stored = second.stored_state();
     assert!(
-        kept.drains.is_empty() && kept.objects.iter().all(|object| object.name() != "frontend")
+        stored.drains.is_empty() && stored.objects.iter().all(|object| object.name() != "frontend")
     );
-    assert!(kept.leases.iter().all(|lease| lease.address != vip), "{:?}", kept.leases);
+    assert!(stored.leases.iter().all(|lease| lease.address != vip), "{:?}", stored.leases);
 
     // A reload keeps the service, and its owner can remove it.
     second.daemon.reload().unwrap();
@@ -178,9 +182,9 @@ fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
         assert_eq!((services(&next), remotes(&next)), (services(&second), 1));
         next.daemon.cluster.resync(&mut next.daemon.local);
     }
-    let own = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.77\"\n\
+    let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.77\"\n\
                ports = [{ target = 80 }]\n";
-    let mut next = second.after_hot_restart(&(file(2) + own));
+    let mut next = second.after_hot_restart(&(file(2) + file_service));
     for _ in 0..2 {
         assert_eq!((services(&next), remotes(&next)), (vec!["frontend here 10.9.0.77".into()], 1));
         next.daemon.cluster.resync(&mut next.daemon.local);
@@ -338,8 +342,8 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     // The file's service wins, and the remote one returns when it is removed.
     let file = std::fs::read_to_string(world.directory.path().join("heddle.toml")).unwrap();
     let (_, objects) = file.split_once("masquerade = false\n").unwrap();
-    let own = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.210\"\nports = [{ target = 81 }]\n";
-    world.configure(&format!("{objects}{own}"));
+    let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.210\"\nports = [{ target = 81 }]\n";
+    world.configure(&format!("{objects}{file_service}"));
     assert_eq!(world.daemon.reload().unwrap().left_out, [""; 0]);
     assert_eq!(services(&world), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
     world.daemon.fit_in();
@@ -542,7 +546,7 @@ fn allocation_counts(count: u16) -> [u64; 4] {
     let mut world = member(1, &(file(1).replace("/24", "/16") + &ports));
     let service = |number: u16, first: u16| {
         let backends: Vec<_> =
-            (first..first + 5).map(|one| json!({ "endpoint": format!("end-{one}") })).collect();
+            (first..first + 5).map(|index| json!({ "endpoint": format!("end-{index}") })).collect();
         let body = json!({
             "name": format!("service-{number}"), "network": "far", "vip": format!("10.9.{}.{}", 200 + number / 256, number % 256),
             "ports": [{ "target": 80 }], "backends": backends,

@@ -1,0 +1,207 @@
+//! The control thread's event loop: signals, timers, key negotiation, cluster events, metrics and
+//! hot restart.
+
+use std::iter;
+use std::os::fd::AsFd;
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::metrics::Metrics;
+use base::systemd::tell_systemd;
+use base::unix_socket::Socket;
+use cluster::ClusterEvent;
+use daemon::hot_restart::{self, UpgradeRequest};
+use daemon::{Daemon, ShutdownMode};
+use keys::Batch;
+use protocols::pmtu::{PathChange, Prober};
+use sd_notify::NotifyState;
+use switch::SwitchError;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Notify;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until, timeout_at};
+
+use super::api_server::ApiServer;
+use super::docker::DockerTasks;
+use super::pacing::{Pacing, RECONCILE_INTERVAL};
+use super::{RunError, spoofing};
+
+/// Minimum interval between passes over IGMP and MLD reports, so that a burst of them causes one
+/// table update.
+const SNOOPING_INTERVAL: Duration = Duration::from_millis(5);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+}
+
+impl Signals {
+    pub(super) fn install() -> Result<Self, RunError> {
+        let failed = |error| RunError::System("installing signal handlers", error);
+        Ok(Self {
+            terminate: signal(SignalKind::terminate()).map_err(failed)?,
+            interrupt: signal(SignalKind::interrupt()).map_err(failed)?,
+            hangup: signal(SignalKind::hangup()).map_err(failed)?,
+        })
+    }
+}
+
+/// The sources of the control thread's events.
+pub(super) struct EventLoop {
+    metrics: Metrics,
+    docker: DockerTasks,
+    api: ApiServer,
+    signals: Signals,
+    sa_batches: UnboundedReceiver<Batch>,
+    cluster_events: UnboundedReceiver<ClusterEvent>,
+}
+
+impl EventLoop {
+    pub(super) fn start(
+        api: ApiServer,
+        docker: DockerTasks,
+        signals: Signals,
+    ) -> Result<Self, RunError> {
+        let metrics = Metrics::start(api.daemon.borrow().host().metrics);
+        let metrics = metrics.map_err(|error| RunError::System("serving metrics", error))?;
+        let sa_batches = api.daemon.borrow_mut().agreements().ok_or(RunError::Failed)?;
+        let cluster_events = api.daemon.borrow_mut().news_of_cluster().ok_or(RunError::Failed)?;
+        Ok(Self { metrics, docker, api, signals, sa_batches, cluster_events })
+    }
+
+    /// Handles events until a shutdown, then stops the API and the daemon.
+    pub(super) async fn run(mut self) -> Result<(), RunError> {
+        tell_systemd(&[NotifyState::Ready]);
+        tracing::info!("ready");
+        let mode = self.handle_events().await?;
+        if mode == ShutdownMode::Succeeded {
+            self.docker.docker.take().into_iter().for_each(Socket::leave);
+        } else {
+            tell_systemd(&[NotifyState::Stopping]);
+        }
+        self.api.close(mode).await
+    }
+
+    async fn handle_events(&mut self) -> Result<ShutdownMode, SwitchError> {
+        let daemon = Rc::clone(&self.api.daemon);
+        let shutdown = daemon.borrow().ending();
+        let (mut reconcile, mut housekeeping) =
+            (timer(RECONCILE_INTERVAL), timer(HOUSEKEEPING_INTERVAL));
+        let (igmp_reports, mut snooped_at) =
+            (daemon.borrow().switch().plane.news(), Instant::now());
+        let health_results = daemon.borrow().switch().findings();
+        let probes = daemon.borrow().switch().plane.greetings();
+        let mut pacing = Pacing::start(daemon.borrow().switch());
+        loop {
+            let is_idle = pacing.is_idle(daemon.borrow().switch());
+            // An underlay change replaces the prober; the next iteration picks that up.
+            let prober = daemon.borrow().switch().prober().cloned();
+            let probe_due = daemon.borrow().next_greeting();
+            tokio::select! {
+                mode = shutdown.wished() => return Ok(mode),
+                _ = self.signals.terminate.recv() => return Ok(ShutdownMode::Leave),
+                _ = self.signals.interrupt.recv() => return Ok(ShutdownMode::Leave),
+                _ = self.signals.hangup.recv() => reload(&mut daemon.borrow_mut()),
+                () = pacing.changed() => pacing.note_change(),
+                _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().look_after()?,
+                _ = housekeeping.tick() => do_housekeeping(&mut daemon.borrow_mut(), is_idle)?,
+                change = next_path_change(prober) => daemon.borrow_mut().switch_mut().resize(change)?,
+                Some(first) = self.sa_batches.recv() => {
+                    daemon.borrow_mut().agree(with_queued(first, &mut self.sa_batches).collect())?;
+                }
+                Some(first) = self.cluster_events.recv() => {
+                    daemon.borrow_mut().follow_cluster(with_queued(first, &mut self.cluster_events));
+                }
+                Some(scrape) = self.metrics.wish() => self.metrics.fulfil(scrape, &daemon.borrow()),
+                Some(request) = self.api.upgrades.recv() => {
+                    if let Some(pid) = self.upgrade(request) {
+                        tell_systemd(&[NotifyState::MainPid(pid)]);
+                        return Ok(ShutdownMode::Succeeded);
+                    }
+                }
+                () = next_probe(&probes, probe_due) => daemon.borrow_mut().greet(Instant::now().into_std()),
+                () = health_results.notified() => daemon.borrow_mut().examine()?,
+                () = next_membership_report(&igmp_reports, snooped_at + SNOOPING_INTERVAL) => {
+                    snooped_at = Instant::now();
+                    if daemon.borrow_mut().switch_mut().listen()? {
+                        igmp_reports.notify_one();
+                    }
+                }
+            }
+        }
+    }
+
+    /// Does a hot restart. Returns the ID of the new process if it has taken over.
+    fn upgrade(&mut self, request: UpgradeRequest) -> Option<u32> {
+        let daemon = &mut *self.api.daemon.borrow_mut();
+        let sockets = (self.api.socket.as_fd(), self.docker.docker.as_ref());
+        let result = hot_restart::hand_over(daemon, &mut self.sa_batches, sockets, request.binary);
+        if let Err(error) = &result {
+            tracing::error!(%error, "upgrade failed; this process keeps running");
+            // A rollback restarts the key exchange and cluster threads, with new channels.
+            daemon.agreements().into_iter().for_each(|channel| self.sa_batches = channel);
+            daemon.news_of_cluster().into_iter().for_each(|channel| self.cluster_events = channel);
+        }
+        let pid = result.as_ref().ok().map(|report| report.pid);
+        // The client may have disconnected.
+        let _ = request.answer.send(result);
+        pid
+    }
+}
+
+fn timer(period: Duration) -> Interval {
+    let mut timer = interval(period);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    timer
+}
+
+/// `first` and the messages queued behind it, so that a burst causes one table update.
+fn with_queued<T>(first: T, channel: &mut UnboundedReceiver<T>) -> impl Iterator<Item = T> {
+    iter::once(first).chain(iter::from_fn(|| channel.try_recv().ok()))
+}
+
+fn reload(daemon: &mut Daemon) {
+    if let Err(error) = daemon::reload::reload(daemon) {
+        tracing::error!("reload failed, configuration unchanged: {error}");
+    }
+}
+
+async fn next_path_change(prober: Option<Rc<Prober>>) -> PathChange {
+    match prober {
+        Some(prober) => prober.next().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Waits until a convergence probe arrives or one is due to be sent.
+async fn next_probe(received: &Notify, due: Option<std::time::Instant>) {
+    match due {
+        Some(due) => _ = timeout_at(due.into(), received.notified()).await,
+        None => received.notified().await,
+    }
+}
+
+/// Waits for an IGMP or MLD report, at least until `not_before`.
+async fn next_membership_report(reports: &Notify, not_before: Instant) {
+    sleep_until(not_before).await;
+    reports.notified().await;
+}
+
+fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError> {
+    if is_idle {
+        daemon.look_after()?;
+    }
+    if let Err(error) = daemon.expire() {
+        tracing::error!(%error, "expired addresses could not be stored");
+    }
+    daemon.fit_in();
+    daemon.introduce();
+    daemon.switch_mut().tend()?;
+    if daemon.switch().has_sent_to_peers() {
+        daemon.report_usage();
+    }
+    spoofing::log_findings(daemon);
+    Ok(())
+}
