@@ -22,11 +22,11 @@ const MAX_OWNER_LOOKUPS: usize = 16;
 /// A port, or a range of ports, that heddle uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Port {
-    /// What it is for.
+    /// The use that heddle makes of the port.
     pub purpose: Purpose,
     /// The service, for a published port.
     pub service: Option<String>,
-    /// Whether it is TCP rather than UDP.
+    /// Whether the port is TCP rather than UDP.
     pub is_tcp: bool,
     /// The local address; null for all addresses of both IP versions.
     pub address: Option<IpAddr>,
@@ -44,7 +44,7 @@ pub struct Port {
     pub backend_subnets: Vec<IpNet>,
 }
 
-/// What a port is for.
+/// The use that heddle makes of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {

@@ -21,9 +21,9 @@ pub struct Check {
     pub subject: String,
     /// The result.
     pub status: Status,
-    /// What was found.
+    /// The check's finding.
     pub detail: String,
-    /// What to do about it; null if there is nothing to do.
+    /// The recommended fix; null if none is needed.
     pub fix: Option<String>,
 }
 

@@ -70,14 +70,14 @@ pub struct Device {
 pub struct Network {
     /// The network's name.
     pub name: String,
-    /// Its subnets.
+    /// The network's subnets.
     #[schemars(with = "Vec<String>")]
     pub subnets: Vec<IpNet>,
     /// Whether the host is a member of the network.
     pub includes_host: bool,
     /// Whether the host forwards its traffic to the outside.
     pub has_egress: bool,
-    /// Its upstream DNS servers; null for those of `/etc/resolv.conf`.
+    /// The network's upstream DNS servers; null for those of `/etc/resolv.conf`.
     pub upstreams: Option<Vec<SocketAddr>>,
     /// The subnets to which the host has no route.
     pub unrouted: Vec<Unrouted>,
@@ -97,23 +97,23 @@ pub struct Unrouted {
 pub struct Peer {
     /// The peer's name.
     pub name: String,
-    /// Its underlay address.
+    /// The peer's underlay address.
     pub address: IpAddr,
     /// Whether it has endpoints in an encrypted network of this host.
     pub is_encrypted: bool,
-    /// Its address for key exchange, if keys are negotiated with it.
+    /// The peer's key exchange address, if keys are negotiated with it.
     pub key_exchange: Option<SocketAddr>,
     /// The error of the last key exchange, if that failed.
     pub key_failure: Option<String>,
-    /// Its address for cluster traffic, if it is a member.
+    /// The peer's cluster address, if it is a member.
     pub cluster: Option<SocketAddr>,
     /// Whether gossip reports it as alive, if it is a member.
     pub is_alive: Option<bool>,
-    /// Its path MTU in bytes, if ICMP echo probes have confirmed one.
+    /// The path MTU to the peer in bytes, if ICMP echo probes have confirmed one.
     pub path_mtu: Option<u16>,
     /// The MTU of the underlay, in bytes.
     pub underlay_mtu: u16,
-    /// Why nothing can be sent to it.
+    /// The reason that the peer is unreachable.
     pub unreachable: Option<String>,
 }
 

@@ -17,9 +17,9 @@ pub struct SpoofingEndpoint {
     pub name: String,
     /// The name of its Docker container, or else its first alias; null if neither is known.
     pub container: Option<String>,
-    /// Its network's name.
+    /// The name of the endpoint's network.
     pub network: String,
-    /// Its own addresses.
+    /// The endpoint's own addresses.
     pub addresses: Vec<IpAddr>,
     /// The packets that anti-spoofing has dropped at its port.
     pub packets: u64,

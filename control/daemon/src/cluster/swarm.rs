@@ -18,7 +18,7 @@ use super::{ClusterSync, SharedState};
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
 
-/// What the cluster has recorded about swarms.
+/// The latest service revision, and the members with their swarm nodes.
 #[derive(Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct SwarmStatus {
@@ -43,7 +43,7 @@ pub struct SwarmServices {
 /// A swarm service in one network.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct SwarmService {
-    /// Its ID in the swarm.
+    /// The service's ID in the swarm.
     pub(super) id: String,
     /// The keys of `[[service]]`.
     pub(super) spec: Value,

@@ -50,23 +50,23 @@ const ADDRESS_FILE: &str = "swarm-address";
 /// A member of the cluster, and its node.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct SwarmMember {
-    /// Its ID in the cluster.
+    /// The member's host ID.
     host: HostId,
-    /// Its name.
+    /// The member's name.
     name: String,
-    /// Its role.
+    /// The member's role.
     role: Role,
     /// Whether it is a Raft voter.
     votes: bool,
-    /// That of its certificate.
+    /// The fingerprint of the member's certificate.
     fingerprint: Fingerprint,
     /// Whether it is this host.
     own: bool,
-    /// Whether it answers probes.
+    /// Whether the member answers gossip probes.
     alive: bool,
-    /// Its addresses for the cluster and on the underlay.
+    /// The member's cluster and underlay addresses.
     addresses: Vec<IpAddr>,
-    /// Null if no manager has found it in a swarm.
+    /// The member's swarm node; null if no manager has found one.
     node: Option<SwarmObject>,
 }
 

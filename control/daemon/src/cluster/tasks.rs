@@ -21,11 +21,11 @@ use crate::reconcile::{ClusterHooks, LocalState};
 #[derive(Debug, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct SwarmTask {
-    /// The name of its endpoint.
+    /// The name of the task's endpoint.
     pub(super) endpoint: String,
-    /// The ID of its service.
+    /// The ID of the task's service.
     pub(super) service: String,
-    /// Whether it accepts connections.
+    /// Whether the task accepts connections.
     pub(super) state: TaskState,
 }
 
@@ -33,11 +33,11 @@ pub struct SwarmTask {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum TaskState {
-    /// It has not passed its health check yet.
+    /// The task has not passed its health check yet.
     Starting,
-    /// It accepts new connections.
+    /// The task accepts new connections.
     Ready,
-    /// It keeps its connections, and gets no new ones.
+    /// The task keeps its connections, and gets no new ones.
     Stopping,
 }
 
