@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use cluster::AddressBlock;
+use config::Problem;
 use model::{Model, Origin, Remote};
 use serde_json::Value;
 use switch::plane::Port;
@@ -172,6 +173,27 @@ impl Daemon {
             }
             None => Err(Error::NotFound { kind, name: name.to_owned() }),
         }
+    }
+}
+
+impl Kind {
+    /// Validates a body without regard to other objects, and reports all of its errors.
+    pub(crate) fn check(self, body: &Value) -> Result<(), Error> {
+        let body = body.clone();
+        let check_rules = |acl: Option<Vec<config::Rule>>| {
+            let problems = config::malformed_addresses(acl.as_deref());
+            if problems.is_empty() { Ok(()) } else { Err(problems) }
+        };
+        let parsed: Result<(), Vec<Problem>> = match self {
+            Self::Peer => config::Peer::from_json(body).map(drop),
+            Self::Network => {
+                config::Network::from_json(body).and_then(|spec| check_rules(spec.acl))
+            }
+            Self::Endpoint => config::Port::from_json(body).and_then(|spec| check_rules(spec.acl)),
+            Self::Remote => config::Remote::from_json(body).map(drop),
+            Self::Service => config::Service::from_json(body).map(drop),
+        };
+        parsed.map_err(|problems| Error::Invalid { kind: self, problems })
     }
 }
 

@@ -9,8 +9,6 @@ use model::store::Edit;
 use model::{Change, Model, Network, Origin, PlanError, Remote, Service, Stored, ipam};
 use serde_json::{Value, json};
 
-use crate::Error;
-
 /// The kinds of objects that can be created at run time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
@@ -151,25 +149,6 @@ impl Kind {
                 Step::Service { old: read(old, from_json)?, new: read(new, from_json)? }
             }
         })
-    }
-
-    /// Validates a body without regard to other objects, and reports all of its errors.
-    pub(crate) fn check(self, body: &Value) -> Result<(), Error> {
-        let body = body.clone();
-        let check_rules = |acl: Option<Vec<config::Rule>>| {
-            let problems = config::malformed_addresses(acl.as_deref());
-            if problems.is_empty() { Ok(()) } else { Err(problems) }
-        };
-        let parsed: Result<(), Vec<Problem>> = match self {
-            Self::Peer => config::Peer::from_json(body).map(drop),
-            Self::Network => {
-                config::Network::from_json(body).and_then(|spec| check_rules(spec.acl))
-            }
-            Self::Endpoint => config::Port::from_json(body).and_then(|spec| check_rules(spec.acl)),
-            Self::Remote => config::Remote::from_json(body).map(drop),
-            Self::Service => config::Service::from_json(body).map(drop),
-        };
-        parsed.map_err(|problems| Error::Invalid { kind: self, problems })
     }
 }
 
