@@ -10,7 +10,7 @@ enum { ICMPV6 = 58, ROUTER_SOLICITATION = 133, NEIGHBOR_SOLICITATION = 135, NEIG
 /* Type and length of the source and the target link-layer address option, in network order. */
 enum { SOURCE_ADDRESS_OPTION = 0x0101, TARGET_ADDRESS_OPTION = 0x0102 };
 
-/* `Key` in dataplane/src/device/ipvlan.rs. The address is followed by zeroes. */
+/* `Key` in dataplane/netdev/src/ipvlan.rs. The address is followed by zeroes. */
 struct key {
     u16 vlan, address_length;
     u32 address[4];

@@ -6,7 +6,7 @@
  * Frames for a device go to its own ingress: on the parent's, heddle would receive its own frames. */
 #include "tc.h"
 
-/* `MAX_DEVICES` in dataplane/src/device/macvlan.rs. */
+/* `MAX_DEVICES` in dataplane/netdev/src/macvlan.rs. */
 enum { MAX_DEVICES = 64 };
 enum { MAC = 6, GROUP_BIT = 1, ENDPOINT = 0 };
 
