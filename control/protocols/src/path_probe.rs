@@ -44,7 +44,7 @@ pub struct Path {
     pub network: Arc<Network>,
     /// The MAC address of a local endpoint.
     local: MacAddr,
-    /// At least one.
+    /// Not empty.
     remotes: Vec<Arc<Remote>>,
 }
 
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_outcome_follows_the_largest_frame_that_passes() {
+    fn outcome_depends_on_the_largest_frame_that_passes() {
         for (largest, outcome) in
             [(1464, Outcome::FullSize), (1463, Outcome::ShortOnly), (0, Outcome::Lost)]
         {
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn other_frames_from_a_silent_peer_are_no_proof_either_way() {
+    fn traffic_from_a_peer_that_ignores_probes_gives_unconfirmed() {
         assert_eq!(run(1, MIN_FOREIGN_FRAMES, |_| false), [Outcome::Unconfirmed]);
     }
 

@@ -15,6 +15,7 @@ use pipelines::tables::prefixes::NextHops;
 use pipelines::tables::sa::{Inbound, Outbound, OutboundSet};
 use protocols::nexthop::{Hop, PeerRoute};
 
+use crate::host_routes::HostRoutes;
 use crate::sa::end::{SaEnd, Secret};
 use crate::sa::installed::{StaticSas, vector_at, wrap};
 use crate::sa::negotiated::NegotiatedSas;
@@ -24,224 +25,226 @@ use crate::sa::static_keys::StaticSa;
 /// checksums.
 #[derive(Debug, Clone, Default)]
 pub struct PeerPaths {
-    /// Next hops by peer, where heddle writes outer packets from their Ethernet header on.
+    /// Next hops by peer, if heddle writes the outer Ethernet header itself.
     hops: Option<BTreeMap<PortId, PeerRoute>>,
-    /// Hosts outside that are reached by the underlay's port, if anybody leaves by it.
-    beyond: Option<Arc<NextHops>>,
+    /// The next hops of external hosts through the underlay, for direct server return.
+    external_hops: Option<Arc<NextHops>>,
     /// Has no effect: egress goes through the host's kernel.
     pub masquerades: bool,
     /// The subnets that the host has routes to, with their networks' names.
     pub host_routes: Arc<BTreeMap<IpNet, String>>,
     /// The networks whose routes lead to the shared link although they have a host port.
     pub(crate) shared_networks: Arc<BTreeSet<String>>,
-    /// What the path to a peer was found to carry, in bytes with the outer IP header.
+    /// The discovered path MTU of each peer in bytes, including the outer IP header.
     mtus: BTreeMap<PortId, u16>,
-    /// What encrypts and decrypts its packets, by keys that are given.
-    associations: BTreeMap<PortId, StaticSas>,
-    /// The same by keys that were agreed on.
-    agreed: BTreeMap<PortId, NegotiatedSas>,
-    /// The first initialisation vectors of given keys that another process has sealed by, until this one has them.
-    vectors: InitialIvs,
+    static_sas: BTreeMap<PortId, StaticSas>,
+    negotiated: BTreeMap<PortId, NegotiatedSas>,
+    /// The first IVs of static keys that the old process of a hot restart used, until their SAs
+    /// exist.
+    inherited_ivs: InitialIvs,
 }
 
-/// First initialisation vectors with their keys, by peer and by the receiver's index.
+/// First IVs with their keys, by peer and SPI.
 pub type InitialIvs = BTreeMap<(PortId, Spi), (KeyMaterial, u64)>;
 
-/// Whose ways are others than they were.
+/// The peers whose next hops, path MTU or SAs have changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rerouted {
-    /// Those of some peers, or of none.
+    /// These peers, possibly none.
     Peers(BTreeSet<PortId>),
-    /// All of them, and how this host's end is served.
+    /// All peers, and the underlay's own row.
     All,
 }
 
 impl PeerPaths {
-    /// From now on heddle has to find the ways; none is known yet.
+    /// Switches to next hops that heddle resolves, starting with none.
     pub fn forget_hops(&mut self) {
         self.hops = Some(BTreeMap::new());
     }
 
-    /// From now on sockets find the ways. Answers whether they did not before.
+    /// Leaves routing to kernel sockets. Returns whether that is a change.
     pub fn leave_to_sockets(&mut self) -> bool {
         self.hops.take().is_some()
     }
 
-    /// From now on these hosts outside are reached by the underlay's port.
-    pub fn look_beyond(&mut self, beyond: Option<Arc<NextHops>>) {
-        self.beyond = beyond;
+    /// Sets the next hops of external hosts.
+    pub fn look_beyond(&mut self, external_hops: Option<Arc<NextHops>>) {
+        self.external_hops = external_hops;
     }
 
-    /// Hosts outside that are reached by the underlay's port, if anybody leaves by it.
+    /// The next hops of external hosts through the underlay, for direct server return.
     pub fn beyond(&self) -> Option<&Arc<NextHops>> {
-        self.beyond.as_ref()
+        self.external_hops.as_ref()
     }
 
-    /// Those that there will be to peers once keys are agreed on, for who tries something out.
+    /// Paths with a dummy SA for every peer, for dry runs without a running daemon.
     pub fn planned(model: &Model) -> Self {
         let end = || {
             let end = Outbound::new(Spi::new(esp::FIRST_SPI)?, dummy_key(Cipher::Aes128Gcm)?, 0);
             Some(wrap(end, true))
         };
         let peers = model.peers.values();
-        let agreed = peers
+        let negotiated = peers
             .filter_map(|peer| Some((peer.id, NegotiatedSas::rehearsed((&**peer).into(), end()?))));
-        Self { agreed: agreed.collect(), ..Self::default() }
+        Self { negotiated: negotiated.collect(), ..Self::default() }
     }
 
-    /// The same ways for who tries something out: what is sealed there is sealed by keys that nobody has, and no
-    /// number or window of an association in use changes.
+    /// A copy for dry runs. It encrypts with dummy keys, so no sequence number or replay window of
+    /// a live SA changes.
     #[must_use]
     pub fn rehearsal(&self, model: &Model) -> Self {
-        let agreed = model.peers.values().filter_map(|peer| {
+        let negotiated = model.peers.values().filter_map(|peer| {
             let end = self.sealing(peer.id)?.iter().next()?;
             let end = end.with_key(dummy_key(end.cipher())?);
             Some((peer.id, NegotiatedSas::rehearsed((&**peer).into(), end)))
         });
         Self {
             hops: self.hops.clone(),
-            beyond: self.beyond.clone(),
+            external_hops: self.external_hops.clone(),
             masquerades: self.masquerades,
             host_routes: Arc::clone(&self.host_routes),
             shared_networks: Arc::clone(&self.shared_networks),
             mtus: self.mtus.clone(),
-            associations: BTreeMap::new(),
-            agreed: agreed.collect(),
-            vectors: BTreeMap::new(),
+            static_sas: BTreeMap::new(),
+            negotiated: negotiated.collect(),
+            inherited_ivs: BTreeMap::new(),
         }
     }
 
-    pub(crate) fn routes_of_host(&self) -> crate::host_network::HostRoutes<'_> {
-        crate::host_network::HostRoutes { routed: &self.host_routes, shared: &self.shared_networks }
+    pub(crate) fn host_route_view(&self) -> HostRoutes<'_> {
+        HostRoutes { routed: &self.host_routes, shared: &self.shared_networks }
     }
 
-    /// Whether sockets find the ways.
+    /// Whether kernel sockets route the outer packets.
     pub fn are_of_sockets(&self) -> bool {
         self.hops.is_none()
     }
 
-    /// Takes note of a peer's way, if heddle has to find it.
-    pub fn set(&mut self, peer: PortId, way: PeerRoute) {
+    /// Records a peer's next hops, unless kernel sockets route.
+    pub fn set(&mut self, peer: PortId, route: PeerRoute) {
         if let Some(hops) = &mut self.hops {
-            hops.insert(peer, way);
+            hops.insert(peer, route);
         }
     }
 
-    /// Takes note of what the path to a peer carries, in bytes with the outer IP header.
+    /// Records a peer's path MTU in bytes, including the outer IP header.
     pub fn set_mtu(&mut self, peer: PortId, mtu: u16) {
         self.mtus.insert(peer, mtu);
     }
 
-    /// What the path to a peer was found to carry, in bytes with the outer IP header.
+    /// A peer's discovered path MTU in bytes, including the outer IP header.
     pub fn mtu(&self, peer: PortId) -> Option<u16> {
         self.mtus.get(&peer).copied()
     }
 
-    /// Takes up manual security associations, and answers with whom they are others now. Those that are
-    /// as they were go on.
-    pub fn secure(&mut self, model: &Model, manual: &[StaticSa], now: Duration) -> Rerouted {
-        let mut own: BTreeMap<PortId, Vec<&StaticSa>> = BTreeMap::new();
-        for sa in manual {
+    /// Installs the static SAs, and returns the peers whose SAs have changed. Unchanged SAs keep
+    /// their state.
+    pub fn secure(&mut self, model: &Model, static_sas: &[StaticSa], now: Duration) -> Rerouted {
+        let mut by_peer: BTreeMap<PortId, Vec<&StaticSa>> = BTreeMap::new();
+        for sa in static_sas {
             if let Some(peer) = model.peers.get(&sa.spec.peer) {
-                own.entry(peer.id).or_default().push(sa);
+                by_peer.entry(peer.id).or_default().push(sa);
             }
         }
-        // Some have none any more.
-        self.associations.keys().for_each(|&peer| _ = own.entry(peer).or_default());
-        own.retain(|peer, own| !self.associations.get(peer).is_some_and(|had| had.are_of(own)));
-        for (&peer, own) in &own {
-            let vectors = &self.vectors;
+        // Include the peers whose SAs were all removed.
+        self.static_sas.keys().for_each(|&peer| _ = by_peer.entry(peer).or_default());
+        by_peer.retain(|peer, sas| {
+            !self.static_sas.get(peer).is_some_and(|installed| installed.are_of(sas))
+        });
+        for (&peer, sas) in &by_peer {
+            let inherited_ivs = &self.inherited_ivs;
             let first_iv = |sa: &StaticSa| {
-                let known = vectors.get(&(peer, sa.spec.spi));
-                let known = known.filter(|(key, _)| key.bytes() == sa.secret());
-                known.map_or_else(|| vector_at(now), |(_, vector)| *vector)
+                let inherited = inherited_ivs.get(&(peer, sa.spec.spi));
+                let inherited = inherited.filter(|(key, _)| key.bytes() == sa.secret());
+                inherited.map_or_else(|| vector_at(now), |(_, iv)| *iv)
             };
-            let had = self.associations.remove(&peer).unwrap_or_default();
-            if !own.is_empty() {
-                self.associations.insert(peer, had.follow(own, peer, first_iv));
+            let installed = self.static_sas.remove(&peer).unwrap_or_default();
+            if !sas.is_empty() {
+                self.static_sas.insert(peer, installed.follow(sas, peer, first_iv));
             }
         }
-        Rerouted::Peers(own.into_keys().collect())
+        Rerouted::Peers(by_peer.into_keys().collect())
     }
 
-    /// Has given keys go on with the vectors that another process has begun with: those of associations that are
-    /// [taken over](SaEnd::take_over), and no others, which would use them twice. To be followed by
-    /// [`forget_vectors`](Self::forget_vectors).
-    pub fn keep_vectors(&mut self, vectors: InitialIvs) {
-        self.vectors = vectors;
+    /// Makes static keys reuse the first IVs of the old process. Pass only those of SAs that are
+    /// [taken over](SaEnd::take_over): any other would repeat an IV. Call
+    /// [`forget_vectors`](Self::forget_vectors) afterwards.
+    pub fn keep_vectors(&mut self, inherited_ivs: InitialIvs) {
+        self.inherited_ivs = inherited_ivs;
     }
 
-    /// Has given keys begin anew.
+    /// Makes static keys that are installed from now on start with a new IV.
     pub fn forget_vectors(&mut self) {
-        self.vectors.clear();
+        self.inherited_ivs.clear();
     }
 
-    /// All associations, each with its peer's port, and whether its key was given.
+    /// All SAs, each with its peer's port and whether its key is static.
     pub fn ends(&self) -> impl Iterator<Item = (PortId, bool, Sa, SaEnd)> {
-        let given = self.associations.iter();
-        let given =
-            given.flat_map(|(&peer, all)| all.ends().map(move |(sa, end)| (peer, true, sa, end)));
-        let agreed = self.agreed.iter();
-        let agreed =
-            agreed.flat_map(|(&peer, all)| all.ends().map(move |(sa, end)| (peer, false, sa, end)));
-        given.chain(agreed)
+        let statics = self.static_sas.iter();
+        let statics =
+            statics.flat_map(|(&peer, all)| all.ends().map(move |(sa, end)| (peer, true, sa, end)));
+        let negotiated = self.negotiated.iter();
+        let negotiated = negotiated
+            .flat_map(|(&peer, all)| all.ends().map(move |(sa, end)| (peer, false, sa, end)));
+        statics.chain(negotiated)
     }
 
-    /// What paths were found to carry, by peer.
+    /// The discovered path MTUs, by peer.
     pub fn mtus(&self) -> &BTreeMap<PortId, u16> {
         &self.mtus
     }
 
-    /// Does what was agreed on with a peer.
+    /// Executes the SA commands of a key exchange with a peer.
     pub fn agree(&mut self, peer: PeerId, commands: &[Command]) {
-        let agreed = self.agreed.entry(peer.port).or_insert_with(|| NegotiatedSas::new(peer));
-        agreed.obey(commands);
-        if agreed.is_empty() {
-            self.agreed.remove(&peer.port);
+        let negotiated =
+            self.negotiated.entry(peer.port).or_insert_with(|| NegotiatedSas::new(peer));
+        negotiated.obey(commands);
+        if negotiated.is_empty() {
+            self.negotiated.remove(&peer.port);
         }
     }
 
-    /// What associations have carried whose keys were agreed on.
+    /// The traffic counters of the negotiated SAs.
     pub fn usage(&self) -> impl Iterator<Item = Usage> {
-        self.agreed.values().flat_map(NegotiatedSas::usage)
+        self.negotiated.values().flat_map(NegotiatedSas::usage)
     }
 
-    /// What encrypts what leaves for a peer: by keys that are given, if there are any.
+    /// The outbound SAs for a peer. Static SAs take precedence.
     pub fn sealing(&self, peer: PortId) -> Option<&Arc<OutboundSet>> {
-        let given = self.associations.get(&peer).and_then(|all| all.sealing.as_ref());
-        given.or_else(|| self.agreed.get(&peer)?.sealing.as_ref())
+        let statics = self.static_sas.get(&peer).and_then(|all| all.sealing.as_ref());
+        statics.or_else(|| self.negotiated.get(&peer)?.sealing.as_ref())
     }
 
-    /// The associations by which a peer's packets come in.
+    /// The inbound SAs of a peer.
     pub fn inbound(&self, peer: PortId) -> impl Iterator<Item = &Arc<Inbound>> {
-        let given = self.associations.get(&peer).into_iter().flat_map(|all| &all.inbound);
-        let agreed = self.agreed.get(&peer).into_iter().flat_map(NegotiatedSas::inbound);
-        given.map(|(_, association)| association).chain(agreed)
+        let statics = self.static_sas.get(&peer).into_iter().flat_map(|all| &all.inbound);
+        let negotiated = self.negotiated.get(&peer).into_iter().flat_map(NegotiatedSas::inbound);
+        statics.map(|(_, sa)| sa).chain(negotiated)
     }
 
-    /// The keys of all associations.
+    /// The keys of all SAs.
     pub fn secrets(&self) -> impl Iterator<Item = Secret<'_>> {
-        let given = self.associations.values().flat_map(StaticSas::secrets);
-        given.chain(self.agreed.values().flat_map(NegotiatedSas::secrets))
+        let statics = self.static_sas.values().flat_map(StaticSas::secrets);
+        statics.chain(self.negotiated.values().flat_map(NegotiatedSas::secrets))
     }
 
-    /// Forgets a peer that is no more.
+    /// Removes all state of a peer.
     pub fn remove(&mut self, peer: PortId) {
-        self.associations.remove(&peer);
-        self.agreed.remove(&peer);
+        self.static_sas.remove(&peer);
+        self.negotiated.remove(&peer);
         self.mtus.remove(&peer);
         if let Some(hops) = &mut self.hops {
             hops.remove(&peer);
         }
     }
 
-    /// What is known of the way to a peer; `None` if nothing is yet, or a socket finds it.
+    /// A peer's next hops; `None` if they are not resolved yet, or kernel sockets route.
     pub fn way(&self, peer: PortId) -> Option<&PeerRoute> {
         self.hops.as_ref()?.get(&peer)
     }
 
-    /// The own MAC address and the next hop's, for each next hop that leads to a peer. Those that a
-    /// socket finds have none.
+    /// The source and destination MAC address for each next hop of a peer. If kernel sockets route,
+    /// there is one pair of zero addresses.
     pub fn macs(&self, peer: PortId) -> Vec<(MacAddr, MacAddr)> {
         let macs = |hop: &Hop| (hop.source_mac, hop.destination_mac);
         match (&self.hops, self.way(peer)) {
@@ -258,7 +261,7 @@ fn dummy_key(cipher: Cipher) -> Option<Key> {
 }
 
 impl Rerouted {
-    /// These and the others.
+    /// The union of both sets.
     #[must_use]
     pub fn and(self, others: Self) -> Self {
         match (self, others) {
@@ -267,7 +270,7 @@ impl Rerouted {
         }
     }
 
-    /// Whether there are none.
+    /// Whether no peer has changed.
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Peers(peers) if peers.is_empty())
     }

@@ -10,72 +10,75 @@ use model::{Change, Endpoint, Model, Plan, Service};
 
 use crate::SwitchError;
 use crate::host_network::concerns_host;
-use crate::plane::Device;
+use crate::plane::{Device, Plane, Ports};
 use crate::{Switch, backends, compile};
 
 impl Switch {
-    /// Carries a plan out, once its records are stored. What goes is out of the tables before its
-    /// device is removed, and removed before what comes is made, which may be of the same name;
-    /// what comes is served before the tables name it. Untouched ports lose nothing.
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError`] when a worker is gone or stuck.
+    /// Applies a plan whose records have been stored. Removed objects leave the tables before their
+    /// devices are deleted. Deletions precede creations, which may reuse a name. New devices are
+    /// open before the tables refer to them. Unaffected ports lose no packets.
     pub fn carry_out(&mut self, plan: Plan) -> Result<(), SwitchError> {
         self.changes.notify_one();
         let Plan { next, changes, retired, .. } = plan;
-        let mut services = backends::concerned(&changes, next.model());
+        let mut services = backends::affected_services(&changes, next.model());
         if changes.iter().any(Change::is_of_remote) {
-            services.extend(self.examined.services_elsewhere());
+            services.extend(self.health.services_with_remote_failures());
         }
-        let named = changes.clone();
-        let concerns_ports = changes.iter().any(|one| !one.is_of_remote() && !one.is_of_service());
+        let all_changes = changes.clone();
+        let concerns_ports =
+            changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service());
         let concerns_host = concerns_host(&changes, next.model());
-        self.prepare_host(&changes, next.model());
-        let (going, coming): (Vec<_>, Vec<_>) = changes.into_iter().partition(Change::is_removal);
-        self.remove(&going, next.model())?;
-        if concerns_ports || named.is_empty() {
-            self.follow_parents(next.model(), false);
+        self.host_updater().prepare(&changes, next.model());
+        let (removals, additions): (Vec<_>, Vec<_>) =
+            changes.into_iter().partition(Change::is_removal);
+        self.apply_removals(&removals, next.model())?;
+        if concerns_ports || all_changes.is_empty() {
+            self.parents.apply(next.model(), &self.plane, &self.ports, false);
         }
         if concerns_ports {
             self.plane.prepare_tunnels(&mut self.ports, next.model())?;
         }
-        self.add(&coming, next.model())?;
-        if coming.iter().any(Change::is_of_host_port) {
-            self.follow_parents(next.model(), true);
+        self.apply_additions(&additions, next.model())?;
+        if additions.iter().any(Change::is_of_host_port) {
+            self.parents.apply(next.model(), &self.plane, &self.ports, true);
         }
         self.inventory = next;
         if concerns_ports {
             self.plane.follow_ports(&mut self.ports, false)?;
         }
-        self.end_handover();
+        self.host_network.end_handover();
         if concerns_host {
-            self.update_host();
+            self.host_updater().apply();
         }
-        self.take_in_published()?;
-        self.plane.names().follow(named, self.inventory.model());
+        self.peers.update_underlay(&mut self.plane, &mut self.ports, self.inventory.model())?;
+        self.plane.names().follow(all_changes, self.inventory.model());
         if let Err(error) = self.inventory.release(&retired) {
             tracing::error!(%error, "an identifier was released twice");
         }
         if !services.is_empty() {
-            self.attend_backends(&services)?;
+            let plan = self.health.update_checks(&services, &self.inventory, &self.plane);
+            self.carry_out_if_any(plan)?;
         }
         self.ports.open();
         Ok(())
     }
 
-    pub(crate) fn remove(&mut self, changes: &[Change], model: &Model) -> Result<(), SwitchError> {
+    pub(crate) fn carry_out_if_any(&mut self, plan: Option<Plan>) -> Result<(), SwitchError> {
+        plan.map_or(Ok(()), |plan| self.carry_out(plan))
+    }
+
+    fn apply_removals(&mut self, changes: &[Change], model: &Model) -> Result<(), SwitchError> {
         if changes.is_empty() {
             return Ok(());
         }
-        if changes.iter().any(|one| !one.is_of_remote() && !one.is_of_service()) {
-            self.plane.flush_frames();
+        if changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service()) {
+            self.plane.host.flush();
         }
-        let tables = compile::apply(&self.plane.tables(), changes, model, &self.ways);
-        let tables = self.follow_listeners(tables, model);
-        self.begin_handover(&[]);
+        let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
+        let tables = self.multicast.remove_stale(&tables, model, &self.plane);
+        self.host_updater().begin_handover(&[]);
         self.plane.publish(tables)?;
-        // Nobody may be sent copies whose port's number is another's next.
+        // Stop mirroring to removed ports before their numbers are reused.
         self.ports.aim(&self.plane, model)?;
         for change in changes {
             match change {
@@ -84,41 +87,40 @@ impl Switch {
                 Change::UplinkRemoved(uplink) => self.ports.detach(&self.plane, uplink.id)?,
                 Change::PeerRemoved(peer) => {
                     self.plane.fill_in(peer.id)?;
-                    self.scout.forget(peer.id);
-                    self.sounder.prober().inspect(|prober| prober.remove(peer.id));
-                    self.ways.remove(peer.id);
+                    self.peers.remove(peer.id);
                 }
                 Change::UnderlayRemoved(underlay) => {
                     self.ports.detach(&self.plane, underlay.id)?;
-                    self.sounder.follow(model);
+                    self.peers.update_prober(model);
                 }
                 _ => {}
             }
         }
-        self.replug(changes, model)?;
-        // What was learned behind removed ports goes before their numbers are given again.
+        update_shared_devices(&mut self.ports, &self.plane, changes, model)?;
+        // Flush the MAC addresses learned on removed ports before their numbers are reused.
         self.plane.sweep()?;
-        // What was heard of them, too.
+        // Drain their IGMP and MLD messages too.
         while self.listen()? {}
         Ok(())
     }
 
-    pub(crate) fn add(&mut self, changes: &[Change], model: &Model) -> Result<(), SwitchError> {
+    fn apply_additions(&mut self, changes: &[Change], model: &Model) -> Result<(), SwitchError> {
         if changes.is_empty() {
             return Ok(());
         }
-        self.plane.record_owners(changes);
+        self.plane.conntrack.record_owners(changes);
         for change in changes {
-            self.prepare(change, model)?;
+            self.prepare_device(change, model)?;
         }
-        self.replug(changes, model)?;
-        self.follow(changes, model);
-        self.begin_handover(changes);
-        let rerouted = self.scout.find(&self.ports, model, &mut self.ways);
-        let rerouted = rerouted.and(self.ways.secure(model, &self.manual, since_epoch()));
-        let tables = compile::apply(&self.plane.tables(), changes, model, &self.ways);
-        self.plane.publish(compile::reroute(&tables, &rerouted, model, &self.ways))?;
-        // Where remotes are makes no difference to ports: a peer with its first or last one changes too.
+        update_shared_devices(&mut self.ports, &self.plane, changes, model)?;
+        self.peers.apply_changes(changes, model);
+        self.host_updater().begin_handover(changes);
+        let rerouted = self.peers.resolve_next_hops(&self.ports, model);
+        let rerouted = rerouted.and(self.peers.paths.secure(model, &self.manual, since_epoch()));
+        let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
+        self.plane.publish(compile::reroute(&tables, &rerouted, model, &self.peers.paths))?;
+        // Remotes and services do not affect ports. A peer's first or last remote also changes the
+        // peer.
         if changes.iter().all(|change| change.is_of_remote() || change.is_of_service()) {
             return Ok(());
         }
@@ -131,15 +133,15 @@ impl Switch {
             .collect();
         self.ports.aim(&self.plane, model)?;
         self.ports.raise(&self.plane, &added);
-        self.attend_listeners(model)
+        self.multicast.update_networks(&mut self.plane, &self.ports, model)
     }
 
-    fn prepare(&mut self, change: &Change, model: &Model) -> Result<(), SwitchError> {
+    fn prepare_device(&mut self, change: &Change, model: &Model) -> Result<(), SwitchError> {
         match change {
             Change::EndpointAdded(endpoint) => {
                 if let Some(network) = model.networks.get(&endpoint.spec.network) {
                     self.ports.attach(&self.plane, &self.instance, endpoint, network)?;
-                    self.warn_of(endpoint.id);
+                    warn_if_waiting(&self.ports, endpoint.id);
                 }
             }
             Change::EndpointChanged { new, .. } => {
@@ -158,12 +160,12 @@ impl Switch {
             }
             Change::UplinkAdded(uplink) => {
                 self.ports.plug(&self.plane, uplink, model)?;
-                self.warn_of(uplink.id);
+                warn_if_waiting(&self.ports, uplink.id);
             }
             Change::UplinkChanged { new, .. } => self.ports.replug(&self.plane, new, model)?,
             Change::UnderlayAdded(underlay) => {
                 self.ports.lay(&self.plane, underlay, model)?;
-                self.warn_of(underlay.id);
+                warn_if_waiting(&self.ports, underlay.id);
                 for peer in model.peers.values() {
                     self.plane.tunnel(peer.id, underlay.id)?;
                 }
@@ -189,70 +191,52 @@ impl Switch {
         }
         Ok(())
     }
+}
 
-    /// Tells uplinks which stations are behind them now, and the underlay which networks are.
-    fn replug(&mut self, changes: &[Change], model: &Model) -> Result<(), WorkerError> {
-        let network = |endpoint: &Endpoint| model.networks.get(&endpoint.spec.network);
-        let networks = changes.iter().filter_map(|change| match change {
-            Change::EndpointAdded(endpoint)
-            | Change::EndpointRemoved(endpoint)
-            | Change::EndpointChanged { new: endpoint, .. } => network(endpoint),
-            Change::NetworkAdded(network)
-            | Change::NetworkRemoved(network)
-            | Change::NetworkChanged { new: network, .. } => Some(network),
-            // They are told when they are plugged in, or changed.
-            Change::UplinkAdded(_) | Change::UplinkRemoved(_) | Change::UplinkChanged { .. } => {
-                None
-            }
-            _ => None,
-        });
-        let parents = networks.filter_map(|network| network.spec.parent.as_ref());
-        let devices: BTreeSet<&str> = parents.map(|parent| &*parent.device).collect();
-        for uplink in devices.into_iter().filter_map(|device| model.uplinks.get(device)) {
-            self.ports.replug(&self.plane, uplink, model)?;
-        }
-        if let Some(underlay) = model.underlay.as_ref().filter(|_| ends_change(changes, model)) {
-            self.ports.relay(&self.plane, underlay, model)?;
-        }
-        Ok(())
+/// Updates the MAC addresses that uplinks match, and the networks on the underlay.
+fn update_shared_devices(
+    ports: &mut Ports,
+    plane: &Plane,
+    changes: &[Change],
+    model: &Model,
+) -> Result<(), WorkerError> {
+    let network = |endpoint: &Endpoint| model.networks.get(&endpoint.spec.network);
+    let networks = changes.iter().filter_map(|change| match change {
+        Change::EndpointAdded(endpoint)
+        | Change::EndpointRemoved(endpoint)
+        | Change::EndpointChanged { new: endpoint, .. } => network(endpoint),
+        Change::NetworkAdded(network)
+        | Change::NetworkRemoved(network)
+        | Change::NetworkChanged { new: network, .. } => Some(network),
+        _ => None,
+    });
+    let parents = networks.filter_map(|network| network.spec.parent.as_ref());
+    let devices: BTreeSet<&str> = parents.map(|parent| &*parent.device).collect();
+    for uplink in devices.into_iter().filter_map(|device| model.uplinks.get(device)) {
+        ports.replug(plane, uplink, model)?;
     }
-
-    /// Has the ways to peers found, in proportion to what changes.
-    pub(crate) fn follow(&mut self, changes: &[Change], model: &Model) {
-        // There may be sockets for it by now.
-        if self.sounder.prober().is_none() {
-            self.sounder.follow(model);
-        }
-        for change in changes {
-            match change {
-                Change::UnderlayAdded(_) | Change::UnderlayChanged { .. } => {
-                    self.scout.look_for(model.peers.values());
-                    self.sounder.follow(model);
-                }
-                Change::PeerAdded(peer) | Change::PeerChanged { new: peer, .. } => {
-                    self.scout.look_for([peer]);
-                    self.sounder
-                        .prober()
-                        .inspect(|prober| prober.insert(peer.id, peer.spec.address));
-                }
-                _ => {}
-            }
-        }
+    if let Some(underlay) = model.underlay.as_ref().filter(|_| concerns_underlay(changes, model)) {
+        ports.relay(plane, underlay, model)?;
     }
+    Ok(())
+}
 
-    fn warn_of(&self, port: PortId) {
-        if let Some(port) = self.ports.port(port)
-            && let Device::Waiting { reason, .. } = &port.device
-        {
-            tracing::warn!(port = port.name(), reason, "waiting for its device");
-        }
+fn warn_if_waiting(ports: &Ports, port: PortId) {
+    if let Some(port) = ports.port(port)
+        && let Device::Waiting { reason, .. } = &port.device
+    {
+        tracing::warn!(port = port.name(), reason, "waiting for its device");
     }
 }
 
-/// Whether other networks and services may use the underlay than before.
-fn ends_change(changes: &[Change], model: &Model) -> bool {
+/// Whether the set of networks and services that use the underlay may have changed.
+fn concerns_underlay(changes: &[Change], model: &Model) -> bool {
     let is_local = |service: &Arc<Service>| {
-        service.spec.ports.iter().any(|port| port.published.is_some_and(|one| one.is_local))
+        service
+            .spec
+            .ports
+            .iter()
+            .any(|port| port.published.is_some_and(|published| published.is_local))
     };
     let concerns = |change: &Change| match change {
         Change::NetworkAdded(_) | Change::NetworkRemoved(_) | Change::NetworkChanged { .. } => true,

@@ -33,11 +33,11 @@ pub(crate) use host::{dnat_target, slot, update_routes as update_host_routes};
 pub use snooping::apply as listen;
 
 /// Ports whose numbers differ by a multiple of this share one [`SENDER_LIMIT`].
-const SENDER_SHARES: usize = 128;
+const SENDER_BUCKETS: usize = 128;
 
-/// The tables of a whole model, whose peers are reached by `ways`. `seed` is to be random: see
+/// Compiles the tables of a whole model. `seed` must be random: see
 /// [`Map::new`](pipelines::tables::exact::Map::new).
-pub fn compile_all(model: &Model, ways: &PeerPaths, seed: u64) -> Tables {
+pub fn compile_all(model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     let mut tables = Tables::new(seed);
     for uplink in model.uplinks.values() {
         put_uplink(&mut tables, uplink);
@@ -49,7 +49,7 @@ pub fn compile_all(model: &Model, ways: &PeerPaths, seed: u64) -> Tables {
     for endpoint in model.endpoints.values() {
         add_endpoint(&mut tables, model, endpoint);
     }
-    overlay::put_underlay(&mut tables, model, ways);
+    overlay::put_underlay(&mut tables, model, paths);
     for remote in model.remotes.values() {
         overlay::add_remote(&mut tables, remote);
     }
@@ -57,13 +57,13 @@ pub fn compile_all(model: &Model, ways: &PeerPaths, seed: u64) -> Tables {
         services::put(&mut tables, model, network, |_| true);
     }
     services::publish(&mut tables, model);
-    egress_nat::put(&mut tables, model, ways);
-    host::put(&mut tables, model, ways);
+    egress_nat::put(&mut tables, model, paths);
+    host::put(&mut tables, model, paths);
     tables
 }
 
-/// The tables after `changes`, which lead to `model`.
-pub fn apply(tables: &Tables, changes: &[Change], model: &Model, ways: &PeerPaths) -> Tables {
+/// Returns `tables` updated by `changes`, which lead to `model`.
+pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPaths) -> Tables {
     let mut tables = tables.clone();
     for change in changes {
         match change {
@@ -77,7 +77,7 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, ways: &PeerPath
                 policy::put(&mut tables, model, network);
             }
             Change::NetworkChanged { old, new } => {
-                change_network(&mut tables, model, ways, old, new)
+                change_network(&mut tables, model, paths, old, new)
             }
             Change::EndpointAdded(endpoint) => add_endpoint(&mut tables, model, endpoint),
             Change::EndpointChanged { old, new } => {
@@ -88,13 +88,13 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, ways: &PeerPath
             }
             Change::UnderlayRemoved(underlay) => overlay::remove_underlay(&mut tables, underlay),
             Change::UnderlayAdded(_) | Change::UnderlayChanged { .. } => {
-                overlay::put_underlay(&mut tables, model, ways);
+                overlay::put_underlay(&mut tables, model, paths);
             }
-            Change::PeerRemoved(peer) => overlay::remove_peer(&mut tables, ways, peer),
-            Change::PeerAdded(peer) => overlay::put_peer(&mut tables, model, ways, peer),
+            Change::PeerRemoved(peer) => overlay::remove_peer(&mut tables, paths, peer),
+            Change::PeerAdded(peer) => overlay::put_peer(&mut tables, model, paths, peer),
             Change::PeerChanged { old, new } => {
-                overlay::forget_address(&mut tables, old);
-                overlay::put_peer(&mut tables, model, ways, new);
+                overlay::remove_addresses(&mut tables, old);
+                overlay::put_peer(&mut tables, model, paths, new);
             }
             Change::RemoteAdded(remote) => overlay::add_remote(&mut tables, remote),
             Change::RemoteChanged { old, new } => {
@@ -104,61 +104,60 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, ways: &PeerPath
             Change::RemoteRemoved(remote) => {
                 overlay::remove_remote(&mut tables, model, remote);
             }
-            // Below, when their backends are where they will be.
+            // Services are compiled below, after their backends.
             Change::ServiceAdded(_) | Change::ServiceChanged { .. } | Change::ServiceRemoved(_) => {
             }
         }
     }
-    services::apply(&mut tables, changes, model, ways);
-    policy::follow(&mut tables, changes, model);
-    egress_nat::put(&mut tables, model, ways);
+    services::apply(&mut tables, changes, model, paths);
+    policy::apply(&mut tables, changes, model);
+    egress_nat::put(&mut tables, model, paths);
     if changes.iter().any(|change| change.is_of_sharing() || change.is_of_host_port()) {
-        host::put(&mut tables, model, ways);
+        host::put(&mut tables, model, paths);
     }
     tables
 }
 
-/// Tables for a dry run of the model that is in force as `live`. They share with `live` only what
-/// the pipeline never writes. `ways` must be a [`rehearsal`](PeerPaths::rehearsal).
-pub fn compile_dry_run(live: &Tables, model: &Model, ways: &PeerPaths, seed: u64) -> Tables {
-    let mut tables = compile_all(model, ways, seed);
+/// Tables for a dry run of the model that is published as `live`. They share with `live` only state
+/// that the pipeline never writes. `paths` must be a [`rehearsal`](PeerPaths::rehearsal).
+pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
+    let mut tables = compile_all(model, paths, seed);
     (tables.groups, tables.crowding) = (live.groups.clone(), Arc::clone(&live.crowding));
     tables.talkative = Arc::clone(&live.talkative);
     let networks = model.networks.values().filter(|network| network.trunk.is_none());
     for network in networks {
         let Some(before) = live.segment(network.id) else { continue };
         tables.segments.row_mut(network.id.index()).snooping = before.snooping.clone();
-        let own = tables.segment(network.id).and_then(|row| row.services.as_ref());
-        if let Some((own, before)) = own.zip(before.services.as_ref()) {
-            let pairs = own.all().zip(before.all());
-            pairs.for_each(|((_, own), (_, before))| own.load_like(before));
+        let services = tables.segment(network.id).and_then(|row| row.services.as_ref());
+        if let Some((services, live_services)) = services.zip(before.services.as_ref()) {
+            let pairs = services.all().zip(live_services.all());
+            pairs.for_each(|((_, service), (_, live))| service.load_like(live));
         }
     }
     tables
 }
 
-/// The tables after peers are reached by other ways.
-pub fn reroute(tables: &Tables, rerouted: &Rerouted, model: &Model, ways: &PeerPaths) -> Tables {
+/// Returns `tables` updated for peers whose next hops, path MTU or SAs have changed.
+pub fn reroute(tables: &Tables, rerouted: &Rerouted, model: &Model, paths: &PeerPaths) -> Tables {
     let mut tables = tables.clone();
     match rerouted {
         Rerouted::All => {
-            overlay::put_underlay(&mut tables, model, ways);
-            host::put(&mut tables, model, ways);
+            overlay::put_underlay(&mut tables, model, paths);
+            host::put(&mut tables, model, paths);
         }
         Rerouted::Peers(peers) => {
             for peer in model.peers.values().filter(|peer| peers.contains(&peer.id)) {
-                overlay::put_peer(&mut tables, model, ways, peer);
+                overlay::put_peer(&mut tables, model, paths, peer);
             }
         }
     }
     if !rerouted.is_empty() {
-        overlay::close(&mut tables, ways);
+        overlay::remove_stale_sas(&mut tables, paths);
     }
     tables
 }
 
-/// An uplink's row, and what its segments have of it: how long addresses live there, and one
-/// member.
+/// Writes an uplink's row, and the ageing time and membership of its segments.
 fn put_uplink(tables: &mut Tables, uplink: &Uplink) {
     *tables.ports.row_mut(uplink.id.index()) = uplink_row(uplink);
     for (segment, ageing) in &uplink.ageing {
@@ -167,7 +166,7 @@ fn put_uplink(tables: &mut Tables, uplink: &Uplink) {
     }
 }
 
-/// Segments that others have are the parent's VLANs: they go with it, not with a network.
+/// A parent's VLAN segments belong to the uplink, not to a network, so they are removed with it.
 fn change_uplink(tables: &mut Tables, old: &Uplink, new: &Uplink) {
     for segment in old.ageing.keys().filter(|segment| !new.ageing.contains_key(segment)) {
         *tables.segments.row_mut(segment.index()) = Segment::default();
@@ -182,8 +181,8 @@ fn remove_uplink(tables: &mut Tables, uplink: &Uplink) {
     }
 }
 
-/// What a network's segment has of it, and the host stack's port there. A trunk network has
-/// neither: its segments are its parent's.
+/// Writes a network's segment row and its host stack port. A trunk network has neither: its
+/// segments belong to its parent.
 fn put_network(tables: &mut Tables, network: &Network) {
     if network.trunk.is_some() {
         return;
@@ -191,59 +190,59 @@ fn put_network(tables: &mut Tables, network: &Network) {
     let row = tables.segments.row_mut(network.id.index());
     (row.gateway, row.host) = gateway(network).unzip();
     let routes = row.gateway.is_some().then(|| Arc::new(routes(network)));
-    let led_out = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
-    tables.served += u64::from(led_out && !Outside::serves(&network.spec));
+    let had_egress = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
+    tables.served += u64::from(had_egress && !Outside::serves(&network.spec));
     row.routes = routes;
     if !network.spec.is_on_lan() {
         row.ageing = seconds(network.spec.ageing);
     }
     snooping::put(row, network);
     if let Some(overlay) = &network.spec.overlay {
-        row.unknown_neighbor = Some(unknown(overlay));
+        row.unknown_neighbor = Some(unknown_neighbor_action(overlay));
         row.guarded = network.spec.anti_spoof;
         tables.vnis.insert(network.vni, network.id);
     }
     *tables.ports.row_mut(network.host.index()) = host_row(network);
 }
 
-fn unknown(overlay: &Overlay) -> Unknown {
+fn unknown_neighbor_action(overlay: &Overlay) -> Unknown {
     match overlay.unknown_neighbor {
         UnknownNeighbor::Flood => Unknown::Flood,
         UnknownNeighbor::Drop => Unknown::Drop,
     }
 }
 
-/// The parent still has the VLAN, if it is one, and then others are in it too.
+/// A VLAN segment stays, since its parent and other networks still use it.
 fn remove_network(tables: &mut Tables, network: &Network) {
     if network.trunk.is_some() {
         return;
     }
     let row = tables.segments.row_mut(network.id.index());
-    let led_out = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
-    tables.served += u64::from(row.services.is_some() || led_out && tables.exit.is_some());
+    let had_egress = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
+    tables.served += u64::from(row.services.is_some() || had_egress && tables.exit.is_some());
     if network.spec.is_on_lan() {
         (row.gateway, row.host, row.routes) = (None, None, None);
     } else {
         *row = Segment::default();
     }
     *tables.rules.row_mut(network.id.index()) = None;
-    overlay::forget_number(tables, network);
+    overlay::remove_vni(tables, network);
     *tables.ports.row_mut(network.host.index()) = Port::default();
 }
 
-/// heddle itself on a network, if it has an address there.
+/// The gateway of a network, if the network has a gateway address.
 fn gateway(network: &Network) -> Option<(Arc<Identity>, HostStack)> {
     let mut addresses = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway).peekable();
     addresses.peek()?;
     let identity = Identity::new(network.gateway_mac, addresses);
     let limits = [DNS_QUERY_LIMIT, HOST_STACK_LIMIT, HOST_STACK_LIMIT].map(RateLimiter::new);
     let [questions, rest, refusals] = limits;
-    let senders = (0..SENDER_SHARES).map(|_| RateLimiter::new(SENDER_LIMIT)).collect();
+    let senders = (0..SENDER_BUCKETS).map(|_| RateLimiter::new(SENDER_LIMIT)).collect();
     let limits = Arc::new(Limits { questions, rest, senders, refusals });
     Some((Arc::new(identity), HostStack { port: network.host, limits }))
 }
 
-/// Where heddle is the router of a network.
+/// The subnets that heddle routes for a network.
 fn routes(network: &Network) -> Routes {
     let subnets = network.spec.subnets.iter().map(|subnet| {
         let prefix = (subnet.prefix.network(), subnet.prefix.prefix_len());
@@ -256,8 +255,8 @@ fn seconds(interval: Interval) -> u32 {
     u32::try_from(interval.duration().as_secs()).unwrap_or(u32::MAX)
 }
 
-/// The row of an uplink's port. Behind it is a whole LAN: how many stations there are is not for
-/// heddle to limit, and the table of learned addresses is large enough for itself.
+/// The row of an uplink's port. It has no MAC limit, since a whole LAN is behind it; the MAC
+/// table's own size bounds the entries.
 fn uplink_row(uplink: &Uplink) -> Port {
     Port {
         role: Role::Trunk(Arc::clone(&uplink.trunk)),
@@ -269,7 +268,6 @@ fn uplink_row(uplink: &Uplink) -> Port {
     }
 }
 
-/// The row of the host stack's port.
 fn host_row(network: &Network) -> Port {
     Port {
         role: Role::Host(network.id),
@@ -279,7 +277,6 @@ fn host_row(network: &Network) -> Port {
     }
 }
 
-/// An endpoint's row.
 fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
     let spec = &network.spec;
     let identity = || Identity::new(endpoint.mac, endpoint.addresses.iter().map(|net| net.addr()));
@@ -294,7 +291,7 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
         mtu: spec.mtu,
         vlan: network.vlan,
         identity: spec.anti_spoof.then(|| Arc::new(identity())),
-        // The host has one station, which is known; what is learned has to be looked after.
+        // The shared link has one known MAC address, and learned entries would need ageing.
         learns: !spec.anti_spoof && spec.name != OUTSIDE,
         bars: if spec.isolated { Bars::ISOLATED } else { Bars::NONE },
         mac_limit: spec.mac_limit,
@@ -304,7 +301,7 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
     }
 }
 
-/// The row of a host port. The stations behind a Linux bridge are learned, as those of a LAN are.
+/// The row of a host port. It learns the MAC addresses behind a Linux bridge, as an uplink does.
 fn host_port_row(network: &Network, endpoint: &Endpoint) -> Port {
     Port {
         identity: None,
@@ -324,7 +321,7 @@ fn add_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
     }
 }
 
-/// Puts an endpoint's row in the place of the one that it has, and itself into its segments.
+/// Replaces an endpoint's row, and updates its segment membership.
 fn put_endpoint(tables: &mut Tables, model: &Model, network: &Network, endpoint: &Endpoint) {
     let row = match endpoint.is_host_port() {
         true => host_port_row(network, endpoint),
@@ -344,45 +341,44 @@ fn remove_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
     let Some(key) = Key::new(endpoint.segment, endpoint.mac) else { return };
     match tables.stations.find(key) {
         Some(port) if port == endpoint.id => _ = tables.stations.remove(key),
-        // An endpoint that was changed before this one may have its MAC address by now, and with
-        // that an IP address.
+        // An endpoint earlier in this batch has taken over the MAC address, and with it the
+        // link-local address.
         Some(port) => {
-            overlay::put_back_neighbors(tables, model, (endpoint.segment, endpoint.mac), port)
+            overlay::restore_neighbors(tables, model, (endpoint.segment, endpoint.mac), port)
         }
         None => {}
     }
 }
 
-/// A network's settings are in its endpoints' rows too, and its number and whether it is encrypted in
-/// those of peers.
+/// Also rewrites the rows of the network's endpoints, which have its settings, and those of its
+/// peers, which have its VNI and encryption flag.
 fn change_network(
     tables: &mut Tables,
     model: &Model,
-    ways: &PeerPaths,
+    paths: &PeerPaths,
     old: &Network,
     network: &Network,
 ) {
     if old.vni != network.vni {
-        overlay::forget_number(tables, old);
+        overlay::remove_vni(tables, old);
     }
     put_network(tables, network);
     policy::put(tables, model, network);
     if (old.vni, old.spec.is_encrypted()) != (network.vni, network.spec.is_encrypted()) {
         for peer in model.peers.values().filter(|peer| peer.segments.contains(&network.id)) {
-            overlay::put_peer(tables, model, ways, peer);
+            overlay::put_peer(tables, model, paths, peer);
         }
     }
     for endpoint in
         model.endpoints_of(&network.spec.name).chain(model.host_port(&network.spec.name))
     {
-        // One that is still to be added gets its row then.
+        // An endpoint that is added later in this batch gets its row then.
         if tables.port(endpoint.id).role != Role::Vacant {
             put_endpoint(tables, model, network, endpoint);
         }
     }
 }
 
-/// The segments that a port with this role is in.
 fn segments(role: &Role) -> Vec<SegmentId> {
     match role {
         Role::Trunk(trunk) => trunk.segments().map(|(segment, _)| segment).collect(),
@@ -392,40 +388,38 @@ fn segments(role: &Role) -> Vec<SegmentId> {
     }
 }
 
-/// Makes a port a member of a segment.
 fn join(tables: &mut Tables, segment: SegmentId, port: PortId) {
     let row = tables.segments.row_mut(segment.index());
-    if let Err(place) = row.members.binary_search(&port) {
-        Arc::make_mut(&mut row.members).insert(place, port);
-        // Until it is known what it wants, it gets everything.
+    if let Err(index) = row.members.binary_search(&port) {
+        Arc::make_mut(&mut row.members).insert(index, port);
+        // A new port receives every multicast group until snooping knows its memberships.
         snooping::open(row, port, true);
     }
 }
 
-/// Makes a port a member of the segments of its new role, and of no other one. Where it stays it keeps
-/// its place.
+/// Makes a port a member of exactly the segments of its new role. Unchanged memberships keep their
+/// snooping state.
 fn relocate(tables: &mut Tables, port: PortId, role: &Role) {
     if tables.port(port).role == *role {
         return;
     }
     let (old, new) = (segments(&tables.port(port).role), segments(role));
-    quit(tables, port, old.into_iter().filter(|segment| !new.contains(segment)));
+    leave_segments(tables, port, old.into_iter().filter(|segment| !new.contains(segment)));
     for segment in &new {
         join(tables, *segment, port);
     }
 }
 
-/// Takes a port out of all segments that it is in.
 fn leave(tables: &mut Tables, port: PortId) {
     let all = segments(&tables.port(port).role);
-    quit(tables, port, all.into_iter());
+    leave_segments(tables, port, all.into_iter());
 }
 
-fn quit(tables: &mut Tables, port: PortId, segments: impl Iterator<Item = SegmentId>) {
+fn leave_segments(tables: &mut Tables, port: PortId, segments: impl Iterator<Item = SegmentId>) {
     for segment in segments {
         let row = tables.segments.row_mut(segment.index());
-        if let Ok(place) = row.members.binary_search(&port) {
-            Arc::make_mut(&mut row.members).remove(place);
+        if let Ok(index) = row.members.binary_search(&port) {
+            Arc::make_mut(&mut row.members).remove(index);
             snooping::open(row, port, false);
         }
     }

@@ -12,8 +12,8 @@ use model::Model;
 use pipelines::tables::Tables;
 use pipelines::tables::conntrack::{self, Connection};
 
-use super::{Switch, SwitchError};
-use crate::plane::Port;
+use crate::SwitchError;
+use crate::plane::{Plane, Port, Ports};
 
 /// One client may hold at most this fraction of the conntrack table, and one port of the flow
 /// table.
@@ -23,72 +23,71 @@ const QUOTA_DIVISOR: usize = 4;
 /// changed.
 #[derive(Default)]
 pub(crate) struct ConntrackUsage {
-    /// Whether backends had any connections, and how many had been begun by then.
-    weighed: (bool, u64),
+    /// At the last recount: whether backends had connections, and how many entries had been
+    /// created.
+    last_recount: (bool, u64),
     clients: TopTalker,
-    /// Ports by the flows that their rules have allowed.
+    /// Tracks the ACL flows of each port.
     ports: TopTalker,
 }
 
 /// The largest number of entries that one client or port had in a table.
 #[derive(Default)]
 struct TopTalker {
-    /// How many that are.
     largest: u64,
-    /// How many had been begun by then.
-    begun: u64,
+    /// The number of entries created up to that count.
+    created: u64,
 }
 
 impl TopTalker {
-    /// Who has more than a part of them, in order; `None` as long as nobody can have.
-    fn crowding<K: Copy + Ord + Hash>(
+    /// The sorted keys that exceed their quota; `None` if none can have reached it since the last
+    /// count.
+    fn over_quota<K: Copy + Ord + Hash>(
         &mut self,
         table: &conntrack::Table,
-        begun: u64,
+        created: u64,
         now: Tick,
-        who: impl Fn(&Connection) -> K,
+        key: impl Fn(&Connection) -> K,
     ) -> Option<Vec<K>> {
-        let most = (table.capacity() / QUOTA_DIVISOR) as u64;
-        // Had one begun them all since.
-        if self.largest + begun.saturating_sub(self.begun) < most {
+        let quota = (table.capacity() / QUOTA_DIVISOR) as u64;
+        // Assume the worst case, that one key has created all new entries.
+        if self.largest + created.saturating_sub(self.created) < quota {
             return None;
         }
-        let counts = count(table, now, who);
-        *self = Self { largest: counts.values().copied().max().map_or(0, u64::from), begun };
-        let many = counts.into_iter().filter(|(_, count)| u64::from(*count) >= most);
-        let mut crowding: Vec<_> = many.map(|(one, _)| one).collect();
-        crowding.sort_unstable();
-        Some(crowding)
+        let counts = count(table, now, key);
+        *self = Self { largest: counts.values().copied().max().map_or(0, u64::from), created };
+        let large = counts.into_iter().filter(|(_, count)| u64::from(*count) >= quota);
+        let mut over_quota: Vec<_> = large.map(|(key, _)| key).collect();
+        over_quota.sort_unstable();
+        Some(over_quota)
     }
 }
 
-impl Switch {
-    /// Tells services with `balance = "least_connections"` what each backend has: what workers add up themselves
-    /// only grows.
-    pub(crate) fn weigh(&mut self) {
-        let begun = self.begun();
-        if self.loads.weighed != (false, begun) {
-            let (model, now) = (self.inventory.model(), self.plane.now().tick());
-            let counted =
-                recount_backends(model, &self.plane.tables(), self.plane.connections(), now);
-            self.loads.weighed = counted.map_or(self.loads.weighed, |has_any| (has_any, begun));
+impl ConntrackUsage {
+    /// Recounts the connections of backends with `balance = "least_connections"`. The workers' own
+    /// counts only grow.
+    pub(crate) fn recount(&mut self, plane: &Plane, model: &Model) {
+        let [created, _] = plane.entries_created();
+        if self.last_recount != (false, created) {
+            let now = plane.now().tick();
+            let counted = recount_backends(model, &plane.tables(), plane.connections(), now);
+            self.last_recount = counted.map_or(self.last_recount, |has_any| (has_any, created));
         }
     }
 
-    /// Keeps clients that have too many connections from more, and ports with rules from having more flows remembered, so
-    /// that there is room for others.
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError`] when a worker is stuck.
-    pub(crate) fn restrain(&mut self) -> Result<(), SwitchError> {
-        let (tables, now) = (self.plane.tables(), self.plane.now().tick());
-        let client = |one: &Connection| tables.client_of(one);
-        let clients =
-            self.loads.clients.crowding(self.plane.connections(), self.begun(), now, client);
-        let port = |one: &Connection| PortId(one.segment.0);
-        let [_, allowed] = self.plane.entries_created();
-        let ports = self.loads.ports.crowding(self.plane.flows(), allowed, now, port);
+    /// Blocks new connections of clients above their quota, and new ACL flows of ports above
+    /// theirs, so that the tables keep room for others.
+    pub(crate) fn enforce_quotas(
+        &mut self,
+        plane: &mut Plane,
+        all_ports: &Ports,
+    ) -> Result<(), SwitchError> {
+        let [created, allowed] = plane.entries_created();
+        let (tables, now) = (plane.tables(), plane.now().tick());
+        let client = |entry: &Connection| tables.client_of(entry);
+        let clients = self.clients.over_quota(plane.connections(), created, now, client);
+        let port = |entry: &Connection| PortId(entry.segment.0);
+        let ports = self.ports.over_quota(plane.flows(), allowed, now, port);
         let clients = clients.filter(|clients| *clients != *tables.crowding);
         let ports = ports.filter(|ports| *ports != *tables.talkative);
         if clients.is_none() && ports.is_none() {
@@ -104,7 +103,7 @@ impl Switch {
         }
         if let Some(ports) = ports {
             for port in ports.iter().filter(|port| tables.remembers_more_of(**port)) {
-                let name = self.ports.port(*port).map(Port::name);
+                let name = all_ports.port(*port).map(Port::name);
                 tracing::warn!(
                     port = name,
                     "port has too many ACL flows; new ones are not tracked"
@@ -112,12 +111,7 @@ impl Switch {
             }
             next.talkative = Arc::new(ports);
         }
-        Ok(self.plane.publish(next)?)
-    }
-
-    /// How many connections were ever begun, at most.
-    pub(crate) fn begun(&self) -> u64 {
-        self.plane.entries_created()[0]
+        Ok(plane.publish(next)?)
     }
 }
 
@@ -133,12 +127,14 @@ pub fn recount_backends(
         .services
         .values()
         .filter(|service| service.spec.sharing.balance == Balance::LeastConnections)
-        .filter_map(|one| Some((one.segment, tables.segment(one.segment)?.services.clone()?)))
+        .filter_map(|service| {
+            Some((service.segment, tables.segment(service.segment)?.services.clone()?))
+        })
         .collect();
     if rows.is_empty() {
         return None;
     }
-    let counts = count(connections, now, |one| (one.segment, one.protocol, one.backend));
+    let counts = count(connections, now, |entry| (entry.segment, entry.protocol, entry.backend));
     for (segment, services) in rows {
         for (protocol, service) in services.all() {
             let of = |socket| counts.get(&(segment, protocol, socket)).copied();
@@ -149,15 +145,14 @@ pub fn recount_backends(
     Some(!counts.is_empty())
 }
 
-/// How many connections of a table there are of each kind, but for those that close.
 fn count<K: Eq + Hash>(
     table: &conntrack::Table,
     now: Tick,
-    kind: impl Fn(&Connection) -> K,
+    key: impl Fn(&Connection) -> K,
 ) -> HashMap<K, u32> {
     let mut counts = HashMap::new();
-    for (one, _) in table.iter(now).filter(|(_, phase)| !phase.is_over()) {
-        *counts.entry(kind(&one)).or_default() += 1;
+    for (entry, _) in table.iter(now).filter(|(_, phase)| !phase.is_over()) {
+        *counts.entry(key(&entry)).or_default() += 1;
     }
     counts
 }

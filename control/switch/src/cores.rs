@@ -11,7 +11,7 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 const MIN_CPUS_TO_PIN: usize = 4;
 const MAX_AUTO_WORKERS: usize = 8;
 
-/// How many workers this configuration has on this host.
+/// The number of workers for this configuration on this host.
 pub fn worker_count(config: &Config) -> usize {
     choose(config).len()
 }
@@ -21,7 +21,7 @@ pub(crate) fn choose(config: &Config) -> Vec<Option<usize>> {
     if let Workers::Cores(cores) = &config.host.workers {
         return cores.iter().copied().map(Some).collect();
     }
-    // The affinity mask reflects the cpuset; this number a CPU quota as well.
+    // The affinity mask reflects the cpuset; `available_parallelism` also reflects a CPU quota.
     let available = std::thread::available_parallelism().map_or(1, usize::from);
     let allowed = sched_getaffinity(None)
         .map_or(Vec::new(), |set| (0..CpuSet::MAX_CPU).filter(|&cpu| set.is_set(cpu)).collect());
@@ -63,7 +63,7 @@ fn automatic(
 /// The NUMA node of a network device, by its directory in sysfs; of a bond, bridge or VLAN, that of
 /// its first lower device that has one.
 fn numa_node(device: &Path) -> Option<u32> {
-    // The file says -1 for none. A virtio device has its PCI device as its parent.
+    // The file has -1 for no node. A virtio device's parent is its PCI device.
     let read = |file: &str| fs::read_to_string(device.join(file)).ok()?.trim().parse().ok();
     read("device/numa_node").or_else(|| read("device/../numa_node")).or_else(|| {
         let entries = fs::read_dir(device).ok()?.flatten();
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn workers_get_cores_of_their_own_on_the_node_of_the_card() {
+    fn workers_get_distinct_physical_cores_on_the_nic_numa_node() {
         // Two nodes of four cores; CPUs n and n + 8 are the threads of one core.
         let sysfs = tempfile::tempdir().unwrap();
         for cpu in 0..16 {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_node_of_a_bond_is_that_of_its_members() {
+    fn bond_uses_the_numa_node_of_its_members() {
         let bond = tempfile::tempdir().unwrap();
         write(&bond.path().join("lower_eth0/device/numa_node"), "-1\n");
         assert_eq!(numa_node(bond.path()), None);

@@ -12,40 +12,37 @@ use model::Model;
 use pipelines::tables::duplicates::{DuplicateLog, DuplicateRecord, Outcome};
 use pipelines::tables::fdb::Key;
 
-/// Limit on rows.
 const MAX_ROWS: usize = 1024;
-/// Seconds that a row is kept after its last event.
 const ROW_TTL_SECS: u32 = 600;
-/// Seconds between two warnings about one address.
 const WARNING_INTERVAL_SECS: u32 = 60;
 /// Warnings per interval, for all addresses together.
 const MAX_WARNINGS: u32 = 10;
 
-/// The addresses that were seen in two places of late.
+/// MAC addresses that were recently seen on two ports.
 #[derive(Debug, Default)]
 pub struct Duplicates {
     rows: BTreeMap<(u64, PortId), Row>,
-    /// How far each worker's notes were read.
-    read: HashMap<(usize, usize), Read>,
+    /// The last record read from each slot of each worker's log.
+    read: HashMap<(usize, usize), SlotState>,
     warnings: Warnings,
 }
 
-/// An address and one other place.
+/// A MAC address and one unexpected port on which it was seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
-    /// Its network's name.
+    /// The network's name.
     pub network: String,
     /// The address.
     pub key: Key,
-    /// Where it belongs, or was; `None` if no endpoint has it.
+    /// The address's owner or previous location; `None` if no endpoint has it.
     pub belongs: Option<MacLocation>,
     /// Where it was seen.
     pub seen_at: MacLocation,
-    /// What became of the latest frame from there.
+    /// The verdict on the latest frame from that port.
     pub outcome: Outcome,
-    /// Frames that moved it there or were dropped.
+    /// The number of frames that moved the address or were dropped.
     pub count: u64,
-    /// When the latest came.
+    /// The time of the latest frame.
     pub last: Tick,
 }
 
@@ -60,13 +57,13 @@ pub enum MacLocation {
     Peer(String),
     /// heddle's own address in the network.
     Gateway,
-    /// A port that is no more.
+    /// A port that has been removed.
     Gone,
 }
 
-/// What a note said when it was read last.
+/// The state of a log slot when it was last read.
 #[derive(Debug, Clone, Copy)]
-struct Read {
+struct SlotState {
     key: Key,
     seen_at: PortId,
     count: u64,
@@ -74,12 +71,11 @@ struct Read {
 
 #[derive(Debug, Default)]
 struct Warnings {
-    /// When each address was warned of.
-    given: HashMap<Key, Tick>,
-    /// Since when they are counted, and how many there were.
+    last_warned: HashMap<Key, Tick>,
+    /// The start of the current interval, and its numbers of logged and suppressed warnings.
     since: Tick,
     count: u32,
-    withheld: u32,
+    suppressed: u32,
 }
 
 impl Duplicates {
@@ -88,61 +84,62 @@ impl Duplicates {
         self.rows.values()
     }
 
-    /// Reads what workers have noted since the last time, and warns of it. Ports have the names of `model`.
+    /// Reads the new events in the workers' logs, and logs warnings. Port names come from `model`.
     pub fn follow<'n>(
         &mut self,
-        notes: impl Iterator<Item = &'n DuplicateLog>,
+        logs: impl Iterator<Item = &'n DuplicateLog>,
         model: &Model,
         now: Tick,
     ) {
         let mut names = Names::of(model);
-        for (worker, notes) in notes.enumerate() {
-            for (place, noted) in notes.iter() {
-                if let Some(more) = self.news((worker, place), &noted) {
-                    self.add(&noted, more, &mut names, now);
+        for (worker, log) in logs.enumerate() {
+            for (slot, record) in log.iter() {
+                if let Some(new_events) = self.new_events_since((worker, slot), &record) {
+                    self.add(&record, new_events, &mut names, now);
                 }
             }
         }
         self.rows.retain(|_, row| row.last.age(now) <= ROW_TTL_SECS);
-        self.warnings.end_round(now);
+        self.warnings.end_interval(now);
     }
 
-    /// How many sightings a note has more than when it was read last; `None` for none.
-    fn news(&mut self, from: (usize, usize), noted: &DuplicateRecord) -> Option<u64> {
-        let (key, seen_at) = (noted.sighting.key, noted.sighting.seen_at);
-        let read = self.read.insert(from, Read { key, seen_at, count: noted.count });
+    /// The number of events added to a record since it was last read; `None` for none.
+    fn new_events_since(&mut self, from: (usize, usize), record: &DuplicateRecord) -> Option<u64> {
+        let (key, seen_at) = (record.sighting.key, record.sighting.seen_at);
+        let read = self.read.insert(from, SlotState { key, seen_at, count: record.count });
         let known = match read {
-            // With fewer than before it has been another one's meanwhile.
+            // A lower count means that the slot was reused in between.
             Some(read)
-                if (read.key, read.seen_at) == (key, seen_at) && read.count <= noted.count =>
+                if (read.key, read.seen_at) == (key, seen_at) && read.count <= record.count =>
             {
                 read.count
             }
             _ => 0,
         };
-        (noted.count > known).then(|| noted.count - known)
+        (record.count > known).then(|| record.count - known)
     }
 
-    fn add(&mut self, noted: &DuplicateRecord, more: u64, names: &mut Names<'_>, now: Tick) {
-        let sighting = &noted.sighting;
+    fn add(&mut self, record: &DuplicateRecord, new_events: u64, names: &mut Names<'_>, now: Tick) {
+        let sighting = &record.sighting;
         let key = (sighting.key.word(), sighting.seen_at);
         let before = self.rows.get(&key).map(|row| (row.count, row.last));
-        let latest = before.is_none_or(|(_, last)| last.age(noted.last) > 0 || last == noted.last);
+        let latest =
+            before.is_none_or(|(_, last)| last.age(record.last) > 0 || last == record.last);
         if !latest {
-            // Another worker has seen it later.
+            // Another worker has a more recent event.
             if let Some(row) = self.rows.get_mut(&key) {
-                row.count += more;
+                row.count += new_events;
             }
             return;
         }
         let row = Row {
             network: names.network(sighting.key.segment()),
             key: sighting.key,
-            belongs: sighting.belongs.map(|port| names.place(port)),
-            seen_at: names.place(sighting.seen_at),
+            belongs: sighting.belongs.map(|port| names.location(port)),
+            seen_at: names.location(sighting.seen_at),
             outcome: sighting.outcome,
-            count: before.map_or(0, |(count, _)| count) + more,
-            last: noted.last,
+            count: before.map_or(0, |(count, _)| count) + new_events,
+            last: record.last,
         };
         self.warnings.warn(&row, now);
         if before.is_none() && self.rows.len() >= MAX_ROWS {
@@ -155,39 +152,38 @@ impl Duplicates {
 }
 
 impl Warnings {
-    /// Says what a row says, if it is worth it: that something moved is no reason to be alarmed.
+    /// Logs a row, subject to the rate limits. A plain move is normal and not logged.
     fn warn(&mut self, row: &Row, now: Tick) {
-        if row.outcome == Outcome::Moved || self.given.contains_key(&row.key) {
+        if row.outcome == Outcome::Moved || self.last_warned.contains_key(&row.key) {
             return;
         }
         if self.count >= MAX_WARNINGS {
-            self.withheld += 1;
+            self.suppressed += 1;
             return;
         }
         self.count += 1;
-        self.given.insert(row.key, now);
-        tracing::warn!("{}", row.sentence());
+        self.last_warned.insert(row.key, now);
+        tracing::warn!("{}", row.message());
     }
 
-    fn end_round(&mut self, now: Tick) {
-        self.given.retain(|_, given| given.age(now) < WARNING_INTERVAL_SECS);
+    fn end_interval(&mut self, now: Tick) {
+        self.last_warned.retain(|_, last_warned| last_warned.age(now) < WARNING_INTERVAL_SECS);
         if self.since.age(now) < WARNING_INTERVAL_SECS {
             return;
         }
-        if self.withheld > 0 {
-            let addresses = self.withheld;
+        if self.suppressed > 0 {
+            let addresses = self.suppressed;
             tracing::warn!(
                 addresses,
                 "more duplicate MAC warnings suppressed: see `heddle show duplicates`"
             );
         }
-        (self.since, self.count, self.withheld) = (now, 0, 0);
+        (self.since, self.count, self.suppressed) = (now, 0, 0);
     }
 }
 
 impl Row {
-    /// What was seen, for people.
-    fn sentence(&self) -> String {
+    fn message(&self) -> String {
         let Self { network, seen_at, belongs, .. } = self;
         let mac = self.key.mac();
         match (&self.outcome, belongs) {
@@ -208,7 +204,7 @@ impl Row {
 }
 
 impl MacLocation {
-    /// The name alone.
+    /// The name without its kind.
     pub fn name(&self) -> &str {
         match self {
             Self::Endpoint(name) | Self::Uplink(name) | Self::Peer(name) => name,
@@ -230,20 +226,20 @@ impl std::fmt::Display for MacLocation {
     }
 }
 
-/// What ports and segments are called, put together when there is something to name.
+/// The names of ports and segments, built on first use.
 struct Names<'m> {
     model: &'m Model,
-    made: Option<(HashMap<PortId, MacLocation>, HashMap<SegmentId, String>)>,
+    maps: Option<(HashMap<PortId, MacLocation>, HashMap<SegmentId, String>)>,
 }
 
 impl<'m> Names<'m> {
     fn of(model: &'m Model) -> Self {
-        Self { model, made: None }
+        Self { model, maps: None }
     }
 
-    fn made(&mut self) -> &(HashMap<PortId, MacLocation>, HashMap<SegmentId, String>) {
+    fn maps(&mut self) -> &(HashMap<PortId, MacLocation>, HashMap<SegmentId, String>) {
         let model = self.model;
-        self.made.get_or_insert_with(|| {
+        self.maps.get_or_insert_with(|| {
             let gateways =
                 model.networks.values().map(|network| (network.host, MacLocation::Gateway));
             let endpoints =
@@ -254,12 +250,12 @@ impl<'m> Names<'m> {
         })
     }
 
-    fn place(&mut self, port: PortId) -> MacLocation {
-        self.made().0.get(&port).cloned().unwrap_or(MacLocation::Gone)
+    fn location(&mut self, port: PortId) -> MacLocation {
+        self.maps().0.get(&port).cloned().unwrap_or(MacLocation::Gone)
     }
 
     fn network(&mut self, segment: SegmentId) -> String {
-        self.made().1.get(&segment).cloned().unwrap_or_else(|| "-".to_owned())
+        self.maps().1.get(&segment).cloned().unwrap_or_else(|| "-".to_owned())
     }
 }
 

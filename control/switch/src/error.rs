@@ -6,7 +6,8 @@ use thiserror::Error;
 
 use crate::plane::PlaneError;
 
-/// Why the switch can't do what is asked.
+/// An error of the switch. Unless a method says otherwise, it fails only if a worker has exited or
+/// is unresponsive.
 #[derive(Debug, Error)]
 pub enum SwitchError {
     /// The data plane failed.
@@ -15,10 +16,10 @@ pub enum SwitchError {
     /// A worker failed.
     #[error(transparent)]
     Worker(#[from] WorkerError),
-    /// What is desired can't be had.
+    /// The desired state cannot be planned.
     #[error("{}", list(.0))]
     Plan(Vec<PlanError>),
-    /// The system gives no random numbers.
+    /// `getrandom` failed.
     #[error("cannot get random numbers: {0}")]
     Random(rustix::io::Errno),
 }

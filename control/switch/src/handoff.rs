@@ -7,45 +7,41 @@ use keys::{Direction, Sa};
 
 use crate::Switch;
 use crate::SwitchError;
-use crate::plane::SavedCounters;
+use crate::plane::{SavedCounters, saved_counters};
 use crate::sa::handoff::HandoffSa;
 
 impl Switch {
-    /// Goes on with what the heddle before this one has found out of paths, and with the vectors of given keys.
+    /// Restores the path MTUs and the IVs of static keys from the old process.
     pub fn remember(&mut self, associations: &[HandoffSa], mtus: &BTreeMap<u16, u16>) {
-        mtus.iter().for_each(|(peer, mtu)| self.ways.set_mtu(PortId(*peer), *mtu));
-        let is_outbound = |one: &&HandoffSa| one.direction() == Direction::Outbound;
-        let given = associations.iter().filter(|one| one.is_given).filter(is_outbound);
-        let vectors = given.filter_map(|one| {
-            let Sa { spi, material, .. } = one.sa()?;
-            Some(((PortId(one.peer), spi), (material, one.first_iv)))
+        mtus.iter().for_each(|(peer, mtu)| self.peers.paths.set_mtu(PortId(*peer), *mtu));
+        let is_outbound = |sa: &&HandoffSa| sa.direction() == Direction::Outbound;
+        let statics = associations.iter().filter(|sa| sa.is_given).filter(is_outbound);
+        let ivs = statics.filter_map(|sa| {
+            let Sa { spi, material, .. } = sa.sa()?;
+            Some(((PortId(sa.peer), spi), (material, sa.first_iv)))
         });
-        self.ways.keep_vectors(vectors.collect());
+        self.peers.paths.keep_vectors(ivs.collect());
     }
 
-    /// Has keys that are given from now on begin anew.
+    /// Makes static keys that are installed from now on start with a new IV.
     pub fn forget_vectors(&mut self) {
-        self.ways.forget_vectors();
+        self.peers.paths.forget_vectors();
     }
 
-    /// What all ports have counted so far.
+    /// The counters of all ports.
     pub fn counted(&self) -> SavedCounters {
-        self.plane.counted(&self.ports)
+        saved_counters::save(&self.plane, &self.ports)
     }
 
-    /// Counts on from what they had counted under the heddle before this one.
+    /// Adds the old process's counters to those of the ports.
     pub fn count_on(&mut self, counted: &SavedCounters) {
-        self.plane.count_on(&mut self.ports, counted);
+        saved_counters::restore(&mut self.plane, &mut self.ports, counted);
     }
 
-    /// Takes up what the heddle before this one had for itself, now that it has ended.
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError`] when a worker is gone or stuck.
+    /// Completes a hot restart after the old process has exited.
     pub fn settle_in(&mut self) -> Result<(), SwitchError> {
         self.ports.settle_in(&mut self.plane)?;
-        self.follow_parents(&self.inventory.model().clone(), true);
+        self.parents.apply(self.inventory.model(), &self.plane, &self.ports, true);
         self.plane.follow_ports(&mut self.ports, false)?;
         self.leave_shared_link(false)?;
         self.ports.open();

@@ -36,9 +36,9 @@ impl Switch {
 }
 
 impl From<&CheckResult> for Health {
-    fn from(finding: &CheckResult) -> Self {
-        let last = finding.ailment.map_or("answered".to_owned(), |ailment| ailment.to_string());
-        Self { is_up: finding.is_up, last }
+    fn from(result: &CheckResult) -> Self {
+        let last = result.ailment.map_or("answered".to_owned(), |failure| failure.to_string());
+        Self { is_up: result.is_up, last }
     }
 }
 

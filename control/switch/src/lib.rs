@@ -8,10 +8,10 @@
 //! | `reconcile`, `underlay_link` | periodic maintenance, and changes of the host's devices |
 //! | [`compile`] | compiles the model into forwarding tables |
 //! | [`plane`], `cores` | packet memory, workers and their CPUs, devices, XDP attach |
-//! | [`adjacency`], `next_hops`, `path_mtu`, [`sa`], `rerouted` | per-peer state outside the model: next hops, path MTUs, ESP SAs |
+//! | [`adjacency`], `peers`, `next_hops`, `path_mtu`, [`sa`] | per-peer state outside the model: next hops, path MTUs, ESP SAs |
 //! | `backends`, `health`, `conntrack_usage` | health and connection counts of service backends |
 //! | `multicast` | IGMP and MLD snooping |
-//! | [`host_network`] | routes, NAT and published ports in the host's kernel |
+//! | [`host_network`], `host_routes` | routes, NAT and published ports in the host's kernel |
 //! | `parents` | Linux bridges, and ipvlan on parents |
 //! | [`duplicates`] | duplicate and flapping MAC addresses |
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
@@ -29,13 +29,14 @@ mod error;
 mod handoff;
 mod health;
 pub mod host_network;
+mod host_routes;
 mod multicast;
 mod next_hops;
 mod parents;
 mod path_mtu;
+mod peers;
 pub mod plane;
 mod reconcile;
-mod rerouted;
 pub mod sa;
 pub mod spoofing;
 pub mod underlay_link;
@@ -52,7 +53,6 @@ use base::descriptors::FdList;
 use config::{Config, Step};
 use model::{Desired, Inventory, Model, Plan, PlanError};
 use protocols::pmtu::Prober;
-use protocols::snooping::Snooper;
 
 use adjacency::PeerPaths;
 use backends::BackendHealth;
@@ -61,67 +61,56 @@ pub use conntrack_usage::recount_backends;
 pub use cores::worker_count;
 use duplicates::Duplicates;
 use host_network::HostNetwork;
-use next_hops::NextHopTracker;
+use multicast::Multicast;
 use parents::Parents;
-use path_mtu::PmtuTracker;
+use peers::PeerTracker;
 use plane::{Plane, PlaneHandoff, Ports, Settings};
 use sa::static_keys::StaticSa;
 use spoofing::Spoofing;
 use tokio::sync::Notify;
 use underlay_link::look_at;
 
-/// The switch as control runs it.
+/// The control thread's state of the running switch.
 pub struct Switch {
-    /// What there is.
+    /// The model in force, with its allocators.
     pub inventory: Inventory,
-    /// What carries it out.
+    /// The data plane.
     pub plane: Plane,
-    /// The endpoints' ports.
+    /// The ports with a device.
     pub ports: Ports,
-    /// The security associations that the file names, which count from the next change on.
+    /// The static SAs of the configuration file. A new value takes effect with the next change.
     pub manual: Vec<StaticSa>,
     /// The host's own network stack.
     pub host_network: HostNetwork,
     parents: Parents,
-    /// How outer packets get to peers.
-    ways: PeerPaths,
-    /// What finds that out.
-    scout: NextHopTracker,
-    /// Finds out what they carry.
-    sounder: PmtuTracker,
-    /// Knows who listens to multicast.
-    snooper: Snooper,
-    /// Knows which backends of services work.
-    examined: BackendHealth,
-    /// Addresses that were seen in two places.
+    peers: PeerTracker,
+    multicast: Multicast,
+    health: BackendHealth,
     duplicates: Duplicates,
     /// Endpoints whose packets anti-spoofing drops.
     pub spoofing: Spoofing,
-    /// Who has how many connections.
-    loads: ConntrackUsage,
-    /// Whether the underlay was served when it was last looked after.
-    is_laid: bool,
-    /// Begins the alias of every device that this heddle makes.
+    conntrack_usage: ConntrackUsage,
+    /// The prefix of the aliases of all devices that this instance creates.
     instance: String,
-    /// The core of each worker.
     cores: Vec<Option<usize>>,
     changes: Arc<Notify>,
 }
 
 impl Switch {
-    /// Starts the data plane for the host's settings, without any network yet: with what the heddle before this one
-    /// has left, if there is one.
+    /// Starts the data plane for the host's settings, without any networks. In a hot restart,
+    /// `handoff` is the old process's state.
     ///
     /// # Errors
     ///
-    /// [`SwitchError`] when memory or threads can't be had.
+    /// [`SwitchError`] if memory or threads cannot be allocated.
     pub fn start(
         config: &Config,
-        mut legacy: Option<(PlaneHandoff, &mut FdList)>,
+        mut handoff: Option<(PlaneHandoff, &mut FdList)>,
     ) -> Result<Self, SwitchError> {
-        let ports = legacy.as_mut().map(|(legacy, files)| legacy.ports(files)).unwrap_or_default();
-        let kept = legacy.as_ref().map(|(legacy, _)| legacy.cores.clone());
-        let cores = kept.unwrap_or_else(|| cores::choose(config));
+        let ports =
+            handoff.as_mut().map(|(handoff, files)| handoff.ports(files)).unwrap_or_default();
+        let inherited_cores = handoff.as_ref().map(|(handoff, _)| handoff.cores.clone());
+        let cores = inherited_cores.unwrap_or_else(|| cores::choose(config));
         let instance = format!("heddle:{}:", config.host.state.display());
         let settings = Settings {
             cores: cores.clone(),
@@ -133,25 +122,20 @@ impl Switch {
         };
         let tables = compile::compile_all(&Model::default(), &PeerPaths::default(), random()?);
         let plane =
-            Plane::start_instance(&instance, &settings, tables, [random()?, random()?], legacy)?;
-        let (ways, scout, sounder, duplicates, loads, is_laid) = Default::default();
-        let snooper = Snooper::new(random()?);
+            Plane::start_instance(&instance, &settings, tables, [random()?, random()?], handoff)?;
         Ok(Self {
             inventory: Inventory::default(),
             plane,
             ports,
             manual: Vec::new(),
-            ways,
-            scout,
-            sounder,
-            snooper,
-            examined: BackendHealth::default(),
-            duplicates,
+            peers: PeerTracker::default(),
+            multicast: Multicast::new(random()?),
+            health: BackendHealth::default(),
+            duplicates: Duplicates::default(),
             spoofing: Spoofing::default(),
-            loads,
+            conntrack_usage: ConntrackUsage::default(),
             host_network: HostNetwork::open(&config.host.state, config.outside.clone()),
             parents: Parents::new(&instance, &config.host.state),
-            is_laid,
             instance,
             cores,
             changes: Arc::default(),
@@ -163,21 +147,21 @@ impl Switch {
         &self.cores
     }
 
-    /// Begins the alias of every device that this heddle makes.
+    /// The prefix of the aliases of all devices that this instance creates.
     pub fn instance(&self) -> &str {
         &self.instance
     }
 
-    /// How outer packets get to peers.
+    /// The next hops, path MTUs and SAs of all peers.
     pub fn ways(&self) -> &PeerPaths {
-        &self.ways
+        &self.peers.paths
     }
 
-    /// Plans the way to what is desired; [`Switch::carry_out`] takes it.
+    /// Plans the changes that lead to `desired`, for [`Switch::carry_out`].
     ///
     /// # Errors
     ///
-    /// [`SwitchError::Plan`] with everything that can't be had.
+    /// [`SwitchError::Plan`] with every problem found.
     pub fn plan(&self, desired: &Desired) -> Result<Plan, SwitchError> {
         let taken = parents::taken_bridges(&self.instance, desired, self.inventory.model());
         if !taken.is_empty() {
@@ -187,31 +171,27 @@ impl Switch {
         self.inventory.plan_over(desired, &link, since_epoch()).map_err(SwitchError::Plan)
     }
 
-    /// Plans one step, without a look at the underlay's device; `None` if that takes a plan of the
-    /// whole.
+    /// Plans a change of one object incrementally, without querying the underlay's device. `None`
+    /// if it needs a full plan.
     ///
     /// # Errors
     ///
-    /// Everything that can't be had.
+    /// Every problem found.
     pub fn step(&self, step: &Step) -> Result<Option<Plan>, Vec<PlanError>> {
         self.inventory.step(step, since_epoch())
     }
 
-    /// Addresses that were seen in two places of late.
+    /// MAC addresses that were recently seen on two ports.
     pub fn duplicates(&self) -> &Duplicates {
         &self.duplicates
     }
 
-    /// Who finds out what the paths to peers carry; there is nobody without an underlay.
+    /// The path MTU prober; `None` without an underlay.
     pub fn prober(&self) -> Option<&Rc<Prober>> {
-        self.sounder.prober()
+        self.peers.prober()
     }
 
-    /// Removes every device, so that nothing of heddle is left behind.
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError`] when a worker is gone.
+    /// Removes all of heddle's devices and its state in the kernel.
     pub fn remove_devices(&mut self) -> Result<(), SwitchError> {
         self.host_network.close();
         self.ports.reserved.hold(Vec::new());
@@ -219,9 +199,9 @@ impl Switch {
         for port in all {
             self.ports.detach(&self.plane, port)?;
         }
-        self.follow_parents(&Model::default(), false);
-        self.scout.close();
-        self.plane.discard_conntrack();
+        self.parents.apply(&Model::default(), &self.plane, &self.ports, false);
+        self.peers.close();
+        self.plane.conntrack.discard();
         if let Err(error) = self.plane.backstage_mut().remove() {
             tracing::warn!(%error, "cannot remove heddle's private namespace");
         }

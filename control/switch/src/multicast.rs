@@ -9,102 +9,107 @@ use model::Model;
 use pipelines::tables::{Role, Tables};
 use protocols::snooping::{PortKind, SnoopedNetwork, Snooper};
 
-use super::{Switch, SwitchError};
-use crate::compile;
-use crate::plane::Ports;
+use crate::plane::{Plane, Ports};
+use crate::{Switch, SwitchError, compile};
 
 /// Messages processed before yielding to other tasks on the thread.
 const POLL_BUDGET: usize = 256;
 
+pub(crate) struct Multicast {
+    snooper: Snooper,
+}
+
 impl Switch {
-    /// What is known of listeners.
+    /// The multicast group memberships.
     pub fn snooper(&self) -> &Snooper {
-        &self.snooper
+        &self.multicast.snooper
     }
 
-    /// Takes up what listeners have said, and does what is due for them. Answers whether there may be
-    /// more.
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError`] when a worker is gone or stuck.
+    /// Processes received IGMP and MLD messages and expired timers. Returns whether more messages may
+    /// be waiting.
     pub fn listen(&mut self) -> Result<bool, SwitchError> {
-        let now = Duration::from(self.plane.now());
-        let mut taken = 0;
-        while taken < POLL_BUDGET
-            && let Some(said) = self.plane.hear()
+        self.multicast.poll(&mut self.plane)
+    }
+}
+
+impl Multicast {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { snooper: Snooper::new(seed) }
+    }
+
+    /// Returns `tables` without the memberships of removed networks and ports.
+    pub(crate) fn remove_stale(&mut self, tables: &Tables, model: &Model, plane: &Plane) -> Tables {
+        self.snooper.follow(&snooped_networks(model), plane.now().into());
+        compile::listen(tables, &self.snooper.news())
+    }
+
+    pub(crate) fn update_networks(
+        &mut self,
+        plane: &mut Plane,
+        ports: &Ports,
+        model: &Model,
+    ) -> Result<(), SwitchError> {
+        self.snooper.follow(&snooped_networks(model), plane.now().into());
+        self.update_port_states(plane, ports, model)
+    }
+
+    /// Tells the snooper which ports are open and which peers are reachable.
+    pub(crate) fn update_port_states(
+        &mut self,
+        plane: &mut Plane,
+        ports: &Ports,
+        model: &Model,
+    ) -> Result<(), SwitchError> {
+        let tables = plane.tables();
+        let open_count = |port| ports.port(port)?.served();
+        let underlay = model.underlay.as_ref().and_then(|underlay| open_count(underlay.id));
+        let state = |port, kind| match kind {
+            PortKind::Endpoint => open_count(port),
+            PortKind::Peer => underlay.filter(|_| has_next_hop(&tables, port)),
+        };
+        self.snooper.attend(underlay, state, plane.now().into());
+        self.poll(plane).map(drop)
+    }
+
+    fn poll(&mut self, plane: &mut Plane) -> Result<bool, SwitchError> {
+        let now = Duration::from(plane.now());
+        let mut processed = 0;
+        while processed < POLL_BUDGET
+            && let Some(event) = plane.hear()
         {
-            self.snooper.hear(said.host, said.from, &said.heard, now);
-            taken += 1;
+            self.snooper.hear(event.host, event.from, &event.heard, now);
+            processed += 1;
         }
         self.snooper.tend(now);
-        self.heed()?;
-        Ok(taken == POLL_BUDGET)
-    }
-
-    /// Takes networks and ports that are no more out of the tables.
-    pub(crate) fn follow_listeners(&mut self, tables: Tables, model: &Model) -> Tables {
-        self.snooper.follow(&sites(model), self.plane.now().into());
-        compile::listen(&tables, &self.snooper.news())
-    }
-
-    /// Takes up which networks and ports there are, and which of them are served now.
-    pub(crate) fn attend_listeners(&mut self, model: &Model) -> Result<(), SwitchError> {
-        self.snooper.follow(&sites(model), self.plane.now().into());
-        let underlay = model.underlay.as_ref().map(|underlay| underlay.id);
-        self.attend_served(underlay)
-    }
-
-    /// Takes up which ports are served now.
-    pub(crate) fn attend_served(&mut self, underlay: Option<PortId>) -> Result<(), SwitchError> {
-        let now = Duration::from(self.plane.now());
-        let tables = self.plane.tables();
-        let underlay = underlay.and_then(|underlay| served(&self.ports, underlay));
-        let served = |port, behind| match behind {
-            PortKind::Endpoint => served(&self.ports, port),
-            PortKind::Peer => underlay.filter(|_| has_way(&tables, port)),
-        };
-        self.snooper.attend(underlay, served, now);
-        self.listen().map(drop)
-    }
-
-    /// Puts what is new of listeners into the tables, and sends what they are to be told.
-    fn heed(&mut self) -> Result<(), SwitchError> {
-        let news = self.snooper.news();
-        if !news.is_empty() {
-            let tables = compile::listen(&self.plane.tables(), &news);
-            self.plane.publish(tables)?;
+        let updates = self.snooper.news();
+        if !updates.is_empty() {
+            plane.publish(compile::listen(&plane.tables(), &updates))?;
         }
-        self.plane.say(self.snooper.outgoing());
-        Ok(())
+        plane.say(self.snooper.outgoing());
+        Ok(processed == POLL_BUDGET)
     }
 }
 
-fn served(ports: &Ports, port: PortId) -> Option<u32> {
-    ports.port(port).and_then(|port| port.served())
-}
-
-fn has_way(tables: &Tables, peer: PortId) -> bool {
+fn has_next_hop(tables: &Tables, peer: PortId) -> bool {
     matches!(&tables.port(peer).role, Role::Tunnel(tunnel) if !tunnel.hops.is_empty())
 }
 
-/// The networks that are snooped, with their ports.
-fn sites(model: &Model) -> BTreeMap<SegmentId, SnoopedNetwork> {
+fn snooped_networks(model: &Model) -> BTreeMap<SegmentId, SnoopedNetwork> {
     let snooped = model.networks.values().filter(|network| network.spec.multicast_snooping);
-    let mut sites: BTreeMap<SegmentId, SnoopedNetwork> = snooped
+    let mut networks: BTreeMap<SegmentId, SnoopedNetwork> = snooped
         .map(|network| (network.id, SnoopedNetwork { host: network.host, ports: BTreeMap::new() }))
         .collect();
     for endpoint in model.endpoints.values() {
-        if let Some(site) = sites.get_mut(&endpoint.segment) {
-            site.ports.insert(endpoint.id, PortKind::Endpoint);
+        if let Some(network) = networks.get_mut(&endpoint.segment) {
+            network.ports.insert(endpoint.id, PortKind::Endpoint);
         }
     }
     for peer in model.peers.values() {
         for segment in &peer.segments {
-            if let Some(site) = sites.get_mut(segment) {
-                site.ports.insert(peer.id, PortKind::Peer);
+            if let Some(network) = networks.get_mut(segment) {
+                network.ports.insert(peer.id, PortKind::Peer);
             }
         }
     }
-    sites
+    networks
 }

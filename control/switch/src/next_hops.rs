@@ -17,55 +17,61 @@ use crate::plane::{Port, Ports};
 /// Tracks next hops through the underlay device, while they are needed.
 #[derive(Default)]
 pub(crate) struct NextHopTracker {
-    following: Option<(Ends, FibMonitor)>,
-    /// What the follower has said of each peer.
-    known: BTreeMap<PortId, PeerRoute>,
-    /// The peers among them that only the kernel can reach.
+    monitor: Option<(LocalEndpoint, FibMonitor)>,
+    /// The latest route of each peer.
+    routes: BTreeMap<PortId, PeerRoute>,
+    /// The peers that only the kernel can reach, with the reason.
     detours: BTreeMap<PortId, NextHopError>,
 }
 
 /// The underlay's device, and this host's address on it.
-type Ends = (String, IpAddr);
+type LocalEndpoint = (String, IpAddr);
 
 impl NextHopTracker {
-    /// Takes up how peers are reached now, by a port that may be driven otherwise than before. What
-    /// the kernel does not say now is asked again with the next call.
-    pub(crate) fn find(&mut self, ports: &Ports, model: &Model, ways: &mut PeerPaths) -> Rerouted {
-        // Sockets take frames that are written whole, too.
+    /// Updates `paths` for the underlay's current backend and the kernel's routes. A failed query
+    /// is repeated by the next call.
+    pub(crate) fn resolve(
+        &mut self,
+        ports: &Ports,
+        model: &Model,
+        paths: &mut PeerPaths,
+    ) -> Rerouted {
+        // UDP sockets also accept packets with resolved next hops, so those are used during a
+        // switch.
         let is_needed = |port: &&Port| port.is_raw() || port.is_behind() || port.has_detour();
         let underlay = model.underlay.as_ref();
         let port = underlay.and_then(|underlay| ports.port(underlay.id)).filter(is_needed);
         let Some((underlay, port)) = underlay.zip(port) else {
             self.close();
-            return leave_to_sockets(ways);
+            return leave_to_sockets(paths);
         };
-        let begun = self.begin(underlay, model);
-        let news = begun.and_then(|begun| Ok((begun, self.news()?)));
-        let (begun, news) = news.unwrap_or_else(|error| {
+        let has_started = self.start(underlay, model);
+        let changes = has_started.and_then(|has_started| Ok((has_started, self.take_changes()?)));
+        let (has_started, changes) = changes.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot resolve next hops");
             (false, Vec::new())
         });
-        news.iter().for_each(|(peer, way)| self.record(*peer, way));
+        changes.iter().for_each(|(peer, route)| self.record(*peer, route));
         if !port.is_raw() && self.detour(model).is_some() {
-            return leave_to_sockets(ways);
+            return leave_to_sockets(paths);
         }
-        if let Err(error) = self.look_beyond(underlay, ways) {
+        if let Err(error) = self.update_external_hops(underlay, paths) {
             tracing::warn!(%error, "cannot refresh routes to external hosts");
         }
-        let anew = begun || ways.are_of_sockets();
-        if anew {
-            ways.forget_hops();
-            self.known.iter().for_each(|(peer, way)| ways.set(*peer, way.clone()));
+        let is_reset = has_started || paths.are_of_sockets();
+        if is_reset {
+            paths.forget_hops();
+            self.routes.iter().for_each(|(peer, route)| paths.set(*peer, route.clone()));
         }
-        let peers = news.iter().map(|(peer, _)| *peer).collect();
-        for (peer, way) in news {
-            log_reachability(model, peer, &way);
-            ways.set(peer, way);
+        let peers = changes.iter().map(|(peer, _)| *peer).collect();
+        for (peer, route) in changes {
+            log_reachability(model, peer, &route);
+            paths.set(peer, route);
         }
-        if anew { Rerouted::All } else { Rerouted::Peers(peers) }
+        if is_reset { Rerouted::All } else { Rerouted::Peers(peers) }
     }
 
-    /// A peer that UDP sockets reach and AF_XDP does not, with the reason, if `auto` may choose.
+    /// A peer that UDP sockets reach and AF_XDP does not, with the reason. Only for `io = "auto"`.
     pub(crate) fn detour(&self, model: &Model) -> Option<String> {
         model.underlay.as_ref().filter(|underlay| underlay.spec.io == Transport::Auto)?;
         let (id, reason) = self.detours.first_key_value()?;
@@ -74,74 +80,71 @@ impl NextHopTracker {
         Some(format!("{name}: {reason}"))
     }
 
-    fn record(&mut self, peer: PortId, way: &PeerRoute) {
-        match way {
+    fn record(&mut self, peer: PortId, route: &PeerRoute) {
+        match route {
             Err(reason @ (NextHopError::OtherDevice(_) | NextHopError::Encapsulated)) => {
                 self.detours.insert(peer, reason.clone())
             }
             _ => self.detours.remove(&peer),
         };
-        self.known.insert(peer, way.clone());
+        self.routes.insert(peer, route.clone());
     }
 
-    /// Takes up peers that there are, and where they are.
-    pub(crate) fn look_for<'p>(&mut self, peers: impl IntoIterator<Item = &'p Arc<Peer>>) {
-        if let Some((_, follower)) = &mut self.following {
+    pub(crate) fn add_peers<'p>(&mut self, peers: impl IntoIterator<Item = &'p Arc<Peer>>) {
+        if let Some((_, monitor)) = &mut self.monitor {
             for peer in peers {
-                follower.set(peer.id, peer.spec.address);
+                monitor.set(peer.id, peer.spec.address);
             }
         }
     }
 
-    /// A peer is no more.
-    pub(crate) fn forget(&mut self, peer: PortId) {
-        self.known.remove(&peer);
+    pub(crate) fn remove(&mut self, peer: PortId) {
+        self.routes.remove(&peer);
         self.detours.remove(&peer);
-        if let Some((_, follower)) = &mut self.following {
-            follower.remove(peer);
+        if let Some((_, monitor)) = &mut self.monitor {
+            monitor.remove(peer);
         }
     }
 
-    /// Follows no more; neighbours are left to the kernel.
+    /// Stops monitoring, and returns the neighbour entries to the kernel.
     pub(crate) fn close(&mut self) {
-        (self.known, self.detours) = Default::default();
-        let closed = self.following.take().map(|(_, follower)| follower.close());
+        (self.routes, self.detours) = Default::default();
+        let closed = self.monitor.take().map(|(_, monitor)| monitor.close());
         if let Some(Err(error)) = closed {
             tracing::warn!(%error, "cannot release the neighbour entries of next hops");
         }
     }
 
-    /// Follows the ways by this underlay. Answers whether it did not before.
-    fn begin(&mut self, underlay: &Underlay, model: &Model) -> Result<bool, netlink::Error> {
-        let ends = (underlay.spec.device.clone(), underlay.address);
-        if self.following.as_ref().is_some_and(|(before, _)| *before == ends) {
+    /// Starts monitoring routes on this underlay. Returns false if it already does.
+    fn start(&mut self, underlay: &Underlay, model: &Model) -> Result<bool, netlink::Error> {
+        let local = (underlay.spec.device.clone(), underlay.address);
+        if self.monitor.as_ref().is_some_and(|(before, _)| *before == local) {
             return Ok(false);
         }
         self.close();
-        let follower = FibMonitor::open(ends.0.clone(), vec![ends.1])?;
-        self.following = Some((ends, follower));
-        self.look_for(model.peers.values());
+        let monitor = FibMonitor::open(local.0.clone(), vec![local.1])?;
+        self.monitor = Some((local, monitor));
+        self.add_peers(model.peers.values());
         Ok(true)
     }
 
-    /// Follows the next hops of external clients, for direct server return.
-    fn look_beyond(
+    fn update_external_hops(
         &mut self,
         underlay: &Underlay,
-        ways: &mut PeerPaths,
+        paths: &mut PeerPaths,
     ) -> Result<(), netlink::Error> {
-        let Some((_, follower)) = &mut self.following else { return Ok(()) };
+        let Some((_, monitor)) = &mut self.monitor else { return Ok(()) };
         if !underlay.spec.direct_return {
-            if ways.beyond().is_some() {
-                ways.look_beyond(None);
-                follower.look_away()?;
+            if paths.beyond().is_some() {
+                paths.look_beyond(None);
+                monitor.look_away()?;
             }
             return Ok(());
         }
-        let own: Vec<_> = underlay.addresses().collect();
-        if let Some(beyond) = follower.look_beyond(&own)? {
+        let addresses: Vec<_> = underlay.addresses().collect();
+        if let Some(beyond) = monitor.look_beyond(&addresses)? {
             match &beyond {
-                Ok(_) if ways.beyond().is_some() => {}
+                Ok(_) if paths.beyond().is_some() => {}
                 Ok(_) => {
                     let device = &underlay.spec.device;
                     tracing::info!(device, "direct server return is active");
@@ -150,28 +153,26 @@ impl NextHopTracker {
                     tracing::warn!(%reason, "replies return through the ingress host instead of directly")
                 }
             }
-            ways.look_beyond(beyond.ok());
+            paths.look_beyond(beyond.ok());
         }
         Ok(())
     }
 
-    fn news(&mut self) -> Result<Vec<(PortId, PeerRoute)>, netlink::Error> {
-        self.following.as_mut().map_or(Ok(Vec::new()), |(_, follower)| follower.tend())
+    fn take_changes(&mut self) -> Result<Vec<(PortId, PeerRoute)>, netlink::Error> {
+        self.monitor.as_mut().map_or(Ok(Vec::new()), |(_, monitor)| monitor.tend())
     }
 }
 
-/// Leaves routing to the kernel.
-fn leave_to_sockets(ways: &mut PeerPaths) -> Rerouted {
-    ways.look_beyond(None);
-    if ways.leave_to_sockets() { Rerouted::All } else { Rerouted::Peers(BTreeSet::new()) }
+fn leave_to_sockets(paths: &mut PeerPaths) -> Rerouted {
+    paths.look_beyond(None);
+    if paths.leave_to_sockets() { Rerouted::All } else { Rerouted::Peers(BTreeSet::new()) }
 }
 
-/// Logs whether a peer is reachable.
-fn log_reachability(model: &Model, peer: PortId, way: &PeerRoute) {
+fn log_reachability(model: &Model, peer: PortId, route: &PeerRoute) {
     let named = model.peers.values().find(|other| other.id == peer);
     let Some(spec) = named.map(|peer| &peer.spec) else { return };
     let (peer, address) = (&spec.name, spec.address);
-    match way {
+    match route {
         Ok(hops) => tracing::info!(peer, hops = hops.len(), "peer {peer} is reachable"),
         Err(NextHopError::Nowhere(netlink::route::NoRoute::NoRoute)) => {
             tracing::warn!(peer, "peer {peer} is unreachable: no route to {address}");

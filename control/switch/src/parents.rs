@@ -1,5 +1,6 @@
-//! What networks need of the host beyond sockets on their parents: a Linux bridge, the MAC address
-//! translation of ipvlan, and the connection to the host's macvlan devices. All stay while heddle is down.
+//! Host state that networks need besides sockets on their parents: Linux bridges, ipvlan's MAC
+//! address translation, and forwarding to the host's macvlan devices. All of it stays while heddle
+//! is down.
 
 mod bridge;
 mod filters;
@@ -12,7 +13,7 @@ use std::path::Path;
 use base::hash::fnv1a;
 use model::Model;
 
-use crate::Switch;
+use crate::plane::{Plane, Ports};
 use bridge::Bridges;
 pub(crate) use bridge::taken_bridges;
 use filters::Filters;
@@ -36,17 +37,21 @@ impl Parents {
         let macvlans = Macvlans { filters, bypassed: BTreeSet::new() };
         Self { bridges: Bridges::new(instance), translations, macvlans }
     }
-}
 
-impl Switch {
-    /// Applies a model to the host's devices. With `has_link_events`, it also repairs what other
-    /// programs have changed there.
-    pub(crate) fn follow_parents(&mut self, model: &Model, has_link_events: bool) {
+    /// Applies a model to the host's devices. With `has_link_events`, it also repairs changes by other
+    /// programs.
+    pub(crate) fn apply(
+        &mut self,
+        model: &Model,
+        plane: &Plane,
+        ports: &Ports,
+        has_link_events: bool,
+    ) {
         // The old process of a hot restart may be a release, which has sockets on the bridge itself.
-        if !self.plane.is_heir() {
-            self.parents.bridges.follow(model, has_link_events);
+        if !plane.is_heir() {
+            self.bridges.update(model, has_link_events);
         }
-        ipvlan::follow(&mut self.parents.translations, model);
-        self.parents.macvlans.follow(model, &self.ports);
+        ipvlan::update(&mut self.translations, model);
+        self.macvlans.update(model, ports);
     }
 }

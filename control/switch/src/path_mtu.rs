@@ -13,24 +13,24 @@ use crate::plane::{Plane, sum};
 /// Holds the path MTU prober while the underlay has an address.
 #[derive(Default)]
 pub(crate) struct PmtuTracker {
-    sounding: Option<(Ends, Rc<Prober>)>,
+    prober: Option<(LocalEndpoint, Rc<Prober>)>,
     /// The bytes sent to all peers, and when that number last changed.
     traffic: (u64, Option<Instant>),
 }
 
 /// This host's address on the underlay, and the UDP port of VXLAN.
-type Ends = (IpAddr, u16);
+type LocalEndpoint = (IpAddr, u16);
 
 impl PmtuTracker {
-    /// Takes up from where paths lead, and to whom.
-    pub(crate) fn follow(&mut self, model: &Model) {
-        let is_there = |underlay: &&Arc<Underlay>| !underlay.address.is_unspecified();
-        let Some(underlay) = model.underlay.as_ref().filter(is_there) else {
-            self.sounding = None;
+    /// Starts, stops or updates the prober for the model's underlay and peers.
+    pub(crate) fn update(&mut self, model: &Model) {
+        let has_address = |underlay: &&Arc<Underlay>| !underlay.address.is_unspecified();
+        let Some(underlay) = model.underlay.as_ref().filter(has_address) else {
+            self.prober = None;
             return;
         };
-        self.begin(underlay);
-        if let Some((_, prober)) = &self.sounding {
+        self.start(underlay);
+        if let Some((_, prober)) = &self.prober {
             prober.set_mtu(underlay.mtu.bytes());
             for peer in model.peers.values() {
                 prober.insert(peer.id, peer.spec.address);
@@ -38,12 +38,12 @@ impl PmtuTracker {
         }
     }
 
-    /// Tells the prober which paths are in use. To be called about once a second.
+    /// Tells the prober which paths are in use. Call it about once a second.
     pub(crate) fn note_traffic(&mut self, model: &Model, plane: &Plane) {
         let mut total = 0;
         for peer in model.peers.values() {
             let Some(counters) = plane.tunnel_counters(peer.id) else { continue };
-            let sent_bytes = sum(counters, |own| own.tx_bytes.read());
+            let sent_bytes = sum(counters, |worker| worker.tx_bytes.read());
             self.prober().inspect(|prober| prober.note_traffic(peer.id, sent_bytes));
             total += sent_bytes;
         }
@@ -56,27 +56,26 @@ impl PmtuTracker {
         self.traffic.1
     }
 
-    /// Who sounds at the moment.
     pub(crate) fn prober(&self) -> Option<&Rc<Prober>> {
-        self.sounding.as_ref().map(|(_, prober)| prober)
+        self.prober.as_ref().map(|(_, prober)| prober)
     }
 
-    /// Sounds from where this underlay begins. Without sockets for it, paths are taken to carry what
-    /// the device does.
-    fn begin(&mut self, underlay: &Underlay) {
-        let ends = (underlay.address, underlay.spec.vxlan_port);
-        if self.sounding.as_ref().is_some_and(|(before, _)| *before == ends) {
+    /// Starts a prober for this underlay's address. If its sockets cannot be opened, the device's
+    /// MTU is assumed for all paths.
+    fn start(&mut self, underlay: &Underlay) {
+        let local = (underlay.address, underlay.spec.vxlan_port);
+        if self.prober.as_ref().is_some_and(|(before, _)| *before == local) {
             return;
         }
-        let (address, port) = ends;
+        let (address, port) = local;
         let options =
             Options { address, port, mtu: underlay.mtu.bytes(), timing: Timing::default() };
-        // The system had random numbers when the switch was started.
+        // `getrandom` worked when the switch started.
         let random = || super::random().unwrap_or_default();
         let prober = Prober::open(options, random);
         let prober = prober.inspect_err(|error| {
             tracing::warn!(%error, "cannot start path MTU discovery");
         });
-        self.sounding = prober.ok().map(|prober| (ends, Rc::new(prober)));
+        self.prober = prober.ok().map(|prober| (local, Rc::new(prober)));
     }
 }

@@ -19,7 +19,6 @@ use crate::plane::{Owner, Port, Ports};
 #[derive(Debug, Default)]
 pub struct Spoofing {
     records: BTreeMap<PortId, Record>,
-    /// When the counters were last read.
     sampled: Option<Tick>,
 }
 

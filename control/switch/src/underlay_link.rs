@@ -6,10 +6,10 @@ use dataplane::device::netlink::{self, Netlink};
 use dataplane::ids::Mtu;
 use model::Link;
 
-/// What the kernel says of the underlay's device. What is not there, or not answered for, may come:
-/// its port waits.
+/// Queries the underlay's device. A missing device or a failed query gives [`Link::unseen`], and
+/// the port waits for the device.
 pub fn look_at(device: &str) -> Link {
-    let look = || -> Result<Option<Link>, netlink::Error> {
+    let query = || -> Result<Option<Link>, netlink::Error> {
         let mut netlink = Netlink::open()?;
         let Some(link) = netlink.link(device)? else { return Ok(None) };
         let addresses = netlink.addresses(link.index)?;
@@ -18,7 +18,7 @@ pub fn look_at(device: &str) -> Link {
         let addresses = addresses.chain(Link::unseen().addresses).collect();
         Ok(Some(Link { mtu: Mtu::new(mtu), addresses, mac: link.mac }))
     };
-    match look() {
+    match query() {
         Ok(link) => link.unwrap_or_else(Link::unseen),
         Err(error) => {
             tracing::warn!(device, %error, "cannot query the underlay device");
@@ -27,7 +27,7 @@ pub fn look_at(device: &str) -> Link {
     }
 }
 
-/// Whether an address is more than one of a link, which peers elsewhere can't reach.
+/// Whether an address is not link-local, so that peers on other links can reach it.
 fn is_global(address: &IpAddr) -> bool {
     !matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }

@@ -11,33 +11,32 @@ use hickory_proto::rr::{DNSClass, LowerName, RData, Record, RecordType};
 
 use super::message::{Request, Response};
 
-/// Size limit of the cache, in bytes.
 const MAX_CACHE_BYTES: usize = 8 << 20;
 /// Larger responses are not cached: each hit takes time in proportion to the records.
 const MAX_CACHED_RECORDS: usize = 256;
-/// What a record costs in memory beside its bytes.
-const RECORD: usize = 512;
-/// What one costs beside its bytes.
-const OVERHEAD: usize = 512;
+/// The memory overhead of a cached record, in bytes.
+const RECORD_OVERHEAD: usize = 512;
+/// The memory overhead of a cache entry, in bytes.
+const ENTRY_OVERHEAD: usize = 512;
 /// Longest time that a response is cached, in seconds.
 const MAX_TTL: u32 = 3600;
-/// The same for a negative response (RFC 2308, 5 advises against more than hours).
+/// The longest time that a negative response is cached (RFC 2308, 5 advises at most hours).
 const MAX_NEGATIVE_TTL: u32 = 300;
 
-/// What was asked, and whom.
+/// A cache key: the question, its DNSSEC flags and the upstream resolvers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Key {
-    /// Networks that ask others may get other answers.
+    /// Networks with different upstreams may get different responses.
     pub upstreams: Arc<[SocketAddr]>,
     name: LowerName,
     kind: RecordType,
     class: DNSClass,
-    /// Whether signatures are wanted, and whether wrong ones are.
+    /// The DO (DNSSEC OK) and CD (checking disabled) flags.
     pub flags: (bool, bool),
 }
 
 impl Key {
-    /// What a client asks of these upstreams.
+    /// The key of a client's query to these upstreams.
     pub fn new(upstreams: Arc<[SocketAddr]>, request: &Request) -> Self {
         let Query { name, query_type, query_class, .. } = &request.question;
         let flags = (request.wants_signatures(), request.checks_itself());
@@ -50,46 +49,46 @@ impl Key {
         }
     }
 
-    /// Whether a question in an answer is this one.
+    /// Whether a response's question section matches this key.
     pub fn is(&self, question: &Query) -> bool {
         let (name, kind) = (LowerName::new(&question.name), question.query_type);
         (name, kind, question.query_class) == (self.name.clone(), self.kind, self.class)
     }
 }
 
-/// Answers of upstreams, of bounded size. When there is no room, those go first that end first.
+/// A size-bounded cache of upstream responses. When it is full, it evicts those that expire first.
 #[derive(Debug, Default)]
 pub struct Cache {
     entries: HashMap<Key, Entry>,
-    /// By when they end, and their number.
-    agenda: BTreeMap<(Duration, u64), Key>,
-    last: u64,
+    /// The keys by expiry time and insertion number.
+    by_expiry: BTreeMap<(Duration, u64), Key>,
+    last_number: u64,
     bytes: usize,
 }
 
 #[derive(Debug)]
 struct Entry {
     response: Response,
-    since: Duration,
-    place: (Duration, u64),
+    cached_at: Duration,
+    expiry: (Duration, u64),
     bytes: usize,
 }
 
 impl Cache {
-    /// How many answers are kept.
+    /// The number of cached responses.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there are none.
+    /// Whether the cache is empty.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// What was said, with the time that it still holds.
+    /// A cached response, with its TTLs reduced by its age.
     pub fn find(&self, key: &Key, now: Duration) -> Option<Response> {
-        let entry = self.entries.get(key).filter(|entry| now < entry.place.0)?;
-        let age = u32::try_from(now.saturating_sub(entry.since).as_secs()).unwrap_or(u32::MAX);
+        let entry = self.entries.get(key).filter(|entry| now < entry.expiry.0)?;
+        let age = u32::try_from(now.saturating_sub(entry.cached_at).as_secs()).unwrap_or(u32::MAX);
         let mut response = entry.response.clone();
         for record in records(&mut response) {
             record.ttl = record.ttl.saturating_sub(age);
@@ -97,12 +96,11 @@ impl Cache {
         Some(response)
     }
 
-    /// Keeps an answer that came in so many bytes, if it holds for any time.
+    /// Caches a response of `bytes` on the wire, unless its TTL is zero.
     pub fn put(&mut self, key: &Key, response: &Response, bytes: usize, now: Duration) {
         self.put_for_at_most(u32::MAX, key, response, bytes, now);
     }
 
-    /// As [`Cache::put`], for at most `max_seconds`.
     pub(super) fn put_for_at_most(
         &mut self,
         max_seconds: u32,
@@ -118,14 +116,14 @@ impl Cache {
             return;
         }
         self.remove(key);
-        self.last += 1;
-        let place = (now.saturating_add(Duration::from_secs(seconds.into())), self.last);
-        let bytes = bytes + OVERHEAD + count * RECORD;
+        self.last_number += 1;
+        let expiry = (now.saturating_add(Duration::from_secs(seconds.into())), self.last_number);
+        let bytes = bytes + ENTRY_OVERHEAD + count * RECORD_OVERHEAD;
         self.bytes += bytes;
-        self.agenda.insert(place, key.clone());
-        let entry = Entry { response: response.clone(), since: now, place, bytes };
+        self.by_expiry.insert(expiry, key.clone());
+        let entry = Entry { response: response.clone(), cached_at: now, expiry, bytes };
         self.entries.insert(key.clone(), entry);
-        while let Some((&(until, _), first)) = self.agenda.first_key_value()
+        while let Some((&(until, _), first)) = self.by_expiry.first_key_value()
             && (until <= now || self.bytes > MAX_CACHE_BYTES)
         {
             self.remove(&first.clone());
@@ -134,25 +132,25 @@ impl Cache {
 
     fn remove(&mut self, key: &Key) {
         if let Some(entry) = self.entries.remove(key) {
-            self.agenda.remove(&entry.place);
+            self.by_expiry.remove(&entry.expiry);
             self.bytes -= entry.bytes;
         }
     }
 }
 
-/// Seconds for which an answer holds: as long as all of it, or, where there is nothing, as its zone says (RFC 2308,
-/// 5).
+/// The cache lifetime in seconds: the smallest TTL, or for a negative response that of the SOA
+/// record (RFC 2308, 5).
 fn lifetime(response: &Response) -> Option<u32> {
     let all = || response.answers.iter().chain(&response.authorities);
     if response.code == ResponseCode::NoError && !response.answers.is_empty() {
         return all().map(|record| record.ttl).min().map(|ttl| ttl.min(MAX_TTL));
     }
-    let nothing = response.authorities.iter().find_map(|record| match &record.data {
+    let negative_ttl = response.authorities.iter().find_map(|record| match &record.data {
         RData::SOA(soa) => Some(soa.minimum.min(record.ttl)),
         _ => None,
     });
-    let held = all().map(|record| record.ttl).min();
-    nothing.map(|ttl| ttl.min(held.unwrap_or(ttl)).min(MAX_NEGATIVE_TTL))
+    let min_ttl = all().map(|record| record.ttl).min();
+    negative_ttl.map(|ttl| ttl.min(min_ttl.unwrap_or(ttl)).min(MAX_NEGATIVE_TTL))
 }
 
 fn records(response: &mut Response) -> impl Iterator<Item = &mut Record> {

@@ -11,7 +11,6 @@ const POINTER: u16 = 0xc000;
 /// A record's type, class and TTL.
 const FIXED_FIELDS: usize = 8;
 
-/// A message that is being written.
 pub(super) struct Compressor {
     pub(super) bytes: Vec<u8>,
     /// The names so far and their suffixes, uncompressed, with their offsets.
@@ -65,7 +64,8 @@ impl Compressor {
                 self.bytes.extend((POINTER | offset).to_be_bytes());
                 return Some(rest);
             }
-            let offset = u16::try_from(self.bytes.len()).ok().filter(|at| at & POINTER == 0);
+            let offset =
+                u16::try_from(self.bytes.len()).ok().filter(|offset| offset & POINTER == 0);
             self.names.extend(offset.map(|offset| (suffix.to_vec(), offset)));
             let (label, shorter) = suffix.split_at(1 + usize::from(length));
             self.bytes.extend(label);

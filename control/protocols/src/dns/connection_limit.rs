@@ -7,7 +7,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How many connections may be open.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ConnectionLimit {
     pub(crate) total: usize,
@@ -32,8 +31,8 @@ impl ConnectionLimit {
         client: C,
         open: impl Iterator<Item = (K, Usage<C>)> + Clone,
     ) -> Option<K> {
-        let own = open.clone().filter(|(_, usage)| usage.client == client).count();
-        if own < self.per_client && open.clone().count() < self.total {
+        let of_client = open.clone().filter(|(_, usage)| usage.client == client).count();
+        if of_client < self.per_client && open.clone().count() < self.total {
             return None;
         }
         let mut counts = BTreeMap::from([(client, 1)]);
@@ -52,8 +51,8 @@ mod tests {
 
     /// `open` has a letter for the client of each connection, oldest first; a capital one is busy.
     fn victim(client: char, open: &str) -> Option<u64> {
-        let usages = (0..).zip(open.chars()).map(|(index, letter)| {
-            let (client, is_busy) = (letter.to_ascii_lowercase(), letter.is_uppercase());
+        let usages = (0..).zip(open.chars()).map(|(index, message)| {
+            let (client, is_busy) = (message.to_ascii_lowercase(), message.is_uppercase());
             (index, Usage { client, is_busy, active_at: Duration::from_secs(index) })
         });
         ConnectionLimit { total: 5, per_client: 3 }.victim(client, usages)

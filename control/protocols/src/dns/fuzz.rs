@@ -17,28 +17,28 @@ use super::{
     UpstreamOutcome, Zones, answer,
 };
 
-/// What there are names of.
-const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
+const CONFIG: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
                     [[port]]\nname = \"a\"\nnetwork = \"web\"\nkind = \"memory\"\naliases = [\"b.c\"]\n\
                     [[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 80 }]\n\
                     backends = [{ endpoint = \"a\" }]\n";
 
-static NAMES: LazyLock<(Zones, Vec<SegmentId>)> = LazyLock::new(|| {
-    let config = Config::parse(FILE, "names").unwrap_or_default();
+static DNS_PORT: LazyLock<(Zones, Vec<SegmentId>)> = LazyLock::new(|| {
+    let config = Config::parse(CONFIG, "names").unwrap_or_default();
     let plan = Inventory::default().plan(&Desired::new(&config, &[]).0, Duration::ZERO);
     let model = plan.map(|plan| plan.next.model().clone()).unwrap_or_default();
     (Zones::of(&model), model.networks.values().map(|network| network.id).collect())
 });
 
-/// Takes bytes as a question, and as the answer of an upstream.
+/// Processes bytes as a client's query and as an upstream's response.
 ///
 /// # Panics
-/// If a client could not read what it gets, or gets more than it can take.
+/// If a response cannot be parsed or exceeds the client's size limit.
 pub fn ask(bytes: &[u8]) {
-    let (zones, scope) = &*NAMES;
-    for (carrier, most) in [(QueryTransport::Datagram(512), 512), (QueryTransport::Stream, 65_535)]
+    let (zones, scope) = &*DNS_PORT;
+    for (transport, max_len) in
+        [(QueryTransport::Datagram(512), 512), (QueryTransport::Stream, 65_535)]
     {
-        let answer = match Request::read(bytes, carrier) {
+        let answer = match Request::read(bytes, transport) {
             Ok(request) => {
                 let known = answer(zones, scope, &request.question, &mut || 7);
                 request.respond(known.unwrap_or_else(|| nxdomain(&request.question.name)))
@@ -46,35 +46,37 @@ pub fn ask(bytes: &[u8]) {
             Err(InvalidQuery::Refused(answer)) => answer,
             Err(InvalidQuery::Noise) => continue,
         };
-        check(&answer, bytes, most);
+        check(&answer, bytes, max_len);
     }
-    let mut inbox = FrameDecoder::default();
-    for piece in bytes.chunks(7) {
-        inbox.take_in(piece);
-        while inbox.message().is_some() {}
+    let mut decoder = FrameDecoder::default();
+    for chunk in bytes.chunks(7) {
+        decoder.take_in(chunk);
+        while decoder.message().is_some() {}
     }
-    hear(bytes);
+    process_response(bytes);
 }
 
-/// Takes bytes as the answer to a question, with the right identification.
-fn hear(bytes: &[u8]) {
+/// Processes bytes as an upstream's response, with a matching transaction ID.
+fn process_response(bytes: &[u8]) {
     let Some(rest) = bytes.get(2..) else { return };
     let bytes = &[&[0, 7], rest].concat()[..];
     let mut question = Message::query();
     let name = Name::from_ascii("a.example.").unwrap_or_default();
     question.add_query(Query::query(name, RecordType::A));
-    let asked = question.to_vec().unwrap_or_default();
+    let query_bytes = question.to_vec().unwrap_or_default();
     for is_stream in [false, true] {
-        let Ok(request) = Request::read(&asked, QueryTransport::Datagram(512)) else { return };
+        let Ok(request) = Request::read(&query_bytes, QueryTransport::Datagram(512)) else {
+            return;
+        };
         let key = Key::new(Arc::new([SocketAddr::from(([192, 0, 2, 53], 53))]), &request);
         let mut forwarder = Forwarder::new(1);
         let ask = |forwarder: &mut Forwarder<u8, ()>| {
             forwarder.ask(key.clone(), &request, (0, ()), &mut || 7, Duration::ZERO)
         };
         assert!(matches!(ask(&mut forwarder), QueryOutcome::Begun(1)));
-        let heard = forwarder.hear(1, 0, (bytes, is_stream), Duration::ZERO);
-        let UpstreamOutcome::Over(_, response) = heard else { continue };
-        let respond = |response: Response| check(&request.respond(response), &asked, 512);
+        let outcome = forwarder.hear(1, 0, (bytes, is_stream), Duration::ZERO);
+        let UpstreamOutcome::Over(_, response) = outcome else { continue };
+        let respond = |response: Response| check(&request.respond(response), &query_bytes, 512);
         respond(response);
         if let QueryOutcome::Known((), response) = ask(&mut forwarder) {
             respond(response);
@@ -82,7 +84,7 @@ fn hear(bytes: &[u8]) {
     }
 }
 
-fn check(answer: &[u8], question: &[u8], most: usize) {
-    assert!(answer.len() <= most && answer.get(..2) == question.get(..2), "{answer:?}");
+fn check(answer: &[u8], question: &[u8], max_len: usize) {
+    assert!(answer.len() <= max_len && answer.get(..2) == question.get(..2), "{answer:?}");
     assert!(Message::from_vec(answer).is_ok(), "{answer:?}");
 }

@@ -11,40 +11,39 @@ use rtrb::{Consumer, RingBuffer};
 
 use super::message::QueryTransport;
 
-/// Capacity of the query ring and of the response ring.
 const RING_CAPACITY: usize = 1024;
 
 /// A client that queried a gateway address, and the return path to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GatewayClient {
-    /// The host stack's port in its network.
+    /// The host stack's port in the client's network.
     pub host: PortId,
-    /// The number of that network: another one may have the port when the answer comes.
+    /// The network's unique number. Another network may have the port by the time of the response.
     pub network: u64,
-    /// The client.
+    /// The client's address.
     pub client: SocketAddr,
-    /// How it asked.
+    /// The path for the response.
     pub route: ReturnPath,
 }
 
 /// How a query reached the gateway, and thus how its response returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReturnPath {
-    /// In a datagram.
+    /// The query arrived over UDP.
     Datagram {
-        /// The client's station.
+        /// The client's MAC address.
         mac: MacAddr,
-        /// The gateway's address that was asked.
+        /// The gateway address that was queried.
         own: SocketAddr,
-        /// Bytes that an answer may have.
+        /// The largest response that fits the MTU, in bytes.
         room: u16,
     },
-    /// By the connection of this number.
+    /// The query arrived on the TCP connection with this number.
     Stream(u64),
 }
 
 impl ReturnPath {
-    /// How an answer goes back.
+    /// The transport of the response.
     pub fn carrier(self) -> QueryTransport {
         match self {
             Self::Datagram { room, .. } => QueryTransport::Datagram(room),
@@ -56,17 +55,17 @@ impl ReturnPath {
 /// A DNS query or response, with its client.
 #[derive(Debug)]
 pub struct GatewayMessage {
-    /// Who asked.
+    /// The client.
     pub visitor: GatewayClient,
-    /// The message.
+    /// The DNS message in wire format.
     pub message: Vec<u8>,
 }
 
 /// The host stack's end of the channel.
 pub struct DnsClientEnd {
-    /// To the thread that answers.
+    /// Queries to the DNS thread.
     pub questions: RingSender<GatewayMessage>,
-    /// What it answers.
+    /// Responses from the DNS thread.
     pub answers: Consumer<GatewayMessage>,
 }
 
@@ -76,10 +75,19 @@ pub struct DnsServerEnd {
     pub(crate) answers: RingSender<GatewayMessage>,
 }
 
-/// Both ends. `host` wakes the host stack, `names` the thread that answers.
-pub fn open(host: Arc<Bell>, names: Arc<Bell>) -> (DnsClientEnd, DnsServerEnd) {
-    let (ask, asked) = RingBuffer::new(RING_CAPACITY);
-    let (answer, answered) = RingBuffer::new(RING_CAPACITY);
-    let desk = DnsClientEnd { questions: RingSender::new(ask, Some(names)), answers: answered };
-    (desk, DnsServerEnd { questions: asked, answers: RingSender::new(answer, Some(host)) })
+/// Creates both ends of the channel. `host` wakes the host stack, and `dns` the DNS thread.
+pub fn open(host: Arc<Bell>, dns: Arc<Bell>) -> (DnsClientEnd, DnsServerEnd) {
+    let (query_sender, query_receiver) = RingBuffer::new(RING_CAPACITY);
+    let (response_sender, response_receiver) = RingBuffer::new(RING_CAPACITY);
+    let client_end = DnsClientEnd {
+        questions: RingSender::new(query_sender, Some(dns)),
+        answers: response_receiver,
+    };
+    (
+        client_end,
+        DnsServerEnd {
+            questions: query_receiver,
+            answers: RingSender::new(response_sender, Some(host)),
+        },
+    )
 }

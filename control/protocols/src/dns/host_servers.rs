@@ -46,7 +46,8 @@ impl HostServers {
     /// wildcard, and then the gateway of the client's subnet to others.
     pub(super) fn find(
         &mut self,
-        (network, client): (&Network, IpAddr),
+        network: &Network,
+        client: IpAddr,
         model: &Model,
         helper: &PrivilegedHelper,
         now: Duration,
@@ -56,9 +57,10 @@ impl HostServers {
             self.refresh(model, helper);
         }
         let servers = network.subnets.iter().filter_map(|subnet| {
-            Some((self.at(subnet.gateway?, helper)?, subnet.prefix.contains(&client)))
+            Some((self.server_at(subnet.gateway?, helper)?, subnet.prefix.contains(&client)))
         });
-        let best = servers.min_by_key(|(server, is_clients)| (server.is_wildcard, !is_clients));
+        let best = servers
+            .min_by_key(|(server, is_client_subnet)| (server.is_wildcard, !is_client_subnet));
         best.map(|(server, _)| server)
     }
 
@@ -70,7 +72,7 @@ impl HostServers {
         self.local.clear();
     }
 
-    fn at(&mut self, gateway: IpAddr, helper: &PrivilegedHelper) -> Option<HostServer> {
+    fn server_at(&mut self, gateway: IpAddr, helper: &PrivilegedHelper) -> Option<HostServer> {
         let covers = |any: &IpAddr| any.is_unspecified() && (any.is_ipv6() || gateway.is_ipv4());
         let is_wildcard = !self.bound.contains(&gateway);
         if is_wildcard && !self.bound.iter().any(covers) {
@@ -86,10 +88,10 @@ impl HostServers {
 /// gateway as its upstream, which would be a forwarding loop.
 fn is_published(model: &Model, address: IpAddr) -> bool {
     model.services.values().flat_map(|service| &service.ports).any(|port| {
-        let at = port.published.and_then(|published| published.address);
+        let bound = port.published.and_then(|published| published.address);
         port.protocol == protocol::UDP
             && port.published_ports().is_some_and(|ports| ports.contains(&PORT))
-            && at.map_or(address.is_unspecified(), |at| at == address)
+            && bound.map_or(address.is_unspecified(), |bound| bound == address)
     })
 }
 

@@ -5,12 +5,12 @@ use hickory_proto::rr::{DNSClass, Record, RecordType};
 
 use super::compression::Compressor;
 
-/// The largest datagram that gets through everywhere (dnsflagday.net/2020): no path has a smaller MTU than IPv6's.
+/// The EDNS payload size that fits IPv6's minimum MTU, and so any path (dnsflagday.net/2020).
 pub(super) const MAX_UDP_PAYLOAD: u16 = 1232;
 /// The response size that every client accepts (RFC 1035, 4.2.1).
 const MIN_UDP_PAYLOAD: u16 = 512;
-/// A message's header (RFC 1035, 4.1.1).
-const HEADER: usize = 12;
+/// The length of the DNS header (RFC 1035, 4.1.1).
+const HEADER_LEN: usize = 12;
 
 /// The flag TC in the header's third byte.
 const TRUNCATED: u8 = 0x02;
@@ -20,53 +20,53 @@ const OPT_LEN: usize = 11;
 /// The transport on which a query arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueryTransport {
-    /// In a datagram; the answer may have so many bytes at most.
+    /// UDP, with the largest possible response in bytes.
     Datagram(u16),
-    /// In a stream.
+    /// TCP.
     Stream,
 }
 
-/// A client's question.
+/// A parsed client query.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// What is asked, in the client's own letters.
+    /// The question, with the client's letter case.
     pub question: Query,
-    head: Metadata,
+    metadata: Metadata,
     edns: Option<Edns>,
-    most: usize,
+    max_response_len: usize,
 }
 
-/// What a question is answered with.
+/// The contents of a DNS response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
-    /// How it went.
+    /// The response code.
     pub code: ResponseCode,
-    /// Whether heddle knows it by itself.
+    /// Whether the response is authoritative.
     pub is_own: bool,
-    /// What was asked for.
+    /// The answer section.
     pub answers: Vec<Record>,
-    /// Who says so.
+    /// The authority section.
     pub authorities: Vec<Record>,
-    /// What helps to use it.
+    /// The additional section.
     pub additionals: Vec<Record>,
 }
 
 /// Why a message is not a query that can be processed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InvalidQuery {
-    /// It gets no answer: two who answer each other's answers never end.
+    /// The message is ignored: replying to a response could create an endless loop.
     Noise,
-    /// It gets this one.
+    /// The message is rejected with this encoded response.
     Refused(Vec<u8>),
 }
 
 impl Response {
-    /// heddle's own, still empty.
+    /// An empty authoritative response.
     pub fn own() -> Self {
         Self { is_own: true, ..Self::of(ResponseCode::NoError) }
     }
 
-    /// Nothing but a code.
+    /// A response with a code and no records.
     pub fn of(code: ResponseCode) -> Self {
         let (answers, authorities, additionals) = Default::default();
         Self { code, is_own: false, answers, authorities, additionals }
@@ -74,14 +74,14 @@ impl Response {
 }
 
 impl Request {
-    /// Reads what a client sent.
+    /// Parses a client's query.
     ///
     /// # Errors
     ///
-    /// What it gets instead of an answer.
-    pub fn read(bytes: &[u8], carrier: QueryTransport) -> Result<Self, InvalidQuery> {
+    /// [`InvalidQuery`] if the message is malformed, unsupported or not a query.
+    pub fn read(bytes: &[u8], transport: QueryTransport) -> Result<Self, InvalidQuery> {
         let is_answer = bytes.get(2).is_none_or(|flags| flags & 0x80 != 0);
-        if bytes.len() < HEADER || is_answer {
+        if bytes.len() < HEADER_LEN || is_answer {
             return Err(InvalidQuery::Noise);
         }
         let id = u16::from_be_bytes([bytes[0], bytes[1]]);
@@ -91,65 +91,67 @@ impl Request {
                 ResponseCode::FormErr,
             ));
         };
-        let Message { metadata: head, mut queries, edns, .. } = message;
-        if head.op_code != OpCode::Query {
-            return Err(refused(head, ResponseCode::NotImp));
+        let Message { metadata, mut queries, edns, .. } = message;
+        if metadata.op_code != OpCode::Query {
+            return Err(refused(metadata, ResponseCode::NotImp));
         }
         let (Some(question), true) = (queries.pop(), queries.is_empty()) else {
-            return Err(refused(head, ResponseCode::FormErr));
+            return Err(refused(metadata, ResponseCode::FormErr));
         };
-        let most = match carrier {
+        let max_response_len = match transport {
             QueryTransport::Stream => usize::from(u16::MAX),
-            QueryTransport::Datagram(room) => {
+            QueryTransport::Datagram(max_len) => {
                 let wanted = edns.as_ref().map_or(MIN_UDP_PAYLOAD, Edns::max_payload);
-                usize::from(wanted.min(room).max(MIN_UDP_PAYLOAD))
+                usize::from(wanted.min(max_len).max(MIN_UDP_PAYLOAD))
             }
         };
-        // They are of no use here, and there may be thousands.
+        // Drop the EDNS options: they are unused, and there may be thousands.
         let edns = edns.map(|mut edns| {
             edns.options_mut().options.clear();
             edns.options_mut().options.shrink_to_fit();
             edns
         });
-        let request = Self { question, head, edns, most };
-        match request.objection() {
+        let request = Self { question, metadata, edns, max_response_len };
+        match request.rejection_code() {
             Some(code) => Err(InvalidQuery::Refused(request.respond(Response::of(code)))),
             None => Ok(request),
         }
     }
 
-    /// Whether it may be asked elsewhere.
+    /// The RD (recursion desired) flag.
     pub fn wants_recursion(&self) -> bool {
-        self.head.recursion_desired
+        self.metadata.recursion_desired
     }
 
-    /// Whether signatures are wanted (RFC 3225).
+    /// The DO (DNSSEC OK) flag (RFC 3225).
     pub fn wants_signatures(&self) -> bool {
         self.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok)
     }
 
-    /// Whether answers are wanted whose signatures are wrong (RFC 4035, 3.2.2).
+    /// The CD (checking disabled) flag (RFC 4035, 3.2.2).
     pub fn checks_itself(&self) -> bool {
-        self.head.checking_disabled
+        self.metadata.checking_disabled
     }
 
-    /// The answer on the wire. What does not fit is left out, and the client told to ask by a stream.
+    /// Encodes the response. If records do not fit, it sets TC, so that the client retries over
+    /// TCP.
     pub fn respond(&self, response: Response) -> Vec<u8> {
-        let mut message = Message::response(self.head.id, OpCode::Query);
-        let head = &mut message.metadata;
-        (head.authoritative, head.recursion_available) = (response.is_own, true);
-        (head.response_code, head.checking_disabled) = (response.code, self.head.checking_disabled);
-        head.recursion_desired = self.head.recursion_desired;
+        let mut message = Message::response(self.metadata.id, OpCode::Query);
+        let metadata = &mut message.metadata;
+        (metadata.authoritative, metadata.recursion_available) = (response.is_own, true);
+        (metadata.response_code, metadata.checking_disabled) =
+            (response.code, self.metadata.checking_disabled);
+        metadata.recursion_desired = self.metadata.recursion_desired;
         message.add_query(self.question.clone());
-        message.edns = self.edns.as_ref().map(|asked| {
+        message.edns = self.edns.as_ref().map(|requested| {
             let mut edns = Edns::new();
-            edns.set_max_payload(MAX_UDP_PAYLOAD).set_dnssec_ok(asked.flags().dnssec_ok);
+            edns.set_max_payload(MAX_UDP_PAYLOAD).set_dnssec_ok(requested.flags().dnssec_ok);
             edns
         });
-        self.fit(&message, &response).unwrap_or_else(|| failure(message.metadata))
+        self.fit(&message, &response).unwrap_or_else(|| error_response(message.metadata))
     }
 
-    fn objection(&self) -> Option<ResponseCode> {
+    fn rejection_code(&self) -> Option<ResponseCode> {
         let transfers = [RecordType::AXFR, RecordType::IXFR];
         match self.question.query_class {
             _ if self.edns.as_ref().is_some_and(|edns| edns.version() > 0) => {
@@ -160,19 +162,21 @@ impl Request {
         }
     }
 
-    /// Adds the records to a message without any. Many clients use a truncated answer, and some cannot
-    /// use TCP, so it has as many as fit.
+    /// Adds the records to an empty message. Many clients use a truncated response, and some cannot
+    /// use TCP, so it has as many records as fit.
     fn fit(&self, empty: &Message, response: &Response) -> Option<Vec<u8>> {
         let empty = empty.to_vec().ok()?;
         let opt_len = if self.edns.is_some() { OPT_LEN } else { 0 };
         let (start, opt) = empty.split_at_checked(empty.len().checked_sub(opt_len)?)?;
-        let (header, question) = start.split_at_checked(HEADER)?;
+        let (header, question) = start.split_at_checked(HEADER_LEN)?;
         let mut message = Compressor::new(header, question)?;
         let sections = [&response.answers, &response.authorities, &response.additionals];
         // The length of the message with no record, with one, and so on.
         let mut lengths = vec![message.bytes.len()];
         for record in sections.into_iter().flatten() {
-            if message.push(record).is_none() || message.bytes.len() + opt_len > self.most {
+            if message.push(record).is_none()
+                || message.bytes.len() + opt_len > self.max_response_len
+            {
                 break;
             }
             lengths.push(message.bytes.len());
@@ -192,25 +196,24 @@ impl Request {
         bytes.truncate(lengths[counts.iter().sum::<usize>()]);
         bytes.extend(opt);
         counts[2] += usize::from(self.edns.is_some());
-        for (field, count) in bytes[HEADER - 6..HEADER].chunks_exact_mut(2).zip(counts) {
+        for (field, count) in bytes[HEADER_LEN - 6..HEADER_LEN].chunks_exact_mut(2).zip(counts) {
             field.copy_from_slice(&u16::try_from(count).ok()?.to_be_bytes());
         }
         Some(bytes)
     }
 }
 
-fn refused(mut head: Metadata, code: ResponseCode) -> InvalidQuery {
-    head.response_code = code;
-    InvalidQuery::Refused(failure(head))
+fn refused(mut metadata: Metadata, code: ResponseCode) -> InvalidQuery {
+    metadata.response_code = code;
+    InvalidQuery::Refused(error_response(metadata))
 }
 
-/// A header alone.
-fn failure(head: Metadata) -> Vec<u8> {
-    let mut message = Message::response(head.id, head.op_code);
-    message.metadata.response_code = match head.response_code {
+fn error_response(metadata: Metadata) -> Vec<u8> {
+    let mut message = Message::response(metadata.id, metadata.op_code);
+    message.metadata.response_code = match metadata.response_code {
         ResponseCode::NoError => ResponseCode::ServFail,
         code => code,
     };
-    message.metadata.recursion_desired = head.recursion_desired;
+    message.metadata.recursion_desired = metadata.recursion_desired;
     message.to_vec().unwrap_or_default()
 }

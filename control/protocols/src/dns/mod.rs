@@ -62,56 +62,57 @@ use model::{Change, Model};
 
 use gateway_channel::DnsClientEnd;
 
-/// What ends the thread's sleep.
 const WAKER: Token = Token(0);
 
-/// What happened to questions, written by the names thread.
+/// DNS counters, written by the DNS thread.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Those that came.
+    /// Queries received.
     pub questions: Counter,
-    /// Those that heddle answered by itself.
+    /// Queries answered from heddle's own zones.
     pub own: Counter,
-    /// Those whose answer was kept.
+    /// Queries answered from the cache.
     pub cached: Counter,
-    /// Those that others were asked.
+    /// Queries forwarded to upstreams.
     pub forwarded: Counter,
-    /// Those that no upstream answered.
+    /// Queries that no upstream answered.
     pub failed: Counter,
-    /// What was no question, or none that is answered.
+    /// Messages that were malformed, unsupported or not queries.
     pub refused: Counter,
-    /// Those for which too many were under way.
+    /// Queries rejected by a limit on in-flight queries.
     pub crowded: Counter,
-    /// Answers that found no way to their clients.
+    /// Responses that could not be sent to their clients.
     pub lost: Counter,
-    /// What came from upstreams and answered nothing.
+    /// Messages from upstreams that matched no query.
     pub strange: Counter,
-    /// Answers that are kept.
-    kept: AtomicUsize,
-    /// Questions that are under way.
-    under_way: AtomicUsize,
-    /// Containers that are served.
+    cache_entries: AtomicUsize,
+    in_flight: AtomicUsize,
+    /// Containers with a listener at 127.0.0.11.
     containers: AtomicUsize,
 }
 
 impl Counters {
-    /// Answers that are kept, questions that are under way, and containers that are served.
+    /// The current numbers of cached responses, in-flight queries and containers with a listener.
     pub fn now(&self) -> [usize; 3] {
-        [&self.kept, &self.under_way, &self.containers].map(|gauge| gauge.load(Ordering::Relaxed))
+        [&self.cache_entries, &self.in_flight, &self.containers]
+            .map(|gauge| gauge.load(Ordering::Relaxed))
     }
 
-    fn set<C: Clone + Eq + std::hash::Hash, W>(&self, forwarder: &Forwarder<C, W>, homes: usize) {
-        self.kept.store(forwarder.cache().len(), Ordering::Relaxed);
-        self.under_way.store(forwarder.under_way(), Ordering::Relaxed);
-        self.containers.store(homes, Ordering::Relaxed);
+    fn set<C: Clone + Eq + std::hash::Hash, W>(
+        &self,
+        forwarder: &Forwarder<C, W>,
+        containers: usize,
+    ) {
+        self.cache_entries.store(forwarder.cache().len(), Ordering::Relaxed);
+        self.in_flight.store(forwarder.under_way(), Ordering::Relaxed);
+        self.containers.store(containers, Ordering::Relaxed);
     }
 }
 
-/// What control tells the thread.
+/// A command from the control thread.
 enum Command {
-    /// This has changed, and that is what there is now.
-    Follow(Vec<Change>, Box<Model>),
-    /// End.
+    /// Apply these changes, which lead to this model.
+    Update(Vec<Change>, Box<Model>),
     Stop,
 }
 
@@ -124,38 +125,40 @@ pub struct DnsServer {
 }
 
 impl DnsServer {
-    /// Starts the thread, still without a name. `host` wakes the host stack, which gets the desk.
+    /// Starts the DNS thread with empty zones. `host` wakes the host stack, which gets the returned
+    /// end of the gateway channel.
     ///
     /// # Errors
     ///
-    /// Those of the system, when it has no thread or descriptor left.
+    /// If the thread or its descriptors cannot be created.
     pub fn start(host: Arc<Bell>) -> io::Result<(Self, DnsClientEnd)> {
         let poll = Poll::new()?;
         let bell: Arc<Bell> = Arc::new(Doorbell::new(Waker::new(poll.registry(), WAKER)?));
         let (commands, receiver) = channel();
-        let (desk, office) = gateway_channel::open(host, Arc::clone(&bell));
-        let (counters, own) = (Arc::<Counters>::default(), Arc::clone(&bell));
-        let told = Arc::clone(&counters);
-        let porter = PrivilegedHelper::start()?;
+        let (client_end, server_end) = gateway_channel::open(host, Arc::clone(&bell));
+        let (counters, thread_bell) = (Arc::<Counters>::default(), Arc::clone(&bell));
+        let thread_counters = Arc::clone(&counters);
+        let helper = PrivilegedHelper::start()?;
         let thread = std::thread::Builder::new().name("names".to_owned()).spawn(move || {
             confine(SandboxProfile::Talk);
-            server::Server::new(poll, receiver, office, told, porter).run(&own, Instant::now());
+            server::Server::new(poll, receiver, server_end, thread_counters, helper)
+                .run(&thread_bell, Instant::now());
         })?;
-        Ok((Self { commands, bell, thread: Some(thread), counters }, desk))
+        Ok((Self { commands, bell, thread: Some(thread), counters }, client_end))
     }
 
-    /// Has the thread take up what has changed, and what there is now.
+    /// Sends the DNS thread the changes that lead to `model`.
     pub fn follow(&self, changes: Vec<Change>, model: &Model) {
-        self.tell(Command::Follow(changes, Box::new(model.clone())));
+        self.send_command(Command::Update(changes, Box::new(model.clone())));
     }
 
-    /// What happened to questions.
+    /// The DNS counters.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// A thread that has ended takes nothing, and needs nothing.
-    fn tell(&self, command: Command) {
+    /// Errors are ignored: a thread that has exited needs no commands.
+    fn send_command(&self, command: Command) {
         let _ = self.commands.send(command);
         let _ = self.bell.ring();
     }
@@ -163,7 +166,7 @@ impl DnsServer {
 
 impl Drop for DnsServer {
     fn drop(&mut self) {
-        self.tell(Command::Stop);
+        self.send_command(Command::Stop);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }

@@ -18,7 +18,6 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a scan is this multiple of the scan's duration, up to [`MAX_SCAN_PAUSE`].
 const SCAN_IDLE_FACTOR: u32 = 100;
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(2);
-/// Wait before retrying a namespace in which binding failed.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Namespaces entered per scan, so that queries are not starved.
 const MAX_OPENS_PER_SCAN: usize = 32;
@@ -27,23 +26,21 @@ const MAX_OPENS_PER_SCAN: usize = 32;
 #[derive(Default)]
 pub(super) struct NetnsListeners {
     /// The endpoints in each namespace, by its name or path, with their networks.
-    wanted: BTreeMap<String, BTreeMap<String, SegmentId>>,
-    served: HashMap<Identity, usize>,
-    /// Where it did not go, and when.
-    refused: HashMap<Identity, Duration>,
+    endpoints_by_netns: BTreeMap<String, BTreeMap<String, SegmentId>>,
+    listeners: HashMap<Identity, usize>,
+    /// The namespaces in which opening the sockets failed, with the time.
+    failed: HashMap<Identity, Duration>,
     due: Duration,
 }
 
-/// The DNS sockets in one container's namespace.
 pub(super) struct NetnsListener {
     pub(super) sockets: NetnsSockets,
-    /// The networks whose names are known there.
+    /// The networks whose names the container can resolve.
     pub(super) scope: Vec<SegmentId>,
 }
 
 impl NetnsListeners {
-    /// Takes up which endpoints there are.
-    pub(super) fn follow(&mut self, change: &Change) {
+    pub(super) fn apply(&mut self, change: &Change) {
         match change {
             _ if change.is_of_host_port() => return,
             Change::EndpointAdded(endpoint) => self.add(endpoint),
@@ -58,55 +55,58 @@ impl NetnsListeners {
         self.due = Duration::ZERO;
     }
 
-    /// When containers are to be looked for next; never without any.
+    /// The time of the next scan; `None` without containers.
     pub(super) fn due(&self) -> Option<Duration> {
-        (!self.wanted.is_empty() || !self.served.is_empty()).then_some(self.due)
+        (!self.endpoints_by_netns.is_empty() || !self.listeners.is_empty()).then_some(self.due)
     }
 
-    /// Serves containers that are there, and lets go of those that are gone: as long as it holds a socket inside,
-    /// a namespace lives on. `open` are the served ones, by numbers that `number` gives.
-    pub(super) fn look(
+    /// Opens listeners in new containers, and closes those of removed ones, since a socket keeps
+    /// its namespace alive. `open` holds the listeners by numbers from `number`. Returns the new
+    /// numbers.
+    pub(super) fn scan(
         &mut self,
-        porter: &PrivilegedHelper,
+        helper: &PrivilegedHelper,
         zones: &Zones,
         open: &mut HashMap<usize, NetnsListener>,
         mut number: impl FnMut() -> usize,
         now: Duration,
     ) -> Vec<usize> {
-        let began = Instant::now();
-        let places: Vec<String> = self.wanted.keys().cloned().collect();
-        let found = porter.ask(move || identities(&places)).unwrap_or_default();
+        let started = Instant::now();
+        let paths: Vec<String> = self.endpoints_by_netns.keys().cloned().collect();
+        let found = helper.ask(move || identities(&paths)).unwrap_or_default();
         let is_complete = found.iter().all(Result::is_ok);
-        let there = self.there(found, zones);
+        let existing = self.existing_namespaces(found, zones);
         let gone: HashSet<usize> = self
-            .served
+            .listeners
             .iter()
-            .filter(|(id, _)| !there.contains_key(id))
-            .map(|(_, home)| *home)
+            .filter(|(id, _)| !existing.contains_key(id))
+            .map(|(_, listener)| *listener)
             .collect();
-        self.served.retain(|_, home| !gone.contains(home));
-        open.retain(|home, _| !gone.contains(home));
-        self.refused
-            .retain(|id, since| there.contains_key(id) && now < *since + BIND_RETRY_INTERVAL);
+        self.listeners.retain(|_, listener| !gone.contains(listener));
+        open.retain(|listener, _| !gone.contains(listener));
+        self.failed
+            .retain(|id, since| existing.contains_key(id) && now < *since + BIND_RETRY_INTERVAL);
         let mut new = Vec::new();
-        for (id, (place, scope)) in there {
-            if let Some(home) = self.served.get(&id).and_then(|home| open.get_mut(home)) {
-                home.scope = scope;
-            } else if new.len() < MAX_OPENS_PER_SCAN && !self.refused.contains_key(&id) {
-                match NetnsListener::open(porter, &place, scope) {
-                    Ok(home) => {
+        for (id, (path, scope)) in existing {
+            if let Some(listener) =
+                self.listeners.get(&id).and_then(|listener| open.get_mut(listener))
+            {
+                listener.scope = scope;
+            } else if new.len() < MAX_OPENS_PER_SCAN && !self.failed.contains_key(&id) {
+                match NetnsListener::open(helper, &path, scope) {
+                    Ok(listener) => {
                         let number = number();
-                        self.served.insert(id, number);
-                        open.insert(number, home);
+                        self.listeners.insert(id, number);
+                        open.insert(number, listener);
                         new.push(number);
                     }
                     Err(error) => {
                         tracing::debug!(
-                            netns = place,
+                            netns = path,
                             %error,
                             "cannot listen for DNS queries at 127.0.0.11"
                         );
-                        self.refused.insert(id, now);
+                        self.failed.insert(id, now);
                     }
                 }
             }
@@ -116,43 +116,43 @@ impl NetnsListeners {
             0 if is_complete => IDLE_SCAN_INTERVAL,
             _ => SCAN_INTERVAL,
         };
-        self.due = now + wait.max(pause_after(began.elapsed()));
+        self.due = now + wait.max(pause_after(started.elapsed()));
         new
     }
 
-    /// The namespaces that exist, each with a name or path of it and the networks that are in it. heddle's own is
-    /// none of them, nor one with a network that wants no names there.
-    fn there(
+    /// The existing namespaces, each with a name or path and its networks. It excludes heddle's
+    /// own, and those with a network that has `dns.loopback = false`.
+    fn existing_namespaces(
         &self,
         identities: Vec<Result<Option<Identity>, netns::Error>>,
         zones: &Zones,
     ) -> HashMap<Identity, (String, Vec<SegmentId>)> {
-        let mut there: HashMap<Identity, (String, Vec<SegmentId>)> = HashMap::new();
-        let mut unwanted = HashSet::new();
-        for ((place, endpoints), id) in self.wanted.iter().zip(identities) {
+        let mut existing: HashMap<Identity, (String, Vec<SegmentId>)> = HashMap::new();
+        let mut disabled = HashSet::new();
+        for ((path, endpoints), id) in self.endpoints_by_netns.iter().zip(identities) {
             let Ok(Some(id)) = id else { continue };
-            let (_, scope) = there.entry(id).or_insert_with(|| (place.clone(), Vec::new()));
+            let (_, scope) = existing.entry(id).or_insert_with(|| (path.clone(), Vec::new()));
             for segment in endpoints.values() {
                 let Some(network) = zones.network(*segment) else { continue };
                 if !network.spec.dns.loopback {
-                    unwanted.insert(id);
+                    disabled.insert(id);
                 }
                 if !scope.contains(segment) {
                     scope.push(*segment);
                 }
             }
         }
-        there.retain(|id, (_, scope)| !scope.is_empty() && !unwanted.contains(id));
+        existing.retain(|id, (_, scope)| !scope.is_empty() && !disabled.contains(id));
         let name = |segment: &SegmentId| zones.network(*segment).map(|network| &network.spec.name);
-        there.values_mut().for_each(|(_, scope)| scope.sort_by_key(name));
-        there
+        existing.values_mut().for_each(|(_, scope)| scope.sort_by_key(name));
+        existing
     }
 
     fn add(&mut self, endpoint: &Endpoint) {
-        // Engines answer there themselves.
+        // Container engines run their own resolver at 127.0.0.11.
         let device = &endpoint.spec.device;
         if let Some(netns) = device.netns().filter(|_| !device.is_an_engines()) {
-            let endpoints = self.wanted.entry(netns.to_string()).or_default();
+            let endpoints = self.endpoints_by_netns.entry(netns.to_string()).or_default();
             endpoints.insert(endpoint.spec.name.clone(), endpoint.segment);
         }
     }
@@ -160,40 +160,39 @@ impl NetnsListeners {
     fn remove(&mut self, endpoint: &Endpoint) {
         let netns = endpoint.spec.device.netns().map(ToString::to_string);
         let Some((netns, endpoints)) =
-            netns.and_then(|n| Some((n.clone(), self.wanted.get_mut(&n)?)))
+            netns.and_then(|name| Some((name.clone(), self.endpoints_by_netns.get_mut(&name)?)))
         else {
             return;
         };
         endpoints.remove(&endpoint.spec.name);
         if endpoints.is_empty() {
-            self.wanted.remove(&netns);
+            self.endpoints_by_netns.remove(&netns);
         }
     }
 }
 
 impl NetnsListener {
-    /// Has sockets opened inside a namespace. They stay there.
+    /// Opens the sockets inside a namespace, through the privileged helper.
     fn open(
-        porter: &PrivilegedHelper,
-        place: &str,
+        helper: &PrivilegedHelper,
+        path: &str,
         scope: Vec<SegmentId>,
     ) -> Result<Self, OpenError> {
-        let place = place.to_owned();
-        let sockets = porter.ask(move || NetnsSockets::open(&Netns::open(place)?))??;
+        let path = path.to_owned();
+        let sockets = helper.ask(move || NetnsSockets::open(&Netns::open(path)?))??;
         Ok(Self { sockets, scope })
     }
 }
 
-/// Which namespaces these are; `None` for heddle's own.
-fn identities(places: &[String]) -> Vec<Result<Option<Identity>, netns::Error>> {
-    let own = identity_of("/proc/self/ns/net").ok();
-    places
+/// The identity of each namespace; `None` for heddle's own.
+fn identities(paths: &[String]) -> Vec<Result<Option<Identity>, netns::Error>> {
+    let host_netns = identity_of("/proc/self/ns/net").ok();
+    paths
         .iter()
-        .map(|place| identity_of(place).map(|id| Some(id).filter(|id| Some(*id) != own)))
+        .map(|path| identity_of(path).map(|id| Some(id).filter(|id| Some(*id) != host_netns)))
         .collect()
 }
 
-/// The pause after a scan of this duration.
 fn pause_after(scan: Duration) -> Duration {
     scan.saturating_mul(SCAN_IDLE_FACTOR).min(MAX_SCAN_PAUSE)
 }

@@ -21,14 +21,12 @@ use smoltcp::wire::{
 
 /// The address of Docker's embedded resolver.
 const ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
-/// Connections that may wait to be accepted.
 const BACKLOG: i32 = 1024;
 /// Bytes of queries that may wait in one container, as the kernel counts them.
 /// The kernel's default of 208 KiB loses part of a burst of 200 queries.
-const BUFFER: usize = 1 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 
-/// The DNS sockets in one namespace.
 pub(super) struct NetnsSockets {
     /// Receives queries; [`NetnsSockets::send_to`] sends the responses.
     pub(super) datagrams: UdpSocket,
@@ -38,7 +36,6 @@ pub(super) struct NetnsSockets {
     redirect: Option<(Redirect, OwnedFd)>,
 }
 
-/// Why 127.0.0.11 cannot be served in a namespace.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpenError {
     #[error(transparent)]
@@ -89,7 +86,7 @@ impl NetnsSockets {
     fn bind(port: u16) -> io::Result<Self> {
         let (udp, tcp) = (bound(SocketType::DGRAM, port)?, bound(SocketType::STREAM, port)?);
         // On failure the default size remains, which only loses bursts.
-        let _ = sockopt::set_socket_recv_buffer_size_force(&udp, BUFFER);
+        let _ = sockopt::set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES);
         net::listen(&tcp, BACKLOG)?;
         let datagrams = UdpSocket::from_std(udp.into());
         Ok(Self { datagrams, listener: TcpListener::from_std(tcp.into()), redirect: None })

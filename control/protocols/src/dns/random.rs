@@ -2,7 +2,6 @@
 
 use rustix::rand::{GetRandomFlags, getrandom};
 
-/// Random numbers, fetched from the kernel in batches.
 pub(super) struct RandomPool {
     bytes: [u8; 512],
     used: usize,
@@ -15,10 +14,10 @@ impl Default for RandomPool {
 }
 
 impl RandomPool {
-    /// The next one.
     pub(super) fn next(&mut self) -> u16 {
         if self.used + 2 > self.bytes.len() {
-            // It fails only before the kernel has gathered anything, long before heddle starts.
+            // This fails only before the kernel's entropy pool is initialised, long before heddle
+            // starts.
             let filled = getrandom(&mut self.bytes[..], GetRandomFlags::empty());
             debug_assert!(filled.is_ok(), "{filled:?}");
             self.used = 0;

@@ -100,7 +100,6 @@ impl ResolvConf {
     }
 }
 
-/// The host's current upstream resolvers.
 #[derive(Debug, Default)]
 pub(super) struct SystemResolvers {
     upstreams: Arc<[SocketAddr]>,
@@ -202,11 +201,7 @@ const KEYWORD: &str = "nameserver";
 const PORT: u16 = 53;
 /// `MAXNS` in glibc's `resolv.h`.
 const MAX_NAMESERVERS: usize = 3;
-/// Shortest time between two reads of the file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// Bytes read from the file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
-/// Characters kept of an unusable line.
 const MAX_QUOTED_CHARS: usize = 100;
-/// Unusable lines logged per change.
 const MAX_WARNINGS: usize = 16;

@@ -34,26 +34,25 @@ const POLL_BUDGET: usize = 64;
 /// Limit on in-flight queries, if the descriptor limit allows as many.
 const MAX_IN_FLIGHT: usize = 4096;
 
-/// What lives on the thread.
 pub(super) struct Server {
     poll: Poll,
     commands: Receiver<Command>,
-    office: DnsServerEnd,
+    dns_channel: DnsServerEnd,
     counters: Arc<Counters>,
     zones: Zones,
-    homes: NetnsListeners,
-    served: HashMap<usize, NetnsListener>,
-    lines: HashMap<usize, Client>,
+    netns_listeners: NetnsListeners,
+    listeners: HashMap<usize, NetnsListener>,
+    connections: HashMap<usize, Client>,
     forwarder: Forwarder<ClientKey, PendingRequest>,
     sockets: Sockets,
     system: SystemResolvers,
     host_servers: HostServers,
-    /// Opens what this thread may not.
-    porter: PrivilegedHelper,
-    numbers: RandomPool,
-    /// What had more to say than there was time for.
+    /// Opens files and sockets that this thread's sandbox forbids.
+    helper: PrivilegedHelper,
+    random: RandomPool,
+    /// Sources that used up their poll budget and may have more input.
     backlog: Vec<Token>,
-    last: usize,
+    last_socket: usize,
     running: bool,
 }
 
@@ -61,30 +60,29 @@ pub(super) struct Server {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum ClientKey {
     Address(SegmentId, IpAddr),
-    Home(usize),
+    Container(usize),
 }
 
-/// A client's query that awaits an upstream response.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     request: Request,
     to: Recipient,
 }
 
-/// Where an answer goes.
+/// The destination of a response.
 #[derive(Debug, Clone, Copy)]
 enum Recipient {
-    Visitor(GatewayClient),
+    Gateway(GatewayClient),
     Datagram(usize, SocketAddr),
-    Line(usize),
+    Connection(usize),
 }
 
-/// What a token stands for: the lower bits of its number.
+/// The kind of socket behind a poll token, stored in the token's low bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Datagrams = 0,
     Listener = 1,
-    Line = 2,
+    Connection = 2,
     Upstream = 3,
 }
 
@@ -92,120 +90,127 @@ impl Server {
     pub(super) fn new(
         poll: Poll,
         commands: Receiver<Command>,
-        office: DnsServerEnd,
+        dns_channel: DnsServerEnd,
         counters: Arc<Counters>,
-        porter: PrivilegedHelper,
+        helper: PrivilegedHelper,
     ) -> Self {
-        // The rest is for ports.
-        let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        let most = files
-            .map_or(MAX_IN_FLIGHT, |files| usize::try_from(files / 8).unwrap_or(MAX_IN_FLIGHT));
+        // Use at most an eighth of the descriptor limit; ports need the rest.
+        let max_files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        let max_in_flight = max_files.map_or(MAX_IN_FLIGHT, |max_files| {
+            usize::try_from(max_files / 8).unwrap_or(MAX_IN_FLIGHT)
+        });
         Self {
             poll,
             commands,
-            office,
+            dns_channel,
             counters,
             zones: Zones::default(),
-            homes: NetnsListeners::default(),
-            served: HashMap::new(),
-            lines: HashMap::new(),
-            forwarder: Forwarder::new(most.clamp(16, MAX_IN_FLIGHT)),
+            netns_listeners: NetnsListeners::default(),
+            listeners: HashMap::new(),
+            connections: HashMap::new(),
+            forwarder: Forwarder::new(max_in_flight.clamp(16, MAX_IN_FLIGHT)),
             sockets: Sockets::default(),
             system: SystemResolvers::default(),
             host_servers: HostServers::default(),
-            porter,
-            numbers: RandomPool::default(),
+            helper,
+            random: RandomPool::default(),
             backlog: Vec::new(),
-            last: 0,
+            last_socket: 0,
             running: true,
         }
     }
 
-    /// Works until it is told to stop. `own` wakes this thread.
-    pub(super) fn run(&mut self, own: &Bell, origin: Instant) {
+    /// Runs until [`Command::Stop`]. `bell` wakes this thread.
+    pub(super) fn run(&mut self, bell: &Bell, origin: Instant) {
         // Logs unusable lines of resolv.conf at the start instead of at the first query.
-        self.system.upstreams(&self.porter, origin.elapsed());
+        self.system.upstreams(&self.helper, origin.elapsed());
         let mut events = Events::with_capacity(256);
         while self.running {
             let now = origin.elapsed();
-            let mut busy = self.turn(now);
-            let asleep = own.prepare();
-            // What came before the declaration is found here; what comes after it rings.
-            busy = busy || self.turn(now);
-            let patience = if busy { Some(Duration::ZERO) } else { self.patience(now) };
-            // An interrupted wait is an empty one.
-            let _ = self.poll.poll(&mut events, patience);
+            let mut busy = self.poll_once(now);
+            let asleep = bell.prepare();
+            // Check again after announcing the sleep: earlier work is found here, later work rings
+            // the bell.
+            busy = busy || self.poll_once(now);
+            let poll_timeout = if busy { Some(Duration::ZERO) } else { self.poll_timeout(now) };
+            // Treat an interrupted poll as one without events.
+            let _ = self.poll.poll(&mut events, poll_timeout);
             drop(asleep);
             let now = origin.elapsed();
             let ready: Vec<Token> = events.iter().map(|event| event.token()).collect();
             for token in std::mem::take(&mut self.backlog).into_iter().chain(ready) {
-                self.attend(token, now);
+                self.handle_event(token, now);
             }
         }
     }
 
-    /// Does what needs no event. Answers whether there was anything.
-    fn turn(&mut self, now: Duration) -> bool {
+    /// Processes commands, gateway queries and timers. Returns whether there was any work.
+    fn poll_once(&mut self, now: Duration) -> bool {
         let mut busy = !self.backlog.is_empty();
         while let Ok(command) = self.commands.try_recv() {
             busy = true;
             match command {
-                Command::Follow(changes, model) => {
-                    changes.iter().for_each(|change| self.homes.follow(change));
+                Command::Update(changes, model) => {
+                    changes.iter().for_each(|change| self.netns_listeners.apply(change));
                     self.zones.follow(changes, *model);
                 }
                 Command::Stop => self.running = false,
             }
         }
         for _ in 0..POLL_BUDGET {
-            let Ok(letter) = self.office.questions.pop() else { break };
+            let Ok(message) = self.dns_channel.questions.pop() else { break };
             busy = true;
-            self.open(letter, now);
+            self.handle_gateway_query(message, now);
         }
-        self.office.answers.ring();
-        self.tend(now);
+        self.dns_channel.answers.ring();
+        self.run_timers(now);
         busy
     }
 
-    /// Does what is due.
-    fn tend(&mut self, now: Duration) {
+    fn run_timers(&mut self, now: Duration) {
         for due in self.forwarder.tend(now) {
             match due {
-                QueryTimer::Again(flight) => self.send(flight, None),
-                QueryTimer::Over(flight, waiting) => {
-                    self.sockets.close(flight);
+                QueryTimer::Again(query_id) => self.send(query_id, None),
+                QueryTimer::Over(query_id, waiting) => {
+                    self.sockets.close(query_id);
                     self.counters.failed.add(1);
-                    self.settle(waiting, &Response::of(ResponseCode::ServFail));
+                    self.reply_to_all(waiting, &Response::of(ResponseCode::ServFail));
                 }
             }
         }
-        if self.homes.due().is_some_and(|due| due <= now) {
-            let last = &mut self.last;
+        if self.netns_listeners.due().is_some_and(|due| due <= now) {
+            let last_socket = &mut self.last_socket;
             let number = || {
-                *last += 1;
-                *last
+                *last_socket += 1;
+                *last_socket
             };
-            for home in self.homes.look(&self.porter, &self.zones, &mut self.served, number, now) {
-                self.serve(home);
+            for container in self.netns_listeners.scan(
+                &self.helper,
+                &self.zones,
+                &mut self.listeners,
+                number,
+                now,
+            ) {
+                self.register_listener(container);
             }
             self.expire_connections(now);
         }
-        self.counters.set(&self.forwarder, self.served.len());
+        self.counters.set(&self.forwarder, self.listeners.len());
     }
 
-    fn patience(&self, now: Duration) -> Option<Duration> {
-        let due = self.forwarder.due().into_iter().chain(self.homes.due()).min();
+    fn poll_timeout(&self, now: Duration) -> Option<Duration> {
+        let due = self.forwarder.due().into_iter().chain(self.netns_listeners.due()).min();
         due.map(|due| due.saturating_sub(now))
     }
 
-    fn serve(&mut self, number: usize) {
-        let Some(home) = self.served.get_mut(&number) else { return };
+    fn register_listener(&mut self, number: usize) {
+        let Some(container) = self.listeners.get_mut(&number) else { return };
         let (registry, readable) = (self.poll.registry(), Interest::READABLE);
         let datagrams = Kind::Datagrams.token(number);
-        let registered = registry.register(&mut home.sockets.datagrams, datagrams, readable);
+        let registered = registry.register(&mut container.sockets.datagrams, datagrams, readable);
         let listener = Kind::Listener.token(number);
         let registered =
-            registered.and(registry.register(&mut home.sockets.listener, listener, readable));
+            registered.and(registry.register(&mut container.sockets.listener, listener, readable));
         if let Err(error) = registered {
             tracing::warn!(
                 %error,
@@ -214,75 +219,93 @@ impl Server {
         }
     }
 
-    fn attend(&mut self, token: Token, now: Duration) {
+    fn handle_event(&mut self, token: Token, now: Duration) {
         if token == WAKER {
             return;
         }
         let more = match Kind::of(token) {
-            (Kind::Datagrams, home) => self.take_datagrams(home, now),
-            (Kind::Listener, home) => self.accept(home, now),
-            (Kind::Line, line) => self.read_line(line, now),
-            (Kind::Upstream, socket) => self.hear(socket, now),
+            (Kind::Datagrams, container) => self.read_datagrams(container, now),
+            (Kind::Listener, container) => self.accept(container, now),
+            (Kind::Connection, connection) => self.read_connection(connection, now),
+            (Kind::Upstream, socket) => self.read_upstream(socket, now),
         };
         if more {
             self.backlog.push(token);
         }
     }
 
-    /// Answers datagrams of a container. Answers whether there may be more.
-    fn take_datagrams(&mut self, number: usize, now: Duration) -> bool {
+    /// Processes a container's UDP queries. Returns whether there may be more.
+    fn read_datagrams(&mut self, number: usize, now: Duration) -> bool {
         let mut bytes = [0; 4096];
         for _ in 0..POLL_BUDGET {
-            let Some(home) = self.served.get(&number) else { return false };
-            let Ok((length, from)) = home.sockets.datagrams.recv_from(&mut bytes) else {
+            let Some(container) = self.listeners.get(&number) else { return false };
+            let Ok((length, from)) = container.sockets.datagrams.recv_from(&mut bytes) else {
                 return false;
             };
-            let scope = home.scope.clone();
+            let scope = container.scope.clone();
             let to = Recipient::Datagram(number, from);
-            let carrier = QueryTransport::Datagram(MAX_UDP_PAYLOAD);
-            self.take(&bytes[..length], carrier, (&scope, ClientKey::Home(number), to), now);
+            let transport = QueryTransport::Datagram(MAX_UDP_PAYLOAD);
+            self.handle_query(
+                &bytes[..length],
+                transport,
+                &scope,
+                ClientKey::Container(number),
+                to,
+                now,
+            );
         }
         true
     }
 
-    /// Takes a question that came to a gateway.
-    fn open(&mut self, GatewayMessage { visitor, message }: GatewayMessage, now: Duration) {
+    fn handle_gateway_query(
+        &mut self,
+        GatewayMessage { visitor, message }: GatewayMessage,
+        now: Duration,
+    ) {
         let Some(segment) = self.zones.segment(visitor.host) else { return };
-        let asker = ClientKey::Address(segment, visitor.client.ip());
-        let to = Recipient::Visitor(visitor);
-        self.take(&message, visitor.route.carrier(), (&[segment], asker, to), now);
+        let client_key = ClientKey::Address(segment, visitor.client.ip());
+        let to = Recipient::Gateway(visitor);
+        self.handle_query(&message, visitor.route.carrier(), &[segment], client_key, to, now);
     }
 
-    /// Answers a question, or has it answered.
-    fn take(
+    /// Answers a query from the zones, or forwards it.
+    fn handle_query(
         &mut self,
         bytes: &[u8],
-        carrier: QueryTransport,
-        (scope, asker, to): (&[SegmentId], ClientKey, Recipient),
+        transport: QueryTransport,
+        scope: &[SegmentId],
+        client_key: ClientKey,
+        to: Recipient,
         now: Duration,
     ) {
         self.counters.questions.add(1);
-        let request = match Request::read(bytes, carrier) {
+        let request = match Request::read(bytes, transport) {
             Ok(request) => request,
-            Err(unread) => {
+            Err(error) => {
                 self.counters.refused.add(1);
-                match (unread, to) {
+                match (error, to) {
                     (InvalidQuery::Refused(answer), _) => self.reply(to, answer),
-                    // It would wait for an answer to that.
-                    (InvalidQuery::Noise, Recipient::Line(line)) => _ = self.lines.remove(&line),
+                    // Close the connection: otherwise the client would wait for a response.
+                    (InvalidQuery::Noise, Recipient::Connection(connection)) => {
+                        _ = self.connections.remove(&connection)
+                    }
                     (InvalidQuery::Noise, _) => {}
                 }
                 return;
             }
         };
-        let own = answer(&self.zones, scope, &request.question, &mut || self.numbers.next());
-        if let Some(response) = own {
+        let authoritative =
+            answer(&self.zones, scope, &request.question, &mut || self.random.next());
+        if let Some(response) = authoritative {
             self.counters.own.add(1);
             return self.reply(to, request.respond(response));
         }
         let upstreams = match self.zones.upstreams(scope) {
-            Some(given) => given.unwrap_or_else(|| self.default_upstreams(asker, now)),
-            // Whatever else there is can't be reached. Many clients wait for seconds after any other refusal.
+            Some(configured) => {
+                configured.unwrap_or_else(|| self.default_upstreams(client_key, now))
+            }
+            // Without upstreams, reply NXDOMAIN: many clients wait for seconds after any other
+            // error.
             None => {
                 self.counters.own.add(1);
                 return self.reply(to, request.respond(nxdomain(&request.question.name)));
@@ -292,27 +315,27 @@ impl Server {
             self.counters.refused.add(1);
             return self.reply(to, request.respond(Response::of(ResponseCode::Refused)));
         }
-        self.forward(upstreams, request, (asker, to), now);
+        self.forward(upstreams, request, client_key, to, now);
     }
 
-    /// Answers those who have waited.
-    fn settle(&mut self, waiting: Vec<PendingRequest>, response: &Response) {
+    fn reply_to_all(&mut self, waiting: Vec<PendingRequest>, response: &Response) {
         for PendingRequest { request, to } in waiting {
             self.reply(to, request.respond(response.clone()));
         }
-        self.office.answers.ring();
+        self.dns_channel.answers.ring();
     }
 
     fn reply(&mut self, to: Recipient, message: Vec<u8>) {
         let sent = match to {
-            Recipient::Visitor(visitor) => {
-                self.office.answers.push(GatewayMessage { visitor, message }).is_ok()
+            Recipient::Gateway(visitor) => {
+                self.dns_channel.answers.push(GatewayMessage { visitor, message }).is_ok()
             }
-            Recipient::Datagram(home, client) => {
-                let home = self.served.get(&home);
-                home.is_some_and(|home| home.sockets.send_to(&message, client).is_ok())
+            Recipient::Datagram(container, client) => {
+                let container = self.listeners.get(&container);
+                container
+                    .is_some_and(|container| container.sockets.send_to(&message, client).is_ok())
             }
-            Recipient::Line(line) => self.write_line(line, &message),
+            Recipient::Connection(connection) => self.write_connection(connection, &message),
         };
         if !sent {
             self.counters.lost.add(1);
@@ -322,7 +345,7 @@ impl Server {
 
 impl Kind {
     fn token(self, number: usize) -> Token {
-        // 0 is the waker's.
+        // Token 0 is the waker's; socket numbers start at 1.
         Token(number << 2 | self as usize)
     }
 
@@ -330,7 +353,7 @@ impl Kind {
         let kind = match token.0 & 3 {
             0 => Self::Datagrams,
             1 => Self::Listener,
-            2 => Self::Line,
+            2 => Self::Connection,
             _ => Self::Upstream,
         };
         (kind, token.0 >> 2)

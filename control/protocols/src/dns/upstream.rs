@@ -16,12 +16,11 @@ type UpstreamKey = (u64, usize);
 /// Messages read from an upstream socket, and whether it is TCP.
 type UpstreamRead = io::Result<(Vec<Vec<u8>>, bool)>;
 
-/// All sockets, by number.
 #[derive(Default)]
 pub(super) struct Sockets {
     open: HashMap<usize, (UpstreamKey, Socket)>,
-    /// Those of each question.
-    flights: HashMap<u64, Vec<usize>>,
+    /// The socket numbers of each query.
+    by_query: HashMap<u64, Vec<usize>>,
 }
 
 enum Socket {
@@ -30,19 +29,17 @@ enum Socket {
 }
 
 impl Sockets {
-    /// Sends a question, or sends it again: by a stream it goes once.
+    /// Sends or retransmits a query over UDP. It does nothing once the query uses TCP.
     pub(super) fn send(
         &mut self,
-        place: UpstreamKey,
+        key: UpstreamKey,
         address: SocketAddr,
         message: &[u8],
         registry: &Registry,
         token: impl FnOnce() -> (usize, Token),
     ) -> io::Result<()> {
-        let own = self.flights.get(&place.0).into_iter().flatten();
-        let mut own = own.filter_map(|socket| self.open.get(socket)).filter(|one| one.0 == place);
         let mut datagrams = None;
-        for (_, socket) in own.by_ref() {
+        for socket in self.sockets_of(key) {
             match socket {
                 Socket::Stream(_) => return Ok(()),
                 Socket::Datagrams(socket) => datagrams = Some(socket),
@@ -56,77 +53,77 @@ impl Sockets {
             SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
         };
         let mut socket = UdpSocket::bind(any)?;
-        // From here on the kernel takes nothing from others.
+        // After `connect`, the kernel drops datagrams from other sources.
         socket.connect(address)?;
         let (number, token) = token();
         registry.register(&mut socket, token, Interest::READABLE)?;
         socket.send(message)?;
-        self.put(number, place, Socket::Datagrams(socket));
+        self.insert(number, key, Socket::Datagrams(socket));
         Ok(())
     }
 
-    /// Sends a question by a stream.
     pub(super) fn connect(
         &mut self,
-        place: UpstreamKey,
+        key: UpstreamKey,
         address: SocketAddr,
         message: &[u8],
         registry: &Registry,
         (number, token): (usize, Token),
     ) -> io::Result<()> {
-        let own = self.flights.get(&place.0).into_iter().flatten();
-        let mut own = own.filter_map(|number| self.open.get(number));
-        // An answer may come cut short several times.
-        if own.any(|(at, socket)| *at == place && matches!(socket, Socket::Stream(_))) {
+        // A truncated response may arrive several times.
+        if self.sockets_of(key).any(|socket| matches!(socket, Socket::Stream(_))) {
             return Ok(());
         }
         let mut stream = TcpStream::connect(address)?;
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
-        let mut line = DnsConnection::new(stream);
-        line.send(message)?;
-        self.put(number, place, Socket::Stream(line));
+        let mut connection = DnsConnection::new(stream);
+        connection.send(message)?;
+        self.insert(number, key, Socket::Stream(connection));
         Ok(())
     }
 
-    /// What came by a socket, and whether that is a stream; `None` if it is closed.
+    /// The messages received on a socket, and whether it is TCP; `None` if it is closed.
     pub(super) fn read(&mut self, number: usize) -> Option<(UpstreamKey, UpstreamRead)> {
-        let (place, socket) = self.open.get_mut(&number)?;
-        let said = match socket {
+        let (key, socket) = self.open.get_mut(&number)?;
+        let received = match socket {
             Socket::Datagrams(socket) => receive(socket).map(|messages| (messages, false)),
-            Socket::Stream(line) => {
-                let read = line.flush().and_then(|()| line.read());
+            Socket::Stream(connection) => {
+                let read = connection.flush().and_then(|()| connection.read());
                 read.and_then(|(messages, _)| match &messages[..] {
-                    [] if line.has_ended() => Err(ErrorKind::UnexpectedEof.into()),
+                    [] if connection.has_eof() => Err(ErrorKind::UnexpectedEof.into()),
                     _ => Ok((messages, true)),
                 })
             }
         };
-        Some((*place, said))
+        Some((*key, received))
     }
 
-    /// Whether a query has been sent to this upstream.
-    pub(super) fn contains(&self, place: UpstreamKey) -> bool {
-        let own = self.flights.get(&place.0).into_iter().flatten();
-        own.filter_map(|number| self.open.get(number)).any(|(at, _)| *at == place)
+    pub(super) fn contains(&self, key: UpstreamKey) -> bool {
+        self.sockets_of(key).next().is_some()
     }
 
-    /// Closes those of a question.
-    pub(super) fn close(&mut self, flight: u64) {
-        for number in self.flights.remove(&flight).into_iter().flatten() {
+    pub(super) fn close(&mut self, query: u64) {
+        for number in self.by_query.remove(&query).into_iter().flatten() {
             self.open.remove(&number);
         }
     }
 
-    fn put(&mut self, number: usize, place: UpstreamKey, socket: Socket) {
-        self.flights.entry(place.0).or_default().push(number);
-        self.open.insert(number, (place, socket));
+    fn sockets_of(&self, key: UpstreamKey) -> impl Iterator<Item = &Socket> {
+        let numbers = self.by_query.get(&key.0).into_iter().flatten();
+        let open = numbers.filter_map(|number| self.open.get(number));
+        open.filter(move |(other, _)| *other == key).map(|(_, socket)| socket)
+    }
+
+    fn insert(&mut self, number: usize, key: UpstreamKey, socket: Socket) {
+        self.by_query.entry(key.0).or_default().push(number);
+        self.open.insert(number, (key, socket));
     }
 }
 
-/// Datagrams that wait; one that was refused is an error.
+/// Reads the waiting datagrams. An ICMP port unreachable gives an error.
 fn receive(socket: &UdpSocket) -> io::Result<Vec<Vec<u8>>> {
     let (mut bytes, mut messages) = ([0; 4096], Vec::new());
-    // An upstream has one answer: who sends more than these is not heard to the end.
+    // An upstream sends one response, so a flood is not read to its end.
     for _ in 0..16 {
         match socket.recv(&mut bytes) {
             Ok(length) => messages.push(bytes[..length].to_vec()),

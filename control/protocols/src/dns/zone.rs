@@ -10,10 +10,10 @@ use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
 use model::{BackendEligibility, Change, Endpoint, Model, Network, Remote, Service};
 
-/// Begins the name for all backends of a service, whatever its own name stands for.
-const TASKS: &str = "tasks.";
+/// The prefix of the name that resolves to all backends of a service, whatever its mode.
+const TASKS_PREFIX: &str = "tasks.";
 
-/// The names of all networks. It takes changes in time that does not grow with what there is.
+/// The names of all networks. The cost of an update does not depend on the number of names.
 #[derive(Default)]
 pub struct Zones {
     model: Model,
@@ -26,9 +26,8 @@ pub struct Zones {
 #[derive(Default)]
 struct Zone {
     network: Option<Arc<Network>>,
-    /// In lower case.
+    /// Keyed by the name in lower case.
     names: HashMap<String, Vec<NameOwner>>,
-    /// The services at virtual IP addresses.
     vips: HashMap<IpAddr, Arc<Service>>,
 }
 
@@ -43,26 +42,26 @@ enum NameOwner {
 /// The result of a name lookup.
 pub struct NameMatch<'z> {
     model: &'z Model,
-    holders: &'z [NameOwner],
-    /// Whether it stands for the backends of a service.
+    owners: &'z [NameOwner],
+    /// Whether the name has the `tasks.` prefix.
     is_tasks: bool,
 }
 
 /// One target of a service: the contents of an SRV record (RFC 2782).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SrvTarget {
-    /// The name of its host; `None` is the service itself.
+    /// The target's name; `None` for the service itself.
     pub target: Option<String>,
-    /// Its addresses.
+    /// The target's addresses.
     pub addresses: Vec<IpAddr>,
-    /// Its port.
+    /// The target's port.
     pub port: u16,
-    /// Its share beside others.
+    /// The SRV weight.
     pub weight: u16,
 }
 
 impl Zones {
-    /// The names of all that a model has.
+    /// Builds the index of a whole model.
     pub fn of(model: &Model) -> Self {
         let networks = model.networks.values().cloned().map(Change::NetworkAdded);
         let services = model.services.values().cloned().map(Change::ServiceAdded);
@@ -74,10 +73,10 @@ impl Zones {
         zones
     }
 
-    /// Takes up what has changed, and what there is since then.
+    /// Applies the changes that lead to `model`.
     pub fn follow(&mut self, changes: impl IntoIterator<Item = Change>, model: Model) {
         for change in changes {
-            self.take(change);
+            self.apply(change);
         }
         self.model = model;
     }
@@ -87,7 +86,6 @@ impl Zones {
         self.hosts.get(&host).copied()
     }
 
-    /// The model that the names are from.
     pub(super) fn model(&self) -> &Model {
         &self.model
     }
@@ -97,49 +95,52 @@ impl Zones {
         self.zones.get(&segment)?.network.as_ref()
     }
 
-    /// What a name in lower case stands for in these networks: in the first that knows it, or in the one that it
-    /// names behind a dot.
+    /// Looks up a lower-case name in the first network of `scope` that has it, or in the network
+    /// that its suffix names.
     pub fn find(&self, scope: &[SegmentId], name: &str) -> Option<NameMatch<'_>> {
         let zones = || scope.iter().filter_map(|segment| self.zones.get(segment));
         let found = zones().find_map(|zone| zone.find(name)).or_else(|| {
             zones().find_map(|zone| {
                 let network = &zone.network.as_ref()?.spec.name;
-                let (own, last) = name.split_at_checked(name.len().checked_sub(network.len())?)?;
-                let own = own.strip_suffix('.').filter(|_| last.eq_ignore_ascii_case(network))?;
-                zone.find(own)
+                let (prefix, suffix) =
+                    name.split_at_checked(name.len().checked_sub(network.len())?)?;
+                let prefix =
+                    prefix.strip_suffix('.').filter(|_| suffix.eq_ignore_ascii_case(network))?;
+                zone.find(prefix)
             })
         });
-        found.map(|(holders, is_tasks)| NameMatch { model: &self.model, holders, is_tasks })
+        found.map(|(owners, is_tasks)| NameMatch { model: &self.model, owners, is_tasks })
     }
 
-    /// Who has an address in these networks: its name, a dot, and the network's.
+    /// The reverse lookup of an address in `scope`, as `name.network`.
     pub fn called(&self, scope: &[SegmentId], address: IpAddr) -> Option<String> {
         scope.iter().find_map(|segment| {
             let zone = self.zones.get(segment)?;
             let service = zone.vips.get(&address).map(|service| &*service.spec.name);
-            let name = service.or_else(|| resident(&self.model, *segment, address))?;
+            let name = service.or_else(|| endpoint_name(&self.model, *segment, address))?;
             Some(format!("{name}.{}", zone.network.as_ref()?.spec.name))
         })
     }
 
-    /// Whether nobody but heddle can know who has an address: it belongs to one of these networks, and that is not
-    /// plugged into another.
+    /// Whether heddle is authoritative for an address: it is in one of these networks, and that
+    /// network has no parent.
     pub fn owns(&self, scope: &[SegmentId], address: IpAddr) -> bool {
         let networks = scope.iter().filter_map(|segment| self.network(*segment));
-        let mut own = networks.filter(|network| network.spec.parent.is_none());
-        own.any(|network| network.spec.subnet_of(address).is_some())
+        let mut local = networks.filter(|network| network.spec.parent.is_none());
+        local.any(|network| network.spec.subnet_of(address).is_some())
     }
 
-    /// Whom to ask for what these networks don't know: `None` if nobody, and then, within, `None` for the host's
-    /// own upstreams. Of several networks the first counts that has a way out.
+    /// The upstream resolvers of the first network in `scope` that is not internal and has any.
+    /// `None` disables forwarding; `Some(None)` selects the host's resolvers.
     pub fn upstreams(&self, scope: &[SegmentId]) -> Option<Option<Arc<[SocketAddr]>>> {
         let networks = scope.iter().filter_map(|segment| self.network(*segment));
-        let open = networks.filter(|network| !network.spec.internal);
-        let mut upstreams = open.map(|network| network.spec.dns.upstreams.clone());
-        upstreams.find(|given| given.as_ref().is_none_or(|given| !given.is_empty()))
+        let external = networks.filter(|network| !network.spec.internal);
+        let mut upstreams = external.map(|network| network.spec.dns.upstreams.clone());
+        upstreams
+            .find(|configured| configured.as_ref().is_none_or(|configured| !configured.is_empty()))
     }
 
-    /// Everything that is known, in one order.
+    /// The whole index as sorted lines of text.
     #[cfg(any(test, feature = "testing"))]
     pub fn print(&self) -> Vec<String> {
         let hosts = self.hosts.iter().map(|host| format!("{host:?}"));
@@ -147,19 +148,19 @@ impl Zones {
         for (segment, Zone { network, names, vips }) in &self.zones {
             all.push(format!("{segment:?} {network:?}"));
             all.extend(vips.iter().map(|vip| format!("{segment:?} {vip:?}")));
-            for (name, holders) in names {
-                let mut holders: Vec<_> = holders.iter().map(|h| format!("{h:?}")).collect();
-                holders.sort_unstable();
-                all.push(format!("{segment:?} {name} {holders:?}"));
+            for (name, owners) in names {
+                let mut owners: Vec<_> = owners.iter().map(|owner| format!("{owner:?}")).collect();
+                owners.sort_unstable();
+                all.push(format!("{segment:?} {name} {owners:?}"));
             }
         }
         all.sort_unstable();
         all
     }
 
-    fn take(&mut self, change: Change) {
+    fn apply(&mut self, change: Change) {
         match change {
-            // The VLANs of a trunk have endpoints that nobody names.
+            // A trunk network has no zone: the hosts on its VLANs have no names.
             Change::NetworkAdded(network) | Change::NetworkChanged { new: network, .. }
                 if network.trunk.is_none() =>
             {
@@ -171,7 +172,7 @@ impl Zones {
                 if let Some(zone) = self.zones.get_mut(&network.id) {
                     zone.network = None;
                 }
-                self.tidy(network.id);
+                self.remove_if_empty(network.id);
             }
             _ if change.is_of_host_port() => {}
             Change::EndpointAdded(endpoint) => self.add(NameOwner::Endpoint(endpoint)),
@@ -196,96 +197,100 @@ impl Zones {
         }
     }
 
-    fn add(&mut self, holder: NameOwner) {
-        if holder.segment() == SegmentId::NONE {
+    fn add(&mut self, owner: NameOwner) {
+        if owner.segment() == SegmentId::NONE {
             return;
         }
-        let zone = self.zones.entry(holder.segment()).or_default();
-        if let NameOwner::Service(service) = &holder {
+        let zone = self.zones.entry(owner.segment()).or_default();
+        if let NameOwner::Service(service) = &owner {
             zone.vips.extend(service.vips.iter().map(|vip| (*vip, Arc::clone(service))));
         }
-        for name in holder.names() {
-            let holders = zone.names.entry(name).or_default();
-            if !holders.iter().any(|other| other.is(&holder)) {
-                holders.push(holder.clone());
+        for name in owner.names() {
+            let owners = zone.names.entry(name).or_default();
+            if !owners.iter().any(|other| other.is_same_object(&owner)) {
+                owners.push(owner.clone());
             }
         }
     }
 
-    fn remove(&mut self, holder: &NameOwner) {
-        let Some(zone) = self.zones.get_mut(&holder.segment()) else { return };
-        if let NameOwner::Service(service) = holder {
-            // One may be another service's by now.
+    fn remove(&mut self, owner: &NameOwner) {
+        let Some(zone) = self.zones.get_mut(&owner.segment()) else { return };
+        if let NameOwner::Service(service) = owner {
+            // Another service may have taken over a VIP.
             for vip in &service.vips {
                 if zone.vips.get(vip).is_some_and(|other| other.spec.name == service.spec.name) {
                     zone.vips.remove(vip);
                 }
             }
         }
-        for name in holder.names() {
-            let Some(holders) = zone.names.get_mut(&name) else { continue };
-            holders.retain(|other| !other.is(holder));
-            if holders.is_empty() {
+        for name in owner.names() {
+            let Some(owners) = zone.names.get_mut(&name) else { continue };
+            owners.retain(|other| !other.is_same_object(owner));
+            if owners.is_empty() {
                 zone.names.remove(&name);
             }
         }
-        self.tidy(holder.segment());
+        self.remove_if_empty(owner.segment());
     }
 
-    /// Forgets a network of which nothing is left.
-    fn tidy(&mut self, segment: SegmentId) {
-        let is_over = |zone: &Zone| zone.network.is_none() && zone.names.is_empty();
-        if self.zones.get(&segment).is_some_and(is_over) {
+    fn remove_if_empty(&mut self, segment: SegmentId) {
+        let is_empty = |zone: &Zone| zone.network.is_none() && zone.names.is_empty();
+        if self.zones.get(&segment).is_some_and(is_empty) {
             self.zones.remove(&segment);
         }
     }
 }
 
 impl Zone {
-    /// Who has a name, and whether it stands for backends.
+    /// The owners of a name, and whether it has the `tasks.` prefix.
     fn find(&self, name: &str) -> Option<(&[NameOwner], bool)> {
-        if let Some(holders) = self.names.get(name) {
-            return Some((holders, false));
+        if let Some(owners) = self.names.get(name) {
+            return Some((owners, false));
         }
-        let holders = self.names.get(name.strip_prefix(TASKS)?)?;
-        holders.iter().any(|holder| holder.service().is_some()).then_some((holders, true))
+        let owners = self.names.get(name.strip_prefix(TASKS_PREFIX)?)?;
+        owners.iter().any(|owner| owner.service().is_some()).then_some((owners, true))
     }
 }
 
 impl NameMatch<'_> {
-    /// The addresses that it stands for. A service's name is its own, whoever else has it.
+    /// The addresses that the name resolves to. A service takes precedence over endpoints with the
+    /// same name.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let mut addresses: Vec<IpAddr> = match self.service() {
             Some(service) if self.is_virtual(service) => service.vips.clone(),
             Some(service) => {
                 backends(self.model, service, 0).flat_map(|server| server.addresses).collect()
             }
-            None => self.holders.iter().flat_map(NameOwner::addresses).map(IpNet::addr).collect(),
+            None => self.owners.iter().flat_map(NameOwner::addresses).map(IpNet::addr).collect(),
         };
         addresses.sort();
         addresses.dedup();
         addresses
     }
 
-    /// Where what listens to a port of a service is to be had.
+    /// The SRV targets for a port of a service.
     pub fn servers(&self, port: u16, protocol: u8) -> Vec<SrvTarget> {
         let Some(service) = self.service() else { return Vec::new() };
-        let mut listeners = service.spec.ports.iter().filter(|own| own.protocol == protocol);
-        let Some(listener) = listeners.find(|own| own.ports().contains(&port)) else {
+        let mut listeners =
+            service.spec.ports.iter().filter(|listener| listener.protocol == protocol);
+        let Some(listener) = listeners.find(|listener| listener.ports().contains(&port)) else {
             return Vec::new();
         };
         if self.is_virtual(service) {
             let addresses = service.vips.clone();
             return vec![SrvTarget { target: None, addresses, port, weight: 0 }];
         }
-        // A backend's own port is the first of the range.
+        // A backend's port corresponds to the first port of the range.
         let offset = port - listener.port;
-        let named = backends(self.model, service, listener.port).filter(|one| one.target.is_some());
-        named.map(|one| SrvTarget { port: one.port.saturating_add(offset), ..one }).collect()
+        let named =
+            backends(self.model, service, listener.port).filter(|backend| backend.target.is_some());
+        named
+            .map(|backend| SrvTarget { port: backend.port.saturating_add(offset), ..backend })
+            .collect()
     }
 
     fn service(&self) -> Option<&Service> {
-        self.holders.iter().find_map(NameOwner::service)
+        self.owners.iter().find_map(NameOwner::service)
     }
 
     fn is_virtual(&self, service: &Service) -> bool {
@@ -293,18 +298,18 @@ impl NameMatch<'_> {
     }
 }
 
-/// The names of a model, each with its network and the addresses that its holder gives it: names that several have
-/// are there several times.
+/// Lists each name of a model with its network and addresses. A name with several owners appears
+/// once for each.
 pub fn list(model: &Model) -> impl Iterator<Item = (String, String, Vec<IpAddr>)> {
     let services = model.services.values().cloned().map(NameOwner::Service);
     let endpoints = model.members().cloned().map(NameOwner::Endpoint);
     let remotes = model.remotes.values().cloned().map(NameOwner::Remote);
     let named = services.chain(endpoints).chain(remotes);
-    named.filter(|holder| holder.segment() != SegmentId::NONE).flat_map(move |holder| {
-        let holders = std::slice::from_ref(&holder);
-        let addresses = NameMatch { model, holders, is_tasks: false }.addresses();
-        let network = holder.network().to_owned();
-        holder.names().into_iter().map(move |name| (network.clone(), name, addresses.clone()))
+    named.filter(|owner| owner.segment() != SegmentId::NONE).flat_map(move |owner| {
+        let owners = std::slice::from_ref(&owner);
+        let addresses = NameMatch { model, owners, is_tasks: false }.addresses();
+        let network = owner.network().to_owned();
+        owner.names().into_iter().map(move |name| (network.clone(), name, addresses.clone()))
     })
 }
 
@@ -315,19 +320,19 @@ fn backends<'m>(
     port: u16,
 ) -> impl Iterator<Item = SrvTarget> {
     let all = model.weighted_backends(service);
-    let serving = all.filter(|(_, share, weight)| *share == BackendEligibility::All && *weight > 0);
+    let serving = all
+        .filter(|(_, eligibility, weight)| *eligibility == BackendEligibility::All && *weight > 0);
     serving.filter_map(move |(backend, _, weight)| {
-        let at = |v4| Some(model.backend(service.segment, &backend.place, (v4, port))?.0);
-        let at: Vec<SocketAddr> = [true, false].into_iter().filter_map(at).collect();
-        let first = at.first()?;
-        let target = resident(model, service.segment, first.ip()).map(str::to_owned);
-        let addresses = at.iter().map(SocketAddr::ip).collect();
+        let resolve = |v4| Some(model.backend(service.segment, &backend.place, (v4, port))?.0);
+        let sockets: Vec<SocketAddr> = [true, false].into_iter().filter_map(resolve).collect();
+        let first = sockets.first()?;
+        let target = endpoint_name(model, service.segment, first.ip()).map(str::to_owned);
+        let addresses = sockets.iter().map(SocketAddr::ip).collect();
         Some(SrvTarget { target, addresses, port: first.port(), weight })
     })
 }
 
-/// The name of the endpoint with an address, here or on another host.
-fn resident(model: &Model, segment: SegmentId, address: IpAddr) -> Option<&str> {
+fn endpoint_name(model: &Model, segment: SegmentId, address: IpAddr) -> Option<&str> {
     let resident = model.resident(segment, &BackendTarget::Address(address, None))?;
     match resident.endpoint {
         Some(endpoint) => Some(&endpoint.spec.name),
@@ -356,7 +361,7 @@ impl NameOwner {
         if let Self::Service(service) = self { Some(service) } else { None }
     }
 
-    /// In lower case.
+    /// The name and aliases, in lower case.
     fn names(&self) -> Vec<String> {
         let (name, aliases): (_, &[String]) = match self {
             Self::Service(service) => (Some(&service.spec.name), &[]),
@@ -374,8 +379,8 @@ impl NameOwner {
         }
     }
 
-    /// Whether it is the same one, whatever has changed of it.
-    fn is(&self, other: &Self) -> bool {
+    /// Whether both are the same object, possibly in different versions.
+    fn is_same_object(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Service(a), Self::Service(b)) => a.spec.name == b.spec.name,
             (Self::Endpoint(a), Self::Endpoint(b)) => a.spec.name == b.spec.name,

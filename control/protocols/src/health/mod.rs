@@ -18,44 +18,44 @@ use tokio::sync::Notify;
 
 pub use rise_fall::RiseFall;
 
-/// A backend of a service that is asked.
+/// The target of a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// As its service names it.
+    /// The backend, as its service lists it.
     pub backend: BackendTarget,
-    /// Where it is asked.
+    /// The address and port to check.
     pub at: SocketAddr,
-    /// Its station's address.
+    /// The backend's MAC address.
     pub mac: MacAddr,
-    /// What it is asked, and how often.
+    /// The kind of check, its interval and its thresholds.
     pub rule: Health,
 }
 
 /// A backend's health, and the outcome of its latest check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckResult {
-    /// Whether it counts as up.
+    /// Whether the backend is up.
     pub is_up: bool,
-    /// What was wrong with the last answer.
+    /// The failure of the latest check, if it failed.
     pub ailment: Option<CheckFailure>,
 }
 
 /// Why a health check failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum CheckFailure {
-    /// Nobody listens there.
+    /// The backend refused the connection, or its UDP port is unreachable.
     #[error("refused")]
     Refused,
-    /// No answer came in time.
+    /// The check timed out.
     #[error("no answer")]
     Silent,
-    /// It accepted the connection, and ended it without an answer.
+    /// The backend closed the connection without a response.
     #[error("closed without an answer")]
     Closed,
-    /// It does not speak HTTP.
+    /// The response is not HTTP.
     #[error("not HTTP")]
     Strange,
-    /// It answered a request with this status.
+    /// The HTTP status indicates an error.
     #[error("status {0}")]
     Status(u16),
 }
@@ -64,24 +64,24 @@ pub enum CheckFailure {
 #[derive(Debug, Clone, Default)]
 pub struct CheckResults {
     latest: Arc<Mutex<BTreeMap<(String, BackendTarget), CheckResult>>>,
-    news: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
 impl CheckResults {
-    /// Tells what was found of a service's backend.
-    pub fn tell(&self, service: &str, backend: &BackendTarget, finding: CheckResult) {
+    /// Records the latest result for a service's backend.
+    pub fn tell(&self, service: &str, backend: &BackendTarget, result: CheckResult) {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.insert((service.to_owned(), backend.clone()), finding);
-        self.news.notify_one();
+        latest.insert((service.to_owned(), backend.clone()), result);
+        self.notify.notify_one();
     }
 
-    /// Takes out what is new, by service and backend.
+    /// Takes the new results, by service and backend.
     pub fn take(&self) -> BTreeMap<(String, BackendTarget), CheckResult> {
         std::mem::take(&mut self.latest.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// What is notified when there is something new.
+    /// Notified when there are new results.
     pub fn news(&self) -> Arc<Notify> {
-        Arc::clone(&self.news)
+        Arc::clone(&self.notify)
     }
 }

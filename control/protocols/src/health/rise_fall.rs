@@ -12,45 +12,46 @@ pub struct RiseFall {
     fall: u32,
     due: Duration,
     is_up: bool,
-    /// Answers in a row that say otherwise.
-    against: u32,
+    /// Consecutive results that contradict `is_up`.
+    contrary_results: u32,
 }
 
 impl RiseFall {
-    /// A backend that counts as up, or not, until it has been asked. The first question is due within an
-    /// interval, where `seed` says: different ones spread questions evenly.
+    /// Starts with `is_up` as the state. `seed` places the first check within one interval, so that
+    /// different seeds spread the checks evenly.
     pub fn new(rule: &Health, is_up: bool, seed: u32, now: Duration) -> Self {
         let interval = rule.interval.duration();
         let due = now.saturating_add(interval.mul_f64(f64::from(seed) / f64::from(u32::MAX)));
-        Self { interval, rise: rule.rise, fall: rule.fall, due, is_up, against: 0 }
+        Self { interval, rise: rule.rise, fall: rule.fall, due, is_up, contrary_results: 0 }
     }
 
-    /// When it is to be asked next.
+    /// The time of the next check.
     pub fn due(&self) -> Duration {
         self.due
     }
 
-    /// Whether it counts as up.
+    /// Whether the backend is up.
     pub fn is_up(&self) -> bool {
         self.is_up
     }
 
-    /// Notes that it is asked now. The next question is a whole number of intervals after the one that was due.
+    /// Records that a check starts now. The next one is a whole number of intervals after the one
+    /// that was due.
     pub fn ask(&mut self, now: Duration) {
-        let late = now.saturating_sub(self.due).as_nanos() / self.interval.as_nanos().max(1);
-        let intervals = u32::try_from(late).unwrap_or(u32::MAX - 1) + 1;
+        let missed = now.saturating_sub(self.due).as_nanos() / self.interval.as_nanos().max(1);
+        let intervals = u32::try_from(missed).unwrap_or(u32::MAX - 1) + 1;
         self.due = self.due.saturating_add(self.interval.saturating_mul(intervals));
     }
 
-    /// Takes an answer up.
-    pub fn hear(&mut self, is_good: bool) {
-        if is_good == self.is_up {
-            self.against = 0;
+    /// Records the result of a check.
+    pub fn hear(&mut self, has_passed: bool) {
+        if has_passed == self.is_up {
+            self.contrary_results = 0;
             return;
         }
-        self.against += 1;
-        if self.against >= if is_good { self.rise } else { self.fall } {
-            (self.is_up, self.against) = (is_good, 0);
+        self.contrary_results += 1;
+        if self.contrary_results >= if has_passed { self.rise } else { self.fall } {
+            (self.is_up, self.contrary_results) = (has_passed, 0);
         }
     }
 }
@@ -71,41 +72,42 @@ mod tests {
     }
 
     proptest! {
-        /// It is down after `fall` bad answers in a row, up after `rise` good ones, and as it was otherwise.
+        /// The backend is down after `fall` consecutive failures, and up after `rise` consecutive
+        /// successes.
         #[test]
-        fn only_rows_of_answers_count(
+        fn state_changes_only_after_consecutive_results(
             rise in 1_u32..5,
             fall in 1_u32..5,
-            answers in prop::collection::vec(prop::bool::weighted(0.6), 0..67),
+            results in prop::collection::vec(prop::bool::weighted(0.6), 0..67),
         ) {
-            let mut pulse = RiseFall::new(&rule(rise, fall), true, 0, Duration::ZERO);
+            let mut state = RiseFall::new(&rule(rise, fall), true, 0, Duration::ZERO);
             let mut is_up = true;
-            for (index, answer) in answers.iter().enumerate() {
-                pulse.hear(*answer);
-                let row = answers[..=index].iter().rev().take_while(|other| *other == answer).count();
-                let needed = if *answer { rise } else { fall };
-                if row >= usize::try_from(needed).unwrap() {
-                    is_up = *answer;
+            for (index, result) in results.iter().enumerate() {
+                state.hear(*result);
+                let streak = results[..=index].iter().rev().take_while(|other| *other == result).count();
+                let needed = if *result { rise } else { fall };
+                if streak >= usize::try_from(needed).unwrap() {
+                    is_up = *result;
                 }
-                prop_assert_eq!(pulse.is_up(), is_up);
+                prop_assert_eq!(state.is_up(), is_up);
             }
         }
 
-        /// One question in each interval, wherever in it, and none made up for when the thread was late.
+        /// There is one check per interval, and checks missed by a late thread are skipped.
         #[test]
-        fn questions_keep_their_place_in_the_interval(
+        fn checks_keep_their_phase_within_the_interval(
             seed in any::<u32>(),
             waits in prop::collection::vec(0_u64..7000, 1..67),
         ) {
             let interval = Duration::from_secs(2);
-            let mut pulse = RiseFall::new(&rule(2, 3), true, seed, Duration::ZERO);
-            let first = pulse.due();
+            let mut state = RiseFall::new(&rule(2, 3), true, seed, Duration::ZERO);
+            let first = state.due();
             prop_assert!(first <= interval);
             for wait in waits {
-                let now = pulse.due() + Duration::from_millis(wait);
-                pulse.ask(now);
-                prop_assert!(pulse.due() > now && pulse.due() <= now + interval);
-                prop_assert_eq!((pulse.due() - first).as_nanos() % interval.as_nanos(), 0);
+                let now = state.due() + Duration::from_millis(wait);
+                state.ask(now);
+                prop_assert!(state.due() > now && state.due() <= now + interval);
+                prop_assert_eq!((state.due() - first).as_nanos() % interval.as_nanos(), 0);
             }
         }
     }

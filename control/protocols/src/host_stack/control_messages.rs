@@ -19,7 +19,6 @@ use tokio::sync::Notify;
 use super::phy::StackOutput;
 use crate::snooping::Outgoing;
 
-/// Messages that may be queued for the control thread.
 const RING_CAPACITY: usize = 1024;
 /// Frames that may be queued for worker 0: enough for queries to 2,000 peers in eight networks.
 const OUTBOX_CAPACITY: usize = 65_536;
@@ -29,9 +28,9 @@ const OUTBOX_CAPACITY: usize = 65_536;
 pub struct MembershipEvent {
     /// The host stack's port in the network.
     pub host: PortId,
-    /// The port that they are behind.
+    /// The port on which the message arrived.
     pub from: PortId,
-    /// What they say.
+    /// The parsed message.
     pub heard: ReceivedMessage,
 }
 
@@ -42,96 +41,90 @@ pub struct ProbeEvent {
     pub host: PortId,
     /// The peer's port.
     pub from: PortId,
-    /// What it says.
+    /// The parsed probe.
     pub greeting: Greeting,
-    /// When it came.
+    /// The time of arrival.
     pub came: Instant,
 }
 
 /// Parses punted control messages and queues them for the control thread.
 #[derive(Debug)]
 pub(super) struct ControlTap {
-    said: EventSender<MembershipEvent>,
-    greeted: EventSender<ProbeEvent>,
+    memberships: EventSender<MembershipEvent>,
+    probes: EventSender<ProbeEvent>,
 }
 
 /// The host thread's end of the ring for one kind of message.
 #[derive(Debug)]
 struct EventSender<T> {
     ring: Producer<T>,
-    news: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
 /// The control thread's end of that ring.
 #[derive(Debug)]
 pub(super) struct EventReceiver<T> {
     ring: Consumer<T>,
-    news: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
 /// Creates the host thread's end and the control thread's two receivers.
 pub(super) fn control_tap()
 -> (ControlTap, EventReceiver<MembershipEvent>, EventReceiver<ProbeEvent>) {
-    let ((said, listeners), (greeted, greetings)) = (way(), way());
-    (ControlTap { said, greeted }, listeners, greetings)
+    let ((memberships, membership_receiver), (probes, probe_receiver)) =
+        (event_channel(), event_channel());
+    (ControlTap { memberships, probes }, membership_receiver, probe_receiver)
 }
 
-fn way<T>() -> (EventSender<T>, EventReceiver<T>) {
+fn event_channel<T>() -> (EventSender<T>, EventReceiver<T>) {
     let (producer, consumer) = RingBuffer::new(RING_CAPACITY);
-    let news = Arc::new(Notify::new());
+    let notify = Arc::new(Notify::new());
     (
-        EventSender { ring: producer, news: Arc::clone(&news) },
-        EventReceiver { ring: consumer, news },
+        EventSender { ring: producer, notify: Arc::clone(&notify) },
+        EventReceiver { ring: consumer, notify },
     )
 }
 
 impl<T> EventSender<T> {
-    fn tell(&mut self, message: T) -> Result<(), Reason> {
+    fn send(&mut self, message: T) -> Result<(), Reason> {
         self.ring.push(message).map_err(|_| NO_HOST_STACK)?;
-        self.news.notify_one();
+        self.notify.notify_one();
         Ok(())
     }
 }
 
 impl<T> EventReceiver<T> {
-    /// The next message, if there is one.
     pub(super) fn next(&mut self) -> Option<T> {
         self.ring.pop().ok()
     }
 
-    /// Those that are there at this moment.
-    pub(super) fn all(&mut self) -> Vec<T> {
+    pub(super) fn take_all(&mut self) -> Vec<T> {
         (0..self.ring.slots()).filter_map(|_| self.next()).collect()
     }
 
-    /// What is notified when there are some.
-    pub(super) fn news(&self) -> Arc<Notify> {
-        Arc::clone(&self.news)
+    pub(super) fn notify(&self) -> Arc<Notify> {
+        Arc::clone(&self.notify)
     }
 }
 
-/// Whether a packet was given for what it says to control: all else is for heddle's own station.
-pub(super) fn is_message(packet: &Packet) -> bool {
+/// Whether a punted packet is for the control thread. All others are for the TCP/IP stack.
+pub(super) fn is_control_message(packet: &Packet) -> bool {
     // The group bit of the destination (IEEE 802.3, 3.2.3).
     packet.data().first().is_some_and(|first| first & 1 != 0)
         || Greeting::of(packet.data()).is_some()
 }
 
 impl ControlTap {
-    /// Takes up a message.
-    ///
-    /// # Errors
-    ///
-    /// Why it was not: it is none, or nobody takes it.
-    pub(super) fn hear(&mut self, Punted { from, packet }: &mut Punted) -> Result<(), Reason> {
+    /// Parses a message and queues it. Fails if it is malformed or the ring is full.
+    pub(super) fn receive(&mut self, Punted { from, packet }: &mut Punted) -> Result<(), Reason> {
         let (host, from) = (packet.in_port, *from);
         if let Some(greeting) = Greeting::of(packet.data()) {
-            return self.greeted.tell(ProbeEvent { host, from, greeting, came: Instant::now() });
+            return self.probes.send(ProbeEvent { host, from, greeting, came: Instant::now() });
         }
         let mut offload = packet.offload;
         checksum::complete(packet.data_mut(), &mut offload).map_err(|_| BAD_OFFLOAD)?;
         let heard = membership::parse(packet.data()).ok_or(drops::BAD_MEMBERSHIP)?;
-        self.said.tell(MembershipEvent { host, from, heard })
+        self.memberships.send(MembershipEvent { host, from, heard })
     }
 }
 
@@ -140,44 +133,37 @@ impl ControlTap {
 pub(super) struct Outbox(VecDeque<Outgoing>);
 
 impl Outbox {
-    /// Takes more to send.
-    ///
-    /// # Errors
-    ///
-    /// How many there was no room for.
-    pub(super) fn put(&mut self, frames: Vec<Outgoing>) -> Result<(), usize> {
+    /// Queues frames. The error is the number that did not fit.
+    pub(super) fn push(&mut self, frames: Vec<Outgoing>) -> Result<(), usize> {
         let room = OUTBOX_CAPACITY - self.0.len().min(OUTBOX_CAPACITY);
         let lost = frames.len().saturating_sub(room);
         self.0.extend(frames.into_iter().take(room));
         if lost == 0 { Ok(()) } else { Err(lost) }
     }
 
-    /// Whether any wait.
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Those of a network that is left are not sent.
-    pub(super) fn forget(&mut self, host: PortId) {
+    pub(super) fn remove_network(&mut self, host: PortId) {
         self.0.retain(|outgoing| outgoing.host != host);
     }
 
-    /// Sends what there is room for. Answers whether that was anything.
-    pub(super) fn send(&mut self, way: &mut StackOutput) -> bool {
+    /// Sends as many frames as fit. Returns whether it sent any.
+    pub(super) fn send(&mut self, output: &mut StackOutput) -> bool {
         let before = self.0.len();
-        while way.has_room()
+        while output.has_room()
             && let Some(Outgoing { host, to, frame }) = self.0.pop_front()
         {
-            let Ok(packet) = Packet::holding(&mut way.pool, host, &frame) else { break };
-            let errand = match to {
+            let Ok(packet) = Packet::holding(&mut output.pool, host, &frame) else { break };
+            let message = match to {
                 Some(egress) => WorkerMessage::Transmit(egress, packet),
                 None => WorkerMessage::Walk(packet),
             };
-            way.push(errand);
+            output.push(message);
         }
         self.0.len() < before
     }
 }
 
-/// Why a frame is not sent: too many wait.
-pub(super) const FULL: Reason = HANDOFF_FULL;
+pub(super) const OUTBOX_FULL: Reason = HANDOFF_FULL;

@@ -10,26 +10,24 @@ use smoltcp::wire::{
 };
 
 use super::GatewayConfig;
-use super::network::NAMES;
+use super::network::DNS_PORT;
 use super::quota::Class;
 
 /// A frame's sender, traffic class and destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FrameInfo {
-    /// The sender's station.
     pub(super) mac: EthernetAddress,
-    /// The sender's address; `None` in ARP, where the sender introduces itself.
+    /// The source IP address; `None` for ARP, which fills the neighbour cache by itself.
     pub(super) address: Option<IpAddr>,
-    /// What it asks for.
     pub(super) class: Class,
-    /// The address and port that a datagram or a whole segment is for.
-    pub(super) at: Option<SocketAddr>,
+    /// The destination of an unfragmented TCP or UDP packet.
+    pub(super) local: Option<SocketAddr>,
     /// The source port, if the frame is a TCP segment that opens a connection.
     pub(super) syn_port: Option<u16>,
 }
 
-/// Looks at a frame; `None` if the stack is not to see it.
-pub(super) fn inspect(site: &GatewayConfig, frame: &[u8]) -> Option<FrameInfo> {
+/// Classifies a frame; `None` if the stack must not receive it.
+pub(super) fn inspect(config: &GatewayConfig, frame: &[u8]) -> Option<FrameInfo> {
     let ethernet = EthernetFrame::new_checked(frame).ok()?;
     let mac = ethernet.src_addr();
     let (address, class, to) = match ethernet.ethertype() {
@@ -41,13 +39,13 @@ pub(super) fn inspect(site: &GatewayConfig, frame: &[u8]) -> Option<FrameInfo> {
         EthernetProtocol::Ipv6 => inspect_ipv6(ethernet.payload())?,
         EthernetProtocol::Unknown(_) => return None,
     };
-    let answerable = address.is_none_or(|address| is_on_link(site, address));
+    let answerable = address.is_none_or(|address| is_on_link(config, address));
     let syn_port = to.filter(|_| class == Class::Tcp).and_then(|(_, segment)| syn_port(segment));
-    let (class, at) = match to {
+    let (class, local) = match to {
         Some((to, payload)) => destination(class, to, payload),
         None => (class, None),
     };
-    (mac.is_unicast() && answerable).then_some(FrameInfo { mac, address, class, at, syn_port })
+    (mac.is_unicast() && answerable).then_some(FrameInfo { mac, address, class, local, syn_port })
 }
 
 fn syn_port(segment: &[u8]) -> Option<u16> {
@@ -55,23 +53,23 @@ fn syn_port(segment: &[u8]) -> Option<u16> {
     (tcp.syn() && !tcp.ack()).then(|| tcp.src_port())
 }
 
-/// What a packet is for, by the port behind the source's, and whether it asks for a name.
+/// Reads the destination port, and reclassifies UDP to port 53 as a DNS query.
 fn destination(class: Class, to: IpAddr, payload: &[u8]) -> (Class, Option<SocketAddr>) {
     let port = match (class, payload) {
         (Class::Tcp | Class::Udp, [_, _, high, low, ..]) => u16::from_be_bytes([*high, *low]),
         _ => return (class, None),
     };
-    let class = if class == Class::Udp && port == NAMES { Class::Question } else { class };
+    let class = if class == Class::Udp && port == DNS_PORT { Class::DnsQuery } else { class };
     (class, Some(SocketAddr::new(to, port)))
 }
 
-/// Source, class, and the destination with what it gets.
+/// The source address, the class, and the destination address with the IP payload.
 type Inspected<'p> = (Option<IpAddr>, Class, Option<(IpAddr, &'p [u8])>);
 
 fn inspect_ipv4(packet: &[u8]) -> Option<Inspected<'_>> {
     let ip = Ipv4Packet::new_checked(packet).ok()?;
     let fragment = ip.more_frags() || ip.frag_offset() != 0;
-    // Its datagram would be longer than IPv4 has (RFC 791, 3.2): no sender makes such a fragment.
+    // The reassembled datagram would exceed IPv4's maximum length (RFC 791, 3.2).
     let end = usize::from(ip.frag_offset()) + ip.payload().len() + usize::from(ip.header_len());
     if end > usize::from(u16::MAX) {
         return None;
@@ -103,14 +101,14 @@ fn inspect_ipv6(packet: &[u8]) -> Option<Inspected<'_>> {
     Some((Some(ip.src_addr().into()), class, Some((ip.dst_addr().into(), payload))))
 }
 
-/// Whether an address is another host's on the network. In what follows, the stack relies on it.
-fn is_on_link(site: &GatewayConfig, address: IpAddr) -> bool {
-    let own = site.addresses.iter().any(|net| net.addr() == address);
-    let names_all = |net: &IpNet| {
+/// Whether an address belongs to another host on the network. Later steps rely on that.
+fn is_on_link(config: &GatewayConfig, address: IpAddr) -> bool {
+    let is_own = config.addresses.iter().any(|net| net.addr() == address);
+    let is_broadcast = |net: &IpNet| {
         let is_host_route = net.max_prefix_len() - net.prefix_len() < 2;
         net.addr().is_ipv4() && !is_host_route && address == net.broadcast()
     };
-    let mut nets = site.addresses.iter();
-    let in_subnet = nets.any(|net| net.contains(&address) && !names_all(net));
-    !own && !address.is_multicast() && !address.is_unspecified() && in_subnet
+    let mut nets = config.addresses.iter();
+    let in_subnet = nets.any(|net| net.contains(&address) && !is_broadcast(net));
+    !is_own && !address.is_multicast() && !address.is_unspecified() && in_subnet
 }

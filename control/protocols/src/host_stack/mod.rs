@@ -67,7 +67,6 @@ use crate::snooping::Outgoing;
 use control_messages::EventReceiver;
 use stack::{Command, Stack};
 
-/// Packets that may wait on each worker's ring to the host stack.
 const PUNT_RING_CAPACITY: usize = 1024;
 /// How long the control thread waits for the host thread to leave a network.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -77,40 +76,40 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 /// The host stack's addresses and MTU on one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GatewayConfig {
-    /// Its station's address.
+    /// The gateway's MAC address.
     pub mac: MacAddr,
-    /// Its addresses, each with its subnet's prefix length.
+    /// The gateway's addresses, each with its subnet's prefix length.
     pub addresses: Vec<IpNet>,
-    /// The largest packet on the network.
+    /// The network's MTU.
     pub mtu: Mtu,
 }
 
 impl GatewayConfig {
-    /// heddle on this network: at the gateway address of every subnet that has one.
+    /// The configuration for a network: the gateway address of every subnet that has one.
     pub fn of(network: &Network) -> Self {
-        let own = network.spec.subnets.iter().filter_map(|subnet| {
+        let addresses = network.spec.subnets.iter().filter_map(|subnet| {
             let gateway = subnet.gateway?;
             Some(IpNet::new_assert(gateway, subnet.prefix.prefix_len()))
         });
-        Self { mac: network.gateway_mac, addresses: own.collect(), mtu: network.spec.mtu }
+        Self { mac: network.gateway_mac, addresses: addresses.collect(), mtu: network.spec.mtu }
     }
 }
 
-/// What happened to one network's packets here, written by the host thread.
+/// One network's packet counters, written by the host thread.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Packets that workers gave.
+    /// Packets punted by workers.
     pub received: Counter,
-    /// Those of them that were questions for names, and handed on.
+    /// DNS queries passed to the DNS thread.
     pub questions: Counter,
-    /// Packets given to worker 0.
+    /// Packets sent to worker 0.
     pub sent: Counter,
-    /// Packets received that were refused, and packets to be sent that were not, by reason. What
-    /// the TCP/IP stack itself ignores, such as a wrong checksum, is in none of these.
+    /// Receive and transmit drops, by reason. Packets that smoltcp itself ignores, such as those
+    /// with a wrong checksum, are not counted.
     pub drops: Drops,
 }
 
-/// The rings and the doorbell, before the thread and the workers are there.
+/// The punt rings and the waker, before the host thread and the workers start.
 #[derive(Debug)]
 pub struct Wiring {
     poll: Poll,
@@ -119,23 +118,23 @@ pub struct Wiring {
 }
 
 impl Wiring {
-    /// A doorbell, and no ring yet.
+    /// Creates the waker, without any rings.
     ///
     /// # Errors
     ///
-    /// Those of the system, when it has no descriptor left.
+    /// If the descriptors cannot be created.
     pub fn new() -> io::Result<Self> {
         let poll = Poll::new()?;
         let bell = Arc::new(Doorbell::new(Waker::new(poll.registry(), Token(0))?));
         Ok(Self { poll, bell, punted: Vec::new() })
     }
 
-    /// What wakes the host stack.
+    /// The host thread's waker.
     pub fn bell(&self) -> Arc<Bell> {
         Arc::clone(&self.bell)
     }
 
-    /// One more worker's way to the host stack.
+    /// Adds a punt ring for one worker, and returns its sender.
     pub fn way(&mut self) -> RingSender<Punted> {
         let (ring, punted) = RingBuffer::new(PUNT_RING_CAPACITY);
         self.punted.push(punted);
@@ -148,177 +147,179 @@ impl Wiring {
 pub struct SteppedHost(Stack);
 
 impl SteppedHost {
-    /// A host stack that sends from `pool` over `ring`, and the engine's way to it.
+    /// Creates a host stack that sends from `pool` over `ring`, and the sender for punted packets.
     pub fn new(pool: Pool, ring: Producer<WorkerMessage>) -> (Self, RingSender<Punted>) {
-        let (way, punted) = RingBuffer::new(PUNT_RING_CAPACITY);
-        let (_, nobody) = channel();
-        let stack = Stack::new(pool, vec![punted], ring, nobody, None);
-        (Self(stack), RingSender::new(way, None))
+        let (sender, punted) = RingBuffer::new(PUNT_RING_CAPACITY);
+        let (_, no_commands) = channel();
+        let stack = Stack::new(pool, vec![punted], ring, no_commands, None);
+        (Self(stack), RingSender::new(sender, None))
     }
 
     /// As [`Host::join`].
-    pub fn join(&mut self, port: PortId, site: GatewayConfig) {
-        self.0.join(port, site, Arc::default());
+    pub fn join(&mut self, port: PortId, config: GatewayConfig) {
+        self.0.join(port, config, Arc::default());
     }
 
-    /// Does what there is to do now. Answers whether there was anything.
+    /// Processes pending packets and timers. Returns whether there was any work.
     pub fn turn(&mut self, now: Nanos) -> bool {
-        self.0.turn(now)
+        self.0.poll_once(now)
     }
 }
 
-/// The running host stack, as control sees it. Dropping it ends the thread.
+/// The control thread's handle on the host stack. Dropping it stops the thread.
 #[derive(Debug)]
 pub struct Host {
     commands: Sender<Command>,
     bell: Arc<Bell>,
     thread: Option<JoinHandle<()>>,
     counters: BTreeMap<PortId, Arc<Counters>>,
-    hearing: EventReceiver<MembershipEvent>,
-    greetings: EventReceiver<ProbeEvent>,
-    /// Has it go on, while it rests.
-    resting: RefCell<Option<Sender<Reclaim>>>,
+    memberships: EventReceiver<MembershipEvent>,
+    probes: EventReceiver<ProbeEvent>,
+    /// Present while the thread is paused; sending resumes it.
+    resume_sender: RefCell<Option<Sender<Reclaim>>>,
 }
 
 impl Host {
-    /// Starts the thread, still without a network. It sends from `pool`, over `ring` to the
-    /// worker that `bell` wakes, and has questions for names answered at `desk`.
+    /// Starts the thread without any network. It sends from `pool` over `ring` to the worker that
+    /// `bell` wakes, and passes DNS queries to `dns_channel`.
     ///
     /// # Errors
     ///
-    /// Those of the system, when it has no thread left.
+    /// If the thread cannot be created.
     pub fn start(
         wiring: Wiring,
         pool: Pool,
         ring: Producer<WorkerMessage>,
         bell: Arc<Bell>,
-        desk: Option<DnsClientEnd>,
+        dns_channel: Option<DnsClientEnd>,
         origin: Instant,
     ) -> io::Result<Self> {
-        let Wiring { poll, bell: own, punted } = wiring;
+        let Wiring { poll, bell: host_bell, punted } = wiring;
         let (commands, receiver) = channel();
-        let (ear, hearing, greetings) = control_messages::control_tap();
-        let mut stack = Stack::new(pool, punted, ring, receiver, Some(ear));
-        desk.into_iter().for_each(|desk| stack.set_desk(desk));
-        let doorbell = Arc::clone(&own);
+        let (control_tap, memberships, probes) = control_messages::control_tap();
+        let mut stack = Stack::new(pool, punted, ring, receiver, Some(control_tap));
+        dns_channel.into_iter().for_each(|dns_channel| stack.set_dns_channel(dns_channel));
+        let doorbell = Arc::clone(&host_bell);
         let thread = std::thread::Builder::new().name("host".to_owned()).spawn(move || {
             confine(SandboxProfile::Packets);
             stack.run(poll, &doorbell, &bell, origin);
         })?;
-        let (counters, resting) = Default::default();
+        let (counters, resume_sender) = Default::default();
         Ok(Self {
             commands,
-            bell: own,
+            bell: host_bell,
             thread: Some(thread),
             counters,
-            hearing,
-            greetings,
-            resting,
+            memberships,
+            probes,
+            resume_sender,
         })
     }
 
-    /// Makes heddle a host on a network, by its own port there; or changes what it is.
-    pub fn join(&mut self, port: PortId, site: GatewayConfig) {
+    /// Adds the network with this host stack port, or updates its configuration.
+    pub fn join(&mut self, port: PortId, config: GatewayConfig) {
         let counters = Arc::clone(self.counters.entry(port).or_default());
-        self.tell(Command::Join(port, site, counters));
+        self.send_command(Command::Join(port, config, counters));
     }
 
-    /// Takes heddle off a network. When this returns, nothing more is sent in the port's name,
-    /// unless the thread is stuck; workers must have let go of the port before.
+    /// Removes a network. Afterwards nothing more is sent from its port, unless the thread is
+    /// unresponsive. The tables must no longer refer to the port.
     pub fn leave(&mut self, port: PortId) {
-        let (done, gone) = channel();
+        let (done, left_network) = channel();
         self.counters.remove(&port);
-        self.tell(Command::Leave(port, done));
-        if gone.recv_timeout(LEAVE_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+        self.send_command(Command::Leave(port, done));
+        if left_network.recv_timeout(LEAVE_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             tracing::error!(%port, "host stack did not leave the network within {LEAVE_TIMEOUT:?}");
         }
     }
 
-    /// What happened to a network's packets.
+    /// A network's counters.
     pub fn counters(&self, port: PortId) -> Option<&Arc<Counters>> {
         self.counters.get(&port)
     }
 
-    /// What somebody said of listeners to multicast, if there is more.
+    /// The next IGMP or MLD message received.
     pub fn hear(&mut self) -> Option<MembershipEvent> {
-        self.hearing.next()
+        self.memberships.next()
     }
 
-    /// What is notified when there is something to hear.
+    /// Notified when [`Host::hear`] has a message.
     pub fn news(&self) -> Arc<Notify> {
-        self.hearing.news()
+        self.memberships.notify()
     }
 
-    /// The greetings of other heddles that have come since the last time.
+    /// The convergence probes received since the last call.
     pub fn greeted(&mut self) -> Vec<ProbeEvent> {
-        self.greetings.all()
+        self.probes.take_all()
     }
 
-    /// What is notified when there are some.
+    /// Notified when [`Host::greeted`] has probes.
     pub fn greetings(&self) -> Arc<Notify> {
-        self.greetings.news()
+        self.probes.notify()
     }
 
-    /// Sends frames in networks, as far as they can wait.
+    /// Queues frames for sending. Those that do not fit into the outbox are dropped.
     pub fn send(&self, frames: Vec<Outgoing>) {
         if !frames.is_empty() {
-            self.tell(Command::Send(frames));
+            self.send_command(Command::Send(frames));
         }
     }
 
-    /// Waits until a worker has taken the frames of [`Host::send`]. They name their port, and are
-    /// dropped if that is removed first.
+    /// Waits until a worker has taken the frames of [`Host::send`]. They are dropped if their port
+    /// is removed first.
     pub fn flush(&self) {
-        if self.resting.borrow().is_none() {
+        if self.resume_sender.borrow().is_none() {
             let (done, flushed) = channel();
-            self.tell(Command::Flush(done));
+            self.send_command(Command::Flush(done));
             let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 
-    /// Asks these backends in a network, by its port.
+    /// Sets a service's health checks in the network with this host stack port.
     pub fn watch(&self, port: PortId, watch: HealthWatch) {
-        self.tell(Command::Watch(port, watch));
+        self.send_command(Command::Watch(port, watch));
     }
 
-    /// Has its thread scheduled like this, and answers how it was until now; nothing while it rests.
-    pub fn schedule(&self, how: Scheduling) -> Option<Scheduling> {
-        if self.resting.borrow().is_some() {
+    /// Sets the thread's scheduling policy, and returns the previous one; `None` while it is
+    /// paused.
+    pub fn schedule(&self, policy: Scheduling) -> Option<Scheduling> {
+        if self.resume_sender.borrow().is_some() {
             return None;
         }
         let (answer, before) = channel();
-        self.tell(Command::Schedule(how, answer));
+        self.send_command(Command::Schedule(policy, answer));
         before.recv().ok()
     }
 
-    /// The same without an answer: if it rests, as soon as it goes on.
-    pub fn schedule_again(&self, how: Scheduling) {
-        self.tell(Command::Schedule(how, channel().0));
+    /// Sets the scheduling policy without waiting. A paused thread applies it when it resumes.
+    pub fn schedule_again(&self, policy: Scheduling) {
+        self.send_command(Command::Schedule(policy, channel().0));
     }
 
-    /// Has it leave its packet memory to another process. What it is asked meanwhile it does later.
+    /// Pauses the thread and releases its packet memory for another process. Commands wait until it
+    /// resumes.
     pub fn rest(&self, ledger: &Arc<Ledger>) {
-        let (rests, resting) = channel();
+        let (paused_sender, paused) = channel();
         let (resume, resumed) = channel();
-        self.tell(Command::Rest(Arc::clone(ledger), rests, resumed));
-        let _ = resting.recv();
-        self.resting.replace(Some(resume));
+        self.send_command(Command::Pause(Arc::clone(ledger), paused_sender, resumed));
+        let _ = paused.recv();
+        self.resume_sender.replace(Some(resume));
     }
 
-    /// Has it go on, with what another process has left of its packet memory.
-    pub fn resume(&self, left: Reclaim) {
-        if let Some(resting) = self.resting.take() {
-            let _ = resting.send(left);
+    /// Resumes the thread, which reclaims its share of packet memory.
+    pub fn resume(&self, reclaim: Reclaim) {
+        if let Some(resume) = self.resume_sender.take() {
+            let _ = resume.send(reclaim);
         }
     }
 
-    /// Gives it what another process has left of its packet memory.
-    pub fn take(&self, ledger: &Arc<Ledger>, left: Reclaim) {
-        self.tell(Command::Take(Arc::clone(ledger), left));
+    /// Makes the thread reclaim the frames that another process has released.
+    pub fn take(&self, ledger: &Arc<Ledger>, reclaim: Reclaim) {
+        self.send_command(Command::Reclaim(Arc::clone(ledger), reclaim));
     }
 
-    /// A thread that has ended takes nothing, and needs nothing.
-    fn tell(&self, command: Command) {
+    /// Errors are ignored: a thread that has exited needs no commands.
+    fn send_command(&self, command: Command) {
         let _ = self.commands.send(command);
         let _ = self.bell.ring();
     }
@@ -326,8 +327,8 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        self.resting.take();
-        self.tell(Command::Stop);
+        self.resume_sender.take();
+        self.send_command(Command::Stop);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }

@@ -24,29 +24,32 @@ pub(super) struct NeighborHint {
 }
 
 impl NeighborHint {
-    /// That `address` is at `mac`, said to the host at `own`; `None` if the families differ.
+    /// A hint that `address` is at `mac`, addressed to the gateway at `local`; `None` if the IP
+    /// versions differ.
     pub(super) fn new(
-        (mac, address): (EthernetAddress, IpAddr),
-        (own_mac, own): (MacAddr, IpAddr),
+        mac: EthernetAddress,
+        address: IpAddr,
+        local_mac: MacAddr,
+        local: IpAddr,
     ) -> Option<Self> {
-        let mut this = Self { bytes: [0; MAX_FRAME_LEN], len: 0 };
-        let own_mac = EthernetAddress(own_mac.0);
-        let mut frame = EthernetFrame::new_unchecked(&mut this.bytes[..]);
+        let mut hint = Self { bytes: [0; MAX_FRAME_LEN], len: 0 };
+        let local_mac = EthernetAddress(local_mac.0);
+        let mut frame = EthernetFrame::new_unchecked(&mut hint.bytes[..]);
         frame.set_src_addr(mac);
-        frame.set_dst_addr(own_mac);
-        let payload = match (address, own) {
-            (IpAddr::V4(address), IpAddr::V4(own)) => {
+        frame.set_dst_addr(local_mac);
+        let payload = match (address, local) {
+            (IpAddr::V4(address), IpAddr::V4(local)) => {
                 frame.set_ethertype(EthernetProtocol::Arp);
-                write_arp(frame.payload_mut(), (mac, address), (own_mac, own))
+                write_arp(frame.payload_mut(), mac, address, local_mac, local)
             }
-            (IpAddr::V6(address), IpAddr::V6(own)) => {
+            (IpAddr::V6(address), IpAddr::V6(local)) => {
                 frame.set_ethertype(EthernetProtocol::Ipv6);
-                write_advertisement(frame.payload_mut(), (mac, address), own)
+                write_advertisement(frame.payload_mut(), mac, address, local)
             }
             _ => return None,
         };
-        this.len = EthernetFrame::<&[u8]>::header_len() + payload;
-        Some(this)
+        hint.len = EthernetFrame::<&[u8]>::header_len() + payload;
+        Some(hint)
     }
 
     pub(super) fn frame(&self) -> &[u8] {
@@ -54,28 +57,31 @@ impl NeighborHint {
     }
 }
 
-/// An ARP reply; answers its length.
+/// Writes an ARP reply, and returns its length.
 fn write_arp(
     bytes: &mut [u8],
-    (mac, address): (EthernetAddress, Ipv4Addr),
-    (own_mac, own): (EthernetAddress, Ipv4Addr),
+    mac: EthernetAddress,
+    address: Ipv4Addr,
+    local_mac: EthernetAddress,
+    local: Ipv4Addr,
 ) -> usize {
     let reply = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Reply,
         source_hardware_addr: mac,
         source_protocol_addr: address,
-        target_hardware_addr: own_mac,
-        target_protocol_addr: own,
+        target_hardware_addr: local_mac,
+        target_protocol_addr: local,
     };
     reply.emit(&mut ArpPacket::new_unchecked(bytes));
     reply.buffer_len()
 }
 
-/// A neighbour advertisement; answers its length.
+/// Writes a neighbour advertisement, and returns its length.
 fn write_advertisement(
     bytes: &mut [u8],
-    (mac, address): (EthernetAddress, Ipv6Addr),
-    own: Ipv6Addr,
+    mac: EthernetAddress,
+    address: Ipv6Addr,
+    local: Ipv6Addr,
 ) -> usize {
     let advertisement = Icmpv6Repr::Ndisc(NdiscRepr::NeighborAdvert {
         flags: NdiscNeighborFlags::OVERRIDE,
@@ -84,7 +90,7 @@ fn write_advertisement(
     });
     let ip = Ipv6Repr {
         src_addr: address,
-        dst_addr: own,
+        dst_addr: local,
         next_header: IpProtocol::Icmpv6,
         payload_len: advertisement.buffer_len(),
         hop_limit: 255,
@@ -92,6 +98,6 @@ fn write_advertisement(
     let mut packet = Ipv6Packet::new_unchecked(bytes);
     ip.emit(&mut packet);
     let mut icmp = Icmpv6Packet::new_unchecked(packet.payload_mut());
-    advertisement.emit(&address, &own, &mut icmp, &ChecksumCapabilities::default());
+    advertisement.emit(&address, &local, &mut icmp, &ChecksumCapabilities::default());
     ip.buffer_len() + ip.payload_len
 }

@@ -28,7 +28,7 @@ mod dns_relay;
 mod dns_streams;
 mod probes;
 
-pub(super) use dns_relay::PORT as NAMES;
+pub(super) use dns_relay::PORT as DNS_PORT;
 use dns_streams::Streams;
 pub use probes::HealthWatch;
 use probes::Probes;
@@ -39,17 +39,17 @@ const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Egress polls per step; a 64 KiB datagram fragmented for an MTU of 1500 takes 46.
 const MAX_EGRESS_POLLS: usize = 64;
 
-/// heddle on one network.
+/// The gateway on one network.
 pub(super) struct Network {
     port: PortId,
-    /// By which it is known to those who answer.
+    /// A unique number, which keeps late DNS responses from a later network with the same port.
     number: u64,
-    site: GatewayConfig,
+    config: GatewayConfig,
     counters: Arc<Counters>,
     quotas: Quotas,
-    /// Made with the first packet, since it takes 70 KiB and most networks never need it; with
-    /// all its places for incomplete datagrams full, 330 KiB.
-    live: Option<Box<IpStack>>,
+    /// Created with the first packet, since it takes 70 KiB and most networks never need it. With
+    /// full reassembly buffers it takes 330 KiB.
+    ip_stack: Option<Box<IpStack>>,
     probes: Probes,
     streams: Streams,
 }
@@ -58,160 +58,166 @@ pub(super) struct Network {
 struct IpStack {
     interface: Interface,
     sockets: SocketSet<'static>,
-    /// When it wants to be asked again.
+    /// The time of smoltcp's next timer.
     due: Option<Instant>,
 }
 
 impl Network {
-    /// heddle as `site`, by this port, in a network of this number.
     pub(super) fn new(
-        (port, number): (PortId, u64),
-        mut site: GatewayConfig,
+        port: PortId,
+        number: u64,
+        mut config: GatewayConfig,
         counters: Arc<Counters>,
     ) -> Self {
-        let link_local = Ipv6Net::new_assert(ipv6::link_local(site.mac), 64);
-        site.addresses.push(IpNet::V6(link_local));
+        let link_local = Ipv6Net::new_assert(ipv6::link_local(config.mac), 64);
+        config.addresses.push(IpNet::V6(link_local));
         let (quotas, probes, streams) = (Quotas::new(), Probes::default(), Streams::default());
-        Self { port, number, site, counters, quotas, live: None, probes, streams }
+        Self { port, number, config, counters, quotas, ip_stack: None, probes, streams }
     }
 
-    /// Takes a packet in that a worker gave, and sends the answer.
-    pub(super) fn receive(&mut self, packet: &mut Packet, way: &mut StackOutput, now: Nanos) {
+    pub(super) fn receive(&mut self, packet: &mut Packet, output: &mut StackOutput, now: Nanos) {
         self.counters.received.add(1);
-        let taken = if packet.offload.is_super() {
-            self.receive_super(packet, way, now)
+        let result = if packet.offload.is_super() {
+            self.receive_gso(packet, output, now)
         } else {
             let mut offload = packet.offload;
             checksum::complete(packet.data_mut(), &mut offload)
                 .map_err(|_| BAD_OFFLOAD)
-                .and_then(|()| self.accept(packet.data(), way, now))
+                .and_then(|()| self.accept(packet.data(), output, now))
         };
-        if let Err(reason) = taken {
+        if let Err(reason) = result {
             self.counters.drops.of(reason).add(1);
         }
     }
 
-    /// Takes in what a listener to multicast says, or another heddle.
-    pub(super) fn overhear(&self, punted: &mut Punted, ear: &mut ControlTap) {
+    /// Passes an IGMP or MLD message or a convergence probe to the control thread.
+    pub(super) fn receive_control(&self, punted: &mut Punted, control_tap: &mut ControlTap) {
         self.counters.received.add(1);
-        if let Err(reason) = ear.hear(punted) {
+        if let Err(reason) = control_tap.receive(punted) {
             self.counters.drops.of(reason).add(1);
         }
     }
 
-    /// Counts what could not be said to listeners.
-    pub(super) fn miss(&self, frames: usize) {
-        self.counters.drops.of(control_messages::FULL).add(frames as u64);
+    pub(super) fn count_outbox_drops(&self, frames: usize) {
+        self.counters.drops.of(control_messages::OUTBOX_FULL).add(frames as u64);
     }
 
-    /// Cuts a super-packet, until a segment is refused: quotas bound what it can cost.
-    fn receive_super(
+    /// Segments a GSO packet, and stops at the first rejected segment, so that the quotas bound its
+    /// cost.
+    fn receive_gso(
         &mut self,
         packet: &Packet,
-        way: &mut StackOutput,
+        output: &mut StackOutput,
         now: Nanos,
     ) -> Result<(), Reason> {
-        let cut = Segmentation::plan(packet.data(), packet.offload).map_err(|_| BAD_OFFLOAD)?;
-        let mut scratch = std::mem::take(&mut way.scratch);
-        let outcome = (0..cut.count()).try_for_each(|index| {
-            let written = cut.write(index, packet.data(), &mut scratch, Finish::Complete);
+        let segmentation =
+            Segmentation::plan(packet.data(), packet.offload).map_err(|_| BAD_OFFLOAD)?;
+        let mut scratch = std::mem::take(&mut output.scratch);
+        let outcome = (0..segmentation.count()).try_for_each(|index| {
+            let written = segmentation.write(index, packet.data(), &mut scratch, Finish::Complete);
             let (len, _) = written.map_err(|_| BAD_OFFLOAD)?;
-            self.accept(scratch.get(..len).unwrap_or_default(), way, now)
+            self.accept(scratch.get(..len).unwrap_or_default(), output, now)
         });
-        way.scratch = scratch;
+        output.scratch = scratch;
         outcome
     }
 
-    /// Lets a frame in that can be answered, within its class's quota.
-    fn accept(&mut self, frame: &[u8], way: &mut StackOutput, now: Nanos) -> Result<(), Reason> {
-        let visitor = filter::inspect(&self.site, frame).ok_or(drops::UNANSWERABLE)?;
-        if !self.quotas.admits(visitor.class, now) {
+    /// Delivers a frame that passes the ingress filter and its class's quota.
+    fn accept(&mut self, frame: &[u8], output: &mut StackOutput, now: Nanos) -> Result<(), Reason> {
+        let info = filter::inspect(&self.config, frame).ok_or(drops::UNANSWERABLE)?;
+        if !self.quotas.admits(info.class, now) {
             return Err(drops::PUNT_LIMIT);
         }
-        let asked = self.asked(&visitor, way);
-        if let Some(own) = asked.filter(|_| visitor.class == Class::Question)
-            && self.hand_on(frame, own, way).is_some()
+        let dns_address = self.dns_destination(&info, output);
+        if let Some(local) = dns_address.filter(|_| info.class == Class::DnsQuery)
+            && self.relay_udp_query(frame, local, output).is_some()
         {
             return Ok(());
         }
-        let introduction = self.introduce(visitor);
-        let (time, now) = (now, moment(now));
+        let hint = self.neighbor_hint(info);
+        let (time, now) = (now, to_smoltcp_time(now));
         let mut streams = std::mem::take(&mut self.streams);
-        let (mut live, mut phy) = self.open(way, now);
-        if let Some(introduction) = &introduction {
-            live.deliver(introduction.frame(), &mut phy, now);
+        let (mut ip_stack, mut phy) = self.take_stack(output, now);
+        if let Some(hint) = &hint {
+            ip_stack.deliver(hint.frame(), &mut phy, now);
         }
-        if let Some(own) = asked {
-            streams.listen(own, &visitor, &mut live.sockets, phy.way, time.into());
+        if let Some(local) = dns_address {
+            streams.listen(local, &info, &mut ip_stack.sockets, phy.output, time.into());
         }
-        live.deliver(frame, &mut phy, now);
-        live.send(&mut phy, now);
-        self.live = Some(live);
+        ip_stack.deliver(frame, &mut phy, now);
+        ip_stack.send(&mut phy, now);
+        self.ip_stack = Some(ip_stack);
         self.streams = streams;
         if !self.streams.is_empty() {
-            self.converse(way, time);
+            self.poll_streams(output, time);
         }
-        self.probes.is_called = true;
+        self.probes.has_input = true;
         Ok(())
     }
 
-    /// Sends what is due. Answers whether anything was.
-    pub(super) fn tend(&mut self, way: &mut StackOutput, now: Nanos) -> bool {
-        let asked = self.examine(way, now);
-        let is_silent = self.streams.due().is_some_and(|due| Nanos::from(due) <= now);
-        if is_silent {
-            self.converse(way, now);
+    /// Runs health checks and expired timers. Returns whether there was any work.
+    pub(super) fn run_timers(&mut self, output: &mut StackOutput, now: Nanos) -> bool {
+        let has_checked = self.run_health_checks(output, now);
+        let has_timeout = self.streams.due().is_some_and(|due| Nanos::from(due) <= now);
+        if has_timeout {
+            self.poll_streams(output, now);
         }
-        let now = moment(now);
-        let due = self.live.as_ref().and_then(|live| live.due).is_some_and(|due| due <= now);
+        let now = to_smoltcp_time(now);
+        let due =
+            self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.due).is_some_and(|due| due <= now);
         if due {
-            let (mut live, mut phy) = self.open(way, now);
-            live.send(&mut phy, now);
-            self.live = Some(live);
+            let (mut ip_stack, mut phy) = self.take_stack(output, now);
+            ip_stack.send(&mut phy, now);
+            self.ip_stack = Some(ip_stack);
         }
-        due || asked || is_silent
+        due || has_checked || has_timeout
     }
 
-    /// When [`Network::tend`] is to be called next.
     pub(super) fn due(&self) -> Option<Nanos> {
-        let micros = self.live.as_ref().and_then(|live| live.due).map(|due| due.total_micros());
+        let micros =
+            self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.due).map(|due| due.total_micros());
         let due =
             micros.map(|micros| Nanos(u64::try_from(micros).unwrap_or(0).saturating_mul(1000)));
         let others = self.probes.due().into_iter().chain(self.streams.due());
         due.into_iter().chain(others.map(Nanos::from)).min()
     }
 
-    fn introduce(&self, visitor: FrameInfo) -> Option<NeighborHint> {
-        let address = visitor.address?;
-        let mut own = self.site.addresses.iter().map(IpNet::addr);
-        let own = own.find(|own: &IpAddr| own.is_ipv4() == address.is_ipv4())?;
-        NeighborHint::new((visitor.mac, address), (self.site.mac, own))
+    fn neighbor_hint(&self, info: FrameInfo) -> Option<NeighborHint> {
+        let address = info.address?;
+        let mut local = self.config.addresses.iter().map(IpNet::addr);
+        let local = local.find(|local: &IpAddr| local.is_ipv4() == address.is_ipv4())?;
+        NeighborHint::new(info.mac, address, self.config.mac, local)
     }
 
-    /// The stack, taken out for one step, and its device.
-    fn open<'a>(&'a mut self, way: &'a mut StackOutput, now: Instant) -> (Box<IpStack>, Phy<'a>) {
-        let taken = self.live.take();
-        let largest = usize::from(self.site.mtu.bytes()) + ethernet::HEADER_LEN;
+    /// Takes the TCP/IP stack out for one step, and returns it with its device.
+    fn take_stack<'a>(
+        &'a mut self,
+        output: &'a mut StackOutput,
+        now: Instant,
+    ) -> (Box<IpStack>, Phy<'a>) {
+        let existing = self.ip_stack.take();
+        let max_frame_len = usize::from(self.config.mtu.bytes()) + ethernet::HEADER_LEN;
         let (port, counters) = (self.port, &*self.counters);
-        let mut phy = Phy { frame: None, port, largest, counters, way };
-        let live = taken.unwrap_or_else(|| Box::new(IpStack::new(&self.site, &mut phy, now)));
-        (live, phy)
+        let mut phy = Phy { frame: None, port, max_frame_len, counters, output };
+        let ip_stack =
+            existing.unwrap_or_else(|| Box::new(IpStack::new(&self.config, &mut phy, now)));
+        (ip_stack, phy)
     }
 }
 
 impl IpStack {
-    fn new(site: &GatewayConfig, phy: &mut Phy<'_>, now: Instant) -> Self {
-        let mut config = Config::new(EthernetAddress(site.mac.0).into());
-        // While there are no sockets, only the identifications of fragments come from it.
-        config.random_seed = site.mac.to_u64();
+    fn new(gateway: &GatewayConfig, phy: &mut Phy<'_>, now: Instant) -> Self {
+        let mut config = Config::new(EthernetAddress(gateway.mac.0).into());
+        // Without sockets, the seed determines only fragment IDs.
+        config.random_seed = gateway.mac.to_u64();
         let mut interface = Interface::new(config, phy, now);
         interface.set_reassembly_timeout(REASSEMBLY_TIMEOUT);
-        // What comes here is for heddle, be it at a service's address.
+        // Every punted packet is for heddle, including those to a service's VIP.
         interface.set_any_ip(true);
         interface.update_ip_addrs(|addresses| {
-            let wanted = site.addresses.iter();
-            for net in wanted.map(|net| IpCidr::new(net.addr().into(), net.prefix_len())) {
-                // There are places for eight; at a ninth subnet's gateway only the walk answers.
+            let configured = gateway.addresses.iter();
+            for net in configured.map(|net| IpCidr::new(net.addr().into(), net.prefix_len())) {
+                // smoltcp holds eight addresses. Further gateways get only the pipeline's replies.
                 let _ = addresses.push(net);
             }
         });
@@ -224,7 +230,7 @@ impl IpStack {
         interface.poll_ingress_single(now, phy, sockets);
     }
 
-    /// Sends what is due: fragments of an answer, and what sockets have to say.
+    /// Sends pending fragments and socket output.
     fn send(&mut self, phy: &mut Phy<'_>, now: Instant) {
         let Self { interface, sockets, due } = self;
         for _ in 0..MAX_EGRESS_POLLS {
@@ -237,6 +243,6 @@ impl IpStack {
     }
 }
 
-fn moment(now: Nanos) -> Instant {
+fn to_smoltcp_time(now: Nanos) -> Instant {
     Instant::from_micros(i64::try_from(now.0 / 1000).unwrap_or(i64::MAX))
 }

@@ -16,33 +16,38 @@ use crate::dns::gateway_channel::{DnsClientEnd, GatewayMessage};
 pub(super) struct StackOutput {
     pub(super) pool: Pool,
     ring: Producer<WorkerMessage>,
-    /// Whether anything was sent since this was last asked.
+    /// Whether anything was sent since the last [`StackOutput::take_sent`].
     sent: bool,
-    /// A frame that is made without packet memory, or out of a super-packet.
+    /// A buffer for GSO segments, and for frames that are dropped for lack of packet memory.
     pub(super) scratch: Vec<u8>,
-    /// Where questions for names go, if anybody answers them.
-    pub(super) desk: Option<DnsClientEnd>,
-    /// The last number that was given.
-    last: u64,
+    pub(super) dns_channel: Option<DnsClientEnd>,
+    last_number: u64,
 }
 
 impl StackOutput {
     pub(super) fn new(pool: Pool, ring: Producer<WorkerMessage>) -> Self {
-        Self { pool, ring, sent: false, scratch: vec![0; SCRATCH], desk: None, last: 0 }
+        Self {
+            pool,
+            ring,
+            sent: false,
+            scratch: vec![0; SCRATCH_LEN],
+            dns_channel: None,
+            last_number: 0,
+        }
     }
 
-    /// A number that nothing has had before, so that late answers find nobody else.
-    pub(super) fn number(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+    /// A unique number for a network or connection, so that late responses cannot reach a
+    /// successor.
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
-    /// Whether the worker is to be woken; asking again answers no.
+    /// Whether the worker must be woken. Clears the flag.
     pub(super) fn take_sent(&mut self) -> bool {
         std::mem::take(&mut self.sent)
     }
 
-    /// Whether the worker would take one more.
     pub(super) fn has_room(&self) -> bool {
         !self.ring.is_full()
     }
@@ -52,56 +57,48 @@ impl StackOutput {
         self.ring.slots() == self.ring.buffer().capacity()
     }
 
-    /// Hands a question for names on. Answers whether there was room.
-    pub(super) fn ask(&mut self, letter: GatewayMessage, counters: &Counters) -> bool {
-        let asked = self.desk.as_mut().is_some_and(|desk| desk.questions.push(letter).is_ok());
+    /// Passes a DNS query to the DNS thread. Returns whether the ring had room.
+    pub(super) fn send_query(&mut self, message: GatewayMessage, counters: &Counters) -> bool {
+        let is_queued = self
+            .dns_channel
+            .as_mut()
+            .is_some_and(|dns_channel| dns_channel.questions.push(message).is_ok());
         let counter =
-            if asked { &counters.questions } else { counters.drops.of(drops::HANDOFF_FULL) };
+            if is_queued { &counters.questions } else { counters.drops.of(drops::HANDOFF_FULL) };
         counter.add(1);
-        asked
+        is_queued
     }
 
-    /// The next answer, if the worker would take it.
-    pub(super) fn answer(&mut self) -> Option<GatewayMessage> {
-        let desk = self.desk.as_mut().filter(|_| !self.ring.is_full())?;
-        desk.answers.pop().ok()
+    /// The next DNS response, if the ring to the worker has room.
+    pub(super) fn next_response(&mut self) -> Option<GatewayMessage> {
+        let dns_channel = self.dns_channel.as_mut().filter(|_| !self.ring.is_full())?;
+        dns_channel.answers.pop().ok()
     }
 
-    /// Whether answers wait.
-    pub(super) fn has_answers(&self) -> bool {
-        self.desk.as_ref().is_some_and(|desk| !desk.answers.is_empty())
+    pub(super) fn has_responses(&self) -> bool {
+        self.dns_channel.as_ref().is_some_and(|dns_channel| !dns_channel.answers.is_empty())
     }
 
-    /// Gives the worker something, if there is room.
-    pub(super) fn push(&mut self, errand: WorkerMessage) {
-        match self.ring.push(errand) {
-            Ok(()) => self.sent = true,
-            Err(PushError::Full(
-                WorkerMessage::Walk(packet) | WorkerMessage::Transmit(_, packet),
-            )) => {
-                self.pool.give(packet.into_frame());
-            }
-        }
+    /// Sends a message to the worker. Drops it and returns false if the ring is full.
+    pub(super) fn push(&mut self, message: WorkerMessage) -> bool {
+        let Err(PushError::Full(message)) = self.ring.push(message) else {
+            self.sent = true;
+            return true;
+        };
+        let (WorkerMessage::Walk(packet) | WorkerMessage::Transmit(_, packet)) = message;
+        self.pool.give(packet.into_frame());
+        false
     }
 
     fn send(&mut self, packet: Packet, counters: &Counters) {
-        match self.ring.push(WorkerMessage::Walk(packet)) {
-            Ok(()) => {
-                counters.sent.add(1);
-                self.sent = true;
-            }
-            Err(PushError::Full(
-                WorkerMessage::Walk(packet) | WorkerMessage::Transmit(_, packet),
-            )) => {
-                counters.drops.of(drops::HANDOFF_FULL).add(1);
-                self.pool.give(packet.into_frame());
-            }
-        }
+        let is_sent = self.push(WorkerMessage::Walk(packet));
+        let counter = if is_sent { &counters.sent } else { counters.drops.of(drops::HANDOFF_FULL) };
+        counter.add(1);
     }
 }
 
-/// Enough for any Ethernet frame that holds an IP packet.
-const SCRATCH: usize = 65_535 + 64;
+/// The size of the largest Ethernet frame that holds an IP packet.
+const SCRATCH_LEN: usize = 65_535 + 64;
 
 /// The device for one step of one network's stack.
 pub(super) struct Phy<'a> {
@@ -109,9 +106,9 @@ pub(super) struct Phy<'a> {
     pub(super) frame: Option<&'a [u8]>,
     pub(super) port: PortId,
     /// The largest frame that can be sent, Ethernet header included.
-    pub(super) largest: usize,
+    pub(super) max_frame_len: usize,
     pub(super) counters: &'a Counters,
-    pub(super) way: &'a mut StackOutput,
+    pub(super) output: &'a mut StackOutput,
 }
 
 impl Device for Phy<'_> {
@@ -129,8 +126,8 @@ impl Device for Phy<'_> {
         Some((Incoming(frame), self.outgoing()))
     }
 
-    /// There is always a token, so that nothing is kept waiting for room: what finds none is a
-    /// counted drop.
+    /// Always returns a token, so that smoltcp never holds packets back. A frame that finds no room
+    /// is a counted drop.
     fn transmit(&mut self, _now: Instant) -> Option<Outgoing<'_>> {
         Some(self.outgoing())
     }
@@ -138,18 +135,17 @@ impl Device for Phy<'_> {
     fn capabilities(&self) -> DeviceCapabilities {
         let mut capabilities = DeviceCapabilities::default();
         capabilities.medium = Medium::Ethernet;
-        capabilities.max_transmission_unit = self.largest;
+        capabilities.max_transmission_unit = self.max_frame_len;
         capabilities
     }
 }
 
 impl Phy<'_> {
     fn outgoing(&mut self) -> Outgoing<'_> {
-        Outgoing { port: self.port, counters: self.counters, way: self.way }
+        Outgoing { port: self.port, counters: self.counters, output: self.output }
     }
 }
 
-/// A received frame.
 pub(super) struct Incoming<'a>(&'a [u8]);
 
 impl RxToken for Incoming<'_> {
@@ -158,30 +154,29 @@ impl RxToken for Incoming<'_> {
     }
 }
 
-/// The leave to send one frame.
 pub(super) struct Outgoing<'a> {
     port: PortId,
     counters: &'a Counters,
-    way: &'a mut StackOutput,
+    output: &'a mut StackOutput,
 }
 
 impl TxToken for Outgoing<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, f: F) -> R {
-        let Self { port, counters, way } = self;
-        let mut packet = match Packet::with_room(&mut way.pool, port, len) {
+        let Self { port, counters, output } = self;
+        let mut packet = match Packet::with_room(&mut output.pool, port, len) {
             Ok(packet) => packet,
             Err(reason) => {
                 counters.drops.of(reason).add(1);
-                way.scratch.resize(way.scratch.len().max(len), 0);
-                return f(&mut way.scratch[..len]);
+                output.scratch.resize(output.scratch.len().max(len), 0);
+                return f(&mut output.scratch[..len]);
             }
         };
         let fits = packet.set_len(len);
-        debug_assert!(fits, "room was asked for");
-        // What an earlier packet left there is nobody's business.
+        debug_assert!(fits, "the buffer was allocated with this length");
+        // Do not leak the contents of an earlier packet.
         packet.data_mut().fill(0);
         let result = f(packet.data_mut());
-        way.send(packet, counters);
+        output.send(packet, counters);
         result
     }
 }

@@ -4,59 +4,57 @@
 use dataplane::time::Nanos;
 use pipelines::tables::rate_limit::RateLimiter;
 
-/// What a packet for heddle itself asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Class {
     /// ARP and neighbour discovery.
     Neighbor,
-    /// A part of a larger packet.
+    /// An IP fragment.
     Fragment,
     /// Other ICMP and ICMPv6.
     Icmp,
-    /// A segment.
     Tcp,
-    /// A datagram.
+    /// UDP other than DNS.
     Udp,
-    /// A datagram that asks for a name.
-    Question,
+    /// UDP to port 53.
+    DnsQuery,
     /// Any other protocol.
     Other,
 }
 
-/// A rate for each class, so that none of them leaves the others without answers.
+/// One rate limiter per class, so that a flood of one class cannot starve the others.
 #[derive(Debug)]
 pub(super) struct Quotas([RateLimiter; 7]);
 
 impl Quotas {
-    /// Packets a second, and a tenth of it at once.
+    /// The rates are in packets per second, with a burst of a tenth.
     pub(super) fn new() -> Self {
         let rate = |class| match class {
             Class::Neighbor | Class::Icmp => 500,
             Class::Fragment | Class::Tcp => 2000,
             Class::Udp => 1000,
-            Class::Question => DNS_QUERY_LIMIT,
+            Class::DnsQuery => DNS_QUERY_LIMIT,
             Class::Other => 50,
         };
         use Class::*;
         Self(
-            [Neighbor, Fragment, Icmp, Tcp, Udp, Question, Other]
+            [Neighbor, Fragment, Icmp, Tcp, Udp, DnsQuery, Other]
                 .map(|class| RateLimiter::new(rate(class))),
         )
     }
 
-    /// Whether one more packet of the class may pass now; it is counted if so.
+    /// Whether the class's rate admits one more packet, which is then counted.
     pub(super) fn admits(&self, class: Class, now: Nanos) -> bool {
         self.0[class as usize].admits(now)
     }
 }
 
-/// Packets a second that the host stack takes from one network, and refusals to clients outside of its services; a
-/// tenth of it at once.
+/// Packets per second that the host stack accepts from one network, with a burst of a tenth. The
+/// same rate limits rejects sent to external clients of the network's services.
 pub const HOST_STACK_LIMIT: u64 = 4000;
 
-/// Packets per second of those from one port. It is below the quota of TCP, so that one container
-/// cannot use that up.
+/// Packets per second from one port. It is below the TCP quota, so that one container cannot use
+/// that up.
 pub const SENDER_LIMIT: u64 = 1600;
 
-/// DNS queries per second that the host stack accepts in addition: they are cheap for it.
+/// Additional DNS queries per second that the host stack accepts: they are cheap for it.
 pub const DNS_QUERY_LIMIT: u64 = 100_000;

@@ -15,49 +15,44 @@ use dataplane::time::Nanos;
 use mio::{Events, Poll};
 use rtrb::{Consumer, Producer};
 
-use super::control_messages::{ControlTap, Outbox, is_message};
+use super::control_messages::{ControlTap, Outbox, is_control_message};
 use super::network::{HealthWatch, Network};
 use super::phy::StackOutput;
 use super::{Counters, GatewayConfig};
 use crate::dns::gateway_channel::DnsClientEnd;
 use crate::snooping::Outgoing;
 
-/// How long a full ring is left alone.
-const RETRY: Duration = Duration::from_millis(1);
+const FULL_RING_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// What control asks of the thread.
 #[derive(Debug)]
 pub(super) enum Command {
-    /// Be this on the network with this port.
+    /// Add or update the network with this port.
     Join(PortId, GatewayConfig, Arc<Counters>),
-    /// Leave the network with this port, and say so.
+    /// Remove the network with this port, and confirm.
     Leave(PortId, Sender<()>),
-    /// Send these.
     Send(Vec<Outgoing>),
-    /// Drop this sender when the worker has taken every frame that was to be sent.
+    /// Drop this sender once the worker has taken every queued frame.
     Flush(Sender<()>),
-    /// Ask these backends in the network with this port.
+    /// Set health checks in the network with this port.
     Watch(PortId, HealthWatch),
-    /// Have the thread scheduled like this, and say how it was until now.
+    /// Set the thread's scheduling policy, and reply with the previous one.
     Schedule(Scheduling, Sender<Scheduling>),
-    /// Leave packet memory to another process, say so, and wait until this one has it again, or has to end.
-    Rest(Arc<Ledger>, Sender<()>, Receiver<Reclaim>),
-    /// Take what another process has left of packet memory.
-    Take(Arc<Ledger>, Reclaim),
-    /// End.
+    /// Release packet memory for another process, confirm, and block until resumed or stopped.
+    Pause(Arc<Ledger>, Sender<()>, Receiver<Reclaim>),
+    /// Reclaim the frames that another process has released.
+    Reclaim(Arc<Ledger>, Reclaim),
     Stop,
 }
 
-/// What lives on the thread.
 pub(super) struct Stack {
-    way: StackOutput,
+    output: StackOutput,
     punted: Vec<Consumer<Punted>>,
     commands: Receiver<Command>,
-    /// What hears listeners to multicast, if anything does.
-    ear: Option<ControlTap>,
-    /// What is sent to them.
+    /// Passes control messages to the control thread, if there is one.
+    control_tap: Option<ControlTap>,
+    /// Frames from the control thread.
     outbox: Outbox,
-    /// The senders of [`Command::Flush`] that are not done.
+    /// The senders of pending [`Command::Flush`] commands.
     flushes: Vec<Sender<()>>,
     /// By the host stack's port.
     networks: BTreeMap<PortId, Network>,
@@ -70,112 +65,118 @@ impl Stack {
         punted: Vec<Consumer<Punted>>,
         ring: Producer<WorkerMessage>,
         commands: Receiver<Command>,
-        ear: Option<ControlTap>,
+        control_tap: Option<ControlTap>,
     ) -> Self {
-        let (way, networks) = (StackOutput::new(pool, ring), BTreeMap::new());
+        let (output, networks) = (StackOutput::new(pool, ring), BTreeMap::new());
         let (outbox, flushes) = Default::default();
-        Self { way, punted, commands, ear, outbox, flushes, networks, running: true }
+        Self { output, punted, commands, control_tap, outbox, flushes, networks, running: true }
     }
 
-    /// Has questions for names answered.
-    pub(super) fn set_desk(&mut self, desk: DnsClientEnd) {
-        self.way.desk = Some(desk);
+    pub(super) fn set_dns_channel(&mut self, dns_channel: DnsClientEnd) {
+        self.output.dns_channel = Some(dns_channel);
     }
 
-    pub(super) fn join(&mut self, port: PortId, site: GatewayConfig, counters: Arc<Counters>) {
-        let network = Network::new((port, self.way.number()), site, counters);
+    pub(super) fn join(&mut self, port: PortId, config: GatewayConfig, counters: Arc<Counters>) {
+        let network = Network::new(port, self.output.next_number(), config, counters);
         let before = self.networks.insert(port, network);
         if let (Some(network), Some(before)) = (self.networks.get_mut(&port), before) {
-            network.succeed(before);
+            network.inherit_from(before);
         }
     }
 
-    /// Works until it is told to stop. `own` wakes this thread, `worker` the one that it sends to.
-    pub(super) fn run(&mut self, mut poll: Poll, own: &Bell, worker: &Bell, origin: Instant) {
+    /// Runs until [`Command::Stop`]. `bell` wakes this thread, and `worker` the one that it sends
+    /// to.
+    pub(super) fn run(&mut self, mut poll: Poll, bell: &Bell, worker: &Bell, origin: Instant) {
         let mut events = Events::with_capacity(1);
         while self.running {
-            if self.turn(Nanos::from(origin.elapsed())) {
+            if self.poll_once(Nanos::from(origin.elapsed())) {
                 self.wake(worker);
                 continue;
             }
-            let asleep = own.prepare();
-            // What came before the declaration is found here; what comes after it rings.
+            let asleep = bell.prepare();
+            // Check again after announcing the sleep: earlier work is found here, later work rings
+            // the bell.
             let now = Nanos::from(origin.elapsed());
-            if self.turn(now) {
+            if self.poll_once(now) {
                 self.wake(worker);
             } else {
-                // An interrupted wait is an empty one.
-                let _ = poll.poll(&mut events, self.patience(now));
+                // Treat an interrupted poll as one without events.
+                let _ = poll.poll(&mut events, self.poll_timeout(now));
             }
             drop(asleep);
         }
         self.leave_all();
     }
 
-    /// Does what there is to do now. Answers whether there was anything.
-    pub(super) fn turn(&mut self, now: Nanos) -> bool {
+    /// Processes commands, packets and timers. Returns whether there was any work.
+    pub(super) fn poll_once(&mut self, now: Nanos) -> bool {
         let mut busy = self.run_commands(now);
-        if self.outbox.is_empty() && self.way.is_drained() {
+        if self.outbox.is_empty() && self.output.is_drained() {
             self.flushes.clear();
         }
         for index in 0..self.punted.len() {
-            let there = self.punted[index].slots().min(BATCH);
-            // A network's first packet may have come just after the command to join it.
-            busy |= there > 0 && self.run_commands(now);
-            busy |= self.take_punted(index, there, now);
+            let queued = self.punted[index].slots().min(BATCH);
+            // A network's first packet may have arrived just after its join command.
+            busy |= queued > 0 && self.run_commands(now);
+            busy |= self.take_punted(index, queued, now);
         }
         for network in self.networks.values_mut() {
-            busy |= network.tend(&mut self.way, now);
+            busy |= network.run_timers(&mut self.output, now);
         }
-        while let Some(letter) = self.way.answer() {
+        while let Some(response) = self.output.next_response() {
             busy = true;
-            let network = self.networks.get_mut(&letter.visitor.host);
-            if let Some(network) = network.filter(|network| network.has_asked(&letter.visitor)) {
-                network.answer(letter, &mut self.way, now);
+            let network = self.networks.get_mut(&response.visitor.host);
+            if let Some(network) = network.filter(|network| network.is_origin_of(&response.visitor))
+            {
+                network.send_response(response, &mut self.output, now);
             }
         }
-        if let Some(desk) = &mut self.way.desk {
-            desk.questions.ring();
+        if let Some(dns_channel) = &mut self.output.dns_channel {
+            dns_channel.questions.ring();
         }
-        self.way.pool.collect();
-        busy | self.outbox.send(&mut self.way)
+        self.output.pool.collect();
+        busy | self.outbox.send(&mut self.output)
     }
 
     fn wake(&mut self, worker: &Bell) {
-        if self.way.take_sent() {
+        if self.output.take_sent() {
             // If the wake-up fails, the packets wait for the next one.
             let _ = worker.ring();
         }
     }
 
-    /// How long there is nothing to do, unless something comes.
-    fn patience(&self, now: Nanos) -> Option<Duration> {
+    fn poll_timeout(&self, now: Nanos) -> Option<Duration> {
         let next = self.networks.values().filter_map(Network::due).min();
         let next = next.map(|next| next.since(now).into());
-        // There was no room for what waits: the worker takes long, and does not say when it has.
-        let is_idle = self.outbox.is_empty() && self.flushes.is_empty() && !self.way.has_answers();
-        if is_idle { next } else { Some(next.map_or(RETRY, |next| RETRY.min(next))) }
+        // The worker does not signal when its ring has room again, so pending output is polled.
+        let is_idle =
+            self.outbox.is_empty() && self.flushes.is_empty() && !self.output.has_responses();
+        if is_idle {
+            next
+        } else {
+            Some(next.map_or(FULL_RING_POLL_INTERVAL, |next| FULL_RING_POLL_INTERVAL.min(next)))
+        }
     }
 
-    /// Takes at most so many packets of one ring.
-    fn take_punted(&mut self, index: usize, most: usize, now: Nanos) -> bool {
-        let Self { way, punted, networks, ear, .. } = self;
+    fn take_punted(&mut self, index: usize, limit: usize, now: Nanos) -> bool {
+        let Self { output, punted, networks, control_tap, .. } = self;
         let mut busy = false;
-        for _ in 0..most {
+        for _ in 0..limit {
             let Ok(mut punted) = punted[index].pop() else { break };
             busy = true;
             if let Some(network) = networks.get_mut(&punted.packet.in_port) {
-                match ear {
-                    Some(ear) if is_message(&punted.packet) => network.overhear(&mut punted, ear),
-                    _ => network.receive(&mut punted.packet, way, now),
+                match control_tap {
+                    Some(control_tap) if is_control_message(&punted.packet) => {
+                        network.receive_control(&mut punted, control_tap)
+                    }
+                    _ => network.receive(&mut punted.packet, output, now),
                 }
             }
-            way.pool.give(punted.packet.into_frame());
+            output.pool.give(punted.packet.into_frame());
         }
         busy
     }
 
-    /// Takes what is there at this moment.
     fn take_all_punted(&mut self, now: Nanos) {
         for index in 0..self.punted.len() {
             self.take_punted(index, self.punted[index].slots(), now);
@@ -187,18 +188,19 @@ impl Stack {
         while let Ok(command) = self.commands.try_recv() {
             busy = true;
             match command {
-                Command::Join(port, site, counters) => self.join(port, site, counters),
+                Command::Join(port, config, counters) => self.join(port, config, counters),
                 Command::Leave(port, done) => {
-                    // What still waits in its name must not meet a later owner of the number.
+                    // Drain its queued packets, so that they cannot reach a later network with this
+                    // port.
                     self.take_all_punted(now);
                     self.networks.remove(&port);
-                    self.outbox.forget(port);
+                    self.outbox.remove_network(port);
                     let _ = done.send(());
                 }
                 Command::Send(frames) => {
-                    let first = frames.first().and_then(|f| self.networks.get(&f.host));
-                    if let (Err(lost), Some(network)) = (self.outbox.put(frames), first) {
-                        network.miss(lost);
+                    let first = frames.first().and_then(|frame| self.networks.get(&frame.host));
+                    if let (Err(lost), Some(network)) = (self.outbox.push(frames), first) {
+                        network.count_outbox_drops(lost);
                     }
                 }
                 Command::Flush(done) => self.flushes.push(done),
@@ -207,26 +209,26 @@ impl Stack {
                         network.watch(watch, now);
                     }
                 }
-                Command::Schedule(how, before) => {
-                    let _ = before.send(how.begin());
+                Command::Schedule(policy, before) => {
+                    let _ = before.send(policy.begin());
                 }
-                Command::Rest(ledger, rests, resumed) => {
+                Command::Pause(ledger, paused, resumed) => {
                     self.take_all_punted(now);
-                    self.outbox.send(&mut self.way);
-                    self.way.pool.leave(&ledger);
-                    let _ = rests.send(());
-                    if let Ok(left) = resumed.recv() {
-                        self.way.pool.take_over(&ledger, left);
+                    self.outbox.send(&mut self.output);
+                    self.output.pool.leave(&ledger);
+                    let _ = paused.send(());
+                    if let Ok(reclaim) = resumed.recv() {
+                        self.output.pool.take_over(&ledger, reclaim);
                     }
                 }
-                Command::Take(ledger, left) => self.way.pool.take_over(&ledger, left),
+                Command::Reclaim(ledger, reclaim) => self.output.pool.take_over(&ledger, reclaim),
                 Command::Stop => self.running = false,
             }
         }
         busy
     }
 
-    /// Gives home what nobody will look at.
+    /// Removes all networks, and frees the queued packets.
     pub(super) fn leave_all(&mut self) {
         self.networks.clear();
         self.take_all_punted(Nanos::default());
@@ -235,13 +237,13 @@ impl Stack {
 
 #[cfg(test)]
 impl Stack {
-    /// Free frames of the stack's own: small ones and runs.
+    /// The free frames in the stack's pool: small ones and runs.
     pub(super) fn free(&self) -> (usize, usize) {
-        self.way.pool.free()
+        self.output.pool.free()
     }
 
-    /// One of the stack's own small frames, as a packet.
+    /// Allocates one small frame from the stack's pool.
     pub(super) fn hold(&mut self) -> Option<dataplane::memory::Packet> {
-        dataplane::memory::Packet::with_room(&mut self.way.pool, PortId(0), 64).ok()
+        dataplane::memory::Packet::with_room(&mut self.output.pool, PortId(0), 64).ok()
     }
 }

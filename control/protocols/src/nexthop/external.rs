@@ -13,7 +13,6 @@ use dataplane::device::netlink::{Error, Netlink};
 use pipelines::tables::prefixes::{NextHops, Prefixes};
 use thiserror::Error as ThisError;
 
-/// Limit on mirrored routes.
 const MAX_ROUTES: usize = 4096;
 /// Limit on mirrored on-link hosts, apart from gateways: the kernel has to refresh each
 /// periodically.
@@ -25,10 +24,10 @@ pub type ExternalRoutes = Result<Arc<NextHops>, FallbackReason>;
 /// Why routing to external hosts falls back to the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ThisError)]
 pub enum FallbackReason {
-    /// Packets are told apart by more than where they go.
+    /// Routing depends on more than the destination address.
     #[error("the host uses policy routing rules")]
     Rules,
-    /// More than a walk can look for.
+    /// There are too many routes to mirror.
     #[error("the host has {0} routes, more than {MAX_ROUTES}")]
     Routes(usize),
 }
@@ -36,85 +35,78 @@ pub enum FallbackReason {
 /// Tracks the routes and neighbours that lead to external hosts.
 #[derive(Debug, Default)]
 pub(super) struct FibMirror {
-    /// What was said last.
-    told: Option<ExternalRoutes>,
-    /// Whether something has happened since.
-    is_old: bool,
-    /// The neighbours that are kept for it, with the device that they are behind.
-    kept: BTreeSet<(u32, IpAddr)>,
+    last_result: Option<ExternalRoutes>,
+    /// Whether routes or neighbours have changed since.
+    is_stale: bool,
+    /// The neighbours that this mirror has marked as managed, with their device.
+    managed: BTreeSet<(u32, IpAddr)>,
 }
 
-/// Where an entry leads.
+/// The next hop of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Via {
-    /// To the device's link.
+    /// The destination is on the device's link.
     Link,
-    /// Through somebody there.
+    /// A gateway on the device's link.
     Gateway(IpAddr),
-    /// Somewhere else.
+    /// Any other route, which is left to the kernel.
     Kernel,
 }
 
 impl FibMirror {
-    /// Takes note of what has happened.
-    pub(super) fn hear(&mut self, news: &RouteEvents, device: Option<u32>) {
-        self.is_old |= match news {
+    /// Marks the mirror as stale if the events affect it.
+    pub(super) fn on_events(&mut self, events: &RouteEvents, device: Option<u32>) {
+        self.is_stale |= match events {
             RouteEvents::OfAny => true,
             RouteEvents::Of(changes) => {
-                let is_near = |(index, _): &(u32, IpAddr)| Some(*index) == device;
+                let is_on_device = |(index, _): &(u32, IpAddr)| Some(*index) == device;
                 let is_of_route = changes.any_route || !changes.routes.is_empty();
-                is_of_route || !changes.links.is_empty() || changes.neighbors.iter().any(is_near)
+                is_of_route
+                    || !changes.links.is_empty()
+                    || changes.neighbors.iter().any(is_on_device)
             }
         };
     }
 
-    /// Whether there may be something else to say than before.
-    pub(super) fn is_old(&self) -> bool {
-        self.is_old || self.told.is_none()
+    pub(super) fn is_stale(&self) -> bool {
+        self.is_stale || self.last_result.is_none()
     }
 
-    /// Who is reached by `device`, if that is another answer than before. Packets come from `own` addresses.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`]. It can be asked again.
-    pub(super) fn find(
+    /// Returns the next hops through `device` for packets from `local` addresses, if they have
+    /// changed. It can be called again after an error.
+    pub(super) fn refresh(
         &mut self,
         netlink: &mut Netlink,
         device: u32,
-        own: &[IpAddr],
+        local: &[IpAddr],
     ) -> Result<Option<ExternalRoutes>, Error> {
         let routes = match netlink.routes()? {
             None => Err(FallbackReason::Rules),
             Some(entries) if entries.len() > MAX_ROUTES => {
                 Err(FallbackReason::Routes(entries.len()))
             }
-            Some(entries) => Ok(by_prefix(&entries, device, own)),
+            Some(entries) => Ok(by_prefix(&entries, device, local)),
         };
         let found = match routes {
             Ok(routes) => Ok(Arc::new(self.resolve(netlink, device, &routes)?)),
-            Err(detour) => {
-                self.keep(netlink, device, &BTreeSet::new())?;
-                Err(detour)
+            Err(reason) => {
+                self.release_unused(netlink, device, &BTreeSet::new())?;
+                Err(reason)
             }
         };
-        self.is_old = false;
-        if self.told.as_ref() == Some(&found) {
+        self.is_stale = false;
+        if self.last_result.as_ref() == Some(&found) {
             return Ok(None);
         }
-        self.told = Some(found.clone());
+        self.last_result = Some(found.clone());
         Ok(Some(found))
     }
 
-    /// Nobody asks any more: gives all neighbours back.
-    ///
-    /// # Errors
-    /// As [`Netlink::links`].
     pub(super) fn clear(&mut self, netlink: &mut Netlink) -> Result<(), Error> {
-        self.told = None;
-        self.keep(netlink, 0, &BTreeSet::new())
+        self.last_result = None;
+        self.release_unused(netlink, 0, &BTreeSet::new())
     }
 
-    /// Finds the stations that routes lead to.
     fn resolve(
         &mut self,
         netlink: &mut Netlink,
@@ -123,7 +115,7 @@ impl FibMirror {
     ) -> Result<NextHops, Error> {
         let known: BTreeMap<IpAddr, Neighbor> =
             netlink.known_neighbors(device)?.into_iter().collect();
-        let station = |address: &IpAddr| match known.get(address)?.answer {
+        let mac_of = |address: &IpAddr| match known.get(address)?.answer {
             Resolution::At(mac) => Some(mac),
             Resolution::Pending | Resolution::Silent => None,
         };
@@ -131,7 +123,7 @@ impl FibMirror {
         let is_on_link = |address: &&IpAddr| {
             !address.is_multicast()
                 && longest.find((**address).into()) == Some(Via::Link)
-                && station(address).is_some()
+                && mac_of(address).is_some()
         };
         let on_link: Vec<IpAddr> =
             known.keys().filter(is_on_link).take(MAX_NEIGHBORS).copied().collect();
@@ -140,53 +132,51 @@ impl FibMirror {
             Via::Link | Via::Kernel => None,
         });
         let wanted: BTreeSet<IpAddr> = gateways.chain(on_link.iter().copied()).collect();
-        let is_kept = |address: &&IpAddr| {
+        let is_managed = |address: &&IpAddr| {
             known.get(address).is_some_and(|neighbor| neighbor.keeper != Maintainer::Nobody)
         };
-        let new = wanted.iter().filter(|address| !is_kept(address));
+        let new = wanted.iter().filter(|address| !is_managed(address));
         for address in new {
             netlink.keep_neighbor(device, *address)?;
-            self.kept.insert((device, *address));
+            self.managed.insert((device, *address));
         }
-        self.keep(netlink, device, &wanted)?;
+        self.release_unused(netlink, device, &wanted)?;
         let by_route = routes.iter().map(|(prefix, via)| match via {
-            Via::Gateway(gateway) => (*prefix, station(gateway)),
-            // Who is there has to be found first.
+            Via::Gateway(gateway) => (*prefix, mac_of(gateway)),
+            // On-link hosts get their own entries once they are resolved.
             Via::Link | Via::Kernel => (*prefix, None),
         });
-        let whole = |address: &IpAddr| (*address, if address.is_ipv4() { 32 } else { 128 });
-        let by_link = on_link.iter().map(|address| (whole(address), station(address)));
+        let host_prefix = |address: &IpAddr| (*address, if address.is_ipv4() { 32 } else { 128 });
+        let by_link = on_link.iter().map(|address| (host_prefix(address), mac_of(address)));
         Ok(NextHops::new(by_route.chain(by_link)))
     }
 
-    /// Gives back the neighbours that are not wanted any more.
-    fn keep(
+    fn release_unused(
         &mut self,
         netlink: &mut Netlink,
         device: u32,
         wanted: &BTreeSet<IpAddr>,
     ) -> Result<(), Error> {
-        let is_over =
+        let is_unused =
             |(index, address): &(u32, IpAddr)| *index != device || !wanted.contains(address);
-        let over: Vec<_> = self.kept.iter().copied().filter(is_over).collect();
-        for (index, address) in over {
+        let unused: Vec<_> = self.managed.iter().copied().filter(is_unused).collect();
+        for (index, address) in unused {
             match netlink.release_neighbor(index, address) {
-                // It went with its device.
+                // The entry was removed with its device.
                 Err(Error::Refused { .. }) => {}
                 done => done?,
             }
-            self.kept.remove(&(index, address));
+            self.managed.remove(&(index, address));
         }
         Ok(())
     }
 }
 
-/// Where the routes to each prefix lead. Of several the one of the lowest rank counts; if that is not one, the kernel
-/// has its ways to choose.
-fn by_prefix(entries: &[Entry], device: u32, own: &[IpAddr]) -> BTreeMap<Prefix, Via> {
+/// The next hop for each prefix. The route with the lowest rank wins; a tie is left to the kernel.
+fn by_prefix(entries: &[Entry], device: u32, local: &[IpAddr]) -> BTreeMap<Prefix, Via> {
     let mut ranked: BTreeMap<Prefix, ((usize, u32), Via)> = BTreeMap::new();
     for entry in entries {
-        let new = (entry.rank, via(entry, device, own));
+        let new = (entry.rank, via(entry, device, local));
         let known = ranked.entry(entry.prefix).or_insert(new);
         if entry.rank < known.0 {
             *known = new;
@@ -197,13 +187,14 @@ fn by_prefix(entries: &[Entry], device: u32, own: &[IpAddr]) -> BTreeMap<Prefix,
     ranked.into_iter().map(|(prefix, (_, via))| (prefix, via)).collect()
 }
 
-/// Only what leaves by one next hop of the device, from an address that endpoints are known by.
-fn via(entry: &Entry, device: u32, own: &[IpAddr]) -> Via {
+/// Accepts only routes with one next hop on the device, and without a preferred source other than
+/// `local`.
+fn via(entry: &Entry, device: u32, local: &[IpAddr]) -> Via {
     let Ok(route) = &entry.route else { return Via::Kernel };
-    let is_from_us = route.source.is_none_or(|source| own.contains(&source));
+    let is_from_us = route.source.is_none_or(|source| local.contains(&source));
     match &route.hops[..] {
-        [NextHop { device: by, gateway, standing: NextHopState::Usable, .. }]
-            if *by == device && is_from_us =>
+        [NextHop { device: hop_device, gateway, standing: NextHopState::Usable, .. }]
+            if *hop_device == device && is_from_us =>
         {
             gateway.map_or(Via::Link, Via::Gateway)
         }

@@ -17,91 +17,92 @@ const MIN_DUMP_INTERVAL: Duration = Duration::from_secs(1);
 /// Tracks peers' next hops through a device of the namespace in which it was opened, from any
 /// thread.
 ///
-/// Peers that are set before the first [`FibMonitor::tend`] keep what an earlier heddle had kept for
-/// them. When it is dropped, neighbours stay kept, for the next one; [`FibMonitor::close`] gives them
-/// back.
+/// Peers that are set before the first [`FibMonitor::tend`] reuse the managed neighbour entries of
+/// a previous process. Dropping the monitor leaves those entries for the next process;
+/// [`FibMonitor::close`] releases them.
 #[derive(Debug)]
 pub struct FibMonitor {
     netlink: Netlink,
     monitor: Monitor,
-    hops: NextHopResolver,
-    scope: FibMirror,
-    looked: Option<Instant>,
+    resolver: NextHopResolver,
+    external: FibMirror,
+    last_dump: Option<Instant>,
 }
 
 impl FibMonitor {
-    /// Follows, in the calling thread's namespace, the ways by the device called `device`, which need
-    /// not be there yet, of packets from `sources`: one of each family at most.
+    /// Monitors the routes through `device` in the calling thread's namespace, for packets from
+    /// `sources`, at most one per IP version. The device need not exist yet.
     ///
     /// # Errors
     /// [`Error::Open`].
     pub fn open(device: String, sources: Vec<IpAddr>) -> Result<Self, Error> {
-        // It hears first what is asked afterwards, so that nothing is missed in between.
+        // Subscribe before the first query, so that no event is missed.
         let monitor = Monitor::open()?;
-        let (netlink, hops, scope) =
+        let (netlink, resolver, external) =
             (Netlink::open()?, NextHopResolver::new(device, sources), FibMirror::default());
-        Ok(Self { netlink, monitor, hops, scope, looked: None })
+        Ok(Self { netlink, monitor, resolver, external, last_dump: None })
     }
 
     /// As [`NextHopResolver::set`].
     pub fn set(&mut self, id: PortId, address: IpAddr) {
-        self.hops.set(id, address);
+        self.resolver.set(id, address);
     }
 
     /// As [`NextHopResolver::remove`].
     pub fn remove(&mut self, id: PortId) {
-        self.hops.remove(id);
+        self.resolver.remove(id);
     }
 
-    /// The ways that are others than they were at the last call. To be called some times in a second,
-    /// or whenever it is readable, and after peers have changed. It is short if nothing has happened.
+    /// Returns the peer routes that have changed since the last call. Call it several times a
+    /// second or when the descriptor is readable, and after peers have changed. It is cheap if
+    /// nothing has happened.
     ///
     /// # Errors
     /// As [`NextHopResolver::tend`]; nothing is lost, and it can be called again.
     pub fn tend(&mut self) -> Result<Vec<(PortId, PeerRoute)>, Error> {
-        let news = self.monitor.take();
-        self.hops.hear(&news);
-        self.scope.hear(&news, self.hops.index());
-        self.hops.tend(&mut self.netlink)
+        let events = self.monitor.take();
+        self.resolver.hear(&events);
+        self.external.on_events(&events, self.resolver.index());
+        self.resolver.tend(&mut self.netlink)
     }
 
-    /// Which hosts outside packets from `own` addresses reach by the device, if that is another answer than the last.
-    /// To be called after [`FibMonitor::tend`].
+    /// The next hops of external hosts for packets from `local` addresses, if they have changed.
+    /// Call it after [`FibMonitor::tend`].
     ///
     /// # Errors
     /// As [`NextHopResolver::tend`].
-    pub fn look_beyond(&mut self, own: &[IpAddr]) -> Result<Option<ExternalRoutes>, Error> {
-        let Some(device) = self.hops.index() else { return Ok(None) };
-        if !self.scope.is_old()
-            || self.looked.is_some_and(|looked| looked.elapsed() < MIN_DUMP_INTERVAL)
+    pub fn look_beyond(&mut self, local: &[IpAddr]) -> Result<Option<ExternalRoutes>, Error> {
+        let Some(device) = self.resolver.index() else { return Ok(None) };
+        if !self.external.is_stale()
+            || self.last_dump.is_some_and(|last_dump| last_dump.elapsed() < MIN_DUMP_INTERVAL)
         {
             return Ok(None);
         }
-        self.looked = Some(Instant::now());
-        self.scope.find(&mut self.netlink, device, own)
+        self.last_dump = Some(Instant::now());
+        self.external.refresh(&mut self.netlink, device, local)
     }
 
-    /// Nobody wants to know of hosts outside, for now.
+    /// Stops mirroring the routes to external hosts.
     ///
     /// # Errors
     /// As [`NextHopResolver::tend`].
     pub fn look_away(&mut self) -> Result<(), Error> {
-        self.looked = None;
-        self.scope.clear(&mut self.netlink)
+        self.last_dump = None;
+        self.external.clear(&mut self.netlink)
     }
 
-    /// Gives back all neighbours that are kept.
+    /// Releases all managed neighbour entries.
     ///
     /// # Errors
     /// As [`NextHopResolver::tend`].
     pub fn close(mut self) -> Result<(), Error> {
-        self.scope.clear(&mut self.netlink)?;
-        self.hops.clear(&mut self.netlink)
+        self.external.clear(&mut self.netlink)?;
+        self.resolver.clear(&mut self.netlink)
     }
 }
 
 impl AsFd for FibMonitor {
-    /// What becomes readable when there is something to tend to.
+    /// Becomes readable when there are netlink events.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.monitor.as_fd()
     }

@@ -8,7 +8,7 @@ use dataplane::device::netlink::route::{NoRoute, Route};
 use dataplane::device::netlink::{Error, Link, Netlink};
 
 /// A namespace's routes and neighbours. Errors are those of [`Netlink`].
-#[expect(clippy::missing_errors_doc, reason = "the trait says it once for all")]
+#[expect(clippy::missing_errors_doc, reason = "documented on the trait")]
 pub trait Kernel {
     /// All devices.
     fn links(&mut self) -> Result<Vec<Link>, Error>;
@@ -16,16 +16,17 @@ pub trait Kernel {
     /// The device with this index.
     fn link_at(&mut self, index: u32) -> Result<Option<Link>, Error>;
 
-    /// Which way packets between two addresses take.
+    /// Looks up the route between two addresses.
     fn route(&mut self, to: IpAddr, from: Option<IpAddr>) -> Result<Result<Route, NoRoute>, Error>;
 
-    /// Sees to it that a neighbour behind a device stays known, and says what is known.
+    /// Marks a neighbour entry as managed, so that the kernel keeps it resolved, and returns its
+    /// state.
     fn keep(&mut self, device: u32, address: IpAddr) -> Result<Resolution, Error>;
 
-    /// Undoes that.
+    /// Removes the managed mark.
     fn release(&mut self, device: u32, address: IpAddr) -> Result<(), Error>;
 
-    /// For which neighbours behind a device that was done.
+    /// The managed neighbours on a device.
     fn kept(&mut self, device: u32) -> Result<Vec<IpAddr>, Error>;
 }
 

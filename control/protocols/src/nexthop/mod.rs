@@ -37,134 +37,134 @@ pub use resolution::{Hop, NextHopError, PeerRoute};
 pub struct NextHopResolver {
     device: String,
     sources: Vec<IpAddr>,
-    /// Its index and its MAC address, if there is such.
-    at: Option<(u32, MacAddr)>,
+    /// The device's index and MAC address, if it exists.
+    link: Option<(u32, MacAddr)>,
     links: BTreeMap<u32, Device>,
     peers: BTreeMap<PortId, Peer>,
-    /// The peers by address, so that those of a prefix are found.
+    /// The peers by address, for finding those in a prefix.
     addresses: BTreeSet<(IpAddr, PortId)>,
-    /// The neighbours behind the device that lead to peers.
+    /// The neighbours on the device that are next hops of peers.
     gateways: BTreeMap<IpAddr, Gateway>,
-    ask: PendingLookups,
-    /// Whose way may be another one than was told.
-    judge: BTreeSet<PortId>,
+    pending: PendingLookups,
+    /// The peers whose route may differ from the last one reported.
+    dirty: BTreeSet<PortId>,
 }
 
 /// What to query from the kernel on the next tick.
 #[derive(Debug, Default)]
 struct PendingLookups {
-    /// All devices, and whatever is left of an earlier heddle behind this one.
+    /// Reload all devices, and the managed neighbours that a previous process left.
     everything: bool,
     links: BTreeSet<u32>,
     routes: BTreeSet<PortId>,
     neighbors: BTreeSet<IpAddr>,
-    /// Neighbours that nobody needs any more, with the device that they are behind.
+    /// Neighbours that are no longer needed, with their device.
     releases: BTreeSet<(u32, IpAddr)>,
 }
 
-/// What matters of a network device.
+/// The relevant attributes of a network device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Device {
     name: String,
     mac: MacAddr,
-    /// Whether it is up, with carrier: routes come and go with that unannounced.
+    /// Whether the device is up with carrier. When that changes, routes change without netlink
+    /// events.
     running: bool,
 }
 
 #[derive(Debug)]
 struct Peer {
     address: IpAddr,
-    /// By which neighbours it is reached.
+    /// The addresses of the peer's next hops.
     route: Result<Vec<IpAddr>, NextHopError>,
-    told: Option<PeerRoute>,
+    reported: Option<PeerRoute>,
 }
 
 #[derive(Debug)]
 struct Gateway {
-    answer: Result<Resolution, NextHopError>,
+    resolution: Result<Resolution, NextHopError>,
     peers: BTreeSet<PortId>,
 }
 
 impl NextHopResolver {
-    /// No peers yet, by the device called `device`. Packets come from the one of `sources` that is
-    /// of the peer's family.
+    /// Creates a resolver for `device`, without peers. Routes are looked up from the address in
+    /// `sources` that has the peer's IP version.
     pub fn new(device: String, sources: Vec<IpAddr>) -> Self {
         Self {
             device,
             sources,
-            at: None,
+            link: None,
             links: BTreeMap::new(),
             peers: BTreeMap::new(),
             addresses: BTreeSet::new(),
             gateways: BTreeMap::new(),
-            ask: PendingLookups { everything: true, ..PendingLookups::default() },
-            judge: BTreeSet::new(),
+            pending: PendingLookups { everything: true, ..PendingLookups::default() },
+            dirty: BTreeSet::new(),
         }
     }
 
-    /// A peer has this address from now on. What was said of it before counts no more, unless it
-    /// had the address already.
+    /// Adds a peer or changes its address. A new address discards its previous route.
     pub fn set(&mut self, id: PortId, address: IpAddr) {
         if self.peers.get(&id).is_some_and(|peer| peer.address == address) {
             return;
         }
         self.remove(id);
-        self.peers.insert(id, Peer { address, route: Ok(Vec::new()), told: None });
+        self.peers.insert(id, Peer { address, route: Ok(Vec::new()), reported: None });
         self.addresses.insert((address, id));
-        self.ask.routes.insert(id);
+        self.pending.routes.insert(id);
     }
 
-    /// There is no such peer any more. Nothing will be said of it.
+    /// Removes a peer.
     pub fn remove(&mut self, id: PortId) {
-        self.leave(id);
+        self.detach_from_gateways(id);
         if let Some(peer) = self.peers.remove(&id) {
             self.addresses.remove(&(peer.address, id));
         }
-        self.ask.routes.remove(&id);
-        self.judge.remove(&id);
+        self.pending.routes.remove(&id);
+        self.dirty.remove(&id);
     }
 
-    /// Takes note of what has happened.
-    pub fn hear(&mut self, news: &RouteEvents) {
-        let changes = match news {
+    /// Marks the lookups that these netlink events make necessary.
+    pub fn hear(&mut self, events: &RouteEvents) {
+        let changes = match events {
             RouteEvents::Of(changes) => changes,
             RouteEvents::OfAny => {
-                self.ask.everything = true;
+                self.pending.everything = true;
                 return;
             }
         };
-        self.ask.links.extend(&changes.links);
+        self.pending.links.extend(&changes.links);
         if changes.any_route {
-            self.ask.routes.extend(self.peers.keys());
+            self.pending.routes.extend(self.peers.keys());
         }
         for prefix in &changes.routes {
-            let (first, last) = span(*prefix);
+            let (first, last) = address_range(*prefix);
             let inside = self.addresses.range((first, PortId(0))..=(last, PortId(u16::MAX)));
-            self.ask.routes.extend(inside.map(|(_, id)| id));
+            self.pending.routes.extend(inside.map(|(_, id)| id));
         }
         let index = self.index();
-        let concerned = changes.neighbors.iter().filter(|(device, address)| {
+        let affected = changes.neighbors.iter().filter(|(device, address)| {
             Some(*device) == index && self.gateways.contains_key(address)
         });
-        self.ask.neighbors.extend(concerned.map(|(_, address)| address));
+        self.pending.neighbors.extend(affected.map(|(_, address)| address));
     }
 
-    /// Asks for what may have changed, and tells the ways that are others than they were.
+    /// Does the pending lookups, and returns the peer routes that have changed.
     ///
     /// # Errors
-    /// [`Error::NoAnswer`] and the like: what was not asked for is at the next call. What the kernel
-    /// refuses is a way's own trouble, and is also asked for again.
+    /// [`Error::NoAnswer`] and similar; the remaining lookups stay pending. A lookup that the kernel
+    /// refuses becomes that peer's error, and is also repeated.
     pub fn tend(&mut self, kernel: &mut impl Kernel) -> Result<Vec<(PortId, PeerRoute)>, Error> {
-        self.look_at_links(kernel)?;
-        let again = self.look_at_routes(kernel)?;
-        self.ask.routes.extend(again);
-        let again = self.look_at_neighbors(kernel)?;
-        self.ask.neighbors.extend(again);
+        self.query_links(kernel)?;
+        let retry = self.query_routes(kernel)?;
+        self.pending.routes.extend(retry);
+        let retry = self.query_neighbors(kernel)?;
+        self.pending.neighbors.extend(retry);
         self.release(kernel)?;
-        Ok(self.tell())
+        Ok(self.take_changes())
     }
 
-    /// Gives back all neighbours; peers and their ways are forgotten.
+    /// Removes all peers, and releases their neighbours.
     ///
     /// # Errors
     /// As [`NextHopResolver::tend`].
@@ -176,41 +176,41 @@ impl NextHopResolver {
     }
 
     fn index(&self) -> Option<u32> {
-        self.at.map(|(index, _)| index)
+        self.link.map(|(index, _)| index)
     }
 
-    fn look_at_links(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
-        if self.ask.everything {
+    fn query_links(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
+        if self.pending.everything {
             let found = kernel.links()?;
             self.links = found.into_iter().map(|link| (link.index, Device::from(link))).collect();
-            self.ask.routes.extend(self.peers.keys());
-            self.ask.neighbors.extend(self.gateways.keys());
-            self.ask.links.clear();
+            self.pending.routes.extend(self.peers.keys());
+            self.pending.neighbors.extend(self.gateways.keys());
+            self.pending.links.clear();
         }
-        while let Some(index) = self.ask.links.first().copied() {
+        while let Some(index) = self.pending.links.first().copied() {
             let found = match kernel.link_at(index) {
                 Ok(found) => found.map(Device::from),
                 Err(error) => NextHopError::refused(error).map(|_| None)?,
             };
-            self.note(index, found);
-            self.ask.links.remove(&index);
+            self.update_link(index, found);
+            self.pending.links.remove(&index);
         }
         let named = self.links.iter().find(|(_, link)| link.name == self.device);
-        let at = named.map(|(index, link)| (*index, link.mac));
-        let elsewhere = at.map(|(index, _)| index).filter(|index| Some(*index) != self.index());
-        if let Some(index) = elsewhere.or(self.index().filter(|_| self.ask.everything)) {
-            // Those that peers need are taken from this list again when routes are known.
-            let left = kernel.kept(index)?;
-            self.ask.releases.extend(left.into_iter().map(|address| (index, address)));
+        let link = named.map(|(index, link)| (*index, link.mac));
+        let new_index = link.map(|(index, _)| index).filter(|index| Some(*index) != self.index());
+        if let Some(index) = new_index.or(self.index().filter(|_| self.pending.everything)) {
+            // `release` skips those that peers turn out to need.
+            let managed = kernel.kept(index)?;
+            self.pending.releases.extend(managed.into_iter().map(|address| (index, address)));
         }
-        self.move_to(at);
-        self.ask.everything = false;
+        self.set_link(link);
+        self.pending.everything = false;
         Ok(())
     }
 
-    /// Takes over what a device is now. If it starts or stops running, so may routes; what a new one
-    /// brings is announced.
-    fn note(&mut self, index: u32, found: Option<Device>) {
+    /// Records a device's state. If it starts or stops running, routes may change without events.
+    /// The routes of a new device are announced.
+    fn update_link(&mut self, index: u32, found: Option<Device>) {
         let now = found.clone();
         let before = match found {
             Some(found) => self.links.insert(index, found),
@@ -218,147 +218,147 @@ impl NextHopResolver {
         };
         let running = |device: &Device| device.running;
         if before.as_ref().is_some_and(|before| now.as_ref().map(running) != Some(before.running)) {
-            self.ask.routes.extend(self.peers.keys());
+            self.pending.routes.extend(self.peers.keys());
         } else if before.map(|before| before.name) != now.map(|now| now.name) {
-            // Reasons name it.
-            let elsewhere = |peer: &Peer| matches!(peer.route, Err(NextHopError::OtherDevice(_)));
-            let concerned = self.peers.iter().filter(|(_, peer)| elsewhere(peer));
-            self.ask.routes.extend(concerned.map(|(id, _)| id));
+            // Error messages contain the device's name.
+            let uses_other_device =
+                |peer: &Peer| matches!(peer.route, Err(NextHopError::OtherDevice(_)));
+            let affected = self.peers.iter().filter(|(_, peer)| uses_other_device(peer));
+            self.pending.routes.extend(affected.map(|(id, _)| id));
         }
     }
 
-    /// The device is this one from now on. If that is another one, all begins anew behind it.
-    fn move_to(&mut self, at: Option<(u32, MacAddr)>) {
-        let before = std::mem::replace(&mut self.at, at);
-        if before == at && !self.ask.everything {
+    /// Sets the device's index and MAC address. A new index discards all routes and neighbours.
+    fn set_link(&mut self, link: Option<(u32, MacAddr)>) {
+        let before = std::mem::replace(&mut self.link, link);
+        if before == link && !self.pending.everything {
             return;
         }
-        self.judge.extend(self.peers.keys());
-        let index = |at: Option<(u32, MacAddr)>| at.map(|(index, _)| index);
-        if index(before) == index(at) {
+        self.dirty.extend(self.peers.keys());
+        let index = |link: Option<(u32, MacAddr)>| link.map(|(index, _)| index);
+        if index(before) == index(link) {
             return;
         }
         for (address, _) in std::mem::take(&mut self.gateways) {
-            self.ask.releases.extend(index(before).map(|before| (before, address)));
+            self.pending.releases.extend(index(before).map(|before| (before, address)));
         }
         for peer in self.peers.values_mut() {
             peer.route = Ok(Vec::new());
         }
-        self.ask.neighbors.clear();
-        self.ask.routes.extend(self.peers.keys());
+        self.pending.neighbors.clear();
+        self.pending.routes.extend(self.peers.keys());
     }
 
-    /// Answers for whom to ask again later.
-    fn look_at_routes(&mut self, kernel: &mut impl Kernel) -> Result<Vec<PortId>, Error> {
-        let mut again = Vec::new();
+    /// Returns the peers whose lookup must be repeated.
+    fn query_routes(&mut self, kernel: &mut impl Kernel) -> Result<Vec<PortId>, Error> {
+        let mut retry = Vec::new();
         let Some(index) = self.index() else {
-            // When there is one, all are asked for.
-            self.judge.append(&mut self.ask.routes);
-            return Ok(again);
+            // All routes are looked up when the device appears.
+            self.dirty.append(&mut self.pending.routes);
+            return Ok(retry);
         };
-        while let Some(id) = self.ask.routes.first().copied() {
+        while let Some(id) = self.pending.routes.first().copied() {
             if let Some(address) = self.peers.get(&id).map(|peer| peer.address) {
                 let source =
                     self.sources.iter().find(|source| source.is_ipv4() == address.is_ipv4());
                 let route = match kernel.route(address, source.copied()) {
-                    Ok(Ok(route)) => self.by_device(index, address, &route),
-                    Ok(Err(nowhere)) => Err(NextHopError::Nowhere(nowhere)),
+                    Ok(Ok(route)) => self.next_hops_on(index, address, &route),
+                    Ok(Err(no_route)) => Err(NextHopError::Nowhere(no_route)),
                     Err(error) => {
-                        again.push(id);
+                        retry.push(id);
                         Err(NextHopError::refused(error)?)
                     }
                 };
                 self.reroute(id, route);
             }
-            self.ask.routes.remove(&id);
+            self.pending.routes.remove(&id);
         }
-        Ok(again)
+        Ok(retry)
     }
 
     fn reroute(&mut self, id: PortId, route: Result<Vec<IpAddr>, NextHopError>) {
-        self.judge.insert(id);
+        self.dirty.insert(id);
         if self.peers.get(&id).is_none_or(|peer| peer.route == route) {
             return;
         }
-        self.leave(id);
+        self.detach_from_gateways(id);
         for gateway in route.iter().flatten() {
-            let new = || Gateway { answer: Ok(Resolution::Pending), peers: BTreeSet::new() };
+            let new = || Gateway { resolution: Ok(Resolution::Pending), peers: BTreeSet::new() };
             self.gateways.entry(*gateway).or_insert_with(new).peers.insert(id);
-            self.ask.neighbors.insert(*gateway);
+            self.pending.neighbors.insert(*gateway);
         }
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.route = route;
         }
     }
 
-    /// Takes a peer from its gateways.
-    fn leave(&mut self, id: PortId) {
+    fn detach_from_gateways(&mut self, id: PortId) {
         let index = self.index();
         for address in self.peers.get(&id).iter().flat_map(|peer| peer.route.iter().flatten()) {
             let Some(gateway) = self.gateways.get_mut(address) else { continue };
             gateway.peers.remove(&id);
             if gateway.peers.is_empty() {
                 self.gateways.remove(address);
-                self.ask.releases.extend(index.map(|index| (index, *address)));
+                self.pending.releases.extend(index.map(|index| (index, *address)));
             }
         }
     }
 
-    /// Answers which to ask for again later.
-    fn look_at_neighbors(&mut self, kernel: &mut impl Kernel) -> Result<Vec<IpAddr>, Error> {
-        let mut again = Vec::new();
-        while let Some(address) = self.ask.neighbors.first().copied() {
+    /// Returns the neighbours whose lookup must be repeated.
+    fn query_neighbors(&mut self, kernel: &mut impl Kernel) -> Result<Vec<IpAddr>, Error> {
+        let mut retry = Vec::new();
+        while let Some(address) = self.pending.neighbors.first().copied() {
             if let (Some(index), Some(gateway)) = (self.index(), self.gateways.get_mut(&address)) {
-                let answer = match kernel.keep(index, address) {
-                    // It is asked again and again; until it answers, that is no news.
-                    Ok(Resolution::Pending) if gateway.answer == Ok(Resolution::Silent) => {
+                let resolution = match kernel.keep(index, address) {
+                    // The kernel keeps retrying a failed neighbour; report it as failed until it
+                    // resolves.
+                    Ok(Resolution::Pending) if gateway.resolution == Ok(Resolution::Silent) => {
                         Ok(Resolution::Silent)
                     }
-                    Ok(answer) => Ok(answer),
+                    Ok(resolution) => Ok(resolution),
                     Err(error) => {
-                        again.push(address);
+                        retry.push(address);
                         Err(NextHopError::refused(error)?)
                     }
                 };
-                if gateway.answer != answer {
-                    gateway.answer = answer;
-                    self.judge.extend(&gateway.peers);
+                if gateway.resolution != resolution {
+                    gateway.resolution = resolution;
+                    self.dirty.extend(&gateway.peers);
                 }
             }
-            self.ask.neighbors.remove(&address);
+            self.pending.neighbors.remove(&address);
         }
-        Ok(again)
+        Ok(retry)
     }
 
     fn release(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
-        while let Some((index, address)) = self.ask.releases.first().copied() {
+        while let Some((index, address)) = self.pending.releases.first().copied() {
             let needed = self.index() == Some(index) && self.gateways.contains_key(&address);
             if !needed && let Err(error) = kernel.release(index, address) {
-                // What is refused went with its device.
+                // A refusal means that the entry was removed with its device.
                 NextHopError::refused(error)?;
             }
-            self.ask.releases.remove(&(index, address));
+            self.pending.releases.remove(&(index, address));
         }
         Ok(())
     }
 
-    fn tell(&mut self) -> Vec<(PortId, PeerRoute)> {
-        let mut news = Vec::new();
-        for id in std::mem::take(&mut self.judge) {
-            let Some(way) = self.peers.get(&id).map(|peer| self.way(peer)) else { continue };
+    fn take_changes(&mut self) -> Vec<(PortId, PeerRoute)> {
+        let mut changed = Vec::new();
+        for id in std::mem::take(&mut self.dirty) {
+            let Some(route) = self.peers.get(&id).map(|peer| self.route_of(peer)) else { continue };
             if let Some(peer) = self.peers.get_mut(&id)
-                && peer.told.as_ref() != Some(&way)
+                && peer.reported.as_ref() != Some(&route)
             {
-                peer.told = Some(way.clone());
-                news.push((id, way));
+                peer.reported = Some(route.clone());
+                changed.push((id, route));
             }
         }
-        news
+        changed
     }
 }
 
-/// The first and the last address of a prefix.
-fn span((address, length): Prefix) -> (IpAddr, IpAddr) {
+fn address_range((address, length): Prefix) -> (IpAddr, IpAddr) {
     match address {
         IpAddr::V4(address) => {
             let host = u32::MAX.checked_shr(length.into()).unwrap_or(0);

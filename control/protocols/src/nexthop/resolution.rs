@@ -13,46 +13,46 @@ use super::{Device, NextHopResolver, Peer};
 /// A peer's next hops (at least one, ordered by gateway address), or why it has none.
 pub type PeerRoute = Result<Vec<Hop>, NextHopError>;
 
-/// Between which stations outer packets go.
+/// The Ethernet addresses of outer packets for one next hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hop {
     /// The device's own MAC address.
     pub source_mac: MacAddr,
-    /// The gateway's, or the peer's own.
+    /// The MAC address of the gateway, or of an on-link peer.
     pub destination_mac: MacAddr,
 }
 
 /// Why a peer is unreachable through the underlay device.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 pub enum NextHopError {
-    /// It is not there.
+    /// The underlay device does not exist.
     #[error("there is no device {0}")]
     NoDevice(String),
-    /// No route leads out of the host.
+    /// The host has no usable route.
     #[error("{0}")]
     Nowhere(NoRoute),
-    /// Routes lead out by others.
+    /// The route uses these other devices.
     #[error("the route uses another device, {0}")]
     OtherDevice(String),
     /// The device is down, or has no carrier.
     #[error("the route uses device {0}, which is down")]
     Down(String),
-    /// Next hops take it with something else in front.
+    /// The route has a lightweight tunnel encapsulation.
     #[error("the route uses encapsulation, which heddle does not support")]
     Encapsulated,
-    /// A neighbour was asked for and has not answered yet.
+    /// Address resolution is in progress.
     #[error("next hop {0} is not resolved yet")]
     Pending(IpAddr),
-    /// A neighbour does not answer.
+    /// Address resolution has failed.
     #[error("next hop {0} does not answer")]
     Silent(IpAddr),
-    /// The kernel does not say.
+    /// The kernel refused the lookup.
     #[error("{0}")]
     Refused(String),
 }
 
 impl NextHopError {
-    /// Takes an answer about one object as a reason; what concerns all that is asked is an error.
+    /// Converts an error about one object into a reason. Errors of the netlink socket stay errors.
     pub(super) fn refused(error: Error) -> Result<Self, Error> {
         match error {
             Error::Refused { .. } | Error::Unreadable { .. } => {
@@ -64,41 +64,43 @@ impl NextHopError {
 }
 
 impl NextHopResolver {
-    /// The neighbours by which a route to `address` leaves by the device, in order.
-    pub(super) fn by_device(
+    /// The sorted next hops of a route to `address` that are on the device.
+    pub(super) fn next_hops_on(
         &self,
         index: u32,
         address: IpAddr,
         route: &Route,
     ) -> Result<Vec<IpAddr>, NextHopError> {
-        let ours = || route.hops.iter().filter(|hop| hop.device == index);
+        let on_device = || route.hops.iter().filter(|hop| hop.device == index);
         let running = self.links.get(&index).is_some_and(|device| device.running);
-        let usable = ours().filter(|hop| running && hop.standing == NextHopState::Usable);
+        let usable = on_device().filter(|hop| running && hop.standing == NextHopState::Usable);
         let mut gateways: Vec<_> = usable.map(|hop| hop.gateway.unwrap_or(address)).collect();
         gateways.sort_unstable();
         gateways.dedup();
         if !gateways.is_empty() {
             return Ok(gateways);
         }
-        let has = |standing| ours().any(|hop| hop.standing == standing);
+        let has = |state| on_device().any(|hop| hop.standing == state);
         Err(if has(NextHopState::Down) || has(NextHopState::Usable) {
             NextHopError::Down(self.device.clone())
         } else if has(NextHopState::Encapsulated) {
             NextHopError::Encapsulated
         } else {
-            NextHopError::OtherDevice(self.names(&route.hops))
+            NextHopError::OtherDevice(self.device_names(&route.hops))
         })
     }
 
-    /// What is to be told of a peer now.
-    pub(super) fn way(&self, peer: &Peer) -> PeerRoute {
-        let Some((_, source_mac)) = self.at else {
+    pub(super) fn route_of(&self, peer: &Peer) -> PeerRoute {
+        let Some((_, source_mac)) = self.link else {
             return Err(NextHopError::NoDevice(self.device.clone()));
         };
-        let (mut hops, mut trouble) = (Vec::new(), None);
+        let (mut hops, mut first_error) = (Vec::new(), None);
         for address in peer.route.as_ref().map_err(Clone::clone)? {
-            let answer = self.gateways.get(address).map_or(&Ok(Resolution::Pending), |g| &g.answer);
-            let reason = match answer {
+            let resolution = self
+                .gateways
+                .get(address)
+                .map_or(&Ok(Resolution::Pending), |gateway| &gateway.resolution);
+            let reason = match resolution {
                 Ok(Resolution::At(mac)) => {
                     hops.push(Hop { source_mac, destination_mac: *mac });
                     continue;
@@ -107,24 +109,24 @@ impl NextHopResolver {
                 Ok(Resolution::Silent) => NextHopError::Silent(*address),
                 Err(reason) => reason.clone(),
             };
-            trouble.get_or_insert(reason);
+            first_error.get_or_insert(reason);
         }
-        match trouble {
+        match first_error {
             Some(reason) if hops.is_empty() => Err(reason),
             None if hops.is_empty() => Err(NextHopError::Nowhere(NoRoute::NoRoute)),
             _ => Ok(hops),
         }
     }
 
-    fn names(&self, hops: &[NextHop]) -> String {
+    fn device_names(&self, hops: &[NextHop]) -> String {
         let name = |hop: &NextHop| match self.links.get(&hop.device) {
             Some(device) => device.name.clone(),
             None => format!("ifindex {}", hop.device),
         };
-        let mut names: Vec<_> = hops.iter().map(name).collect();
-        names.sort_unstable();
-        names.dedup();
-        names.join(" and ")
+        let mut device_names: Vec<_> = hops.iter().map(name).collect();
+        device_names.sort_unstable();
+        device_names.dedup();
+        device_names.join(" and ")
     }
 }
 

@@ -12,15 +12,14 @@ pub(super) const MAX_IN_FLIGHT: usize = 64;
 /// A probe that is to be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Probe {
-    /// Bytes of the packet, its IP header included.
+    /// The packet size in bytes, including the IP header.
     pub size: u16,
-    /// Tells it from others to the same host.
+    /// The ICMP echo sequence number.
     pub sequence: u16,
-    /// What nobody can know who has not seen it.
+    /// A random value that authenticates the reply.
     pub token: u64,
 }
 
-/// The unanswered probes to one peer.
 #[derive(Debug, Default)]
 pub(super) struct ProbesInFlight {
     pub(super) sent: VecDeque<Sent>,
@@ -31,10 +30,10 @@ pub(super) struct ProbesInFlight {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sent {
     probe: Probe,
-    at: Instant,
+    sent_at: Instant,
 }
 
-/// RFC 6298, 2, without its granularity.
+/// The RTT estimator of RFC 6298, 2, without the clock granularity term.
 #[derive(Debug, Clone, Copy)]
 struct RoundTrip {
     smoothed: Duration,
@@ -42,7 +41,7 @@ struct RoundTrip {
 }
 
 impl ProbesInFlight {
-    /// Makes a probe, unlike all that are under way.
+    /// Creates a probe with a sequence number that is not in flight.
     pub(super) fn probe(
         &mut self,
         size: u16,
@@ -55,59 +54,57 @@ impl ProbesInFlight {
             sequence = sequence.wrapping_add(1);
         }
         let probe = Probe { size, sequence, token: random() };
-        self.sent.push_back(Sent { probe, at: now });
+        self.sent.push_back(Sent { probe, sent_at: now });
         self.counts.sent += 1;
         probe
     }
 
-    /// Takes the probe that a reply of `size` bytes answers, if there is one, and answers its size.
-    pub(super) fn land(
+    /// Removes the probe that a reply of `size` bytes matches, and returns its size.
+    pub(super) fn on_reply(
         &mut self,
         sequence: u16,
         token: u64,
         size: usize,
         now: Instant,
     ) -> Option<u16> {
-        let is_it = |sent: &Sent| {
+        let matches = |sent: &Sent| {
             let probe = sent.probe;
             (probe.sequence, probe.token, usize::from(probe.size)) == (sequence, token, size)
         };
-        let sent = self.sent.remove(self.sent.iter().position(is_it)?)?;
+        let sent = self.sent.remove(self.sent.iter().position(matches)?)?;
         self.counts.answered += 1;
-        let measured = now.saturating_duration_since(sent.at);
+        let measured = now.saturating_duration_since(sent.sent_at);
         self.round_trip = Some(RoundTrip::with(self.round_trip, measured));
         Some(sent.probe.size)
     }
 
-    /// Takes a probe of which no answer will come, and answers its size.
-    pub(super) fn lose(&mut self, sequence: u16) -> Option<u16> {
+    /// Removes a probe that an ICMP error has reported as lost, and returns its size.
+    pub(super) fn on_error(&mut self, sequence: u16) -> Option<u16> {
         let index = self.sent.iter().position(|sent| sent.probe.sequence == sequence)?;
         let sent = self.sent.remove(index)?;
         self.counts.lost += 1;
         Some(sent.probe.size)
     }
 
-    /// Gives up what was sent long ago.
-    pub(super) fn forget(&mut self, now: Instant, timing: Timing) {
-        let patience = 4 * timing.most;
+    /// Counts old probes as lost.
+    pub(super) fn expire(&mut self, now: Instant, timing: Timing) {
+        let max_age = 4 * timing.most;
         while let Some(first) = self.sent.front()
-            && (first.at + patience <= now || self.sent.len() > MAX_IN_FLIGHT)
+            && (first.sent_at + max_age <= now || self.sent.len() > MAX_IN_FLIGHT)
         {
             self.sent.pop_front();
             self.counts.lost += 1;
         }
     }
 
-    /// How long an answer is waited for.
     pub(super) fn timeout(&self, timing: Timing) -> Duration {
         let Timing { least, most, .. } = timing;
-        let of = |known: RoundTrip| (known.smoothed + 4 * known.variation).clamp(least, most);
-        self.round_trip.map_or(most, of)
+        let rto = |rtt: RoundTrip| (rtt.smoothed + 4 * rtt.variation).clamp(least, most);
+        self.round_trip.map_or(most, rto)
     }
 
-    /// The smoothed round-trip time.
     pub(super) fn round_trip(&self) -> Option<Duration> {
-        self.round_trip.map(|known| known.smoothed)
+        self.round_trip.map(|rtt| rtt.smoothed)
     }
 }
 

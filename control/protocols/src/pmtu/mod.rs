@@ -24,16 +24,16 @@ pub use prober::Prober;
 pub use search::{Limits, QuotedPacket, Search, Timing};
 pub use status::{Counts, Ignored, State, Status};
 
-/// What probes are sent for.
+/// The prober's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
     /// This host's address on the underlay.
     pub address: IpAddr,
-    /// The UDP port of VXLAN: errors about other datagrams are not about ours.
+    /// The VXLAN UDP port. ICMP errors about other datagrams are ignored.
     pub port: u16,
-    /// The largest packet that the underlay takes, its IP header included.
+    /// The underlay device's MTU.
     pub mtu: u16,
-    /// How long things take.
+    /// The probe intervals and timeouts.
     pub timing: Timing,
 }
 
@@ -44,7 +44,7 @@ pub struct PathChange {
     pub peer: PortId,
     /// The path MTU in bytes, IP header included.
     pub mtu: u16,
-    /// What is known of it.
+    /// The state of discovery.
     pub state: State,
 }
 

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::sync::Notify;
-use tokio::time::{Instant as At, sleep_until};
+use tokio::time::{Instant as TokioInstant, sleep_until};
 
 use super::scheduler::PathScheduler;
 use super::{Ignored, Options, PathChange, Status};
@@ -21,29 +21,29 @@ use super::{Ignored, Options, PathChange, Status};
 /// Messages, and due peers, processed before yielding to other tasks on the thread.
 const POLL_BUDGET: usize = 64;
 
-/// Finds out the path MTU to each peer, and goes on doing so.
+/// Continuously discovers the path MTU to each peer.
 ///
-/// It is shared on one thread: somebody awaits [`Prober::next`] all the time, which does the work,
-/// and others add, remove and ask meanwhile.
+/// It is shared within one thread: one task awaits [`Prober::next`], which does the work, while
+/// others add, remove and query peers.
 pub struct Prober {
     socket: Socket,
-    /// The same socket, for nothing but to hear that something has come: tokio has no type for raw
-    /// sockets, and `AsyncFd` takes a file descriptor only in unsafe code.
-    arrival: UdpSocket,
-    /// There is something earlier to do than what is waited for.
+    /// A duplicate of the socket, only for readiness: tokio has no type for raw sockets, and
+    /// `AsyncFd` takes a file descriptor only in unsafe code.
+    readiness: UdpSocket,
+    /// Notified when the next deadline may have moved forward.
     woken: Notify,
     inner: RefCell<Inner>,
 }
 
 struct Inner {
-    fleet: PathScheduler,
+    scheduler: PathScheduler,
     random: Box<dyn FnMut() -> u64>,
     buffer: Vec<u8>,
 }
 
 impl Prober {
-    /// Opens the socket in the namespace of the calling thread, which is in tokio's runtime.
-    /// `random` gives numbers that nobody can guess.
+    /// Opens the socket in the calling thread's namespace. Call it inside a tokio runtime. `random`
+    /// must be unpredictable.
     ///
     /// # Errors
     /// [`OpenError`] names the step that the kernel refused.
@@ -53,114 +53,112 @@ impl Prober {
     ) -> Result<Self, OpenError> {
         let address = options.address;
         let socket = Socket::open(address)?;
-        let arrival = arrival(&socket).map_err(|error| {
+        let readiness = readiness(&socket).map_err(|error| {
             let source = Errno::from_io_error(&error).unwrap_or(Errno::IO);
             OpenError { address, step: "epoll", source }
         })?;
         let [low, high, ..] = random().to_ne_bytes();
-        let fleet = PathScheduler::new(options, u16::from_ne_bytes([low, high]), Instant::now());
-        let inner = Inner { fleet, random: Box::new(random), buffer: vec![0; MAX_PACKET_LEN] };
-        Ok(Self { socket, arrival, woken: Notify::new(), inner: RefCell::new(inner) })
+        let scheduler =
+            PathScheduler::new(options, u16::from_ne_bytes([low, high]), Instant::now());
+        let inner = Inner { scheduler, random: Box::new(random), buffer: vec![0; MAX_PACKET_LEN] };
+        Ok(Self { socket, readiness, woken: Notify::new(), inner: RefCell::new(inner) })
     }
 
-    /// Probes the path to a peer from now on. It begins anew if the peer had another address, and
-    /// goes on if it had this one.
+    /// Starts probing the path to a peer. The search restarts if the peer's address has changed.
     pub fn insert(&self, peer: PortId, address: IpAddr) {
-        self.inner.borrow_mut().fleet.insert(peer, address, Instant::now());
+        self.inner.borrow_mut().scheduler.insert(peer, address, Instant::now());
         self.woken.notify_one();
     }
 
-    /// Forgets a peer. Nothing is told of it any more.
+    /// Stops probing a peer.
     pub fn remove(&self, peer: PortId) {
-        self.inner.borrow_mut().fleet.remove(peer);
+        self.inner.borrow_mut().scheduler.remove(peer);
     }
 
-    /// Says what the underlay takes from now on: its largest packet, IP header included.
+    /// Sets the underlay device's MTU.
     pub fn set_mtu(&self, mtu: u16) {
-        self.inner.borrow_mut().fleet.set_mtu(mtu, Instant::now());
+        self.inner.borrow_mut().scheduler.set_mtu(mtu, Instant::now());
         self.woken.notify_one();
     }
 
-    /// Takes the total of the bytes sent to a peer. Its path is idle if these have grown too little
+    /// Records the total bytes sent to a peer. Its path is idle if the total has grown too little
     /// since the last call to include a packet that may not fit.
     pub fn note_traffic(&self, peer: PortId, sent_bytes: u64) {
-        if self.inner.borrow_mut().fleet.note_traffic(peer, sent_bytes, Instant::now()) {
+        if self.inner.borrow_mut().scheduler.note_traffic(peer, sent_bytes, Instant::now()) {
             self.woken.notify_one();
         }
     }
 
     /// The path MTU to a peer in bytes, IP header included.
     pub fn mtu(&self, peer: PortId) -> Option<u16> {
-        self.inner.borrow().fleet.mtu(peer)
+        self.inner.borrow().scheduler.mtu(peer)
     }
 
-    /// The path to a peer as it is now.
+    /// The current status of the path to a peer.
     pub fn status(&self, peer: PortId) -> Option<Status> {
-        self.inner.borrow().fleet.status(peer, Instant::now())
+        self.inner.borrow().scheduler.status(peer, Instant::now())
     }
 
-    /// What came and is about no path.
+    /// The counters of ICMP messages that matched no path.
     pub fn ignored(&self) -> Ignored {
-        self.inner.borrow().fleet.ignored()
+        self.inner.borrow().scheduler.ignored()
     }
 
-    /// Works until there is something to tell. A future that is dropped loses nothing.
+    /// Probes until a path changes. This is cancel-safe.
     pub async fn next(&self) -> PathChange {
         loop {
             self.send();
-            if let Some(changed) = self.inner.borrow_mut().fleet.change() {
+            if let Some(changed) = self.inner.borrow_mut().scheduler.next_change() {
                 return changed;
             }
-            let due = self.inner.borrow().fleet.due();
+            let due = self.inner.borrow().scheduler.due();
             tokio::select! {
-                _ = self.arrival.readable() => self.receive(),
+                _ = self.readiness.readable() => self.receive(),
                 () = wait(due) => {}
                 () = self.woken.notified() => {}
             }
-            // The thread is not ours alone.
+            // Let other tasks on the thread run.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Sends for those whose turn it is.
     fn send(&self) {
-        let Inner { fleet, random, .. } = &mut *self.inner.borrow_mut();
+        let Inner { scheduler, random, .. } = &mut *self.inner.borrow_mut();
         let now = Instant::now();
         for _ in 0..POLL_BUDGET {
-            let Some((peer, address, probes)) = fleet.poll(now, random) else { return };
+            let Some((peer, address, probes)) = scheduler.poll(now, random) else { return };
             for probe in probes {
-                // What is not sent for another reason is as good as lost.
+                // Any other send error counts as a lost probe.
                 if let Err(SendError::TooLong(size)) = self.socket.send(address, probe) {
-                    fleet.refused(peer, size, now);
+                    scheduler.refused(peer, size, now);
                 }
             }
         }
     }
 
-    /// Takes what has come.
     fn receive(&self) {
-        let Inner { fleet, buffer, .. } = &mut *self.inner.borrow_mut();
+        let Inner { scheduler, buffer, .. } = &mut *self.inner.borrow_mut();
         let now = Instant::now();
-        let take = || {
+        let drain = || {
             for _ in 0..POLL_BUDGET {
-                let nothing = io::ErrorKind::WouldBlock;
-                fleet.take(self.socket.receive(buffer).ok_or(nothing)?, now);
+                let would_block = io::ErrorKind::WouldBlock;
+                scheduler.on_message(self.socket.receive(buffer).ok_or(would_block)?, now);
             }
             Ok(())
         };
-        // Its only error is that nothing is left, after which tokio waits for more.
-        let _ = self.arrival.try_io(Interest::READABLE, take);
+        // The only error is `WouldBlock`, which makes tokio wait for readiness again.
+        let _ = self.readiness.try_io(Interest::READABLE, drain);
     }
 }
 
 /// Must be called in tokio's runtime.
-fn arrival(socket: &Socket) -> io::Result<UdpSocket> {
+fn readiness(socket: &Socket) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.as_fd().try_clone_to_owned()?.into())
 }
 
 async fn wait(due: Option<Instant>) {
     match due {
-        Some(due) => sleep_until(At::from_std(due)).await,
+        Some(due) => sleep_until(TokioInstant::from_std(due)).await,
         None => std::future::pending().await,
     }
 }

@@ -26,39 +26,40 @@ use super::sizes;
 use super::status::{Counts, State};
 use super::trial::{Purpose, Trial};
 
-/// What a path may carry.
+/// The bounds of a path MTU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// What any path is taken to carry (`BASE_PLPMTU`): 1,200 over IPv4, 1,280 over IPv6.
+    /// The MTU that every path is assumed to have (`BASE_PLPMTU`): 1,200 for IPv4, 1,280 for IPv6.
     pub base: u16,
-    /// What the device carries (`MAX_PLPMTU`).
+    /// The device's MTU (`MAX_PLPMTU`).
     pub most: u16,
 }
 
-/// How long things take.
+/// The intervals and timeouts of a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// From one confirmation of what is reported to the next.
+    /// The interval between confirmations of the reported MTU.
     pub confirm: Duration,
-    /// From the end of a search to a look at whether more passes (`PMTU_RAISE_TIMER`).
+    /// The time from the end of a search to the next probe for a larger MTU (`PMTU_RAISE_TIMER`).
     pub raise: Duration,
-    /// The least time that an answer is waited for, whatever the round-trip time.
+    /// The minimum probe timeout.
     pub least: Duration,
-    /// The most, and the time while no round trip is known.
+    /// The maximum probe timeout, which is also used until the round-trip time is known.
     pub most: Duration,
 }
 
 /// The packet that an ICMP error quotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QuotedPacket {
-    /// The probe of this number.
+    /// The probe with this sequence number.
     Probe(u16),
-    /// A datagram of so many bytes, its IP header included.
+    /// A tunnel datagram of this size, including its IP header.
     Datagram(usize),
 }
 
-/// Sizes of a wide trial besides the least, the base, and what is reported.
-const WIDE: usize = 8;
+/// The number of common sizes in a fallback trial, besides the minimum, the base and the reported
+/// MTU.
+const FALLBACK_SIZES: usize = 8;
 /// After a false ICMP error about a datagram, such errors only trigger early probes for this long.
 const DISTRUST_PERIOD: Duration = Duration::from_secs(60);
 
@@ -68,24 +69,24 @@ pub struct Search {
     limits: Limits,
     timing: Timing,
     state: State,
-    /// What is reported.
+    /// The reported MTU.
     mtu: u16,
-    /// The smallest size that is known not to pass; one more than the device takes if none is.
+    /// The smallest size known to fail; the device's MTU plus one if there is none.
     high: u16,
-    /// The last `high` that was tried once more, or that needs not be.
+    /// The last value of `high` that was rechecked, or that needs no recheck.
     settled: u16,
     trial: Option<Trial>,
     due: Instant,
-    raise: Instant,
-    distrust: Option<Instant>,
-    /// Whether `high` is only what an error about a datagram says.
-    hearsay: bool,
+    raise_at: Instant,
+    distrust_until: Option<Instant>,
+    /// Whether `high` comes only from an ICMP error about a datagram, which could be forged.
+    is_unconfirmed: bool,
     confirmed: Option<Instant>,
-    flight: ProbesInFlight,
+    in_flight: ProbesInFlight,
 }
 
 impl Search {
-    /// Begins at `now`, with what the device takes as long as nothing else is known.
+    /// Starts a search, which reports the device's MTU until it knows better.
     pub fn new(limits: Limits, timing: Timing, now: Instant) -> Self {
         let mut search = Self {
             limits,
@@ -96,13 +97,13 @@ impl Search {
             settled: 0,
             trial: None,
             due: now,
-            raise: now + timing.raise,
-            distrust: None,
-            hearsay: false,
+            raise_at: now + timing.raise,
+            distrust_until: None,
+            is_unconfirmed: false,
             confirmed: None,
-            flight: ProbesInFlight::default(),
+            in_flight: ProbesInFlight::default(),
         };
-        search.begin(Purpose::Confirm, vec![MIN_SIZE, limits.most], now);
+        search.start_trial(Purpose::Confirm, vec![MIN_SIZE, limits.most], now);
         search
     }
 
@@ -111,27 +112,27 @@ impl Search {
         self.mtu
     }
 
-    /// What is known of it.
+    /// The state of the search.
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// When it was last confirmed.
+    /// When the MTU was last confirmed.
     pub fn confirmed(&self) -> Option<Instant> {
         self.confirmed
     }
 
     /// The smoothed round-trip time.
     pub fn round_trip(&self) -> Option<Duration> {
-        self.flight.round_trip()
+        self.in_flight.round_trip()
     }
 
-    /// What was sent and heard.
+    /// The probe and ICMP error counters.
     pub fn counts(&self) -> Counts {
-        self.flight.counts
+        self.in_flight.counts
     }
 
-    /// When [`Search::poll`] has something to do.
+    /// The next deadline of [`Search::poll`].
     pub fn due(&self) -> Instant {
         self.due
     }
@@ -141,7 +142,7 @@ impl Search {
         self.timing.confirm = confirm;
     }
 
-    /// The same, and brings the next one forward if it would come later than that.
+    /// Like [`Search::confirm_every`], and also moves the next confirmation forward if it is later.
     pub(super) fn confirm_within(&mut self, confirm: Duration, now: Instant) {
         self.confirm_every(confirm);
         if self.trial.is_none() {
@@ -157,164 +158,164 @@ impl Search {
         }
     }
 
-    /// What is to be sent now. `random` gives numbers that nobody can guess.
+    /// Returns the probes to send now. `random` must be unpredictable.
     pub fn poll(&mut self, now: Instant, random: &mut impl FnMut() -> u64) -> Vec<Probe> {
-        self.flight.forget(now, self.timing);
-        // Each step ends in a wait or in a trial that sends: at most three follow each other.
+        self.in_flight.expire(now, self.timing);
+        // Each step ends in a wait or in a trial that sends, so the loop runs at most three times.
         while self.due <= now {
             match self.trial.as_mut() {
-                None => self.wake(now),
-                Some(trial) if trial.is_answered() || trial.is_over() => self.conclude(now, random),
-                Some(_) => return self.round(now, random),
+                None => self.start_next_trial(now),
+                Some(trial) if trial.is_answered() || trial.is_over() => {
+                    self.finish_trial(now, random)
+                }
+                Some(_) => return self.send_round(now, random),
             }
         }
         Vec::new()
     }
 
-    /// An echo reply of `size` bytes has come. Whether it answers a probe: any other changes
-    /// nothing.
+    /// Processes an echo reply of `size` bytes. Returns whether it matches a probe; others are
+    /// ignored.
     pub fn answered(&mut self, sequence: u16, token: u64, size: usize, now: Instant) -> bool {
-        let Some(size) = self.flight.land(sequence, token, size, now) else { return false };
+        let Some(size) = self.in_flight.on_reply(sequence, token, size, now) else { return false };
         if size >= self.mtu {
             self.confirmed = Some(now);
         }
-        let timeout = self.flight.timeout(self.timing);
+        let timeout = self.in_flight.timeout(self.timing);
         match &mut self.trial {
             Some(trial) => {
                 trial.answered = trial.answered.max(size);
-                // What is known of the round trip may be news.
+                // The new round-trip time may shorten the timeout.
                 let due = self.due.min(trial.began + timeout);
                 self.due = if trial.is_answered() { now } else { due };
             }
-            // A silent host's late answer.
+            // A late reply from a peer that was considered down.
             None if self.state == State::Unanswered => self.due = now,
             None => {}
         }
         true
     }
 
-    /// The device does not take packets of `size` bytes.
+    /// Records that the device refused a packet of `size` bytes.
     pub fn refused(&mut self, size: u16, now: Instant) {
         let Some(trial) = &mut self.trial else { return };
         trial.refused = trial.refused.min(size);
         if trial.purpose == Purpose::Confirm && trial.rounds == 1 && size <= self.mtu {
             self.high = self.high.min(size);
             self.settled = self.high;
-            // No need to wait for what was not sent.
+            // The probe was not sent, so there is no reply to wait for.
             self.due = now;
         } else if trial.is_answered() {
             self.due = now;
         }
     }
 
-    /// A router says that a packet was too big for a link of `mtu` bytes (RFC 8899, 4.6.2).
-    /// Whether that is believed, until probes show it. What is below the base, or not below what
-    /// passes, is not.
-    pub fn too_big(&mut self, about: QuotedPacket, mtu: u32, now: Instant) -> bool {
-        let (length, authentic) = match about {
+    /// Processes an ICMP "packet too big" with this `mtu` (RFC 8899, 4.6.2). Returns whether it is
+    /// plausible: at least the base, and below the current limit. Probes then verify it.
+    pub fn too_big(&mut self, quoted: QuotedPacket, mtu: u32, now: Instant) -> bool {
+        let (length, quotes_probe) = match quoted {
             QuotedPacket::Datagram(length) => (length, false),
             QuotedPacket::Probe(sequence) => {
-                (self.flight.lose(sequence).map_or(0, usize::from), true)
+                (self.in_flight.on_error(sequence).map_or(0, usize::from), true)
             }
         };
-        let below = if authentic { self.high } else { self.mtu };
-        let believable = u16::try_from(mtu)
+        let below = if quotes_probe { self.high } else { self.mtu };
+        let plausible = u16::try_from(mtu)
             .ok()
             .filter(|&mtu| self.base() <= mtu && usize::from(mtu) < length && mtu < below);
-        let Some(mtu) = believable else {
-            self.flight.counts.unbelieved += 1;
+        let Some(mtu) = plausible else {
+            self.in_flight.counts.unbelieved += 1;
             return false;
         };
-        self.flight.counts.too_big += 1;
+        self.in_flight.counts.too_big += 1;
         if mtu >= self.mtu {
             self.cap(mtu, now);
-        } else if authentic || self.trusts(now) {
-            self.lower(mtu, !authentic, now);
+        } else if quotes_probe || self.trusts_icmp(now) {
+            self.lower(mtu, !quotes_probe, now);
         } else {
-            self.hasten(now);
+            self.confirm_early(now);
         }
         true
     }
 
-    /// A packet was not delivered for another reason: the path may be another soon.
+    /// Counts an ICMP "destination unreachable" of another kind.
     pub fn unreachable(&mut self) {
-        self.flight.counts.unreachable += 1;
+        self.in_flight.counts.unreachable += 1;
     }
 
-    /// The device now takes so much, or so little.
-    pub fn limit(&mut self, most: u16, now: Instant) {
-        if most == self.limits.most {
+    /// Sets the device's MTU.
+    pub fn limit(&mut self, device_mtu: u16, now: Instant) {
+        if device_mtu == self.limits.most {
             return;
         }
-        self.limits.most = most;
-        (self.high, self.settled) = (most.saturating_add(1), 0);
-        // Before the host has answered nothing is known but this.
+        self.limits.most = device_mtu;
+        (self.high, self.settled) = (device_mtu.saturating_add(1), 0);
+        // Until the peer has answered, the device's MTU is the best estimate.
         let optimistic = matches!(self.state, State::Base | State::Unanswered);
-        self.mtu = if optimistic { most } else { self.mtu.clamp(self.base(), most) };
+        self.mtu = if optimistic { device_mtu } else { self.mtu.clamp(self.base(), device_mtu) };
         self.confirm(now);
     }
 
-    /// Begins with what to do after a wait.
-    fn wake(&mut self, now: Instant) {
-        let raise = self.raise <= now;
-        if raise {
-            self.raise = now + self.timing.raise;
+    fn start_next_trial(&mut self, now: Instant) {
+        let is_raise_due = self.raise_at <= now;
+        if is_raise_due {
+            self.raise_at = now + self.timing.raise;
         }
         match self.state {
             State::Unanswered => {
-                if raise {
-                    // What was heard is old, and nothing confirms it.
+                if is_raise_due {
+                    // Forget an old ICMP error that no probe can confirm.
                     self.mtu = self.limits.most;
                     self.high = self.limits.most.saturating_add(1);
                 }
-                self.begin(Purpose::Knock, vec![MIN_SIZE], now);
+                self.start_trial(Purpose::Liveness, vec![MIN_SIZE], now);
             }
-            State::Complete if raise && self.mtu < self.limits.most => {
+            State::Complete if is_raise_due && self.mtu < self.limits.most => {
                 self.high = self.limits.most.saturating_add(1);
                 self.settled = self.mtu + 1;
-                self.begin(Purpose::Widen, vec![self.mtu, self.mtu + 1], now);
+                self.start_trial(Purpose::Raise, vec![self.mtu, self.mtu + 1], now);
             }
             _ => self.confirm(now),
         }
     }
 
     fn confirm(&mut self, now: Instant) {
-        self.begin(Purpose::Confirm, vec![self.mtu], now);
+        self.start_trial(Purpose::Confirm, vec![self.mtu], now);
         if self.state == State::Error {
             self.add_smaller();
         }
     }
 
-    /// Confirms what has just been lost three times, with all that is smaller.
-    fn suspect(&mut self, now: Instant) {
-        self.begin(Purpose::Confirm, vec![self.mtu], now);
+    /// Rechecks the reported MTU after three losses, together with smaller sizes.
+    fn recheck_mtu(&mut self, now: Instant) {
+        self.start_trial(Purpose::Confirm, vec![self.mtu], now);
         if let Some(trial) = &mut self.trial {
             trial.rounds = 1;
         }
     }
 
-    /// Sends a trial's next round.
-    fn round(&mut self, now: Instant, random: &mut impl FnMut() -> u64) -> Vec<Probe> {
-        let suspect = |trial: &Trial| trial.purpose == Purpose::Confirm && trial.rounds == 1;
-        if self.trial.as_ref().is_some_and(suspect) {
+    fn send_round(&mut self, now: Instant, random: &mut impl FnMut() -> u64) -> Vec<Probe> {
+        let is_second_round =
+            |trial: &Trial| trial.purpose == Purpose::Confirm && trial.rounds == 1;
+        if self.trial.as_ref().is_some_and(is_second_round) {
             self.add_smaller();
         }
         let Some(trial) = &mut self.trial else { return Vec::new() };
         (trial.rounds, trial.began) = (trial.rounds + 1, now);
         let wanted = |size: &u16| trial.answered < *size && *size < trial.refused;
         let sizes: Vec<u16> = trial.sizes.iter().copied().filter(wanted).collect();
-        self.due = now + self.flight.timeout(self.timing);
-        sizes.into_iter().map(|size| self.flight.probe(size, now, random)).collect()
+        self.due = now + self.in_flight.timeout(self.timing);
+        sizes.into_iter().map(|size| self.in_flight.probe(size, now, random)).collect()
     }
 
-    fn begin(&mut self, purpose: Purpose, sizes: Vec<u16>, now: Instant) {
+    fn start_trial(&mut self, purpose: Purpose, sizes: Vec<u16>, now: Instant) {
         self.trial = Some(Trial::new(purpose, sizes, now));
         self.due = now;
     }
 
-    /// Adds smaller sizes to a trial, so that its end tells what passes instead.
+    /// Adds smaller sizes to the trial, so that it finds a fallback if the reported MTU fails.
     fn add_smaller(&mut self) {
-        let mut smaller = sizes::common(self.base(), self.mtu.saturating_sub(1), WIDE);
+        let mut smaller = sizes::common(self.base(), self.mtu.saturating_sub(1), FALLBACK_SIZES);
         smaller.extend([MIN_SIZE, self.base(), self.mtu]);
         smaller.sort_unstable();
         smaller.dedup();
@@ -323,12 +324,11 @@ impl Search {
         }
     }
 
-    /// Ends a trial, if it is not to go on with more sizes.
-    fn conclude(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
+    fn finish_trial(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
         let Some(trial) = self.trial.take() else { return };
         let Trial { purpose, answered, .. } = trial;
         match purpose {
-            Purpose::Knock if answered > 0 => {
+            Purpose::Liveness if answered > 0 => {
                 self.confirm(now);
                 self.add_smaller();
             }
@@ -339,40 +339,40 @@ impl Search {
                 self.advance(now, random);
             }
             Purpose::Confirm if answered > 0 => self.give_up(State::Error, now, random),
-            Purpose::Knock | Purpose::Confirm => self.give_up(State::Unanswered, now, random),
-            // Not even what is reported passes any more.
-            Purpose::Widen | Purpose::Doubt if answered < self.mtu => self.suspect(now),
-            Purpose::Widen => {
+            Purpose::Liveness | Purpose::Confirm => self.give_up(State::Unanswered, now, random),
+            // Even the reported MTU no longer passes.
+            Purpose::Raise | Purpose::Recheck if answered < self.mtu => self.recheck_mtu(now),
+            Purpose::Raise => {
                 self.fail_above(&trial);
                 self.mtu = answered;
                 self.advance(now, random);
             }
-            Purpose::Doubt => self.decide(answered, now, random),
+            Purpose::Recheck => self.finish_recheck(answered, now, random),
         }
     }
 
-    /// The end of a trial of `high`.
-    fn decide(&mut self, answered: u16, now: Instant, random: &mut impl FnMut() -> u64) {
+    fn finish_recheck(&mut self, answered: u16, now: Instant, random: &mut impl FnMut() -> u64) {
         self.settled = self.high;
-        let hearsay = std::mem::take(&mut self.hearsay);
+        let is_unconfirmed = std::mem::take(&mut self.is_unconfirmed);
         if answered >= self.high {
             self.mtu = answered;
             self.high = self.limits.most.saturating_add(1);
-            self.distrust = hearsay.then_some(now + DISTRUST_PERIOD).or(self.distrust);
+            self.distrust_until =
+                is_unconfirmed.then_some(now + DISTRUST_PERIOD).or(self.distrust_until);
         }
         self.advance(now, random);
     }
 
-    /// What a trial has lost above the largest answer fails.
+    /// Lowers `high` to the smallest size that the trial lost above its largest answer.
     fn fail_above(&mut self, trial: &Trial) {
         let lost = trial.sizes.iter().copied().find(|&size| size > trial.answered);
         let high = lost.unwrap_or(u16::MAX).min(trial.refused);
         if high < self.high {
-            (self.high, self.hearsay) = (high, false);
+            (self.high, self.is_unconfirmed) = (high, false);
         }
     }
 
-    /// What is reported passes: goes on to what is above it.
+    /// The reported MTU passes: searches above it, or ends the search.
     fn advance(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
         if self.high <= self.mtu {
             self.high = self.limits.most.saturating_add(1);
@@ -381,50 +381,51 @@ impl Search {
         let known = self.high == self.settled || self.high > self.limits.most;
         if !sizes.is_empty() {
             sizes.insert(0, self.mtu);
-            self.begin(Purpose::Widen, sizes, now);
+            self.start_trial(Purpose::Raise, sizes, now);
             self.state = State::Searching;
         } else if known {
             if self.state != State::Complete {
-                self.raise = now + self.timing.raise;
+                self.raise_at = now + self.timing.raise;
             }
             self.state = State::Complete;
-            self.rest(now, random);
+            self.schedule_confirmation(now, random);
         } else {
-            self.begin(Purpose::Doubt, vec![self.mtu, self.high], now);
+            self.start_trial(Purpose::Recheck, vec![self.mtu, self.high], now);
             self.state = State::Searching;
         }
     }
 
     fn give_up(&mut self, state: State, now: Instant, random: &mut impl FnMut() -> u64) {
-        (self.state, self.hearsay) = (state, false);
+        (self.state, self.is_unconfirmed) = (state, false);
         if state == State::Error {
             self.mtu = self.base();
             self.high = self.limits.most.saturating_add(1);
         }
-        self.rest(now, random);
+        self.schedule_confirmation(now, random);
     }
 
-    /// Waits for the next confirmation, a little less each time, so that hosts don't fall into step.
-    fn rest(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
-        let part = u32::try_from(random() % 128).unwrap_or(0);
-        let confirm = self.timing.confirm - self.timing.confirm / 1024 * part;
-        // A search has confirmed it, too, but may have gone on for a while.
+    /// Schedules the next confirmation, with jitter so that hosts do not synchronise.
+    fn schedule_confirmation(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
+        let jitter = u32::try_from(random() % 128).unwrap_or(0);
+        let confirm = self.timing.confirm - self.timing.confirm / 1024 * jitter;
+        // Count from the last confirmation, since the search may have taken a while.
         let last = self.confirmed.filter(|_| self.state == State::Complete);
         self.due = (last.unwrap_or(now) + confirm).max(now);
         if self.mtu < self.limits.most && self.state != State::Error {
-            self.due = self.due.min(self.raise.max(now));
+            self.due = self.due.min(self.raise_at.max(now));
         }
     }
 
-    /// Whether an error about a datagram is worth something: not while another is being checked.
-    fn trusts(&self, now: Instant) -> bool {
-        !self.hearsay && self.distrust.is_none_or(|until| until <= now)
+    /// Whether to act on an ICMP error about a datagram. Not while another is being verified, or
+    /// after a false one.
+    fn trusts_icmp(&self, now: Instant) -> bool {
+        !self.is_unconfirmed && self.distrust_until.is_none_or(|until| until <= now)
     }
 
-    /// Confirms now what would be confirmed later, if it was not just confirmed.
-    fn hasten(&mut self, now: Instant) {
-        let fresh = self.confirmed.is_some_and(|at| now < at + self.timing.least);
-        if self.trial.is_none() && !fresh {
+    /// Confirms the MTU now, unless it was just confirmed.
+    fn confirm_early(&mut self, now: Instant) {
+        let is_recent = self.confirmed.is_some_and(|time| now < time + self.timing.least);
+        if self.trial.is_none() && !is_recent {
             self.due = now;
         }
     }
@@ -433,18 +434,19 @@ impl Search {
         self.limits.base.min(self.limits.most)
     }
 
-    /// Reports less at once, and has it confirmed.
-    fn lower(&mut self, mtu: u16, hearsay: bool, now: Instant) {
-        (self.mtu, self.high, self.hearsay) = (mtu, mtu + 1, hearsay);
-        self.raise = now + self.timing.raise;
-        self.settled = if hearsay { 0 } else { self.high };
-        self.begin(Purpose::Confirm, vec![MIN_SIZE, mtu], now);
+    /// Lowers the reported MTU at once, and starts a confirmation.
+    fn lower(&mut self, mtu: u16, is_unconfirmed: bool, now: Instant) {
+        (self.mtu, self.high, self.is_unconfirmed) = (mtu, mtu + 1, is_unconfirmed);
+        self.raise_at = now + self.timing.raise;
+        self.settled = if is_unconfirmed { 0 } else { self.high };
+        self.start_trial(Purpose::Confirm, vec![MIN_SIZE, mtu], now);
     }
 
-    /// A probe came no further than a link of `mtu` bytes, which is not less than is reported.
+    /// A probe hit a link of `mtu` bytes, which is at least the reported MTU: probes exactly that
+    /// size.
     fn cap(&mut self, mtu: u16, now: Instant) {
-        (self.high, self.settled, self.hearsay) = (mtu + 1, mtu + 1, false);
-        self.begin(Purpose::Widen, vec![self.mtu, mtu], now);
+        (self.high, self.settled, self.is_unconfirmed) = (mtu + 1, mtu + 1, false);
+        self.start_trial(Purpose::Raise, vec![self.mtu, mtu], now);
     }
 }
 

@@ -2,18 +2,17 @@
 //! the remaining range, down to one byte. A loss costs a timeout and a packet costs little, so
 //! several sizes are probed at once.
 
-/// MTUs that are common, in bytes: plateaus of RFC 1191, 7.1, Ethernet with and without jumbo
-/// frames, what tunnels leave of both, and those of cloud providers.
+/// Common MTUs in bytes: the plateaus of RFC 1191, 7.1, Ethernet with and without jumbo frames,
+/// both minus tunnel overheads, and those of cloud providers.
 const COMMON: [u16; 22] = [
     1280, 1380, 1400, 1420, 1430, 1440, 1450, 1460, 1472, 1476, 1480, 1492, 1500, 2304, 4352, 4470,
     8500, 8896, 8950, 8951, 9000, 9001,
 ];
 
-/// Sizes probed at once.
 const SIZES_PER_TRIAL: usize = 8;
 
-/// Sizes to find out the largest that passes: `low` does, `high` does not. Both ends of what is
-/// between them are among the answer, which is ascending, and empty if nothing is between.
+/// The sizes to probe when `low` passes and `high` fails, in ascending order. They include both
+/// ends of the range in between, and are empty if that is.
 pub(super) fn between(low: u16, high: u16) -> Vec<u16> {
     let (first, last) = (low.saturating_add(1), high.saturating_sub(1));
     if first > last {
@@ -34,16 +33,16 @@ pub(super) fn common(first: u16, last: u16, count: usize) -> Vec<u16> {
     let of_range = |size: &u16| (first..=last).contains(size);
     let all: Vec<u16> = COMMON.into_iter().filter(of_range).collect();
     let few = count.min(all.len());
-    // The largest of each equal part: what is usual is near the top.
+    // Take the largest of each equal part, since typical MTUs are near the top.
     (1..=few).filter_map(|part| all.get((part * all.len() / few) - 1).copied()).collect()
 }
 
-/// Sizes that cut a range into equal parts.
+/// Sizes that divide a range into equal parts.
 fn parts(first: u16, last: u16) -> Vec<u16> {
     let span = u32::from(last - first);
     let parts = u32::try_from(SIZES_PER_TRIAL - 1).unwrap_or(1);
-    let at = |part| u16::try_from(u32::from(first) + span * part / parts).ok();
-    (1..parts).filter_map(at).collect()
+    let size_at = |part| u16::try_from(u32::from(first) + span * part / parts).ok();
+    (1..parts).filter_map(size_at).collect()
 }
 
 #[cfg(test)]
@@ -53,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_usual_size_is_found_at_once_and_a_few_bytes_are_all_tried() {
+    fn probe_sizes_prefer_common_mtus_and_cover_small_ranges() {
         assert_eq!(between(1472, 1481), [1473, 1476, 1480]);
         assert_eq!(between(1500, 1507), [1501, 1502, 1503, 1504, 1505, 1506]);
         assert_eq!(between(1500, 1502), [1501]);
@@ -64,7 +63,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_step_leaves_less(low in 68..u16::MAX, high in 68..u16::MAX) {
+        fn probe_sizes_are_sorted_and_strictly_between_the_bounds(low in 68..u16::MAX, high in 68..u16::MAX) {
             let sizes = between(low, high);
             prop_assert!(sizes.len() <= SIZES_PER_TRIAL && sizes.is_sorted());
             prop_assert_eq!(sizes.is_empty(), high <= low.saturating_add(1));

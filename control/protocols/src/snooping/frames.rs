@@ -18,87 +18,85 @@ use super::QUERY_INTERVAL;
 pub(super) const MLD_SOURCE: Ipv6Addr =
     Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff, 0xffff, 0xff00);
 
-/// The sources of a query that stands for a router behind this host: an address that is nobody's
-/// (RFC 7600, 4.8), and another one of the link.
+/// The source addresses of a query sent on behalf of a router on this host: the IPv4 dummy address
+/// (RFC 7600, 4.8), and a second link-local address.
 const ROUTER_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 const ROUTER_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff, 0xffff, 0xff01);
 
 /// On whose behalf a query is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum QuerierRole {
-    /// A switch.
+    /// heddle itself, as a snooping switch.
     Switch,
-    /// A router behind this host: the other side is to send every group.
+    /// A multicast router on this host, so the peer must forward every group.
     Router,
 }
 
-/// Whether a message is from a switch, and no router is behind it.
-pub(super) fn is_ours(source: IpAddr) -> bool {
+/// Whether a message comes from a snooping switch, and not from a router.
+pub(super) fn is_from_switch(source: IpAddr) -> bool {
     source == IpAddr::V4(Ipv4Addr::UNSPECIFIED) || source == IpAddr::V6(MLD_SOURCE)
 }
 
-/// Whether a question stands for a router behind another heddle.
+/// Whether a query was sent on behalf of a router on another heddle host.
 pub(super) fn is_for_router(source: IpAddr) -> bool {
     source == IpAddr::V4(ROUTER_V4) || source == IpAddr::V6(ROUTER_V6)
 }
 
-/// Questions for all groups, of both families.
-pub(super) fn general(patience: Duration, who: QuerierRole) -> [Arc<[u8]>; 2] {
-    let (v4, v6) = match who {
+/// An IGMP and an MLD general query.
+pub(super) fn general(max_response_time: Duration, role: QuerierRole) -> [Arc<[u8]>; 2] {
+    let (v4, v6) = match role {
         QuerierRole::Switch => (Ipv4Addr::UNSPECIFIED, MLD_SOURCE),
         QuerierRole::Router => (ROUTER_V4, ROUTER_V6),
     };
     let interval = interval();
     [
-        over_v4((v4, igmp::ALL_SYSTEMS), &igmp::query(None, patience, interval)),
-        over_v6((v6, mld::ALL_NODES), mld::query(None, patience, interval)),
+        ipv4_frame(v4, igmp::ALL_SYSTEMS, &igmp::query(None, max_response_time, interval)),
+        ipv6_frame(v6, mld::ALL_NODES, mld::query(None, max_response_time, interval)),
     ]
 }
 
-/// A question for one group.
-pub(super) fn specific(group: IpAddr, patience: Duration) -> Arc<[u8]> {
+pub(super) fn specific(group: IpAddr, max_response_time: Duration) -> Arc<[u8]> {
     match group {
         IpAddr::V4(group) => {
-            let query = igmp::query(Some(group), patience, interval());
-            over_v4((Ipv4Addr::UNSPECIFIED, group), &query)
+            let query = igmp::query(Some(group), max_response_time, interval());
+            ipv4_frame(Ipv4Addr::UNSPECIFIED, group, &query)
         }
         IpAddr::V6(group) => {
-            over_v6((MLD_SOURCE, group), mld::query(Some(group), patience, interval()))
+            ipv6_frame(MLD_SOURCE, group, mld::query(Some(group), max_response_time, interval()))
         }
     }
 }
 
-/// Reports of these, of changes or of how things are, in as many frames as it takes.
-pub(super) fn reports(records: &[Record], changed: bool) -> Vec<Arc<[u8]>> {
+/// State-change or current-state reports for these records, split into as many frames as needed.
+pub(super) fn reports(records: &[Record], is_state_change: bool) -> Vec<Arc<[u8]>> {
     let (v4, v6): (Vec<Record>, Vec<Record>) =
         records.iter().partition(|record| record.group.is_ipv4());
     let v4 = v4.chunks(igmp::MAX_RECORDS).map(|records| {
-        let ends = (Ipv4Addr::UNSPECIFIED, igmp::V3_ROUTERS);
-        over_v4(ends, &igmp::report(records, changed))
+        ipv4_frame(Ipv4Addr::UNSPECIFIED, igmp::V3_ROUTERS, &igmp::report(records, is_state_change))
     });
-    let v6 = v6
-        .chunks(mld::MAX_RECORDS)
-        .map(|records| over_v6((MLD_SOURCE, mld::V2_ROUTERS), mld::report(records, changed)));
+    let v6 = v6.chunks(mld::MAX_RECORDS).map(|records| {
+        ipv6_frame(MLD_SOURCE, mld::V2_ROUTERS, mld::report(records, is_state_change))
+    });
     v4.chain(v6).collect()
 }
 
-/// In whole seconds.
+/// The query interval in seconds.
 fn interval() -> u8 {
     u8::try_from(QUERY_INTERVAL.as_secs()).unwrap_or(u8::MAX)
 }
 
-/// The option that has routers look at a packet (RFC 2113).
+/// The IPv4 Router Alert option (RFC 2113).
 const ROUTER_ALERT: [u8; 4] = [0x94, 4, 0, 0];
-/// The same as a hop-by-hop header (RFC 2711), padded (RFC 8200, 4.2).
+/// A hop-by-hop header with Router Alert (RFC 2711) and padding (RFC 8200, 4.2).
 const ROUTER_ALERT_V6: [u8; 8] = [protocol::ICMPV6, 0, 5, 2, 0, 0, 1, 0];
-/// Internetwork control (RFC 3376, 4).
-const CLASS: u8 = 0xc0;
+/// The type of service "internetwork control" (RFC 3376, 4).
+const TYPE_OF_SERVICE: u8 = 0xc0;
 
-fn over_v4((source, group): (Ipv4Addr, Ipv4Addr), message: &[u8]) -> Arc<[u8]> {
+fn ipv4_frame(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Arc<[u8]> {
     let length = ipv4::HEADER_LEN + ROUTER_ALERT.len();
     let header = ipv4::Header {
         version_ihl: 0x46,
-        type_of_service: CLASS,
+        type_of_service: TYPE_OF_SERVICE,
         total_length: u16::try_from(length + message.len()).unwrap_or(u16::MAX).into(),
         identification: 0.into(),
         flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
@@ -112,10 +110,10 @@ fn over_v4((source, group): (Ipv4Addr, Ipv4Addr), message: &[u8]) -> Arc<[u8]> {
     ipv4::fill_checksum(&mut header);
     let [_, a, b, c] = group.octets();
     let mac = MacAddr([0x01, 0x00, 0x5e, a & 0x7f, b, c]);
-    framed(mac, ethernet::IPV4, &[&header, message])
+    ethernet_frame(mac, ethernet::IPV4, &[&header, message])
 }
 
-fn over_v6((source, group): (Ipv6Addr, Ipv6Addr), mut message: Vec<u8>) -> Arc<[u8]> {
+fn ipv6_frame(source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> Arc<[u8]> {
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
     let ends = (source.octets(), group.octets());
     let pseudo = pseudo_v6(&ends.0, &ends.1, protocol::ICMPV6, length.into());
@@ -130,10 +128,10 @@ fn over_v6((source, group): (Ipv6Addr, Ipv6Addr), mut message: Vec<u8>) -> Arc<[
         destination_address: ends.1,
     };
     let mac = ipv6::multicast_mac(group);
-    framed(mac, ethernet::IPV6, &[header.as_bytes(), &ROUTER_ALERT_V6, &message])
+    ethernet_frame(mac, ethernet::IPV6, &[header.as_bytes(), &ROUTER_ALERT_V6, &message])
 }
 
-fn framed(destination: MacAddr, ethertype: u16, packet: &[&[u8]]) -> Arc<[u8]> {
+fn ethernet_frame(destination: MacAddr, ethertype: u16, packet: &[&[u8]]) -> Arc<[u8]> {
     let header =
         ethernet::Header { destination, source: SNOOPING_MAC, ethertype: ethertype.into() };
     [header.as_bytes(), &packet.concat()].concat().into()
@@ -146,24 +144,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_is_read_by_others() {
+    fn queries_parse_back_with_their_querier_role() {
         let patience = Duration::from_secs(1);
-        for (who, ours) in [(QuerierRole::Switch, true), (QuerierRole::Router, false)] {
-            for frame in general(patience, who) {
-                let heard = parse(&frame).expect("it is right");
-                assert_eq!(heard.message, Message::Query(Query { group: None, patience }));
-                assert_eq!((is_ours(heard.source), is_for_router(heard.source)), (ours, !ours));
+        for (role, is_switch) in [(QuerierRole::Switch, true), (QuerierRole::Router, false)] {
+            for frame in general(patience, role) {
+                let parsed = parse(&frame).expect("a valid frame");
+                assert_eq!(parsed.message, Message::Query(Query { group: None, patience }));
+                assert_eq!(
+                    (is_from_switch(parsed.source), is_for_router(parsed.source)),
+                    (is_switch, !is_switch)
+                );
             }
         }
         for group in ["239.1.2.3", "ff05::67"].map(|group| group.parse().unwrap()) {
-            let heard = parse(&specific(group, patience)).expect("it is right");
-            let asked = Query { group: Some(group), patience };
-            assert_eq!(heard.message, Message::Query(asked));
+            let parsed = parse(&specific(group, patience)).expect("a valid frame");
+            let query = Query { group: Some(group), patience };
+            assert_eq!(parsed.message, Message::Query(query));
         }
     }
 
     #[test]
-    fn reports_have_as_many_frames_as_they_need() {
+    fn large_reports_are_split_across_frames() {
         let v4 = (0..257u16).map(|n| IpAddr::from([239, 1, (n >> 8) as u8, (n & 0xff) as u8]));
         let v6 = (0..67u16).map(|n| IpAddr::from([0xff05, 0, 0, 0, 0, 0, 0, n]));
         let record = |group| Record { group, wish: Interest::Wanted };

@@ -35,52 +35,53 @@ use dataplane::wire::membership::ReceivedMessage;
 use network::Network;
 use timers::{Timer, TimerQueue};
 
-/// How often all are asked (RFC 3376, 8.2).
+/// The interval between general queries (RFC 3376, 8.2).
 const QUERY_INTERVAL: Duration = Duration::from_secs(125);
-/// How long all have to answer (RFC 3376, 8.3).
-const QUERY_RESPONSE: Duration = Duration::from_secs(10);
-/// How often what may be lost is said (RFC 3376, 8.1).
+/// The maximum response time of a general query (RFC 3376, 8.3).
+const QUERY_RESPONSE_INTERVAL: Duration = Duration::from_secs(10);
+/// The robustness variable: how often a message that may be lost is sent (RFC 3376, 8.1).
 const ROBUSTNESS: u8 = 2;
-/// How long a listener that is not heard is believed to be there (RFC 3376, 8.4).
-const MEMBERSHIP: Duration = Duration::from_secs(2 * 125 + 10);
-/// The same for another querier (RFC 3376, 8.5).
-const OTHER_QUERIER: Duration = Duration::from_secs(2 * 125 + 5);
-/// How long the last listeners of a group, and all behind a port that has come, have to answer each
-/// of two questions (RFC 3376, 8.8).
-const LAST_MEMBER: Duration = Duration::from_secs(1);
-/// How much longer an answer may be on its way.
-const TRANSIT: Duration = Duration::from_millis(500);
+/// The time after which a membership without reports expires (RFC 3376, 8.4).
+const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2 * 125 + 10);
+/// The time after which another querier is considered gone (RFC 3376, 8.5).
+const OTHER_QUERIER_INTERVAL: Duration = Duration::from_secs(2 * 125 + 5);
+/// The response time for each of the two queries after a leave, and for those on a new port (RFC
+/// 3376, 8.8).
+const LAST_MEMBER_INTERVAL: Duration = Duration::from_secs(1);
+/// Extra time for a report that is in transit.
+const TRANSIT_ALLOWANCE: Duration = Duration::from_millis(500);
 /// Minimum interval between state-change reports, so that membership churn on one port does not
 /// load all peers.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Groups tracked per port. A port with more receives every group.
 pub const MAX_GROUPS_PER_PORT: usize = 256;
-/// Groups of one network. All networks together have [`MOST_LISTS`](pipelines::groups::MOST_LISTS).
+/// Groups tracked per network. All networks together are limited to
+/// [`MAX_LISTS`](pipelines::tables::groups::MAX_LISTS).
 pub const MAX_GROUPS_PER_NETWORK: usize = 4096;
 
-/// Who listens, and who is to be asked.
+/// The group memberships and query timers of all networks.
 #[derive(Debug, Default)]
 pub struct Snooper {
     networks: BTreeMap<SegmentId, Network>,
-    /// How many groups they have together.
+    /// The number of groups in all networks.
     groups: usize,
-    /// By the port of heddle's host stack there.
+    /// The networks by their host stack port.
     hosts: HashMap<PortId, SegmentId>,
-    agenda: TimerQueue,
-    news: GroupUpdates,
+    timers: TimerQueue,
+    updates: GroupUpdates,
     outbox: Vec<Outgoing>,
     random: Random,
-    /// How often the port that leads to other hosts was served.
+    /// The underlay port's open count.
     underlay: Option<u32>,
 }
 
 /// The ports of a network with snooping.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnoopedNetwork {
-    /// heddle's own port there.
+    /// The host stack's port in the network.
     pub host: PortId,
-    /// The other ports, and whether another host is behind them.
+    /// The other ports, each with its kind.
     pub ports: BTreeMap<PortId, PortKind>,
 }
 
@@ -96,24 +97,24 @@ pub enum PortKind {
 /// Membership changes that are not in the tables yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupUpdates {
-    /// Who wants a group, in the order of their numbers.
+    /// The sorted member ports of each changed group.
     pub groups: BTreeMap<(SegmentId, IpAddr), Vec<PortId>>,
-    /// Who gets every group of a network, in the order of their numbers.
+    /// The sorted ports that receive every group, for each changed network.
     pub open: BTreeMap<SegmentId, Vec<PortId>>,
 }
 
 /// A frame that is to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outgoing {
-    /// heddle's own port in the network.
+    /// The host stack's port in the network.
     pub host: PortId,
-    /// By which port; `None` is by all of the network.
+    /// The egress port; `None` floods the network.
     pub to: Option<Egress>,
     /// The frame.
     pub frame: Arc<[u8]>,
 }
 
-/// Something that is known of listeners.
+/// One group membership, or a port that receives every group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Row {
     /// The network.
@@ -122,119 +123,127 @@ pub struct Row {
     pub group: Option<IpAddr>,
     /// The port.
     pub port: PortId,
-    /// When that is forgotten, unless it is heard again.
+    /// When the entry expires unless it is refreshed.
     pub until: Option<Duration>,
-    /// Why the port gets it.
+    /// Why the port receives the group.
     pub why: ForwardReason,
 }
 
 /// Why a port receives a group, or every group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForwardReason {
-    /// Somebody behind it listens.
+    /// The port has a listener.
     Member,
-    /// Somebody has left, and others are asked for.
+    /// A listener has left, and the port is being queried for others.
     Leaving,
-    /// Somebody behind it asks for listeners.
+    /// The port has a multicast router.
     Router,
-    /// It has not been asked, or had no time to answer.
+    /// The port has not been queried yet, or has not had time to report.
     Unknown,
-    /// More groups are wanted there than are kept.
+    /// The port has more groups than can be tracked.
     TooMany,
 }
 
 impl GroupUpdates {
-    /// Whether there are none.
+    /// Whether there are no changes.
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty() && self.open.is_empty()
     }
 }
 
-/// What a network needs beside itself, for one step.
+/// The snooper's shared state, as one network uses it for one step.
 struct Context<'a> {
     now: Duration,
-    agenda: &'a mut TimerQueue,
+    timers: &'a mut TimerQueue,
     outbox: &'a mut Vec<Outgoing>,
     random: &'a mut Random,
-    /// How many groups all networks have together.
+    /// The number of groups in all networks.
     groups: &'a mut usize,
 }
 
 impl Snooper {
-    /// Nobody yet. `seed` says at which moments questions of others are answered.
+    /// Creates a snooper without networks. `seed` randomises the delays of its reports.
     pub fn new(seed: u64) -> Self {
         Self { random: Random(seed | 1), ..Self::default() }
     }
 
-    /// Takes up which networks and ports there are.
-    pub fn follow(&mut self, sites: &BTreeMap<SegmentId, SnoopedNetwork>, now: Duration) {
-        let stays =
-            |segment, network: &Network| sites.get(segment).is_some_and(|site| network.is_at(site));
-        let gone = self.networks.iter().filter(|(segment, network)| !stays(*segment, network));
-        let gone: Vec<SegmentId> = gone.map(|(segment, _)| *segment).collect();
-        for segment in gone {
+    /// Sets the networks and their ports.
+    pub fn follow(&mut self, networks: &BTreeMap<SegmentId, SnoopedNetwork>, now: Duration) {
+        let is_kept = |segment, network: &Network| {
+            networks
+                .get(segment)
+                .is_some_and(|network_config| network.has_host_port(network_config.host))
+        };
+        let removed = self.networks.iter().filter(|(segment, network)| !is_kept(*segment, network));
+        let removed: Vec<SegmentId> = removed.map(|(segment, _)| *segment).collect();
+        for segment in removed {
             self.step(segment, now, Network::clear);
             self.networks.remove(&segment);
-            // Its row goes with it.
-            self.news.open.remove(&segment);
+            // The network's row is removed from the tables anyway.
+            self.updates.open.remove(&segment);
         }
-        self.hosts = sites.iter().map(|(segment, site)| (site.host, *segment)).collect();
-        for (&segment, site) in sites {
-            let network = || Network::new(segment, site.host);
+        self.hosts = networks
+            .iter()
+            .map(|(segment, network_config)| (network_config.host, *segment))
+            .collect();
+        for (&segment, network_config) in networks {
+            let network = || Network::new(segment, network_config.host);
             self.networks.entry(segment).or_insert_with(network);
-            self.step(segment, now, |network, cx| network.follow(&site.ports, cx));
+            self.step(segment, now, |network, cx| network.set_ports(&network_config.ports, cx));
         }
     }
 
-    /// Takes up which ports are served: how often each was, `None` for one that is not. A port that
-    /// is served anew may have somebody else behind it.
+    /// Updates the ports' states. `open_count` returns how often a port has been opened, or `None`
+    /// if it is closed. A reopened port may have different listeners.
     pub fn attend(
         &mut self,
         underlay: Option<u32>,
-        served: impl Fn(PortId, PortKind) -> Option<u32>,
+        open_count: impl Fn(PortId, PortKind) -> Option<u32>,
         now: Duration,
     ) {
-        let anew = std::mem::replace(&mut self.underlay, underlay) != underlay;
+        let is_underlay_reopened = std::mem::replace(&mut self.underlay, underlay) != underlay;
         let segments: Vec<SegmentId> = self.networks.keys().copied().collect();
         for segment in segments {
-            self.step(segment, now, |network, cx| network.attend(anew, &served, cx));
+            self.step(segment, now, |network, cx| {
+                network.update_port_states(is_underlay_reopened, &open_count, cx)
+            });
         }
     }
 
-    /// Takes up what somebody behind a port says, in the network where heddle has this port.
-    pub fn hear(&mut self, host: PortId, from: PortId, heard: &ReceivedMessage, now: Duration) {
+    /// Processes a message received on port `from`, in the network with host stack port `host`.
+    pub fn hear(&mut self, host: PortId, from: PortId, message: &ReceivedMessage, now: Duration) {
         let Some(&segment) = self.hosts.get(&host) else { return };
-        self.step(segment, now, |network, cx| network.hear(from, heard, cx));
+        self.step(segment, now, |network, cx| network.receive(from, message, cx));
     }
 
     /// Whether a membership expires or is queried before `time`. General queries are less urgent, and
     /// with many peers one is always about to be sent.
     pub fn has_member_timer_before(&self, time: Duration) -> bool {
-        self.agenda.before(time).any(|timer| matches!(timer, Timer::Member(..)))
+        self.timers.before(time).any(|timer| matches!(timer, Timer::Member(..)))
     }
 
-    /// Does what is due.
+    /// Runs the expired timers.
     pub fn tend(&mut self, now: Duration) {
-        while let Some(timer) = self.agenda.next(now) {
+        while let Some(timer) = self.timers.next(now) {
             self.step(timer.segment(), now, |network, cx| match timer {
-                Timer::Network(_) => network.tend(cx),
-                Timer::Port(_, port) => network.tend_port(port, cx),
-                Timer::Member(_, port, group) => network.tend_member(port, group, cx),
+                Timer::Network(_) => network.on_timer(cx),
+                Timer::Port(_, port) => network.on_port_timer(port, cx),
+                Timer::Member(_, port, group) => network.on_member_timer(port, group, cx),
             });
         }
     }
 
-    /// What is to be sent, in order.
+    /// Takes the frames to send, in order.
     pub fn outgoing(&mut self) -> Vec<Outgoing> {
         std::mem::take(&mut self.outbox)
     }
 
-    /// What the tables don't know yet.
+    /// Takes the pending table updates.
     pub fn news(&mut self) -> GroupUpdates {
-        std::mem::take(&mut self.news)
+        std::mem::take(&mut self.updates)
     }
 
-    /// All that is known.
+    /// All memberships, and the ports that receive every group.
     pub fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         self.networks.values().flat_map(Network::rows)
     }
@@ -245,14 +254,14 @@ impl Snooper {
         now: Duration,
         work: impl FnOnce(&mut Network, &mut Context<'_>) -> R,
     ) {
-        let Self { networks, groups, agenda, news, outbox, random, .. } = self;
+        let Self { networks, groups, timers, updates, outbox, random, .. } = self;
         let Some(network) = networks.get_mut(&segment) else { return };
-        work(network, &mut Context { now, agenda, outbox, random, groups });
-        network.tell(news);
+        work(network, &mut Context { now, timers, outbox, random, groups });
+        network.take_updates(updates);
     }
 }
 
-/// Numbers that spread what would otherwise come at once (Marsaglia, *Xorshift RNGs*, 2003).
+/// A generator for timer jitter (Marsaglia, *Xorshift RNGs*, 2003).
 #[derive(Debug)]
 struct Random(u64);
 
@@ -263,12 +272,11 @@ impl Default for Random {
 }
 
 impl Random {
-    /// A time below `most`.
-    fn below(&mut self, most: Duration) -> Duration {
+    fn below(&mut self, limit: Duration) -> Duration {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        let micros = u64::try_from(most.as_micros()).unwrap_or(u64::MAX).max(1);
+        let micros = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX).max(1);
         Duration::from_micros(self.0 % micros)
     }
 }

@@ -16,129 +16,129 @@ use super::frames::{self, QuerierRole};
 use super::port::Port;
 use super::timers::Timer;
 use super::{
-    Context, ForwardReason, GroupUpdates, LAST_MEMBER, MAX_GROUPS_PER_NETWORK, MAX_GROUPS_PER_PORT,
-    MEMBERSHIP, MIN_REPORT_INTERVAL, OTHER_QUERIER, Outgoing, PortKind, QUERY_INTERVAL,
-    QUERY_RESPONSE, ROBUSTNESS, Row, SnoopedNetwork,
+    Context, ForwardReason, GroupUpdates, LAST_MEMBER_INTERVAL, MAX_GROUPS_PER_NETWORK,
+    MAX_GROUPS_PER_PORT, MEMBERSHIP_INTERVAL, MIN_REPORT_INTERVAL, OTHER_QUERIER_INTERVAL,
+    Outgoing, PortKind, QUERY_INTERVAL, QUERY_RESPONSE_INTERVAL, ROBUSTNESS, Row,
 };
 
-/// A network.
 #[derive(Debug)]
 pub(super) struct Network {
     segment: SegmentId,
     host: PortId,
     ports: BTreeMap<PortId, Port>,
-    /// None without a member.
+    /// Only groups with members.
     groups: BTreeMap<IpAddr, BTreeMap<PortId, Member>>,
-    /// The groups that other hosts were told are wanted here.
-    told: BTreeSet<IpAddr>,
-    /// Changes that they are still to be told, and how often.
-    changes: BTreeMap<IpAddr, u8>,
-    /// When they are told next.
-    report: Option<Duration>,
-    /// When they were told last.
-    reported: Duration,
-    /// When all are asked next.
-    query: Duration,
-    /// What the tables don't know yet.
+    /// The groups that have been reported to peers as wanted on this host.
+    reported_groups: BTreeSet<IpAddr>,
+    /// State changes to report, each with its remaining transmissions.
+    pending_reports: BTreeMap<IpAddr, u8>,
+    next_report: Option<Duration>,
+    last_report: Duration,
+    next_query: Duration,
+    /// The groups whose member ports must be updated in the tables.
     changed: BTreeSet<IpAddr>,
-    reopened: bool,
-    /// Whether other hosts were asked to send every group.
-    wanting: bool,
+    has_open_ports_changed: bool,
+    /// Whether peers have been asked to forward every group.
+    is_requesting_all: bool,
 }
 
-/// That listeners behind a port want a group.
+/// A port's membership in a group.
 #[derive(Debug, Clone, Copy)]
 struct Member {
     until: Duration,
-    /// Whether somebody has left.
+    /// Whether a listener has sent a leave.
     leaving: bool,
-    /// When they are asked once more whether somebody still does, and how often.
-    checking: Option<(Duration, u8)>,
+    /// The time of the next group-specific query, and how many remain.
+    next_check: Option<(Duration, u8)>,
 }
 
 impl Network {
     pub(super) fn new(segment: SegmentId, host: PortId) -> Self {
-        let (ports, groups, told, changes, changed) = Default::default();
-        let (report, reported, query) = (None, Duration::ZERO, Duration::ZERO);
-        let (reopened, wanting) = (true, false);
+        let (ports, groups, reported_groups, pending_reports, changed) = Default::default();
+        let (next_report, last_report, next_query) = (None, Duration::ZERO, Duration::ZERO);
+        let (has_open_ports_changed, is_requesting_all) = (true, false);
         Self {
             segment,
             host,
             ports,
             groups,
-            told,
-            changes,
-            report,
-            reported,
-            query,
+            reported_groups,
+            pending_reports,
+            next_report,
+            last_report,
+            next_query,
             changed,
-            reopened,
-            wanting,
+            has_open_ports_changed,
+            is_requesting_all,
         }
     }
 
-    /// Whether it is that network still.
-    pub(super) fn is_at(&self, site: &SnoopedNetwork) -> bool {
-        self.host == site.host
+    pub(super) fn has_host_port(&self, host: PortId) -> bool {
+        self.host == host
     }
 
     pub(super) fn clear(&mut self, cx: &mut Context<'_>) {
-        self.follow(&BTreeMap::new(), cx);
-        cx.agenda.set(Timer::Network(self.segment), None);
+        self.set_ports(&BTreeMap::new(), cx);
+        cx.timers.set(Timer::Network(self.segment), None);
     }
 
-    /// Takes up which ports there are.
-    pub(super) fn follow(&mut self, ports: &BTreeMap<PortId, PortKind>, cx: &mut Context<'_>) {
-        let gone =
-            |(id, port): (&PortId, &Port)| (ports.get(id) != Some(&port.behind)).then_some(*id);
-        let gone: Vec<PortId> = self.ports.iter().filter_map(gone).collect();
-        for port in gone {
-            self.forget(port, cx);
+    pub(super) fn set_ports(&mut self, ports: &BTreeMap<PortId, PortKind>, cx: &mut Context<'_>) {
+        let removed =
+            |(id, port): (&PortId, &Port)| (ports.get(id) != Some(&port.kind)).then_some(*id);
+        let removed: Vec<PortId> = self.ports.iter().filter_map(removed).collect();
+        for port in removed {
+            self.remove_memberships(port, cx);
             self.ports.remove(&port);
-            cx.agenda.set(Timer::Port(self.segment, port), None);
+            cx.timers.set(Timer::Port(self.segment, port), None);
         }
-        for (id, behind) in ports {
-            self.ports.entry(*id).or_insert_with(|| Port::new(*behind));
+        for (id, kind) in ports {
+            self.ports.entry(*id).or_insert_with(|| Port::new(*kind));
         }
-        // Rows that were made anew have all ports open.
-        self.reopened = true;
-        if self.query == Duration::ZERO {
-            self.query = cx.now + QUERY_INTERVAL;
+        // A recompiled row has all ports open, so the open ports must be published again.
+        self.has_open_ports_changed = true;
+        if self.next_query == Duration::ZERO {
+            self.next_query = cx.now + QUERY_INTERVAL;
         }
         self.schedule(cx);
     }
 
-    /// Takes up which ports are served. Those of other hosts are, once they are, until the underlay's
-    /// is served anew.
-    pub(super) fn attend(
+    /// Updates the ports' open counts. A peer that was reachable stays so until the underlay is
+    /// reopened.
+    pub(super) fn update_port_states(
         &mut self,
-        anew: bool,
-        served: impl Fn(PortId, PortKind) -> Option<u32>,
+        is_underlay_reopened: bool,
+        open_count: impl Fn(PortId, PortKind) -> Option<u32>,
         cx: &mut Context<'_>,
     ) {
-        let stays = |port: &Port| port.behind == PortKind::Peer && port.served.is_some() && !anew;
+        let is_kept = |port: &Port| {
+            port.kind == PortKind::Peer && port.open_count.is_some() && !is_underlay_reopened
+        };
         let changed = |(id, port): (&PortId, &Port)| {
-            let now = if stays(port) { port.served } else { served(*id, port.behind) };
-            (now != port.served).then_some((*id, now))
+            let current = if is_kept(port) { port.open_count } else { open_count(*id, port.kind) };
+            (current != port.open_count).then_some((*id, current))
         };
         let changed: Vec<_> = self.ports.iter().filter_map(changed).collect();
-        for (id, served) in changed {
-            self.forget(id, cx);
+        for (id, open_count) in changed {
+            self.remove_memberships(id, cx);
             if let Some(port) = self.ports.get_mut(&id) {
-                port.begin(served, cx.now);
+                port.reset(open_count, cx.now);
             }
-            self.reopened = true;
-            self.tend_port(id, cx);
+            self.has_open_ports_changed = true;
+            self.on_port_timer(id, cx);
         }
     }
 
-    /// Takes up what somebody behind a port says.
-    pub(super) fn hear(&mut self, from: PortId, heard: &ReceivedMessage, cx: &mut Context<'_>) {
+    pub(super) fn receive(
+        &mut self,
+        from: PortId,
+        message: &ReceivedMessage,
+        cx: &mut Context<'_>,
+    ) {
         if !self.ports.contains_key(&from) {
             return;
         }
-        match &heard.message {
-            Message::Query(query) => self.asked(from, heard.source, *query, cx),
+        match &message.message {
+            Message::Query(query) => self.on_query(from, message.source, *query, cx),
             Message::Report(records) => {
                 for record in records.iter().filter(|record| !is_link_scoped(record.group)) {
                     match record.wish {
@@ -151,54 +151,54 @@ impl Network {
         self.schedule(cx);
     }
 
-    /// All are asked, or other hosts told what has changed.
-    pub(super) fn tend(&mut self, cx: &mut Context<'_>) {
-        if self.query <= cx.now {
-            self.query = cx.now + QUERY_INTERVAL;
-            for frame in frames::general(QUERY_RESPONSE, QuerierRole::Switch) {
+    /// Sends the general query and the state-change report when they are due.
+    pub(super) fn on_timer(&mut self, cx: &mut Context<'_>) {
+        if self.next_query <= cx.now {
+            self.next_query = cx.now + QUERY_INTERVAL;
+            for frame in frames::general(QUERY_RESPONSE_INTERVAL, QuerierRole::Switch) {
                 cx.outbox.push(Outgoing { host: self.host, to: None, frame });
             }
             self.refresh(cx);
         }
-        if self.report.is_some_and(|due| due <= cx.now) {
-            self.tell_changes(cx);
+        if self.next_report.is_some_and(|due| due <= cx.now) {
+            self.send_state_changes(cx);
         }
         self.schedule(cx);
     }
 
-    pub(super) fn tend_port(&mut self, id: PortId, cx: &mut Context<'_>) {
+    pub(super) fn on_port_timer(&mut self, id: PortId, cx: &mut Context<'_>) {
         let Some(port) = self.ports.get_mut(&id) else { return };
         let before = port.open().map(|(why, _)| why);
-        let due = port.tend(cx.now);
-        self.reopened |= before != port.open().map(|(why, _)| why);
-        cx.agenda.set(Timer::Port(self.segment, id), port.due());
-        if due.ask {
-            self.send(id, frames::general(LAST_MEMBER, QuerierRole::Switch), cx);
+        let due = port.on_timer(cx.now);
+        self.has_open_ports_changed |= before != port.open().map(|(why, _)| why);
+        cx.timers.set(Timer::Port(self.segment, id), port.due());
+        if due.send_query {
+            self.send(id, frames::general(LAST_MEMBER_INTERVAL, QuerierRole::Switch), cx);
         }
-        if due.answer {
-            self.answer(id, cx);
+        if due.send_report {
+            self.send_current_state(id, cx);
         }
         self.schedule(cx);
     }
 
-    pub(super) fn tend_member(&mut self, id: PortId, group: IpAddr, cx: &mut Context<'_>) {
+    pub(super) fn on_member_timer(&mut self, id: PortId, group: IpAddr, cx: &mut Context<'_>) {
         let member = self.groups.get_mut(&group).and_then(|members| members.get_mut(&id));
         let Some(member) = member else { return };
         if member.until <= cx.now {
-            return self.part(id, group, cx);
+            return self.remove_member(id, group, cx);
         }
-        if let Some((due, left)) = member.checking
+        if let Some((due, remaining)) = member.next_check
             && due <= cx.now
         {
-            member.checking = (left > 1).then_some((cx.now + LAST_MEMBER, left - 1));
-            if self.ports.get(&id).is_some_and(|port| port.may_be_asked(cx.now)) {
-                self.send(id, [frames::specific(group, LAST_MEMBER)], cx);
+            member.next_check =
+                (remaining > 1).then_some((cx.now + LAST_MEMBER_INTERVAL, remaining - 1));
+            if self.ports.get(&id).is_some_and(|port| port.admits_query(cx.now)) {
+                self.send(id, [frames::specific(group, LAST_MEMBER_INTERVAL)], cx);
             }
         }
-        self.plan(id, group, cx);
+        self.set_member_timer(id, group, cx);
     }
 
-    /// All that is known here.
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         let segment = self.segment;
         let open = self.ports.iter().filter_map(move |(&port, known)| {
@@ -215,32 +215,33 @@ impl Network {
         open.chain(members)
     }
 
-    /// Puts what the tables don't know yet to the news.
-    pub(super) fn tell(&mut self, news: &mut GroupUpdates) {
+    pub(super) fn take_updates(&mut self, updates: &mut GroupUpdates) {
         for group in std::mem::take(&mut self.changed) {
             let members = self.groups.get(&group);
             let ports = members.map(|members| members.keys().copied().collect());
-            news.groups.insert((self.segment, group), ports.unwrap_or_default());
+            updates.groups.insert((self.segment, group), ports.unwrap_or_default());
         }
-        if std::mem::take(&mut self.reopened) {
+        if std::mem::take(&mut self.has_open_ports_changed) {
             let open = self.ports.iter().filter(|(_, port)| port.open().is_some());
-            news.open.insert(self.segment, open.map(|(id, _)| *id).collect());
+            updates.open.insert(self.segment, open.map(|(id, _)| *id).collect());
         }
     }
 
-    /// Somebody asks who listens. Unless it is a switch, it is to get every group.
-    fn asked(&mut self, from: PortId, source: IpAddr, query: Query, cx: &mut Context<'_>) {
+    /// Processes a query. Its port becomes a router port, unless the sender is a switch.
+    fn on_query(&mut self, from: PortId, source: IpAddr, query: Query, cx: &mut Context<'_>) {
         let Some(port) = self.ports.get_mut(&from) else { return };
-        if !frames::is_ours(source) {
-            self.reopened |= port.router.replace(cx.now + OTHER_QUERIER).is_none();
+        if !frames::is_from_switch(source) {
+            self.has_open_ports_changed |=
+                port.router_until.replace(cx.now + OTHER_QUERIER_INTERVAL).is_none();
         }
         match query.group {
-            // The other host is told anyway. With a router here too, an answer would be a question,
-            // and so on for ever.
+            // The peer gets reports anyway. If this host has a router too, a reply would include a
+            // query, and the two hosts would loop.
             None if frames::is_for_router(source) => {}
             None => {
-                let due = cx.now + cx.random.below(query.patience.min(QUERY_RESPONSE) * 3 / 4);
-                port.answer = Some(port.answer.map_or(due, |before| before.min(due)));
+                let due =
+                    cx.now + cx.random.below(query.patience.min(QUERY_RESPONSE_INTERVAL) * 3 / 4);
+                port.report_due = Some(port.report_due.map_or(due, |before| before.min(due)));
             }
             Some(group) => {
                 if self.is_wanted(group, from) {
@@ -249,7 +250,7 @@ impl Network {
                 }
             }
         }
-        self.plan_port(from, cx);
+        self.set_port_timer(from, cx);
     }
 
     fn join(&mut self, from: PortId, group: IpAddr, cx: &mut Context<'_>) {
@@ -257,36 +258,36 @@ impl Network {
         let known = self.groups.get(&group);
         let is_new = known.is_none_or(|members| !members.contains_key(&from));
         let is_first = known.is_none();
-        let most_are_there = self.groups.len() >= MAX_GROUPS_PER_NETWORK || *cx.groups >= MAX_LISTS;
-        let no_room = port.groups.len() >= MAX_GROUPS_PER_PORT || is_first && most_are_there;
-        if is_new && no_room {
-            self.reopened |= port.full.replace(cx.now + MEMBERSHIP).is_none();
-            return self.plan_port(from, cx);
+        let is_table_full = self.groups.len() >= MAX_GROUPS_PER_NETWORK || *cx.groups >= MAX_LISTS;
+        let is_full = port.groups.len() >= MAX_GROUPS_PER_PORT || is_first && is_table_full;
+        if is_new && is_full {
+            self.has_open_ports_changed |=
+                port.overflow_until.replace(cx.now + MEMBERSHIP_INTERVAL).is_none();
+            return self.set_port_timer(from, cx);
         }
         port.groups.insert(group);
         *cx.groups += usize::from(is_first);
-        let until = cx.now + MEMBERSHIP;
-        let member = Member { until, leaving: false, checking: None };
+        let until = cx.now + MEMBERSHIP_INTERVAL;
+        let member = Member { until, leaving: false, next_check: None };
         self.groups.entry(group).or_default().insert(from, member);
-        self.plan(from, group, cx);
+        self.set_member_timer(from, group, cx);
         if is_new {
-            self.changed(group, cx);
+            self.on_members_changed(group, cx);
         }
     }
 
-    /// Somebody has left: those who have not are asked to say so.
+    /// Processes a leave: queries the port for remaining listeners.
     fn leave(&mut self, from: PortId, group: IpAddr, cx: &mut Context<'_>) {
         let member = self.groups.get_mut(&group).and_then(|members| members.get_mut(&from));
         let Some(member) = member.filter(|member| !member.leaving) else { return };
-        let most = cx.now + LAST_MEMBER * u32::from(ROBUSTNESS);
-        let checking = Some((cx.now, ROBUSTNESS));
-        *member = Member { until: member.until.min(most), leaving: true, checking };
-        self.tend_member(from, group, cx);
+        let deadline = cx.now + LAST_MEMBER_INTERVAL * u32::from(ROBUSTNESS);
+        let next_check = Some((cx.now, ROBUSTNESS));
+        *member = Member { until: member.until.min(deadline), leaving: true, next_check };
+        self.on_member_timer(from, group, cx);
     }
 
-    /// Nobody behind the port wants the group any more.
-    fn part(&mut self, from: PortId, group: IpAddr, cx: &mut Context<'_>) {
-        cx.agenda.set(Timer::Member(self.segment, from, group), None);
+    fn remove_member(&mut self, from: PortId, group: IpAddr, cx: &mut Context<'_>) {
+        cx.timers.set(Timer::Member(self.segment, from, group), None);
         if let Some(port) = self.ports.get_mut(&from) {
             port.groups.remove(&group);
         }
@@ -297,47 +298,46 @@ impl Network {
                 *cx.groups -= 1;
             }
         }
-        self.changed(group, cx);
+        self.on_members_changed(group, cx);
         self.schedule(cx);
     }
 
-    /// Nothing is known of the listeners behind a port any more.
-    fn forget(&mut self, port: PortId, cx: &mut Context<'_>) {
+    fn remove_memberships(&mut self, port: PortId, cx: &mut Context<'_>) {
         let groups = self.ports.get(&port).map(|port| port.groups.clone());
         for group in groups.unwrap_or_default() {
-            self.part(port, group, cx);
+            self.remove_member(port, group, cx);
         }
     }
 
-    /// Others want a group, or fewer do.
-    fn changed(&mut self, group: IpAddr, cx: &mut Context<'_>) {
+    /// Records that a group's members have changed, and schedules a report if needed.
+    fn on_members_changed(&mut self, group: IpAddr, cx: &mut Context<'_>) {
         self.changed.insert(group);
         let wanted = self.is_wanted_here(group);
-        let news = match wanted {
-            true => self.told.insert(group),
-            false => self.told.remove(&group),
+        let is_new_state = match wanted {
+            true => self.reported_groups.insert(group),
+            false => self.reported_groups.remove(&group),
         };
-        if news || self.ports.values().any(|port| port.router.is_some()) {
-            self.changes.insert(group, ROBUSTNESS);
-            let due = cx.now.max(self.reported + MIN_REPORT_INTERVAL);
-            self.report = Some(self.report.map_or(due, |before| before.min(due)));
+        if is_new_state || self.ports.values().any(|port| port.router_until.is_some()) {
+            self.pending_reports.insert(group, ROBUSTNESS);
+            let due = cx.now.max(self.last_report + MIN_REPORT_INTERVAL);
+            self.next_report = Some(self.next_report.map_or(due, |before| before.min(due)));
         }
     }
 
-    /// Tells other hosts, and routers behind ports, what has changed: how it is now, since it may have
-    /// changed again.
-    fn tell_changes(&mut self, cx: &mut Context<'_>) {
-        let groups: Vec<IpAddr> = self.changes.keys().copied().collect();
+    /// Sends peers and router ports a state-change report. It has each group's current state, since
+    /// that may have changed again.
+    fn send_state_changes(&mut self, cx: &mut Context<'_>) {
+        let groups: Vec<IpAddr> = self.pending_reports.keys().copied().collect();
         let record = |group, wanted| {
             let wish = if wanted { Interest::Wanted } else { Interest::Left };
             Record { group, wish }
         };
-        let of_here = groups.iter().map(|&group| record(group, self.is_wanted_here(group)));
-        let of_here = frames::reports(&of_here.collect::<Vec<_>>(), true);
+        let local_reports = groups.iter().map(|&group| record(group, self.is_wanted_here(group)));
+        let local_reports = frames::reports(&local_reports.collect::<Vec<_>>(), true);
         for (&id, port) in &self.ports {
-            match (port.behind, port.router) {
-                (PortKind::Peer, _) if port.served.is_some() => {
-                    self.send(id, of_here.iter().cloned(), cx);
+            match (port.kind, port.router_until) {
+                (PortKind::Peer, _) if port.open_count.is_some() => {
+                    self.send(id, local_reports.iter().cloned(), cx);
                 }
                 (PortKind::Endpoint, Some(_)) => {
                     let wanted = |&group| record(group, self.is_wanted(group, id));
@@ -347,57 +347,58 @@ impl Network {
                 _ => {}
             }
         }
-        self.reported = cx.now;
-        self.changes.values_mut().for_each(|left| *left -= 1);
-        self.changes.retain(|_, left| *left > 0);
-        self.report = (!self.changes.is_empty()).then_some(cx.now + LAST_MEMBER);
+        self.last_report = cx.now;
+        self.pending_reports.values_mut().for_each(|remaining| *remaining -= 1);
+        self.pending_reports.retain(|_, remaining| *remaining > 0);
+        self.next_report =
+            (!self.pending_reports.is_empty()).then_some(cx.now + LAST_MEMBER_INTERVAL);
     }
 
-    /// Has other hosts told how things are, in a moment: some of them forget what is not said again.
+    /// Schedules current-state reports to all peers, whose memberships would otherwise expire.
     fn refresh(&mut self, cx: &mut Context<'_>) {
-        let peers = self.ports.iter_mut().filter(|(_, port)| port.behind == PortKind::Peer);
-        let served = peers.filter(|(_, port)| port.served.is_some());
-        for (&id, port) in served {
-            port.answer = Some(cx.now + cx.random.below(LAST_MEMBER));
-            cx.agenda.set(Timer::Port(self.segment, id), port.due());
+        let peers = self.ports.iter_mut().filter(|(_, port)| port.kind == PortKind::Peer);
+        let reachable = peers.filter(|(_, port)| port.open_count.is_some());
+        for (&id, port) in reachable {
+            port.report_due = Some(cx.now + cx.random.below(LAST_MEMBER_INTERVAL));
+            cx.timers.set(Timer::Port(self.segment, id), port.due());
         }
     }
 
-    /// Tells who is behind a port which groups are wanted elsewhere.
-    fn answer(&self, to: PortId, cx: &mut Context<'_>) {
+    /// Sends a port a report of the groups that other ports want.
+    fn send_current_state(&self, to: PortId, cx: &mut Context<'_>) {
         let wanted = self.groups.keys().filter(|group| self.is_wanted(**group, to));
         let records: Vec<Record> =
             wanted.map(|&group| Record { group, wish: Interest::Wanted }).collect();
         self.send(to, frames::reports(&records, false), cx);
         if self.is_peer(to) && self.wants_all() {
-            self.send(to, frames::general(QUERY_RESPONSE, QuerierRole::Router), cx);
+            self.send(to, frames::general(QUERY_RESPONSE_INTERVAL, QuerierRole::Router), cx);
         }
     }
 
-    /// Notes when something is to be done next, and has other hosts send every group as soon as
-    /// somebody here is to get them.
+    /// Sets the network's timer. Once a local port needs every group, it asks peers to forward them
+    /// all.
     fn schedule(&mut self, cx: &mut Context<'_>) {
         let wants = self.wants_all();
-        if wants && !self.wanting {
+        if wants && !self.is_requesting_all {
             self.refresh(cx);
         }
-        self.wanting = wants;
-        let due = self.report.map_or(self.query, |report| report.min(self.query));
-        cx.agenda.set(Timer::Network(self.segment), Some(due));
+        self.is_requesting_all = wants;
+        let due = self.next_report.map_or(self.next_query, |report| report.min(self.next_query));
+        cx.timers.set(Timer::Network(self.segment), Some(due));
     }
 
-    fn plan_port(&self, id: PortId, cx: &mut Context<'_>) {
+    fn set_port_timer(&self, id: PortId, cx: &mut Context<'_>) {
         let due = self.ports.get(&id).and_then(Port::due);
-        cx.agenda.set(Timer::Port(self.segment, id), due);
+        cx.timers.set(Timer::Port(self.segment, id), due);
     }
 
-    fn plan(&self, id: PortId, group: IpAddr, cx: &mut Context<'_>) {
+    fn set_member_timer(&self, id: PortId, group: IpAddr, cx: &mut Context<'_>) {
         let member = self.groups.get(&group).and_then(|members| members.get(&id));
-        let due = member.map(|member| match member.checking {
+        let due = member.map(|member| match member.next_check {
             Some((due, _)) => due.min(member.until),
             None => member.until,
         });
-        cx.agenda.set(Timer::Member(self.segment, id, group), due);
+        cx.timers.set(Timer::Member(self.segment, id, group), due);
     }
 
     fn send(
@@ -412,26 +413,27 @@ impl Network {
     }
 
     fn is_peer(&self, port: PortId) -> bool {
-        self.ports.get(&port).is_some_and(|port| port.behind == PortKind::Peer)
+        self.ports.get(&port).is_some_and(|port| port.kind == PortKind::Peer)
     }
 
-    /// Whether a group is wanted by an endpoint of this host.
+    /// Whether a local endpoint is a member of a group.
     fn is_wanted_here(&self, group: IpAddr) -> bool {
         let members = self.groups.get(&group);
         members.is_some_and(|members| members.keys().any(|member| !self.is_peer(*member)))
     }
 
-    /// Whether a group that comes in by a port is wanted at another one; what comes from one host goes
-    /// to no other.
+    /// Whether another port wants a group that arrives on `port`. Traffic from one peer is never
+    /// forwarded to another.
     fn is_wanted(&self, group: IpAddr, port: PortId) -> bool {
         let Some(members) = self.groups.get(&group) else { return false };
         let from_peer = self.is_peer(port);
-        let gets = |member: &PortId| *member != port && !(from_peer && self.is_peer(*member));
-        members.keys().any(gets)
+        let is_receiver =
+            |member: &PortId| *member != port && !(from_peer && self.is_peer(*member));
+        members.keys().any(is_receiver)
     }
 
     fn wants_all(&self) -> bool {
-        let mut here = self.ports.values().filter(|port| port.behind == PortKind::Endpoint);
-        here.any(Port::wants_all)
+        let mut endpoints = self.ports.values().filter(|port| port.kind == PortKind::Endpoint);
+        endpoints.any(Port::wants_all)
     }
 }

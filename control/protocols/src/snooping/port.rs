@@ -7,119 +7,118 @@ use std::time::Duration;
 use dataplane::time::Nanos;
 use pipelines::tables::rate_limit::RateLimiter;
 
-use super::{ForwardReason, LAST_MEMBER, PortKind, ROBUSTNESS, TRANSIT};
+use super::{ForwardReason, LAST_MEMBER_INTERVAL, PortKind, ROBUSTNESS, TRANSIT_ALLOWANCE};
 
 /// Group-specific queries per second and port, with a burst of a tenth. Leaves beyond that rate are
 /// accepted without a query.
 const MAX_QUERY_RATE: u64 = 2560;
 
-/// A port, and the groups that listeners behind it have.
 #[derive(Debug)]
 pub(super) struct Port {
-    pub(super) behind: PortKind,
-    /// How often it has been served, when it was last looked at; `None` if it was not.
-    pub(super) served: Option<u32>,
+    pub(super) kind: PortKind,
+    /// The port's open count at the last update; `None` if it was closed.
+    pub(super) open_count: Option<u32>,
     phase: Phase,
     pub(super) groups: BTreeSet<IpAddr>,
-    /// Until when somebody behind it is known to ask.
-    pub(super) router: Option<Duration>,
-    /// Until when more groups are wanted there than are kept.
-    pub(super) full: Option<Duration>,
-    /// When somebody behind it, who has asked, is to be told who listens elsewhere.
-    pub(super) answer: Option<Duration>,
-    /// The limit of questions for single groups.
-    questions: RateLimiter,
+    /// When the port stops being a router port.
+    pub(super) router_until: Option<Duration>,
+    /// When the port stops receiving every group because it has too many.
+    pub(super) overflow_until: Option<Duration>,
+    /// When the port is sent a current-state report.
+    pub(super) report_due: Option<Duration>,
+    query_limit: RateLimiter,
 }
 
-/// Whether it is known what a port wants.
+/// The progress of the startup queries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// It can't be asked yet.
-    Unserved,
-    /// It has been asked so often, and something is due.
-    Asking(u8, Duration),
+    /// The port is closed.
+    Closed,
+    /// The number of queries sent, and the time of the next step.
+    Querying(u8, Duration),
     Known,
 }
 
-/// What is to be done for a port.
+/// The messages that a port's timers call for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Due {
-    /// It is to be asked.
-    pub(super) ask: bool,
-    /// It is to be answered.
-    pub(super) answer: bool,
+    pub(super) send_query: bool,
+    pub(super) send_report: bool,
 }
 
 impl Port {
-    pub(super) fn new(behind: PortKind) -> Self {
+    pub(super) fn new(kind: PortKind) -> Self {
         Self {
-            behind,
-            served: None,
-            phase: Phase::Unserved,
+            kind,
+            open_count: None,
+            phase: Phase::Closed,
             groups: BTreeSet::new(),
-            router: None,
-            full: None,
-            answer: None,
-            questions: RateLimiter::new(MAX_QUERY_RATE),
+            router_until: None,
+            overflow_until: None,
+            report_due: None,
+            query_limit: RateLimiter::new(MAX_QUERY_RATE),
         }
     }
 
-    /// Why it gets every group, and until when; `None` if it gets what it wants.
+    /// Why the port receives every group, and until when; `None` if it receives only its own.
     pub(super) fn open(&self) -> Option<(ForwardReason, Option<Duration>)> {
-        match (self.phase, self.router, self.full) {
-            (Phase::Unserved | Phase::Asking(..), ..) => Some((ForwardReason::Unknown, None)),
+        match (self.phase, self.router_until, self.overflow_until) {
+            (Phase::Closed | Phase::Querying(..), ..) => Some((ForwardReason::Unknown, None)),
             (Phase::Known, Some(until), _) => Some((ForwardReason::Router, Some(until))),
             (Phase::Known, None, Some(until)) => Some((ForwardReason::TooMany, Some(until))),
             (Phase::Known, None, None) => None,
         }
     }
 
-    /// Whether somebody behind it wants every group, as far as is known.
+    /// Whether the port has a router or too many groups.
     pub(super) fn wants_all(&self) -> bool {
-        self.router.is_some() || self.full.is_some()
+        self.router_until.is_some() || self.overflow_until.is_some()
     }
 
-    /// It is served anew, or no longer: nothing is known of who is behind it.
-    pub(super) fn begin(&mut self, served: Option<u32>, now: Duration) {
-        self.served = served;
-        self.phase = served.map_or(Phase::Unserved, |_| Phase::Asking(0, now));
-        (self.router, self.full) = (None, None);
-        // Another host is told what is wanted here without being asked.
-        self.answer = served.filter(|_| self.behind == PortKind::Peer).map(|_| now);
+    /// Restarts the startup queries after the port was reopened or closed.
+    pub(super) fn reset(&mut self, open_count: Option<u32>, now: Duration) {
+        self.open_count = open_count;
+        self.phase = open_count.map_or(Phase::Closed, |_| Phase::Querying(0, now));
+        (self.router_until, self.overflow_until) = (None, None);
+        // A peer gets a report without having sent a query.
+        self.report_due = open_count.filter(|_| self.kind == PortKind::Peer).map(|_| now);
     }
 
-    /// Whether it may be asked for one more group; that is counted.
-    pub(super) fn may_be_asked(&self, now: Duration) -> bool {
-        self.questions.admits(Nanos::from(now))
+    /// Whether the rate limit admits one more group-specific query, which is then counted.
+    pub(super) fn admits_query(&self, now: Duration) -> bool {
+        self.query_limit.admits(Nanos::from(now))
     }
 
-    /// When something is to be done.
     pub(super) fn due(&self) -> Option<Duration> {
-        let asking = match self.phase {
-            Phase::Asking(_, due) => Some(due),
-            Phase::Unserved | Phase::Known => None,
+        let querying = match self.phase {
+            Phase::Querying(_, due) => Some(due),
+            Phase::Closed | Phase::Known => None,
         };
-        [asking, self.router, self.full, self.answer].into_iter().flatten().min()
+        [querying, self.router_until, self.overflow_until, self.report_due]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
-    /// Goes on to what is to be done now.
-    pub(super) fn tend(&mut self, now: Duration) -> Due {
+    pub(super) fn on_timer(&mut self, now: Duration) -> Due {
         let is_due = |due: &Duration| *due <= now;
-        self.router.take_if(|due| is_due(due));
-        self.full.take_if(|due| is_due(due));
-        let answer = self.answer.take_if(|due| is_due(due)).is_some();
-        let ask = match self.phase {
-            Phase::Asking(asked, due) if is_due(&due) => {
-                let last = asked + 1 == ROBUSTNESS;
-                self.phase = match asked {
+        self.router_until.take_if(|due| is_due(due));
+        self.overflow_until.take_if(|due| is_due(due));
+        let send_report = self.report_due.take_if(|due| is_due(due)).is_some();
+        let send_query = match self.phase {
+            Phase::Querying(sent, due) if is_due(&due) => {
+                let is_last = sent + 1 == ROBUSTNESS;
+                self.phase = match sent {
                     ROBUSTNESS.. => Phase::Known,
-                    _ if last => Phase::Asking(asked + 1, now + LAST_MEMBER + TRANSIT),
-                    _ => Phase::Asking(asked + 1, now + LAST_MEMBER),
+                    _ if is_last => {
+                        Phase::Querying(sent + 1, now + LAST_MEMBER_INTERVAL + TRANSIT_ALLOWANCE)
+                    }
+                    _ => Phase::Querying(sent + 1, now + LAST_MEMBER_INTERVAL),
                 };
-                asked < ROBUSTNESS
+                sent < ROBUSTNESS
             }
             _ => false,
         };
-        Due { ask, answer }
+        Due { send_query, send_report }
     }
 }

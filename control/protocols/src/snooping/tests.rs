@@ -10,9 +10,7 @@ use super::*;
 
 const SEGMENT: SegmentId = SegmentId(3);
 const HOST: PortId = PortId(9);
-/// Three endpoints of this host.
-const HERE: [PortId; 3] = [PortId(1), PortId(2), PortId(3)];
-/// Two other hosts.
+const LOCAL: [PortId; 3] = [PortId(1), PortId(2), PortId(3)];
 const PEERS: [PortId; 2] = [PortId(11), PortId(12)];
 
 const fn seconds(seconds: u64) -> Duration {
@@ -26,7 +24,7 @@ fn group(number: u16) -> IpAddr {
     }
 }
 
-/// A snooper, and what it has said so far.
+/// A snooper, and the table state built from its updates.
 struct Rig {
     snooper: Snooper,
     now: Duration,
@@ -35,39 +33,39 @@ struct Rig {
 }
 
 impl Rig {
-    /// All ports are there and served.
+    /// All ports exist and are open.
     fn new() -> Self {
         let (snooper, now) = (Snooper::new(67), seconds(1));
         let (groups, open) = Default::default();
         let mut rig = Self { snooper, now, groups, open };
-        rig.follow(HERE.iter().chain(&PEERS).copied());
-        rig.attend(|_| Some(1));
+        rig.set_ports(LOCAL.iter().chain(&PEERS).copied());
+        rig.set_open_counts(|_| Some(1));
         rig
     }
 
-    /// All ports have been asked, and had time to answer.
-    fn known() -> Self {
+    /// All ports have completed their startup queries.
+    fn settled() -> Self {
         let mut rig = Self::new();
-        rig.pass(seconds(3));
+        rig.advance(seconds(3));
         rig.sent();
         assert!(rig.open.is_empty());
         rig
     }
 
-    fn follow(&mut self, ports: impl IntoIterator<Item = PortId>) {
-        let behind = |port| if PEERS.contains(&port) { PortKind::Peer } else { PortKind::Endpoint };
-        let ports = ports.into_iter().map(|port| (port, behind(port))).collect();
-        let sites = BTreeMap::from([(SEGMENT, SnoopedNetwork { host: HOST, ports })]);
-        self.snooper.follow(&sites, self.now);
-        self.take();
+    fn set_ports(&mut self, ports: impl IntoIterator<Item = PortId>) {
+        let kind = |port| if PEERS.contains(&port) { PortKind::Peer } else { PortKind::Endpoint };
+        let ports = ports.into_iter().map(|port| (port, kind(port))).collect();
+        let networks = BTreeMap::from([(SEGMENT, SnoopedNetwork { host: HOST, ports })]);
+        self.snooper.follow(&networks, self.now);
+        self.apply_updates();
     }
 
-    fn attend(&mut self, served: impl Fn(PortId) -> Option<u32>) {
-        self.snooper.attend(Some(1), |port, _| served(port), self.now);
-        self.take();
+    fn set_open_counts(&mut self, open_count: impl Fn(PortId) -> Option<u32>) {
+        self.snooper.attend(Some(1), |port, _| open_count(port), self.now);
+        self.apply_updates();
     }
 
-    fn take(&mut self) {
+    fn apply_updates(&mut self) {
         let GroupUpdates { groups, open } = self.snooper.news();
         for ((segment, group), ports) in groups {
             assert_eq!(segment, SEGMENT);
@@ -77,37 +75,37 @@ impl Rig {
             }
         }
         self.open = open.into_values().next_back().unwrap_or(std::mem::take(&mut self.open));
-        let shown: Vec<_> = self.snooper.rows().collect();
+        let rows: Vec<_> = self.snooper.rows().collect();
         let mut members: BTreeMap<IpAddr, Vec<PortId>> = BTreeMap::new();
-        for row in &shown {
+        for row in &rows {
             if let Some(group) = row.group {
                 members.entry(group).or_default().push(row.port);
             }
         }
-        assert_eq!(members, self.groups, "what is shown is what is said");
-        let open = shown.iter().filter(|row| row.group.is_none()).map(|row| row.port);
+        assert_eq!(members, self.groups, "the rows match the table updates");
+        let open = rows.iter().filter(|row| row.group.is_none()).map(|row| row.port);
         assert_eq!(open.collect::<Vec<_>>(), self.open);
     }
 
-    /// Lets time pass, a bit at a time.
-    fn pass(&mut self, time: Duration) {
+    /// Advances the clock in small steps.
+    fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
             self.now = end.min(self.now + Duration::from_millis(200));
             self.snooper.tend(self.now);
-            self.take();
+            self.apply_updates();
         }
     }
 
-    fn say(&mut self, from: PortId, source: &str, message: Message) {
-        let heard = ReceivedMessage { source: source.parse().unwrap(), message };
-        self.snooper.hear(HOST, from, &heard, self.now);
+    fn receive(&mut self, from: PortId, source: &str, message: Message) {
+        let received = ReceivedMessage { source: source.parse().unwrap(), message };
+        self.snooper.hear(HOST, from, &received, self.now);
         self.snooper.tend(self.now);
-        self.take();
+        self.apply_updates();
     }
 
     fn report(&mut self, from: PortId, group: IpAddr, wish: Interest) {
-        self.say(from, "10.0.9.2", Message::Report(vec![Record { group, wish }]));
+        self.receive(from, "10.0.9.2", Message::Report(vec![Record { group, wish }]));
     }
 
     fn join(&mut self, from: PortId, group: IpAddr) {
@@ -118,25 +116,24 @@ impl Rig {
         self.report(from, group, Interest::Left);
     }
 
-    /// Whether a port gets a group.
-    fn gets(&self, port: PortId, group: IpAddr) -> bool {
+    fn receives(&self, port: PortId, group: IpAddr) -> bool {
         let members = self.groups.get(&group).is_some_and(|members| members.contains(&port));
         members || self.open.contains(&port)
     }
 
-    /// What was sent since the last time, and by which port.
+    /// The messages sent since the last call, each with its egress port.
     fn sent(&mut self) -> Vec<(Option<PortId>, Message)> {
         let sent = self.snooper.outgoing().into_iter();
         sent.map(|outgoing| {
             assert_eq!(outgoing.host, HOST);
-            let message = parse(&outgoing.frame).expect("it is right").message;
+            let message = parse(&outgoing.frame).expect("a valid frame").message;
             (outgoing.to.map(|to| to.port), message)
         })
         .collect()
     }
 
-    /// Reports that a port was sent since the last time.
-    fn told(&mut self, port: PortId) -> Vec<Record> {
+    /// The report records sent to a port since the last call.
+    fn reports_to(&mut self, port: PortId) -> Vec<Record> {
         let sent = self.sent().into_iter().filter(|(to, _)| *to == Some(port));
         let records = |(_, message)| match message {
             Message::Report(records) => records,
@@ -155,226 +152,234 @@ const fn wanted(group: IpAddr) -> Record {
 }
 
 #[test]
-fn a_port_gets_everything_until_it_had_time_to_answer() {
+fn new_port_receives_every_group_until_its_startup_queries_end() {
     let mut rig = Rig::new();
-    let asked = |rig: &mut Rig| {
+    let queries = |rig: &mut Rig| {
         let sent = rig.sent();
-        let asks = |(to, message): &(Option<PortId>, Message), port| {
+        let is_query = |(to, message): &(Option<PortId>, Message), port| {
             *to == Some(port) && *message == query(None, 1)
         };
-        HERE.map(|port| sent.iter().filter(|sent| asks(sent, port)).count())
+        LOCAL.map(|port| sent.iter().filter(|sent| is_query(sent, port)).count())
     };
-    assert_eq!(asked(&mut rig), [2; 3], "both families at once");
-    rig.join(HERE[0], group(2));
+    assert_eq!(queries(&mut rig), [2; 3], "both families at once");
+    rig.join(LOCAL[0], group(2));
     rig.sent();
-    rig.pass(Duration::from_millis(1000));
-    assert_eq!(asked(&mut rig), [2; 3], "and again");
-    rig.pass(Duration::from_millis(1400));
-    assert!(HERE.iter().all(|port| rig.gets(*port, group(4))));
-    rig.pass(Duration::from_millis(200));
-    assert!(!HERE.iter().any(|port| rig.gets(*port, group(4))));
-    assert!(rig.gets(HERE[0], group(2)) && !rig.gets(HERE[1], group(2)));
+    rig.advance(Duration::from_millis(1000));
+    assert_eq!(queries(&mut rig), [2; 3], "the second startup query");
+    rig.advance(Duration::from_millis(1400));
+    assert!(LOCAL.iter().all(|port| rig.receives(*port, group(4))));
+    rig.advance(Duration::from_millis(200));
+    assert!(!LOCAL.iter().any(|port| rig.receives(*port, group(4))));
+    assert!(rig.receives(LOCAL[0], group(2)) && !rig.receives(LOCAL[1], group(2)));
 }
 
 #[test]
-fn a_port_that_is_not_served_is_asked_later() {
-    let mut rig = Rig::known();
-    rig.join(HERE[0], group(2));
-    rig.attend(|port| (port != HERE[0]).then_some(1));
-    rig.pass(seconds(10));
-    assert!(rig.gets(HERE[0], group(9)), "not yet");
+fn closed_port_is_queried_when_it_reopens() {
+    let mut rig = Rig::settled();
+    rig.join(LOCAL[0], group(2));
+    rig.set_open_counts(|port| (port != LOCAL[0]).then_some(1));
+    rig.advance(seconds(10));
+    assert!(rig.receives(LOCAL[0], group(9)), "a closed port stays open to all groups");
     rig.sent();
-    rig.attend(|_| Some(2));
-    assert!(rig.sent().contains(&(Some(HERE[0]), query(None, 1))));
-    assert!(rig.groups.is_empty(), "somebody else may be there");
-    rig.pass(seconds(3));
+    rig.set_open_counts(|_| Some(2));
+    assert!(rig.sent().contains(&(Some(LOCAL[0]), query(None, 1))));
+    assert!(rig.groups.is_empty(), "reopening discards the memberships");
+    rig.advance(seconds(3));
     assert!(rig.open.is_empty());
 }
 
 #[test]
-fn members_that_are_not_heard_are_forgotten() {
-    let mut rig = Rig::known();
-    rig.join(HERE[0], group(2));
-    rig.pass(seconds(200));
-    rig.join(HERE[0], group(2));
-    rig.pass(seconds(259));
-    assert!(rig.gets(HERE[0], group(2)));
-    rig.pass(seconds(2));
-    assert!(!rig.gets(HERE[0], group(2)));
-    assert_eq!(rig.snooper.agenda.len(), 1, "nothing but the next question");
+fn membership_expires_without_reports() {
+    let mut rig = Rig::settled();
+    rig.join(LOCAL[0], group(2));
+    rig.advance(seconds(200));
+    rig.join(LOCAL[0], group(2));
+    rig.advance(seconds(259));
+    assert!(rig.receives(LOCAL[0], group(2)));
+    rig.advance(seconds(2));
+    assert!(!rig.receives(LOCAL[0], group(2)));
+    assert_eq!(rig.snooper.timers.len(), 1, "only the general query timer remains");
 }
 
 #[test]
-fn all_are_asked_again_and_again() {
-    let mut rig = Rig::known();
-    rig.pass(seconds(1260));
+fn general_queries_are_sent_every_query_interval() {
+    let mut rig = Rig::settled();
+    rig.advance(seconds(1260));
     let general = rig.sent().into_iter().filter(|sent| *sent == (None, query(None, 10)));
     assert_eq!(general.count(), 20, "ten times, both families");
 }
 
 #[test]
-fn who_leaves_may_leave_others_behind() {
+fn leave_triggers_group_specific_queries_and_keeps_remaining_listeners() {
     for stays in [false, true] {
-        let mut rig = Rig::known();
-        rig.join(HERE[0], group(2));
-        rig.join(HERE[1], group(2));
-        rig.pass(seconds(2));
+        let mut rig = Rig::settled();
+        rig.join(LOCAL[0], group(2));
+        rig.join(LOCAL[1], group(2));
+        rig.advance(seconds(2));
         rig.sent();
-        rig.leave(HERE[0], group(2));
-        rig.leave(HERE[0], group(2));
-        let asked = (Some(HERE[0]), query(Some(group(2)), 1));
-        assert_eq!(rig.sent(), vec![asked.clone()], "once at a time, and nobody else");
-        rig.pass(seconds(1));
-        assert_eq!(rig.sent(), vec![asked]);
+        rig.leave(LOCAL[0], group(2));
+        rig.leave(LOCAL[0], group(2));
+        let queries = (Some(LOCAL[0]), query(Some(group(2)), 1));
+        assert_eq!(rig.sent(), vec![queries.clone()], "one query, only on that port");
+        rig.advance(seconds(1));
+        assert_eq!(rig.sent(), vec![queries]);
         if stays {
-            rig.join(HERE[0], group(2));
+            rig.join(LOCAL[0], group(2));
         }
-        rig.pass(seconds(1));
-        assert_eq!(rig.gets(HERE[0], group(2)), stays);
-        assert!(rig.gets(HERE[1], group(2)));
-        rig.pass(seconds(3));
-        assert_eq!(rig.gets(HERE[0], group(2)), stays);
+        rig.advance(seconds(1));
+        assert_eq!(rig.receives(LOCAL[0], group(2)), stays);
+        assert!(rig.receives(LOCAL[1], group(2)));
+        rig.advance(seconds(3));
+        assert_eq!(rig.receives(LOCAL[0], group(2)), stays);
     }
 }
 
 #[test]
-fn other_hosts_are_told_of_the_first_and_the_last() {
-    let mut rig = Rig::known();
-    rig.join(HERE[0], group(2));
-    assert_eq!(rig.told(PEERS[0]), [wanted(group(2))]);
-    rig.pass(seconds(1));
-    assert_eq!(rig.told(PEERS[1]), [wanted(group(2))], "twice");
-    rig.join(HERE[1], group(2));
+fn peers_get_reports_for_the_first_join_and_the_last_leave() {
+    let mut rig = Rig::settled();
+    rig.join(LOCAL[0], group(2));
+    assert_eq!(rig.reports_to(PEERS[0]), [wanted(group(2))]);
+    rig.advance(seconds(1));
+    assert_eq!(rig.reports_to(PEERS[1]), [wanted(group(2))], "the report is repeated");
+    rig.join(LOCAL[1], group(2));
     rig.join(PEERS[0], group(4));
-    rig.pass(seconds(3));
-    assert_eq!(rig.told(PEERS[1]), [], "that is no news for them");
-    rig.leave(HERE[0], group(2));
-    rig.pass(seconds(3));
-    assert_eq!(rig.told(PEERS[0]), [], "one is left");
-    rig.leave(HERE[1], group(2));
-    rig.pass(seconds(4));
+    rig.advance(seconds(3));
+    assert_eq!(rig.reports_to(PEERS[1]), [], "the set of local groups is unchanged");
+    rig.leave(LOCAL[0], group(2));
+    rig.advance(seconds(3));
+    assert_eq!(rig.reports_to(PEERS[0]), [], "one local member remains");
+    rig.leave(LOCAL[1], group(2));
+    rig.advance(seconds(4));
     let left = Record { group: group(2), wish: Interest::Left };
-    assert_eq!(rig.told(PEERS[0]), [left; 2]);
+    assert_eq!(rig.reports_to(PEERS[0]), [left; 2]);
 }
 
 #[test]
-fn many_changes_are_told_together() {
-    let mut rig = Rig::known();
+fn rapid_state_changes_are_batched_into_few_reports() {
+    let mut rig = Rig::settled();
     for number in 0..67 {
-        rig.join(HERE[0], group(number));
+        rig.join(LOCAL[0], group(number));
     }
     let frames = rig.sent().into_iter().filter(|(to, _)| *to == Some(PEERS[0])).count();
     assert_eq!(frames, 1, "the first at once");
-    rig.pass(Duration::from_millis(200));
+    rig.advance(Duration::from_millis(200));
     let sent = rig.sent().into_iter().filter(|(to, _)| *to == Some(PEERS[0])).count();
     assert!((2..=4).contains(&sent), "{sent} frames for the others");
 }
 
 #[test]
-fn hosts_that_ask_are_told_what_is_wanted_here() {
-    let mut rig = Rig::known();
-    rig.join(HERE[0], group(2));
-    rig.join(HERE[1], group(3));
+fn peer_query_gets_a_report_of_local_groups_only() {
+    let mut rig = Rig::settled();
+    rig.join(LOCAL[0], group(2));
+    rig.join(LOCAL[1], group(3));
     rig.join(PEERS[1], group(4));
-    rig.pass(seconds(2));
+    rig.advance(seconds(2));
     rig.sent();
-    rig.say(PEERS[0], "0.0.0.0", query(None, 1));
-    rig.pass(seconds(1));
-    let told: BTreeSet<_> = rig.told(PEERS[0]).into_iter().map(|record| record.group).collect();
-    assert_eq!(told, BTreeSet::from([group(2), group(3)]), "not what another host wants");
-    rig.say(PEERS[0], "0.0.0.0", query(Some(group(2)), 1));
-    assert_eq!(rig.told(PEERS[0]), [wanted(group(2))]);
-    rig.say(PEERS[0], "0.0.0.0", query(Some(group(4)), 1));
-    assert_eq!(rig.told(PEERS[0]), []);
-    assert!(!rig.gets(PEERS[0], group(9)), "a switch is no router");
+    rig.receive(PEERS[0], "0.0.0.0", query(None, 1));
+    rig.advance(seconds(1));
+    let reports_to: BTreeSet<_> =
+        rig.reports_to(PEERS[0]).into_iter().map(|record| record.group).collect();
+    assert_eq!(
+        reports_to,
+        BTreeSet::from([group(2), group(3)]),
+        "another peer's groups are not reported"
+    );
+    rig.receive(PEERS[0], "0.0.0.0", query(Some(group(2)), 1));
+    assert_eq!(rig.reports_to(PEERS[0]), [wanted(group(2))]);
+    rig.receive(PEERS[0], "0.0.0.0", query(Some(group(4)), 1));
+    assert_eq!(rig.reports_to(PEERS[0]), []);
+    assert!(!rig.receives(PEERS[0], group(9)), "a switch is no router");
 }
 
 #[test]
-fn routers_get_every_group_and_have_others_send_it() {
-    let mut rig = Rig::known();
+fn router_port_receives_every_group_and_peers_are_asked_to_forward_all() {
+    let mut rig = Rig::settled();
     rig.join(PEERS[0], group(4));
     rig.sent();
-    rig.say(HERE[2], "10.0.9.4", query(None, 10));
-    assert!(rig.gets(HERE[2], group(9)));
-    rig.pass(seconds(8));
+    rig.receive(LOCAL[2], "10.0.9.4", query(None, 10));
+    assert!(rig.receives(LOCAL[2], group(9)));
+    rig.advance(seconds(8));
     let sent = rig.snooper.outgoing();
     let to = |port| {
         let sent = sent.iter().filter(move |sent| sent.to.is_some_and(|to| to.port == port));
         sent.map(|sent| parse(&sent.frame).unwrap())
     };
-    let asks = |heard: &ReceivedMessage| {
-        heard.message == query(None, 10) && !frames::is_ours(heard.source)
+    let is_query = |received: &ReceivedMessage| {
+        received.message == query(None, 10) && !frames::is_from_switch(received.source)
     };
-    assert_eq!(to(PEERS[0]).filter(asks).count(), 2, "both families");
+    assert_eq!(to(PEERS[0]).filter(is_query).count(), 2, "both families");
     assert_eq!(
-        to(HERE[2]).map(|heard| heard.message).collect::<Vec<_>>(),
+        to(LOCAL[2]).map(|received| received.message).collect::<Vec<_>>(),
         [Message::Report(vec![wanted(group(4))])]
     );
-    rig.pass(seconds(248));
-    assert!(!rig.gets(HERE[2], group(9)), "it is heard no more");
+    rig.advance(seconds(248));
+    assert!(!rig.receives(LOCAL[2], group(9)), "the router port has expired");
 }
 
 #[test]
-fn hosts_with_a_router_each_do_not_ask_each_other_for_ever() {
-    let mut rig = Rig::known();
-    rig.say(HERE[2], "10.0.9.4", query(None, 10));
-    rig.pass(seconds(8));
+fn router_queries_between_peers_do_not_loop() {
+    let mut rig = Rig::settled();
+    rig.receive(LOCAL[2], "10.0.9.4", query(None, 10));
+    rig.advance(seconds(8));
     rig.sent();
     for source in ["192.0.0.8", "fe80::ffff:ffff:ffff:ff01"] {
-        rig.say(PEERS[0], source, query(None, 10));
+        rig.receive(PEERS[0], source, query(None, 10));
     }
-    assert!(rig.gets(PEERS[0], group(9)));
-    rig.pass(seconds(10));
+    assert!(rig.receives(PEERS[0], group(9)));
+    rig.advance(seconds(10));
     assert!(rig.sent().iter().all(|(to, _)| *to != Some(PEERS[0])));
 }
 
 #[test]
-fn a_port_with_too_many_groups_gets_all() {
-    let mut rig = Rig::known();
+fn port_above_the_group_limit_receives_every_group() {
+    let mut rig = Rig::settled();
     for number in 0..256 {
-        rig.join(HERE[0], group(number));
+        rig.join(LOCAL[0], group(number));
     }
-    assert!(!rig.gets(HERE[0], group(1000)));
-    rig.join(HERE[0], group(256));
-    assert!(rig.gets(HERE[0], group(1000)) && !rig.groups.contains_key(&group(256)));
+    assert!(!rig.receives(LOCAL[0], group(1000)));
+    rig.join(LOCAL[0], group(256));
+    assert!(rig.receives(LOCAL[0], group(1000)) && !rig.groups.contains_key(&group(256)));
     let why: Vec<_> = rig.snooper.rows().filter(|row| row.group.is_none()).collect();
     assert_eq!(why[0].why, ForwardReason::TooMany);
-    rig.join(HERE[1], group(256));
-    assert!(rig.gets(HERE[1], group(256)) && !rig.gets(HERE[1], group(1000)), "others have theirs");
-    rig.pass(seconds(261));
+    rig.join(LOCAL[1], group(256));
+    assert!(
+        rig.receives(LOCAL[1], group(256)) && !rig.receives(LOCAL[1], group(1000)),
+        "other ports are unaffected"
+    );
+    rig.advance(seconds(261));
     assert!(rig.open.is_empty() && rig.groups.is_empty());
 }
 
 #[test]
-fn a_network_has_an_end_of_groups() {
+fn groups_per_network_are_limited() {
     let mut rig = Rig::new();
     let ports: Vec<_> = (20..40).map(PortId).collect();
-    rig.follow(ports.clone());
-    rig.attend(|_| Some(1));
-    rig.pass(seconds(3));
+    rig.set_ports(ports.clone());
+    rig.set_open_counts(|_| Some(1));
+    rig.advance(seconds(3));
     for (port, first) in ports.iter().zip((0u16..).step_by(250)) {
         let records = (first..first + 250).map(|number| wanted(group(number)));
-        rig.say(*port, "10.0.9.2", Message::Report(records.collect()));
+        rig.receive(*port, "10.0.9.2", Message::Report(records.collect()));
     }
     assert_eq!(rig.groups.len(), MAX_GROUPS_PER_NETWORK);
-    assert!(rig.gets(ports[19], group(4999)), "as every group");
+    assert!(rig.receives(ports[19], group(4999)), "the overflowing port receives every group");
 }
 
-/// 16 networks of 4,096 would have a few more than there can be.
+/// 16 networks of 4,096 groups slightly exceed the global limit.
 #[test]
-fn all_networks_have_an_end_of_groups() {
+fn groups_across_all_networks_are_limited() {
     let mut snooper = Snooper::new(67);
     let ports: BTreeMap<_, _> = (0..16).map(|port| (PortId(port), PortKind::Endpoint)).collect();
     let host = |segment| PortId(100 + segment);
-    let site = |n| (SegmentId(n), SnoopedNetwork { host: host(n), ports: ports.clone() });
-    snooper.follow(&(0..16).map(site).collect(), seconds(1));
+    let network = |n| (SegmentId(n), SnoopedNetwork { host: host(n), ports: ports.clone() });
+    snooper.follow(&(0..16).map(network).collect(), seconds(1));
     snooper.attend(Some(1), |_, _| Some(1), seconds(1));
     (2..5).for_each(|second| snooper.tend(seconds(second)));
     for (segment, port) in (0..16).flat_map(|segment| (0..16).map(move |port| (segment, port))) {
         let records = (port * 256..port * 256 + 256).map(|number| wanted(group(number)));
         let source = IpAddr::from([10, 0, 9, 2]);
-        let heard = ReceivedMessage { source, message: Message::Report(records.collect()) };
-        snooper.hear(host(segment), PortId(port), &heard, seconds(5));
+        let received = ReceivedMessage { source, message: Message::Report(records.collect()) };
+        snooper.hear(host(segment), PortId(port), &received, seconds(5));
     }
     assert_eq!(snooper.rows().filter(|row| row.group.is_some()).count(), MAX_LISTS);
     let full = |row: Row| (row.why == ForwardReason::TooMany).then_some((row.segment, row.port));
@@ -389,75 +394,75 @@ fn all_networks_have_an_end_of_groups() {
 }
 
 #[test]
-fn groups_of_the_link_are_not_kept() {
-    let mut rig = Rig::known();
+fn link_scoped_groups_are_not_tracked() {
+    let mut rig = Rig::settled();
     for link in ["224.0.0.251", "ff02::fb", "ff01::1"] {
-        rig.join(HERE[0], link.parse().unwrap());
+        rig.join(LOCAL[0], link.parse().unwrap());
     }
     assert!(rig.groups.is_empty());
 }
 
 #[test]
-fn a_network_that_goes_leaves_nothing() {
-    let mut rig = Rig::known();
-    rig.join(HERE[0], group(2));
+fn removed_network_leaves_no_groups_or_timers() {
+    let mut rig = Rig::settled();
+    rig.join(LOCAL[0], group(2));
     rig.snooper.follow(&BTreeMap::new(), rig.now);
     let GroupUpdates { groups, open } = rig.snooper.news();
     assert_eq!(groups, BTreeMap::from([((SEGMENT, group(2)), Vec::new())]));
-    assert!(open.is_empty() && rig.snooper.agenda.len() == 0);
+    assert!(open.is_empty() && rig.snooper.timers.len() == 0);
 }
 
-/// What may happen, by port and group.
+/// A random event, by port index and group number.
 #[derive(Debug, Clone, Copy)]
 enum Event {
     Join(usize, u16),
     Leave(usize, u16),
-    Ask(usize, bool),
-    Move(u8),
-    Pass(u64),
+    Query(usize, bool),
+    SetPorts(u8),
+    Advance(u64),
 }
 
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         5 => (0usize..5, 0u16..9).prop_map(|(port, group)| Event::Join(port, group)),
         3 => (0usize..5, 0u16..9).prop_map(|(port, group)| Event::Leave(port, group)),
-        1 => (0usize..5, any::<bool>()).prop_map(|(port, ours)| Event::Ask(port, ours)),
-        1 => any::<u8>().prop_map(Event::Move),
-        2 => (0u64..200).prop_map(Event::Pass),
+        1 => (0usize..5, any::<bool>()).prop_map(|(port, is_switch)| Event::Query(port, is_switch)),
+        1 => any::<u8>().prop_map(Event::SetPorts),
+        2 => (0u64..200).prop_map(Event::Advance),
     ]
 }
 
 proptest! {
-    /// Who has joined, and was not asked to leave nor forgotten, gets what it wants; and what is shown
-    /// is what is said (see [`Rig::take`]).
+    /// A join on an existing port creates a membership, all state expires eventually, and the rows
+    /// match the table updates (see [`Rig::apply_updates`]).
     #[test]
-    fn members_get_what_they_want(events in prop::collection::vec(event(), 1..67)) {
-        let all = [HERE[0], HERE[1], HERE[2], PEERS[0], PEERS[1]];
-        let mut rig = Rig::known();
-        let mut there = 0xff;
+    fn joins_create_memberships_and_all_state_expires(events in prop::collection::vec(event(), 1..67)) {
+        let all = [LOCAL[0], LOCAL[1], LOCAL[2], PEERS[0], PEERS[1]];
+        let mut rig = Rig::settled();
+        let mut port_mask = 0xff;
         for event in events {
             match event {
                 Event::Join(port, number) => {
                     rig.join(all[port], group(number));
-                    let is_there = there & 1 << port != 0;
+                    let exists = port_mask & 1 << port != 0;
                     prop_assert_eq!(rig.groups.get(&group(number)).is_some_and(|members| {
                         members.contains(&all[port])
-                    }), is_there);
+                    }), exists);
                 }
                 Event::Leave(port, number) => rig.leave(all[port], group(number)),
-                Event::Ask(port, ours) => {
-                    rig.say(all[port], if ours { "0.0.0.0" } else { "10.0.9.7" }, query(None, 10));
+                Event::Query(port, is_switch) => {
+                    rig.receive(all[port], if is_switch { "0.0.0.0" } else { "10.0.9.7" }, query(None, 10));
                 }
-                Event::Move(ports) => {
-                    there = ports;
-                    let is_there = |number: &usize| ports & 1 << number != 0;
-                    rig.follow((0..5).filter(is_there).map(|number| all[number]));
-                    rig.attend(|_| Some(1));
+                Event::SetPorts(ports) => {
+                    port_mask = ports;
+                    let exists = |number: &usize| ports & 1 << number != 0;
+                    rig.set_ports((0..5).filter(exists).map(|number| all[number]));
+                    rig.set_open_counts(|_| Some(1));
                 }
-                Event::Pass(tenths) => rig.pass(Duration::from_millis(100 * tenths)),
+                Event::Advance(tenths) => rig.advance(Duration::from_millis(100 * tenths)),
             }
         }
-        rig.pass(seconds(600));
+        rig.advance(seconds(600));
         prop_assert!(rig.groups.is_empty() && rig.open.is_empty());
     }
 }

@@ -6,19 +6,15 @@ use std::time::Duration;
 
 use dataplane::ids::{PortId, SegmentId};
 
-/// What something is due for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Timer {
-    /// A network.
     Network(SegmentId),
-    /// A port of one.
     Port(SegmentId, PortId),
-    /// A group that listeners behind a port have.
+    /// A port's membership in a group.
     Member(SegmentId, PortId, IpAddr),
 }
 
 impl Timer {
-    /// The network.
     pub(super) fn segment(self) -> SegmentId {
         let (Self::Network(segment) | Self::Port(segment, _) | Self::Member(segment, ..)) = self;
         segment
@@ -33,7 +29,7 @@ pub(super) struct TimerQueue {
 }
 
 impl TimerQueue {
-    /// Notes when something is due, instead of what was noted; `None` is never.
+    /// Sets or replaces a timer's deadline; `None` cancels it.
     pub(super) fn set(&mut self, timer: Timer, due: Option<Duration>) {
         let before = match due {
             Some(due) => self.by_timer.insert(timer, due),
@@ -45,12 +41,11 @@ impl TimerQueue {
         self.by_time.extend(due.map(|due| (due, timer)));
     }
 
-    /// The timers that expire before `time`.
     pub(super) fn before(&self, time: Duration) -> impl Iterator<Item = Timer> {
         self.by_time.iter().take_while(move |(due, _)| *due < time).map(|(_, timer)| *timer)
     }
 
-    /// Takes out what was due first; `None` if nothing is now.
+    /// Removes the earliest expired timer.
     pub(super) fn next(&mut self, now: Duration) -> Option<Timer> {
         let &(due, timer) = self.by_time.first()?;
         (due <= now).then(|| {
@@ -59,7 +54,6 @@ impl TimerQueue {
         })
     }
 
-    /// How many things there are.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         assert_eq!(self.by_time.len(), self.by_timer.len());

@@ -12,30 +12,30 @@ use pipelines::tables::snat::{DirectEgress, KernelEgress};
 
 use crate::adjacency::PeerPaths;
 
-/// Has packets for hosts outside leave by the ports that lead there, if there are any.
-pub(super) fn put(tables: &mut Tables, model: &Model, ways: &PeerPaths) {
-    let exit = exit(model);
-    if tables.exit.as_deref() != exit.as_ref() {
+/// Writes the kernel egress and direct server return entries.
+pub(super) fn put(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
+    let kernel_egress = kernel_egress(model);
+    if tables.exit.as_deref() != kernel_egress.as_ref() {
         tables.served += u64::from(tables.exit.is_some());
-        tables.exit = exit.map(Arc::new);
+        tables.exit = kernel_egress.map(Arc::new);
     }
-    tables.direct = direct(model, ways).map(Arc::new);
+    tables.direct = direct_egress(model, paths).map(Arc::new);
 }
 
 /// The tables with the current next hops for direct server return; `None` if they are
 /// unchanged.
-pub fn update_direct_egress(tables: &Tables, model: &Model, ways: &PeerPaths) -> Option<Tables> {
-    let direct = direct(model, ways);
-    if tables.direct.as_deref() == direct.as_ref() {
+pub fn update_direct_egress(tables: &Tables, model: &Model, paths: &PeerPaths) -> Option<Tables> {
+    let direct_egress = direct_egress(model, paths);
+    if tables.direct.as_deref() == direct_egress.as_ref() {
         return None;
     }
     let mut tables = tables.clone();
-    tables.direct = direct.map(Arc::new);
+    tables.direct = direct_egress.map(Arc::new);
     Some(tables)
 }
 
-fn direct(model: &Model, ways: &PeerPaths) -> Option<DirectEgress> {
-    let (underlay, hops) = model.underlay.as_ref().zip(ways.beyond())?;
+fn direct_egress(model: &Model, paths: &PeerPaths) -> Option<DirectEgress> {
+    let (underlay, hops) = model.underlay.as_ref().zip(paths.beyond())?;
     Some(DirectEgress {
         underlay: underlay.id,
         station: underlay.mac,
@@ -46,7 +46,7 @@ fn direct(model: &Model, ways: &PeerPaths) -> Option<DirectEgress> {
     })
 }
 
-fn exit(model: &Model) -> Option<KernelEgress> {
+fn kernel_egress(model: &Model) -> Option<KernelEgress> {
     let (network, port) = (model.networks.get(OUTSIDE)?, model.endpoints.get(OUTSIDE)?);
     let gateways = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway);
     Some(KernelEgress {
@@ -71,35 +71,35 @@ mod tests {
     use crate::adjacency::PeerPaths;
     use crate::compile::compile_all;
     use crate::compile::testing::SEED;
-    use crate::compile::tests::follow;
+    use crate::compile::tests::apply_desired;
 
     const WEB: &str =
         "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
     #[test]
-    fn the_host_has_a_port_while_it_is_in_a_network() {
+    fn kernel_egress_exists_only_while_a_network_uses_the_host() {
         let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
         let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
         let internal = format!("{WEB}internal = true\n");
         let off = format!("{WEB}[outside]\nmasquerade = false\n");
         let steps = [(WEB, true), (&internal, true), (WEB, true), (&off, false), ("", false)];
-        for (step, (text, leads_out)) in (1..).zip(steps) {
+        for (step, (text, has_egress)) in (1..).zip(steps) {
             let config = Config::parse(text, "test").unwrap();
             let (mut desired, mut skipped) = Desired::new(&config, &[]);
             desired.lead_out(&config.outside, &mut skipped);
             assert!(skipped.is_empty(), "{skipped:?}");
             let served = tables.served;
             (inventory, tables) =
-                follow(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
-            let whole = compile_all(inventory.model(), &PeerPaths::default(), SEED);
-            assert_eq!((&tables.exit, tables.exit.is_some()), (&whole.exit, leads_out), "{text}");
+                apply_desired(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
+            let full = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+            assert_eq!((&tables.exit, tables.exit.is_some()), (&full.exit, has_egress), "{text}");
             let routes = |tables: &Tables| -> Vec<_> {
                 tables.segments.iter().filter_map(|row| row.routes.clone()).collect()
             };
-            assert_eq!(routes(&tables), routes(&whole));
+            assert_eq!(routes(&tables), routes(&full));
             assert!(
                 text == WEB || step == 5 || tables.served > served,
-                "connections may have to end"
+                "conntrack must be revalidated"
             );
         }
     }

@@ -15,10 +15,10 @@ use pipelines::tables::published::Frontend;
 use pipelines::tables::routes::Subnet;
 
 use crate::adjacency::PeerPaths;
-use crate::host_network::HostRoutes;
+use crate::host_routes::HostRoutes;
 
-pub(super) fn put(tables: &mut Tables, model: &Model, ways: &PeerPaths) {
-    let host_routes = ways.routes_of_host();
+pub(super) fn put(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
+    let host_routes = paths.host_route_view();
     let route = |(prefix, network): (&IpNet, &String)| {
         let network = model.networks.get(network)?;
         let subnet = network.spec.subnets.iter().find(|subnet| subnet.prefix == *prefix)?;
@@ -27,25 +27,30 @@ pub(super) fn put(tables: &mut Tables, model: &Model, ways: &PeerPaths) {
         Some((if is_on_link { subnet.on_link() } else { subnet }, network.id))
     };
     for network in model.networks.values() {
-        put_station(tables, model, network, host_routes);
+        put_host_port_mac(tables, model, network, host_routes);
     }
-    let mut routes: Vec<_> = ways.host_routes.iter().filter_map(route).collect();
+    let mut routes: Vec<_> = paths.host_routes.iter().filter_map(route).collect();
     routes.sort_by_key(|(subnet, _)| subnet.first());
     let entries = [true, false].into_iter().filter_map(|is_v4| entry(model, is_v4)).collect();
     let link =
-        HostLink { routes: Arc::new(routes), entries, takes_all_replies: ways.are_of_sockets() };
+        HostLink { routes: Arc::new(routes), entries, takes_all_replies: paths.are_of_sockets() };
     if *tables.host != link {
         tables.host = Arc::new(link);
     }
 }
 
-/// Makes the host port the station with the gateway's MAC address, while the host has addresses there.
-fn put_station(tables: &mut Tables, model: &Model, network: &Network, routes: HostRoutes<'_>) {
+/// Maps the gateway's MAC address to the host port, while the host has addresses in the network.
+fn put_host_port_mac(
+    tables: &mut Tables,
+    model: &Model,
+    network: &Network,
+    routes: HostRoutes<'_>,
+) {
     let Some(key) = Key::new(network.id, network.gateway_mac) else { return };
     let Some(port) = model.host_port(&network.spec.name) else { return };
     let is_on_link = routes.uses_host_port(model, &network.spec.name)
         && routes.addresses(&network.spec).next().is_some();
-    // One that is still to be added has no row yet.
+    // A host port that is added later in this batch has no row yet.
     match (is_on_link && tables.port(port.id).bars.is_host_port(), tables.stations.find(key)) {
         (true, found) if found != Some(port.id) => tables.stations.insert(key, port.id),
         (false, Some(found)) if found == port.id => _ = tables.stations.remove(key),
@@ -53,10 +58,9 @@ fn put_station(tables: &mut Tables, model: &Model, network: &Network, routes: Ho
     }
 }
 
-/// The tables after the host's routes have changed.
-pub(crate) fn update_routes(tables: &Tables, model: &Model, ways: &PeerPaths) -> Tables {
+pub(crate) fn update_routes(tables: &Tables, model: &Model, paths: &PeerPaths) -> Tables {
     let mut tables = tables.clone();
-    put(&mut tables, model, ways);
+    put(&mut tables, model, paths);
     tables
 }
 
@@ -69,25 +73,25 @@ pub(crate) fn slot(published: Published) -> u32 {
 /// The address to which the kernel DNATs the ports of a slot, if the link has this IP version.
 pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAddr> {
     let subnets = &model.networks.get(OUTSIDE)?.spec.subnets;
-    let own = subnets.iter().find(|subnet| subnet.is_v4() == is_v4)?.gateway?;
-    Some(Frontend::target(slot, is_v4, own.into()).into())
+    let local = subnets.iter().find(|subnet| subnet.is_v4() == is_v4)?.gateway?;
+    Some(Frontend::target(slot, is_v4, local.into()).into())
 }
 
-/// Peers know this host by its underlay addresses, or by the advertised one, and by their aliases.
-/// Released peers lack the
-/// aliases, so those are used only where an address cannot be.
+/// Peers know this host by its underlay addresses or the advertised one, and by their aliases.
+/// Released peers lack the aliases, so those are used only where no address can be.
 fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let target = Address::from(dnat_target(model, 0, is_v4)?);
     let Some(underlay) = &model.underlay else {
         return Some(Entry { target, address: target });
     };
     // A peer that is known by one address probably knows this host by one.
-    let knows_one = |peer: &Arc<model::Peer>| peer.spec.other.is_none();
-    let other = underlay.other.filter(|_| !model.peers.values().any(knows_one));
-    let first = underlay.spec.advertise.filter(|own| own.is_ipv4() == underlay.address.is_ipv4());
+    let has_one_address = |peer: &Arc<model::Peer>| peer.spec.other.is_none();
+    let other = underlay.other.filter(|_| !model.peers.values().any(has_one_address));
+    let first =
+        underlay.spec.advertise.filter(|local| local.is_ipv4() == underlay.address.is_ipv4());
     let first = first.unwrap_or(underlay.address);
-    let mut own = [first].into_iter().chain(other);
-    let own = own.find(|own| own.is_ipv4() == is_v4 && !underlay.spec.direct_return);
-    let address = own.map_or_else(|| alias(first.into(), is_v4), Address::from);
+    let mut local = [first].into_iter().chain(other);
+    let local = local.find(|local| local.is_ipv4() == is_v4 && !underlay.spec.direct_return);
+    let address = local.map_or_else(|| alias(first.into(), is_v4), Address::from);
     Some(Entry { target, address })
 }

@@ -24,17 +24,17 @@ use crate::adjacency::PeerPaths;
 /// from an overlay endpoint without a limit of its own, since each is replicated to every peer.
 pub(super) const MAX_BUM_RATE: u64 = 50_000;
 
-/// The underlay's row, and those of all peers, in which it is.
-pub(super) fn put_underlay(tables: &mut Tables, model: &Model, ways: &PeerPaths) {
+/// Writes the underlay's row, and the rows of all peers, which refer to it.
+pub(super) fn put_underlay(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
     let Some(underlay) = &model.underlay else { return };
     *tables.ports.row_mut(underlay.id.index()) = Port {
-        role: Role::Underlay(Arc::new(end(underlay, ways))),
+        role: Role::Underlay(Arc::new(local_endpoint(underlay, paths))),
         generation: underlay.generation,
         mtu: underlay.mtu,
         ..Port::default()
     };
     for peer in model.peers.values() {
-        put_peer(tables, model, ways, peer);
+        put_peer(tables, model, paths, peer);
     }
 }
 
@@ -42,39 +42,37 @@ pub(super) fn remove_underlay(tables: &mut Tables, underlay: &Underlay) {
     *tables.ports.row_mut(underlay.id.index()) = Port::default();
 }
 
-/// This host's end of all tunnels. A socket writes checksums itself.
-fn end(underlay: &Underlay, ways: &PeerPaths) -> pipelines::tables::tunnels::Underlay {
+/// The local endpoint of all tunnels. Kernel sockets compute the UDP checksum themselves.
+fn local_endpoint(underlay: &Underlay, paths: &PeerPaths) -> pipelines::tables::tunnels::Underlay {
     pipelines::tables::tunnels::Underlay {
         id: underlay.id,
         address: underlay.address,
         port: underlay.spec.vxlan_port,
-        checksum: underlay.udp_checksum && !ways.are_of_sockets(),
+        checksum: underlay.udp_checksum && !paths.are_of_sockets(),
     }
 }
 
-/// A peer's row and address, and its place in the floods of its segments.
-pub(super) fn put_peer(tables: &mut Tables, model: &Model, ways: &PeerPaths, peer: &Peer) {
+/// Writes a peer's row, addresses and inbound SAs, and its segment membership for flooding.
+pub(super) fn put_peer(tables: &mut Tables, model: &Model, paths: &PeerPaths, peer: &Peer) {
     let Some(underlay) = &model.underlay else { return };
-    let Some(row) = peer_row(model, ways, underlay, peer) else { return };
+    let Some(row) = peer_row(model, paths, underlay, peer) else { return };
     relocate(tables, peer.id, &row.role);
     *tables.ports.row_mut(peer.id.index()) = row;
     peer.spec.addresses().for_each(|address| tables.peers.insert(address.into(), peer.id));
     aliases(peer).for_each(|alias| tables.aliases.insert(alias, peer.id));
-    ways.inbound(peer.id).for_each(|association| tables.inbound.insert(Arc::clone(association)));
+    paths.inbound(peer.id).for_each(|sa| tables.inbound.insert(Arc::clone(sa)));
 }
 
-/// Takes out the associations by which no packets come any more.
-pub(super) fn close(tables: &mut Tables, ways: &PeerPaths) {
-    let is_over = |association: &&Arc<Inbound>| {
-        !ways.inbound(association.peer).any(|current| Arc::ptr_eq(current, association))
-    };
-    let over: Vec<_> = tables.inbound.iter().filter(is_over).map(|old| old.spi).collect();
-    over.into_iter().for_each(|spi| _ = tables.inbound.remove(spi));
+pub(super) fn remove_stale_sas(tables: &mut Tables, paths: &PeerPaths) {
+    let is_stale =
+        |sa: &&Arc<Inbound>| !paths.inbound(sa.peer).any(|current| Arc::ptr_eq(current, sa));
+    let stale: Vec<_> = tables.inbound.iter().filter(is_stale).map(|old| old.spi).collect();
+    stale.into_iter().for_each(|spi| _ = tables.inbound.remove(spi));
 }
 
-/// `None` where the underlay leaves no room for a packet, and then there are no networks.
-fn peer_row(model: &Model, ways: &PeerPaths, underlay: &Underlay, peer: &Peer) -> Option<Port> {
-    let numbered = |network: &Arc<Network>| {
+/// `None` if the underlay's MTU leaves no room for a packet, in which case there are no networks.
+fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) -> Option<Port> {
+    let tunnel_network = |network: &Arc<Network>| {
         let (segment, vni) = (network.id, network.vni?);
         Some(pipelines::tables::tunnels::Network {
             segment,
@@ -82,24 +80,26 @@ fn peer_row(model: &Model, ways: &PeerPaths, underlay: &Underlay, peer: &Peer) -
             sealed: network.spec.is_encrypted(),
         })
     };
-    // By any host clients come from outside to what is published, and go back.
-    let shared = |network: &&Arc<Network>| peer.segments.contains(&network.id) || network.publishes;
+    // External clients can reach a published port through any peer, so all peers share its network.
+    let is_shared =
+        |network: &&Arc<Network>| peer.segments.contains(&network.id) || network.publishes;
     let mut networks: Vec<_> =
-        model.networks.values().filter(shared).filter_map(numbered).collect();
+        model.networks.values().filter(is_shared).filter_map(tunnel_network).collect();
     networks.sort_unstable();
     let template = |macs| {
         let (source, destination) = (underlay.address, peer.spec.address);
         Template::new(&Ends { macs, source, destination, port: underlay.spec.vxlan_port })
     };
-    let hops = ways.macs(peer.id).into_iter().filter_map(template).collect();
+    let hops = paths.macs(peer.id).into_iter().filter_map(template).collect();
     let messages = Some(super::snooping::limit(networks.len()));
-    let underlay_end = Arc::new(end(underlay, ways));
-    let is_sealed = networks.iter().any(|network| network.sealed);
-    let path = ways.mtu(peer.id);
-    let is_tunnel = ways.sealing(peer.id).is_some_and(|sealing| sealing.iter().any(|sa| sa.tunnel));
-    // In tunnel mode the IP header is there twice.
-    let again = match underlay.address {
-        _ if !is_tunnel || !is_sealed => 0,
+    let underlay_end = Arc::new(local_endpoint(underlay, paths));
+    let is_encrypted = networks.iter().any(|network| network.sealed);
+    let path_mtu = paths.mtu(peer.id);
+    let is_tunnel =
+        paths.sealing(peer.id).is_some_and(|sealing| sealing.iter().any(|sa| sa.tunnel));
+    // Tunnel mode adds a second IP header.
+    let tunnel_header_bytes = match underlay.address {
+        _ if !is_tunnel || !is_encrypted => 0,
         IpAddr::V4(_) => 20,
         IpAddr::V6(_) => 40,
     };
@@ -107,13 +107,17 @@ fn peer_row(model: &Model, ways: &PeerPaths, underlay: &Underlay, peer: &Peer) -
         underlay: underlay_end,
         networks,
         hops,
-        sealing: ways.sealing(peer.id).cloned(),
-        clear_mtu: inner_mtu(underlay, path, false).filter(|_| is_sealed),
+        sealing: paths.sealing(peer.id).cloned(),
+        clear_mtu: inner_mtu(underlay, path_mtu, false).filter(|_| is_encrypted),
     };
     Some(Port {
         role: Role::Tunnel(Arc::new(tunnel)),
         generation: peer.generation,
-        mtu: Mtu::new(inner_mtu(underlay, path, is_sealed)?.bytes().checked_sub(again)?)?,
+        mtu: Mtu::new(
+            inner_mtu(underlay, path_mtu, is_encrypted)?
+                .bytes()
+                .checked_sub(tunnel_header_bytes)?,
+        )?,
         bars: Bars::PEER,
         storm: Some(Arc::new(RateLimiter::new(MAX_BUM_RATE))),
         messages,
@@ -121,22 +125,22 @@ fn peer_row(model: &Model, ways: &PeerPaths, underlay: &Underlay, peer: &Peer) -
     })
 }
 
-/// What a packet of an overlay may have on its way to a peer: all that the device leaves of its
-/// frames, or that is left of a path which was found to carry less.
-fn inner_mtu(underlay: &Underlay, path: Option<u16>, sealed: bool) -> Option<Mtu> {
-    let path = path.and_then(Mtu::new).map_or(underlay.mtu, |path| path.min(underlay.mtu));
-    overlay_mtu(path, underlay.address.is_ipv6(), sealed)
+/// The overlay MTU towards a peer, limited by the underlay device and by the discovered path MTU.
+fn inner_mtu(underlay: &Underlay, path_mtu: Option<u16>, is_encrypted: bool) -> Option<Mtu> {
+    let path_mtu =
+        path_mtu.and_then(Mtu::new).map_or(underlay.mtu, |path_mtu| path_mtu.min(underlay.mtu));
+    overlay_mtu(path_mtu, underlay.address.is_ipv6(), is_encrypted)
 }
 
-pub(super) fn remove_peer(tables: &mut Tables, ways: &PeerPaths, peer: &Peer) {
+pub(super) fn remove_peer(tables: &mut Tables, paths: &PeerPaths, peer: &Peer) {
     leave(tables, peer.id);
-    ways.inbound(peer.id).for_each(|association| _ = tables.inbound.remove(association.spi));
-    forget_address(tables, peer);
+    paths.inbound(peer.id).for_each(|sa| _ = tables.inbound.remove(sa.spi));
+    remove_addresses(tables, peer);
     *tables.ports.row_mut(peer.id.index()) = Port::default();
 }
 
-/// Another peer may have its addresses by now.
-pub(super) fn forget_address(tables: &mut Tables, peer: &Peer) {
+/// Keeps addresses that another peer has taken over.
+pub(super) fn remove_addresses(tables: &mut Tables, peer: &Peer) {
     for address in peer.spec.addresses().map(Address::from) {
         if tables.peers.find(address) == Some(peer.id) {
             tables.peers.remove(address);
@@ -153,8 +157,8 @@ fn aliases(peer: &Peer) -> impl Iterator<Item = Address> {
     [true, false].into_iter().map(|is_v4| alias(peer.spec.address.into(), is_v4))
 }
 
-/// Another network may have the number by now.
-pub(super) fn forget_number(tables: &mut Tables, network: &Network) {
+/// Keeps a VNI that another network has taken over.
+pub(super) fn remove_vni(tables: &mut Tables, network: &Network) {
     if network.vni.is_some() && tables.vnis.find(network.vni) == Some(network.id) {
         tables.vnis.remove(network.vni);
     }
@@ -167,7 +171,7 @@ pub(super) fn add_remote(tables: &mut Tables, remote: &Remote) {
     add_neighbors(tables, &NeighborOwner::from(remote));
 }
 
-/// Its MAC and IP addresses may be those of others by now, which stay.
+/// Keeps MAC and IP addresses that another endpoint has taken over.
 pub(super) fn remove_remote(tables: &mut Tables, model: &Model, remote: &Remote) {
     remove_neighbors(tables, &NeighborOwner::from(remote));
     let Some(key) = Key::new(remote.segment, remote.mac) else { return };
@@ -175,20 +179,15 @@ pub(super) fn remove_remote(tables: &mut Tables, model: &Model, remote: &Remote)
         Some(port) if port == remote.peer => {
             tables.stations.remove(key);
         }
-        Some(port) => put_back_neighbors(tables, model, remote.station(), port),
+        Some(port) => restore_neighbors(tables, model, remote.station(), port),
         None => {}
     }
 }
 
-/// The neighbours of the endpoint that has a station's address by now, at this port: the one of its
-/// link-local address, which is made from that, went with whoever had it before.
-pub(super) fn put_back_neighbors(
-    tables: &mut Tables,
-    model: &Model,
-    station: MacKey,
-    port: PortId,
-) {
-    let endpoint = model.residents.get(&station).filter(|endpoint| endpoint.id == port);
+/// Restores the neighbour entries of the endpoint that now has a MAC address on `port`. Its
+/// link-local entry was removed with the address's previous owner.
+pub(super) fn restore_neighbors(tables: &mut Tables, model: &Model, mac_key: MacKey, port: PortId) {
+    let endpoint = model.residents.get(&mac_key).filter(|endpoint| endpoint.id == port);
     if let Some(endpoint) = endpoint {
         add_neighbors(tables, &NeighborOwner::of(endpoint));
     }
@@ -202,7 +201,6 @@ pub(super) struct NeighborOwner {
 }
 
 impl NeighborOwner {
-    /// An endpoint of this host.
     pub(super) fn of(endpoint: &Endpoint) -> Self {
         let addresses = endpoint.addresses.iter().map(ipnet::IpNet::addr);
         Self::new(endpoint.segment, endpoint.mac, addresses)
@@ -213,7 +211,7 @@ impl NeighborOwner {
         Self { segment, mac, addresses: addresses.chain([link_local.into()]).collect() }
     }
 
-    /// None for an endpoint of several networks.
+    /// Empty for a trunk endpoint, which has no single segment.
     fn neighbors(&self) -> impl Iterator<Item = Neighbor> {
         let segment = self.segment;
         let addresses = self.addresses.iter().filter(move |_| segment != SegmentId::NONE);
@@ -228,16 +226,16 @@ impl From<&Remote> for NeighborOwner {
     }
 }
 
-pub(super) fn add_neighbors(tables: &mut Tables, resident: &NeighborOwner) {
-    for neighbor in resident.neighbors() {
-        tables.neighbors.insert(neighbor, resident.mac);
+pub(super) fn add_neighbors(tables: &mut Tables, owner: &NeighborOwner) {
+    for neighbor in owner.neighbors() {
+        tables.neighbors.insert(neighbor, owner.mac);
     }
 }
 
-/// What belongs to another station by now stays.
-pub(super) fn remove_neighbors(tables: &mut Tables, resident: &NeighborOwner) {
-    for neighbor in resident.neighbors() {
-        if tables.neighbors.find(neighbor) == Some(resident.mac) {
+/// Keeps entries that another MAC address has taken over.
+pub(super) fn remove_neighbors(tables: &mut Tables, owner: &NeighborOwner) {
+    for neighbor in owner.neighbors() {
+        if tables.neighbors.find(neighbor) == Some(owner.mac) {
             tables.neighbors.remove(neighbor);
         }
     }

@@ -22,53 +22,60 @@ use super::host::slot;
 use super::{overlay, seconds};
 use crate::adjacency::PeerPaths;
 
-/// Puts the services in force that are changed, or whose backends or networks are.
-pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, ways: &PeerPaths) {
+/// Recompiles the services that have changed, or whose backends or networks have.
+pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, paths: &PeerPaths) {
     let is_of_underlay = |change: &Change| {
         matches!(
             change,
             Change::UnderlayAdded(_) | Change::UnderlayRemoved(_) | Change::UnderlayChanged { .. }
         )
     };
-    let own = || changes.iter().flat_map(services);
+    let changed_services = || changes.iter().flat_map(services);
     let backed = changes.iter().flat_map(|change| model.backed_by(change));
     let (mut touched, mut changed) = (BTreeSet::new(), BTreeSet::new());
-    for service in own().chain(backed) {
+    for service in changed_services().chain(backed) {
         touched.insert(&*service.spec.network);
         changed.insert(&service.spec.name);
     }
-    let whole: BTreeSet<&str> = changes.iter().filter_map(network).collect();
-    for network in touched.union(&whole).filter_map(|&name| model.networks.get(name)) {
-        let is_whole = whole.contains(&*network.spec.name);
-        put(tables, model, network, |service| is_whole || changed.contains(&service.spec.name));
+    let all_changed: BTreeSet<&str> = changes.iter().filter_map(network).collect();
+    for network in touched.union(&all_changed).filter_map(|&name| model.networks.get(name)) {
+        let is_all_changed = all_changed.contains(&*network.spec.name);
+        put(tables, model, network, |service| {
+            is_all_changed || changed.contains(&service.spec.name)
+        });
     }
-    let is_touched =
-        !whole.is_empty() || own().next().is_some() || changes.iter().any(is_of_underlay);
+    let is_touched = !all_changed.is_empty()
+        || changed_services().next().is_some()
+        || changes.iter().any(is_of_underlay);
     if is_touched && publish(tables, model) {
-        // Peers are in the networks of what is published.
-        overlay::put_underlay(tables, model, ways);
+        // Every peer shares the networks with published ports.
+        overlay::put_underlay(tables, model, paths);
     }
 }
 
-/// Leads what comes from outside to the networks of services. Answers whether that is anything new.
+/// Maps published ports to their services' networks. Returns whether the mapping has changed.
 pub(super) fn publish(tables: &mut Tables, model: &Model) -> bool {
-    let entrances = model.services.values().flat_map(|service| {
-        let each = |port: &Listening| {
+    let frontends = model.services.values().flat_map(|service| {
+        let expand = |port: &ListenerConfig| {
             let ports = port.published_ports().into_iter().flatten();
-            entrances(port)
+            first_frontends(port)
                 .flat_map(move |first| ports.clone().map(move |port| Frontend { port, ..first }))
         };
-        service.ports.iter().flat_map(each).map(|entrance| (entrance, service.segment))
+        service.ports.iter().flat_map(expand).map(|frontend| (frontend, service.segment))
     });
-    let mut entrances: Vec<_> = entrances.collect();
-    entrances.sort_unstable();
+    let mut frontends: Vec<_> = frontends.collect();
+    frontends.sort_unstable();
     let underlay = model.underlay.as_deref();
-    let published = (!entrances.is_empty()).then(|| {
+    let published = (!frontends.is_empty()).then(|| {
         Arc::new(Published {
             underlay: underlay.map_or(PortId(u16::MAX), |underlay| underlay.id),
             station: underlay.map(|underlay| underlay.mac).unwrap_or_default(),
-            addresses: underlay.iter().flat_map(|one| one.addresses()).map(Address::from).collect(),
-            entrances,
+            addresses: underlay
+                .iter()
+                .flat_map(|value| value.addresses())
+                .map(Address::from)
+                .collect(),
+            entrances: frontends,
         })
     });
     let is_new = tables.published != published;
@@ -76,17 +83,16 @@ pub(super) fn publish(tables: &mut Tables, model: &Model) -> bool {
     is_new
 }
 
-/// The first published port of a listener, for each IP version. Clients may have come to another host by a
-/// version that this one has no address of, or through the proxy.
-fn entrances(listener: &Listening) -> impl Iterator<Item = Frontend> + use<> {
+/// The first published port of a listener, for both IP versions. A client may arrive through
+/// another host or the proxy, with a version that this host has no address of.
+fn first_frontends(listener: &ListenerConfig) -> impl Iterator<Item = Frontend> + use<> {
     let protocol = listener.protocol;
-    let published = listener.published.and_then(|one| Some((slot(one), one.port?)));
+    let published = listener.published.and_then(|value| Some((slot(value), value.port?)));
     let both =
         move |(slot, port)| [true, false].map(|is_v4| Frontend { protocol, is_v4, slot, port });
     published.into_iter().flat_map(both)
 }
 
-/// The services that a change is of, as they were and are.
 fn services(change: &Change) -> Vec<&Arc<model::Service>> {
     match change {
         Change::ServiceAdded(service) | Change::ServiceRemoved(service) => vec![service],
@@ -95,8 +101,8 @@ fn services(change: &Change) -> Vec<&Arc<model::Service>> {
     }
 }
 
-/// The network in which a change concerns all services. An endpoint goes ahead of all other changes, also of those of
-/// services that no longer name it.
+/// The network in which a change affects all services. An endpoint's removal precedes all other
+/// changes, including those of services that no longer list it.
 fn network(change: &Change) -> Option<&str> {
     match change {
         Change::NetworkAdded(new) | Change::NetworkChanged { new, .. } => Some(&new.spec.name),
@@ -105,8 +111,8 @@ fn network(change: &Change) -> Option<&str> {
     }
 }
 
-/// Puts a network's services in force, of which only some may be others than before. One with the same backends keeps its
-/// ring, and if all do, nothing changes.
+/// Compiles a network's services, reusing those for which `may_differ` is false. A service with
+/// unchanged backends keeps its Maglev ring; if all do, the tables are unchanged.
 pub(super) fn put<'m>(
     tables: &mut Tables,
     model: &'m Model,
@@ -118,32 +124,35 @@ pub(super) fn put<'m>(
     if all().next().is_none() && before.is_none() {
         return;
     }
-    answer(tables, network, all().flat_map(|service| service.vips.iter().copied()));
-    let (had, before) = (before.is_some(), before.unwrap_or_default());
+    add_vips_to_gateway(tables, network, all().flat_map(|service| service.vips.iter().copied()));
+    let (had_services, before) = (before.is_some(), before.unwrap_or_default());
     // The ports of a service share their Maglev rings.
     let rings = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
-    let make = |service: &'m model::Service,
-                port: &Listening,
-                (v4, first, is_local),
-                same: Same| {
-        if let Some(same) = same.filter(|_| !may_differ(service)) {
-            return Arc::clone(same);
+    let compile = |service: &'m model::Service,
+                   port: &ListenerConfig,
+                   (is_v4, first, is_local),
+                   previous: Previous| {
+        if let Some(previous) = previous.filter(|_| !may_differ(service)) {
+            return Arc::clone(previous);
         }
-        let backends = backends(model, service, (v4, port.port), is_local);
+        let backends = backends(model, service, is_v4, port.port, is_local);
         let settings = settings(&service.spec.sharing, port.protocol);
-        let ports = Listening { port: first, ..*port }.ports();
+        let ports = ListenerConfig { port: first, ..*port }.ports();
         let mut rings = rings.borrow_mut();
         let others = rings.entry(&service.spec.name).or_default();
-        let same = same.filter(|same| same.is_made_of(&backends, settings, &ports));
-        let made = match same.filter(|same| same.has_ring_beside(others.iter().map(|one| &**one))) {
-            Some(same) => Arc::clone(same),
+        let previous = previous.filter(|previous| previous.is_made_of(&backends, settings, &ports));
+        let compiled = match previous
+            .filter(|previous| previous.has_ring_beside(others.iter().map(|other| &**other)))
+        {
+            Some(previous) => Arc::clone(previous),
             None => {
-                let made = Service::beside(others.iter().map(|one| &**one), backends, settings);
-                Arc::new(made.for_ports(&ports))
+                let compiled =
+                    Service::beside(others.iter().map(|other| &**other), backends, settings);
+                Arc::new(compiled.for_ports(&ports))
             }
         };
-        others.push(Arc::clone(&made));
-        made
+        others.push(Arc::clone(&compiled));
+        compiled
     };
     let ports = || all().flat_map(|service| service.ports.iter().map(move |p| (service, p)));
     let listeners = ports().flat_map(|(service, port)| {
@@ -152,62 +161,63 @@ pub(super) fn put<'m>(
             let listener = Listener { protocol: port.protocol, socket };
             (
                 listener,
-                make(service, port, (vip.is_ipv4(), port.port, false), before.find(listener)),
+                compile(service, port, (vip.is_ipv4(), port.port, false), before.find(listener)),
             )
         })
     });
     let published = ports().flat_map(|(service, port)| {
         let is_local = port.published.is_some_and(|published| published.is_local);
-        let (make, before) = (&make, &before);
-        entrances(port).map(move |entrance| {
-            let same = before.published(entrance);
-            (entrance, make(service, port, (entrance.is_v4, entrance.port, is_local), same))
+        let (compile, before) = (&compile, &before);
+        first_frontends(port).map(move |frontend| {
+            let previous = before.published(frontend);
+            (frontend, compile(service, port, (frontend.is_v4, frontend.port, is_local), previous))
         })
     });
     let frontends = ports().flat_map(|(service, port)| {
-        entrances(port).filter_map(|entrance| {
-            let vip = service.vips.iter().find(|vip| vip.is_ipv4() == entrance.is_v4)?;
+        first_frontends(port).filter_map(|frontend| {
+            let vip = service.vips.iter().find(|vip| vip.is_ipv4() == frontend.is_v4)?;
             let socket = Socket { address: (*vip).into(), port: port.port };
-            Some((Listener { protocol: port.protocol, socket }, entrance))
+            Some((Listener { protocol: port.protocol, socket }, frontend))
         })
     });
     let services = Services::new(listeners, published).with_frontends(frontends);
-    let has = all().next().is_some();
-    if had == has && before.is_same(&services) {
+    let has_services = all().next().is_some();
+    if had_services == has_services && before.is_same(&services) {
         return;
     }
     tables.served += 1;
     let row = tables.segments.row_mut(network.id.index());
-    row.services = has.then(|| Arc::new(services));
+    row.services = has_services.then(|| Arc::new(services));
 }
 
-type Listening = config::service::Listener;
-type Same<'s> = Option<&'s Arc<Service>>;
+type ListenerConfig = config::service::Listener;
+type Previous<'s> = Option<&'s Arc<Service>>;
 
-fn settings(sharing: &BalancingPolicy, protocol: u8) -> Settings {
-    let usual = Settings::of(protocol);
+fn settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
+    let defaults = Settings::of(protocol);
     let idle = |time: Interval| IdleTimeout::at_least(seconds(time));
-    let own = match protocol {
-        protocol::TCP => sharing.idle.tcp,
-        protocol::UDP => sharing.idle.udp,
+    let configured = match protocol {
+        protocol::TCP => policy.idle.tcp,
+        protocol::UDP => policy.idle.udp,
         _ => None,
     };
     Settings {
-        balance: match sharing.balance {
+        balance: match policy.balance {
             config::Balance::LeastConnections => Balance::LeastConnections,
             config::Balance::Maglev | config::Balance::LocalFirst => Balance::Maglev,
         },
-        affinity: sharing.affinity.0.map(idle),
-        idle: own.map_or(usual.idle, idle),
-        masquerade: sharing.masquerade,
+        affinity: policy.affinity.0.map(idle),
+        idle: configured.map_or(defaults.idle, idle),
+        masquerade: policy.masquerade,
     }
 }
 
-/// Has the gateway answer for virtual IP addresses, and refuse what services don't listen to.
-fn answer(tables: &mut Tables, network: &Network, vips: impl Iterator<Item = IpAddr>) {
+/// Adds the VIPs to the gateway's addresses, so that it answers ARP and ND for them and rejects
+/// closed ports.
+fn add_vips_to_gateway(tables: &mut Tables, network: &Network, vips: impl Iterator<Item = IpAddr>) {
     let before = tables.segment(network.id).and_then(|row| row.gateway.clone());
-    let own = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway);
-    let identity = Identity::new(network.gateway_mac, own.chain(vips));
+    let gateways = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway);
+    let identity = Identity::new(network.gateway_mac, gateways.chain(vips));
     if before.is_some_and(|before| *before != identity) {
         tables.segments.row_mut(network.id.index()).gateway = Some(Arc::new(identity));
     }

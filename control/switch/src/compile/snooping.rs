@@ -16,14 +16,14 @@ use protocols::snooping::GroupUpdates;
 /// IGMP and MLD messages per second accepted from one port in one network, with a burst of a tenth.
 const MAX_MESSAGE_RATE: u64 = 500;
 
-/// The limit of what is heard of the listeners behind one port, so that none is heard at the cost of
-/// others. Another host speaks in all networks that it shares at the same moment.
+/// The per-port rate limit on IGMP and MLD messages, so that one port cannot starve others. It
+/// scales with `networks`, because a peer reports in all shared networks at once.
 pub(super) fn limit(networks: usize) -> Arc<RateLimiter> {
     let networks = u64::try_from(networks).unwrap_or(u64::MAX);
     Arc::new(RateLimiter::new(MAX_MESSAGE_RATE.saturating_mul(networks)))
 }
 
-/// What a network's segment has of it. Ports that are open stay so.
+/// Writes a segment's snooping state. Open ports stay open.
 pub(super) fn put(row: &mut Segment, network: &Network) {
     let before = row.snooping.take();
     row.snooping = network.spec.multicast_snooping.then(|| {
@@ -34,20 +34,19 @@ pub(super) fn put(row: &mut Segment, network: &Network) {
     });
 }
 
-/// Has a port get every group, or no longer.
 pub(super) fn open(row: &mut Segment, port: PortId, open: bool) {
     let Some(snooping) = &mut row.snooping else { return };
     match (snooping.open.binary_search(&port), open) {
-        (Err(place), true) => Arc::make_mut(snooping).open.insert(place, port),
-        (Ok(place), false) => _ = Arc::make_mut(snooping).open.remove(place),
+        (Err(index), true) => Arc::make_mut(snooping).open.insert(index, port),
+        (Ok(index), false) => _ = Arc::make_mut(snooping).open.remove(index),
         _ => {}
     }
 }
 
-/// The tables after what became known of listeners.
-pub fn apply(tables: &Tables, news: &GroupUpdates) -> Tables {
+/// Returns `tables` with the snooper's updates applied.
+pub fn apply(tables: &Tables, updates: &GroupUpdates) -> Tables {
     let mut tables = tables.clone();
-    for (segment, ports) in &news.open {
+    for (segment, ports) in &updates.open {
         let row = tables.segment(*segment);
         let snooping = row.and_then(|row| Some((row.snooping.as_ref()?, &row.members)));
         let Some((snooping, members)) = snooping else { continue };
@@ -58,10 +57,10 @@ pub fn apply(tables: &Tables, news: &GroupUpdates) -> Tables {
             tables.segments.row_mut(segment.index()).snooping = Some(Arc::new(next));
         }
     }
-    // Those that nobody wants any more make room for others.
-    let (gone, wanted): (Vec<_>, Vec<_>) =
-        news.groups.iter().partition(|(_, ports)| ports.is_empty());
-    for (&(segment, group), ports) in gone.into_iter().chain(wanted) {
+    // Remove groups first, to make room for new ones.
+    let (removed, wanted): (Vec<_>, Vec<_>) =
+        updates.groups.iter().partition(|(_, ports)| ports.is_empty());
+    for (&(segment, group), ports) in removed.into_iter().chain(wanted) {
         let group = Neighbor { segment, address: group.into() };
         if !tables.groups.set(group, ports) {
             tracing::warn!(
@@ -77,22 +76,20 @@ pub fn apply(tables: &Tables, news: &GroupUpdates) -> Tables {
 mod tests {
     use std::fmt::Write;
     use std::net::IpAddr;
-    use std::time::Duration;
 
-    use config::Config;
     use dataplane::ids::SegmentId;
     use dataplane::time::Nanos;
-    use model::{Desired, Inventory};
     use pipelines::tables::groups::MAX_LISTS;
 
     use super::*;
     use crate::adjacency::PeerPaths;
     use crate::compile::compile_all;
     use crate::compile::testing::SEED;
+    use crate::compile::tests::inventory_of;
 
-    /// Two questions in each, and what is wanted there, are on their way at the same moment.
+    /// A peer sends two queries and its reports in every network at the same moment.
     #[test]
-    fn another_host_is_heard_in_all_networks_at_once() {
+    fn peer_report_limit_scales_with_shared_networks() {
         const NETWORKS: usize = 67;
         let mut text = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                         [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n"
@@ -106,26 +103,25 @@ mod tests {
             )
             .unwrap();
         }
-        let wish = Desired::new(&Config::parse(&text, "test").unwrap(), &[]).0;
-        let plan = Inventory::default().plan(&wish, Duration::ZERO).unwrap();
-        let model = plan.next.model();
+        let inventory = inventory_of(&text);
+        let model = inventory.model();
         let tables = compile_all(model, &PeerPaths::default(), SEED);
         let limit = tables.port(model.peers["b"].id).messages.clone().unwrap();
-        let heard = (0..10_000).filter(|_| limit.admits(Nanos::SECOND)).count();
-        assert_eq!(heard, 50 * NETWORKS);
+        let admitted = (0..10_000).filter(|_| limit.admits(Nanos::SECOND)).count();
+        assert_eq!(admitted, 50 * NETWORKS);
     }
 
     #[test]
-    fn a_group_that_goes_makes_room_for_one_that_comes() {
+    fn removed_group_frees_a_slot_for_a_new_one_in_the_same_update() {
         let group = |number: usize| {
             IpAddr::from([0xff05, 0, 0, 0, 0, 0, 0, u16::try_from(number).unwrap()])
         };
         let entry = |number, ports: &[PortId]| ((SegmentId(1), group(number)), ports.to_vec());
-        let news = |groups| GroupUpdates { groups, ..GroupUpdates::default() };
+        let updates = |groups| GroupUpdates { groups, ..GroupUpdates::default() };
         let port = [PortId(3)];
         let all = (1..=MAX_LISTS).map(|number| entry(number, &port)).collect();
-        let full = apply(&Tables::new(SEED), &news(all));
-        let tables = apply(&full, &news([entry(0, &port), entry(MAX_LISTS, &[])].into()));
+        let full = apply(&Tables::new(SEED), &updates(all));
+        let tables = apply(&full, &updates([entry(0, &port), entry(MAX_LISTS, &[])].into()));
         let address = group(0).into();
         let list = tables.groups.find(Neighbor { segment: SegmentId(1), address });
         assert_eq!(tables.groups.ports(list), port);

@@ -1,15 +1,11 @@
 //! Tests that incremental and full compilation agree, and of the rows they produce.
 
-#[cfg(test)]
 mod encrypted;
-#[cfg(test)]
 mod moves;
-#[cfg(test)]
 mod rerouted;
-#[cfg(test)]
 mod services;
-#[cfg(test)]
 mod steps;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -24,9 +20,9 @@ use serde_json::{Value, json};
 use super::*;
 use crate::compile::testing::{SEED, print_tables};
 
-/// What a network is plugged into.
+/// How a network is attached to a parent. The flag selects one of two devices.
 #[derive(Debug, Clone)]
-enum Plug {
+enum Attachment {
     Nothing,
     Untagged(bool),
     Vlan(bool, u16),
@@ -34,53 +30,52 @@ enum Plug {
 }
 
 /// Isolated, anti-spoofing, MTU, ageing.
-type Traits = (bool, bool, u16, u8);
+type Options = (bool, bool, u16, u8);
 
-/// Five networks, nine endpoints with a network each, if any, and by how many places fixed MAC
-/// addresses are shifted among them, if there are any. What clashes with what came before it is
-/// left out.
-type Wish = ([Option<(Plug, Traits)>; 5], [Option<usize>; 9], Option<usize>);
+/// Five networks, the network of each of nine endpoints, and an optional rotation of fixed MAC
+/// addresses among them. Objects that conflict with earlier ones are skipped.
+type Scenario = ([Option<(Attachment, Options)>; 5], [Option<usize>; 9], Option<usize>);
 
-fn plug() -> impl Strategy<Value = Plug> {
+fn attachment() -> impl Strategy<Value = Attachment> {
     let vid = 1u16..5;
     let vids = prop::collection::btree_set(vid.clone(), 1..4);
     prop_oneof![
-        Just(Plug::Nothing),
-        any::<bool>().prop_map(Plug::Untagged),
-        (any::<bool>(), vid.clone()).prop_map(|(parent, vid)| Plug::Vlan(parent, vid)),
+        Just(Attachment::Nothing),
+        any::<bool>().prop_map(Attachment::Untagged),
+        (any::<bool>(), vid.clone()).prop_map(|(parent, vid)| Attachment::Vlan(parent, vid)),
         (any::<bool>(), vids, prop::option::of(vid)).prop_map(|(parent, mut vids, native)| {
             let native = native.filter(|native| vids.len() > 1 || !vids.contains(native));
             vids.retain(|vid| Some(*vid) != native);
-            Plug::Trunk(parent, vids, native)
+            Attachment::Trunk(parent, vids, native)
         }),
     ]
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
-    let traits = (any::<bool>(), any::<bool>(), 1400u16..1403, 1u8..4);
-    let network = prop::option::weighted(0.8, (plug(), traits));
+fn scenario() -> impl Strategy<Value = Scenario> {
+    let options = (any::<bool>(), any::<bool>(), 1400u16..1403, 1u8..4);
+    let network = prop::option::weighted(0.8, (attachment(), options));
     let endpoint = prop::option::weighted(0.7, 0usize..5);
     let shift = prop::option::of(0usize..9);
     (prop::array::uniform5(network), prop::array::uniform9(endpoint), shift)
 }
 
-fn network_body(number: usize, plug: &Plug, traits: Traits) -> Value {
-    let (isolated, anti_spoof, mtu, ageing) = traits;
+fn network_body(number: usize, attachment: &Attachment, options: Options) -> Value {
+    let (isolated, anti_spoof, mtu, ageing) = options;
     let mut body = json!({
         "name": format!("n{number}"), "driver": "vlan", "mtu": mtu,
         "isolated": isolated, "ageing": format!("{ageing}00s"),
     });
     let parent = |other: bool| if other { "eth1" } else { "eth0" };
-    match plug {
-        Plug::Nothing => body["driver"] = "bridge".into(),
-        Plug::Untagged(other) => {
+    match attachment {
+        Attachment::Nothing => body["driver"] = "bridge".into(),
+        Attachment::Untagged(other) => {
             body["driver"] = "bridge".into();
             body["parent"] = parent(*other).into();
         }
-        Plug::Vlan(other, vid) => {
+        Attachment::Vlan(other, vid) => {
             (body["parent"], body["vlan"]) = (parent(*other).into(), (*vid).into());
         }
-        Plug::Trunk(other, vids, native) => {
+        Attachment::Trunk(other, vids, native) => {
             body["parent"] = parent(*other).into();
             body["trunk"] = vids.iter().copied().collect();
             if let Some(native) = native {
@@ -94,18 +89,18 @@ fn network_body(number: usize, plug: &Plug, traits: Traits) -> Value {
     }
     body["anti_spoof"] = anti_spoof.into();
     body["subnets"] = format!("10.0.{number}.0/24").into();
-    // Without an address of its own it has no gateway there.
+    // Some networks have no gateway address.
     if ageing > 1 {
         body["gateway"] = format!("10.0.{number}.1").into();
     }
     body
 }
 
-fn desired((networks, endpoints, shift): &Wish) -> Desired {
+fn desired((networks, endpoints, shift): &Scenario) -> Desired {
     let mut desired = Desired::default();
     for (number, network) in networks.iter().enumerate() {
-        let Some((plug, traits)) = network else { continue };
-        let network = config::Network::from_json(network_body(number, plug, *traits));
+        let Some((attachment, options)) = network else { continue };
+        let network = config::Network::from_json(network_body(number, attachment, *options));
         let _ = desired.add_network(network.unwrap());
     }
     for (number, network) in endpoints.iter().enumerate() {
@@ -128,47 +123,51 @@ fn desired((networks, endpoints, shift): &Wish) -> Desired {
 }
 
 proptest! {
-    /// In proportion to the change, in the switch's two steps, or from nothing: the rows are
-    /// the same.
+    /// Incremental compilation, in the switch's two steps, gives the same rows as a full one.
     #[test]
-    fn apply_agrees_with_compile_all(wishes in prop::collection::vec(wish(), 1..7)) {
+    fn apply_agrees_with_compile_all(scenarios in prop::collection::vec(scenario(), 1..7)) {
         let mut inventory = Inventory::new(Ipam::new(Duration::from_secs(60)));
         let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
-        for (second, wish) in (0u64..).zip(&wishes) {
+        for (second, scenario) in (0u64..).zip(&scenarios) {
             let now = Duration::from_secs(second * 100);
-            (inventory, tables) = follow(&inventory, &tables, &desired(wish), now)?;
+            (inventory, tables) = apply_desired(&inventory, &tables, &desired(scenario), now)?;
         }
     }
 }
 
-/// Changes what there is to what is desired as the switch does, and checks the rows.
-pub(super) fn follow(
+pub(crate) fn inventory_of(text: &str) -> Inventory {
+    let (desired, _) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
+    Inventory::default().plan(&desired, Duration::ZERO).unwrap().next
+}
+
+/// Plans and compiles `desired` as the switch does, and checks the rows.
+pub(super) fn apply_desired(
     inventory: &Inventory,
     tables: &Tables,
     desired: &Desired,
     now: Duration,
 ) -> Result<(Inventory, Tables), TestCaseError> {
-    follow_plan(inventory.plan(desired, now).unwrap(), tables)
+    apply_plan(inventory.plan(desired, now).unwrap(), tables)
 }
 
-/// Carries a plan out as the switch does, and checks the rows.
-pub(crate) fn follow_plan(
+/// Compiles a plan as the switch does, and checks the rows against a full compilation.
+pub(crate) fn apply_plan(
     plan: Plan,
     tables: &Tables,
 ) -> Result<(Inventory, Tables), TestCaseError> {
-    let ways = PeerPaths::default();
+    let paths = PeerPaths::default();
     let model = plan.next.model();
-    let (going, coming): (Vec<_>, Vec<_>) =
+    let (removals, additions): (Vec<_>, Vec<_>) =
         plan.changes.iter().cloned().partition(Change::is_removal);
-    let tables = apply(&apply(tables, &going, model, &ways), &coming, model, &ways);
-    prop_assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &ways, SEED)));
+    let tables = apply(&apply(tables, &removals, model, &paths), &additions, model, &paths);
+    prop_assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &paths, SEED)));
     check_members(&tables)?;
     let mut next = plan.next;
     next.release(&plan.retired).unwrap();
     Ok((next, tables))
 }
 
-/// A flood reaches whom the segment carries, and nobody else.
+/// A segment's flood list has exactly the ports that carry it.
 fn check_members(tables: &Tables) -> Result<(), TestCaseError> {
     for (number, row) in (0u16..).zip(tables.segments.iter()) {
         let ports = (0u16..).map(PortId).zip(tables.ports.iter());
@@ -182,19 +181,22 @@ fn check_members(tables: &Tables) -> Result<(), TestCaseError> {
 }
 
 #[test]
-fn a_network_of_two_endpoints_in_rows() {
+fn bridge_with_two_endpoints_compiles_to_expected_rows() {
     let text = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\n\
                 subnets = [\"10.0.9.0/24\", \"fd00:9::/64\"]\n\
                 [[port]]\nnetwork = \"web\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\n";
-    let wish = Desired::new(&Config::parse(text, "test").unwrap(), &[]).0;
+    let desired = Desired::new(&Config::parse(text, "test").unwrap(), &[]).0;
     let inventory = Inventory::new(Ipam::new(Duration::from_secs(60)));
-    let plan = inventory.plan(&wish, Duration::ZERO).unwrap();
-    assert_eq!(print_tables(&compile_all(plan.next.model(), &PeerPaths::default(), SEED)), GOLDEN);
+    let plan = inventory.plan(&desired, Duration::ZERO).unwrap();
+    assert_eq!(
+        print_tables(&compile_all(plan.next.model(), &PeerPaths::default(), SEED)),
+        BRIDGE_ROWS
+    );
 }
 
 #[test]
-fn a_parent_of_three_networks_in_rows() {
+fn parent_with_three_networks_compiles_to_expected_rows() {
     let text = "[[network]]\nname = \"lan\"\ndriver = \"bridge\"\nparent = \"eth1\"\n\
                 [[network]]\nname = \"lan10\"\ndriver = \"vlan\"\nparent = \"eth1\"\nvlan = 10\n\
                 subnets = [\"10.0.9.0/24\"]\nmtu = 9000\nageing = \"60s\"\n\
@@ -202,14 +204,16 @@ fn a_parent_of_three_networks_in_rows() {
                 trunk = [10, 20]\nnative = 1\nmac_limit = 7\n\
                 [[port]]\nnetwork = \"lan10\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"all\"\nname = \"vm\"\nkind = \"memory\"\n";
-    let wish = Desired::new(&Config::parse(text, "test").unwrap(), &[]).0;
-    let plan = Inventory::default().plan(&wish, Duration::ZERO).unwrap();
-    assert_eq!(print_tables(&compile_all(plan.next.model(), &PeerPaths::default(), SEED)), PLUGGED);
+    let inventory = inventory_of(text);
+    assert_eq!(
+        print_tables(&compile_all(inventory.model(), &PeerPaths::default(), SEED)),
+        PARENT_ROWS
+    );
 }
 
 /// Flooding costs a copy for every peer.
 #[test]
-fn endpoints_of_overlays_have_a_limit_of_what_they_flood() {
+fn overlay_endpoints_have_a_default_storm_limit() {
     let text = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                 [[network]]\nname = \"far\"\ndriver = \"overlay\"\n\
                 [[network]]\nname = \"near\"\ndriver = \"bridge\"\n\
@@ -217,19 +221,18 @@ fn endpoints_of_overlays_have_a_limit_of_what_they_flood() {
                 [[port]]\nnetwork = \"far\"\nname = \"b\"\nkind = \"memory\"\n\
                 limits = { storm = \"670pps\" }\n\
                 [[port]]\nnetwork = \"near\"\nname = \"c\"\nkind = \"memory\"\n";
-    let wish = Desired::new(&Config::parse(text, "test").unwrap(), &[]).0;
-    let plan = Inventory::default().plan(&wish, Duration::ZERO).unwrap();
-    let model = plan.next.model();
+    let inventory = inventory_of(text);
+    let model = inventory.model();
     let tables = compile_all(model, &PeerPaths::default(), SEED);
-    let at_once = |name: &str| {
+    let burst = |name: &str| {
         let storm = tables.port(model.endpoints[name].id).storm.as_ref()?;
         Some((0..10_000).filter(|_| storm.admits(Nanos::SECOND)).count())
     };
-    assert_eq!(["a", "b", "c"].map(at_once), [Some(5_000), Some(67), None]);
+    assert_eq!(["a", "b", "c"].map(burst), [Some(5_000), Some(67), None]);
 }
 
-/// A trunk of everything that the parent has looks like the parent.
-const PLUGGED: &str = "\
+/// A trunk with all of the parent's VLANs has the same role as the parent.
+const PARENT_ROWS: &str = "\
 segment 1: ageing 300, members [PortId(0), PortId(5)]
   gateway None, host stack None
 segment 2: ageing 60, members [PortId(0), PortId(4), PortId(5)]
@@ -260,7 +263,7 @@ neighbor 10.0.9.1 in 2: 02:42:0a:00:09:01
 neighbor fe80::42:aff:fe00:901 in 2: 02:42:0a:00:09:01
 ";
 
-const GOLDEN: &str = "\
+const BRIDGE_ROWS: &str = "\
 segment 1: ageing 300, members [PortId(1), PortId(2)]
   gateway Some(Identity { mac: 02:42:0a:00:09:01, v4: [10.0.9.1], \
     v6: [fd00:9::1, fe80::42:aff:fe00:901] }), host stack Some(PortId(0))

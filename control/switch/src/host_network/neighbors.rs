@@ -11,9 +11,9 @@ use super::{HostNetwork, networks};
 use crate::plane::can_offload;
 
 impl HostNetwork {
-    /// Removes the entries of addresses that change their owner, and adds permanent ones for the addresses whose flows
-    /// can be offloaded.
-    pub(super) fn follow_neighbors(&mut self, changes: &[Change], [old, next]: [&Model; 2]) {
+    /// Removes the entries of addresses that change owner, and adds permanent entries for the
+    /// addresses whose flows can be offloaded.
+    pub(super) fn update_neighbors(&mut self, changes: &[Change], [old, next]: [&Model; 2]) {
         let mut set = |model: &Model, network: &str, address: IpAddr, mac: Option<MacAddr>| {
             let network =
                 model.networks.get(network).filter(|_| model.host_port(network).is_some());
@@ -25,26 +25,30 @@ impl HostNetwork {
                 );
             }
         };
-        let (mut gone, mut added) = (Vec::new(), Vec::new());
+        let (mut removed, mut added) = (Vec::new(), Vec::new());
         for change in changes {
             let (before, after) = match change {
                 Change::EndpointAdded(new) => (Vec::new(), of_endpoint(next, new)),
-                Change::EndpointRemoved(own) => (of_endpoint(old, own), Vec::new()),
-                Change::EndpointChanged { old: own, new } => {
-                    (of_endpoint(old, own), of_endpoint(next, new))
+                Change::EndpointRemoved(before_change) => {
+                    (of_endpoint(old, before_change), Vec::new())
+                }
+                Change::EndpointChanged { old: before_change, new } => {
+                    (of_endpoint(old, before_change), of_endpoint(next, new))
                 }
                 Change::ServiceAdded(new) => (Vec::new(), of_service(new)),
-                Change::ServiceRemoved(own) => (of_service(own), Vec::new()),
-                Change::ServiceChanged { old: own, new } => (of_service(own), of_service(new)),
+                Change::ServiceRemoved(before_change) => (of_service(before_change), Vec::new()),
+                Change::ServiceChanged { old: before_change, new } => {
+                    (of_service(before_change), of_service(new))
+                }
                 Change::NetworkChanged { new, .. } => (of_network(old, new), of_network(next, new)),
                 _ => continue,
             };
             if before != after {
-                gone.extend(before);
+                removed.extend(before);
                 added.extend(after);
             }
         }
-        // A host port that is new to its network starts with what is there.
+        // A new host port gets the entries of its network's existing endpoints and services.
         for change in changes.iter().filter(|_| !old.networks.is_empty()) {
             if let Change::EndpointAdded(port) = change
                 && let Some(network) =
@@ -53,7 +57,7 @@ impl HostNetwork {
                 added.extend(of_network(next, network));
             }
         }
-        gone.into_iter().for_each(|(network, address, _)| set(old, network, address, None));
+        removed.into_iter().for_each(|(network, address, _)| set(old, network, address, None));
         let permanent = added.into_iter().filter(|(.., mac)| mac.is_some());
         permanent.for_each(|(network, address, mac)| set(next, network, address, mac));
     }
@@ -64,7 +68,7 @@ type Entry<'a> = (&'a str, IpAddr, Option<MacAddr>);
 
 fn of_endpoint<'a>(model: &Model, endpoint: &'a Endpoint) -> Vec<Entry<'a>> {
     let network = &*endpoint.spec.network;
-    let is_fixed = model.networks.get(network).is_some_and(|own| own.spec.anti_spoof);
+    let is_fixed = model.networks.get(network).is_some_and(|network| network.spec.anti_spoof);
     let mac = (is_fixed && can_offload(endpoint)).then_some(endpoint.mac);
     endpoint.addresses.iter().map(IpNet::addr).map(|address| (network, address, mac)).collect()
 }
@@ -74,6 +78,7 @@ fn of_service(service: &Service) -> Vec<Entry<'_>> {
 }
 
 fn of_network<'a>(model: &'a Model, network: &'a model::Network) -> Vec<Entry<'a>> {
-    let endpoints = model.endpoints_of(&network.spec.name).flat_map(|one| of_endpoint(model, one));
-    endpoints.chain(model.services_of(network.id).flat_map(|one| of_service(one))).collect()
+    let endpoints =
+        model.endpoints_of(&network.spec.name).flat_map(|object| of_endpoint(model, object));
+    endpoints.chain(model.services_of(network.id).flat_map(|object| of_service(object))).collect()
 }

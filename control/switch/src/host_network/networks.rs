@@ -1,46 +1,15 @@
 //! Derives the networks' devices and the targets of published ports from the model.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use config::service::Listener;
 use config::{GatewayMode, Outside};
 use hostnet::firewall::MappedPort;
 use hostnet::{Forward, NetworkDevice, Networks, Publication};
-use ipnet::IpNet;
 use model::{BackendEligibility, Model, Network, Service};
 
 use crate::compile::{dnat_target, slot};
-
-/// Where the host's routes to subnets lead.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct HostRoutes<'a> {
-    /// The subnets with a route, and their networks' names.
-    pub routed: &'a BTreeMap<IpNet, String>,
-    /// The networks that stay on the shared link.
-    pub shared: &'a BTreeSet<String>,
-}
-
-impl HostRoutes<'_> {
-    /// Whether the host reaches a network by its host port, as far as it has routes to it.
-    pub(crate) fn uses_host_port(self, model: &Model, network: &str) -> bool {
-        model.host_port(network).is_some() && !self.shared.contains(network)
-    }
-
-    /// The gateway's address in each of a network's subnets that has a route.
-    pub(crate) fn addresses(self, network: &config::Network) -> impl Iterator<Item = IpNet> {
-        let routed = network
-            .subnets
-            .iter()
-            .filter(move |one| self.routed.get(&one.prefix) == Some(&network.name));
-        routed.filter_map(|one| IpNet::new(one.gateway?, one.prefix.prefix_len()).ok())
-    }
-
-    fn is_on_link(self, model: &Model, network: &config::Network, address: IpAddr) -> bool {
-        self.uses_host_port(model, &network.name)
-            && self.addresses(network).any(|own| own.contains(&address))
-    }
-}
+use crate::host_routes::HostRoutes;
 
 /// The devices of the networks whose host port `is_served`, and the published ports.
 pub(super) fn of(
@@ -69,12 +38,10 @@ pub(super) fn of(
     networks
 }
 
-/// The name of the device that has a network's gateway address.
 pub(super) fn device_name(settings: &Outside, network: &config::Network) -> String {
     network.bridge().map_or_else(|| settings.network_device(&network.name), str::to_owned)
 }
 
-/// The ports that this host publishes.
 pub(super) fn forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
     let mut forwards = Vec::new();
     for service in model.services.values().filter(|service| service.spec.is_published()) {
@@ -96,11 +63,12 @@ pub(super) fn forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
                 Forward::to_placeholders(Publication { protocol, ports, address, targets });
             for placeholder in std::mem::take(&mut forward.sockets) {
                 let is_v4 = placeholder.is_ipv4();
-                let own = target(model, network, (service, listener), is_v4);
-                let own = own.filter(|to| routes.is_on_link(model, &network.spec, to.ip()));
-                match (own, model.routing(&network.spec.name).mode(is_v4)) {
-                    (Some(own), GatewayMode::Routed) => forward.routed.push(own),
-                    _ => forward.sockets.push(own.unwrap_or(placeholder)),
+                let direct = target(model, network, service, listener, is_v4);
+                let direct =
+                    direct.filter(|target| routes.is_on_link(model, &network.spec, target.ip()));
+                match (direct, model.routing(&network.spec.name).mode(is_v4)) {
+                    (Some(direct), GatewayMode::Routed) => forward.routed.push(direct),
+                    _ => forward.sockets.push(direct.unwrap_or(placeholder)),
                 }
             }
             exclude_routed(&mut forward);
@@ -110,34 +78,37 @@ pub(super) fn forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
     forwards
 }
 
-/// Keeps the host port closed in an IP version with routing. The proxy would lead its clients to the other version.
+/// Keeps the host port closed in an IP version with gateway mode `routed`. Otherwise the proxy
+/// would pass its clients to the other version.
 fn exclude_routed(forward: &mut Forward) {
     let address = &mut forward.publication.address;
     for is_v4 in forward.routed.iter().map(SocketAddr::is_ipv4) {
         match address {
             None if is_v4 => *address = Some(Ipv6Addr::UNSPECIFIED.into()),
             None => *address = Some(Ipv4Addr::UNSPECIFIED.into()),
-            Some(own) if own.is_ipv4() == is_v4 => forward.sockets.clear(),
+            Some(bound) if bound.is_ipv4() == is_v4 => forward.sockets.clear(),
             Some(_) => {}
         }
     }
 }
 
-/// Where a published port leads in its network: to its container, or to the service's VIP.
+/// The DNAT target of a published port in its network: its container, or the service's VIP.
 fn target(
     model: &Model,
     network: &Network,
-    (service, listener): (&Service, &Listener),
+    service: &Service,
+    listener: &Listener,
     is_v4: bool,
 ) -> Option<SocketAddr> {
     if let Some(vip) = service.vips.iter().find(|vip| vip.is_ipv4() == is_v4) {
         return Some(SocketAddr::new(*vip, listener.port));
     }
-    // The gateway of an internal network passes only the replies that heddle's own conntrack knows.
+    // The gateway of an internal network passes only replies that heddle's own conntrack knows.
     let is_plain =
         service.spec.is_container_port() && service.removed.is_empty() && !network.spec.internal;
-    let (backend, _) =
-        service.backends().find(|(_, share)| is_plain && *share == BackendEligibility::All)?;
+    let (backend, _) = service
+        .backends()
+        .find(|(_, eligibility)| is_plain && *eligibility == BackendEligibility::All)?;
     let (socket, resident) =
         model.backend(service.segment, &backend.place, (is_v4, listener.port))?;
     resident.endpoint.and(Some(socket)).filter(|_| backend.weight > 0)
@@ -146,7 +117,8 @@ fn target(
 /// The published ports whose number differs from their target's.
 pub(super) fn mapped_ports(model: &Model) -> Vec<MappedPort> {
     let listeners = model.services.values().flat_map(|service| &service.ports);
-    let mapped = |one: &Listener| Some((one.protocol, [one.published?.port?, one.port]));
+    let mapped =
+        |listener: &Listener| Some((listener.protocol, [listener.published?.port?, listener.port]));
     listeners.filter_map(mapped).filter(|(_, [host, target])| host != target).collect()
 }
 

@@ -6,10 +6,11 @@ use hostnet::{BridgedSubnet, Publication, RoutedSubnet, Setup, Transit};
 use ipnet::IpNet;
 use model::Model;
 
-use super::HostRoutes;
 use crate::compile::dnat_target;
+use crate::host_routes::HostRoutes;
 
-/// The setup, apart from what depends on local programs and on AF_XDP; `None` if the model needs none.
+/// The setup, without the parts that depend on local programs and on AF_XDP; `None` if the model
+/// needs none.
 pub(super) fn of(
     model: &Model,
     settings: &Outside,
@@ -32,16 +33,18 @@ pub(super) fn of(
             network.subnets.iter().any(|subnet| subnet.is_v4() == is_v4 && subnet.gateway.is_some())
         };
         let mut networks = model.networks.values().map(|network| &network.spec);
-        let has_egress =
-            model.leads_out() && networks.any(|one| Outside::serves(one) && has_version(one));
-        let targets = publications.iter().flat_map(|one| one.targets.iter().copied());
-        let mut behind = subnets.iter().map(|subnet| subnet.gateway).chain(targets);
+        let has_egress = model.leads_out()
+            && networks.any(|network| Outside::serves(network) && has_version(network));
+        let targets =
+            publications.iter().flat_map(|publication| publication.targets.iter().copied());
+        let mut reachable = subnets.iter().map(|subnet| subnet.gateway).chain(targets);
         let mut underlay = model.underlay.iter().flat_map(|underlay| underlay.addresses());
-        let own = underlay.find(|own| own.is_ipv4() == is_v4 && !own.is_unspecified());
+        let address =
+            underlay.find(|address| address.is_ipv4() == is_v4 && !address.is_unspecified());
         let heddle = link.spec.subnet_of(host.addr())?.gateway?;
         let transit =
-            Transit { host: *host, heddle, client: own.unwrap_or(host.addr()), has_egress };
-        (has_egress || behind.any(|address| address.is_ipv4() == is_v4)).then_some(transit)
+            Transit { host: *host, heddle, client: address.unwrap_or(host.addr()), has_egress };
+        (has_egress || reachable.any(|address| address.is_ipv4() == is_v4)).then_some(transit)
     };
     Some(Setup {
         device: name.clone(),
@@ -60,7 +63,7 @@ pub(super) fn of(
 fn bridged(model: &Model, prefix: IpNet, network: &str) -> Option<BridgedSubnet> {
     let bridge = model.networks.get(network)?.spec.bridge()?.to_owned();
     let addresses = model.endpoints_of(network).flat_map(|endpoint| &endpoint.addresses);
-    let endpoints = addresses.map(IpNet::addr).filter(|own| prefix.contains(own)).collect();
+    let endpoints = addresses.map(IpNet::addr).filter(|address| prefix.contains(address)).collect();
     Some(BridgedSubnet { prefix, bridge, endpoints })
 }
 
@@ -84,7 +87,9 @@ pub(super) fn candidates(model: &Model) -> Vec<Candidate> {
 /// The protocols and numbers of the ports with `mode = "swarm"`.
 pub(super) fn swarm_ports(model: &Model) -> impl Iterator<Item = (u8, u16)> {
     let listeners = model.services.values().flat_map(|service| &service.ports);
-    listeners.filter(|one| one.published.is_some_and(|published| published.is_swarm)).flat_map(
-        |one| one.published_ports().into_iter().flatten().map(|port| (one.protocol, port)),
-    )
+    listeners
+        .filter(|listener| listener.published.is_some_and(|published| published.is_swarm))
+        .flat_map(|listener| {
+            listener.published_ports().into_iter().flatten().map(|port| (listener.protocol, port))
+        })
 }

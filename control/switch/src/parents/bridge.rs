@@ -9,12 +9,10 @@ use dataplane::device::netlink::{self, Link, Netlink};
 use dataplane::ids::{MacAddr, Mtu};
 use model::{Desired, Model, Network, PlanError};
 
-/// The bridges of one instance.
 #[derive(Debug)]
 pub(super) struct Bridges {
-    /// The alias that marks them.
     alias: String,
-    /// By name; `None` until those of an earlier process have been looked for.
+    /// By name; `None` until a previous process's bridges have been listed.
     applied: Option<BTreeMap<String, Bridge>>,
 }
 
@@ -31,34 +29,34 @@ impl Bridges {
         Self { alias: alias(instance), applied: None }
     }
 
-    pub(super) fn follow(&mut self, model: &Model, has_link_events: bool) {
+    pub(super) fn update(&mut self, model: &Model, has_link_events: bool) {
         let bridges = model.networks.values().filter_map(|network| {
             Some((network.spec.bridge()?.to_owned(), Bridge::of(network, model)))
         });
-        let wanted: BTreeMap<_, _> = bridges.collect();
-        if self.applied.as_ref() == Some(&wanted) && (wanted.is_empty() || !has_link_events) {
+        let desired: BTreeMap<_, _> = bridges.collect();
+        if self.applied.as_ref() == Some(&desired) && (desired.is_empty() || !has_link_events) {
             return;
         }
-        if let Err(error) = self.apply(&wanted) {
+        if let Err(error) = self.apply(&desired) {
             tracing::warn!(%error, "cannot set up the bridge of a network");
         }
-        self.applied = Some(wanted);
+        self.applied = Some(desired);
     }
 
-    fn apply(&self, wanted: &BTreeMap<String, Bridge>) -> Result<(), netlink::Error> {
+    fn apply(&self, desired: &BTreeMap<String, Bridge>) -> Result<(), netlink::Error> {
         let mut netlink = Netlink::open()?;
-        let mut own = netlink.links()?;
-        own.retain(|link| link.alias.as_ref() == Some(&self.alias));
-        for link in own.iter().filter(|link| !wanted.contains_key(&link.name)) {
+        let mut existing = netlink.links()?;
+        existing.retain(|link| link.alias.as_ref() == Some(&self.alias));
+        for link in existing.iter().filter(|link| !desired.contains_key(&link.name)) {
             netlink.delete(link.index)?;
         }
-        let configured = wanted.iter().map(|(name, bridge)| {
-            let found = own.iter().find(|link| link.name == *name).cloned();
-            let link =
-                found.map_or_else(|| self.create(&mut netlink, name), |own| Ok(Some(own)))?;
+        let configured = desired.iter().map(|(name, bridge)| {
+            let found = existing.iter().find(|link| link.name == *name).cloned();
+            let link = found
+                .map_or_else(|| self.create(&mut netlink, name), |existing| Ok(Some(existing)))?;
             link.map_or(Ok(()), |link| bridge.configure(&mut netlink, &link))
         });
-        // One failure does not hold up the others.
+        // Configure every bridge, even if one fails.
         configured.fold(Ok(()), Result::and)
     }
 
@@ -95,7 +93,7 @@ impl Bridge {
     }
 }
 
-/// The new bridges whose names other devices have.
+/// An error for each new bridge whose name another device has.
 pub(crate) fn taken_bridges(instance: &str, desired: &Desired, model: &Model) -> Vec<PlanError> {
     let taken = |network: &config::Network| {
         let known = model.networks.get(&network.name).and_then(|old| old.spec.bridge());
@@ -107,7 +105,7 @@ pub(crate) fn taken_bridges(instance: &str, desired: &Desired, model: &Model) ->
     desired.networks().filter_map(taken).collect()
 }
 
-/// No endpoint's alias has a space.
+/// The space keeps this alias distinct from those of endpoints.
 fn alias(instance: &str) -> String {
     format!("{instance} bridge")
 }

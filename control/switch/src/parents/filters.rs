@@ -8,31 +8,31 @@ use std::path::PathBuf;
 use dataplane::device::ipvlan;
 use dataplane::device::netlink::Netlink;
 
-/// One instance's filters of one kind, each parent's with settings of type `T`.
+/// One instance's filters of one kind, with settings of type `T` for each parent.
 #[derive(Debug)]
 pub(super) struct Filters<T> {
     /// Their tc handle. It is even, and those of offload are odd.
     pub(super) handle: u32,
     /// The directory with an empty file for each parent that has them, named like the device.
     pub(super) records: PathBuf,
-    /// By parent; `None` until the filters of an earlier process have been looked for.
+    /// By parent; `None` until a previous process's filters have been removed or replaced.
     pub(super) applied: Option<BTreeMap<String, T>>,
 }
 
 impl<T: PartialEq> Filters<T> {
-    /// Removes the filters of parents that are not wanted, and attaches those that have changed.
-    /// `attach` gets the handle, and `consequence` is logged if it fails.
+    /// Removes the filters of parents that are not in `desired`, and attaches those that have
+    /// changed. `attach` gets the handle, and `consequence` is logged if it fails.
     pub(super) fn apply(
         &mut self,
-        wanted: BTreeMap<String, T>,
+        desired: BTreeMap<String, T>,
         consequence: &str,
         attach: impl Fn(&mut Netlink, u32, &T) -> Result<(), ipvlan::Error>,
     ) {
         let before = self.applied.take();
-        if before.as_ref().is_none_or(|before| !before.keys().eq(wanted.keys())) {
-            self.retain(&wanted);
+        if before.as_ref().is_none_or(|before| !before.keys().eq(desired.keys())) {
+            self.retain(&desired);
         }
-        for (parent, settings) in &wanted {
+        for (parent, settings) in &desired {
             let record_and_attach = || -> Result<(), Box<dyn Error>> {
                 fs::create_dir_all(&self.records)?;
                 fs::write(self.records.join(parent), "")?;
@@ -44,10 +44,10 @@ impl<T: PartialEq> Filters<T> {
                 tracing::error!(parent, %error, "{consequence}");
             }
         }
-        self.applied = Some(wanted);
+        self.applied = Some(desired);
     }
 
-    fn retain(&self, wanted: &BTreeMap<String, T>) {
+    fn retain(&self, desired: &BTreeMap<String, T>) {
         for record in fs::read_dir(&self.records).into_iter().flatten().flatten() {
             let parent = record.file_name().to_string_lossy().into_owned();
             let remove = || -> Result<(), Box<dyn Error>> {
@@ -57,7 +57,7 @@ impl<T: PartialEq> Filters<T> {
                 }
                 Ok(fs::remove_file(record.path())?)
             };
-            if !wanted.contains_key(&parent)
+            if !desired.contains_key(&parent)
                 && let Err(error) = remove()
             {
                 tracing::warn!(parent, %error, "cannot remove the tc filters of a parent");

@@ -16,29 +16,32 @@ use super::filters::Filters;
 /// A parent, with only its index and MAC address set, and the endpoints behind it.
 pub(super) type Translation = (Link, Vec<Station>);
 
-pub(super) fn follow(filters: &mut Filters<Translation>, model: &Model) {
+pub(super) fn update(filters: &mut Filters<Translation>, model: &Model) {
     const CONSEQUENCE: &str = "ipvlan endpoints send with their own MAC addresses";
-    match wanted(model) {
-        Ok(wanted) => filters.apply(wanted, CONSEQUENCE, |netlink, handle, (parent, stations)| {
-            ipvlan::attach(netlink, parent, handle, stations)
-        }),
+    match desired(model) {
+        Ok(desired) => {
+            filters.apply(desired, CONSEQUENCE, |netlink, handle, (parent, stations)| {
+                ipvlan::attach(netlink, parent, handle, stations)
+            })
+        }
         Err(error) => tracing::error!(%error, "{CONSEQUENCE}"),
     }
 }
 
-fn wanted(model: &Model) -> Result<BTreeMap<String, Translation>, netlink::Error> {
-    let mut wanted = BTreeMap::<_, Translation>::new();
+fn desired(model: &Model) -> Result<BTreeMap<String, Translation>, netlink::Error> {
+    let mut desired = BTreeMap::<_, Translation>::new();
     for network in model.networks.values() {
-        let parent = network.spec.parent.as_ref().filter(|own| own.kind == ParentKind::Ipvlan);
+        let parent =
+            network.spec.parent.as_ref().filter(|parent| parent.kind == ParentKind::Ipvlan);
         if let Some(uplink) = parent.and_then(|parent| model.uplinks.get(&parent.device))
             && let Some(Link { index, mac, .. }) = Netlink::open()?.link(&uplink.device)?
         {
-            let (link, all) = wanted.entry(uplink.device.clone()).or_default();
+            let (link, all) = desired.entry(uplink.device.clone()).or_default();
             (link.index, link.mac) = (index, mac);
             all.extend(stations(model, network, uplink.trunk.tagging(network.id)));
         }
     }
-    Ok(wanted)
+    Ok(desired)
 }
 
 /// A network's gateway and endpoints.
@@ -50,7 +53,8 @@ fn stations(model: &Model, network: &Network, tagging: Option<Tagging>) -> Vec<S
     };
     let gateways = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway);
     let endpoints = model.endpoints_of(&network.spec.name);
-    let endpoints =
-        endpoints.map(|own| station(own.mac, own.addresses.iter().map(IpNet::addr).collect()));
+    let endpoints = endpoints.map(|endpoint| {
+        station(endpoint.mac, endpoint.addresses.iter().map(IpNet::addr).collect())
+    });
     endpoints.chain([station(network.gateway_mac, gateways.collect())]).collect()
 }

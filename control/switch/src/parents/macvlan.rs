@@ -11,33 +11,33 @@ use model::{Model, Network};
 use super::filters::Filters;
 use crate::plane::{Port, Ports};
 
-/// The parents on which one instance bridges to macvlan devices.
 #[derive(Debug)]
 pub(super) struct Macvlans {
     pub(super) filters: Filters<Members>,
-    /// Those that use AF_XDP, and have been reported.
+    /// The parents that use AF_XDP and have been warned about.
     pub(super) bypassed: BTreeSet<String>,
 }
 
-/// What shares one parent.
+/// The endpoints and macvlan devices that share one parent.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Members {
     /// The parent's index.
     parent: u32,
-    /// Whether AF_XDP drives the parent. What it transmits does not pass tc.
-    is_raw: bool,
-    stations: Vec<MacAddr>,
+    /// Whether the parent uses AF_XDP, whose transmitted frames bypass tc.
+    uses_xdp: bool,
+    macs: Vec<MacAddr>,
     /// The index and the address of each macvlan device.
     devices: Vec<(u32, MacAddr)>,
 }
 
 impl Macvlans {
-    pub(super) fn follow(&mut self, model: &Model, ports: &Ports) {
-        let mut wanted = match wanted(model, ports) {
-            Ok(wanted) => wanted,
+    pub(super) fn update(&mut self, model: &Model, ports: &Ports) {
+        let mut desired = match desired(model, ports) {
+            Ok(desired) => desired,
             Err(error) => return tracing::warn!(%error, "cannot list the host's macvlan devices"),
         };
-        let bypassed = wanted.extract_if(.., |_, members| members.is_raw).map(|(parent, _)| parent);
+        let bypassed =
+            desired.extract_if(.., |_, members| members.uses_xdp).map(|(parent, _)| parent);
         let before = std::mem::replace(&mut self.bypassed, bypassed.collect());
         for parent in self.bypassed.difference(&before) {
             tracing::warn!(
@@ -47,17 +47,17 @@ impl Macvlans {
             );
         }
         let consequence = "the host's macvlan devices do not reach endpoints";
-        self.filters.apply(wanted, consequence, |netlink, handle, own| {
-            macvlan::attach(netlink, own.parent, handle, &own.stations, &own.devices)
+        self.filters.apply(desired, consequence, |netlink, handle, members| {
+            macvlan::attach(netlink, members.parent, handle, &members.macs, &members.devices)
         });
     }
 }
 
-/// The parents that have both stations and macvlan devices.
-fn wanted(model: &Model, ports: &Ports) -> Result<BTreeMap<String, Members>, netlink::Error> {
-    let mut wanted = BTreeMap::new();
+/// The parents that have both endpoints and macvlan devices.
+fn desired(model: &Model, ports: &Ports) -> Result<BTreeMap<String, Members>, netlink::Error> {
+    let mut desired = BTreeMap::new();
     if model.uplinks.is_empty() {
-        return Ok(wanted);
+        return Ok(desired);
     }
     let mut netlink = Netlink::open()?;
     let all = netlink.bridged_macvlans()?;
@@ -65,25 +65,26 @@ fn wanted(model: &Model, ports: &Ports) -> Result<BTreeMap<String, Members>, net
         let Some(parent) = netlink.link(&uplink.device)?.map(|link| link.index) else { continue };
         let devices = all.iter().filter(|link| link.up && link.lower == Some(parent));
         let devices: Vec<_> = devices.map(|link| (link.index, link.mac)).collect();
-        let stations = stations(model, &uplink.device);
-        if !devices.is_empty() && !stations.is_empty() {
-            let is_raw = ports.port(uplink.id).is_some_and(Port::is_raw);
-            wanted.insert(uplink.device.clone(), Members { parent, is_raw, stations, devices });
+        let macs = macs(model, &uplink.device);
+        if !devices.is_empty() && !macs.is_empty() {
+            let uses_xdp = ports.port(uplink.id).is_some_and(Port::is_raw);
+            desired.insert(uplink.device.clone(), Members { parent, uses_xdp, macs, devices });
         }
     }
-    Ok(wanted)
+    Ok(desired)
 }
 
-/// The gateways and endpoints on a parent. An isolated network stays apart, as macvlan's private mode does.
-fn stations(model: &Model, device: &str) -> Vec<MacAddr> {
+/// The MAC addresses of the gateways and endpoints on a parent. Isolated networks are left out, as
+/// in macvlan's private mode.
+fn macs(model: &Model, device: &str) -> Vec<MacAddr> {
     let is_bridged = |network: &Network| {
         let parent = network.spec.parent.as_ref().filter(|_| !network.spec.isolated);
-        parent.is_some_and(|own| own.kind == ParentKind::Macvlan && own.device == device)
+        parent.is_some_and(|parent| parent.kind == ParentKind::Macvlan && parent.device == device)
     };
-    let mut stations = Vec::new();
+    let mut macs = Vec::new();
     for network in model.networks.values().filter(|network| is_bridged(network)) {
-        stations.push(network.gateway_mac);
-        stations.extend(model.endpoints_of(&network.spec.name).map(|endpoint| endpoint.mac));
+        macs.push(network.gateway_mac);
+        macs.extend(model.endpoints_of(&network.spec.name).map(|endpoint| endpoint.mac));
     }
-    stations
+    macs
 }

@@ -1,7 +1,7 @@
 //! The last AF_XDP socket on each queue of a device.
 //!
-//! A zero-copy driver uses a socket's frames until some time after it was closed. The kernel binds
-//! the next socket to the queue only after that, so this is when the frames are reclaimed.
+//! A zero-copy driver keeps using a socket's frames for a while after the socket is closed. The
+//! kernel binds the next socket to the queue only after that, so the frames are reclaimed then.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -11,7 +11,7 @@ use dataplane::device::netns::Identity;
 use dataplane::port::Port;
 use dataplane::port::af_xdp::{AfXdp, Meter, Queue};
 
-/// Sockets that are open, or closed with frames still on loan.
+/// AF_XDP sockets that are open, or closed while the kernel still holds their frames.
 #[derive(Default)]
 pub(super) struct Bindings(RefCell<HashMap<(Identity, Queue), Socket>>);
 
@@ -21,18 +21,17 @@ struct Socket {
 }
 
 impl Bindings {
-    /// Records that `socket` is bound to a queue. Returns the parameters of the previous socket for
-    /// [`AfXdp::reclaim`], which are empty if that has no frames on loan.
+    /// Records that `socket` is bound to a queue. Returns the previous socket's parameters for
+    /// [`AfXdp::reclaim`], which are empty if the kernel holds none of its frames.
     pub(super) fn replace(&self, netns: Identity, queue: Queue, socket: &AfXdp) -> Vec<u64> {
         let mut sockets = self.0.borrow_mut();
         sockets.retain(|_, other| other.meter.is_open() || other.meter.read().quarantined > 0);
         let socket = Socket { parameters: socket.parameters(), meter: Arc::clone(socket.meter()) };
         let previous = sockets.insert((netns, queue), socket);
-        // An open one belongs to a namespace that has ended, whose identity the kernel has reused.
+        // An open predecessor belongs to a deleted namespace whose identity the kernel has reused.
         previous.filter(|old| !old.meter.is_open()).map(|old| old.parameters).unwrap_or_default()
     }
 
-    /// Whether a port has sockets on this device.
     pub(super) fn is_in_use(&self, netns: Identity, device: u32) -> bool {
         let first = (netns, Queue { device, number: 0 });
         self.0.borrow().get(&first).is_some_and(|socket| socket.meter.is_open())

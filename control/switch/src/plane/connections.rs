@@ -1,6 +1,8 @@
-//! Gives the workers their conntrack tables. Ends the entries of removed backends and idle connections, and has both ends
-//! [reset](pipelines::nat::abort).
+//! The control thread's side of conntrack: gives the workers their tables, aborts the entries of
+//! removed backends and idle connections, and [resets](pipelines::nat::abort) both ends.
 
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::time::Tick;
@@ -8,37 +10,74 @@ use model::Change;
 use pipelines::nat::abort::{self, Probe};
 use pipelines::tables::Tables;
 use pipelines::tables::conntrack::{Connection, Phase};
+use protocols::host_stack::Host;
 use protocols::snooping::Outgoing;
 
-use super::{Plane, PlaneError};
+use super::conntrack_tables::ConntrackTables;
+use super::offload::FlowOffload;
+use super::workers::Workers;
+use super::{PlaneError, direct_egress};
 
-/// The most probes at a time. The ends of other connections are reset when they send.
+/// The maximum number of probes per batch. The ends of other connections are reset when they next
+/// send.
 const MAX_PROBES: usize = 32_768;
-/// When the probes of a removed service are repeated. Linux ignores a probe for 500 ms
-/// after it has answered another invalid segment, such as a reordered ACK (`net.ipv4.tcp_invalid_ratelimit`).
+/// The delay before the probes of a removed service are repeated. Linux ignores a probe for 500 ms
+/// after it has answered another invalid segment, such as a reordered ACK
+/// (`net.ipv4.tcp_invalid_ratelimit`).
 const RETRY_DELAY: Duration = Duration::from_millis(520);
-/// How long the service then stays in the tables, so that they answer the challenge ACKs.
+/// How long the service stays in the tables after that, so that workers reset the challenge ACKs.
 const RESET_TIMEOUT: Duration = Duration::from_millis(100);
-/// The longest time between two searches for expired entries, in seconds.
+/// The longest time between two scans for expired entries, in seconds.
 const MAX_EXPIRY_INTERVAL: u32 = 60;
 
 /// The seconds after a start within which peers must have announced the backends of inherited connections.
 const ADOPTION_SECONDS: u32 = 30;
 
-/// When conntrack was last searched for expired entries.
+pub(crate) struct Connections {
+    tables: ConntrackTables,
+    /// When inherited connections are aborted unless the forwarding tables serve them by then.
+    adoption_deadline: Option<Tick>,
+    /// The addresses from which an earlier version may have had direct egress.
+    direct_egress: Vec<IpAddr>,
+    /// The value of [`Tables::served`] when connections were last checked against the tables.
+    checked_revision: u64,
+    expiry: ExpiryScan,
+}
+
+/// The parts of the data plane that conntrack maintenance uses.
+pub(super) struct Datapath<'a> {
+    pub workers: &'a Workers,
+    pub host: &'a Host,
+    pub offload: Option<&'a FlowOffload>,
+    /// The published forwarding tables.
+    pub tables: Arc<Tables>,
+    /// Whether the old process of a hot restart is still running.
+    pub is_taking_over: bool,
+}
+
+/// The result of the last scan for expired entries.
 #[derive(Default)]
-pub(super) struct ExpiryScan {
-    /// How many connections had been begun by then.
-    begun: u64,
-    /// None of those expires before.
+struct ExpiryScan {
+    /// The number of entries created up to that scan.
+    created: u64,
+    /// The earliest time at which one of those entries can expire.
     due: Option<Tick>,
 }
 
-impl Plane {
+impl Connections {
+    pub(super) fn new(tables: ConntrackTables) -> Self {
+        let (adoption_deadline, direct_egress, checked_revision, expiry) = Default::default();
+        Self { tables, adoption_deadline, direct_egress, checked_revision, expiry }
+    }
+
+    pub(super) fn tables(&self) -> &ConntrackTables {
+        &self.tables
+    }
+
     /// Records the numbers of new networks and endpoints in conntrack, and the addresses of an underlay
     /// whose inherited entries may be those of direct egress.
     pub(crate) fn record_owners(&mut self, changes: &[Change]) {
-        self.conntrack.record_owners(changes);
+        self.tables.record_owners(changes);
         for change in changes {
             if let Change::UnderlayAdded(underlay) = change
                 && underlay.spec.masquerade
@@ -48,116 +87,166 @@ impl Plane {
         }
     }
 
-    /// Makes the conntrack tables that `next` needs outlive the process, with the entries of an earlier one.
-    pub(super) fn prepare_conntrack(&mut self, next: &Tables) -> Result<(), PlaneError> {
-        let now = self.now().tick();
-        let is_pinned = self.conntrack.has_pinned_source();
-        if is_pinned {
-            self.adoption_ends =
-                Some(now.after(if next.peers.is_empty() { 0 } else { ADOPTION_SECONDS }));
+    /// Removes the tables' BPF pins.
+    pub(crate) fn discard(&mut self) {
+        self.tables.discard();
+    }
+
+    /// Prepares for the publication of `next`: provides the conntrack tables that it needs, and
+    /// resets the connections of services that it removes.
+    pub(super) fn before_publish(
+        &mut self,
+        datapath: &Datapath<'_>,
+        next: &Tables,
+    ) -> Result<(), PlaneError> {
+        self.prepare_tables(datapath, next)?;
+        if let Some(offload) = datapath.offload {
+            offload.sweeper_mut().replay(&datapath.tables, datapath.workers.now());
         }
-        if !self.conntrack.has_unused() {
-            return Ok(());
-        }
-        let [nat, acl] = next.uses_conntrack();
-        // A handed table is copied only if it is needed.
-        let nat = nat || self.is_heir() && !self.direct_egress.is_empty();
-        if !self.conntrack.prepare([nat, acl], now) {
-            return Ok(());
-        }
-        if is_pinned {
-            self.move_direct_egress(next);
-        }
-        if !self.is_heir() {
-            self.conntrack.pin();
-        }
-        for worker in &self.workers {
-            let tables = self.conntrack.current();
-            // The previous ones are unmapped on this thread.
-            drop(worker.ask(|worker| worker.engine().pipeline().set_conntrack(tables))?);
-        }
-        self.with_sweeper(|sweeper, _, _| sweeper.set_conntrack(self.conntrack.current()));
+        self.close_services(datapath, next);
         Ok(())
     }
 
-    /// Makes the first return paths outlive the process.
-    pub(crate) fn follow_return_paths(&mut self) -> Result<(), PlaneError> {
-        match self.connections().tracking_generation() {
-            0 => Ok(()),
-            _ if self.connections().memory().is_array() => Ok(()),
-            _ => self.prepare_conntrack(&self.tables()),
+    /// Resets the connections whose backends are gone, and revokes outdated offloaded flows.
+    pub(super) fn after_publish(&mut self, datapath: &Datapath<'_>, previous: &Tables) {
+        // During a hot restart, the old process may still serve the connections.
+        if datapath.tables.served != self.checked_revision && !datapath.is_taking_over {
+            self.checked_revision = datapath.tables.served;
+            self.reset_unserved(datapath, previous);
+        } else {
+            datapath.revalidate_flows();
         }
     }
 
-    /// Ends the inherited connections that the tables still do not serve, once their time is over.
-    pub(crate) fn end_adoption(&mut self) {
-        let now = self.now().tick();
-        if self.adoption_ends.take_if(|end| now.age(*end) == 0).is_some() {
-            self.abort_connections(&self.tables());
+    /// Aborts inherited connections that are still unserved at the adoption deadline, and pins the
+    /// NAT table once it holds return paths.
+    pub(super) fn maintain(&mut self, datapath: &Datapath<'_>) -> Result<(), PlaneError> {
+        let now = datapath.now();
+        if self.adoption_deadline.take_if(|deadline| now.age(*deadline) == 0).is_some() {
+            self.reset_unserved(datapath, &datapath.tables);
         }
-    }
-
-    /// Removes the pins of conntrack.
-    pub(crate) fn discard_conntrack(&mut self) {
-        self.conntrack.discard();
-    }
-
-    /// Ends the entries that `next` does not serve. Inherited ones stay for a while if no tables have served them yet.
-    fn abort(&self, previous: &Tables, next: &Tables) -> Vec<(Connection, Phase)> {
-        let is_adopting = self.adoption_ends.is_some();
-        self.connections().abort(self.now().tick(), |one| {
-            next.serves(one) || is_adopting && !previous.serves(one)
-        })
-    }
-
-    /// Resets the connections of services that `next` lacks, while the tables in force have them.
-    pub(super) fn close_services(&self, next: &Tables) {
-        if self.heritage.is_none() && self.tables().has_services_beyond(next) {
-            let ended = self.abort(&self.tables(), next);
-            if !ended.is_empty() {
-                self.revalidate_flows();
-            }
-            // The number of resets does not show that every end has answered: other segments are reset too.
-            if self.probe(&ended) > 0 {
-                self.flush_frames();
-                std::thread::sleep(RETRY_DELAY);
-                self.probe(&ended);
-                self.flush_frames();
-                std::thread::sleep(RESET_TIMEOUT);
-            }
+        let nat = self.tables.nat();
+        if nat.tracking_generation() == 0 || nat.memory().is_array() {
+            return Ok(());
         }
+        self.prepare_tables(datapath, &datapath.tables)
     }
 
-    /// Resets the connections whose backends the tables in force lack, and revokes their offloaded flows.
-    pub(super) fn abort_connections(&self, previous: &Tables) {
-        let ended = self.abort(previous, &self.tables());
-        self.revalidate_flows();
-        self.probe(&ended);
-    }
-
-    /// Resets the connections to services that have been idle for too long.
-    pub(crate) fn expire_connections(&mut self, begun: u64) {
-        let now = self.now().tick();
+    /// Resets idle connections to services. `created` is the number of entries ever created.
+    pub(super) fn expire(&mut self, datapath: &Datapath<'_>, created: u64) {
+        let now = datapath.now();
         let is_due = self.expiry.due.is_none_or(|due| now.age(due) == 0);
-        if self.heritage.is_none() && begun > 0 && (is_due || begun != self.expiry.begun) {
-            let expired = self.connections().take_expired(now);
+        if !datapath.is_taking_over && created > 0 && (is_due || created != self.expiry.created) {
+            let expired = self.tables.nat().take_expired(now);
             let due = now.after(expired.next_in.min(MAX_EXPIRY_INTERVAL));
-            self.expiry = ExpiryScan { begun, due: Some(due) };
-            self.probe(&expired.connections);
+            self.expiry = ExpiryScan { created, due: Some(due) };
+            self.send_probes(datapath, &expired.connections);
         }
     }
 
-    /// Returns the number of probes that it has sent.
-    fn probe(&self, ended: &[(Connection, Phase)]) -> u64 {
-        let tables = self.tables();
+    /// Hands the inherited connections of an earlier version's direct egress to the kernel.
+    pub(super) fn move_direct_egress(&self, tables: &Tables, now: Tick) {
+        direct_egress::move_to_kernel(&self.direct_egress, tables, self.tables.nat(), now);
+    }
+
+    /// Pins the tables and checks the inherited connections, after the old process has exited.
+    pub(super) fn finish_takeover(&mut self, datapath: &Datapath<'_>) {
+        self.tables.pin();
+        self.reset_unserved(datapath, &datapath.tables);
+    }
+
+    /// Moves the conntrack tables that `next` needs to pinned memory, with any inherited entries.
+    fn prepare_tables(&mut self, datapath: &Datapath<'_>, next: &Tables) -> Result<(), PlaneError> {
+        let now = datapath.now();
+        let is_pinned = self.tables.has_pinned_source();
+        if is_pinned {
+            self.adoption_deadline =
+                Some(now.after(if next.peers.is_empty() { 0 } else { ADOPTION_SECONDS }));
+        }
+        if !self.tables.has_unused() {
+            return Ok(());
+        }
+        let [nat, acl] = next.uses_conntrack();
+        // A table from a hot restart is copied only if it is needed.
+        let nat = nat || datapath.is_taking_over && !self.direct_egress.is_empty();
+        if !self.tables.prepare([nat, acl], now) {
+            return Ok(());
+        }
+        if is_pinned {
+            self.move_direct_egress(next, datapath.now());
+        }
+        if !datapath.is_taking_over {
+            self.tables.pin();
+        }
+        for worker in datapath.workers.handles() {
+            let tables = self.tables.current();
+            // The previous tables are unmapped on this thread, not on the worker.
+            drop(worker.ask(|worker| worker.engine().pipeline().set_conntrack(tables))?);
+        }
+        if let Some(offload) = datapath.offload {
+            offload.sweeper_mut().set_conntrack(self.tables.current());
+        }
+        Ok(())
+    }
+
+    /// Aborts the entries that `next` does not serve. Until the adoption deadline, it spares inherited
+    /// entries that `previous` did not serve either.
+    fn abort(&self, previous: &Tables, next: &Tables, now: Tick) -> Vec<(Connection, Phase)> {
+        let is_adopting = self.adoption_deadline.is_some();
+        self.tables
+            .nat()
+            .abort(now, |entry| next.serves(entry) || is_adopting && !previous.serves(entry))
+    }
+
+    /// Resets the connections of services that `next` removes, while the published tables have them.
+    fn close_services(&self, datapath: &Datapath<'_>, next: &Tables) {
+        if datapath.is_taking_over || !datapath.tables.has_services_beyond(next) {
+            return;
+        }
+        let aborted = self.abort(&datapath.tables, next, datapath.now());
+        if !aborted.is_empty() {
+            datapath.revalidate_flows();
+        }
+        // The reset counter cannot show that every end has answered: other segments are reset too.
+        if self.send_probes(datapath, &aborted) > 0 {
+            datapath.host.flush();
+            std::thread::sleep(RETRY_DELAY);
+            self.send_probes(datapath, &aborted);
+            datapath.host.flush();
+            std::thread::sleep(RESET_TIMEOUT);
+        }
+    }
+
+    /// Resets the connections that the published tables do not serve, and revokes their flows.
+    fn reset_unserved(&self, datapath: &Datapath<'_>, previous: &Tables) {
+        let aborted = self.abort(previous, &datapath.tables, datapath.now());
+        datapath.revalidate_flows();
+        self.send_probes(datapath, &aborted);
+    }
+
+    /// Returns the number of probes sent.
+    fn send_probes(&self, datapath: &Datapath<'_>, aborted: &[(Connection, Phase)]) -> usize {
+        let tables = &*datapath.tables;
         let outgoing = |Probe { segment, to, frame }| {
             let host = tables.segment(segment)?.host.as_ref()?.port;
             Some(Outgoing { host, to, frame: frame.into() })
         };
-        let probes = abort::probes((&tables, self.connections()), ended, self.now().tick());
+        let probes = abort::probes((tables, self.tables.nat()), aborted, datapath.now());
         let frames: Vec<_> = probes.filter_map(outgoing).take(MAX_PROBES).collect();
-        let count = frames.len() as u64;
-        self.say(frames);
+        let count = frames.len();
+        datapath.host.send(frames);
         count
+    }
+}
+
+impl Datapath<'_> {
+    fn now(&self) -> Tick {
+        self.workers.now().tick()
+    }
+
+    fn revalidate_flows(&self) {
+        if let Some(offload) = self.offload {
+            offload.revalidate(&self.tables, self.workers.now());
+        }
     }
 }

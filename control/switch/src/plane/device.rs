@@ -1,7 +1,9 @@
 //! Configures an endpoint's device inside its container (name, MAC, MTU, addresses, routes), finds
 //! it again after a restart, and removes it.
 
+use std::fmt;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use config::{OUTSIDE, Outside};
@@ -17,53 +19,75 @@ use thiserror::Error;
 
 use super::io_backend::IoBackendError;
 
-/// What a device is to be.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Wanted {
-    /// The name in its namespace.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct DeviceConfig {
     pub name: String,
-    /// By which heddle knows it again: stored as the device's alias.
+    /// The device's `ifalias`, by which heddle recognises it after a restart.
     pub alias: String,
-    /// What the aliases of all this heddle's devices begin with.
+    /// The prefix of the aliases of all devices of this heddle instance.
     pub instance: String,
-    /// Station address.
     pub mac: MacAddr,
-    /// Largest layer 3 packet.
     pub mtu: Mtu,
-    /// Addresses with the prefix lengths of their subnets.
     pub addresses: Vec<IpNet>,
-    /// Default routes: one per family, at most.
+    /// Default gateways, at most one per address family.
     pub gateways: Vec<IpAddr>,
-    /// Addresses whose answers go to this gateway, whatever the default routes are.
-    pub answering: Vec<(IpAddr, IpAddr)>,
+    /// Pairs of a source address and the gateway for its packets, overriding the default routes.
+    pub source_routes: Vec<(IpAddr, IpAddr)>,
 }
 
-/// Why an endpoint has no device.
+/// Keeps the released names: see [`PortSpec`](super::port_spec::PortSpec)'s `Debug`.
+impl fmt::Debug for DeviceConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, alias, instance, mac, mtu, addresses, gateways, source_routes } = self;
+        f.debug_struct("Wanted")
+            .field("name", name)
+            .field("alias", alias)
+            .field("instance", instance)
+            .field("mac", mac)
+            .field("mtu", mtu)
+            .field("addresses", addresses)
+            .field("gateways", gateways)
+            .field("answering", source_routes)
+            .finish()
+    }
+}
+
+impl DeviceConfig {
+    pub(super) fn location_in(&self, netns: &Path) -> DeviceLocation {
+        DeviceLocation {
+            netns: netns.to_owned(),
+            name: self.name.clone(),
+            alias: self.alias.clone(),
+        }
+    }
+}
+
+/// An error in creating or configuring an endpoint's device.
 #[derive(Debug, Error)]
 pub enum DeviceError {
-    /// The namespace is not there, or can't be entered.
+    /// The network namespace does not exist or cannot be entered.
     #[error(transparent)]
     Netns(#[from] netns::Error),
     /// The kernel refused a change to the device.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
-    /// The kernel refused a queue.
+    /// A TAP queue cannot be opened.
     #[error(transparent)]
     Tap(#[from] TapError),
-    /// The kernel refused to change what the device leaves to hardware.
+    /// The kernel refused to change the device's offload features.
     #[error(transparent)]
     Ethtool(#[from] ethtool::Error),
-    /// No socket on it.
+    /// The device's sockets cannot be opened.
     #[error(transparent)]
     Drive(#[from] IoBackendError),
-    /// Something else has the name.
+    /// A device that heddle did not create has the name.
     #[error(
         "the namespace `{netns}` has a device `{name}` that is not heddle's: rename one of them"
     )]
     NameTaken {
-        /// Where.
+        /// The namespace's path.
         netns: String,
-        /// The name.
+        /// The device's name.
         name: String,
     },
     /// The device vanished while it was set up.
@@ -71,33 +95,24 @@ pub enum DeviceError {
     Vanished(String),
 }
 
-/// Super-packets wait here for their worker; the kernel's default of 1,000 small packets drops
-/// some when eight streams burst.
+/// The transmit queue length. The kernel's default of 1,000 drops GSO packets when eight TCP
+/// streams burst.
 const QUEUE_LENGTH: u32 = 4096;
 
-/// Wait for the kernel to act on a carrier change. It takes a millisecond, unless the machine is
-/// very busy or the device was set down externally.
+/// How long to wait for the kernel to act on a carrier change. It takes a millisecond, unless the
+/// machine is very busy or the device was set down externally.
 const CARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Changes a device that is in use to what it is to be now.
-///
-/// # Errors
-///
-/// [`DeviceError`] when it is gone, or the kernel refuses.
-pub(super) fn change(netns: &Netns, wanted: &Wanted) -> Result<(), DeviceError> {
+pub(super) fn change(netns: &Netns, config: &DeviceConfig) -> Result<(), DeviceError> {
     netns.run(|| {
         let mut netlink = Netlink::open()?;
-        let link = link(&mut netlink, &wanted.name)?;
-        configure(&mut netlink, &link, wanted)
+        let link = link(&mut netlink, &config.name)?;
+        configure(&mut netlink, &link, config)
     })?
 }
 
-/// Waits until the kernel has acted on a device's carrier. Until then it drops what the container
-/// sends, and a lost ARP request is repeated only after a second.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the device is gone.
+/// Waits until the kernel has acted on a device's carrier. Until then it drops the container's
+/// packets, and a lost ARP request is repeated only after a second.
 pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), DeviceError> {
     let (mut netlink, deadline) = (connect(netns)?, Instant::now() + CARRIER_TIMEOUT);
     let is_pending = |link: Link| link.up && !link.running;
@@ -107,44 +122,36 @@ pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), Device
     Ok(())
 }
 
-/// Has an adopted device's kernel forget neighbours for which it asked while nobody served the
-/// device. Otherwise traffic would wait for its next question, up to a second.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the device is gone, or the kernel refuses.
-pub(super) fn forget_neighbors(netns: &Netns, name: &str) -> Result<(), DeviceError> {
+/// Flushes the neighbour entries that an adopted device failed to resolve while heddle was down.
+/// Otherwise traffic would wait up to a second for the next solicitation.
+pub(super) fn flush_unresolved_neighbors(netns: &Netns, name: &str) -> Result<(), DeviceError> {
     let mut netlink = connect(netns)?;
     let index = link(&mut netlink, name)?.index;
     Ok(netlink.forget_unresolved_neighbors(index).map(drop)?)
 }
 
-/// The device that an earlier heddle has left in this namespace, if it is of this `kind`. One of
-/// an endpoint that is no more is removed.
-///
-/// # Errors
-///
-/// [`DeviceError::NameTaken`]; [`DeviceError`] when the kernel refuses.
-pub(super) fn earlier(
+/// Finds the device of this `kind` that a previous process left in the namespace. Deletes a device
+/// of that name that belongs to a removed endpoint, and fails if it is not heddle's.
+pub(super) fn find_previous(
     netlink: &mut Netlink,
     netns: &Netns,
-    wanted: &Wanted,
+    config: &DeviceConfig,
     kind: &str,
 ) -> Result<Option<Link>, DeviceError> {
-    let Some(link) = netlink.link(&wanted.name)? else { return Ok(None) };
+    let Some(link) = netlink.link(&config.name)? else { return Ok(None) };
     let alias = link.alias.as_deref().unwrap_or_default();
-    if alias == wanted.alias && link.kind.as_deref() == Some(kind) {
+    if alias == config.alias && link.kind.as_deref() == Some(kind) {
         return Ok(Some(link));
     }
-    if !alias.starts_with(&wanted.instance) {
+    if !alias.starts_with(&config.instance) {
         let netns = netns.path().display().to_string();
-        return Err(DeviceError::NameTaken { netns, name: wanted.name.clone() });
+        return Err(DeviceError::NameTaken { netns, name: config.name.clone() });
     }
     netlink.delete(link.index)?;
     Ok(None)
 }
 
-/// A connection to rtnetlink of a namespace, which any thread can use.
+/// Opens an rtnetlink socket in a namespace. Any thread can use it.
 pub(super) fn connect(netns: &Netns) -> Result<Netlink, DeviceError> {
     Ok(netns.run(Netlink::open)??)
 }
@@ -160,104 +167,92 @@ pub(super) fn link(netlink: &mut Netlink, name: &str) -> Result<Link, DeviceErro
     netlink.link(name)?.ok_or_else(|| DeviceError::Vanished(name.to_owned()))
 }
 
-/// Removes the device, if it is there, also if the container has renamed it.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the namespace can't be entered, or the kernel refuses.
-pub(super) fn remove_at(site: &DeviceLocation) -> Result<(), DeviceError> {
-    let mut netlink = match Netns::open(&site.netns) {
-        // With its namespace the device is gone as well.
+/// Removes the device if it exists, even if the container has renamed it.
+pub(super) fn remove_device(location: &DeviceLocation) -> Result<(), DeviceError> {
+    let mut netlink = match Netns::open(&location.netns) {
+        // The device was deleted with its namespace.
         Err(error) if error.is_gone() => return Ok(()),
         netns => connect(&netns?)?,
     };
-    for link in netlink.links()?.iter().filter(|link| link.alias.as_ref() == Some(&site.alias)) {
+    for link in netlink.links()?.iter().filter(|link| link.alias.as_ref() == Some(&location.alias))
+    {
         netlink.remove_source_routes(link.index)?;
         netlink.delete(link.index)?;
     }
     Ok(())
 }
 
-/// Gives a device what it is to have, and nothing that it has already, and sets it up.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the kernel refuses.
+/// Configures a device and sets it up. Settings that are already correct are not touched.
 pub(super) fn configure(
     netlink: &mut Netlink,
     link: &Link,
-    wanted: &Wanted,
+    config: &DeviceConfig,
 ) -> Result<(), DeviceError> {
-    prepare(netlink, link, wanted)?;
-    set_up(netlink, link, wanted)
+    prepare(netlink, link, config)?;
+    set_up(netlink, link, config)
 }
 
-/// Does of [`configure`] what a device can have that is down.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the kernel refuses.
+/// The part of [`configure`] that works while the device is down.
 pub(super) fn prepare(
     netlink: &mut Netlink,
     link: &Link,
-    wanted: &Wanted,
+    config: &DeviceConfig,
 ) -> Result<(), DeviceError> {
-    if link.mac != wanted.mac {
-        change_mac(netlink, link, wanted.mac)?;
+    if link.mac != config.mac {
+        change_mac(netlink, link, config.mac)?;
     }
-    if link.mtu != u32::from(wanted.mtu.bytes()) {
-        netlink.set_mtu(link.index, u32::from(wanted.mtu.bytes()))?;
+    if link.mtu != u32::from(config.mtu.bytes()) {
+        netlink.set_mtu(link.index, u32::from(config.mtu.bytes()))?;
     }
-    // Before it goes up, which makes the queues: and never again, since packets get lost then.
+    // Remove the qdisc before the device goes up, and only once: replacing it loses packets.
     if link.kind.as_deref() == Some("tun") && link.discipline.as_deref() != Some(NO_QUEUE) {
         netlink.remove_queue(link.index)?;
     }
     netlink.set_queue_length(link.index, QUEUE_LENGTH)?;
     // `hostnet` manages the addresses of the host's own devices.
-    let port = wanted.alias.strip_prefix(&wanted.instance).unwrap_or_default();
+    let port = config.alias.strip_prefix(&config.instance).unwrap_or_default();
     if Outside::is_host_port(port) && !link.up {
-        hostnet::prepare_device(&wanted.name);
+        hostnet::prepare_device(&config.name);
     }
     if Outside::is_host_port(port) || port == OUTSIDE {
         return Ok(());
     }
     for stale in netlink.addresses(link.index)? {
-        let wanted = wanted.addresses.iter().any(|net| (net.addr(), net.prefix_len()) == stale);
-        if !wanted && !is_link_local(stale.0) {
+        let is_configured =
+            config.addresses.iter().any(|net| (net.addr(), net.prefix_len()) == stale);
+        if !is_configured && !is_link_local(stale.0) {
             netlink.remove_address(link.index, stale)?;
         }
     }
-    // Last, since others of a subnet may go with its first address (`net.ipv4.conf.all.promote_secondaries`).
-    for address in &wanted.addresses {
+    // Add addresses last: removing a subnet's primary address may remove its secondaries
+    // (`net.ipv4.conf.all.promote_secondaries`).
+    for address in &config.addresses {
         netlink.add_address(link.index, (address.addr(), address.prefix_len()))?;
     }
     Ok(())
 }
 
-/// Does the rest of it: routes go when a device is set down.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the kernel refuses.
+/// Sets the device up and adds its routes, which the kernel removes when it goes down.
 pub(super) fn set_up(
     netlink: &mut Netlink,
     link: &Link,
-    wanted: &Wanted,
+    config: &DeviceConfig,
 ) -> Result<(), DeviceError> {
     netlink.set_up(link.index)?;
-    for v6 in [false, true] {
-        match wanted.gateways.iter().find(|gateway| gateway.is_ipv6() == v6) {
+    for is_ipv6 in [false, true] {
+        match config.gateways.iter().find(|gateway| gateway.is_ipv6() == is_ipv6) {
             Some(gateway) => netlink.offer_default_route(*gateway, link.index)?,
-            None => netlink.remove_default_route(v6, link.index)?,
+            None => netlink.remove_default_route(is_ipv6, link.index)?,
         }
     }
-    if !wanted.answering.is_empty() {
-        netlink.set_source_routes(link.index, &wanted.answering)?;
+    if !config.source_routes.is_empty() {
+        netlink.set_source_routes(link.index, &config.source_routes)?;
     }
     Ok(())
 }
 
-/// Changes a device's address, and with it the link-local one, which the kernel makes only once.
+/// Changes a device's MAC address and its IPv6 link-local address, which the kernel derives only
+/// once.
 fn change_mac(netlink: &mut Netlink, link: &Link, mac: MacAddr) -> Result<(), DeviceError> {
     netlink.set_mac(link.index, mac)?;
     let addresses = netlink.addresses(link.index)?;

@@ -16,70 +16,77 @@ use pipelines::tables::conntrack::{Connection, Event, Inserted};
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::published::Frontend;
 
-use super::Plane;
+use dataplane::time::Tick;
+use pipelines::tables::conntrack::Table;
 
-impl Plane {
-    /// Replaces the inherited entries of direct egress by SNAT entries of the kernel. No worker may
-    /// forward their packets before that.
-    pub(super) fn move_direct_egress(&self, tables: &Tables) {
-        if self.direct_egress.is_empty() {
-            return;
-        }
-        let (table, now) = (self.connections(), self.now().tick());
-        let is_direct = |one: &Connection| is_direct(tables, &self.direct_egress, one);
-        let open = table.iter(now).filter(|(one, phase)| is_direct(one) && !phase.is_over());
-        let open: Vec<_> = open.map(|(one, _)| one).collect();
-        // Unlike an abort, this resets neither end.
-        table.retain(now, |one| !is_direct(one));
-        if open.is_empty() {
-            return;
-        }
-        tracing::info!(connections = open.len(), "moving direct egress to the kernel");
-        if let Err(error) = self.add_to_kernel(tables, &open) {
-            tracing::warn!(%error, "connections of direct egress are lost");
-        }
+/// Replaces the inherited entries of direct egress from `addresses` by SNAT entries in the kernel's
+/// conntrack. No worker may forward their packets before that.
+pub(super) fn move_to_kernel(addresses: &[IpAddr], tables: &Tables, table: &Table, now: Tick) {
+    if addresses.is_empty() {
+        return;
     }
-
-    /// Tries every connection, and returns the last error.
-    fn add_to_kernel(&self, tables: &Tables, open: &[Connection]) -> Result<(), netlink::Error> {
-        let (mut kernel, mut result) = (Conntrack::open()?, Ok(()));
-        for one in open {
-            let Some(source) = self.source_for_kernel(tables, one) else { continue };
-            let original = [source, one.client].map(SocketAddr::from);
-            let timeout = Duration::from_secs(one.idle.seconds().into());
-            result =
-                kernel.add_snat(one.protocol, original, one.service.into(), timeout).and(result);
-        }
-        result
+    let is_direct = |connection: &Connection| is_direct(tables, addresses, connection);
+    let open = table.iter(now).filter(|(entry, phase)| is_direct(entry) && !phase.is_over());
+    let open: Vec<_> = open.map(|(entry, _)| entry).collect();
+    // Unlike an abort, this resets neither end.
+    table.retain(now, |entry| !is_direct(entry));
+    if open.is_empty() {
+        return;
     }
-
-    /// The source with which the kernel will see a connection. If the host has no route to the endpoint,
-    /// this adds the entry for heddle's own SNAT.
-    fn source_for_kernel(&self, tables: &Tables, connection: &Connection) -> Option<Socket> {
-        let Connection { segment, protocol, client: remote, backend: own, .. } = *connection;
-        let station = tables.neighbors.find(Neighbor { segment, address: own.address });
-        if tables.host.routes_to(segment, own.address) && station == Some(connection.station) {
-            return Some(own);
-        }
-        let addresses = &tables.exit.as_ref()?.addresses;
-        let address = addresses.iter().find(|address| address.is_ipv4() == own.address.is_v4())?;
-        let service = Socket { address: (*address).into(), port: 0 };
-        let (table, now) = (self.connections(), self.now().tick());
-        let new = Connection { service, ..*connection };
-        let Inserted::New(new) = table.insert_outward(&new, SnatAddress::Own, now) else {
-            return None;
-        };
-        let lookup = SnatLookup { segment, protocol, own, remote };
-        // These make it an established connection.
-        for event in [Event::Answered, Event::Spoken] {
-            table.outward(&lookup, SnatAddress::Own, now)?.note(event, now);
-        }
-        Some(new.service)
+    tracing::info!(connections = open.len(), "moving direct egress to the kernel");
+    if let Err(error) = add_to_kernel(tables, table, &open, now) {
+        tracing::warn!(%error, "connections of direct egress are lost");
     }
 }
 
-/// Whether a connection leaves from one of the underlay's `addresses`. Those to a published port have
-/// such an address too.
+/// Tries every connection, and returns the last error.
+fn add_to_kernel(
+    tables: &Tables,
+    table: &Table,
+    open: &[Connection],
+    now: Tick,
+) -> Result<(), netlink::Error> {
+    let (mut kernel, mut result) = (Conntrack::open()?, Ok(()));
+    for entry in open {
+        let Some(source) = source_for_kernel(tables, table, entry, now) else { continue };
+        let original = [source, entry.client].map(SocketAddr::from);
+        let timeout = Duration::from_secs(entry.idle.seconds().into());
+        result =
+            kernel.add_snat(entry.protocol, original, entry.service.into(), timeout).and(result);
+    }
+    result
+}
+
+/// The source with which the kernel will see a connection. If the host has no route to the endpoint,
+/// this adds the entry for heddle's own SNAT.
+fn source_for_kernel(
+    tables: &Tables,
+    table: &Table,
+    connection: &Connection,
+    now: Tick,
+) -> Option<Socket> {
+    let Connection { segment, protocol, client: remote, backend: own, .. } = *connection;
+    let mac = tables.neighbors.find(Neighbor { segment, address: own.address });
+    if tables.host.routes_to(segment, own.address) && mac == Some(connection.station) {
+        return Some(own);
+    }
+    let addresses = &tables.exit.as_ref()?.addresses;
+    let address = addresses.iter().find(|address| address.is_ipv4() == own.address.is_v4())?;
+    let service = Socket { address: (*address).into(), port: 0 };
+    let new = Connection { service, ..*connection };
+    let Inserted::New(new) = table.insert_outward(&new, SnatAddress::Own, now) else {
+        return None;
+    };
+    let lookup = SnatLookup { segment, protocol, own, remote };
+    // These events mark the connection as established.
+    for event in [Event::Answered, Event::Spoken] {
+        table.outward(&lookup, SnatAddress::Own, now)?.note(event, now);
+    }
+    Some(new.service)
+}
+
+/// Whether a connection was source-translated to one of the underlay's `addresses`. Connections to
+/// published ports have such an address too, and are excluded.
 fn is_direct(tables: &Tables, addresses: &[IpAddr], connection: &Connection) -> bool {
     let Connection { segment, protocol, service, .. } = *connection;
     let services = tables.segment(segment).and_then(|row| row.services.as_ref());

@@ -5,42 +5,132 @@
 
 use std::path::{Path, PathBuf};
 
+use config::Io;
 use dataplane::device::netlink::{Link, Netlink};
-use dataplane::device::netns::Netns;
-use dataplane::ids::Mtu;
+use dataplane::device::netns::{Identity, Netns};
 use dataplane::port::tap::device;
 
-use super::device::{DeviceError, Wanted, connect, delete_links, earlier, prepare};
+use super::device::{DeviceConfig, DeviceError, connect, delete_links, find_previous, prepare};
+use super::frame_match::FrameMatch;
+use super::port::{Device, PortQueues};
+use super::port_error::PortError;
+use super::port_spec::{DeviceKind, current_netns};
+use super::private_netns::PortResources;
 use super::tap::{self, Opened};
+use super::veth;
 
-/// A device, and where it is now.
+/// A TAP or one end of a veth that a container engine moves and configures.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct EngineDevice {
+    /// The namespace that the engine moves the device to, if known.
+    pub moved_to: Option<PathBuf>,
+    pub config: DeviceConfig,
+    /// The I/O mode of heddle's end of a veth; `None` for a TAP.
+    pub veth_io: Option<Io>,
+}
+
+impl DeviceKind for EngineDevice {
+    fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
+        match self.veth_io {
+            Some(io) => self.open_veth(queues, io),
+            None => {
+                self.open_tap(queues.worker_count())?.attach(queues, Netns::current()?.identity()?)
+            }
+        }
+    }
+
+    fn netns(&self) -> Option<Identity> {
+        current_netns()
+    }
+
+    fn queue_key(&self) -> Option<String> {
+        Some(format!("handover {} {:?}", self.config.alias, self.veth_io))
+    }
+
+    fn reconfigure(&self, resources: &PortResources) -> Result<(), DeviceError> {
+        if self.veth_io.is_some() {
+            veth::set_near_mtu(resources, &self.config)?;
+        }
+        let Some(Found { netns, link }) = self.find()? else { return Ok(()) };
+        Ok(connect(&netns)?.set_mtu(link.index, self.config.mtu.bytes().into())?)
+    }
+
+    fn frame_match(&self) -> Option<FrameMatch<'_>> {
+        self.veth_io.map(FrameMatch::All)
+    }
+
+    fn container_device(&self) -> Option<(PathBuf, String)> {
+        let Found { netns, link } = self.find().ok()??;
+        Some((netns.path().to_owned(), link.name))
+    }
+}
+
+impl EngineDevice {
+    pub(super) fn remove(&self) -> Result<(), DeviceError> {
+        let Some(Found { netns, link }) = self.find()? else { return Ok(()) };
+        Ok(connect(&netns)?.delete(link.index)?)
+    }
+
+    /// Whether the device is in heddle's namespace: the engine has not moved it, or has returned it.
+    pub(super) fn is_unmoved(&self) -> bool {
+        let found = Netlink::open().and_then(|mut netlink| netlink.link(&self.config.name));
+        matches!(found, Ok(Some(link)) if link.alias.as_ref() == Some(&self.config.alias))
+    }
+
+    /// Adopts the TAP of a previous process, in whichever namespace it is, or creates one.
+    fn open_tap(&self, queues: usize) -> Result<Opened, DeviceError> {
+        if let Some(found) = self.find()? {
+            let queues = found.netns.run(|| device::open(&found.link.name, queues))??;
+            return Ok(Opened { queues, adopted: true });
+        }
+        let config = &self.config;
+        // Fails if a foreign device has the name.
+        find_previous(&mut Netlink::open()?, &Netns::current()?, config, "tun")?;
+        tap::create(&config.name, config, queues, |netlink, link| prepare(netlink, link, config))
+    }
+
+    /// The engine sets the far end up, and may already have moved that of an adopted veth.
+    fn open_veth(&self, queues: PortQueues<'_>, io: Io) -> Result<Device, PortError> {
+        let (netns, private) = (Netns::current()?, queues.private_netns()?);
+        let identity = netns.identity()?;
+        let veth::Opened { near, adopted } = match veth::find_near(private, &self.config)? {
+            Some(near) => veth::Opened { near, adopted: true },
+            None => veth::open_pair(queues, &netns, &self.config)?,
+        };
+        if adopted {
+            self.in_container(queues.port_name(), &veth::restrict_features);
+        } else if io == Io::AfXdp {
+            veth::disable_vlan_insertion(&netns, &self.config)?;
+        }
+        let drive = queues.open_backend(private, &near, FrameMatch::All(io))?;
+        Ok(Device::Driven { link: near, netns: identity, drive, adopted })
+    }
+
+    /// Searches the container's namespace, then heddle's. The device is deleted with its container.
+    fn find(&self) -> Result<Option<Found>, DeviceError> {
+        let moved_to: Option<&Path> = self.moved_to.as_deref();
+        for opened in [moved_to.map(Netns::open), Some(Netns::current())].into_iter().flatten() {
+            let netns = match opened {
+                Err(error) if error.is_gone() => continue,
+                netns => netns?,
+            };
+            let mut links = connect(&netns)?.links()?.into_iter();
+            if let Some(link) = links.find(|link| link.alias.as_ref() == Some(&self.config.alias)) {
+                return Ok(Some(Found { netns, link }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// A device and its current namespace.
 struct Found {
     netns: Netns,
     link: Link,
 }
 
-/// Opens `queues` queues of the device: of the one that is there from an earlier run, wherever it is by now, or of a
-/// new one, here. Its addresses and routes, and whether it is up, are the engine's to say.
-///
-/// # Errors
-///
-/// [`DeviceError`] says what the kernel refused; a new device is gone again then.
-pub(super) fn open(
-    taken_to: Option<&Path>,
-    wanted: &Wanted,
-    queues: usize,
-) -> Result<Opened, DeviceError> {
-    if let Some(found) = find(taken_to, &wanted.alias)? {
-        let queues = found.netns.run(|| device::open(&found.link.name, queues))??;
-        return Ok(Opened { queues, adopted: true });
-    }
-    // This reports a foreign device with that name.
-    earlier(&mut Netlink::open()?, &Netns::current()?, wanted, "tun")?;
-    tap::create(&wanted.name, wanted, queues, |netlink, made| prepare(netlink, made, wanted))
-}
-
-/// Removes devices from heddle's own namespace whose aliases begin with `prefix` and go on with no endpoint's name: an
-/// earlier heddle died before it could.
+/// Deletes TAPs and veths in the current namespace whose alias is `prefix` followed by an unknown
+/// endpoint name. They are left over from a process that died.
 ///
 /// # Errors
 ///
@@ -48,54 +138,7 @@ pub(super) fn open(
 pub fn remove_forgotten(prefix: &str, is_known: impl Fn(&str) -> bool) -> Result<(), DeviceError> {
     Ok(delete_links(&mut Netlink::open()?, |link| {
         let name = link.alias.as_deref().and_then(|alias| alias.strip_prefix(prefix));
-        let is_made = ["tun", "veth"].map(Some).contains(&link.kind.as_deref());
-        is_made && name.is_some_and(|name| !is_known(name))
+        let is_heddle_kind = ["tun", "veth"].map(Some).contains(&link.kind.as_deref());
+        is_heddle_kind && name.is_some_and(|name| !is_known(name))
     })?)
-}
-
-/// Gives the device another MTU, wherever it is.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the kernel refuses.
-pub(super) fn resize(taken_to: Option<&Path>, alias: &str, mtu: Mtu) -> Result<(), DeviceError> {
-    let Some(Found { netns, link }) = find(taken_to, alias)? else { return Ok(()) };
-    Ok(connect(&netns)?.set_mtu(link.index, mtu.bytes().into())?)
-}
-
-/// Removes the device, wherever it is.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the kernel refuses.
-pub(super) fn clear(taken_to: Option<&Path>, alias: &str) -> Result<(), DeviceError> {
-    let Some(Found { netns, link }) = find(taken_to, alias)? else { return Ok(()) };
-    Ok(connect(&netns)?.delete(link.index)?)
-}
-
-/// The device's current namespace and name.
-pub(super) fn locate(taken_to: Option<&Path>, alias: &str) -> Option<(PathBuf, String)> {
-    let Found { netns, link } = find(taken_to, alias).ok()??;
-    Some((netns.path().to_owned(), link.name))
-}
-
-/// Whether nobody has taken the device yet, or it was given back.
-pub(super) fn is_here(wanted: &Wanted) -> bool {
-    let found = Netlink::open().and_then(|mut netlink| netlink.link(&wanted.name));
-    matches!(found, Ok(Some(link)) if link.alias.as_ref() == Some(&wanted.alias))
-}
-
-/// Looks where it was taken to, and then here. With its container the device is gone as well.
-fn find(taken_to: Option<&Path>, alias: &str) -> Result<Option<Found>, DeviceError> {
-    for place in [taken_to.map(Netns::open), Some(Netns::current())].into_iter().flatten() {
-        let netns = match place {
-            Err(error) if error.is_gone() => continue,
-            netns => netns?,
-        };
-        let mut links = connect(&netns)?.links()?.into_iter();
-        if let Some(link) = links.find(|link| link.alias.as_deref() == Some(alias)) {
-            return Ok(Some(Found { netns, link }));
-        }
-    }
-    Ok(None)
 }

@@ -6,17 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Most frames for one queue: 4 MiB.
+/// The maximum number of frames for one queue: 4 MiB.
 const MAX_FILL_DEPTH: usize = 1024;
-/// Fewest frames for one queue.
 const MIN_FILL_DEPTH: usize = 8;
 
-/// What there is to be shared out.
 #[derive(Debug)]
 pub(super) struct Budget {
     frames: usize,
     workers: usize,
-    given: Arc<Granted>,
+    granted: Arc<Granted>,
 }
 
 /// Totals of frames and queues that have been granted. Only the control thread changes them.
@@ -26,50 +24,47 @@ struct Granted {
     queues: AtomicUsize,
 }
 
-/// The frames of one device's queues. Dropping it gives them back.
+/// The frames reserved for one device's queues. Dropping it returns them to the budget.
 #[derive(Debug)]
 pub struct Grant {
     depth: u32,
     queues: usize,
-    given: Arc<Granted>,
+    granted: Arc<Granted>,
 }
 
 impl Budget {
-    /// All of `frames` for the queues of so many workers.
     pub(super) fn new(frames: usize, workers: usize) -> Self {
-        Self { frames, workers: workers.max(1), given: Arc::default() }
+        Self { frames, workers: workers.max(1), granted: Arc::default() }
     }
 
-    /// Frames for so many queues of one more device, the same for each; nothing if too few are
-    /// left.
+    /// Reserves the same number of frames for each queue of a new device; `None` if too few remain.
     ///
-    /// A quarter of all is kept for those that get the least. Of the rest of its worker's share the
-    /// first queue gets a third, and one after n others a part in 2n + 3 of what is left of that;
-    /// each of k queues that a worker has of one device gets a part in 2n + k + 2.
-    /// So few queues take a burst of some super-packets' segments each, also where memory is
-    /// small, and hundreds still find something.
+    /// A quarter of the budget is kept for queues of minimum depth. From a worker's share of the
+    /// remainder, each of its k new queues gets 1/(2n + k + 2), where n is the number of queues
+    /// that it already has. So the first few queues can absorb the segments of several GSO packets
+    /// even with little memory, and hundreds of queues still fit.
     pub(super) fn grant(&self, queues: NonZeroU32) -> Option<Grant> {
         let count = queues.get() as usize;
-        let left = self.frames.saturating_sub(self.given.frames.load(Relaxed));
-        let others = self.given.queues.load(Relaxed).div_ceil(self.workers);
-        let free = left.saturating_sub(self.frames / 4);
-        let depth = (free / self.workers / (2 * others + count.div_ceil(self.workers) + 2))
-            .clamp(MIN_FILL_DEPTH, MAX_FILL_DEPTH);
-        (depth * count <= left).then_some(())?;
-        Some(self.note(queues.get(), u32::try_from(depth).ok()?))
+        let remaining = self.frames.saturating_sub(self.granted.frames.load(Relaxed));
+        let existing_queues = self.granted.queues.load(Relaxed).div_ceil(self.workers);
+        let free = remaining.saturating_sub(self.frames / 4);
+        let depth =
+            (free / self.workers / (2 * existing_queues + count.div_ceil(self.workers) + 2))
+                .clamp(MIN_FILL_DEPTH, MAX_FILL_DEPTH);
+        (depth * count <= remaining).then_some(())?;
+        Some(self.record(queues.get(), u32::try_from(depth).ok()?))
     }
 
-    /// Notes what so many queues have already.
-    pub(super) fn note(&self, queues: u32, depth: u32) -> Grant {
+    /// Accounts for frames that queues already hold.
+    pub(super) fn record(&self, queues: u32, depth: u32) -> Grant {
         let queues = queues as usize;
-        self.given.frames.fetch_add(queues * depth as usize, Relaxed);
-        self.given.queues.fetch_add(queues, Relaxed);
-        Grant { depth, queues, given: Arc::clone(&self.given) }
+        self.granted.frames.fetch_add(queues * depth as usize, Relaxed);
+        self.granted.queues.fetch_add(queues, Relaxed);
+        Grant { depth, queues, granted: Arc::clone(&self.granted) }
     }
 }
 
 impl Grant {
-    /// Frames for each queue.
     pub(super) fn depth(&self) -> u32 {
         self.depth
     }
@@ -77,8 +72,8 @@ impl Grant {
 
 impl Drop for Grant {
     fn drop(&mut self) {
-        self.given.frames.fetch_sub(self.queues * self.depth as usize, Relaxed);
-        self.given.queues.fetch_sub(self.queues, Relaxed);
+        self.granted.frames.fetch_sub(self.queues * self.depth as usize, Relaxed);
+        self.granted.queues.fetch_sub(self.queues, Relaxed);
     }
 }
 
@@ -93,57 +88,59 @@ mod tests {
     }
 
     #[test]
-    fn few_queues_get_much_and_hundreds_get_something() {
-        // A part of the small frames of two workers, at 512 MiB.
+    fn fill_depth_shrinks_as_queues_are_added() {
+        // A typical budget for two workers with 512 MiB.
         let budget = Budget::new(40_000, 2);
         let devices: Vec<_> = std::iter::from_fn(|| grant(&budget, 2)).collect();
         let depths: Vec<_> = devices.iter().map(Grant::depth).collect();
         assert_eq!(depths[0], 1024);
         assert!(depths[9] > 256 && depths[66] > 16, "{depths:?}");
-        assert!(depths.is_sorted_by(|one, next| one >= next));
+        assert!(depths.is_sorted_by(|depth, next| depth >= next));
         assert!(depths.len() > 512, "{}", depths.len());
         assert_eq!(depths.last(), Some(&8));
     }
 
     #[test]
-    fn a_card_with_many_more_queues_than_workers_leaves_room() {
+    fn nic_with_many_queues_leaves_frames_for_another() {
         let budget = Budget::new(28_000, 8);
-        let card = grant(&budget, 64).unwrap();
-        assert!(card.depth() >= 256, "{}", card.depth());
+        let nic = grant(&budget, 64).unwrap();
+        assert!(nic.depth() >= 256, "{}", nic.depth());
         assert!(grant(&budget, 64).is_some());
     }
 
     #[test]
-    fn what_is_given_back_is_given_again() {
+    fn dropped_grant_returns_its_frames() {
         let budget = Budget::new(4 * 67, 1);
         let all: Vec<_> = std::iter::from_fn(|| grant(&budget, 1)).collect();
         assert!(grant(&budget, 1).is_none());
         drop(all);
-        assert_eq!((budget.given.frames.load(Relaxed), budget.given.queues.load(Relaxed)), (0, 0));
+        assert_eq!(
+            (budget.granted.frames.load(Relaxed), budget.granted.queues.load(Relaxed)),
+            (0, 0)
+        );
         assert_eq!(grant(&budget, 1).map(|grant| grant.depth()), Some(67));
     }
 
     proptest! {
-        /// Whatever comes and goes, no more is out than there is, and what is out is known.
         #[test]
-        fn no_more_is_given_than_there_is(
+        fn granted_frames_never_exceed_the_budget(
             frames in 0usize..50_000,
             workers in 0usize..9,
             steps in prop::collection::vec((any::<bool>(), 1u32..67), 1..257),
         ) {
             let budget = Budget::new(frames, workers);
-            let mut out: Vec<Grant> = Vec::new();
-            for (give_back, number) in steps {
-                if give_back && !out.is_empty() {
-                    let index = usize::try_from(number).unwrap() % out.len();
-                    out.swap_remove(index);
+            let mut grants: Vec<Grant> = Vec::new();
+            for (release, number) in steps {
+                if release && !grants.is_empty() {
+                    let index = usize::try_from(number).unwrap() % grants.len();
+                    grants.swap_remove(index);
                 } else {
-                    out.extend(grant(&budget, number));
+                    grants.extend(grant(&budget, number));
                 }
-                let sum: usize = out.iter().map(|grant| grant.queues * grant.depth as usize).sum();
-                prop_assert_eq!(sum, budget.given.frames.load(Relaxed));
+                let sum: usize = grants.iter().map(|grant| grant.queues * grant.depth as usize).sum();
+                prop_assert_eq!(sum, budget.granted.frames.load(Relaxed));
                 prop_assert!(sum <= frames);
-                prop_assert!(out.iter().all(|grant| (8..=1024).contains(&grant.depth())));
+                prop_assert!(grants.iter().all(|grant| (8..=1024).contains(&grant.depth())));
             }
         }
     }

@@ -12,18 +12,19 @@ use thiserror::Error;
 
 use super::io_backend::IoBackendError;
 
-/// The indices of what comes to heddle by ESP: all that begin with a zero bit.
+/// heddle's inbound SPIs: those whose top bit is zero.
 const OUR_SPIS: SpiPrefix = SpiPrefix::new(0, 1).unwrap();
 const _: () = assert!(FIRST_FOREIGN_SPI == 1 << 31);
 
 /// Which of a device's frames are heddle's, and the configured I/O mode.
 #[derive(Clone, Copy)]
 pub(super) enum FrameMatch<'a> {
-    /// All: the device is heddle's alone.
+    /// Every frame: the host does not use the device.
     All(Io),
-    /// Those for these MAC addresses, on a parent. `has_veths` says that it has endpoints whose flows can be offloaded.
+    /// Frames for these MAC addresses, on a parent. `has_veths` is set if it has endpoints whose
+    /// flows can be offloaded.
     Macs { io: Io, macs: &'a MacSet, has_veths: bool },
-    /// Those of peers, on a device that the host uses as well.
+    /// Tunnel packets from peers, on a device shared with the host.
     Tunnels(Transport, &'a Tunnels),
 }
 
@@ -33,15 +34,14 @@ pub(super) type MacSet = Option<BTreeSet<MacAddr>>;
 /// This host's end of the tunnels to all peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Tunnels {
-    /// Its address.
     pub(super) address: IpAddr,
-    /// The host's address there of the other IP version, if it has one: for what is published alone.
-    pub(super) other: Option<IpAddr>,
+    /// The host's address of the other IP version, used only for published ports.
+    pub(super) other_address: Option<IpAddr>,
     /// The UDP port of VXLAN.
     pub(super) port: u16,
-    /// Whether ESP comes here as well, on IP or in UDP.
-    pub(super) sealed: bool,
-    /// Whose packets are heddle's; those of other networks may be the kernel's.
+    /// Whether ESP arrives too, on IP or in UDP.
+    pub(super) has_esp: bool,
+    /// heddle's VNIs. Other VNIs may belong to the kernel's VXLAN devices.
     pub(super) vnis: BTreeSet<Vni>,
     /// The published ports that AF_XDP takes for direct server return.
     pub(super) published: BTreeSet<(xdp::Transport, u16)>,
@@ -49,37 +49,32 @@ pub(super) struct Tunnels {
     pub(super) direct_return: bool,
 }
 
-/// Why the tunnels have no local address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(super) enum MissingAddress {
-    /// No address is given, and the device has none.
     #[error("its device has no address yet, and none is configured")]
-    Any,
-    /// The address is not the host's.
+    Unconfigured,
     #[error("this host has no address {0} at the moment")]
-    This(IpAddr),
+    NotAssigned(IpAddr),
 }
 
 impl Tunnels {
-    /// Where VXLAN arrives.
     pub(super) fn local(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)
     }
 
-    /// Whether the address is not, or not yet, one of the host's: the kernel says so where sockets are
-    /// bound to it, also of one that it still looks for duplicates of.
+    /// Reports a local address that is not usable. Binding a socket tests that, since it also fails
+    /// during duplicate address detection.
     pub(super) fn missing(&self) -> Option<MissingAddress> {
         if self.address.is_unspecified() {
-            return Some(MissingAddress::Any);
+            return Some(MissingAddress::Unconfigured);
         }
         let bound = UdpSocket::bind((self.address, 0));
         let is_missing = bound.is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable);
-        is_missing.then_some(MissingAddress::This(self.address))
+        is_missing.then_some(MissingAddress::NotAssigned(self.address))
     }
 }
 
 impl FrameMatch<'_> {
-    /// Whether sockets of the network stack were asked for.
     pub(super) fn excludes_xdp(&self) -> bool {
         match self {
             Self::All(io) | Self::Macs { io, .. } => *io == Io::AfPacket,
@@ -87,7 +82,6 @@ impl FrameMatch<'_> {
         }
     }
 
-    /// Whether AF_XDP was asked for.
     pub(super) fn requires_xdp(&self) -> bool {
         match self {
             Self::All(io) | Self::Macs { io, .. } => *io == Io::AfXdp,
@@ -95,7 +89,7 @@ impl FrameMatch<'_> {
         }
     }
 
-    /// The change to the configuration that replaces AF_XDP, if that was asked for, by sockets.
+    /// If AF_XDP is required, the configuration change that would allow kernel sockets.
     pub(super) fn advice(&self) -> Option<&'static str> {
         self.requires_xdp().then_some(match self {
             Self::All(_) => "set io = \"auto\" for this port",
@@ -111,38 +105,38 @@ impl FrameMatch<'_> {
         matches!(self, Self::Tunnels(_, tunnels) if !tunnels.published.is_empty())
     }
 
-    /// Whether workers send packets of clients through an underlay, besides tunnels.
-    pub(super) fn sends_for_clients(&self) -> bool {
-        matches!(self, Self::Tunnels(_, tunnels) if tunnels.direct_return)
-    }
-
-    /// What an XDP program is to take of the device called `name`; `None` is everything.
-    ///
-    /// # Errors
-    ///
-    /// [`IoBackendError::AnyStation`].
+    /// The XDP match rules for the device `name`; `None` redirects every frame.
     pub(super) fn rules(&self, name: &str) -> Result<Option<Vec<Rule>>, IoBackendError> {
         match *self {
             Self::All(_) => Ok(None),
-            Self::Macs { macs: None, .. } => Err(IoBackendError::AnyStation(name.to_owned())),
+            Self::Macs { macs: None, .. } => Err(IoBackendError::AnyMac(name.to_owned())),
             Self::Macs { macs: Some(macs), .. } => {
                 Ok(Some(macs.iter().copied().map(Rule::Station).collect()))
             }
             Self::Tunnels(
                 _,
-                &Tunnels { address, other, port, sealed, ref vnis, ref published, .. },
+                &Tunnels { address, other_address, port, has_esp, ref vnis, ref published, .. },
             ) => {
-                let esp = sealed.then_some(Rule::Esp { address, spis: OUR_SPIS });
-                let clear = vnis.iter().map(|&vni| Rule::Vxlan { address, port, vni });
+                let esp = has_esp.then_some(Rule::Esp { address, spis: OUR_SPIS });
+                let vxlan = vnis.iter().map(|&vni| Rule::Vxlan { address, port, vni });
                 let ports = published.iter().flat_map(|&(transport, port)| {
                     let ports = PortRange::new(port, port);
                     let rule =
                         move |address| Some(Rule::Ports { address, transport, ports: ports? });
-                    [address].into_iter().chain(other).filter_map(rule)
+                    [address].into_iter().chain(other_address).filter_map(rule)
                 });
-                Ok(Some(clear.chain(esp).chain(ports).collect()))
+                Ok(Some(vxlan.chain(esp).chain(ports).collect()))
             }
         }
+    }
+}
+
+#[cfg(test)]
+impl Tunnels {
+    pub(super) fn for_test(host: u8, vni: u32) -> Self {
+        let (address, vnis) = ([192, 0, 2, host].into(), Vni::new(vni).into_iter().collect());
+        let (other_address, has_esp, published, direct_return) = Default::default();
+        Self { address, other_address, port: 4789, has_esp, vnis, published, direct_return }
     }
 }
 
@@ -153,16 +147,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn following_the_advice_gives_a_valid_configuration() {
-        let tunnels = Tunnels {
-            address: [192, 0, 2, 11].into(),
-            other: None,
-            port: 4789,
-            sealed: true,
-            vnis: BTreeSet::new(),
-            published: BTreeSet::new(),
-            direct_return: false,
-        };
+    fn advice_for_af_xdp_errors_yields_a_valid_configuration() {
+        let tunnels = Tunnels::for_test(11, 67);
         let bridge =
             "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
         let port =

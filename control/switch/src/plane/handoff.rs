@@ -27,68 +27,74 @@ pub(super) const NOT_RECEIVED: &str = "its memory descriptor was not received";
 /// The state that a data plane hands over at a hot restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PlaneHandoff {
-    /// When the workers' time began, by the system's monotonic clock.
+    /// The zero of the workers' clock, on `CLOCK_MONOTONIC`.
     pub(super) origin: Duration,
-    /// The core of each worker.
     pub(crate) cores: Vec<Option<usize>>,
-    /// The learned addresses and their counts.
-    pub(super) learned: [FdIndex; 2],
+    /// The MAC table and its per-port counts.
+    #[serde(rename = "learned")]
+    pub(super) mac_table: [FdIndex; 2],
     pub(super) connections: FdIndex,
-    /// What access rules have allowed.
+    /// The table of flows that ACLs have allowed.
     pub(super) flows: FdIndex,
     packets: Option<packets::MemoryHandoff>,
-    /// The ports that are served, by their numbers.
+    /// The open ports, by port number.
     pub(super) ports: BTreeMap<u16, PortHandoff>,
     /// Sockets at published ports of this host.
-    doors: Vec<(Reservation, FdIndex)>,
-    /// What can't be taken over of it, a sentence each.
+    #[serde(rename = "doors")]
+    reserved_sockets: Vec<(Reservation, FdIndex)>,
+    /// One warning for each piece of state that cannot be taken over.
     #[serde(skip)]
-    pub(super) refused: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
-/// The handoff state of one port.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PortHandoff {
     pub(super) name: String,
-    /// What its queues belong to: who wishes for something else has no use for them.
-    pub(super) place: String,
-    /// All that is wished of it.
-    pub(super) wish: String,
-    /// How it is driven, for people.
-    pub(super) driven: String,
-    /// The index of its device, where that is no TAP.
+    /// Identifies the device and I/O mode. The queues are reused only if the new key is equal.
+    #[serde(rename = "place")]
+    pub(super) queue_key: String,
+    /// The `Debug` output of the port's spec.
+    #[serde(rename = "wish")]
+    pub(super) spec: String,
+    /// A description of the I/O backend, for messages.
+    #[serde(rename = "driven")]
+    pub(super) backend: String,
+    /// The device's ifindex; `None` for a TAP.
     pub(super) link: Option<u32>,
-    /// Whether half of its sockets are those for ESP.
-    pub(super) is_sealed: bool,
-    /// Each worker's queue; none if nobody can go on with them.
+    /// Whether the second half of each queue's sockets is for ESP.
+    #[serde(rename = "is_sealed")]
+    pub(super) has_esp: bool,
+    /// Each worker's queue; empty if the queues cannot be handed over.
     pub(super) queues: Vec<Queue<FdIndex>>,
-    /// The same for AF_XDP, where a worker may have several sockets. Commit 147231e reads one socket per
-    /// worker from `queues`; it ignores this field and opens the port again.
+    /// The queues of an AF_XDP port, where a worker may have several sockets. Commit 147231e reads
+    /// one socket per worker from `queues`; it ignores this field and reopens the port.
     #[serde(default)]
     pub(super) xdp_queues: Vec<Queue<FdIndex>>,
-    /// For each device, why it is not driven in a better mode.
+    /// For each device, why it does not use a faster XDP mode.
     #[serde(default)]
     pub(super) refusals: Vec<Option<String>>,
 }
 
-/// A worker's queue of a port.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Queue<F> {
-    /// Its descriptors.
     pub(super) files: Vec<F>,
-    /// And what has to be known beside them.
+    /// The AF_XDP ring state; empty for other sockets.
     pub(super) parameters: Vec<u64>,
 }
 
 impl PlaneHandoff {
-    /// Packet memory, if there is any that this heddle can go on with. Otherwise what the kernel has of it can't be had
-    /// either.
-    pub(super) fn packets(&mut self, files: &mut FdList, wanted: Geometry) -> Option<PacketMemory> {
-        let left = self.packets.take().ok_or("the old process did not hand it over".into());
-        match left.and_then(|left| PacketMemory::take_over(&left, files, wanted)) {
+    /// Takes over packet memory if its geometry matches. Otherwise the AF_XDP queues, which refer
+    /// to it, are discarded too.
+    pub(super) fn packets(
+        &mut self,
+        files: &mut FdList,
+        geometry: Geometry,
+    ) -> Option<PacketMemory> {
+        let memory = self.packets.take().ok_or("the old process did not hand it over".into());
+        match memory.and_then(|memory| PacketMemory::take_over(&memory, files, geometry)) {
             Ok(packets) => Some(packets),
             Err(error) => {
-                self.refused.push(format!("packet memory is reallocated: {error}"));
+                self.warnings.push(format!("packet memory is reallocated: {error}"));
                 for port in self.ports.values_mut() {
                     port.xdp_queues.clear();
                     port.queues.retain(|queue| queue.parameters.is_empty());
@@ -98,12 +104,14 @@ impl PlaneHandoff {
         }
     }
 
-    /// The ports of a data plane that begins with this, still without any.
+    /// Returns an empty port set that holds the inherited sockets of published ports.
     pub(crate) fn ports(&mut self, files: &mut FdList) -> Ports {
-        let (sockets, mut ports) = (self.doors.drain(..), Ports::default());
-        ports
-            .reserved
-            .inherit(sockets.filter_map(|(at, file)| Some((at, files.take(file)?))).collect());
+        let (sockets, mut ports) = (self.reserved_sockets.drain(..), Ports::default());
+        ports.reserved.inherit(
+            sockets
+                .filter_map(|(reservation, file)| Some((reservation, files.take(file)?)))
+                .collect(),
+        );
         ports
     }
 }
@@ -111,82 +119,81 @@ impl PlaneHandoff {
 /// Why the handoff state cannot be built.
 #[derive(Debug, Error)]
 pub enum PlaneHandoffError {
-    /// A worker is gone.
+    /// A worker has exited.
     #[error(transparent)]
     Worker(#[from] WorkerError),
-    /// No descriptor is left.
+    /// A file descriptor cannot be duplicated.
     #[error("cannot duplicate the descriptor of a port's queue: {0}")]
     Descriptor(#[from] io::Error),
 }
 
-impl Plane {
-    /// Makes a copy of all that another process needs to go on with these ports.
-    ///
-    /// # Errors
-    ///
-    /// [`PlaneHandoffError`]; nothing has changed.
-    pub fn bequeath(
-        &self,
+impl PlaneHandoff {
+    /// Duplicates the descriptors and state that another process needs to take over the ports.
+    pub(super) fn of(
+        plane: &Plane,
         ports: &Ports,
         cores: &[Option<usize>],
         files: &mut FdList,
-    ) -> Result<PlaneHandoff, PlaneHandoffError> {
+    ) -> Result<Self, PlaneHandoffError> {
         let [addresses, counts] =
-            [0, 1].map(|at| add_copy(files, self.fdb.files().map(|both| both[at])));
-        let learned = [addresses?, counts?];
-        let connections = add_copy(files, self.connections().file())?;
-        let flows = add_copy(files, self.flows().file())?;
+            [0, 1].map(|index| add_copy(files, plane.fdb().files().map(|both| both[index])));
+        let mac_table = [addresses?, counts?];
+        let connections = add_copy(files, plane.connections().file())?;
+        let flows = add_copy(files, plane.flows().file())?;
         let mut queues: BTreeMap<PortId, Vec<Queue<FdIndex>>> = BTreeMap::new();
-        for worker in &self.workers {
-            for bequest in worker.ask(|worker| worker.engine().bequests())?? {
-                let QueueHandoff { port, files: copies, parameters } = bequest;
+        for worker in plane.workers() {
+            for handoff in worker.ask(|worker| worker.engine().bequests())?? {
+                let QueueHandoff { port, files: copies, parameters } = handoff;
                 let copies = copies.into_iter().map(|copy| files.add(copy)).collect();
                 queues.entry(port).or_default().push(Queue { files: copies, parameters });
             }
         }
-        let given = ports.iter().filter_map(|(id, port)| {
+        let open_ports = ports.iter().filter_map(|(id, port)| {
             Some((id.0, PortHandoff::of(port, queues.remove(id).unwrap_or_default())?))
         });
-        let sockets = ports.reserved.copies().collect::<io::Result<Vec<_>>>()?;
-        Ok(PlaneHandoff {
-            origin: self.conntrack.origin(),
+        let sockets = ports.reserved.duplicate_sockets().collect::<io::Result<Vec<_>>>()?;
+        Ok(Self {
+            origin: plane.conntrack.tables().origin(),
             cores: cores.to_vec(),
-            learned,
+            mac_table,
             connections,
             flows,
-            ports: given.collect(),
-            packets: Some(self.backstage.packets(files)?),
-            doors: sockets.into_iter().map(|(at, socket)| (at, files.add(socket))).collect(),
-            refused: Vec::new(),
+            ports: open_ports.collect(),
+            packets: Some(plane.resources.memory_handoff(files)?),
+            reserved_sockets: sockets
+                .into_iter()
+                .map(|(at, socket)| (at, files.add(socket)))
+                .collect(),
+            warnings: Vec::new(),
         })
     }
 }
 
 impl PortHandoff {
-    /// `None` for a port that is not served, or has nothing of the system's.
+    /// `None` for a port that is closed or has no kernel device.
     fn of(port: &Port, queues: Vec<Queue<FdIndex>>) -> Option<Self> {
-        let (link, is_sealed, driven) = match &port.device {
+        let (link, has_esp, backend) = match &port.device {
             Device::Tap { .. } => (None, false, "tap".to_owned()),
             Device::Driven { link, drive, .. } => {
                 (Some(link.index), drive.has_esp(), drive.to_string())
             }
             Device::Memory(_) | Device::Waiting { .. } => return None,
         };
-        let (place, wish) = (port.spec.place()?, format!("{:?}", port.spec));
+        let (queue_key, spec) = (port.spec.queue_key()?, format!("{:?}", port.spec));
         let (queues, xdp_queues) =
             if port.is_raw() { (Vec::new(), queues) } else { (queues, Vec::new()) };
-        let refusals = port.driven().map(IoBackend::refusals).unwrap_or_default();
+        let refusals = port.backend().map(IoBackend::refusals).unwrap_or_default();
         let name = port.name().to_owned();
-        Some(Self { name, place, wish, driven, link, is_sealed, queues, xdp_queues, refusals })
+        Some(Self { name, queue_key, spec, backend, link, has_esp, queues, xdp_queues, refusals })
     }
 }
 
-/// Adds a copy of a descriptor to those that the new process gets.
+/// Duplicates a descriptor into the list for the new process.
 pub(super) fn add_copy(files: &mut FdList, file: Option<BorrowedFd<'_>>) -> io::Result<FdIndex> {
     Ok(files.add(file.ok_or(io::ErrorKind::NotFound)?.try_clone_to_owned()?))
 }
 
-/// The time that all processes have in common.
+/// The time on `CLOCK_MONOTONIC`, which all processes share.
 pub fn monotonic() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
 }

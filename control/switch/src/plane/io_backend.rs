@@ -34,31 +34,42 @@ pub(super) use state::BackendReason;
 pub use state::IoBackend;
 pub(super) use xdp_backend::{open_xdp, receivers};
 
-use super::esp;
 use super::frame_match::{FrameMatch, Tunnels};
 use super::offload::vxlan;
+use super::port_spec::PortSpec;
 use super::private_netns::PortResources;
+use super::{Plane, esp};
 
-/// A device whose I/O backend is to be opened.
 #[derive(Clone, Copy)]
 pub(super) struct OpenRequest<'a> {
-    /// What all devices share.
     pub resources: &'a PortResources,
-    /// Where the device is.
+    /// The device's namespace.
     pub netns: &'a Netns,
-    /// What it is.
     pub link: &'a Link,
-    /// The number of its port.
     pub port: PortId,
-    /// Workers, each of which is to have a queue of it.
+    /// Each worker gets one queue.
     pub workers: &'a [Handle<Switch>],
-    /// What is heddle's there.
     pub frame_match: FrameMatch<'a>,
-    /// Whether heddle has made the device.
-    pub made: bool,
+    /// Whether heddle created the device.
+    pub is_own_device: bool,
 }
 
-/// Its queues, by worker, and what drives them.
+impl<'a> OpenRequest<'a> {
+    pub(super) fn new(
+        plane: &'a Plane,
+        port: PortId,
+        spec: &PortSpec,
+        netns: &'a Netns,
+        link: &'a Link,
+        frame_match: FrameMatch<'a>,
+    ) -> Self {
+        let (resources, workers) = (&plane.resources, plane.workers());
+        let is_own_device = spec.host_device().is_none();
+        Self { resources, netns, link, port, workers, frame_match, is_own_device }
+    }
+}
+
+/// An open backend and its queues, by worker.
 pub(super) struct Opened {
     pub placements: Vec<Placement>,
     pub backend: IoBackend,
@@ -81,11 +92,7 @@ impl Opened {
     }
 }
 
-/// Opens a device's queues. Frames are taken from then on, and wait for their workers.
-///
-/// # Errors
-///
-/// [`IoBackendError`]; nothing stays open.
+/// Opens a device's queues, which receive frames from then on. After an error nothing stays open.
 pub(super) fn open(request: &OpenRequest<'_>) -> Result<Opened, IoBackendError> {
     let (ledger, device) = (request.resources.ledger(), request.link.index);
     let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
@@ -95,7 +102,7 @@ pub(super) fn open(request: &OpenRequest<'_>) -> Result<Opened, IoBackendError> 
             match open_xdp(request, BackendReason::Hardware) {
                 Err(error) if !error.is_transient() => {
                     tracing::info!(device = request.link.name, %error, "using sockets instead of AF_XDP");
-                    xdp_backend::remove_earlier(request)?;
+                    xdp_backend::remove_previous_program(request)?;
                     open_sockets(request, BackendReason::NoXdp(error.to_string()))
                 }
                 opened => opened,
@@ -106,12 +113,8 @@ pub(super) fn open(request: &OpenRequest<'_>) -> Result<Opened, IoBackendError> 
     }
 }
 
-/// Opens sockets of the network stack on an underlay that AF_XDP drives so far: since it would not
-/// reach a peer (`detour`), or since no port is published any more.
-///
-/// # Errors
-///
-/// [`IoBackendError`]; nothing stays open.
+/// Opens kernel sockets on an underlay that uses AF_XDP, because AF_XDP cannot reach a peer
+/// (`detour`) or no port is published any more.
 pub(super) fn reopen_sockets(
     request: &OpenRequest<'_>,
     detour: Option<&IoBackendError>,
@@ -128,41 +131,39 @@ pub(super) fn reopen_sockets(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BackendKind {
     Xdp,
-    /// Those of the network stack.
+    /// Packet sockets or UDP sockets.
     Sockets,
 }
 
-/// How a device is to be driven, and why.
-///
-/// # Errors
-///
-/// Those of `has_zero_copy`, which is asked only of hardware. In copy mode AF_XDP has neither GRO nor GSO, and
-/// reaches about a tenth of the TCP throughput of sockets.
+/// Chooses a device's backend. `has_zero_copy` is called only for hardware. In copy mode AF_XDP has
+/// neither GRO nor GSO, and reaches about a tenth of the TCP throughput of sockets.
 fn choose(
     frame_match: &FrameMatch<'_>,
     link: &Link,
     has_zero_copy: impl FnOnce() -> Result<bool, IoBackendError>,
 ) -> Result<(BackendKind, BackendReason), IoBackendError> {
     Ok(match (frame_match, link.kind.as_deref()) {
-        (frame_match, _) if frame_match.requires_xdp() => (BackendKind::Xdp, BackendReason::Asked),
+        (frame_match, _) if frame_match.requires_xdp() => {
+            (BackendKind::Xdp, BackendReason::Configured)
+        }
         (frame_match, _) if frame_match.excludes_xdp() => {
-            (BackendKind::Sockets, BackendReason::Asked)
+            (BackendKind::Sockets, BackendReason::Configured)
         }
         (_, Some("veth")) => (BackendKind::Sockets, BackendReason::Veth),
         (_, Some(_)) => (BackendKind::Sockets, BackendReason::Virtual),
         (FrameMatch::Macs { macs: None, .. }, None) => {
-            (BackendKind::Sockets, BackendReason::Stations)
+            (BackendKind::Sockets, BackendReason::AnyMac)
         }
         (FrameMatch::Macs { has_veths: true, .. }, None) => {
             (BackendKind::Sockets, BackendReason::Offload)
         }
-        (_, None) if !has_zero_copy()? => (BackendKind::Sockets, BackendReason::Copies),
+        (_, None) if !has_zero_copy()? => (BackendKind::Sockets, BackendReason::CopyMode),
         (_, None) => (BackendKind::Xdp, BackendReason::Hardware),
     })
 }
 
-/// UDP sockets are not bound to the device, since the kernel routes their packets. Those for ESP are
-/// retried later if they cannot be opened.
+/// UDP sockets are not bound to the device, since the kernel routes their packets. ESP sockets that
+/// cannot be opened are retried later.
 fn open_sockets(request: &OpenRequest<'_>, why: BackendReason) -> Result<Opened, IoBackendError> {
     let FrameMatch::Tunnels(_, tunnels) = request.frame_match else {
         let queues = packet_queues(request, packet_frames(request), request.workers.len())?;
@@ -176,14 +177,15 @@ fn open_sockets(request: &OpenRequest<'_>, why: BackendReason) -> Result<Opened,
     if queues.is_empty() {
         queues.extend(open(tunnels.port)?);
     }
-    let Some(Ok(esp)) = tunnels.sealed.then(|| open(wire::esp::UDP_PORT)) else {
+    let Some(Ok(esp)) = tunnels.has_esp.then(|| open(wire::esp::UDP_PORT)) else {
         return Ok(Opened::sockets(request, queues, false, why));
     };
     let both = queues.into_iter().zip(esp).map(|pair| Box::new(udp::both(pair.into())) as _);
     Ok(Opened::sockets(request, both.collect(), true, why))
 }
 
-/// Opens the VXLAN device, and returns each worker's queue behind it. There is none if no flow can be offloaded.
+/// Opens the VXLAN device, and returns each worker's queue for its misses. Returns no queues if no
+/// flow can be offloaded.
 fn vxlan_queues(
     request: &OpenRequest<'_>,
     tunnels: &Tunnels,
@@ -194,11 +196,6 @@ fn vxlan_queues(
     misses.into_iter().flatten().map(open).collect()
 }
 
-/// Opens sockets on a UDP port of an address, by worker.
-///
-/// # Errors
-///
-/// [`IoBackendError`]; nothing stays open.
 pub(super) fn udp_queues(
     netns: &Netns,
     workers: usize,
@@ -216,9 +213,10 @@ fn packet_queues(
     frames: Frames,
     sockets: usize,
 ) -> Result<Vec<Queue>, IoBackendError> {
-    // A veth lets everything in by itself.
-    let is_needed = frames != Frames::Nothing && request.link.kind.as_deref() != Some("veth");
-    let membership = if is_needed { Membership::Promiscuous } else { Membership::None };
+    // A veth has no MAC filter, so it needs no promiscuous mode.
+    let needs_promiscuous =
+        frames != Frames::Nothing && request.link.kind.as_deref() != Some("veth");
+    let membership = if needs_promiscuous { Membership::Promiscuous } else { Membership::None };
     let options = Options { sockets, frames, membership, ..Options::default() };
     let receives = matches!(frames, Frames::All | Frames::ForOthers);
     let filter = receives.then(|| offload_filter(request)).flatten();
@@ -227,17 +225,17 @@ fn packet_queues(
     Ok(sockets.into_iter().map(|socket| Queue::new(request.port, socket)).collect())
 }
 
-/// What packet sockets receive without AF_XDP.
 fn packet_frames(request: &OpenRequest<'_>) -> Frames {
     if matches!(request.frame_match, FrameMatch::All(_)) { Frames::All } else { Frames::ForOthers }
 }
 
-/// The socket filter that keeps offloaded packets from workers. Only a veth of heddle's loads the programs.
+/// The socket filter that keeps offloaded packets from workers. Only a veth that heddle created
+/// causes the programs to be loaded.
 fn offload_filter<'a>(request: &OpenRequest<'a>) -> Option<BorrowedFd<'a>> {
     let programs = request.resources.offload();
     match request.frame_match {
         FrameMatch::Macs { .. } => programs.loaded()?.parent_filter().ok(),
-        _ => request.made.then(|| programs.load()?.socket_filter().ok())?,
+        _ => request.is_own_device.then(|| programs.load()?.socket_filter().ok())?,
     }
 }
 
@@ -257,49 +255,40 @@ mod tests {
     fn auto_uses_af_xdp_only_with_zero_copy_and_for_traffic_that_cannot_be_offloaded() {
         use BackendKind::{Sockets, Xdp};
 
-        let (some, any) = (Some(BTreeSet::new()), None);
-        for (kind, shared, has_veths, zero_copy, chosen) in [
+        let (listed, any) = (Some(BTreeSet::new()), None);
+        for (kind, parent_macs, has_veths, zero_copy, chosen) in [
             (Some("veth"), None, false, true, (Sockets, BackendReason::Veth)),
-            (Some("bond"), Some(&some), false, true, (Sockets, BackendReason::Virtual)),
+            (Some("bond"), Some(&listed), false, true, (Sockets, BackendReason::Virtual)),
             (None, None, false, true, (Xdp, BackendReason::Hardware)),
-            (None, None, false, false, (Sockets, BackendReason::Copies)),
-            (None, Some(&some), false, true, (Xdp, BackendReason::Hardware)),
-            (None, Some(&some), false, false, (Sockets, BackendReason::Copies)),
-            (None, Some(&some), true, true, (Sockets, BackendReason::Offload)),
-            (None, Some(&any), false, true, (Sockets, BackendReason::Stations)),
+            (None, None, false, false, (Sockets, BackendReason::CopyMode)),
+            (None, Some(&listed), false, true, (Xdp, BackendReason::Hardware)),
+            (None, Some(&listed), false, false, (Sockets, BackendReason::CopyMode)),
+            (None, Some(&listed), true, true, (Sockets, BackendReason::Offload)),
+            (None, Some(&any), false, true, (Sockets, BackendReason::AnyMac)),
         ] {
-            let frame_match = |io| match shared {
+            let frame_match = |io| match parent_macs {
                 Some(macs) => FrameMatch::Macs { io, macs, has_veths },
                 None => FrameMatch::All(io),
             };
             let choose = |frame_match| choose(&frame_match, &link(kind), || Ok(zero_copy)).unwrap();
             assert_eq!(choose(frame_match(Io::Auto)), chosen);
-            for (io, asked) in [(Io::AfXdp, Xdp), (Io::AfPacket, Sockets)] {
-                assert_eq!(choose(frame_match(io)), (asked, BackendReason::Asked));
+            for (io, configured) in [(Io::AfXdp, Xdp), (Io::AfPacket, Sockets)] {
+                assert_eq!(choose(frame_match(io)), (configured, BackendReason::Configured));
             }
         }
     }
 
     #[test]
-    fn auto_leads_tunnels_by_af_xdp_only_over_hardware_that_does_not_copy() {
-        let (address, vnis) = (std::net::Ipv4Addr::LOCALHOST.into(), BTreeSet::new());
-        let tunnels = Tunnels {
-            address,
-            other: None,
-            port: 4789,
-            sealed: false,
-            vnis,
-            published: BTreeSet::new(),
-            direct_return: false,
-        };
+    fn auto_uses_af_xdp_for_tunnels_only_on_zero_copy_hardware() {
+        let tunnels = Tunnels::for_test(11, 67);
         for (kind, zero_copy, io, chosen) in [
             (None, true, Transport::Auto, (BackendKind::Xdp, BackendReason::Hardware)),
-            (None, false, Transport::Auto, (BackendKind::Sockets, BackendReason::Copies)),
-            (None, false, Transport::AfXdp, (BackendKind::Xdp, BackendReason::Asked)),
+            (None, false, Transport::Auto, (BackendKind::Sockets, BackendReason::CopyMode)),
+            (None, false, Transport::AfXdp, (BackendKind::Xdp, BackendReason::Configured)),
             (Some("veth"), false, Transport::Auto, (BackendKind::Sockets, BackendReason::Veth)),
             (Some("bond"), false, Transport::Auto, (BackendKind::Sockets, BackendReason::Virtual)),
-            (Some("veth"), false, Transport::AfXdp, (BackendKind::Xdp, BackendReason::Asked)),
-            (None, true, Transport::Udp, (BackendKind::Sockets, BackendReason::Asked)),
+            (Some("veth"), false, Transport::AfXdp, (BackendKind::Xdp, BackendReason::Configured)),
+            (None, true, Transport::Udp, (BackendKind::Sockets, BackendReason::Configured)),
         ] {
             let frame_match = FrameMatch::Tunnels(io, &tunnels);
             assert_eq!(choose(&frame_match, &link(kind), || Ok(zero_copy)).unwrap(), chosen);

@@ -7,11 +7,11 @@ use dataplane::ids::SegmentId;
 use dataplane::pipeline::Egress;
 use dataplane::worker::WorkerError;
 use model::{Endpoint, Model};
+use pipelines::switch::Switch;
 
 use super::port::{Owner, Port};
-use super::{Plane, Ports, Switch};
+use super::{Plane, Ports};
 
-/// Where a port's packets are mirrored to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MirrorTarget {
     to: Egress,
@@ -19,45 +19,42 @@ pub(super) struct MirrorTarget {
 }
 
 impl Ports {
-    /// Has copies go to those ports that there are by now.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone.
+    /// Updates the mirror target of every port from the model.
     pub fn aim(&mut self, plane: &Plane, model: &Model) -> Result<(), WorkerError> {
         self.ports.values_mut().try_for_each(|port| {
-            let aim = match &port.owner {
-                Owner::Endpoint(endpoint) => aim(endpoint, model),
+            let target = match &port.owner {
+                Owner::Endpoint(endpoint) => mirror_target(endpoint, model),
                 Owner::Uplink(_) | Owner::Underlay(_) => None,
             };
-            if port.aim == aim {
+            if port.mirror == target {
                 return Ok(());
             }
-            port.aim = aim;
-            port.reflect(plane)
+            port.mirror = target;
+            install(plane, port)
         })
     }
 }
 
-/// A port that is copied itself takes no copies: they could go round for ever.
-fn aim(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget> {
+/// A mirrored port cannot be a mirror target: copies could loop.
+fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget> {
     let mirror = endpoint.spec.mirror.clone()?;
-    let probe = model.endpoints.get(&mirror.port)?;
-    let takes = probe.spec.mirror.is_none() && probe.segment != SegmentId::NONE;
-    takes.then(|| MirrorTarget { to: Egress { port: probe.id, segment: probe.segment }, mirror })
+    let destination = model.endpoints.get(&mirror.port)?;
+    let is_usable = destination.spec.mirror.is_none() && destination.segment != SegmentId::NONE;
+    is_usable.then(|| MirrorTarget {
+        to: Egress { port: destination.id, segment: destination.segment },
+        mirror,
+    })
 }
 
-impl Port {
-    /// Has the port's queues make the copies that are wanted.
-    pub(super) fn reflect(&self, plane: &Plane) -> Result<(), WorkerError> {
-        let port = self.id();
-        plane.workers().iter().try_for_each(|worker| {
-            let mirror = self.aim.as_ref().map(MirrorTarget::mirror);
-            worker.ask(move |worker: &mut dataplane::worker::Worker<Switch>| {
-                worker.engine().mirror(port, mirror);
-            })
+/// Sets or clears the port's mirror on every worker.
+pub(super) fn install(plane: &Plane, port: &Port) -> Result<(), WorkerError> {
+    let id = port.id();
+    plane.workers().iter().try_for_each(|worker| {
+        let mirror = port.mirror.as_ref().map(MirrorTarget::mirror);
+        worker.ask(move |worker: &mut dataplane::worker::Worker<Switch>| {
+            worker.engine().mirror(id, mirror);
         })
-    }
+    })
 }
 
 impl MirrorTarget {

@@ -3,14 +3,18 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `ports`, `port`, `port_open`, `port_close`, `port_error`, `port_spec`, `derive_spec` | the ports, and the desired state of each |
-//! | `tap`, `veth`, `engine_device`, `carrier`, `private_netns` | container devices, and heddle's own namespace |
-//! | `reconcile` | devices that disappear, are renamed, or change their queues or MTU |
+//! | `start`, `workers`, `packets`, `mac_table` | memory and threads |
+//! | `ports`, `port`, `port_error`, `port_spec`, `derive_spec`, `mirror` | the ports with a device, and the desired state of each |
+//! | `tap`, `veth`, `engine_device`, `host_device` | one type for each kind of device |
+//! | `device`, `carrier`, `private_netns` | the configuration of container devices, and heddle's own namespace |
+//! | `virtual_ports` | gateways and tunnels |
 //! | `io_backend`, `offloads`, `fill` | sockets or AF_XDP: XDP attach, queue binding, fill-ring budget |
 //! | `conntrack_tables`, `connections` | conntrack's memory and pins; resets of ended connections |
-//! | `published`, `reserved`, `proxy` | published ports |
+//! | `reserved`, `proxy` | published ports |
 //! | `offload`, `offload_programs` | flows that the kernel forwards |
-//! | `handoff`, `pause`, `takeover`, `inherit`, `direct_egress` | hot restart |
+//! | `hot_restart`, `handoff`, `takeover`, `saved_counters`, `direct_egress` | hot restart |
+//!
+//! A [`WorkerError`] means that a worker has exited.
 //!
 //! The store records a device before it is created and until it is gone, so a leftover device is
 //! removed at the next start at the latest. A removed port's queues are closed here and not by the
@@ -18,486 +22,280 @@
 
 mod bindings;
 mod carrier;
-mod change;
 mod connections;
 mod conntrack_tables;
 mod derive_spec;
 mod device;
 mod direct_egress;
 mod engine_device;
+mod error;
 mod esp;
 mod fill;
 mod frame_match;
-mod gateways;
 mod handoff;
-mod inherit;
+mod host_device;
+mod hot_restart;
 mod io_backend;
-mod limits;
+mod mac_table;
 mod mirror;
 mod mtu_mismatch;
 mod offload;
 mod offload_programs;
 mod offloads;
 mod packets;
-mod pause;
 mod port;
-mod port_close;
 mod port_error;
-mod port_open;
 mod port_spec;
 mod ports;
 mod predict;
 mod private_netns;
 mod proxy;
-mod published;
-mod reconcile;
 mod reserved;
-mod saved_counters;
+pub(crate) mod saved_counters;
+mod start;
 mod takeover;
 mod tap;
-mod tunnels;
 mod veth;
+mod virtual_ports;
+mod workers;
 mod xdp_stats;
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::cell::Ref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dataplane::counters::PortCounters;
-use dataplane::engine::{BATCH, RingSender, Rings, WorkerMessage};
-use dataplane::ids::{PortId, WorkerId};
-use dataplane::memory::{Arena, ArenaError, Geometry, Pool};
-use dataplane::publish::{Generation, Publication};
-use dataplane::shm::{SharedError, SharedLines};
-use dataplane::time::{Nanos, Tick};
-use dataplane::worker::{Handle, Policy, WorkerError, WorkerSlot};
-use pipelines::context::state::{Balancing, Learning, WorkerState};
+use dataplane::publish::Publication;
+use dataplane::time::Nanos;
+use dataplane::worker::{Handle, WorkerError};
+use model::Model;
+use pipelines::context::state::{Balancing, Learning};
+use pipelines::offload::Sweeper;
 use pipelines::switch::Switch;
 use pipelines::tables::duplicates::DuplicateLog;
-use pipelines::tables::fdb::{self, Sweeper};
-use pipelines::tables::{Tables, conntrack};
-use rtrb::{Producer, RingBuffer};
-use thiserror::Error;
+use pipelines::tables::{Tables, conntrack, fdb};
+use protocols::dns::DnsServer;
+use protocols::host_stack::Host;
 
 pub use conntrack_tables::conntrack_tables;
-pub use device::DeviceError;
-pub use engine_device::remove_forgotten;
-pub use handoff::monotonic;
-
-pub use handoff::{PlaneHandoff, PlaneHandoffError};
-pub use io_backend::IoBackend;
-pub use offload::vxlan::has_vxlan_device;
-pub use offload_programs::OffloadPrograms;
-pub use private_netns::{PortResources, PortResourcesError};
-pub(crate) use saved_counters::SavedCounters;
-pub use xdp_stats::XskStats;
-
 pub(crate) use derive_spec::can_offload;
 pub use derive_spec::site;
+pub use device::DeviceError;
+pub use engine_device::remove_forgotten;
+pub use error::PlaneError;
+pub use handoff::{PlaneHandoff, PlaneHandoffError, monotonic};
+pub use io_backend::IoBackend;
 pub use mtu_mismatch::MtuMismatch;
+pub use offload::vxlan::has_vxlan_device;
+pub use offload_programs::OffloadPrograms;
 pub use port::{Device, Owner, Port};
 pub use ports::{Ports, sum};
 pub use predict::{Prediction, predict};
+pub use private_netns::{PortResources, PortResourcesError};
 pub(crate) use reserved::PublishedPort;
+pub(crate) use saved_counters::SavedCounters;
+pub use start::{Settings, memory};
 pub use tap::remove_strays;
+pub use xdp_stats::XskStats;
 
-use base::descriptors::FdList;
-use base::privileges::{SandboxProfile, confine};
-use protocols::dns::DnsServer;
-use protocols::host_stack::{Host, Wiring};
-
-use conntrack_tables::ConntrackTables;
-use packets::PacketMemory;
+use connections::{Connections, Datapath};
+use mac_table::MacTable;
+use offload::{FlowOffload, OffloadContext};
 use takeover::InheritedState;
+use virtual_ports::VirtualPorts;
+use workers::Workers;
 
-/// How large the data plane is.
-#[derive(Debug, Clone)]
-pub struct Settings {
-    /// The core of each worker; `None` leaves the choice to the scheduler.
-    pub cores: Vec<Option<usize>>,
-    /// The budget for packets and learned addresses, in bytes.
-    pub memory: usize,
-    /// How long a worker polls before it sleeps.
-    pub linger: Duration,
-    /// The name of heddle's own namespace.
-    pub netns: String,
-    /// Whether flows are offloaded to the kernel.
-    pub offload: config::Offload,
-    /// Whether new veths get BIG TCP.
-    pub big_tcp: bool,
-}
-
-/// Why there is no data plane, or why it can't do what it is asked.
-#[derive(Debug, Error)]
-pub enum PlaneError {
-    /// No packet memory.
-    #[error(transparent)]
-    Arena(#[from] ArenaError),
-    /// No memory for learned addresses.
-    #[error("cannot allocate the MAC table: {0}")]
-    Fdb(#[from] SharedError),
-    /// A table of a size that can't be.
-    #[error(transparent)]
-    FdbSize(#[from] fdb::BadSize),
-    /// A worker failed.
-    #[error(transparent)]
-    Worker(#[from] WorkerError),
-    /// The tables have more subscribers than workers.
-    #[error(transparent)]
-    Subscribe(#[from] dataplane::publish::SubscribeError),
-    /// No thread or descriptor for the host stack.
-    #[error("the host stack can't start: {0}")]
-    Host(std::io::Error),
-    /// A worker has not taken up tables in time.
-    #[error("a worker did not switch to table generation {0} within {QUIESCE_TIMEOUT:?}")]
-    Stuck(Generation),
-}
+/// A port's counters, by worker.
+pub type CountersByWorker = Vec<Arc<PortCounters>>;
 
 /// Packet memory, workers and tables.
 pub struct Plane {
-    workers: Vec<Handle<Switch>>,
-    host: Host,
-    names: DnsServer,
-    /// What the host stack's port in each network has counted, by worker.
-    gateways: BTreeMap<PortId, CountersByWorker>,
-    /// The same for the tunnel to each peer.
-    tunnels: BTreeMap<PortId, CountersByWorker>,
+    workers: Workers,
+    pub(crate) host: Host,
+    dns: DnsServer,
+    gateways: VirtualPorts,
+    tunnels: VirtualPorts,
     tables: Publication<Tables>,
-    fdb: Arc<fdb::Table>,
-    /// The ports that have lost their devices since the last sweep of the FDB.
-    lost_ports: RefCell<BTreeSet<PortId>>,
-    conntrack: ConntrackTables,
-    /// When the connections of an earlier process are ended, unless the tables serve them by then.
-    adoption_ends: Option<Tick>,
-    /// The addresses from which an earlier version may have had direct egress.
-    direct_egress: Vec<IpAddr>,
-    /// Which services the connections are of: see [`Tables::served`].
-    served: u64,
-    expiry: connections::ExpiryScan,
-    sweeper: Sweeper,
-    learning: Vec<Arc<Learning>>,
-    balancing: Vec<Arc<Balancing>>,
-    duplicates: Vec<Arc<DuplicateLog>>,
-    backstage: PortResources,
-    offload: Option<offload::Offload>,
+    pub(crate) mac_table: MacTable,
+    pub(crate) conntrack: Connections,
+    resources: PortResources,
+    /// Present once the offload programs are loaded.
+    offload: Option<FlowOffload>,
     has_big_tcp: bool,
-    /// The zero of the workers' time, which may be an earlier process's.
-    origin: Instant,
     started: Instant,
-    /// What the heddle before this one has left, until that has ended.
-    heritage: Option<InheritedState>,
+    /// The state from the old process of a hot restart, until that process exits.
+    inherited: Option<InheritedState>,
 }
 
-/// The learned addresses' part of the memory: at 512 MiB, room for 400,000 addresses.
-const FDB_PART: usize = 32;
-/// From so many learned addresses on, lookups miss the TLB unless the FDB is in huge pages.
-const HUGE_FDB_ENTRIES: usize = 256;
-/// Port numbers that there can be.
-const PORTS: usize = 1 << 16;
-/// Messages that may be queued from one worker to another.
-const HANDOFF_RING_CAPACITY: usize = BATCH;
-/// A worker switches to new tables with its next batch; after this long it counts as stuck.
-const QUIESCE_TIMEOUT: Duration = Duration::from_secs(5);
-
 impl Plane {
-    /// Starts workers that decide by `tables`. Where another heddle leaves something to this one, they rest.
-    ///
-    /// # Errors
-    ///
-    /// [`PlaneError`] when memory, threads or descriptors can't be had.
-    pub fn start(
-        settings: &Settings,
-        tables: Tables,
-        seed: [u64; 2],
-        legacy: Option<(PlaneHandoff, &mut FdList)>,
-    ) -> Result<Self, PlaneError> {
-        Self::start_instance("", settings, tables, seed, legacy)
-    }
-
-    /// The same for a heddle that finds the conntrack tables of its earlier processes by `instance`.
-    pub(crate) fn start_instance(
-        instance: &str,
-        settings: &Settings,
-        tables: Tables,
-        seed: [u64; 2],
-        mut legacy: Option<(PlaneHandoff, &mut FdList)>,
-    ) -> Result<Self, PlaneError> {
-        let count = settings.cores.len();
-        let owners = u16::try_from(count + 1).unwrap_or(u16::MAX);
-        let mut fdb = learned_table(settings.memory / FDB_PART, seed)?;
-        let geometry = geometry(settings.memory, owners);
-        let left = legacy.as_mut().and_then(|(legacy, files)| legacy.packets(files, geometry));
-        let PacketMemory { mut pools, ledger, umem } =
-            left.map_or_else(|| PacketMemory::create(geometry), Ok)?;
-        let backstage =
-            PortResources::new(settings.netns.clone(), ledger, umem, count, settings.offload);
-        if legacy.is_none() {
-            backstage.offload().adopt();
-        }
-        let host_pool = pools.pop().ok_or(ArenaError::Owners(owners))?;
-        let seats = pools.iter().map(|pool| WorkerSlot::new(pool.owner()));
-        let seats: Vec<WorkerSlot> = seats.collect::<Result<_, _>>()?;
-        let first = seats.first().map(|seat| Arc::clone(seat.bell()));
-        let first = first.ok_or(ArenaError::Owners(0))?;
-        let mut wiring = Wiring::new().map_err(PlaneError::Host)?;
-        let (neighbours, from_host) = neighbours(&seats, &mut wiring);
-        let empty = conntrack_tables(settings.memory, seed[0])?;
-        let mut conntrack = ConntrackTables::new(empty, &settings.netns, instance, monotonic());
-        let heritage = legacy
-            .map(|(legacy, files)| InheritedState::new(legacy, files, &mut fdb, &mut conntrack));
-        if heritage.is_none() {
-            conntrack.open_pinned();
-        }
-        let started = Instant::now();
-        let origin =
-            started.checked_sub(monotonic().saturating_sub(conntrack.origin())).unwrap_or(started);
-        let tables = Publication::new(Arc::new(tables), count);
-        let mut workers = Vec::new();
-        let (mut learning, mut balancing, mut duplicates) = (Vec::new(), Vec::new(), Vec::new());
-        for (((seat, pool), neighbours), &core) in
-            seats.into_iter().zip(pools).zip(neighbours).zip(&settings.cores)
-        {
-            let [connections, flows] = conntrack.current();
-            let state = WorkerState { connections, flows, ..WorkerState::new(Arc::clone(&fdb)) };
-            learning.push(Arc::clone(&state.learning));
-            balancing.push(Arc::clone(&state.balancing));
-            duplicates.push(Arc::clone(&state.duplicates));
-            let switch = Switch::new(state, tables.subscribe(pool.owner())?);
-            let policy = Policy { core, linger: settings.linger };
-            let worker = pipelines::worker::start(seat, switch, pool, neighbours, policy, origin)?;
-            worker.ask(|_| confine(SandboxProfile::Packets))?;
-            workers.push(worker);
-        }
-        let sweeper = Sweeper::new(Arc::clone(&fdb));
-        let (names, desk) = DnsServer::start(wiring.bell()).map_err(PlaneError::Host)?;
-        let host = Host::start(wiring, host_pool, from_host, first, Some(desk), origin);
-        let host = host.map_err(PlaneError::Host)?;
-        let (gateways, tunnels) = Default::default();
-        let plane = Self {
-            workers,
-            host,
-            names,
-            gateways,
-            tunnels,
-            tables,
-            fdb,
-            lost_ports: RefCell::default(),
-            conntrack,
-            adoption_ends: None,
-            direct_egress: Vec::new(),
-            served: 0,
-            expiry: connections::ExpiryScan::default(),
-            sweeper,
-            learning,
-            balancing,
-            duplicates,
-            backstage,
-            offload: None,
-            has_big_tcp: settings.big_tcp,
-            origin,
-            started,
-            heritage,
-        };
-        if plane.heritage.is_some() {
-            plane.rest()?;
-        }
-        Ok(plane)
-    }
-
     /// The workers, by number.
     pub fn workers(&self) -> &[Handle<Switch>] {
-        &self.workers
+        self.workers.handles()
     }
 
-    /// Who answers questions for names.
+    /// The DNS server.
     pub fn names(&self) -> &DnsServer {
-        &self.names
+        &self.dns
     }
 
-    /// What ports share that are driven by sockets.
+    /// The resources that socket-backed ports share.
     pub fn backstage(&self) -> &PortResources {
-        &self.backstage
+        &self.resources
     }
 
-    /// The same, to end it.
+    /// The shared port resources, for cleanup.
     pub fn backstage_mut(&mut self) -> &mut PortResources {
-        &mut self.backstage
+        &mut self.resources
     }
 
-    /// The learned addresses.
+    /// The MAC table.
     pub fn fdb(&self) -> &Arc<fdb::Table> {
-        &self.fdb
+        self.mac_table.table()
     }
 
-    /// The connections to services.
+    /// The NAT conntrack table.
     pub fn connections(&self) -> &Arc<conntrack::Table> {
-        self.conntrack.nat()
+        self.conntrack.tables().nat()
     }
 
-    /// The flows that access rules have allowed.
+    /// The table of flows that ACLs have allowed.
     pub fn flows(&self) -> &Arc<conntrack::Table> {
-        self.conntrack.acl()
+        self.conntrack.tables().acl()
     }
 
-    /// Upper bounds of the entries that were ever created in those two tables, by any process.
+    /// Upper bounds on the entries ever created in the NAT and ACL tables, by any process.
     pub fn entries_created(&self) -> [u64; 2] {
-        let total =
-            |count: fn(&Balancing) -> u64| self.balancing.iter().map(|own| count(own)).sum::<u64>();
-        let [nat, acl] = self.conntrack.inherited();
-        [nat + total(|own| own.begun.read()), acl + total(|own| own.allowed.read())]
+        let total = |count: fn(&Balancing) -> u64| {
+            self.balancing().iter().map(|worker| count(worker)).sum::<u64>()
+        };
+        let [nat, acl] = self.conntrack.tables().inherited();
+        [nat + total(|worker| worker.begun.read()), acl + total(|worker| worker.allowed.read())]
     }
 
-    /// What learning came to, by worker.
+    /// The MAC learning counters, by worker.
     pub fn learning(&self) -> &[Arc<Learning>] {
-        &self.learning
+        self.workers.learning()
     }
 
     /// The counters of new connections: each worker's, and those of the offload sweeper.
     pub fn balancing(&self) -> &[Arc<Balancing>] {
-        &self.balancing
+        self.workers.balancing()
     }
 
-    /// The addresses that were seen in two places, by worker.
+    /// The logs of duplicate MAC addresses, by worker.
     pub fn duplicates(&self) -> impl Iterator<Item = &DuplicateLog> {
-        self.duplicates.iter().map(|notes| &**notes)
+        self.workers.duplicates()
     }
 
-    /// The tables in force.
+    /// The published forwarding tables.
     pub fn tables(&self) -> Arc<Tables> {
         self.tables.current()
     }
 
-    /// The workers' time.
+    /// The workers' clock.
     pub fn now(&self) -> Nanos {
-        Nanos::from(self.origin.elapsed())
+        self.workers.now()
     }
 
-    /// The time since the workers have started.
+    /// The time since the workers started.
     pub fn uptime(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Puts tables in force, and waits until every worker has taken them up: from then on nothing
-    /// refers to what they no longer contain, connections to backends that are gone and offloaded
-    /// flows included.
+    /// Publishes tables, and waits until every worker has switched to them. Afterwards nothing
+    /// refers to removed objects, including connections and offloaded flows.
     ///
     /// # Errors
     ///
-    /// [`PlaneError::Stuck`] when a worker does not come round.
+    /// [`PlaneError::Stuck`] if a worker does not switch in time.
     pub fn publish(&mut self, tables: Tables) -> Result<(), PlaneError> {
-        self.prepare_conntrack(&tables)?;
-        self.with_sweeper(pipelines::offload::Sweeper::replay);
-        self.close_services(&tables);
-        let previous = self.tables.current();
+        let (connections, datapath) = self.split();
+        connections.before_publish(&datapath, &tables)?;
+        let previous = datapath.tables;
         let generation = self.tables.publish(Arc::new(tables));
-        self.settle(generation)?;
-        let tables = self.tables.current();
-        // Another heddle may serve them so far.
-        if tables.served != self.served && self.heritage.is_none() {
-            self.served = tables.served;
-            self.abort_connections(&previous);
-        } else {
-            self.revalidate_flows();
-        }
+        workers::quiesce(&self.tables, generation)?;
+        let (connections, datapath) = self.split();
+        connections.after_publish(&datapath, &previous);
         Ok(())
     }
 
-    /// Removes learned addresses that are old, or whose port has another owner or has lost its device, and
-    /// frees their slots. To be called every second or so.
+    /// Removes MAC table entries that have aged out, or whose port was reassigned or lost its
+    /// device, and frees their slots. Call it about once a second.
     ///
     /// # Errors
     ///
-    /// [`PlaneError::Stuck`] when a worker does not come round.
+    /// [`PlaneError::Stuck`] if a worker does not report the new generation in time.
     pub fn sweep(&mut self) -> Result<(), PlaneError> {
         self.tables.collect();
-        if self.fdb.len() >= HUGE_FDB_ENTRIES {
-            // A few per call, to keep it short.
-            self.fdb.collapse(4);
+        let (now, is_taking_over) = (self.now().tick(), self.is_heir());
+        self.mac_table.sweep(&mut self.tables, now, is_taking_over)
+    }
+
+    /// Makes the underlay use a VXLAN device once an endpoint can benefit from it. If UDP sockets
+    /// already have the port, the underlay is reopened, which loses packets briefly. A hot restart
+    /// keeps the sockets.
+    pub fn prepare_tunnels(&self, ports: &mut Ports, model: &Model) -> Result<(), WorkerError> {
+        offload::enable_vxlan_device(self, ports, model)
+    }
+
+    /// Attaches the offload programs to the current ports, and revokes the flows of all others.
+    /// `has_link_events` is set if devices of the host have changed.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaneError`] if a worker has exited, or there is no memory for probes.
+    pub fn follow_ports(
+        &mut self,
+        ports: &mut Ports,
+        has_link_events: bool,
+    ) -> Result<(), PlaneError> {
+        // The old process of a hot restart still runs its own sweeper.
+        let programs = self.resources.offload().loaded().filter(|_| !self.is_heir());
+        let Some(programs) = programs else { return Ok(()) };
+        let offload = match &mut self.offload {
+            Some(offload) => offload,
+            none => {
+                let state = start::worker_state(self.mac_table.table(), self.conntrack.tables());
+                none.insert(FlowOffload::start(programs, &mut self.workers, state)?)
+            }
+        };
+        let (resources, workers, tables) = (&self.resources, &self.workers, &self.tables.current());
+        let context = OffloadContext { resources, programs, workers, tables };
+        Ok(offload.update(&context, ports, &mut self.tunnels, has_link_events)?)
+    }
+
+    /// Updates counters and conntrack from the offloaded flows, and expires idle flows.
+    pub fn sweep_flows(&self) {
+        if let Some(offload) = &self.offload {
+            offload.sweep(&self.tables(), self.now());
         }
-        let lost = self.lost_ports.take();
-        // The workers of another heddle would not be waited for.
-        if self.fdb.is_empty() || self.heritage.is_some() {
-            return Ok(());
-        }
-        let (tables, now) = (self.tables.current(), self.now().tick());
-        let keep = |row: &fdb::Row| tables.remembers(row, now) && !lost.contains(&row.entry.port);
-        let retired = self.sweeper.sweep(self.sweeper.buckets(), keep);
-        if !retired.is_empty() {
-            let generation = self.tables.advance();
-            self.settle(generation)?;
-            self.sweeper.recycle(retired);
+    }
+
+    /// The sweeper of offloaded flows, if any port can have such flows.
+    pub fn offloaded(&self) -> Option<Ref<'_, Sweeper>> {
+        self.offload.as_ref().map(FlowOffload::sweeper)
+    }
+
+    /// Does the periodic work of conntrack. Call it about once a second.
+    pub(crate) fn maintain_connections(&mut self, has_services: bool) -> Result<(), PlaneError> {
+        let (connections, datapath) = self.split();
+        connections.maintain(&datapath)?;
+        if has_services {
+            let [created, _] = self.entries_created();
+            let (connections, datapath) = self.split();
+            connections.expire(&datapath, created);
         }
         Ok(())
     }
 
-    /// Whether a port has lost its device since the last [`Plane::sweep`].
-    pub(crate) fn has_lost_ports(&self) -> bool {
-        !self.lost_ports.borrow().is_empty()
+    fn split(&mut self) -> (&mut Connections, Datapath<'_>) {
+        let datapath = Datapath {
+            workers: &self.workers,
+            host: &self.host,
+            offload: self.offload.as_ref(),
+            tables: self.tables.current(),
+            is_taking_over: self.inherited.is_some(),
+        };
+        (&mut self.conntrack, datapath)
     }
-
-    /// Waits until every worker has reported `generation` or is offline.
-    fn settle(&self, generation: Generation) -> Result<(), PlaneError> {
-        let deadline = Instant::now() + QUIESCE_TIMEOUT;
-        while !self.tables.quiesced(generation) {
-            if Instant::now() > deadline {
-                return Err(PlaneError::Stuck(generation));
-            }
-            std::thread::sleep(Duration::from_micros(50));
-        }
-        Ok(())
-    }
-}
-
-/// What a port has counted so far, by worker.
-pub type CountersByWorker = Vec<Arc<PortCounters>>;
-
-/// Divides the budget: a part for learned addresses, the rest for the packets of `owners`.
-pub fn memory(
-    bytes: usize,
-    owners: u16,
-    seed: [u64; 2],
-) -> Result<(Arc<fdb::Table>, Vec<Pool>), PlaneError> {
-    Ok((learned_table(bytes / FDB_PART, seed)?, Arena::create(geometry(bytes, owners))?))
-}
-
-fn geometry(bytes: usize, owners: u16) -> Geometry {
-    Geometry::within(bytes / FDB_PART * (FDB_PART - 1), owners)
-}
-
-fn learned_table(bytes: usize, seed: [u64; 2]) -> Result<Arc<fdb::Table>, PlaneError> {
-    let lines = (bytes / 64).max(64);
-    let lines = SharedLines::create("heddle-fdb", fdb::LAYOUT, lines)?;
-    let counts = fdb::count_lines_for(PORTS);
-    let counts = SharedLines::create("heddle-fdb-counts", fdb::COUNTS, counts)?;
-    Ok(Arc::new(fdb::Table::with_counts(lines, counts, seed)?))
-}
-
-/// Hand-off rings from every worker to every other and to the host stack, and from that to the
-/// first worker.
-fn neighbours(seats: &[WorkerSlot], host: &mut Wiring) -> (Vec<Rings>, Producer<WorkerMessage>) {
-    let mut all: Vec<Rings> =
-        seats.iter().map(|_| Rings { host: Some(host.way()), ..Rings::default() }).collect();
-    for from in 0..seats.len() {
-        for (to, seat) in seats.iter().enumerate() {
-            let (producer, consumer) = RingBuffer::<WorkerMessage>::new(HANDOFF_RING_CAPACITY);
-            let way = RingSender::new(producer, Some(Arc::clone(seat.bell())));
-            all[from].to.push((to != from).then_some(way));
-            if to != from {
-                all[to].from.push(consumer);
-            }
-        }
-    }
-    // No deeper than a worker empties at once: see its `detach`.
-    let (from_host, consumer) = RingBuffer::new(BATCH);
-    if let Some(first) = all.first_mut() {
-        first.from.push(consumer);
-    }
-    (all, from_host)
-}
-
-/// The worker that serves a port whose device has only one queue.
-pub(crate) fn only_owner(port: PortId, workers: usize) -> WorkerId {
-    WorkerId(u8::try_from(port.index() % workers.max(1)).unwrap_or(0))
 }

@@ -4,20 +4,20 @@ use std::fmt;
 
 use dataplane::ids::Mtu;
 
-/// A device whose MTU is smaller than that of a network which uses it. heddle does not change the
-/// MTU, since the device is the host's.
+/// A device whose MTU is smaller than that of a network on it. heddle does not change the MTU,
+/// since the device belongs to the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MtuMismatch {
     /// The device's MTU, in bytes.
     pub device: u32,
-    /// The largest of the networks', of overlays with their outer headers.
+    /// The largest MTU that a network needs, including the outer headers of overlays.
     pub networks: Mtu,
-    /// The overlay networks that have it. Their senders are told of packets that are too large.
+    /// The names of the overlay networks that need this MTU. Their senders get ICMP errors for
+    /// oversized packets.
     pub overlays: Option<String>,
 }
 
 impl MtuMismatch {
-    /// What is wrong with a device of this MTU, if anything is.
     pub(super) fn check(device: u32, networks: Mtu) -> Option<Self> {
         (device < u32::from(networks.bytes())).then_some(Self { device, networks, overlays: None })
     }
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_figures_are_said() {
+    fn message_has_the_device_mtu_and_the_required_mtu() {
         assert_eq!(MtuMismatch::check(1500, Mtu::ETHERNET), None);
         assert_eq!(MtuMismatch::check(9000, Mtu::ETHERNET), None);
         let overlays = Some("web db".to_owned());
@@ -54,7 +54,7 @@ mod tests {
             underlay.to_string(),
             "its MTU is 1400, and packets of the networks web db need 1500: larger ones are refused"
         );
-        let narrow = MtuMismatch::check(1499, Mtu::ETHERNET).unwrap().to_string();
-        assert_eq!(narrow, "its MTU is 1499, its network's is 1500: larger packets are dropped");
+        let message = MtuMismatch::check(1499, Mtu::ETHERNET).unwrap().to_string();
+        assert_eq!(message, "its MTU is 1499, its network's is 1500: larger packets are dropped");
     }
 }

@@ -1,4 +1,5 @@
-//! The offload programs of this process: loaded with the first veth, and removed with all devices.
+//! The offload programs of this process: loaded with the first veth, and removed with the last
+//! device.
 
 use std::cell::{Cell, OnceCell};
 use std::hash::{BuildHasher, RandomState};
@@ -11,17 +12,17 @@ use dataplane::device::netlink::Netlink;
 use dataplane::device::xdp::{MOUNT_POINT, Pins};
 use dataplane::flows::Programs;
 
-use super::offload::card;
+use super::offload::parent;
 use super::private_netns::pin_directory;
 
-/// The programs, or why there are none.
+/// The tc programs of flow offload, or the reason why they are unavailable.
 #[derive(Debug)]
 pub struct OffloadPrograms {
     /// The name of heddle's namespace and of its directory of pins.
     owner: String,
     setting: Offload,
     loaded: OnceCell<Result<Arc<Programs>, String>>,
-    /// Whether an endpoint has called for the VXLAN device.
+    /// Whether an endpoint needs the VXLAN device.
     pub(super) has_tunnels: Cell<bool>,
 }
 
@@ -30,17 +31,16 @@ impl OffloadPrograms {
         Self { owner, setting, loaded: OnceCell::new(), has_tunnels: Cell::new(false) }
     }
 
-    /// The name of heddle's namespace.
     pub(super) fn owner(&self) -> &str {
         &self.owner
     }
 
-    /// The programs, if the underlay is to be behind a VXLAN device.
+    /// The programs, if the underlay should use a VXLAN device.
     pub(super) fn for_tunnels(&self) -> Option<&Arc<Programs>> {
         self.has_tunnels.get().then(|| self.load())?
     }
 
-    /// Why no flow is offloaded, whatever its ports.
+    /// Why offload is unavailable for all ports, if it is.
     pub fn obstacle(&self) -> Option<&str> {
         match self.setting {
             Offload::Off => Some("`host.offload` is \"off\""),
@@ -48,7 +48,7 @@ impl OffloadPrograms {
         }
     }
 
-    /// Takes over the flows that an earlier process has left, or ends them if offload is off.
+    /// Adopts the flows of a previous process, or removes them if offload is off.
     pub(super) fn adopt(&self) {
         if Programs::are_pinned(&pin_directory(&self.owner)) && self.load().is_none() {
             self.discard();
@@ -60,7 +60,7 @@ impl OffloadPrograms {
         let load = || {
             let pins = Pins::open(MOUNT_POINT, &self.owner).map_err(|error| error.to_string())?;
             let programs = Programs::load(Some(&pins), RandomState::new().hash_one(0));
-            if programs.as_ref().is_ok_and(|own| !own.validates_checksums()) {
+            if programs.as_ref().is_ok_and(|programs| !programs.validates_checksums()) {
                 tracing::warn!(
                     "the kernel has no BTF or is locked down, so offload cannot validate partial checksums; \
                      endpoints with an ACL reach the host, parents and peers through the workers"
@@ -75,12 +75,10 @@ impl OffloadPrograms {
         self.loaded.get_or_init(|| load().inspect_err(warn)).as_ref().ok()
     }
 
-    /// The programs, if they are loaded.
     pub(super) fn loaded(&self) -> Option<&Arc<Programs>> {
         self.loaded.get()?.as_ref().ok()
     }
 
-    /// The name of both ends of the transit veth.
     pub(super) fn transit_name(&self) -> String {
         format!("heddle-{:08x}", fnv1a(self.owner.bytes()) >> 32)
     }
@@ -90,14 +88,14 @@ impl OffloadPrograms {
         u32::try_from(fnv1a(self.owner.bytes()) >> 32).unwrap_or_default() | 1
     }
 
-    /// The directory that has a record for each of the host's devices with a program.
-    pub(super) fn cards(&self) -> PathBuf {
+    /// The directory with a record for each host device that has a program attached.
+    pub(super) fn device_records(&self) -> PathBuf {
         Programs::directory(&pin_directory(&self.owner)).join("cards")
     }
 
     /// Ends all flows, restores the host's devices, and removes the pins and the transit veth.
     pub(super) fn discard(&self) {
-        card::release_others(self, &[]);
+        parent::release_others(self, &[]);
         let remove_transit = || {
             let mut netlink = Netlink::open()?;
             netlink.link(&self.transit_name())?.map_or(Ok(()), |link| netlink.delete(link.index))
@@ -107,7 +105,7 @@ impl OffloadPrograms {
         {
             tracing::warn!(%error, "cannot remove the offloaded flows");
         }
-        // It stays if it has other pins.
+        // This fails if the directory has other pins.
         let _ = std::fs::remove_dir(pin_directory(&self.owner));
     }
 }

@@ -6,36 +6,33 @@ use dataplane::device::netlink::{Link, Netlink};
 
 use super::io_backend::IoBackendError;
 
-/// What was turned off at a device.
+/// The offload features that heddle has disabled on a device.
 #[derive(Debug)]
-pub struct TurnedOff {
+pub struct DisabledOffloads {
     index: u32,
     features: Vec<&'static str>,
 }
 
-/// Those of `names` that a device in this namespace has on, and does not allow to change.
-///
-/// # Errors
-///
-/// [`IoBackendError::Ethtool`] when the kernel refuses.
+/// The first of `names` that is fixed on for a device in the current namespace.
 pub(super) fn fixed_on(link: &Link, names: &[&str]) -> Result<Option<String>, IoBackendError> {
     let mut features = ethtool::features(&link.name)?.into_iter();
-    let fixed = features.find(|one| one.active && !one.changeable && names.contains(&&*one.name));
+    let fixed = features
+        .find(|feature| feature.active && !feature.changeable && names.contains(&&*feature.name));
     Ok(fixed.map(|feature| feature.name))
 }
 
-impl TurnedOff {
-    /// Turns VLAN stripping off at a device in this namespace. If the device was `adopted` from an
-    /// earlier process, that has turned it off, and it is restored as well.
-    ///
-    /// # Errors
-    ///
-    /// [`IoBackendError::Tags`] if it stays on; [`IoBackendError::Ethtool`] when the kernel refuses.
-    pub(super) fn vlan_stripping(link: &Link, adopted: bool) -> Result<Self, IoBackendError> {
+impl DisabledOffloads {
+    /// Disables VLAN stripping on a device in the current namespace, and fails if it stays on. If
+    /// the device was `adopted`, the previous process has disabled it, and it is restored later
+    /// too.
+    pub(super) fn disable_vlan_stripping(
+        link: &Link,
+        adopted: bool,
+    ) -> Result<Self, IoBackendError> {
         let mut off = Self { index: link.index, features: Vec::new() };
-        off.add(link, &TAG_STRIPPING)?;
+        off.disable(link, &TAG_STRIPPING)?;
         if !ethtool::active(&link.name, &TAG_STRIPPING)?.is_empty() {
-            off.put_back();
+            off.restore();
             return Err(IoBackendError::Tags(link.name.clone()));
         }
         if link.kind.as_deref() == Some("veth") {
@@ -52,31 +49,27 @@ impl TurnedOff {
         Ok(off)
     }
 
-    /// Turns LRO and hardware GRO off as well. Returns whether any of them was on.
-    ///
-    /// # Errors
-    ///
-    /// [`IoBackendError::Ethtool`] when the kernel refuses.
-    pub(super) fn merging(&mut self, link: &Link) -> Result<bool, IoBackendError> {
-        self.add(link, &MERGING)
+    /// Disables LRO and hardware GRO too. Returns whether either was on.
+    pub(super) fn disable_merging(&mut self, link: &Link) -> Result<bool, IoBackendError> {
+        self.disable(link, &MERGING)
     }
 
-    fn add(&mut self, link: &Link, names: &[&'static str]) -> Result<bool, IoBackendError> {
-        let on = ethtool::active(&link.name, names)?;
-        if !on.is_empty() {
-            ethtool::switch(&link.name, &on, false)?;
+    fn disable(&mut self, link: &Link, names: &[&'static str]) -> Result<bool, IoBackendError> {
+        let active = ethtool::active(&link.name, names)?;
+        if !active.is_empty() {
+            ethtool::switch(&link.name, &active, false)?;
             tracing::info!(
                 device = link.name,
-                off = on.join(", "),
+                off = active.join(", "),
                 "offloads turned off for AF_XDP"
             );
         }
-        self.features.extend(&on);
-        Ok(!on.is_empty())
+        self.features.extend(&active);
+        Ok(!active.is_empty())
     }
 
-    /// Turns it on again, if the device is still there. It is called in the device's namespace.
-    pub(super) fn put_back(&self) {
+    /// Enables the features again, if the device still exists. Call it in the device's namespace.
+    pub(super) fn restore(&self) {
         let found = Netlink::open().and_then(|mut netlink| netlink.link_at(self.index));
         let Some(link) = found.ok().flatten().filter(|_| !self.features.is_empty()) else {
             return;

@@ -18,28 +18,22 @@ use super::private_netns::PortResources;
 pub(super) struct PacketMemory {
     /// By owner.
     pub(super) pools: Vec<Pool>,
-    /// What of it is where.
+    /// Tracks which frames the kernel holds.
     pub(super) ledger: Arc<Ledger>,
-    /// How the kernel knows it, if it does.
+    /// The AF_XDP registration, if there is one.
     pub(super) umem: Option<Umem>,
 }
 
-/// Packet memory as it is handed over at a hot restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct MemoryHandoff {
     geometry: Geometry,
     arena: FdIndex,
     ledger: FdIndex,
-    /// The socket that has it registered, and how that is done.
+    /// The socket that holds the UMEM registration, and the UMEM's layout.
     umem: Option<(FdIndex, u64)>,
 }
 
 impl PacketMemory {
-    /// Makes it anew.
-    ///
-    /// # Errors
-    ///
-    /// [`PlaneError`] when the kernel refuses.
     pub(super) fn create(geometry: Geometry) -> Result<Self, PlaneError> {
         let pools = Arena::create(geometry)?;
         let arena = pools.first().map(|pool| Arc::clone(pool.arena()));
@@ -47,20 +41,16 @@ impl PacketMemory {
         Ok(Self { pools, ledger: Arc::new(Ledger::create(arena)?), umem: None })
     }
 
-    /// Goes on with what was left. The pools are empty until the heddle before rests.
-    ///
-    /// # Errors
-    ///
-    /// A sentence that says why that can't be.
+    /// Maps the old process's packet memory. The pools are empty until the old process pauses.
     pub(super) fn take_over(
-        left: &MemoryHandoff,
+        handoff: &MemoryHandoff,
         files: &mut FdList,
-        wanted: Geometry,
+        required: Geometry,
     ) -> Result<Self, Box<dyn Error>> {
-        let MemoryHandoff { geometry, arena, ledger, umem } = *left;
-        if geometry != wanted {
+        let MemoryHandoff { geometry, arena, ledger, umem } = *handoff;
+        if geometry != required {
             return Err(
-                format!("the old process has {geometry:?}, this one needs {wanted:?}").into()
+                format!("the old process has {geometry:?}, this one needs {required:?}").into()
             );
         }
         let mut take = |file| files.take(file).ok_or(NOT_RECEIVED);
@@ -75,12 +65,8 @@ impl PacketMemory {
 }
 
 impl PortResources {
-    /// Copies of all that another process needs to go on with packet memory.
-    ///
-    /// # Errors
-    ///
-    /// The system's, when it has no descriptor left.
-    pub(super) fn packets(&self, files: &mut FdList) -> io::Result<MemoryHandoff> {
+    /// Duplicates the descriptors that another process needs to take over packet memory.
+    pub(super) fn memory_handoff(&self, files: &mut FdList) -> io::Result<MemoryHandoff> {
         let (ledger, umem) = (self.ledger(), self.registered());
         let anchor = umem.map(|umem| add_copy(files, Some(umem.anchor()))).transpose()?;
         Ok(MemoryHandoff {

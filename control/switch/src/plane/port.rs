@@ -1,15 +1,21 @@
-//! One port (endpoint, uplink or underlay): its state.
+//! One port with a device (endpoint, uplink or underlay): its state and statistics.
 
-use std::os::fd::OwnedFd;
+mod device_check;
+mod lifecycle;
+mod limits;
+mod queues;
+mod underlay;
+
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use dataplane::device::netlink::Link;
 use dataplane::device::netns::Identity;
-use dataplane::device::xdp::InheritedPins;
+use dataplane::device::xdp::{self, InheritedPins};
 use dataplane::ids::PortId;
-use dataplane::port::limited::Limits;
 use dataplane::port::memory::FarEnd;
+use dataplane::port::tap::device as tap_device;
 use model::{Endpoint, Underlay, Uplink};
 
 use super::io_backend::IoBackend;
@@ -18,45 +24,47 @@ use super::mtu_mismatch::MtuMismatch;
 use super::offload::PortOffload;
 use super::port_spec::PortSpec;
 use super::xdp_stats::XskStats;
-use super::{CountersByWorker, Plane, limits};
+use super::{CountersByWorker, Plane};
 
-/// One port.
+use limits::RateLimits;
+pub(super) use queues::PortQueues;
+pub(super) use underlay::{UnderlayPort, XdpUnavailable};
+
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A port with a device: an endpoint, an uplink or the underlay.
 pub struct Port {
-    /// Whose it is.
+    /// The model object that the port belongs to.
     pub owner: Owner,
-    /// What it has counted.
+    /// The port's counters, by worker.
     pub counters: CountersByWorker,
-    /// How it is served.
+    /// The state of the port's device.
     pub device: Device,
-    /// What its device is too small for.
+    /// Set if the device's MTU is too small for its networks.
     pub narrow: Option<MtuMismatch>,
-    /// How often it was served.
-    pub(super) times_served: u32,
     pub(super) spec: PortSpec,
-    /// What its queues keep to, once there was something.
-    pub(super) limits: Option<Arc<Limits>>,
-    /// Where copies of its packets go.
-    pub(super) aim: Option<MirrorTarget>,
-    /// What happened at AF_XDP sockets that it has no more.
-    pub(super) closed: Option<XskStats>,
-    /// Of an underlay: a peer whose route AF_XDP cannot follow, with the reason.
-    pub(super) detour: Option<String>,
+    pub(super) mirror: Option<MirrorTarget>,
     pub(super) offload: PortOffload,
+    open_count: u32,
+    limits: RateLimits,
+    closed_stats: Option<XskStats>,
+    /// For an underlay: a peer whose route AF_XDP cannot follow, with the reason.
+    detour: Option<String>,
 }
 
-/// Whose a port is.
+/// The model object that a port belongs to.
 #[derive(Debug, Clone)]
 pub enum Owner {
-    /// An endpoint's.
+    /// A local endpoint.
     Endpoint(Arc<Endpoint>),
-    /// That of networks which are plugged into the same device.
+    /// The parent device of one or more networks.
     Uplink(Arc<Uplink>),
-    /// That of the packets of all peers.
+    /// The device that carries the tunnels to all peers.
     Underlay(Arc<Underlay>),
 }
 
 impl Owner {
-    /// The number of its port.
+    /// The port number.
     pub fn id(&self) -> PortId {
         match self {
             Self::Endpoint(endpoint) => endpoint.id,
@@ -75,42 +83,44 @@ impl Owner {
     }
 }
 
-/// How a port is served.
+/// The state of a port's device.
 #[expect(clippy::large_enum_variant, reason = "one per port, and its fields are public")]
 pub enum Device {
-    /// By the queues of a TAP in this namespace.
+    /// A TAP whose queues are open.
     Tap {
-        /// The namespace that it was found in.
+        /// The namespace in which the device was found.
         netns: Identity,
-        /// One more descriptor of its first queue, to turn its carrier on and off.
+        /// A duplicate of the first queue's descriptor, for setting the carrier.
         carrier: OwnedFd,
-        /// Whether an earlier heddle has served it.
+        /// Whether a previous process created the device.
         adopted: bool,
     },
-    /// By sockets on a device of the kernel's.
+    /// A kernel device with AF_XDP, packet or UDP sockets.
     Driven {
-        /// The device: the near end of a veth, or one that was there.
+        /// The near end of a veth, or an existing device.
         link: Link,
-        /// The namespace that the far end of a veth was found in, or the other device.
+        /// The namespace of the veth's far end, or of the existing device.
         netns: Identity,
-        /// The sockets.
+        /// The I/O backend.
         drive: IoBackend,
-        /// Whether an earlier heddle has served it.
+        /// Whether a previous process created the device.
         adopted: bool,
     },
-    /// By rings whose far end is kept here; nobody takes frames from it.
+    /// In-memory rings. Their far end is kept here, and nothing reads from it.
     Memory(FarEnd),
-    /// Not yet, or no longer: the container is not there, or its device can't be had.
+    /// The port is closed: its container does not exist, or its device cannot be opened.
     Waiting {
-        /// What was last tried, and how it failed.
+        /// Why the port is closed.
         reason: String,
-        /// When: tried again after a while, or as soon as there is another namespace.
+        /// The time of the last attempt. The next follows after an interval, or when the namespace
+        /// changes.
         tried: Instant,
-        /// The namespace in which it failed.
+        /// The namespace in which the attempt failed.
         netns: Option<Identity>,
-        /// Whether that was for want of a device or an address: one that comes is tried at once.
+        /// Whether a device or an address was missing. If so, a link event triggers the next
+        /// attempt.
         missing: bool,
-        /// What an earlier heddle's program goes on dropping on its device.
+        /// A previous process's XDP program, which keeps dropping heddle's frames on the device.
         left: Option<InheritedPins>,
     },
 }
@@ -122,18 +132,17 @@ impl Device {
 }
 
 impl Port {
-    /// A port that is not served yet.
     pub(super) fn new(plane: &Plane, owner: Owner, spec: PortSpec) -> Self {
         Self {
-            limits: limits::of(&owner),
-            aim: None,
+            limits: RateLimits::of(&owner),
+            mirror: None,
             owner,
-            counters: plane.workers().iter().map(|_| Arc::default()).collect(),
+            counters: plane.workers.new_counters(),
             device: Device::waiting("not tried yet".to_owned(), None),
             narrow: None,
-            times_served: 0,
+            open_count: 0,
             spec,
-            closed: None,
+            closed_stats: None,
             detour: None,
             offload: PortOffload::default(),
         }
@@ -144,7 +153,7 @@ impl Port {
         self.owner.name()
     }
 
-    /// Its name in reports.
+    /// The port's name in reports.
     pub fn label(&self, model: &model::Model) -> String {
         match &self.owner {
             Owner::Endpoint(endpoint) => model.port_name(endpoint).to_owned(),
@@ -152,12 +161,109 @@ impl Port {
         }
     }
 
-    /// How often it has been served, if it is now: each time somebody else may be behind it.
+    /// How often the port has been opened, if it is open now. Each time, another container may be
+    /// attached.
     pub fn served(&self) -> Option<u32> {
-        (!matches!(self.device, Device::Waiting { .. })).then_some(self.times_served)
+        (!matches!(self.device, Device::Waiting { .. })).then_some(self.open_count)
+    }
+
+    /// Why the port is closed, if it is.
+    pub fn reason(&self) -> Option<&str> {
+        match &self.device {
+            Device::Waiting { reason, .. } => Some(reason),
+            _ => None,
+        }
+    }
+
+    /// The current name of the device, which a container engine may have changed. `None` if the port
+    /// has no device, or if an engine has moved the far end of its veth.
+    pub fn device_name(&self) -> Option<String> {
+        let name = || match &self.owner {
+            Owner::Endpoint(endpoint) => endpoint.spec.device.name().map(str::to_owned),
+            Owner::Uplink(_) | Owner::Underlay(_) => {
+                Some(self.spec.host_device()?.name().to_owned())
+            }
+        };
+        match (&self.device, &self.spec) {
+            (Device::Tap { carrier, .. }, _) => tap_device::name(carrier.as_fd()),
+            (Device::Driven { .. }, PortSpec::Engine(device)) => {
+                name().filter(|_| device.is_unmoved())
+            }
+            _ => name(),
+        }
+    }
+
+    /// Whether AF_XDP serves the port, so that heddle writes whole Ethernet frames: the kernel neither
+    /// resolves next hops nor completes checksums.
+    pub fn is_raw(&self) -> bool {
+        self.backend().is_some_and(IoBackend::is_xdp)
+    }
+
+    /// Whether an underlay has yet to switch between UDP sockets and AF_XDP after a change of
+    /// published ports or routes. A switch that has failed does not count.
+    pub fn is_behind(&self) -> bool {
+        underlay::needs_switch(self)
+    }
+
+    /// Whether an underlay receives unencrypted VXLAN through the kernel, even if AF_XDP takes ESP.
+    pub fn has_kernel_vxlan(&self) -> bool {
+        self.backend().is_some_and(IoBackend::has_kernel_vxlan)
+    }
+
+    /// Always false: egress goes through the host's kernel.
+    pub fn masquerades(&self) -> bool {
+        false
+    }
+
+    /// The counters of the device's XDP program since it was first attached, possibly by a previous
+    /// process. `None` without a program.
+    pub fn program(&self) -> Option<xdp::Counters> {
+        let read = |part: &IoBackend| {
+            let IoBackend::Xdp { program: Some((program, _)), .. } = part else { return None };
+            let warn =
+                |error: &_| tracing::warn!(port = self.name(), %error, "cannot read XDP counters");
+            program.counters().inspect_err(warn).ok()
+        };
+        self.backend()?.parts().iter().filter_map(read).reduce(|sum, part| xdp::Counters {
+            taken: sum.taken + part.taken,
+            passed: sum.passed + part.passed,
+            unserved: sum.unserved + part.unserved,
+            malformed: sum.malformed + part.malformed,
+            fragments: sum.fragments + part.fragments,
+            unknown_vni: sum.unknown_vni + part.unknown_vni,
+        })
+    }
+
+    /// The statistics of the port's AF_XDP sockets. `None` if it has never had any.
+    pub fn sockets(&self) -> Option<XskStats> {
+        match self.backend().filter(|backend| backend.is_xdp()) {
+            Some(backend) => Some(self.closed_stats.unwrap_or_default().with(backend.meters())),
+            None => self.closed_stats,
+        }
+    }
+
+    /// Whether the route to a peer keeps an underlay from using AF_XDP.
+    pub(crate) fn has_detour(&self) -> bool {
+        self.detour.is_some()
+    }
+
+    /// Whether the port is closed, or has a device whose changes the host's netlink events may not show.
+    pub(crate) fn needs_polling(&self) -> bool {
+        match (&self.device, &self.spec) {
+            (Device::Tap { .. } | Device::Memory(_), _) => false,
+            (Device::Driven { drive, .. }, spec) if spec.tunnels().is_some() => drive.is_xdp(),
+            _ => true,
+        }
     }
 
     pub(super) fn id(&self) -> PortId {
         self.owner.id()
+    }
+
+    pub(super) fn backend(&self) -> Option<&IoBackend> {
+        match &self.device {
+            Device::Driven { drive, .. } => Some(drive),
+            _ => None,
+        }
     }
 }

@@ -13,60 +13,45 @@ use super::frame_match::MissingAddress;
 use super::io_backend::IoBackendError;
 use super::port::Device;
 
-/// Why a port can't be served.
 #[derive(Debug, Error)]
 pub(super) enum PortError {
-    /// No device.
     #[error(transparent)]
     Device(#[from] DeviceError),
-    /// No namespace.
     #[error(transparent)]
     Netns(#[from] netns::Error),
-    /// Nothing to drive it with.
     #[error(transparent)]
     Drive(#[from] IoBackendError),
-    /// Its device can't be opened in the way that is configured.
+    /// The configured I/O backend cannot be opened.
     #[error("{error}{}", advice.map(|advice| format!("; {advice}")).unwrap_or_default())]
-    Undriven {
-        /// Why.
+    BackendUnavailable {
         error: Box<IoBackendError>,
-        /// The configuration that would work.
+        /// A configuration change that would work.
         advice: Option<&'static str>,
-        /// The program of an earlier process, which stays on the device meanwhile.
+        /// A previous process's XDP program, which stays attached in the meantime.
         left: Option<InheritedPins>,
     },
-    /// The heddle before this one has not left it.
+    /// The old process of a hot restart has not handed over the port's queues.
     #[error("the old process holds the device until it exits")]
     Held,
-    /// No worker.
     #[error(transparent)]
     Worker(#[from] WorkerError),
-    /// No descriptor left.
     #[error("cannot duplicate the TAP descriptor for carrier control: {0}")]
     Descriptor(#[from] std::io::Error),
-    /// No address.
     #[error(transparent)]
     Address(#[from] MissingAddress),
-    /// An existing device does not exist.
-    #[error("there is no device `{name}` {}", place(netns.as_deref()))]
-    NoDevice {
-        /// Its name.
-        name: String,
-        /// Where it was looked for.
-        netns: Option<PathBuf>,
-    },
+    #[error("there is no device `{name}` {}", describe_netns(netns.as_deref()))]
+    NoDevice { name: String, netns: Option<PathBuf> },
 }
 
 impl PortError {
-    /// A port that waits until this is over.
-    pub(super) fn wait(self, netns: Option<Identity>) -> Device {
+    pub(super) fn into_waiting(self, netns: Option<Identity>) -> Device {
         let (reason, tried) = (self.to_string(), Instant::now());
         let missing = matches!(self, Self::NoDevice { .. } | Self::Address(_));
-        let left = if let Self::Undriven { left, .. } = self { left } else { None };
+        let left = if let Self::BackendUnavailable { left, .. } = self { left } else { None };
         Device::Waiting { reason, tried, netns, missing, left }
     }
 }
 
-fn place(netns: Option<&Path>) -> String {
+fn describe_netns(netns: Option<&Path>) -> String {
     netns.map_or_else(|| "here".to_owned(), |netns| format!("in {}", netns.display()))
 }

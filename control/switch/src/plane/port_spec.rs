@@ -1,231 +1,191 @@
-//! A port's desired state: the kind of device and its I/O settings.
-//!
-//! The `Debug` output is compared across versions at a hot restart to detect changed ports. If it
-//! differs, the new process configures the device again.
+//! A port's desired state: its kind of device, with that kind's settings and operations.
 
+use std::fmt;
+use std::ops::Deref;
 use std::path::PathBuf;
 
-use config::{Io, Transport};
-use dataplane::device::netns::{self, Identity};
-use dataplane::ids::Mtu;
+use dataplane::device::netns::{self, Identity, Netns};
+use dataplane::engine::Placement;
+use dataplane::ids::WorkerId;
+use dataplane::offload::Capabilities;
+use dataplane::port::memory::Memory;
 use model::device_location::DeviceLocation;
 
-use super::device::Wanted;
-use super::frame_match::{FrameMatch, MacSet, Tunnels};
-use super::mtu_mismatch::MtuMismatch;
+use super::device::DeviceError;
+use super::engine_device::EngineDevice;
+use super::frame_match::{FrameMatch, Tunnels};
+use super::host_device::HostDevice;
+use super::port::{Device, PortQueues};
+use super::port_error::PortError;
+use super::private_netns::{PortResources, PortResourcesError};
+use super::tap::TapDevice;
+use super::veth::VethDevice;
 
-/// Path of the calling thread's network namespace.
-const OWN_NETNS: &str = "/proc/thread-self/ns/net";
+/// The capacity of each ring of a memory port, in packets.
+const MEMORY_DEPTH: usize = 1024;
 
-/// The desired device and I/O settings of a port.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The desired device of a port. It dereferences to the [`DeviceKind`] of its variant.
+#[derive(Clone, PartialEq, Eq)]
 pub(super) enum PortSpec {
-    /// A TAP in this namespace.
-    Tap(PathBuf, Wanted),
-    /// A TAP that a container engine moves, to this namespace if that is known; or one end of a veth, whose other end is
-    /// driven so.
-    Handover(Option<PathBuf>, Wanted, Option<Io>),
-    /// A veth into this namespace, whose other end is driven so.
-    Veth(PathBuf, Wanted, Io),
-    /// A device that there is.
-    Existing {
-        /// Where, if not in heddle's namespace.
-        netns: Option<PathBuf>,
-        /// Its name.
-        name: String,
-        /// How it is driven.
-        io: Io,
-        /// What it is to carry.
-        mtu: Mtu,
-    },
-    /// A device that the host uses as well, in heddle's namespace.
-    Parent {
-        /// Its name.
-        name: String,
-        /// How it is driven.
-        io: Io,
-        /// Whose frames are heddle's.
-        stations: MacSet,
-        /// What it is to carry.
-        mtu: Mtu,
-        /// Whether an endpoint behind it can have its flows offloaded.
-        has_veths: bool,
-    },
-    /// The way to other hosts, by a device that the host uses as well, in heddle's namespace.
-    Underlay {
-        /// Its name.
-        name: String,
-        /// How it is driven.
-        io: Transport,
-        /// What comes and goes by it.
-        tunnels: Tunnels,
-        /// What its networks need, if there are any.
-        load: Option<Load>,
-    },
-    /// Nothing of the kernel's.
+    Tap(TapDevice),
+    Veth(VethDevice),
+    Engine(EngineDevice),
+    Host(HostDevice),
     Memory,
 }
 
-/// What the networks of an underlay need.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Load {
-    /// For packets of those with the largest MTU, in their outer headers.
-    pub mtu: Mtu,
-    /// What these are called.
-    pub networks: String,
+/// The operations that differ between kinds of device.
+pub(super) trait DeviceKind {
+    /// Adopts or creates the device, and attaches its queues to the workers.
+    fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError>;
+
+    /// The namespace in which the device is opened, if that exists.
+    fn netns(&self) -> Option<Identity>;
+
+    /// Identifies the device and its I/O mode in a hot restart, across versions. Inherited queues are
+    /// reused only if their key is equal.
+    fn queue_key(&self) -> Option<String>;
+
+    /// Applies changed settings to an open device that heddle created.
+    fn reconfigure(&self, _resources: &PortResources) -> Result<(), DeviceError> {
+        Ok(())
+    }
+
+    /// The frames that heddle receives, if the device is served by sockets.
+    fn frame_match(&self) -> Option<FrameMatch<'_>> {
+        None
+    }
+
+    /// The namespace of those sockets.
+    fn socket_netns(&self, resources: &PortResources) -> Result<Netns, PortResourcesError> {
+        Ok(Netns::open(resources.netns()?.path())?)
+    }
+
+    /// The location of a device that heddle creates inside a container.
+    fn location(&self) -> Option<DeviceLocation> {
+        None
+    }
+
+    /// The current namespace and name of the container's device.
+    fn container_device(&self) -> Option<(PathBuf, String)> {
+        self.location().map(|location| (location.netns, location.name))
+    }
+
+    /// Calls `work` with the namespace and name of the container's device, and logs a failure.
+    fn in_container(&self, port: &str, work: &dyn Fn(&Netns, &str) -> Result<(), DeviceError>) {
+        let Some((path, name)) = self.container_device() else { return };
+        let netns = Netns::open(path).map_err(DeviceError::from);
+        if let Err(error) = netns.and_then(|netns| work(&netns, &name)) {
+            tracing::warn!(port, %error, "cannot refresh the container's device; traffic may stall");
+        }
+    }
 }
 
 impl PortSpec {
-    /// Where the device of it is, if heddle makes one.
-    pub(super) fn site(&self) -> Option<DeviceLocation> {
+    pub(super) fn host_device(&self) -> Option<&HostDevice> {
+        if let Self::Host(device) = self { Some(device) } else { None }
+    }
+
+    /// The local tunnel endpoint, if the port is the underlay.
+    pub(super) fn tunnels(&self) -> Option<&Tunnels> {
+        if let Self::Host(HostDevice::Underlay { tunnels, .. }) = self {
+            Some(tunnels)
+        } else {
+            None
+        }
+    }
+
+    /// Whether a device that was opened with this spec must be reopened for `next`.
+    pub(super) fn needs_reopening(&self, next: &Self) -> bool {
+        self.host_device()
+            .zip(next.host_device())
+            .is_some_and(|(old, new)| old.needs_reopening(new))
+    }
+}
+
+impl Deref for PortSpec {
+    type Target = dyn DeviceKind;
+
+    fn deref(&self) -> &Self::Target {
         match self {
-            Self::Tap(netns, wanted) | Self::Veth(netns, wanted, _) => Some(DeviceLocation {
-                netns: netns.clone(),
-                name: wanted.name.clone(),
-                alias: wanted.alias.clone(),
-            }),
-            Self::Handover(..)
-            | Self::Existing { .. }
-            | Self::Parent { .. }
-            | Self::Underlay { .. }
-            | Self::Memory => None,
+            Self::Tap(device) => device,
+            Self::Veth(device) => device,
+            Self::Engine(device) => device,
+            Self::Host(device) => device,
+            Self::Memory => &MemoryDevice,
         }
     }
+}
 
-    /// Whether a device that was opened for this can't follow the other wish as it is.
-    pub(super) fn is_driven_otherwise_than(&self, other: &Self) -> bool {
-        match (self, other) {
-            (
-                Self::Parent { io: old, stations: before, .. },
-                Self::Parent { io: new, stations: after, .. },
-            ) => old != new || before.is_some() != after.is_some(),
-            (
-                Self::Underlay { name, io, tunnels: before, .. },
-                Self::Underlay { name: new_name, io: new_io, tunnels: after, .. },
-            ) => {
-                (name, io, before.address, before.port)
-                    != (new_name, new_io, after.address, after.port)
-            }
-            _ => false,
-        }
-    }
-
-    /// The name of a device that heddle has not made: what has it now is what is meant.
-    pub(super) fn finds(&self) -> Option<&str> {
+/// A hot restart compares this output across versions, and reconfigures a device if it differs. That
+/// would remove addresses that a container has added, so container devices keep the released format.
+impl fmt::Debug for PortSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Existing { name, .. }
-            | Self::Parent { name, .. }
-            | Self::Underlay { name, .. } => Some(name),
-            Self::Tap(..) | Self::Handover(..) | Self::Veth(..) | Self::Memory => None,
+            Self::Tap(TapDevice { netns, config }) => {
+                f.debug_tuple("Tap").field(netns).field(config).finish()
+            }
+            Self::Veth(VethDevice { netns, config, io }) => {
+                f.debug_tuple("Veth").field(netns).field(config).field(io).finish()
+            }
+            Self::Engine(EngineDevice { moved_to, config, veth_io }) => {
+                f.debug_tuple("Handover").field(moved_to).field(config).field(veth_io).finish()
+            }
+            Self::Host(device) => device.fmt(f),
+            Self::Memory => f.write_str("Memory"),
         }
     }
+}
 
-    /// What a device of this MTU is too small for, of those that heddle has not made; others are
-    /// given their MTU.
-    pub(super) fn exceeds(&self, device: u32) -> Option<MtuMismatch> {
-        match self {
-            Self::Existing { mtu, .. } | Self::Parent { mtu, .. } => {
-                MtuMismatch::check(device, *mtu)
-            }
-            Self::Underlay { load, .. } => {
-                let load = load.as_ref()?;
-                let narrow = MtuMismatch::check(device, load.mtu)?;
-                Some(MtuMismatch { overlays: Some(load.networks.clone()), ..narrow })
-            }
-            Self::Tap(..) | Self::Handover(..) | Self::Veth(..) | Self::Memory => None,
-        }
+/// In-memory rings, without a kernel device.
+struct MemoryDevice;
+
+impl DeviceKind for MemoryDevice {
+    /// There is one queue: the other workers hand the port's packets to its owner.
+    fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
+        let (id, workers) = (queues.port_id(), queues.worker_count());
+        let owner = WorkerId(u8::try_from(id.index() % workers.max(1)).unwrap_or(0));
+        let (queue, far_end) = Memory::pair(id, MEMORY_DEPTH, Capabilities::default());
+        let mut placements: Vec<_> = (0..workers).map(|_| Placement::At(owner)).collect();
+        placements[usize::from(owner.0)] = Placement::Here(Box::new(queue));
+        queues.attach(placements)?;
+        Ok(Device::Memory(far_end))
     }
 
-    /// What its queues belong to, for another heddle that may go on with them; nothing without a device.
-    pub(super) fn place(&self) -> Option<String> {
-        Some(match self {
-            Self::Tap(netns, Wanted { name, alias, .. }) => {
-                format!("tap {name} {alias} {}", netns.display())
-            }
-            Self::Handover(_, Wanted { alias, .. }, io) => format!("handover {alias} {io:?}"),
-            Self::Veth(netns, Wanted { name, alias, .. }, io) => {
-                format!("veth {io:?} {name} {alias} {}", netns.display())
-            }
-            Self::Existing { netns, name, io, .. } => format!("device {io:?} {name} {netns:?}"),
-            Self::Parent { name, io, .. } => format!("parent {io:?} {name}"),
-            Self::Underlay { name, io, tunnels: Tunnels { address, port, .. }, .. } => {
-                format!("underlay {io:?} {name} {address} {port}")
-            }
-            Self::Memory => return None,
-        })
+    fn netns(&self) -> Option<Identity> {
+        None
     }
 
-    /// What is heddle's of its device, where that is driven by sockets.
-    pub(super) fn frame_match(&self) -> Option<FrameMatch<'_>> {
-        match self {
-            Self::Veth(_, _, io) | Self::Handover(_, _, Some(io)) | Self::Existing { io, .. } => {
-                Some(FrameMatch::All(*io))
-            }
-            Self::Parent { io, stations, has_veths, .. } => {
-                Some(FrameMatch::Macs { io: *io, macs: stations, has_veths: *has_veths })
-            }
-            Self::Underlay { io, tunnels, .. } => Some(FrameMatch::Tunnels(*io, tunnels)),
-            Self::Tap(..) | Self::Handover(_, _, None) | Self::Memory => None,
-        }
+    fn queue_key(&self) -> Option<String> {
+        None
     }
+}
 
-    /// The namespace that the device is to be in, if that is there.
-    pub(super) fn netns(&self) -> Option<Identity> {
-        match self {
-            Self::Tap(path, _)
-            | Self::Veth(path, ..)
-            | Self::Existing { netns: Some(path), .. } => netns::identity_of(path).ok(),
-            Self::Handover(..)
-            | Self::Existing { netns: None, .. }
-            | Self::Parent { .. }
-            | Self::Underlay { .. } => netns::identity_of(OWN_NETNS).ok(),
-            Self::Memory => None,
-        }
-    }
+pub(super) fn current_netns() -> Option<Identity> {
+    netns::identity_of("/proc/thread-self/ns/net").ok()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
-    use dataplane::ids::Vni;
+    use config::Io;
+    use dataplane::ids::{MacAddr, Mtu};
 
     use super::*;
+    use crate::plane::device::DeviceConfig;
 
     #[test]
-    fn a_parent_is_opened_anew_only_when_it_must_be() {
-        let spec = |io, stations| {
-            let (name, mtu) = ("eth1".to_owned(), Mtu::ETHERNET);
-            PortSpec::Parent { name, io, stations, mtu, has_veths: false }
-        };
-        let some = |number| Some(BTreeSet::from([dataplane::ids::MacAddr::from_u64(number)]));
-        let before = spec(Io::Auto, some(1));
-        assert!(!before.is_driven_otherwise_than(&spec(Io::Auto, some(2))), "rules change");
-        assert!(before.is_driven_otherwise_than(&spec(Io::AfPacket, some(1))));
-        assert!(before.is_driven_otherwise_than(&spec(Io::Auto, None)), "a trunk came");
-        assert!(spec(Io::Auto, None).is_driven_otherwise_than(&before), "and went");
-        assert!(!PortSpec::Memory.is_driven_otherwise_than(&PortSpec::Memory));
-    }
-
-    #[test]
-    fn an_underlay_follows_its_networks_and_is_opened_anew_for_another_address() {
-        let spec = |io, number: u8, vni| PortSpec::Underlay {
-            name: "eth0".to_owned(),
-            io,
-            tunnels: Tunnels {
-                address: [192, 0, 2, number].into(),
-                other: None,
-                port: 4789,
-                sealed: false,
-                vnis: Vni::new(vni).into_iter().collect(),
-                published: BTreeSet::new(),
-                direct_return: false,
-            },
-            load: None,
-        };
-        let before = spec(Transport::AfXdp, 11, 67);
-        assert!(!before.is_driven_otherwise_than(&spec(Transport::AfXdp, 11, 257)));
-        assert!(before.is_driven_otherwise_than(&spec(Transport::AfXdp, 12, 67)));
-        assert!(before.is_driven_otherwise_than(&spec(Transport::Udp, 11, 67)));
+    fn container_devices_keep_their_hot_restart_format() {
+        let (mac, mtu) = (MacAddr::from_u64(0x0200_0000_0067), Mtu::ETHERNET);
+        let [name, alias, instance] = ["eth0", "h:a", "h:"].map(str::to_owned);
+        let (addresses, gateways, source_routes) = Default::default();
+        let config =
+            DeviceConfig { name, alias, instance, mac, mtu, addresses, gateways, source_routes };
+        let spec = PortSpec::Veth(VethDevice { netns: "a".into(), config, io: Io::Auto });
+        assert_eq!(spec.queue_key().unwrap(), "veth Auto eth0 h:a a");
+        assert_eq!(
+            format!("{spec:?}"),
+            "Veth(\"a\", Wanted { name: \"eth0\", alias: \"h:a\", instance: \"h:\", \
+             mac: 02:00:00:00:00:67, mtu: Mtu(1500), addresses: [], gateways: [], answering: [] }, Auto)"
+        );
     }
 }

@@ -9,21 +9,22 @@ use dataplane::worker::WorkerError;
 use model::device_location::DeviceLocation;
 use model::{Endpoint, Model, Network, Underlay, Uplink};
 
-use super::derive_spec::{endpoint_spec, parent, transport, underlay_spec};
-use super::port::{Owner, Port};
+use super::derive_spec::{endpoint_spec, parent_spec, transport, underlay_spec};
+use super::host_device::HostDevice;
+use super::port::{Owner, Port, UnderlayPort};
 use super::port_spec::PortSpec;
 use super::reserved::{PortReservations, PublishedPort};
-use super::{CountersByWorker, Plane, engine_device};
+use super::{CountersByWorker, Plane, carrier};
 
-/// The ports that there are, by number.
+/// All ports with a device, by port number.
 #[derive(Default)]
 pub struct Ports {
     pub(super) ports: BTreeMap<PortId, Port>,
     /// Devices without a port that could not be removed yet.
     orphans: Vec<DeviceLocation>,
     pub(crate) reserved: PortReservations,
-    /// The published ports that AF_XDP takes, where it drives the underlay. A change applies from
-    /// the next change of the underlay on.
+    /// The published ports that AF_XDP redirects, if the underlay uses it. A change takes effect
+    /// with the next update of the underlay.
     pub(crate) bypassed: BTreeSet<PublishedPort>,
 }
 
@@ -33,22 +34,18 @@ impl Ports {
         self.ports.iter()
     }
 
-    /// One endpoint's port.
+    /// The port with this number.
     pub fn port(&self, port: PortId) -> Option<&Port> {
         self.ports.get(&port)
     }
 
-    /// What one port has counted.
     pub(super) fn counters(&mut self, port: PortId) -> Option<&mut CountersByWorker> {
         self.ports.get_mut(&port).map(|port| &mut port.counters)
     }
 
-    /// Serves an endpoint: opens its device and puts a queue of it on every worker. The carrier
-    /// stays off until [`Ports::raise`]. A container that is not there yet is waited for.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone; a device that can't be had is noted in the port.
+    /// Adds an endpoint's port: opens its device and gives every worker a queue. The carrier stays
+    /// off until [`Ports::raise`]. If the container does not exist yet, the port waits for it.
+    /// A device error is not returned, but recorded in the port.
     pub fn attach(
         &mut self,
         plane: &Plane,
@@ -57,72 +54,63 @@ impl Ports {
         network: &Network,
     ) -> Result<(), WorkerError> {
         let spec = endpoint_spec(instance, endpoint, network);
-        let adopted = spec.site();
+        let adopted = spec.location();
         self.orphans.retain(|orphan| Some(orphan) != adopted.as_ref());
         self.add(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
     }
 
-    /// Plugs networks into a device: opens it and puts a queue of it on every worker. One that is
-    /// not there yet is waited for.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone; a device that can't be had is noted in the port.
+    /// Adds an uplink's port: opens the parent device and gives every worker a queue. If the device
+    /// does not exist yet, the port waits for it.
+    /// A device error is not returned, but recorded in the port.
     pub fn plug(
         &mut self,
         plane: &Plane,
         uplink: &Arc<Uplink>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        self.add(plane, Owner::Uplink(Arc::clone(uplink)), parent(uplink, model))
+        self.add(plane, Owner::Uplink(Arc::clone(uplink)), parent_spec(uplink, model))
     }
 
-    /// Opens the way to other hosts. A device that is not there yet is waited for.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone; what can't be had is noted in the port.
+    /// Adds the underlay's port. If the device does not exist yet, the port waits for it.
+    /// A device error is not returned, but recorded in the port.
     pub fn lay(
         &mut self,
         plane: &Plane,
         underlay: &Arc<Underlay>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        let spec = self.reserve(underlay_spec(underlay, model));
+        let spec = self.with_bypassed_ports(underlay_spec(underlay, model));
         self.add(plane, Owner::Underlay(Arc::clone(underlay)), spec)
     }
 
-    /// Changes the way to other hosts, or which networks use it: without a pause, unless it is to
-    /// be another one.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone.
+    /// Updates the underlay's port. It is reopened only if its device, address, UDP port or I/O
+    /// mode changes.
     pub fn relay(
         &mut self,
         plane: &Plane,
         underlay: &Arc<Underlay>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        let spec = self.reserve(underlay_spec(underlay, model));
-        self.alter(plane, Owner::Underlay(Arc::clone(underlay)), spec)
+        let spec = self.with_bypassed_ports(underlay_spec(underlay, model));
+        self.update(plane, Owner::Underlay(Arc::clone(underlay)), spec)
     }
 
-    /// Adds the ports that AF_XDP takes from the host.
-    fn reserve(&self, mut spec: PortSpec) -> PortSpec {
-        if let PortSpec::Underlay { tunnels, .. } = &mut spec {
+    /// Adds the published ports that AF_XDP redirects to the underlay's spec.
+    fn with_bypassed_ports(&self, mut spec: PortSpec) -> PortSpec {
+        if let PortSpec::Host(HostDevice::Underlay { tunnels, .. }) = &mut spec {
             let port = |&(protocol, port): &PublishedPort| (transport(protocol), port);
             tunnels.published = self.bypassed.iter().map(port).collect();
         }
         spec
     }
 
-    /// Lets the proxy serve new published ports. The tables and the DNAT rules have to be in place.
+    /// Lets the proxy accept clients on new published ports. The tables and DNAT rules must be in
+    /// place.
     pub fn open(&mut self) {
         self.reserved.open();
     }
 
-    /// The program of the host that has a port of this protocol that is published, and keeps it.
+    /// The name of the local program that has bound a published port.
     pub fn program_at(&self, protocol: u8, port: u16) -> Option<&str> {
         self.reserved.owner((protocol, port))
     }
@@ -130,47 +118,33 @@ impl Ports {
     fn add(&mut self, plane: &Plane, owner: Owner, spec: PortSpec) -> Result<(), WorkerError> {
         let id = owner.id();
         let mut port = Port::new(plane, owner, spec);
-        port.serve(plane)?;
+        port.open(plane)?;
         self.ports.insert(id, port);
         Ok(())
     }
 
-    /// Changes an uplink, or what is behind it; without a pause, unless it is to be driven
-    /// otherwise.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone.
+    /// Updates an uplink's port. It is reopened only if its I/O backend must change.
     pub fn replug(
         &mut self,
         plane: &Plane,
         uplink: &Arc<Uplink>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        self.alter(plane, Owner::Uplink(Arc::clone(uplink)), parent(uplink, model))
+        self.update(plane, Owner::Uplink(Arc::clone(uplink)), parent_spec(uplink, model))
     }
 
-    fn alter(&mut self, plane: &Plane, owner: Owner, spec: PortSpec) -> Result<(), WorkerError> {
+    fn update(&mut self, plane: &Plane, owner: Owner, spec: PortSpec) -> Result<(), WorkerError> {
         let Some(port) = self.ports.get_mut(&owner.id()) else { return Ok(()) };
-        port.owner = owner;
-        port.restrain(plane)?;
-        port.change(plane, spec)
+        port.change(plane, owner, spec)
     }
 
-    /// Tells endpoints' devices that they are served. All must let packets
-    /// through before the first asks for its neighbours again, so that these can answer.
+    /// Raises the carrier of these endpoints' devices.
     pub fn raise(&self, plane: &Plane, ports: &[PortId]) {
-        let ports = || ports.iter().filter_map(|port| self.ports.get(port));
-        ports().for_each(|port| port.raise(plane));
-        ports().for_each(Port::wait_until_running);
-        ports().for_each(Port::forget_neighbors);
+        let ports: Vec<_> = ports.iter().filter_map(|port| self.ports.get(port)).collect();
+        carrier::raise(&plane.resources, &ports);
     }
 
-    /// Changes an endpoint that keeps its port and device.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone.
+    /// Updates an endpoint that keeps its port and device.
     pub fn change(
         &mut self,
         plane: &Plane,
@@ -179,95 +153,77 @@ impl Ports {
         network: &Network,
     ) -> Result<(), WorkerError> {
         let spec = endpoint_spec(instance, endpoint, network);
-        self.alter(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
+        self.update(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
     }
 
-    /// Stops serving an endpoint and removes its device, now or as soon as that can be done. One
-    /// that heddle has not made stays. Nothing may refer to the port any more.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone.
+    /// Removes a port, and its device if heddle created it. A failed removal is retried. The tables
+    /// must no longer refer to the port.
     pub fn detach(&mut self, plane: &Plane, port: PortId) -> Result<(), WorkerError> {
         let Some(mut port) = self.ports.remove(&port) else { return Ok(()) };
-        port.retire(plane)?;
-        port.release(plane, "the port was removed");
-        if let PortSpec::Handover(taken_to, wanted, _) = &port.spec
-            && let Err(error) = engine_device::clear(taken_to.as_deref(), &wanted.alias)
+        port.release(plane, "the port was removed")?;
+        if let PortSpec::Engine(device) = &port.spec
+            && let Err(error) = device.remove()
         {
             tracing::warn!(port = port.name(), %error, "cannot remove the device");
         }
-        if let Some(site) = port.spec.site() {
-            self.clear(site);
+        if let Some(location) = port.spec.location() {
+            self.clear(location);
         }
         Ok(())
     }
 
-    /// Removes a device that has no port, now or as soon as that can be done.
-    pub fn clear(&mut self, site: DeviceLocation) {
-        if let Err(error) = super::device::remove_at(&site) {
-            let (netns, name) = (site.netns.display(), &site.name);
+    /// Removes a device that has no port. A failed removal is retried.
+    pub fn clear(&mut self, location: DeviceLocation) {
+        if let Err(error) = super::device::remove_device(&location) {
+            let (netns, name) = (location.netns.display(), &location.name);
             tracing::warn!(%netns, name, %error, "cannot remove the device");
-            self.orphans.push(site);
+            self.orphans.push(location);
         }
     }
 
     /// Whether a device without a port is still to be removed.
-    pub fn is_orphan(&self, site: &DeviceLocation) -> bool {
-        self.orphans.contains(site)
+    pub fn is_orphan(&self, location: &DeviceLocation) -> bool {
+        self.orphans.contains(location)
     }
 
-    /// Takes up what the heddle before this one had for itself, now that it has ended.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone.
+    /// Completes a hot restart after the old process has exited.
     pub fn settle_in(&mut self, plane: &mut Plane) -> Result<(), WorkerError> {
-        let Some(heritage) = plane.settle_in()? else { return Ok(()) };
-        self.reserved.settle_in();
-        self.ports.values_mut().try_for_each(|port| port.settle_in(plane, &heritage))
+        let Some(inherited) = plane.finish_takeover()? else { return Ok(()) };
+        self.reserved.finish_takeover();
+        self.ports.values_mut().try_for_each(|port| port.finish_takeover(plane, &inherited))
     }
 
     /// Records a peer whose route AF_XDP on the underlay cannot follow, with the reason, or that there is none.
-    pub(crate) fn set_detour(&mut self, underlay: PortId, detour: Option<String>) {
-        if let Some(port) = self.ports.get_mut(&underlay) {
+    pub(crate) fn set_detour(&mut self, plane: &Plane, underlay: PortId, detour: Option<String>) {
+        let port = self.ports.get_mut(&underlay);
+        if let Some(mut port) = port.and_then(|port| UnderlayPort::of(port, plane)) {
             port.set_detour(detour);
         }
     }
 
-    /// Has the underlay be driven as published ports need it now, once it is known by which frames packets leave. Answers
-    /// whether that was to be done.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone.
+    /// Switches the underlay between UDP sockets and AF_XDP as published ports require. The tables
+    /// must already have the next hops. Returns whether a switch was due.
     pub fn take_in_published(
         &mut self,
         plane: &Plane,
         underlay: PortId,
     ) -> Result<bool, WorkerError> {
         let port = self.ports.get_mut(&underlay).filter(|port| port.is_behind());
-        let Some(port) = port else { return Ok(false) };
-        port.take_in_published(plane)?;
-        port.take_in_esp(plane)?;
-        Ok(true)
+        let underlay = port.and_then(|port| UnderlayPort::of(port, plane));
+        underlay.map_or(Ok(false), |mut underlay| underlay.update_sockets().map(|()| true))
     }
 
-    /// Looks after containers and devices that came, went, or were replaced by others of the same
-    /// name. Answers whether anything was heard of the host's own devices.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone.
+    /// Reconciles all ports with containers and devices that have appeared, disappeared or been
+    /// replaced. Returns whether the host's namespace had link events.
     pub fn look_after(&mut self, plane: &Plane) -> Result<bool, WorkerError> {
-        self.orphans.retain(|site| super::device::remove_at(site).is_err());
-        let heard = plane.backstage().listen();
-        self.ports.values_mut().try_for_each(|port| port.look_after(plane, &heard))?;
-        Ok(!heard.host.is_empty())
+        self.orphans.retain(|location| super::device::remove_device(location).is_err());
+        let events = plane.resources.poll_links();
+        self.ports.values_mut().try_for_each(|port| port.reconcile(plane, &events))?;
+        Ok(!events.host.is_empty())
     }
 }
 
 /// Sums one counter over all workers.
-pub fn sum(counters: &[Arc<PortCounters>], of: impl Fn(&PortCounters) -> u64) -> u64 {
-    counters.iter().map(|counters| of(counters)).sum()
+pub fn sum(counters: &[Arc<PortCounters>], counter: impl Fn(&PortCounters) -> u64) -> u64 {
+    counters.iter().map(|counters| counter(counters)).sum()
 }

@@ -3,11 +3,12 @@
 use dataplane::device::netlink::Netlink;
 use model::{Model, Underlay};
 
-use super::derive_spec::{endpoint_spec, parent, transport, underlay_spec};
+use super::derive_spec::{endpoint_spec, parent_spec, transport, underlay_spec};
+use super::host_device::HostDevice;
 use super::io_backend;
 use super::port_spec::PortSpec;
 
-/// How a device of the host would be served.
+/// The predicted I/O backend of a host device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prediction {
     /// The device's name.
@@ -23,22 +24,26 @@ pub struct Prediction {
 /// Predicts the underlay, the parents and the ports of kind `device` in the calling thread's
 /// namespace.
 pub fn predict(model: &Model) -> Vec<Prediction> {
-    let underlay = model.underlay.iter().map(|one| ("underlay", with_published(one, model)));
-    let parents = model.uplinks.values().map(|uplink| ("uplink", parent(uplink, model)));
+    let underlay =
+        model.underlay.iter().map(|underlay| ("underlay", with_published(underlay, model)));
+    let parents = model.uplinks.values().map(|uplink| ("uplink", parent_spec(uplink, model)));
     let devices = model.endpoints.values().filter_map(|endpoint| {
         let spec = endpoint_spec("", endpoint, model.networks.get(&endpoint.spec.network)?);
-        matches!(spec, PortSpec::Existing { netns: None, .. }).then_some(("device", spec))
+        matches!(spec, PortSpec::Host(HostDevice::Existing { netns: None, .. }))
+            .then_some(("device", spec))
     });
     let links = Netlink::open().and_then(|mut netlink| netlink.links());
     let predict = |(kind, spec): (_, PortSpec)| {
-        let (device, frame_match) = (spec.finds()?, spec.frame_match()?);
+        let (host_device, frame_match) = (spec.host_device()?, spec.frame_match()?);
+        let device = host_device.name();
         let link = links.iter().flatten().find(|link| link.name == device);
         let io = match (&links, link) {
             (Ok(links), Some(link)) => io_backend::predict(link, links, &frame_match),
             (Ok(_), None) => Err("the device does not exist".to_owned()),
             (Err(error), _) => Err(error.to_string()),
         };
-        let mtu_mismatch = link.and_then(|link| Some(spec.exceeds(link.mtu)?.to_string()));
+        let mtu_mismatch =
+            link.and_then(|link| Some(host_device.mtu_mismatch(link.mtu)?.to_string()));
         Some(Prediction { device: device.to_owned(), kind, io, mtu_mismatch })
     };
     underlay.chain(parents).chain(devices).filter_map(predict).collect()
@@ -47,10 +52,10 @@ pub fn predict(model: &Model) -> Vec<Prediction> {
 /// The underlay's port spec with the published ports, on which its backend can depend.
 fn with_published(underlay: &Underlay, model: &Model) -> PortSpec {
     let mut spec = underlay_spec(underlay, model);
-    if let PortSpec::Underlay { tunnels, .. } = &mut spec {
+    if let PortSpec::Host(HostDevice::Underlay { tunnels, .. }) = &mut spec {
         let listeners = model.services.values().flat_map(|service| &service.ports);
-        let published =
-            listeners.filter_map(|one| Some((transport(one.protocol), one.published?.port?)));
+        let published = listeners
+            .filter_map(|listener| Some((transport(listener.protocol), listener.published?.port?)));
         tunnels.published.extend(published);
     }
     spec

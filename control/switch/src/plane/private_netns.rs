@@ -32,49 +32,47 @@ pub struct PortResources {
     umem: OnceCell<Umem>,
     pins: OnceCell<Pins>,
     offload: OffloadPrograms,
-    /// Of that namespace.
-    near: RefCell<Option<Monitor>>,
-    /// Of the one that heddle was started in.
-    host: RefCell<Option<Monitor>>,
+    private_monitor: RefCell<Option<Monitor>>,
+    host_monitor: RefCell<Option<Monitor>>,
 }
 
 /// Netlink link events since the last poll, by namespace.
 #[derive(Debug)]
 pub(super) struct PortLinkEvents {
-    /// In heddle's own namespace.
-    pub backstage: LinkEvents,
-    /// In the one that heddle was started in.
+    /// Events in heddle's private namespace.
+    pub private: LinkEvents,
+    /// Events in the host's namespace.
     pub host: LinkEvents,
-    /// Anywhere else: nobody listens there.
+    /// Other namespaces are not monitored, so any link there may have changed.
     pub elsewhere: LinkEvents,
 }
 
 /// Why a shared resource cannot be created.
 #[derive(Debug, Error)]
 pub enum PortResourcesError {
-    /// No namespace.
+    /// The private namespace cannot be created or entered.
     #[error(transparent)]
     Netns(#[from] netns::Error),
-    /// IPv6 stays on there.
+    /// IPv6 cannot be disabled in the private namespace.
     #[error("cannot disable IPv6 in heddle's private namespace: {0}")]
     Sysctl(io::Error),
-    /// The packet memory can't be registered.
+    /// Packet memory cannot be registered as a UMEM.
     #[error(transparent)]
     Umem(#[from] af_xdp::Error),
-    /// Too many AF_XDP queues for so much memory.
+    /// The fill ring budget is exhausted.
     #[error("AF_XDP queues hold three quarters of the packet memory already: raise `host.memory`")]
     Spent,
-    /// No place for what outlives heddle.
+    /// The directory for BPF pins is unavailable.
     #[error(transparent)]
     Pins(#[from] xdp::Error),
-    /// The namespace's kernel does not answer.
+    /// A netlink request in the private namespace failed.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
 }
 
 impl PortResources {
-    /// Nothing yet but this packet memory, of which so many workers have a part, and which the kernel may know already.
-    /// `name` is the namespace's, which stays when heddle dies, and also of the directory of what is pinned.
+    /// `name` names the private namespace, which outlives the process, and the directory of BPF
+    /// pins. `umem` is the registration inherited in a hot restart, if any.
     pub(super) fn new(
         name: String,
         ledger: Arc<Ledger>,
@@ -83,10 +81,21 @@ impl PortResources {
         offload: config::Offload,
     ) -> Self {
         let offload = OffloadPrograms::new(name.clone(), offload);
-        let (bindings, netns, pins, near, host) = Default::default();
+        let (bindings, netns, pins, private_monitor, host_monitor) = Default::default();
         let fill = Budget::new(ledger.arena().geometry().small * workers / 4 * 3, workers);
         let umem = umem.map(OnceCell::from).unwrap_or_default();
-        Self { name, ledger, fill, bindings, netns, umem, pins, offload, near, host }
+        Self {
+            name,
+            ledger,
+            fill,
+            bindings,
+            netns,
+            umem,
+            pins,
+            offload,
+            private_monitor,
+            host_monitor,
+        }
     }
 
     /// The programs of flow offload.
@@ -94,31 +103,24 @@ impl PortResources {
         &self.offload
     }
 
-    /// What of the packet memory is where.
     pub(super) fn ledger(&self) -> &Arc<Ledger> {
         &self.ledger
     }
 
-    /// The AF_XDP sockets of all ports.
     pub(super) fn bindings(&self) -> &Bindings {
         &self.bindings
     }
 
-    /// The packet memory as the kernel knows it, if it does.
     pub(super) fn registered(&self) -> Option<&Umem> {
         self.umem.get()
     }
 
-    /// The namespace.
-    ///
-    /// # Errors
-    ///
-    /// [`PortResourcesError::Netns`] and [`PortResourcesError::Sysctl`].
+    /// The private namespace, which is opened or created on first use.
     pub(super) fn netns(&self) -> Result<&Netns, PortResourcesError> {
-        get_or_make(&self.netns, || {
+        get_or_try_init(&self.netns, || {
             let netns = match Netns::open(&self.name) {
                 Err(error) if error.is_not_found() => Netns::create(&self.name)?,
-                // What was bound there went with a mount namespace of an earlier heddle's.
+                // The bind mount disappeared with a previous process's mount namespace.
                 Err(netns::Error::NotNamespace(_)) => {
                     Netns::remove(&self.name)?;
                     Netns::create(&self.name)?
@@ -133,55 +135,43 @@ impl PortResources {
         })
     }
 
-    /// The packet memory, as the kernel knows it.
-    ///
-    /// # Errors
-    ///
-    /// [`PortResourcesError`].
+    /// The UMEM, which is registered on first use.
     pub(super) fn umem(&self) -> Result<&Umem, PortResourcesError> {
-        get_or_make(&self.umem, || {
+        get_or_try_init(&self.umem, || {
             let ledger = Arc::clone(&self.ledger);
             Ok(self.netns()?.run(|| Umem::register(ledger))??)
         })
     }
 
-    /// Frames that so many queues hold already, which come from the heddle before.
-    pub(super) fn held(&self, queues: u32, depth: u32) -> Grant {
-        self.fill.note(queues, depth)
+    /// Accounts for the fill ring frames of queues inherited in a hot restart.
+    pub(super) fn record_fill(&self, queues: u32, depth: u32) -> Grant {
+        self.fill.record(queues, depth)
     }
 
-    /// Where programs and their maps outlive heddle.
-    ///
-    /// # Errors
-    ///
-    /// [`PortResourcesError::Pins`].
+    /// The BPF pins, which let programs and maps outlive the process.
     pub(super) fn pins(&self) -> Result<&Pins, PortResourcesError> {
-        get_or_make(&self.pins, || Ok(Pins::open(MOUNT_POINT, &self.name)?))
+        get_or_try_init(&self.pins, || Ok(Pins::open(MOUNT_POINT, &self.name)?))
     }
 
-    /// Frames that so many AF_XDP queues are to hold for arrivals. All of them have three quarters
-    /// of the workers' small frames at most: the rest is for packets on their way.
-    ///
-    /// # Errors
-    ///
-    /// [`PortResourcesError::Spent`].
+    /// Reserves fill ring frames for a device's queues. All fill rings together get at most three
+    /// quarters of the workers' small frames; the rest is for packets in transit.
     pub(super) fn fill(&self, queues: u32) -> Result<Grant, PortResourcesError> {
         let queues = NonZeroU32::new(queues).unwrap_or(NonZeroU32::MIN);
         self.fill.grant(queues).ok_or(PortResourcesError::Spent)
     }
 
-    /// What was heard of devices since the last call. At first any may have changed.
-    pub(super) fn listen(&self) -> PortLinkEvents {
-        let backstage = match self.netns.get() {
-            Some(netns) => hear(&self.near, || Ok(netns.run(Monitor::open)??)),
+    /// The link events since the last call. The first call reports that any link may have changed.
+    pub(super) fn poll_links(&self) -> PortLinkEvents {
+        let private = match self.netns.get() {
+            Some(netns) => poll_monitor(&self.private_monitor, || Ok(netns.run(Monitor::open)??)),
             None => LinkEvents::Of(BTreeSet::new()),
         };
-        let host = hear(&self.host, || Ok(Monitor::open()?));
-        PortLinkEvents { backstage, host, elsewhere: LinkEvents::OfAny }
+        let host = poll_monitor(&self.host_monitor, || Ok(Monitor::open()?));
+        PortLinkEvents { private, host, elsewhere: LinkEvents::OfAny }
     }
 
-    /// Removes what earlier runs have left for devices that are not wanted any more. To be called
-    /// at the start, when all that is wanted has been taken up.
+    /// Removes the pins and devices that previous runs left and that are no longer configured. Call
+    /// it at startup, after all ports have been opened.
     ///
     /// # Errors
     ///
@@ -200,13 +190,13 @@ impl PortResources {
         Ok(())
     }
 
-    /// Removes all of it. To be called when no port is left.
+    /// Removes the namespace, the pins and the offload programs. Call it when no port is left.
     ///
     /// # Errors
     ///
     /// [`PortResourcesError`].
     pub fn remove(&mut self) -> Result<(), PortResourcesError> {
-        (self.umem, self.near) = Default::default();
+        (self.umem, self.private_monitor) = Default::default();
         if let Some(pins) = self.pins.take() {
             pins.close()?;
         }
@@ -216,14 +206,14 @@ impl PortResources {
         self.remove_netns()
     }
 
-    /// Removes the namespace, if it is there and empty: another heddle may use it as well.
+    /// Removes the namespace if it is empty: another heddle instance may share it.
     fn remove_netns(&mut self) -> Result<(), PortResourcesError> {
         self.netns.take();
         let netns = match Netns::open(&self.name) {
             Err(error) if error.is_not_found() => return Ok(()),
             netns => netns?,
         };
-        // Nothing but `lo`.
+        // Only `lo` is left.
         if netns.run(|| Netlink::open()?.links())??.len() <= 1 {
             Netns::remove(&self.name)?;
         }
@@ -231,7 +221,7 @@ impl PortResources {
     }
 }
 
-/// The directory of the pins of the heddle with this `host.netns`, which may not exist.
+/// The pin directory of the heddle instance with this `host.netns`. It may not exist.
 pub(super) fn pin_directory(owner: &str) -> PathBuf {
     Path::new(MOUNT_POINT).join(OURS).join(owner)
 }
@@ -241,19 +231,19 @@ fn disable_ipv6() -> io::Result<()> {
     fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1")
 }
 
-fn get_or_make<T>(
+fn get_or_try_init<T>(
     cell: &OnceCell<T>,
-    make: impl FnOnce() -> Result<T, PortResourcesError>,
+    init: impl FnOnce() -> Result<T, PortResourcesError>,
 ) -> Result<&T, PortResourcesError> {
-    if let Some(made) = cell.get() {
-        return Ok(made);
+    if let Some(value) = cell.get() {
+        return Ok(value);
     }
-    let made = make()?;
-    Ok(cell.get_or_init(|| made))
+    let value = init()?;
+    Ok(cell.get_or_init(|| value))
 }
 
-/// What a monitor has to tell; one that there is not yet listens from now on.
-fn hear(
+/// Takes a monitor's events, opening the monitor on first use.
+fn poll_monitor(
     monitor: &RefCell<Option<Monitor>>,
     open: impl FnOnce() -> Result<Monitor, PortResourcesError>,
 ) -> LinkEvents {

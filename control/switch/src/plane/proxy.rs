@@ -30,115 +30,108 @@ use datagram::Client;
 const MAX_CLIENTS: usize = 1024;
 /// Concurrent clients of all sockets, which bounds memory and descriptors. Further ones are dropped.
 const MAX_TOTAL_CLIENTS: usize = 4096;
-/// Timeout for connecting to a backend.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// From one question whether the other end is still there to the next, so that the connection stays known.
+/// The TCP keepalive idle time, which keeps conntrack entries of idle connections alive.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 /// Idle timeout of a UDP client (RFC 4787, 4.3).
 const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Bytes that are on their way in each direction of a connection.
-const BUFFER: usize = 16 << 10;
-/// Datagrams queued per client.
+/// The buffer size for each direction of a connection, in bytes.
+const BUFFER_BYTES: usize = 16 << 10;
 const CLIENT_QUEUE_LEN: usize = 16;
 /// Wait after an error that is likely to recur, such as too many open files.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The thread that does it, as long as there is anything to do.
 #[derive(Debug)]
 pub(super) struct Proxy {
     runtime: Handle,
-    room: Arc<Semaphore>,
-    /// Started with the first long range.
+    client_permits: Arc<Semaphore>,
+    /// Started for the first port range that is redirected to one socket.
     original_ports: Option<OriginalPorts>,
-    /// Closing it ends the thread.
-    _end: oneshot::Sender<()>,
+    /// Dropping this sender stops the thread.
+    _stop: oneshot::Sender<()>,
 }
 
-/// A socket that is served. Dropping it closes the socket and ends what it had passed on.
+/// A socket that the proxy serves. Dropping it closes the socket and its connections.
 #[derive(Debug)]
-pub(super) struct Served {
+pub(super) struct ProxiedSocket {
     task: AbortHandle,
     targets: watch::Sender<Vec<SocketAddr>>,
-    /// Is closed after the socket.
+    /// Disconnects once the socket has been closed.
     closed: blocking::Receiver<()>,
 }
 
 impl Proxy {
-    /// Starts the thread.
-    ///
-    /// # Errors
-    ///
-    /// Those of the system.
     pub(super) fn start() -> io::Result<Self> {
-        let (end, ended) = oneshot::channel::<()>();
-        let (said, heard) = blocking::channel();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let (started_sender, started) = blocking::channel();
         let work = move || match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 confine(SandboxProfile::Talk);
-                let _ = said.send(Ok(runtime.handle().clone()));
-                let _ = runtime.block_on(ended);
+                let _ = started_sender.send(Ok(runtime.handle().clone()));
+                let _ = runtime.block_on(stopped);
             }
-            Err(error) => _ = said.send(Err(error)),
+            Err(error) => _ = started_sender.send(Err(error)),
         };
         std::thread::Builder::new().name("proxy".to_owned()).spawn(work)?;
-        let runtime = heard.recv().map_err(io::Error::other)??;
-        let room = Arc::new(Semaphore::new(MAX_TOTAL_CLIENTS));
-        Ok(Self { runtime, room, original_ports: None, _end: end })
+        let runtime = started.recv().map_err(io::Error::other)??;
+        let client_permits = Arc::new(Semaphore::new(MAX_TOTAL_CLIENTS));
+        Ok(Self { runtime, client_permits, original_ports: None, _stop: stop })
     }
 
     /// Serves a bound UDP socket or a TCP listener. Clients go to the first of `targets` that
-    /// accepts them. `redirected` are the ports whose clients also arrive at this socket.
-    ///
-    /// # Errors
-    ///
-    /// If conntrack cannot be searched for those.
+    /// accepts them. `redirected` are the ports whose clients also arrive at this socket; they need
+    /// access to conntrack, which can fail.
     pub(super) fn serve(
         &mut self,
         protocol: u8,
         socket: Arc<OwnedFd>,
         targets: Vec<SocketAddr>,
         redirected: Option<RangeInclusive<u16>>,
-    ) -> io::Result<Served> {
+    ) -> io::Result<ProxiedSocket> {
         if redirected.is_some() && self.original_ports.is_none() {
             self.original_ports = Some(OriginalPorts::start()?);
         }
         let (sender, targets) = watch::channel(targets);
-        let to = Backends { protocol, targets, range: redirected.zip(self.original_ports.clone()) };
+        let backends =
+            Backends { protocol, targets, range: redirected.zip(self.original_ports.clone()) };
         let (open, closed) = blocking::channel();
-        let room = Arc::clone(&self.room);
-        // Before the first datagram is queued.
+        let client_permits = Arc::clone(&self.client_permits);
+        // Enable packet info before the first datagram is queued.
         let prepared = if protocol == protocol::TCP { Ok(()) } else { datagram::prepare(&socket) };
         let task = self.runtime.spawn(async move {
-            // It goes last.
+            // Dropped last, after the socket.
             let _open = open;
             let served = match protocol {
-                protocol::TCP => pass_streams(socket, &to, room).await,
-                _ => pass_datagrams(socket, &to, room).await,
+                protocol::TCP => relay_tcp_clients(socket, &backends, client_permits).await,
+                _ => relay_udp_clients(socket, &backends, client_permits).await,
             };
             if let Err(error) = prepared.and(served) {
-                tracing::error!(%error, to = ?*to.targets.borrow(), "the proxy cannot serve a published port");
+                tracing::error!(%error, to = ?*backends.targets.borrow(), "the proxy cannot serve a published port");
             }
         });
-        Ok(Served { task: task.abort_handle(), targets: sender, closed })
+        Ok(ProxiedSocket { task: task.abort_handle(), targets: sender, closed })
     }
 }
 
-impl Served {
-    /// Sends further clients to other targets.
+impl ProxiedSocket {
     pub(super) fn redirect(&self, targets: Vec<SocketAddr>) {
         self.targets.send_replace(targets);
     }
 }
 
-impl Drop for Served {
+impl Drop for ProxiedSocket {
     fn drop(&mut self) {
         self.task.abort();
-        // Whoever wants the port next finds it free.
+        // Wait until the socket is closed, so that the port can be bound again at once.
         let _ = self.closed.recv_timeout(Duration::from_secs(1));
     }
 }
 
-async fn pass_streams(socket: Arc<OwnedFd>, to: &Backends, room: Arc<Semaphore>) -> io::Result<()> {
+async fn relay_tcp_clients(
+    socket: Arc<OwnedFd>,
+    backends: &Backends,
+    client_permits: Arc<Semaphore>,
+) -> io::Result<()> {
     let listener = TcpListener::from_std(socket.try_clone()?.into())?;
     let mut open = JoinSet::new();
     loop {
@@ -149,40 +142,40 @@ async fn pass_streams(socket: Arc<OwnedFd>, to: &Backends, room: Arc<Semaphore>)
                     sleep(ACCEPT_RETRY_INTERVAL).await;
                     continue;
                 };
-                if let Ok(permit) = Arc::clone(&room).try_acquire_owned() {
-                    let passed = pass_stream(client, to.clone());
-                    open.spawn(async move { (passed.await, permit) });
+                if let Ok(permit) = Arc::clone(&client_permits).try_acquire_owned() {
+                    let relayed = relay_tcp_client(client, backends.clone());
+                    open.spawn(async move { (relayed.await, permit) });
                 }
             }
         }
     }
 }
 
-/// Passes on both directions of a connection until both have ended, each by itself. The one end is told what becomes of
-/// the other: where that fails, the client's is reset.
-async fn pass_stream(mut client: TcpStream, to: Backends) {
-    let passed = async {
-        let to = to.of(client.local_addr()?, client.peer_addr()?).await;
-        let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(&*to)).await??;
+/// Relays both directions of a connection until each has closed. Resets the client if the backend
+/// fails.
+async fn relay_tcp_client(mut client: TcpStream, backends: Backends) {
+    let relayed = async {
+        let targets = backends.of(client.local_addr()?, client.peer_addr()?).await;
+        let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(&*targets)).await??;
         for stream in [&client, &server] {
             stream.set_nodelay(true)?;
             set_socket_keepalive(stream, true)?;
             set_tcp_keepidle(stream, KEEPALIVE)?;
         }
-        copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER).await
+        copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await
     };
-    if passed.await.is_err() {
+    if relayed.await.is_err() {
         let _ = set_socket_linger(&client, Some(Duration::ZERO));
     }
 }
 
-async fn pass_datagrams(
+async fn relay_udp_clients(
     socket: Arc<OwnedFd>,
     backends: &Backends,
-    room: Arc<Semaphore>,
+    client_permits: Arc<Semaphore>,
 ) -> io::Result<()> {
     let readable = UdpSocket::from_std(socket.try_clone()?.into())?;
-    let own = readable.local_addr()?;
+    let bound = readable.local_addr()?;
     let receive = || read(|bytes| datagram::receive(&socket, bytes));
     let (mut clients, mut open) = (HashMap::<_, mpsc::Sender<_>>::new(), JoinSet::new());
     loop {
@@ -190,21 +183,21 @@ async fn pass_datagrams(
             Some(_) = open.join_next() => clients.retain(|_, client| !client.is_closed()),
             received = readable.async_io(Interest::READABLE, receive) => {
                 let Ok((datagram, client)) = received else { continue };
-                let (local, remote) = client.ends(own);
-                let to = backends.of(local, remote).await[0];
-                let known = clients.get(&(client, to)).filter(|client| !client.is_closed()).cloned();
-                let Some(way) = known.or_else(|| {
-                    let permit = Arc::clone(&room).try_acquire_owned().ok();
+                let (local, remote) = client.ends(bound);
+                let target = backends.of(local, remote).await[0];
+                let existing = clients.get(&(client, target)).filter(|client| !client.is_closed()).cloned();
+                let Some(queue) = existing.or_else(|| {
+                    let permit = Arc::clone(&client_permits).try_acquire_owned().ok();
                     let permit = permit.filter(|_| open.len() < MAX_CLIENTS)?;
-                    let (way, asked) = mpsc::channel(CLIENT_QUEUE_LEN);
-                    let relayed = relay_udp_client(Arc::clone(&socket), client, to, asked);
+                    let (queue, queued) = mpsc::channel(CLIENT_QUEUE_LEN);
+                    let relayed = relay_udp_client(Arc::clone(&socket), client, target, queued);
                     open.spawn(async move { (relayed.await, permit) });
-                    Some(way)
+                    Some(queue)
                 }) else {
                     continue;
                 };
-                let _ = way.try_send(datagram);
-                clients.insert((client, to), way);
+                let _ = queue.try_send(datagram);
+                clients.insert((client, target), queue);
             }
         }
     }
@@ -214,21 +207,21 @@ async fn pass_datagrams(
 async fn relay_udp_client(
     socket: Arc<OwnedFd>,
     client: Client,
-    to: SocketAddr,
-    mut asked: mpsc::Receiver<Vec<u8>>,
+    target: SocketAddr,
+    mut queued: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
     let any =
-        if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let way = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
-    way.connect(to).await?;
+        if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let upstream = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    upstream.connect(target).await?;
     loop {
         tokio::select! {
-            Some(datagram) = asked.recv() => {
-                way.send(&datagram).await?;
+            Some(datagram) = queued.recv() => {
+                upstream.send(&datagram).await?;
             }
-            ready = way.readable() => {
+            ready = upstream.readable() => {
                 ready?;
-                match read(|bytes| Ok((way.try_recv(bytes)?, ()))) {
+                match read(|bytes| Ok((upstream.try_recv(bytes)?, ()))) {
                     // A reply that finds the socket's buffer full is dropped.
                     Ok((reply, ())) => _ = datagram::send(&socket, &reply, client),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -240,13 +233,12 @@ async fn relay_udp_client(
     }
 }
 
-/// A datagram, and what else is known of it.
 fn read<T>(receive: impl FnOnce(&mut [u8]) -> io::Result<(usize, T)>) -> io::Result<(Vec<u8>, T)> {
     let mut bytes = vec![0; usize::from(u16::MAX)];
-    let (length, more) = receive(&mut bytes)?;
+    let (length, metadata) = receive(&mut bytes)?;
     bytes.truncate(length);
     bytes.shrink_to_fit();
-    Ok((bytes, more))
+    Ok((bytes, metadata))
 }
 
 #[cfg(test)]
@@ -257,49 +249,49 @@ mod tests {
 
     use super::*;
 
-    fn served<S: Into<OwnedFd>>(protocol: u8, socket: S, to: SocketAddr) -> (Proxy, Served) {
+    fn served<S: Into<OwnedFd>>(protocol: u8, socket: S, to: SocketAddr) -> (Proxy, ProxiedSocket) {
         let mut proxy = Proxy::start().unwrap();
         let served = proxy.serve(protocol, Arc::new(socket.into()), vec![to], None).unwrap();
         (proxy, served)
     }
 
     #[test]
-    fn each_direction_of_a_connection_ends_by_itself() {
+    fn tcp_proxy_relays_half_close_and_resets_without_a_backend() {
         let backend = net::TcpListener::bind("127.0.0.1:0").unwrap();
         let listener = net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
-        let (to, at) = (backend.local_addr().unwrap(), listener.local_addr().unwrap());
+        let (to, address) = (backend.local_addr().unwrap(), listener.local_addr().unwrap());
         let served = served(protocol::TCP, listener, to);
         let sent: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
         let expected = sent.clone();
-        // It answers only when it has heard the end.
-        let answering = thread::spawn(move || {
+        // The backend replies only after it has read EOF.
+        let echo = thread::spawn(move || {
             let (mut client, _) = backend.accept().unwrap();
-            let mut heard = Vec::new();
-            client.read_to_end(&mut heard).unwrap();
-            client.write_all(&heard).unwrap();
+            let mut received = Vec::new();
+            client.read_to_end(&mut received).unwrap();
+            client.write_all(&received).unwrap();
         });
-        let mut client = net::TcpStream::connect(at).unwrap();
+        let mut client = net::TcpStream::connect(address).unwrap();
         client.write_all(&sent).unwrap();
         client.shutdown(Shutdown::Write).unwrap();
         let mut got = Vec::new();
         client.read_to_end(&mut got).unwrap();
-        answering.join().unwrap();
+        echo.join().unwrap();
         assert!(got == expected, "{} bytes", got.len());
-        // Nobody is there any more.
-        let mut refused = net::TcpStream::connect(at).unwrap();
-        assert!(refused.read(&mut [0]).is_err(), "reset");
+        // The backend has stopped listening.
+        let mut refused = net::TcpStream::connect(address).unwrap();
+        assert!(refused.read(&mut [0]).is_err(), "the client is reset");
         drop(served);
-        assert!(net::TcpStream::connect(at).is_err(), "closed");
+        assert!(net::TcpStream::connect(address).is_err(), "the listener is closed");
     }
 
     #[test]
-    fn each_client_gets_its_own_answers() {
+    fn udp_proxy_replies_to_each_client_from_the_address_it_used() {
         let backend = net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let socket = net::UdpSocket::bind("[::]:0").unwrap();
         socket.set_nonblocking(true).unwrap();
         // Not the address that the kernel would reply from.
-        let at = SocketAddr::from(([127, 0, 0, 67], socket.local_addr().unwrap().port()));
+        let address = SocketAddr::from(([127, 0, 0, 67], socket.local_addr().unwrap().port()));
         let to = backend.local_addr().unwrap();
         let _served = served(protocol::UDP, socket, to);
         thread::spawn(move || {
@@ -311,14 +303,14 @@ mod tests {
         let clients: Vec<_> =
             (0..67).map(|_| net::UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
         for round in 0..2_u8 {
-            for (own, client) in (0_u8..).zip(&clients) {
-                client.send_to(&[round, own], at).unwrap();
+            for (number, client) in (0_u8..).zip(&clients) {
+                client.send_to(&[round, number], address).unwrap();
             }
-            for (own, client) in (0_u8..).zip(&clients) {
+            for (number, client) in (0_u8..).zip(&clients) {
                 client.set_read_timeout(Some(CONNECT_TIMEOUT)).unwrap();
                 let mut answer = [0; 67];
                 let (length, from) = client.recv_from(&mut answer).unwrap();
-                assert_eq!((&answer[..length], from), (&[round, own][..], at));
+                assert_eq!((&answer[..length], from), (&[round, number][..], address));
             }
         }
     }

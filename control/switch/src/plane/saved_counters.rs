@@ -12,23 +12,20 @@ use super::{Plane, Ports};
 /// Counter values by port and counter name. Zero values are omitted.
 pub(crate) type SavedCounters = BTreeMap<u16, BTreeMap<String, u64>>;
 
-impl Plane {
-    /// What all ports have counted so far, those of gateways and peers too.
-    pub(crate) fn counted(&self, ports: &Ports) -> SavedCounters {
-        let ports = ports.iter().map(|(port, one)| (port, &one.counters));
-        let all = ports.chain(&self.gateways).chain(&self.tunnels);
-        all.map(|(port, by_worker)| (port.0, sums(by_worker))).collect()
-    }
+pub(crate) fn save(plane: &Plane, ports: &Ports) -> SavedCounters {
+    let ports = ports.iter().map(|(id, port)| (id, &port.counters));
+    let all = ports.chain(plane.gateways.iter()).chain(plane.tunnels.iter());
+    all.map(|(port, by_worker)| (port.0, sums(by_worker))).collect()
+}
 
-    /// Counts on from there: as if one worker more had counted.
-    pub(crate) fn count_on(&mut self, ports: &mut Ports, counted: &SavedCounters) {
-        for (port, counts) in counted {
-            let port = PortId(*port);
-            let tunnels = self.tunnels.get_mut(&port);
-            let found = ports.counters(port).or(self.gateways.get_mut(&port)).or(tunnels);
-            if let Some(by_worker) = found {
-                by_worker.push(restored(counts));
-            }
+/// Adds saved values to the ports' counters, as if an additional worker had counted them.
+pub(crate) fn restore(plane: &mut Plane, ports: &mut Ports, saved: &SavedCounters) {
+    for (port, counts) in saved {
+        let port = PortId(*port);
+        let tunnel = plane.tunnels.counters_mut(port);
+        let found = ports.counters(port).or(plane.gateways.counters_mut(port)).or(tunnel);
+        if let Some(by_worker) = found {
+            by_worker.push(restored(counts));
         }
     }
 }
@@ -56,7 +53,7 @@ fn named(counters: &PortCounters) -> impl Iterator<Item = (&'static str, &Counte
     let PortCounters {
         rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted, ..
     } = counters;
-    let own = [
+    let traffic = [
         ("rx packets", rx_packets),
         ("rx bytes", rx_bytes),
         ("tx packets", tx_packets),
@@ -65,8 +62,8 @@ fn named(counters: &PortCounters) -> impl Iterator<Item = (&'static str, &Counte
         ("segments", segments),
         ("punted", punted),
     ];
-    let drops = explanations().map(|one| (one.symbol, counters.drops.of(one.reason)));
-    own.into_iter().chain(drops)
+    let drops = explanations().map(|drop| (drop.symbol, counters.drops.of(drop.reason)));
+    traffic.into_iter().chain(drops)
 }
 
 #[cfg(test)]
@@ -76,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_workers_have_counted_is_counted_on() {
+    fn saved_counters_are_summed_over_workers_and_restored() {
         let workers: Vec<Arc<PortCounters>> = (0..3).map(|_| Arc::default()).collect();
         for counters in &workers {
             counters.rx_packets.add(67);

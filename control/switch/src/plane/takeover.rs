@@ -9,122 +9,98 @@ use std::sync::Arc;
 
 use base::descriptors::{FdIndex, FdList};
 use dataplane::ids::PortId;
-use dataplane::memory::Reclaim;
+use dataplane::memory::{Ledger, Reclaim};
 use dataplane::port::af_xdp::AfXdp;
 use dataplane::shm::SharedLines;
-use dataplane::worker::WorkerError;
+use dataplane::worker::{Handle, WorkerError};
+use pipelines::switch::Switch;
 use pipelines::tables::fdb;
+use protocols::host_stack::Host;
 
-use super::Plane;
 use super::conntrack_tables::ConntrackTables;
+use super::device::{DeviceError, connect};
 use super::handoff::{NOT_RECEIVED, PlaneHandoff, PortHandoff, Queue};
+use super::io_backend::{self, IoBackendError};
+use super::port::{Device, PortQueues};
 use super::port_error::PortError;
 use super::port_spec::PortSpec;
-
-impl Plane {
-    /// What the heddle before this one has left, as long as that has not ended.
-    pub(super) fn heritage(&self) -> Option<&InheritedState> {
-        self.heritage.as_ref()
-    }
-
-    /// Whether there is such a heddle.
-    pub fn is_heir(&self) -> bool {
-        self.heritage.is_some()
-    }
-
-    /// What of it is begun anew, a sentence each.
-    pub fn anew(&self) -> Vec<String> {
-        self.heritage.iter().flat_map(InheritedState::anew).collect()
-    }
-
-    /// Goes on alone: the heddle before has ended.
-    ///
-    /// # Errors
-    ///
-    /// [`WorkerError`] when a worker is gone.
-    pub(super) fn settle_in(&mut self) -> Result<Option<InheritedState>, WorkerError> {
-        let Some(heritage) = self.heritage.take() else { return Ok(None) };
-        let ledger = self.backstage.ledger();
-        // Sockets that nobody goes on with.
-        heritage.ports.take();
-        for worker in &self.workers {
-            let ledger = Arc::clone(ledger);
-            worker.ask(move |worker| worker.engine().pool().take_over(&ledger, Reclaim::All))?;
-        }
-        self.host.take(ledger, Reclaim::All);
-        if let Some(first) = self.workers.first() {
-            let (ledger, lent) = (Arc::clone(ledger), heritage.lent.take());
-            first.ask(move |worker| {
-                let pool = worker.engine().pool();
-                for queue in lent.values().flatten() {
-                    AfXdp::forsake(&ledger, queue, |frame| pool.give(frame));
-                }
-            })?;
-        }
-        self.conntrack.pin();
-        self.abort_connections(&self.tables());
-        Ok(Some(heritage))
-    }
-}
+use super::tap;
 
 /// The handoff state as the new process holds it, until the old one exits.
 #[derive(Debug, Default)]
 pub(super) struct InheritedState {
     ports: RefCell<BTreeMap<PortId, Inherited>>,
-    /// Those that were taken, and of which something else is wished than before.
+    /// The adopted ports whose spec differs from the old process's.
     changed: RefCell<BTreeSet<PortId>>,
-    /// What the kernel has of packet memory by each port, as long as nobody goes on with its queues.
-    lent: RefCell<BTreeMap<PortId, Vec<Vec<u64>>>>,
-    /// What could not be taken over of the tables.
-    refused: Vec<String>,
-    /// Ports with whose queues nobody could go on.
+    /// The AF_XDP ring state of each port whose queues were not adopted, for reclaiming its frames.
+    unadopted_rings: RefCell<BTreeMap<PortId, Vec<Vec<u64>>>>,
+    /// One warning for each table that could not be taken over.
+    table_warnings: Vec<String>,
+    /// One warning for each port whose queues could not be adopted.
     failed: RefCell<Vec<String>>,
 }
 
-/// A port's queues.
 #[derive(Debug)]
 pub(super) struct Inherited {
-    pub(super) given: PortHandoff,
+    pub(super) handoff: PortHandoff,
     /// By worker.
     pub(super) queues: Vec<Queue<OwnedFd>>,
 }
 
 impl Inherited {
-    /// Why the previous process did not drive the device with this number in a better mode.
+    /// Why the old process did not use a faster XDP mode on the device at this position.
     pub(super) fn refusal(&self, device: usize) -> String {
         const UNKNOWN: &str = "kept from before the upgrade; a restart chooses again";
-        self.given.refusals.get(device).cloned().flatten().unwrap_or_else(|| UNKNOWN.to_owned())
+        self.handoff.refusals.get(device).cloned().flatten().unwrap_or_else(|| UNKNOWN.to_owned())
     }
 
-    /// That it is not gone on with, for people.
-    fn anew(&self) -> String {
-        let PortHandoff { name, driven, .. } = &self.given;
-        format!("port `{name}` ({driven}) is reopened: packets are lost meanwhile")
+    fn reopen_warning(&self) -> String {
+        let PortHandoff { name, backend, .. } = &self.handoff;
+        format!("port `{name}` ({backend}) is reopened: packets are lost meanwhile")
     }
 
-    /// Whether its sockets are those of AF_XDP.
-    pub(super) fn is_by_xdp(&self) -> bool {
+    pub(super) fn uses_xdp(&self) -> bool {
         self.queues.iter().any(|queue| !queue.parameters.is_empty())
+    }
+
+    fn attach(self, spec: &PortSpec, queues: PortQueues<'_>) -> Result<Device, PortError> {
+        let netns = spec.netns().ok_or(PortError::Held)?;
+        let Some(index) = self.handoff.link else {
+            let files: Vec<_> = self.queues.into_iter().flat_map(|queue| queue.files).collect();
+            if files.len() != queues.worker_count() {
+                return Err(PortError::Held);
+            }
+            return tap::Opened { queues: files, adopted: false }.attach(queues, netns);
+        };
+        let frame_match = spec.frame_match().ok_or(PortError::Held)?;
+        let socket_netns = spec.socket_netns(queues.resources()).map_err(IoBackendError::from)?;
+        let link = connect(&socket_netns)?.link_at(index).map_err(DeviceError::from)?;
+        let link = link.ok_or(PortError::Held)?;
+        let request = queues.request(&socket_netns, &link, frame_match);
+        let opened = io_backend::take_over(&request, self)?.ok_or(PortError::Held)?;
+        queues.attach(opened.placements)?;
+        Ok(Device::Driven { link, netns, drive: opened.backend, adopted: false })
     }
 }
 
 impl InheritedState {
-    /// Takes the ports' queues, and replaces the tables by the old ones as far as this version can read them.
+    /// Takes the ports' queues, and replaces the new tables by the old ones where this version can
+    /// read them.
     pub(super) fn new(
         handoff: PlaneHandoff,
         files: &mut FdList,
         fdb: &mut Arc<fdb::Table>,
         conntrack: &mut ConntrackTables,
     ) -> Self {
-        let mut state = Self { refused: handoff.refused, ..Self::default() };
-        match take_fdb(handoff.learned, files) {
+        let mut state = Self { table_warnings: handoff.warnings, ..Self::default() };
+        match take_fdb(handoff.mac_table, files) {
             Ok(table) => *fdb = Arc::new(table),
-            Err(error) => state.refused.push(format!("the MAC table is reset: {error}")),
+            Err(error) => state.table_warnings.push(format!("the MAC table is reset: {error}")),
         }
         let tables = [handoff.connections, handoff.flows].map(|file| files.take(file));
-        state.refused.extend(conntrack.take_over(tables, handoff.origin));
-        for (port, mut given) in handoff.ports {
-            given.queues.append(&mut given.xdp_queues);
+        state.table_warnings.extend(conntrack.take_over(tables, handoff.origin));
+        for (port, mut port_handoff) in handoff.ports {
+            port_handoff.queues.append(&mut port_handoff.xdp_queues);
             let take = |queue: &Queue<FdIndex>| {
                 let taken = queue.files.iter().map(|file| files.take(*file));
                 Some(Queue {
@@ -132,46 +108,75 @@ impl InheritedState {
                     parameters: queue.parameters.clone(),
                 })
             };
-            // One that lacks a descriptor is as good as none.
-            let lent = given.queues.iter().map(|queue| queue.parameters.clone());
-            state.lent.get_mut().insert(PortId(port), lent.collect());
-            let queues = given.queues.iter().map(take).collect::<Option<_>>().unwrap_or_default();
-            state.ports.get_mut().insert(PortId(port), Inherited { given, queues });
+            // A port with a missing descriptor gets no queues.
+            let unadopted_rings = port_handoff.queues.iter().map(|queue| queue.parameters.clone());
+            state.unadopted_rings.get_mut().insert(PortId(port), unadopted_rings.collect());
+            let queues =
+                port_handoff.queues.iter().map(take).collect::<Option<_>>().unwrap_or_default();
+            state.ports.get_mut().insert(PortId(port), Inherited { handoff: port_handoff, queues });
         }
         state
     }
 
-    /// Passes a port's inherited queues to `begin`, if there are any and they suit its spec.
-    pub(super) fn give<R>(
+    /// Opens a port from its inherited queues, without changing its device. Fails with
+    /// [`PortError::Held`] if there are none that suit its spec; the port then opens after the old
+    /// process has exited.
+    pub(super) fn adopt(
         &self,
-        port: PortId,
         spec: &PortSpec,
-        begin: impl FnOnce(Inherited) -> Result<R, PortError>,
-    ) -> Result<R, PortError> {
-        let is_usable = |own: &Inherited| {
-            !own.queues.is_empty() && spec.place().as_ref() == Some(&own.given.place)
+        queues: PortQueues<'_>,
+    ) -> Result<Device, PortError> {
+        let port = queues.port_id();
+        let is_usable = |old: &Inherited| {
+            !old.queues.is_empty() && spec.queue_key().as_ref() == Some(&old.handoff.queue_key)
         };
-        let taken = self.ports.borrow_mut().extract_if(port..=port, |_, own| is_usable(own)).next();
+        let taken = self.ports.borrow_mut().extract_if(port..=port, |_, old| is_usable(old)).next();
         let (_, inherited) = taken.ok_or(PortError::Held)?;
-        if inherited.given.wish != format!("{spec:?}") {
+        if inherited.handoff.spec != format!("{spec:?}") {
             self.changed.borrow_mut().insert(port);
         }
-        let anew = inherited.anew();
-        let begun = begin(inherited).inspect_err(|_| self.failed.borrow_mut().push(anew))?;
-        self.lent.borrow_mut().remove(&port);
-        Ok(begun)
+        let warning = inherited.reopen_warning();
+        let device = inherited
+            .attach(spec, queues)
+            .inspect_err(|_| self.failed.borrow_mut().push(warning))?;
+        self.unadopted_rings.borrow_mut().remove(&port);
+        Ok(device)
     }
 
-    /// Whether something else is wished of a port that was taken over than before.
+    /// Closes the sockets that no port has adopted, and gives the workers all frames that the old
+    /// process held. Call it after that process has exited.
+    pub(super) fn reclaim_frames(
+        &self,
+        workers: &[Handle<Switch>],
+        host: &Host,
+        ledger: &Arc<Ledger>,
+    ) -> Result<(), WorkerError> {
+        self.ports.take();
+        for worker in workers {
+            let ledger = Arc::clone(ledger);
+            worker.ask(move |worker| worker.engine().pool().take_over(&ledger, Reclaim::All))?;
+        }
+        host.take(ledger, Reclaim::All);
+        let Some(first) = workers.first() else { return Ok(()) };
+        let (ledger, rings) = (Arc::clone(ledger), self.unadopted_rings.take());
+        first.ask(move |worker| {
+            let pool = worker.engine().pool();
+            for queue in rings.values().flatten() {
+                AfXdp::forsake(&ledger, queue, |frame| pool.give(frame));
+            }
+        })
+    }
+
     pub(super) fn has_changed(&self, port: PortId) -> bool {
         self.changed.borrow().contains(&port)
     }
 
-    fn anew(&self) -> Vec<String> {
+    /// One warning for each table or port that is not taken over.
+    pub(super) fn warnings(&self) -> Vec<String> {
         let ports = self.ports.borrow();
         let failed = self.failed.borrow();
-        let ports = ports.values().map(Inherited::anew);
-        self.refused.iter().chain(&*failed).cloned().chain(ports).collect()
+        let ports = ports.values().map(Inherited::reopen_warning);
+        self.table_warnings.iter().chain(&*failed).cloned().chain(ports).collect()
     }
 }
 

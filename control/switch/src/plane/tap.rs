@@ -6,85 +6,133 @@
 //! crash the device remains, and the next start finds it by its alias and reopens its queues.
 
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
 
 use dataplane::device::netlink::{Link, Netlink};
-use dataplane::device::netns::Netns;
-use dataplane::port::tap::device;
+use dataplane::device::netns::{Identity, Netns, identity_of};
+use dataplane::engine::Placement;
+use dataplane::port::tap::{Tap, device};
+use model::device_location::DeviceLocation;
 
-use super::device::{DeviceError, Wanted, configure, delete_links, earlier, link};
+use super::device::{
+    DeviceConfig, DeviceError, change, configure, delete_links, find_previous, link,
+};
+use super::port::{Device, PortQueues};
+use super::port_error::PortError;
+use super::port_spec::DeviceKind;
+use super::private_netns::PortResources;
 
-/// A device whose queues are open.
+/// A TAP that heddle creates and configures in a container.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct TapDevice {
+    pub netns: PathBuf,
+    pub config: DeviceConfig,
+}
+
+impl DeviceKind for TapDevice {
+    fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
+        let netns = Netns::open(&self.netns)?;
+        let identity = netns.identity()?;
+        open(&netns, &self.config, queues.worker_count())?.attach(queues, identity)
+    }
+
+    fn netns(&self) -> Option<Identity> {
+        identity_of(&self.netns).ok()
+    }
+
+    fn queue_key(&self) -> Option<String> {
+        Some(format!("tap {} {} {}", self.config.name, self.config.alias, self.netns.display()))
+    }
+
+    fn reconfigure(&self, _: &PortResources) -> Result<(), DeviceError> {
+        change(&Netns::open(&self.netns)?, &self.config)
+    }
+
+    fn location(&self) -> Option<DeviceLocation> {
+        Some(self.config.location_in(&self.netns))
+    }
+}
+
 pub(super) struct Opened {
-    /// As many as were asked for.
     pub(super) queues: Vec<OwnedFd>,
-    /// Whether an earlier heddle has served it.
+    /// Whether a previous process created the device.
     pub(super) adopted: bool,
+}
+
+impl Opened {
+    /// Gives each worker its queue.
+    pub(super) fn attach(
+        self,
+        queues: PortQueues<'_>,
+        netns: Identity,
+    ) -> Result<Device, PortError> {
+        let vanished = || DeviceError::Vanished(queues.port_name().to_owned());
+        let carrier = self.queues.first().ok_or_else(vanished)?.try_clone()?;
+        let placement = |queue| Placement::Here(Box::new(Tap::new(queues.port_id(), queue)));
+        queues.attach(self.queues.into_iter().map(placement).collect())?;
+        Ok(Device::Tap { netns, carrier, adopted: self.adopted })
+    }
 }
 
 /// Prefix of a device's temporary name, before it is moved into a container.
 const TEMP_NAME_PREFIX: &str = "hdl";
 
-/// Opens `queues` queues of the device in `netns`: of the one that is there from an earlier run, or
-/// of a new one. It is up and has its addresses, but no carrier yet.
-///
-/// # Errors
-///
-/// [`DeviceError`] says what the kernel refused; a new device is gone again then.
-pub(super) fn open(netns: &Netns, wanted: &Wanted, queues: usize) -> Result<Opened, DeviceError> {
-    if let Some(queues) = netns.run(|| adopt(netns, wanted, queues))?? {
+/// Adopts or creates the TAP in `netns`, and opens its queues. It is up and has its addresses, but
+/// no carrier yet. An error removes a new device.
+fn open(netns: &Netns, config: &DeviceConfig, queues: usize) -> Result<Opened, DeviceError> {
+    if let Some(queues) = netns.run(|| adopt(netns, config, queues))?? {
         return Ok(Opened { queues, adopted: true });
     }
-    let temporary = format!("{TEMP_NAME_PREFIX}{:06x}", wanted.mac.to_u64() & 0xff_ffff);
-    create(&temporary, wanted, queues, |netlink, made| {
-        netlink.move_to(made.index, netns)?;
+    let temporary = format!("{TEMP_NAME_PREFIX}{:06x}", config.mac.to_u64() & 0xff_ffff);
+    create(&temporary, config, queues, |netlink, created| {
+        netlink.move_to(created.index, netns)?;
         netns.run(|| {
             let mut netlink = Netlink::open()?;
             let moved = link(&mut netlink, &temporary)?;
-            netlink.rename(moved.index, &wanted.name)?;
-            configure(&mut netlink, &moved, wanted)
+            netlink.rename(moved.index, &config.name)?;
+            configure(&mut netlink, &moved, config)
         })?
     })
 }
 
-/// Removes devices with an alias that begins with `prefix` from heddle's own namespace: they were
-/// on their way into a container when an earlier heddle died.
+/// Deletes TAPs with a temporary name and an alias that starts with `prefix` from the current
+/// namespace. A previous process died before it could move them into a container.
 ///
 /// # Errors
 ///
 /// [`DeviceError`] when the kernel refuses.
 pub fn remove_strays(prefix: &str) -> Result<(), DeviceError> {
     Ok(delete_links(&mut Netlink::open()?, |link| {
-        let ours = link.alias.as_deref().is_some_and(|alias| alias.starts_with(prefix));
-        ours && link.name.starts_with(TEMP_NAME_PREFIX)
+        let is_ours = link.alias.as_deref().is_some_and(|alias| alias.starts_with(prefix));
+        is_ours && link.name.starts_with(TEMP_NAME_PREFIX)
     })?)
 }
 
-/// Takes the device over that an earlier heddle has left in this namespace.
 fn adopt(
     netns: &Netns,
-    wanted: &Wanted,
+    config: &DeviceConfig,
     queues: usize,
 ) -> Result<Option<Vec<OwnedFd>>, DeviceError> {
     let mut netlink = Netlink::open()?;
-    let Some(link) = earlier(&mut netlink, netns, wanted, "tun")? else { return Ok(None) };
-    let queues = device::open(&wanted.name, queues)?;
-    configure(&mut netlink, &link, wanted)?;
+    let Some(link) = find_previous(&mut netlink, netns, config, "tun")? else { return Ok(None) };
+    let queues = device::open(&config.name, queues)?;
+    configure(&mut netlink, &link, config)?;
     Ok(Some(queues))
 }
 
-/// Creates a TAP in this namespace. It becomes persistent only after `set_up`, so until then it
-/// goes with its queues.
+/// Creates a TAP in the current namespace. It becomes persistent only after `set_up`, so an error
+/// before that deletes it.
 pub(super) fn create(
     name: &str,
-    wanted: &Wanted,
+    config: &DeviceConfig,
     queues: usize,
     set_up: impl FnOnce(&mut Netlink, &Link) -> Result<(), DeviceError>,
 ) -> Result<Opened, DeviceError> {
     let (queues, mut netlink) = (device::open(name, queues)?, Netlink::open()?);
-    let made = link(&mut netlink, name)?;
-    netlink.set_alias(made.index, &wanted.alias)?;
-    set_up(&mut netlink, &made)?;
+    let created = link(&mut netlink, name)?;
+    netlink.set_alias(created.index, &config.alias)?;
+    set_up(&mut netlink, &created)?;
     let persisted = queues.first().map_or(Ok(()), |queue| device::set_persistent(queue.as_fd()));
-    persisted.map_err(|_| DeviceError::Vanished(wanted.name.clone()))?;
+    persisted.map_err(|_| DeviceError::Vanished(config.name.clone()))?;
     Ok(Opened { queues, adopted: false })
 }

@@ -5,32 +5,92 @@
 //! per worker and is named after a hash of its alias. The alias is set last, so a device without one is
 //! left over from an interrupted start. The far end goes up once it is served.
 
+use std::path::PathBuf;
+
 use base::hash::fnv1a;
+use config::Io;
 use dataplane::device::ethtool;
 use dataplane::device::netlink::Link;
-use dataplane::device::netns::Netns;
+use dataplane::device::netns::{Identity, Netns, identity_of};
 use dataplane::ids::Mtu;
 use dataplane::port::uso;
+use model::device_location::DeviceLocation;
 
-use super::device::{self, DeviceError, Wanted, connect, earlier, link, prepare};
+use super::device::{self, DeviceConfig, DeviceError, connect, find_previous, link, prepare};
+use super::frame_match::FrameMatch;
+use super::io_backend::{IoBackend, IoBackendError};
+use super::offload;
+use super::port::{Device, PortQueues};
+use super::port_error::PortError;
+use super::port_spec::DeviceKind;
+use super::private_netns::PortResources;
 
-/// heddle's end of a veth.
+/// A veth whose far end heddle configures in a container.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct VethDevice {
+    pub netns: PathBuf,
+    pub config: DeviceConfig,
+    /// The I/O mode of the near end.
+    pub io: Io,
+}
+
+impl DeviceKind for VethDevice {
+    fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
+        let netns = Netns::open(&self.netns)?;
+        let (identity, private) = (netns.identity()?, queues.private_netns()?);
+        let Opened { near, adopted } = open_pair(queues, &netns, &self.config)?;
+        if self.io == Io::AfXdp {
+            disable_vlan_insertion(&netns, &self.config)?;
+        }
+        let drive = queues.open_backend(private, &near, FrameMatch::All(self.io))?;
+        if let Err(error) = set_up(&netns, private, &self.config, &near) {
+            return queues.abandon(private, drive).and(Err(error.into()));
+        }
+        if !adopted && matches!(drive, IoBackend::Packet(_)) {
+            offload::prepare_veth(queues.resources(), &near);
+        }
+        Ok(Device::Driven { link: near, netns: identity, drive, adopted })
+    }
+
+    fn netns(&self) -> Option<Identity> {
+        identity_of(&self.netns).ok()
+    }
+
+    fn queue_key(&self) -> Option<String> {
+        let DeviceConfig { name, alias, .. } = &self.config;
+        Some(format!("veth {:?} {name} {alias} {}", self.io, self.netns.display()))
+    }
+
+    fn reconfigure(&self, resources: &PortResources) -> Result<(), DeviceError> {
+        set_near_mtu(resources, &self.config)?;
+        device::change(&Netns::open(&self.netns)?, &self.config)
+    }
+
+    fn frame_match(&self) -> Option<FrameMatch<'_>> {
+        Some(FrameMatch::All(self.io))
+    }
+
+    fn location(&self) -> Option<DeviceLocation> {
+        Some(self.config.location_in(&self.netns))
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Opened {
-    /// It, in heddle's own namespace.
+    /// The end in heddle's private namespace.
     pub(super) near: Link,
-    /// Whether an earlier heddle has served it.
+    /// Whether a previous process created the pair.
     pub(super) adopted: bool,
 }
 
-/// What it is, in the kernel's words.
 const KIND: &str = "veth";
 
 /// Bytes of a VLAN tag (IEEE 802.1Q-2018, 9.3).
-const TAG: u16 = 4;
+const VLAN_TAG_BYTES: u16 = 4;
 
-/// The transmit features that the far end keeps. A packet socket's virtio-net header describes their packets, and
-/// the container's kernel does the work of all others, such as SCTP checksums and the segmentation of tunnels.
+/// The transmit features that the far end keeps, because a packet socket's virtio-net header can
+/// describe them. The container's kernel does all other work in software, such as SCTP checksums
+/// and tunnel segmentation.
 const ALLOWED_FEATURES: [&str; 13] = [
     "tx-checksum-ip-generic",
     "tx-checksum-ipv4",
@@ -46,124 +106,114 @@ const ALLOWED_FEATURES: [&str; 13] = [
     "tx-vlan-hw-insert",
     "tx-vlan-stag-hw-insert",
 ];
-/// Allowed as well where packet sockets describe it.
+/// Also allowed if the kernel's packet sockets support it.
 const UDP_SEGMENTATION: &str = "tx-udp-segmentation";
 
-/// The veth between `netns` and `private`, heddle's own namespace: the one that is there from an
-/// earlier run, or a new one with as many queues as there are workers.
+/// Adopts or creates the veth between `netns` and heddle's `private` namespace. An error removes a
+/// new device.
 ///
-/// The near end is up, since before Linux 6.13 the sockets of a device that is down can't share its
-/// frames. The far end has its addresses, and stays down if it is new: nothing of the container's
-/// comes before somebody takes it. [`set_up`] is to follow, when the sockets are open.
-///
-/// # Errors
-///
-/// [`DeviceError`] says what the kernel refused; a new device is gone again then.
-pub(super) fn open(
+/// The near end is up, since before Linux 6.13 sockets on a device that is down cannot share a
+/// UMEM. A new far end has its addresses but stays down, so that the container sends nothing before
+/// the sockets are open. Call [`set_up`] then.
+fn open(
     netns: &Netns,
     private: &Netns,
-    wanted: &Wanted,
+    config: &DeviceConfig,
     queues: u32,
 ) -> Result<Opened, DeviceError> {
-    let (mut container, mut own, name) = (connect(netns)?, connect(private)?, near_name(wanted));
-    if let Some(unfinished) = own.link(&name)?.filter(|near| near.alias.is_none()) {
-        own.delete(unfinished.index)?;
+    let (mut container, mut private_netlink, name) =
+        (connect(netns)?, connect(private)?, near_name(config));
+    if let Some(unfinished) = private_netlink.link(&name)?.filter(|near| near.alias.is_none()) {
+        private_netlink.delete(unfinished.index)?;
     }
-    let has_far = earlier(&mut container, netns, wanted, KIND)?.is_some();
-    let mut found = own.link(&name)?.filter(|near| near.alias.as_ref() == Some(&wanted.alias));
+    let has_far = find_previous(&mut container, netns, config, KIND)?.is_some();
+    let mut found =
+        private_netlink.link(&name)?.filter(|near| near.alias.as_ref() == Some(&config.alias));
     if let Some(stale) = found.take_if(|near| !has_far || near.rx_queues != queues) {
-        // Both ends go.
-        own.delete(stale.index)?;
+        // Deleting one end deletes both.
+        private_netlink.delete(stale.index)?;
     }
     let adopted = found.is_some();
     if !adopted {
-        own.add_veth(&name, &wanted.name, queues, Some(netns))?;
+        private_netlink.add_veth(&name, &config.name, queues, Some(netns))?;
     }
-    let near = link(&mut own, &name)?;
+    let near = link(&mut private_netlink, &name)?;
     let mut finish = || -> Result<(), DeviceError> {
-        own.set_mtu(near.index, near_mtu(wanted.mtu))?;
-        let far = link(&mut container, &wanted.name)?;
-        container.set_alias(far.index, &wanted.alias)?;
-        prepare(&mut container, &far, wanted)?;
-        restrict_features(netns, &wanted.name)?;
-        own.set_up(near.index)?;
-        Ok(own.set_alias(near.index, &wanted.alias)?)
+        private_netlink.set_mtu(near.index, near_mtu(config.mtu))?;
+        let far = link(&mut container, &config.name)?;
+        container.set_alias(far.index, &config.alias)?;
+        prepare(&mut container, &far, config)?;
+        restrict_features(netns, &config.name)?;
+        private_netlink.set_up(near.index)?;
+        Ok(private_netlink.set_alias(near.index, &config.alias)?)
     };
     let finished = finish();
     if finished.is_err() && !adopted {
-        // The first error is what matters.
-        let _ = own.delete(near.index);
+        // Report the first error, not that of the cleanup.
+        let _ = private_netlink.delete(near.index);
     }
     finished.map(|()| Opened { near, adopted })
 }
 
-/// The same for a veth whose far end a container engine takes out of `here`, and names, addresses and sets up: the one that
-/// is there from an earlier run, wherever its far end is, or a new one.
-///
-/// # Errors
-///
-/// [`DeviceError`] says what the kernel refused; a new device is gone again then.
-pub(super) fn open_handed(
-    here: &Netns,
-    private: &Netns,
-    wanted: &Wanted,
-    queues: u32,
-) -> Result<Opened, DeviceError> {
-    let near = connect(private)?.link(&near_name(wanted))?;
-    match near.filter(|near| near.alias.as_ref() == Some(&wanted.alias)) {
-        Some(near) => Ok(Opened { near, adopted: true }),
-        None => open(here, private, wanted, queues),
+/// Calls [`open`] with one queue per worker, and enables BIG TCP on a new pair if configured.
+pub(super) fn open_pair(
+    queues: PortQueues<'_>,
+    netns: &Netns,
+    config: &DeviceConfig,
+) -> Result<Opened, PortError> {
+    let count = u32::try_from(queues.worker_count()).unwrap_or(1);
+    let opened = open(netns, queues.private_netns()?, config, count)?;
+    if queues.has_big_tcp() && !opened.adopted {
+        enable_big_tcp(netns, config);
     }
+    Ok(opened)
 }
 
-/// Gives the near end the MTU that is wanted now.
-///
-/// # Errors
-///
-/// [`DeviceError`] when it is gone, or the kernel refuses.
-pub(super) fn resize_near(private: &Netns, wanted: &Wanted) -> Result<(), DeviceError> {
-    let mut netlink = connect(private)?;
-    let near = link(&mut netlink, &near_name(wanted))?;
-    Ok(netlink.set_mtu(near.index, near_mtu(wanted.mtu))?)
+/// The near end that a previous process created, in whichever namespace the far end is.
+pub(super) fn find_near(
+    private: &Netns,
+    config: &DeviceConfig,
+) -> Result<Option<Link>, DeviceError> {
+    let near = connect(private)?.link(&near_name(config))?;
+    Ok(near.filter(|near| near.alias.as_ref() == Some(&config.alias)))
 }
 
-/// Sets the far end up, and gives it its routes. It has carrier once the near end is up, which is down
-/// again when a new far end comes up: of two ends, the one that comes up last lets packets through at
-/// once, and the other when the kernel gets round to it. The container is to wait for its own end,
-/// which it can see, and not for answers.
-///
-/// # Errors
-///
-/// [`DeviceError`] when it is gone, or the kernel refuses.
-pub(super) fn set_up(
+pub(super) fn set_near_mtu(
+    resources: &PortResources,
+    config: &DeviceConfig,
+) -> Result<(), DeviceError> {
+    let mut netlink = connect(resources.netns().map_err(IoBackendError::from)?)?;
+    let near = link(&mut netlink, &near_name(config))?;
+    Ok(netlink.set_mtu(near.index, near_mtu(config.mtu))?)
+}
+
+/// Sets the far end up and adds its routes. For a new far end, the near end is set down first and
+/// raised later: the end that comes up last passes packets at once, the other only after the
+/// kernel's linkwatch has run. The container can see and wait for its own end, but not for ours.
+fn set_up(
     netns: &Netns,
     private: &Netns,
-    wanted: &Wanted,
+    config: &DeviceConfig,
     near: &Link,
 ) -> Result<(), DeviceError> {
     let mut container = connect(netns)?;
-    let far = link(&mut container, &wanted.name)?;
+    let far = link(&mut container, &config.name)?;
     if !far.up {
         connect(private)?.set_down(near.index)?;
     }
-    device::set_up(&mut container, &far, wanted)
+    device::set_up(&mut container, &far, config)
 }
 
-/// Has the container's kernel put VLAN tags into the frames that it sends: an XDP program at the
-/// near end sees nothing beside them, and a frame without its tag is in another VLAN.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the device is gone, or the kernel refuses.
-pub(super) fn keep_tags(netns: &Netns, wanted: &Wanted) -> Result<(), DeviceError> {
-    Ok(netns.run(|| ethtool::switch(&wanted.name, &ethtool::TAG_INSERTION, false))??)
+/// Makes the container's kernel put VLAN tags inline. An XDP program at the near end does not see
+/// tags in the skb's metadata, so the frame would end up in the wrong VLAN.
+pub(super) fn disable_vlan_insertion(
+    netns: &Netns,
+    config: &DeviceConfig,
+) -> Result<(), DeviceError> {
+    Ok(netns.run(|| ethtool::switch(&config.name, &ethtool::TAG_INSERTION, false))??)
 }
 
-/// Turns off the far end's transmit features that are not [allowed](ALLOWED_FEATURES).
-///
-/// # Errors
-///
-/// [`DeviceError`] when the device is gone, or the kernel refuses.
+/// Disables the far end's transmit features that are not [allowed](ALLOWED_FEATURES).
 pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceError> {
     let has_uso = uso::is_supported();
     let is_allowed = |name: &str| {
@@ -173,17 +223,20 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
     };
     let restrict = || {
         let features = ethtool::features(name)?;
-        let others =
-            features.iter().filter(|own| own.active && own.changeable && !is_allowed(&own.name));
-        ethtool::set_features(name, &others.map(|own| (&*own.name, false)).collect::<Vec<_>>())
+        let unsupported = features
+            .iter()
+            .filter(|feature| feature.active && feature.changeable && !is_allowed(&feature.name));
+        ethtool::set_features(
+            name,
+            &unsupported.map(|feature| (&*feature.name, false)).collect::<Vec<_>>(),
+        )
     };
     Ok(netns.run(restrict)??)
 }
 
-/// Enables BIG TCP on the far end, or logs why the kernel refuses.
-pub(super) fn enable_big_tcp(netns: &Netns, wanted: &Wanted) {
+fn enable_big_tcp(netns: &Netns, config: &DeviceConfig) {
     let enabled = connect(netns).and_then(|mut netlink| {
-        let far = link(&mut netlink, &wanted.name)?;
+        let far = link(&mut netlink, &config.name)?;
         Ok(netlink.enable_big_tcp(far.index)?)
     });
     if let Err(error) = enabled {
@@ -191,15 +244,16 @@ pub(super) fn enable_big_tcp(netns: &Netns, wanted: &Wanted) {
     }
 }
 
-/// A tag more than the far end's: beyond a device's MTU packet sockets send customer tags, but no
-/// service tags (`packet_extra_vlan_len_allowed` in the kernel's `net/packet/af_packet.c`).
+/// The far end's MTU plus one VLAN tag: above a device's MTU, packet sockets allow for an 802.1Q
+/// tag but not for an 802.1ad tag (`packet_extra_vlan_len_allowed` in Linux's
+/// `net/packet/af_packet.c`).
 fn near_mtu(mtu: Mtu) -> u32 {
-    u32::from(mtu.bytes().saturating_add(TAG))
+    u32::from(mtu.bytes().saturating_add(VLAN_TAG_BYTES))
 }
 
-/// The near end's name: it follows from the alias, which is too long for a name.
-fn near_name(wanted: &Wanted) -> String {
-    format!("hdl{:012x}", fnv1a(wanted.alias.bytes()) >> 16)
+/// The near end's name: a hash of the alias, which is too long for an interface name.
+fn near_name(config: &DeviceConfig) -> String {
+    format!("hdl{:012x}", fnv1a(config.alias.bytes()) >> 16)
 }
 
 #[cfg(test)]
@@ -211,10 +265,10 @@ mod tests {
 
     use super::*;
 
-    fn wanted(lab: &Lab) -> Wanted {
+    fn config(lab: &Lab) -> DeviceConfig {
         let addresses = ["10.0.9.67/24", "fd00:9::67/64"].map(|net| net.parse().unwrap()).into();
         let gateways = ["10.0.9.1", "fd00:9::1"].map(|gateway| gateway.parse().unwrap()).into();
-        Wanted {
+        DeviceConfig {
             name: "eth0".to_owned(),
             alias: format!("{}:a", lab.directory().display()),
             instance: lab.directory().display().to_string(),
@@ -222,41 +276,40 @@ mod tests {
             mtu: Mtu::ETHERNET,
             addresses,
             gateways,
-            answering: Vec::new(),
+            source_routes: Vec::new(),
         }
     }
 
     fn end(container: &Container, name: &str) -> Link {
-        container.netlink(|netlink| netlink.link(name)).unwrap().expect("an end")
+        container.netlink(|netlink| netlink.link(name)).unwrap().expect("the veth end exists")
     }
 
-    /// What opens sockets on the near end finds it up, and nothing comes before they are open.
     #[test]
-    fn a_new_one_waits_with_its_near_end_up() {
+    fn new_veth_has_no_carrier_until_raised_and_is_adopted_without_a_flap() {
         let lab = Lab::new(Cancel::new()).unwrap();
-        let [inside, own] = ["inside", "own"].map(|name| lab.container(name).unwrap());
-        let (netns, wanted) = (inside.netns(), wanted(&lab));
-        let open = || open(netns, own.netns(), &wanted, 3).unwrap();
+        let [inside, private] = ["inside", "own"].map(|name| lab.container(name).unwrap());
+        let (netns, config) = (inside.netns(), config(&lab));
+        let open = || open(netns, private.netns(), &config, 3).unwrap();
         let Opened { near, adopted } = open();
-        let ends = || (end(&own, &near.name), end(&inside, "eth0"));
-        let (now, far) = ends();
-        assert!(!adopted && now.up && !now.carrier && !far.up);
-        assert_eq!((now.mtu, far.mtu, far.mac), (1504, 1500, wanted.mac));
+        let ends = || (end(&private, &near.name), end(&inside, "eth0"));
+        let (current_near, far) = ends();
+        assert!(!adopted && current_near.up && !current_near.carrier && !far.up);
+        assert_eq!((current_near.mtu, far.mtu, far.mac), (1504, 1500, config.mac));
 
-        let set_up = || set_up(netns, own.netns(), &wanted, &near).unwrap();
+        let set_up = || set_up(netns, private.netns(), &config, &near).unwrap();
         set_up();
-        let (now, far) = ends();
-        assert!(!now.up && far.up && !far.carrier);
-        own.netlink(|netlink| netlink.set_up(near.index)).unwrap();
+        let (current_near, far) = ends();
+        assert!(!current_near.up && far.up && !far.carrier);
+        private.netlink(|netlink| netlink.set_up(near.index)).unwrap();
         assert!(end(&inside, "eth0").carrier);
-        for (own, stranger) in [("10.0.9.67", "192.0.2.1"), ("fd00:9::67", "2001:db8::1")] {
-            let routed = || UdpSocket::bind((own, 0)).unwrap().connect((stranger, 9)).is_ok();
+        for (source, external) in [("10.0.9.67", "192.0.2.1"), ("fd00:9::67", "2001:db8::1")] {
+            let routed = || UdpSocket::bind((source, 0)).unwrap().connect((external, 9)).is_ok();
             assert!(netns.run(routed).unwrap());
         }
 
         let again = open();
         set_up();
         assert!(again.adopted && again.near.index == near.index);
-        assert!(end(&inside, "eth0").carrier, "packets get through all the time");
+        assert!(end(&inside, "eth0").carrier, "adoption keeps the carrier up");
     }
 }

@@ -11,14 +11,14 @@ use pipelines::tables::sa::{Inbound, Outbound};
 /// This host's end of a security association.
 #[derive(Debug, Clone)]
 pub enum SaEnd {
-    /// That by which packets come.
+    /// An inbound SA.
     Inbound(Arc<Inbound>),
-    /// That by which packets leave.
+    /// An outbound SA.
     Outbound(Arc<Outbound>),
 }
 
 impl SaEnd {
-    /// Whose packets it is for.
+    /// The SA's direction.
     pub fn direction(&self) -> Direction {
         match self {
             Self::Inbound(_) => Direction::Inbound,
@@ -26,7 +26,8 @@ impl SaEnd {
         }
     }
 
-    /// How far it is, for the one other that goes on with its key: it seals no more. No worker may be using it.
+    /// Returns the SA's sequence state for the one process that takes over its key, and stops
+    /// encrypting with it. No worker may be using the SA.
     pub fn give_away(&self) -> Vec<u64> {
         match self {
             Self::Inbound(end) => end.progress(),
@@ -34,29 +35,30 @@ impl SaEnd {
         }
     }
 
-    /// Goes on after all. What the other one may have sealed meanwhile is left out, since no number may come twice.
+    /// Resumes after an aborted hot restart. It skips the sequence numbers that the new process may
+    /// have used, since none may repeat.
     pub fn take_back(&self, progress: &[u64]) {
         if let (Self::Outbound(end), &[packets, bytes]) = (self, progress) {
             end.take_over([packets.saturating_add(SEQUENCE_GAP), bytes]);
         }
     }
 
-    /// Goes on where another one has ended. No worker may be using it.
+    /// Continues from the old process's sequence state. No worker may be using the SA.
     pub fn take_over(&self, progress: &[u64]) {
         match (self, progress) {
             (Self::Inbound(end), progress) => end.take_over(progress),
             (Self::Outbound(end), &[packets, bytes]) => end.take_over([packets, bytes]),
-            // Without a count it seals nothing.
+            // Without a sequence number, the SA stays disabled.
             (Self::Outbound(_), _) => {}
         }
     }
 }
 
-/// The key of a security association, for who decrypts a capture.
+/// The key of a security association, for decrypting a capture.
 pub struct Secret<'a> {
-    /// By what the receiver finds it.
+    /// The security parameter index.
     pub spi: Spi,
-    /// What it is for.
+    /// The AEAD algorithm.
     pub cipher: Cipher,
     /// The key, then the salt.
     pub bytes: &'a [u8],

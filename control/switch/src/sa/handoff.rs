@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 pub struct HandoffSa {
     /// The peer's port.
     pub peer: u16,
-    /// Whether the configuration names its key.
+    /// Whether the key is static.
     pub is_given: bool,
-    /// The initialisation vector of its first packet, if it is one to send by.
+    /// The IV of an outbound SA's first packet.
     pub(crate) first_iv: u64,
     direction: Direction,
     worker: u8,
@@ -26,19 +26,19 @@ pub struct HandoffSa {
 }
 
 impl HandoffSa {
-    /// How another process knows it.
+    /// Describes an SA for the new process.
     pub fn of(peer: PortId, is_given: bool, first_iv: u64, direction: Direction, sa: Sa) -> Self {
         let Sa { worker, spi, cipher, material, in_udp } = sa;
         let (peer, worker, material) = (peer.0, worker.0, Some(material));
         Self { peer, is_given, first_iv, direction, worker, spi, cipher, in_udp, material }
     }
 
-    /// Whose packets it is for.
+    /// The SA's direction.
     pub fn direction(&self) -> Direction {
         self.direction
     }
 
-    /// What it is made of; `None` if its secret did not come.
+    /// The SA's parameters; `None` if its key was not received.
     pub fn sa(&self) -> Option<Sa> {
         let Self { worker, spi, cipher, in_udp, .. } = *self;
         Some(Sa { worker: WorkerId(worker), spi, cipher, material: self.material.clone()?, in_udp })

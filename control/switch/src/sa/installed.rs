@@ -16,64 +16,68 @@ use crate::sa::static_keys::StaticSa;
 /// The static SAs with one peer.
 #[derive(Debug, Clone, Default)]
 pub struct StaticSas {
-    /// Those by which packets come, with what they were made of.
+    /// The inbound SAs, each with its configuration.
     pub inbound: Vec<(StaticSa, Arc<Inbound>)>,
-    /// Those by which packets leave, in the order of the workers' numbers.
+    /// The outbound SAs, indexed by worker.
     outbound: Vec<(StaticSa, Arc<Outbound>)>,
-    /// The latter, as the data plane has them.
+    /// The outbound SAs in the data plane's form.
     pub sealing: Option<Arc<OutboundSet>>,
 }
 
 impl StaticSas {
-    /// Those of a peer's manual ones. What `self` has of them goes on.
+    /// Builds the SAs for a peer's configuration, and reuses those of `self` that are unchanged.
     ///
-    /// New ones begin with the initialisation vector `first_iv`, see [`vector_at`].
+    /// New SAs start with the IV from `first_iv`: see [`vector_at`].
     #[must_use]
     pub fn follow(
         &self,
-        manual: &[&StaticSa],
+        configured: &[&StaticSa],
         peer: PortId,
         first_iv: impl Fn(&StaticSa) -> u64,
     ) -> Self {
-        let way = |way| manual.iter().copied().filter(move |sa| sa.spec.direction == way);
-        let inbound = way(Direction::In);
-        let inbound = inbound.filter_map(|sa| keep(&self.inbound, sa, || receiving(sa, peer)));
-        let outbound = self.sending_by(&way(Direction::Out).collect::<Vec<_>>(), first_iv);
+        let with_direction =
+            |direction| configured.iter().copied().filter(move |sa| sa.spec.direction == direction);
+        let inbound = with_direction(Direction::In);
+        let inbound =
+            inbound.filter_map(|sa| reuse_or_create(&self.inbound, sa, || inbound_sa(sa, peer)));
+        let outbound =
+            self.build_outbound(&with_direction(Direction::Out).collect::<Vec<_>>(), first_iv);
         let inbound = inbound.collect();
-        let shared = outbound.iter().map(|(_, association)| Arc::clone(association));
+        let shared = outbound.iter().map(|(_, state)| Arc::clone(state));
         let sealing = (!outbound.is_empty()).then(|| Arc::new(OutboundSet::new(shared)));
         Self { inbound, outbound, sealing }
     }
 
-    /// Those by which packets leave from now on. Each worker goes on by its own, whatever their order in
-    /// the file is: if two sealed by one at a time, they would use a number twice.
-    fn sending_by(
+    /// Builds the outbound SAs. Each worker keeps its SA regardless of the order in the file: two
+    /// workers on one SA would repeat a sequence number.
+    fn build_outbound(
         &self,
-        wanted: &[&StaticSa],
+        configured: &[&StaticSa],
         first_iv: impl Fn(&StaticSa) -> u64,
     ) -> Vec<(StaticSa, Arc<Outbound>)> {
-        let stays = |place: usize| self.outbound.get(place).filter(|(sa, _)| wanted.contains(&sa));
-        let staying: Vec<_> = (0..wanted.len()).map(stays).collect();
-        let has_place = |sa: &StaticSa| staying.iter().flatten().any(|(old, _)| old == sa);
-        let mut others = wanted.iter().filter(|sa| !has_place(sa));
-        let places = staying.iter().map(|stays| stays.cloned());
-        places
-            .filter_map(|stays| {
-                stays.or_else(|| {
+        let kept =
+            |worker: usize| self.outbound.get(worker).filter(|(sa, _)| configured.contains(&sa));
+        let kept_by_worker: Vec<_> = (0..configured.len()).map(kept).collect();
+        let has_worker = |sa: &StaticSa| kept_by_worker.iter().flatten().any(|(old, _)| old == sa);
+        let mut others = configured.iter().filter(|sa| !has_worker(sa));
+        let slots = kept_by_worker.iter().map(|kept| kept.cloned());
+        slots
+            .filter_map(|kept| {
+                kept.or_else(|| {
                     let sa = others.next()?;
-                    keep(&self.outbound, sa, || sending(sa, first_iv(sa)))
+                    reuse_or_create(&self.outbound, sa, || outbound_sa(sa, first_iv(sa)))
                 })
             })
             .collect()
     }
 
-    /// The keys that they are made of.
+    /// The keys of all SAs.
     pub fn secrets(&self) -> impl Iterator<Item = Secret<'_>> {
         let inbound = self.inbound.iter().map(|(sa, end)| secret(sa, end.top()));
         inbound.chain(self.outbound.iter().map(|(sa, end)| secret(sa, end.packets())))
     }
 
-    /// Each of them, as another process goes on with it.
+    /// Each SA with its parameters, for a hot restart.
     pub(crate) fn ends(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
         let sa = |worker: usize, sa: &StaticSa| {
             let (spi, cipher, in_udp) = (sa.spec.spi, sa.spec.cipher, sa.in_udp);
@@ -87,19 +91,21 @@ impl StaticSas {
             })
         };
         let inbound = self.inbound.iter().enumerate();
-        let inbound = inbound
-            .map(move |(at, (spec, end))| Some((sa(at, spec)?, SaEnd::Inbound(end.clone()))));
+        let inbound = inbound.map(move |(worker, (spec, end))| {
+            Some((sa(worker, spec)?, SaEnd::Inbound(end.clone())))
+        });
         let outbound = self.outbound.iter().enumerate();
-        let outbound = outbound
-            .map(move |(at, (spec, end))| Some((sa(at, spec)?, SaEnd::Outbound(end.clone()))));
+        let outbound = outbound.map(move |(worker, (spec, end))| {
+            Some((sa(worker, spec)?, SaEnd::Outbound(end.clone())))
+        });
         inbound.chain(outbound).flatten()
     }
 
-    /// Whether these are made of the same.
-    pub fn are_of(&self, manual: &[&StaticSa]) -> bool {
+    /// Whether these SAs were built from exactly this configuration.
+    pub fn are_of(&self, configured: &[&StaticSa]) -> bool {
         let inbound = self.inbound.iter().map(|(sa, _)| sa);
         let all: Vec<_> = inbound.chain(self.outbound.iter().map(|(sa, _)| sa)).collect();
-        all.len() == manual.len() && manual.iter().all(|sa| all.contains(sa))
+        all.len() == configured.len() && configured.iter().all(|sa| all.contains(sa))
     }
 }
 
@@ -108,61 +114,62 @@ fn secret(sa: &StaticSa, last: u64) -> Secret<'_> {
     Secret { spi, cipher, bytes: sa.secret(), extended, last }
 }
 
-/// The association that was made of the same, or else a new one.
-fn keep<T>(
-    had: &[(StaticSa, Arc<T>)],
+/// Reuses the SA with the same configuration, or else creates one.
+fn reuse_or_create<T>(
+    previous: &[(StaticSa, Arc<T>)],
     sa: &StaticSa,
     make: impl FnOnce() -> Option<T>,
 ) -> Option<(StaticSa, Arc<T>)> {
-    let old = had.iter().find(|(old, _)| old == sa).cloned();
+    let old = previous.iter().find(|(old, _)| old == sa).cloned();
     old.or_else(|| Some((sa.clone(), Arc::new(make()?))))
 }
 
-fn receiving(sa: &StaticSa, peer: PortId) -> Option<Inbound> {
-    let association = Inbound::new(sa.spec.spi, sa.key()?, peer).with_window(sa.spec.window);
-    Some(if sa.spec.esn { association } else { association.short() })
+fn inbound_sa(sa: &StaticSa, peer: PortId) -> Option<Inbound> {
+    let state = Inbound::new(sa.spec.spi, sa.key()?, peer).with_window(sa.spec.window);
+    Some(if sa.spec.esn { state } else { state.short() })
 }
 
-/// The first initialisation vector of a key that is taken up at `now`, the time since the epoch: in nanoseconds. No
-/// worker seals a packet per nanosecond, so a key that was in use before a restart does not see one twice, unless the
-/// clock was set back.
+/// The first IV of a key installed at `now`, the time since the epoch, in nanoseconds. No worker
+/// encrypts a packet per nanosecond, so a key reused after a restart never repeats an IV, unless
+/// the clock was set back.
 pub fn vector_at(now: Duration) -> u64 {
     #[expect(clippy::cast_possible_truncation, reason = "enough until the year 2554")]
-    let vector = now.as_nanos() as u64;
-    vector
+    let iv = now.as_nanos() as u64;
+    iv
 }
 
-fn sending(sa: &StaticSa, first_iv: u64) -> Option<Outbound> {
-    let association = Outbound::new(sa.spec.spi, sa.key()?, first_iv);
-    let association = if sa.spec.esn { association } else { association.short() };
-    let association = if sa.spec.tunnel { association.in_tunnel() } else { association };
+fn outbound_sa(sa: &StaticSa, first_iv: u64) -> Option<Outbound> {
+    let state = Outbound::new(sa.spec.spi, sa.key()?, first_iv);
+    let state = if sa.spec.esn { state } else { state.short() };
+    let state = if sa.spec.tunnel { state.in_tunnel() } else { state };
     // Other implementations expect the port of IKE at both ends (RFC 3948, 2.1).
     let ports = UdpEncap { source_port: UDP_PORT, destination_port: UDP_PORT };
-    Some(if sa.in_udp { association.in_udp(ports) } else { association })
+    Some(if sa.in_udp { state.in_udp(ports) } else { state })
 }
 
-/// The association with its packets in UDP, or as it is.
-pub fn wrap(association: Outbound, in_udp: bool) -> Outbound {
+/// Adds UDP encapsulation to an SA if `in_udp` is set.
+pub fn wrap(state: Outbound, in_udp: bool) -> Outbound {
     if !in_udp {
-        return association;
+        return state;
     }
-    // From the range of dynamic ports (RFC 6335, 6), one for each association, so that they reach different queues.
-    #[expect(clippy::cast_possible_truncation, reason = "of the lower bits")]
-    let source_port = 0xc000 | association.spi.to_u32() as u16;
-    association.in_udp(UdpEncap { source_port, destination_port: UDP_PORT })
+    // Each SA gets its own source port from the dynamic range (RFC 6335, 6), so that RSS spreads
+    // them over queues.
+    #[expect(clippy::cast_possible_truncation, reason = "only the low bits are needed")]
+    let source_port = 0xc000 | state.spi.to_u32() as u16;
+    state.in_udp(UdpEncap { source_port, destination_port: UDP_PORT })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A worker that still has the old tables seals by its own association as before, and no other does.
+    /// Workers with old and new tables must never share an outbound SA.
     #[test]
-    fn associations_that_stay_keep_their_worker() {
+    fn unchanged_outbound_sas_keep_their_worker() {
         let [a, b, c] = [257, 258, 259].map(|spi| StaticSa::for_test(Direction::Out, spi));
-        let follow = |had: &StaticSas, manual: &[&StaticSa]| {
-            let next = had.follow(manual, PortId(1), |_| 0);
-            assert!(next.are_of(manual) && next.sealing.is_some());
+        let follow = |previous: &StaticSas, configured: &[&StaticSa]| {
+            let next = previous.follow(configured, PortId(1), |_| 0);
+            assert!(next.are_of(configured) && next.sealing.is_some());
             next
         };
         let spis = |all: &StaticSas| {

@@ -16,32 +16,31 @@ use crate::sa::installed::wrap;
 #[derive(Debug, Clone)]
 pub struct NegotiatedSas {
     peer: PeerId,
-    /// Those by which packets come.
     inbound: Vec<(Sa, Arc<Inbound>)>,
-    /// Those by which packets leave, by this host's workers.
+    /// The outbound SAs, by local worker.
     outbound: BTreeMap<WorkerId, (Sa, Arc<Outbound>)>,
-    /// The latter, as the data plane has them.
+    /// The outbound SAs in the data plane's form.
     pub sealing: Option<Arc<OutboundSet>>,
 }
 
 impl NegotiatedSas {
-    /// None yet.
+    /// Creates an empty set.
     pub fn new(peer: PeerId) -> Self {
         let (inbound, outbound, sealing) = Default::default();
         Self { peer, inbound, outbound, sealing }
     }
 
-    /// One by which a peer is sent packets that are only tried out.
+    /// A set with one outbound SA, for dry runs.
     pub fn rehearsed(peer: PeerId, end: Outbound) -> Self {
         Self { sealing: Some(Arc::new(OutboundSet::new([end]))), ..Self::new(peer) }
     }
 
-    /// Whether none is left.
+    /// Whether there are no SAs.
     pub fn is_empty(&self) -> bool {
         self.inbound.is_empty() && self.outbound.is_empty()
     }
 
-    /// Does what the hosts have agreed on, in order.
+    /// Executes the commands of key exchange, in order.
     pub fn obey(&mut self, commands: &[Command]) {
         for command in commands {
             match command {
@@ -50,7 +49,7 @@ impl NegotiatedSas {
                     self.inbound.extend(end.map(|end| (sa.clone(), Arc::new(end))));
                 }
                 Command::InstallOutbound(sa) => {
-                    // No other epoch has this key, so vectors begin anew.
+                    // The key is unique to this epoch, so the IV can start at zero.
                     let end = key(sa).map(|key| wrap(Outbound::new(sa.spi, key, 0), sa.in_udp));
                     let end = end.map(|end| (sa.worker, (sa.clone(), Arc::new(end))));
                     self.outbound.extend(end);
@@ -67,12 +66,12 @@ impl NegotiatedSas {
         self.sealing = (!self.outbound.is_empty()).then(|| Arc::new(OutboundSet::new(outbound)));
     }
 
-    /// Those by which packets come.
+    /// The inbound SAs.
     pub fn inbound(&self) -> impl Iterator<Item = &Arc<Inbound>> {
         self.inbound.iter().map(|(_, end)| end)
     }
 
-    /// What those by which packets leave have carried.
+    /// The traffic counters of the outbound SAs.
     pub fn usage(&self) -> impl Iterator<Item = Usage> {
         let peer = self.peer;
         let received = self.inbound.iter().map(|(_, end)| end.packets()).sum();
@@ -82,7 +81,7 @@ impl NegotiatedSas {
         })
     }
 
-    /// Each of them, as another process goes on with it.
+    /// Each SA with its parameters, for a hot restart.
     pub(crate) fn ends(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
         let inbound = self.inbound.iter();
         let inbound = inbound.map(|(sa, end)| (sa.clone(), SaEnd::Inbound(Arc::clone(end))));
@@ -90,7 +89,7 @@ impl NegotiatedSas {
         inbound.chain(outbound.map(|(sa, end)| (sa.clone(), SaEnd::Outbound(Arc::clone(end)))))
     }
 
-    /// The keys that they are made of.
+    /// The keys of all SAs.
     pub fn secrets(&self) -> impl Iterator<Item = Secret<'_>> {
         let inbound = self.inbound.iter().map(|(sa, end)| secret(sa, end.top()));
         inbound.chain(self.outbound.values().map(|(sa, end)| secret(sa, end.packets())))
@@ -102,7 +101,7 @@ fn secret(sa: &Sa, last: u64) -> Secret<'_> {
     Secret { spi: *spi, cipher: *cipher, bytes: material.bytes(), extended: true, last }
 }
 
-/// `None` can't be: material is made for its cipher.
+/// Never `None` in practice: key material has the length that its cipher needs.
 fn key(sa: &Sa) -> Option<Key> {
     Key::new(sa.cipher, sa.material.key(), sa.material.salt()).ok()
 }

@@ -18,74 +18,74 @@ const SALT: usize = 4;
 /// A `[[sa]]` table with its key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StaticSa {
-    /// What the file says.
+    /// The configuration.
     pub spec: Sa,
-    /// Whether its packets are in UDP.
+    /// Whether ESP is encapsulated in UDP.
     pub in_udp: bool,
     /// The key, then the salt.
     secret: Zeroizing<Vec<u8>>,
 }
 
-/// Why keys can't be used.
+/// An error in loading static keys.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// There is no such file, or it can't be read.
+    /// The key file cannot be read.
     #[error("cannot read the key file {}: {source}", path.display())]
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Others than its owner may read or change it.
+    /// Users other than the owner have access to the key file.
     #[error("the key file {} is accessible to other users (mode {mode:03o}): `chmod 600` it, \
              and use another key if this one may have been read", path.display())]
     Exposed {
         /// The file.
         path: PathBuf,
-        /// Its permissions.
+        /// The file's permission bits.
         mode: u32,
     },
-    /// It has something else.
+    /// The file does not contain a valid key.
     #[error("the key file {} has no valid {cipher} key: expected {digits} hex digits \
              (key, then salt)",
             path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
-        /// Whose key was expected.
+        /// The configured cipher.
         cipher: Cipher,
-        /// How many digits that has.
+        /// The expected number of hex digits.
         digits: usize,
     },
-    /// Two associations have one key, which would let nonces repeat.
+    /// Two SAs have the same key, which would let nonces repeat.
     #[error("the key files {} and {} have the same key: each association needs its own",
             paths[0].display(), paths[1].display())]
     Shared {
         /// The files.
         paths: [PathBuf; 2],
     },
-    /// Each worker seals with an association of its own.
+    /// There are fewer outbound SAs than workers, each of which needs its own.
     #[error(
         "peer `{peer}` has {found} outgoing `[[sa]]`, and {workers} workers need one each: \
              add more, or set host.workers"
     )]
     TooFew {
-        /// Whose packets these are.
+        /// The peer's name.
         peer: String,
-        /// How many there are.
+        /// The number of outbound SAs.
         found: usize,
-        /// How many are needed.
+        /// The number of workers.
         workers: usize,
     },
 }
 
 impl StaticSa {
-    /// Reads the keys of all `[[sa]]` tables, for so many workers.
+    /// Reads the keys of all `[[sa]]` tables, and checks that there are enough for `workers`.
     ///
     /// # Errors
     ///
-    /// The first thing that is wrong with them.
+    /// The first problem found.
     pub fn load(config: &Config, workers: usize) -> Result<Vec<Self>, Error> {
         let Some(underlay) = &config.underlay else { return Ok(Vec::new()) };
         let mut all: Vec<Self> = Vec::with_capacity(config.sas.len());
@@ -98,8 +98,8 @@ impl StaticSa {
             all.push(Self { spec: spec.clone(), in_udp: spec.is_in_udp(underlay), secret });
         }
         for peer in &config.peers {
-            let out = |sa: &&Sa| sa.direction == Direction::Out && sa.peer == peer.name;
-            let found = config.sas.iter().filter(out).count();
+            let is_outbound = |sa: &&Sa| sa.direction == Direction::Out && sa.peer == peer.name;
+            let found = config.sas.iter().filter(is_outbound).count();
             if found > 0 && found < workers {
                 return Err(Error::TooFew { peer: peer.name.clone(), found, workers });
             }
@@ -118,7 +118,7 @@ impl StaticSa {
         &self.secret
     }
 
-    /// The key, expanded; `None` can't be after [`load`](Self::load).
+    /// The expanded key. Never `None` after [`load`](Self::load).
     pub fn key(&self) -> Option<Key> {
         let (key, salt) = self.secret.split_last_chunk::<SALT>()?;
         Key::new(self.spec.cipher, key, *salt).ok()
@@ -139,7 +139,7 @@ fn read(path: &Path, cipher: Cipher) -> Result<Zeroizing<Vec<u8>>, Error> {
         return Err(Error::Exposed { path: path.to_owned(), mode });
     }
     let length = cipher.key_length() + SALT;
-    // All that a key can be, so that the text is never moved to a larger place.
+    // Allocate the maximum size, so that no reallocation leaves a copy of the key behind.
     let mut text = Zeroizing::new(Vec::with_capacity(256));
     file.take(255).read_to_end(&mut text).map_err(unreadable)?;
     let malformed = || Error::Malformed { path: path.to_owned(), cipher, digits: 2 * length };
@@ -150,15 +150,15 @@ fn read(path: &Path, cipher: Cipher) -> Result<Zeroizing<Vec<u8>>, Error> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let octet = |pair: &[u8]| Some(digit(pair[0])? << 4 | digit(pair[1])?);
     let mut secret = Zeroizing::new(vec![0; length]);
-    for (place, pair) in secret.iter_mut().zip(digits.chunks_exact(2)) {
-        *place = octet(pair).ok_or_else(malformed)?;
+    for (byte, pair) in secret.iter_mut().zip(digits.chunks_exact(2)) {
+        *byte = octet(pair).ok_or_else(malformed)?;
     }
     Ok(secret)
 }
 
 #[cfg(test)]
 impl StaticSa {
-    /// One whose key is made of its index.
+    /// An SA whose key is derived from its SPI.
     pub(crate) fn for_test(direction: Direction, spi: u32) -> Self {
         let spec = Sa {
             peer: "b".to_owned(),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_read_or_refused() {
+    fn key_files_are_checked_for_mode_format_uniqueness_and_count() {
         let directory = tempfile::tempdir().unwrap();
         let [first, second] = ["first", "second"].map(|name| directory.path().join(name));
         let text = format!("{UNDERLAY}{}{}", sa("out", 257, &first), sa("in", 258, &second));

@@ -14,24 +14,22 @@ const LIMIT: ConnectionLimit = ConnectionLimit { total: 512, per_client: 32 };
 /// Time allowed for the next complete query (RFC 7766, 6.2.3 suggests seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A container's connection.
 pub(super) struct Client {
-    home: usize,
-    line: DnsConnection,
-    /// Questions that wait for answers.
-    asked: usize,
+    container: usize,
+    connection: DnsConnection,
+    pending: usize,
     /// When the connection was accepted or its last complete query arrived.
     active_at: Duration,
 }
 
 impl Client {
     fn usage(&self) -> Usage<usize> {
-        Usage { client: self.home, is_busy: self.asked > 0, active_at: self.active_at }
+        Usage { client: self.container, is_busy: self.pending > 0, active_at: self.active_at }
     }
 
-    /// Whether the container has said all, and heard all: who says no more may still listen.
-    fn is_over(&self) -> bool {
-        self.line.has_ended() && self.asked == 0 && self.line.has_sent_all()
+    /// Whether the client has closed its side and received all responses.
+    fn is_finished(&self) -> bool {
+        self.connection.has_eof() && self.pending == 0 && self.connection.has_sent_all()
     }
 }
 
@@ -39,8 +37,8 @@ impl Drop for Client {
     /// The end that closes first stays in TIME_WAIT. Here that would keep a server in the container
     /// from binding port 53 for a minute, unless it sets `SO_REUSEADDR`.
     fn drop(&mut self) {
-        if !self.line.has_ended() {
-            self.line.reset_on_close();
+        if !self.connection.has_eof() {
+            self.connection.reset_on_close();
         }
     }
 }
@@ -49,63 +47,64 @@ impl Server {
     /// Accepts a container's connections. Returns whether there may be more.
     pub(super) fn accept(&mut self, number: usize, now: Duration) -> bool {
         for _ in 0..POLL_BUDGET {
-            let Some(home) = self.served.get(&number) else { return false };
-            let Ok((mut stream, _)) = home.sockets.listener.accept() else { return false };
-            let open = self.lines.iter().map(|(line, client)| (*line, client.usage()));
+            let Some(container) = self.listeners.get(&number) else { return false };
+            let Ok((mut stream, _)) = container.sockets.listener.accept() else { return false };
+            let open =
+                self.connections.iter().map(|(connection, client)| (*connection, client.usage()));
             if let Some(victim) = LIMIT.victim(number, open) {
-                self.lines.remove(&victim);
+                self.connections.remove(&victim);
             }
-            self.last += 1;
+            self.last_socket += 1;
             let interest = Interest::READABLE | Interest::WRITABLE;
-            let token = Kind::Line.token(self.last);
+            let token = Kind::Connection.token(self.last_socket);
             if self.poll.registry().register(&mut stream, token, interest).is_ok() {
-                let line = DnsConnection::new(stream);
-                let client = Client { home: number, line, asked: 0, active_at: now };
-                self.lines.insert(self.last, client);
+                let connection = DnsConnection::new(stream);
+                let client = Client { container: number, connection, pending: 0, active_at: now };
+                self.connections.insert(self.last_socket, client);
             }
         }
         true
     }
 
     /// Reads and answers queries. Returns whether there may be more.
-    pub(super) fn read_line(&mut self, number: usize, now: Duration) -> bool {
-        let Some(client) = self.lines.get_mut(&number) else { return false };
-        let read = client.line.flush().and_then(|()| client.line.read());
-        let (Ok((messages, more)), Some(home)) = (read, self.served.get(&client.home)) else {
-            self.lines.remove(&number);
+    pub(super) fn read_connection(&mut self, number: usize, now: Duration) -> bool {
+        let Some(client) = self.connections.get_mut(&number) else { return false };
+        let read = client.connection.flush().and_then(|()| client.connection.read());
+        let (Ok((messages, more)), Some(container)) = (read, self.listeners.get(&client.container))
+        else {
+            self.connections.remove(&number);
             return false;
         };
         if !messages.is_empty() {
             client.active_at = now;
         }
-        client.asked += messages.len();
-        if client.is_over() {
-            self.lines.remove(&number);
+        client.pending += messages.len();
+        if client.is_finished() {
+            self.connections.remove(&number);
             return false;
         }
-        let (scope, asker) = (home.scope.clone(), ClientKey::Home(client.home));
+        let (scope, client_key) = (container.scope.clone(), ClientKey::Container(client.container));
         for message in messages {
-            let to = Recipient::Line(number);
-            self.take(&message, QueryTransport::Stream, (&scope, asker, to), now);
+            let to = Recipient::Connection(number);
+            self.handle_query(&message, QueryTransport::Stream, &scope, client_key, to, now);
         }
         more
     }
 
     /// Sends a response. Returns whether the connection took it.
-    pub(super) fn write_line(&mut self, number: usize, message: &[u8]) -> bool {
-        let Some(client) = self.lines.get_mut(&number) else { return false };
-        client.asked = client.asked.saturating_sub(1);
-        let is_sent = client.line.send(message).is_ok();
-        if !is_sent || client.is_over() {
-            self.lines.remove(&number);
+    pub(super) fn write_connection(&mut self, number: usize, message: &[u8]) -> bool {
+        let Some(client) = self.connections.get_mut(&number) else { return false };
+        client.pending = client.pending.saturating_sub(1);
+        let is_sent = client.connection.send(message).is_ok();
+        if !is_sent || client.is_finished() {
+            self.connections.remove(&number);
         }
         is_sent
     }
 
-    /// Closes idle connections, and those of containers that are gone.
     pub(super) fn expire_connections(&mut self, now: Duration) {
-        self.lines.retain(|_, client| {
-            self.served.contains_key(&client.home) && now < client.active_at + IDLE_TIMEOUT
+        self.connections.retain(|_, client| {
+            self.listeners.contains_key(&client.container) && now < client.active_at + IDLE_TIMEOUT
         });
     }
 }

@@ -20,10 +20,10 @@ impl Server {
         client: ClientKey,
         now: Duration,
     ) -> Arc<[SocketAddr]> {
-        let system = self.system.upstreams(&self.porter, now);
+        let system = self.system.upstreams(&self.helper, now);
         let ClientKey::Address(segment, client) = client else { return system };
         let server = self.zones.network(segment).and_then(|network| {
-            self.host_servers.find((&network.spec, client), self.zones.model(), &self.porter, now)
+            self.host_servers.find(&network.spec, client, self.zones.model(), &self.helper, now)
         });
         server.map(|server| server.upstreams(&system)).unwrap_or(system)
     }
@@ -33,7 +33,8 @@ impl Server {
         &mut self,
         upstreams: Arc<[SocketAddr]>,
         request: Request,
-        (asker, to): (ClientKey, Recipient),
+        client_key: ClientKey,
+        to: Recipient,
         now: Duration,
     ) {
         if upstreams.is_empty() {
@@ -42,100 +43,103 @@ impl Server {
         }
         let key = Key::new(upstreams, &request);
         let waiter = PendingRequest { request: request.clone(), to };
-        let random = &mut || self.numbers.next();
-        match self.forwarder.ask(key, &request, (asker, waiter), random, now) {
+        let random = &mut || self.random.next();
+        match self.forwarder.ask(key, &request, (client_key, waiter), random, now) {
             QueryOutcome::Known(waiter, response) => {
                 self.counters.cached.add(1);
-                self.settle(vec![waiter], &response);
+                self.reply_to_all(vec![waiter], &response);
             }
             QueryOutcome::Waits => self.counters.forwarded.add(1),
-            QueryOutcome::Begun(flight) => {
+            QueryOutcome::Begun(query_id) => {
                 self.counters.forwarded.add(1);
-                self.send(flight, None);
+                self.send(query_id, None);
             }
             QueryOutcome::Crowded(waiter) => {
                 self.counters.crowded.add(1);
-                self.settle(vec![waiter], &Response::of(ResponseCode::ServFail));
+                self.reply_to_all(vec![waiter], &Response::of(ResponseCode::ServFail));
             }
         }
     }
 
     /// Sends a query to all of its pending upstreams, or to `only` one of them.
-    pub(super) fn send(&mut self, flight: u64, only: Option<usize>) {
-        let mut all = self.forwarder.messages(flight);
+    pub(super) fn send(&mut self, query_id: u64, only: Option<usize>) {
+        let mut all = self.forwarder.messages(query_id);
         all.retain(|(upstream, ..)| only.is_none_or(|only| only == *upstream));
         let mut failed = Vec::new();
         for (upstream, address, message) in all {
-            let (registry, last) = (self.poll.registry(), &mut self.last);
+            let (registry, last_socket) = (self.poll.registry(), &mut self.last_socket);
             let token = || {
-                *last += 1;
-                (*last, Kind::Upstream.token(*last))
+                *last_socket += 1;
+                (*last_socket, Kind::Upstream.token(*last_socket))
             };
-            if self.sockets.send((flight, upstream), address, &message, registry, token).is_err() {
+            if self.sockets.send((query_id, upstream), address, &message, registry, token).is_err()
+            {
                 failed.push(upstream);
             }
         }
         // After the loop, because a failure can start the next upstream or end the query.
         for upstream in failed {
-            let heard = self.forwarder.fail(flight, upstream);
-            self.conclude(flight, heard);
+            let outcome = self.forwarder.fail(query_id, upstream);
+            self.handle_outcome(query_id, outcome);
         }
     }
 
     /// Sends a query to the upstream that was started last, unless that has been done.
-    fn fail_over(&mut self, flight: u64) {
-        let last = self.forwarder.messages(flight).pop().map(|(upstream, ..)| upstream);
-        if last.is_some_and(|upstream| !self.sockets.contains((flight, upstream))) {
-            self.send(flight, last);
+    fn fail_over(&mut self, query_id: u64) {
+        let last = self.forwarder.messages(query_id).pop().map(|(upstream, ..)| upstream);
+        if last.is_some_and(|upstream| !self.sockets.contains((query_id, upstream))) {
+            self.send(query_id, last);
         }
     }
 
-    /// Takes what came from an upstream.
-    pub(super) fn hear(&mut self, socket: usize, now: Duration) -> bool {
-        let Some(((flight, upstream), messages)) = self.sockets.read(socket) else { return false };
+    pub(super) fn read_upstream(&mut self, socket: usize, now: Duration) -> bool {
+        let Some(((query_id, upstream), messages)) = self.sockets.read(socket) else {
+            return false;
+        };
         let Ok((messages, is_stream)) = messages else {
-            let heard = self.forwarder.fail(flight, upstream);
-            self.conclude(flight, heard);
+            let outcome = self.forwarder.fail(query_id, upstream);
+            self.handle_outcome(query_id, outcome);
             return false;
         };
         for message in messages {
-            let heard = self.forwarder.hear(flight, upstream, (&message, is_stream), now);
-            if matches!(heard, UpstreamOutcome::Truncated) {
-                let all = self.forwarder.messages(flight);
-                let Some((_, address, question)) = all.into_iter().find(|one| one.0 == upstream)
+            let outcome = self.forwarder.hear(query_id, upstream, (&message, is_stream), now);
+            if matches!(outcome, UpstreamOutcome::Truncated) {
+                let all = self.forwarder.messages(query_id);
+                let Some((_, address, question)) =
+                    all.into_iter().find(|message| message.0 == upstream)
                 else {
                     continue;
                 };
-                let (registry, last) = (self.poll.registry(), &mut self.last);
-                *last += 1;
-                let token = (*last, Kind::Upstream.token(*last));
+                let (registry, last_socket) = (self.poll.registry(), &mut self.last_socket);
+                *last_socket += 1;
+                let token = (*last_socket, Kind::Upstream.token(*last_socket));
                 let sent =
-                    self.sockets.connect((flight, upstream), address, &question, registry, token);
+                    self.sockets.connect((query_id, upstream), address, &question, registry, token);
                 if sent.is_err() {
-                    let heard = self.forwarder.fail(flight, upstream);
-                    self.conclude(flight, heard);
+                    let outcome = self.forwarder.fail(query_id, upstream);
+                    self.handle_outcome(query_id, outcome);
                 }
                 continue;
             }
-            if matches!(heard, UpstreamOutcome::Simpler) {
-                self.send(flight, Some(upstream));
+            if matches!(outcome, UpstreamOutcome::Simpler) {
+                self.send(query_id, Some(upstream));
             }
-            self.conclude(flight, heard);
+            self.handle_outcome(query_id, outcome);
         }
         false
     }
 
-    fn conclude(&mut self, flight: u64, heard: UpstreamOutcome<PendingRequest>) {
-        match heard {
+    fn handle_outcome(&mut self, query_id: u64, outcome: UpstreamOutcome<PendingRequest>) {
+        match outcome {
             UpstreamOutcome::Over(waiting, response) => {
-                self.sockets.close(flight);
+                self.sockets.close(query_id);
                 if response.code == ResponseCode::ServFail {
                     self.counters.failed.add(1);
                 }
-                self.settle(waiting, &response);
+                self.reply_to_all(waiting, &response);
             }
             UpstreamOutcome::Strange => self.counters.strange.add(1),
-            UpstreamOutcome::Useless => self.fail_over(flight),
+            UpstreamOutcome::Useless => self.fail_over(query_id),
             UpstreamOutcome::Truncated | UpstreamOutcome::Simpler => {}
         }
     }

@@ -9,15 +9,18 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// The answer in one line: its code, the answers' data in order, and whose SOA there is.
+/// The response in one line: its code, the sorted answer data, and the owner of its SOA record.
 fn ask(zones: &Zones, scope: &[SegmentId], name: &str, kind: RecordType) -> String {
     let request = request(name, kind);
     let Some(response) = answer(zones, scope, &request.question, &mut || 7) else {
-        return "elsewhere".to_owned();
+        return "forwarded".to_owned();
     };
     let answer = Message::from_vec(&request.respond(response)).unwrap();
     assert!(answer.metadata.authoritative && answer.metadata.recursion_available);
-    assert!(answer.queries[0].name.eq_case(&request.question.name), "its letters are the client's");
+    assert!(
+        answer.queries[0].name.eq_case(&request.question.name),
+        "the query's letter case is preserved"
+    );
     let all = answer.answers.iter().chain(&answer.authorities);
     all.for_each(|record| assert_eq!(record.ttl, TTL));
     let mut records: Vec<String> = answer.answers.iter().map(|r| r.data.to_string()).collect();
@@ -25,18 +28,18 @@ fn ask(zones: &Zones, scope: &[SegmentId], name: &str, kind: RecordType) -> Stri
     let soa = answer.authorities.iter().map(|record| format!("SOA {}", record.name));
     let code = match answer.metadata.response_code {
         ResponseCode::NoError => "ok",
-        ResponseCode::NXDomain => "none",
+        ResponseCode::NXDomain => "nxdomain",
         other => panic!("{other:?}"),
     };
     std::iter::once(code.to_owned()).chain(records).chain(soa).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
-fn names_stand_for_what_is_in_the_clients_networks() {
+fn names_resolve_only_within_the_clients_networks() {
     use RecordType::{A, AAAA, ANY, MX, PTR, SRV};
     let model = model();
     let zones = Zones::of(&model);
-    let (web, shut) = (&["web"][..], &["Shut"][..]);
+    let (web, internal) = (&["web"][..], &["Internal"][..]);
     let cases = [
         (web, "web-1.", A, "ok 10.0.9.65"),
         (web, "WEB-1.", AAAA, "ok fd00:9::65"),
@@ -44,74 +47,74 @@ fn names_stand_for_what_is_in_the_clients_networks() {
         (web, "web-1.", MX, "ok SOA web-1."),
         (web, "www.", A, "ok 10.0.9.65 10.0.9.66"),
         (web, "db.example.", A, "ok 10.0.9.65"),
-        (web, "example.", A, "elsewhere"),
+        (web, "example.", A, "forwarded"),
         (web, "web-1.web.", A, "ok 10.0.9.65"),
-        (web, "web-1.shut.", A, "elsewhere"),
+        (web, "web-1.internal.", A, "forwarded"),
         (web, "far.", A, "ok 10.0.9.70"),
         (web, "distant.", A, "ok 10.0.9.70"),
         (web, "far.", AAAA, "ok SOA far."),
-        (web, "db.", A, "elsewhere"),
-        (shut, "db.", A, "ok 10.0.8.5"),
-        (shut, "db.sHUT.", A, "ok 10.0.8.5"),
-        (shut, "web-1.", A, "elsewhere"),
-        (&["Shut", "web"], "www.", A, "ok 10.0.9.65 10.0.9.66"),
-        (&[], "www.", A, "elsewhere"),
-        (web, ".", A, "elsewhere"),
+        (web, "db.", A, "forwarded"),
+        (internal, "db.", A, "ok 10.0.8.5"),
+        (internal, "db.iNTERNAL.", A, "ok 10.0.8.5"),
+        (internal, "web-1.", A, "forwarded"),
+        (&["Internal", "web"], "www.", A, "ok 10.0.9.65 10.0.9.66"),
+        (&[], "www.", A, "forwarded"),
+        (web, ".", A, "forwarded"),
         // Services.
         (web, "front.", A, "ok 10.0.9.2"),
         (web, "front.", AAAA, "ok fd00:9::2"),
         (web, "tasks.front.", A, "ok 10.0.9.65 10.0.9.70"),
         (web, "Tasks.Front.web.", AAAA, "ok fd00:9::65"),
-        (web, "tasks.web-1.", A, "elsewhere"),
+        (web, "tasks.web-1.", A, "forwarded"),
         (web, "each.", A, "ok 10.0.9.66 10.0.9.70"),
         (web, "tasks.each.", A, "ok 10.0.9.66 10.0.9.70"),
         (web, "_80._tcp.front.", SRV, "ok 0 0 80 front."),
         (web, "_80._tcp.tasks.front.", SRV, "ok 0 1 8000 far. 0 2 80 Web-1."),
         (web, "_53._udp.each.", SRV, "ok 0 1 53 far. 0 1 53 web-2."),
         (web, "_80._tcp.front.", A, "ok SOA _80._tcp.front."),
-        (web, "_81._tcp.front.", SRV, "none SOA _tcp.front."),
-        (web, "_http._tcp.front.", SRV, "none SOA _tcp.front."),
-        (web, "_80._udp.front.", SRV, "none SOA _udp.front."),
-        (web, "_80._tcp.example.", SRV, "elsewhere"),
+        (web, "_81._tcp.front.", SRV, "nxdomain SOA _tcp.front."),
+        (web, "_http._tcp.front.", SRV, "nxdomain SOA _tcp.front."),
+        (web, "_80._udp.front.", SRV, "nxdomain SOA _udp.front."),
+        (web, "_80._tcp.example.", SRV, "forwarded"),
         // Addresses.
         (web, "65.9.0.10.in-addr.arpa.", PTR, "ok Web-1.web."),
         (web, "70.9.0.10.in-addr.arpa.", PTR, "ok far.web."),
         (web, "2.9.0.10.in-addr.arpa.", PTR, "ok front.web."),
-        (web, "71.9.0.10.in-addr.arpa.", PTR, "none SOA 9.0.10.in-addr.arpa."),
-        (web, "9.0.10.in-addr.arpa.", PTR, "elsewhere"),
-        (web, "5.8.0.10.in-addr.arpa.", PTR, "elsewhere"),
-        (shut, "5.8.0.10.in-addr.arpa.", PTR, "ok db.Shut."),
+        (web, "71.9.0.10.in-addr.arpa.", PTR, "nxdomain SOA 9.0.10.in-addr.arpa."),
+        (web, "9.0.10.in-addr.arpa.", PTR, "forwarded"),
+        (web, "5.8.0.10.in-addr.arpa.", PTR, "forwarded"),
+        (internal, "5.8.0.10.in-addr.arpa.", PTR, "ok db.Internal."),
     ];
     for (scope, name, kind, expected) in cases {
         let scope = segments(&model, scope);
         assert_eq!(ask(&zones, &scope, name, kind), expected, "{name} {kind} in {scope:?}");
     }
-    let six = format!("5.6{}.9.0.0.0.0.0.d.f.ip6.arpa.", ".0".repeat(22));
-    assert_eq!(ask(&zones, &segments(&model, web), &six, PTR), "ok Web-1.web.");
+    let ipv6_reverse = format!("5.6{}.9.0.0.0.0.0.d.f.ip6.arpa.", ".0".repeat(22));
+    assert_eq!(ask(&zones, &segments(&model, web), &ipv6_reverse, PTR), "ok Web-1.web.");
 }
 
 #[test]
-fn what_is_not_known_is_asked_where_the_network_says() {
+fn upstreams_come_from_the_first_non_internal_network() {
     let model = model();
     let zones = Zones::of(&model);
-    let of = |names| zones.upstreams(&segments(&model, names));
-    let given = ["192.0.2.53:53", "[2001:db8::53]:5353"].map(|text| text.parse().unwrap());
-    assert_eq!(of(&["web"]).unwrap().unwrap()[..], given);
-    assert_eq!(of(&["Shut", "web"]).unwrap().unwrap()[..], given);
-    assert_eq!((of(&["Shut"]), of(&[])), (None, None));
-    for (written, expected) in [("\"system\"", Some(None)), ("[]", None)] {
-        let text = FILE.replace("[\"192.0.2.53\", \"[2001:db8::53]:5353\"]", written);
+    let upstreams_of = |names| zones.upstreams(&segments(&model, names));
+    let configured = ["192.0.2.53:53", "[2001:db8::53]:5353"].map(|text| text.parse().unwrap());
+    assert_eq!(upstreams_of(&["web"]).unwrap().unwrap()[..], configured);
+    assert_eq!(upstreams_of(&["Internal", "web"]).unwrap().unwrap()[..], configured);
+    assert_eq!((upstreams_of(&["Internal"]), upstreams_of(&[])), (None, None));
+    for (setting, expected) in [("\"system\"", Some(None)), ("[]", None)] {
+        let text = CONFIG.replace("[\"192.0.2.53\", \"[2001:db8::53]:5353\"]", setting);
         let model = model_of(&text);
         assert_eq!(Zones::of(&model).upstreams(&segments(&model, &["web"])), expected);
     }
 }
 
 #[test]
-fn all_orders_come() {
+fn address_records_are_shuffled() {
     let model = model();
     let (zones, scope) = (Zones::of(&model), segments(&model, &["web"]));
     let (request, mut number) = (request("www.", RecordType::A), 0);
-    let mut firsts: Vec<String> = (0..67)
+    let mut first_records: Vec<String> = (0..67)
         .map(|_| {
             let mut random = || {
                 number += 1;
@@ -121,13 +124,12 @@ fn all_orders_come() {
             response.answers[0].data.to_string()
         })
         .collect();
-    firsts.sort();
-    firsts.dedup();
-    assert_eq!(firsts.len(), 2);
+    first_records.sort();
+    first_records.dedup();
+    assert_eq!(first_records.len(), 2);
 }
 
-/// What a client gets for a message that is no question.
-fn refusal(message: &Message) -> ResponseCode {
+fn rejection_code(message: &Message) -> ResponseCode {
     let bytes = message.to_vec().unwrap();
     let Err(InvalidQuery::Refused(answer)) =
         Request::read(&bytes, QueryTransport::Datagram(MAX_UDP_PAYLOAD))
@@ -140,11 +142,11 @@ fn refusal(message: &Message) -> ResponseCode {
     answer.metadata.response_code
 }
 
-/// What makes a message another one.
+/// A modification of a message.
 type Change<'c> = &'c dyn Fn(&mut Message);
 
 #[test]
-fn what_is_no_question_is_refused_or_ignored() {
+fn invalid_queries_get_an_error_code_and_responses_are_ignored() {
     let good = question("db.", RecordType::A);
     let changed = |change: Change<'_>| {
         let mut message = good.clone();
@@ -160,8 +162,8 @@ fn what_is_no_question_is_refused_or_ignored() {
         (&|message| _ = message.edns.as_mut().unwrap().set_version(1), ResponseCode::BADVERS),
     ];
     for (change, code) in cases {
-        // On the wire one number is of both BADVERS and BADSIG.
-        assert_eq!(u16::from(refusal(&changed(change))), u16::from(code));
+        // BADVERS and BADSIG have the same value on the wire.
+        assert_eq!(u16::from(rejection_code(&changed(change))), u16::from(code));
     }
     let read = |bytes: &[u8]| Request::read(bytes, QueryTransport::Stream).unwrap_err();
     let bytes = good.to_vec().unwrap();
@@ -172,21 +174,22 @@ fn what_is_no_question_is_refused_or_ignored() {
 }
 
 proptest! {
-    /// A client can read every answer, and it is as long as the client can take it; what is left out is said to be.
+    /// Every response can be parsed and fits the client's limit, and has TC set if records were
+    /// left out.
     #[test]
-    fn answers_fit(
+    fn responses_fit_the_size_limit_and_set_tc_when_truncated(
         count in 0_u16..2000,
         payload in prop::option::of(0_u16..5000),
-        room in 512_u16..1500,
+        path_limit in 512_u16..1500,
         is_stream: bool,
     ) {
-        let mut asked = question("Many.example.", RecordType::A);
+        let mut query = question("Many.example.", RecordType::A);
         match payload {
-            Some(payload) => _ = asked.edns.as_mut().unwrap().set_max_payload(payload),
-            None => asked.edns = None,
+            Some(payload) => _ = query.edns.as_mut().unwrap().set_max_payload(payload),
+            None => query.edns = None,
         }
-        let carrier = if is_stream { QueryTransport::Stream } else { QueryTransport::Datagram(room) };
-        let request = Request::read(&asked.to_vec().unwrap(), carrier).unwrap();
+        let transport = if is_stream { QueryTransport::Stream } else { QueryTransport::Datagram(path_limit) };
+        let request = Request::read(&query.to_vec().unwrap(), transport).unwrap();
         let name = request.question.name.clone();
         let address = |number: u16| {
             let [high, low] = number.to_be_bytes();
@@ -195,27 +198,27 @@ proptest! {
         };
         let answers: Vec<Record> = (0..count).map(address).collect();
         let bytes = request.respond(Response { answers: answers.clone(), ..Response::own() });
-        let most = if is_stream { u16::MAX } else { payload.unwrap_or(512).min(room).max(512) };
-        prop_assert!(bytes.len() <= usize::from(most), "{} of {most}", bytes.len());
+        let max_len = if is_stream { u16::MAX } else { payload.unwrap_or(512).min(path_limit).max(512) };
+        prop_assert!(bytes.len() <= usize::from(max_len), "{} of {max_len}", bytes.len());
         let answer = Message::from_vec(&bytes).unwrap();
-        prop_assert_eq!(&answer.queries, &asked.queries);
+        prop_assert_eq!(&answer.queries, &query.queries);
         prop_assert_eq!(answer.edns.is_some(), payload.is_some());
         prop_assert!(answers.starts_with(&answer.answers));
-        let is_whole = answer.answers.len() == answers.len();
-        prop_assert_eq!(answer.metadata.truncation, !is_whole);
-        // Each takes at most 29 bytes.
-        prop_assert!(is_whole || bytes.len() + 29 > usize::from(most), "{} of {most}", bytes.len());
+        let is_complete = answer.answers.len() == answers.len();
+        prop_assert_eq!(answer.metadata.truncation, !is_complete);
+        // Each record takes at most 29 bytes.
+        prop_assert!(is_complete || bytes.len() + 29 > usize::from(max_len), "{} of {max_len}", bytes.len());
     }
 }
 
 proptest! {
-    /// Whatever becomes of messages on their way is borne, by those who ask and by those who answer.
+    /// Corrupted messages cause no panic, as queries or as upstream responses.
     #[test]
-    fn damaged_messages_are_borne(
+    fn corrupted_messages_do_not_panic(
         name in prop::sample::select(vec!["a.", "B.c.", "_80._tcp.tasks.s.", "2.9.0.10.in-addr.arpa.", "a.example."]),
         kind in any::<u16>(),
         answers in 0_u16..5,
-        damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..7),
+        corruption in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..7),
         cut in prop::option::of(any::<prop::sample::Index>()),
     ) {
         let mut message = question(name, RecordType::from(kind));
@@ -229,7 +232,7 @@ proptest! {
             message.add_answer(Record::from_rdata(owner.clone(), 60, data));
         }
         let mut bytes = message.to_vec().unwrap();
-        for (index, byte) in damage {
+        for (index, byte) in corruption {
             *index.get_mut(&mut bytes) = byte;
         }
         bytes.truncate(cut.map_or(bytes.len(), |cut| cut.index(bytes.len())));
@@ -248,11 +251,11 @@ fn names_of_a_large_answer_are_compressed() {
     for data in [&address as &dyn Fn(u32) -> RData, &pointer] {
         let answers = (0..2_000).map(|number| Record::from_rdata(name.clone(), 60, data(number)));
         let response = Response { answers: answers.collect(), ..Response::own() };
-        let asked = question(&name.to_ascii(), RecordType::ANY).to_vec().unwrap();
+        let query = question(&name.to_ascii(), RecordType::ANY).to_vec().unwrap();
         let bytes =
-            Request::read(&asked, QueryTransport::Stream).unwrap().respond(response.clone());
-        let heard = Message::from_vec(&bytes).unwrap();
-        assert!(!heard.metadata.truncation && heard.edns.is_some());
-        assert!(heard.answers == response.answers, "{} records", heard.answers.len());
+            Request::read(&query, QueryTransport::Stream).unwrap().respond(response.clone());
+        let parsed = Message::from_vec(&bytes).unwrap();
+        assert!(!parsed.metadata.truncation && parsed.edns.is_some());
+        assert!(parsed.answers == response.answers, "{} records", parsed.answers.len());
     }
 }

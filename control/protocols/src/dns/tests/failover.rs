@@ -85,7 +85,7 @@ fn every_upstream_is_queried_a_second_before_the_timeout() {
 }
 
 #[test]
-fn a_failure_starts_the_next_upstream_at_once() {
+fn upstream_failure_starts_the_next_upstream_at_once() {
     for code in [ResponseCode::ServFail, ResponseCode::Refused, ResponseCode::NotImp] {
         let mut lookup = Lookup::new(3);
         assert_eq!(lookup.respond(0, code), UpstreamOutcome::Useless);
@@ -106,7 +106,7 @@ fn an_empty_response_is_final_unless_it_is_a_referral() {
 }
 
 #[test]
-fn a_fallback_does_not_hide_names_for_long() {
+fn fallback_upstream_responses_get_a_short_cache_ttl() {
     use ResponseCode::{NXDomain, NoError};
     // The upstream that responds, whether the first has failed, the response, seconds in the cache.
     let cases = [

@@ -16,8 +16,8 @@ use model::{Desired, Inventory, Model};
 use super::message::MAX_UDP_PAYLOAD;
 use super::*;
 
-/// Two networks, of which one has no way out.
-const FILE: &str = r#"
+/// Two networks, of which one is internal.
+const CONFIG: &str = r#"
 [underlay]
 device = "eth0"
 address = "192.0.2.11"
@@ -33,7 +33,7 @@ subnets = ["10.0.9.0/24", "fd00:9::/64"]
 dns = { upstreams = ["192.0.2.53", "[2001:db8::53]:5353"] }
 
 [[network]]
-name = "Shut"
+name = "Internal"
 driver = "bridge"
 subnets = ["10.0.8.0/24"]
 internal = true
@@ -53,7 +53,7 @@ address = ["10.0.9.66", "fd00:9::66"]
 aliases = ["www"]
 
 [[port]]
-network = "Shut"
+network = "Internal"
 name = "db"
 kind = "memory"
 address = "10.0.8.5"
@@ -90,7 +90,7 @@ backends = [{ endpoint = "web-2" }, { endpoint = "far" }, { endpoint = "Web-1", 
 "#;
 
 fn model() -> Model {
-    model_of(FILE)
+    model_of(CONFIG)
 }
 
 fn model_of(text: &str) -> Model {
@@ -104,7 +104,7 @@ fn segments(model: &Model, names: &[&str]) -> Vec<SegmentId> {
     names.iter().map(|name| model.networks.get(*name).unwrap().id).collect()
 }
 
-/// A question with EDNS, as most clients send it.
+/// A query with EDNS, as most clients send it.
 fn question(name: &str, kind: RecordType) -> Message {
     let mut message = Message::query();
     message.metadata.recursion_desired = true;

@@ -24,7 +24,7 @@ fn the_first_three_valid_addresses_are_used_in_order() {
 }
 
 #[test]
-fn the_default_is_the_local_host() {
+fn default_name_server_is_localhost() {
     for text in ["", "search a.example\n", "nameservers 192.0.2.1\n", "NAMESERVER 192.0.2.1\n"] {
         check(text, &["127.0.0.1:53"], &[]);
     }

@@ -15,27 +15,32 @@ use smoltcp::wire::{
 
 use super::super::filter::FrameInfo as Sender;
 use super::super::phy::{Phy, StackOutput};
-use super::{Network, moment};
+use super::{Network, to_smoltcp_time};
 use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 
-/// Where names are asked for.
 pub(in crate::host_stack) const PORT: u16 = 53;
-/// The hop limit of answers (RFC 1700).
+/// The hop limit of responses (RFC 1700).
 const HOP_LIMIT: u8 = 64;
 
 impl Network {
-    /// The gateway's address that is asked for names, if any is.
-    pub(super) fn asked(&self, sender: &Sender, way: &StackOutput) -> Option<SocketAddr> {
-        let at = sender.at.filter(|at| at.port() == PORT && way.desk.is_some())?;
-        self.site.addresses.iter().any(|own| own.addr() == at.ip()).then_some(at)
+    /// The gateway address that a frame is sent to, if its destination port is 53 and DNS is
+    /// served.
+    pub(super) fn dns_destination(
+        &self,
+        sender: &Sender,
+        output: &StackOutput,
+    ) -> Option<SocketAddr> {
+        let local =
+            sender.local.filter(|local| local.port() == PORT && output.dns_channel.is_some())?;
+        self.config.addresses.iter().any(|net| net.addr() == local.ip()).then_some(local)
     }
 
-    /// Hands a question on that came in a datagram. One that is damaged is none.
-    pub(super) fn hand_on(
+    /// Passes a UDP query to the DNS thread. Returns `None` for a corrupt datagram.
+    pub(super) fn relay_udp_query(
         &self,
         frame: &[u8],
         own: SocketAddr,
-        way: &mut StackOutput,
+        output: &mut StackOutput,
     ) -> Option<()> {
         let ethernet = EthernetFrame::new_checked(frame).ok()?;
         let (source, payload) = match ethernet.ethertype() {
@@ -53,65 +58,66 @@ impl Network {
             return None;
         }
         let headers = udp_header::HEADER_LEN + ip_header(own.ip());
-        let room = self.site.mtu.bytes().saturating_sub(u16::try_from(headers).ok()?);
+        let room = self.config.mtu.bytes().saturating_sub(u16::try_from(headers).ok()?);
         let route = ReturnPath::Datagram { mac: MacAddr(ethernet.src_addr().0), own, room };
         let client = SocketAddr::new(source, udp.src_port());
         let visitor = GatewayClient { host: self.port, network: self.number, client, route };
-        way.ask(GatewayMessage { visitor, message: udp.payload().to_vec() }, &self.counters);
+        output.send_query(
+            GatewayMessage { visitor, message: udp.payload().to_vec() },
+            &self.counters,
+        );
         Some(())
     }
 
-    /// Whether a question was this network's.
-    pub(in crate::host_stack) fn has_asked(&self, visitor: &GatewayClient) -> bool {
+    /// Whether a query arrived in this network, and not in an earlier one with the same port.
+    pub(in crate::host_stack) fn is_origin_of(&self, visitor: &GatewayClient) -> bool {
         self.number == visitor.network
     }
 
-    /// Takes an answer to who asked.
-    pub(in crate::host_stack) fn answer(
+    pub(in crate::host_stack) fn send_response(
         &mut self,
-        letter: GatewayMessage,
-        way: &mut StackOutput,
+        response: GatewayMessage,
+        output: &mut StackOutput,
         now: Nanos,
     ) {
-        let GatewayMessage { visitor, message } = letter;
+        let GatewayMessage { visitor, message } = response;
         match visitor.route {
             ReturnPath::Datagram { mac, own, .. } => {
-                let largest = usize::from(self.site.mtu.bytes()) + ethernet::HEADER_LEN;
+                let max_frame_len = usize::from(self.config.mtu.bytes()) + ethernet::HEADER_LEN;
                 let (port, counters) = (self.port, &*self.counters);
-                let mut phy = Phy { frame: None, port, largest, counters, way };
-                let ends = ((self.site.mac, own), (mac, visitor.client));
-                if let Some(token) = phy.transmit(moment(now)) {
-                    send(token, ends, &message);
+                let mut phy = Phy { frame: None, port, max_frame_len, counters, output };
+                let (from, to) = ((self.config.mac, own), (mac, visitor.client));
+                if let Some(token) = phy.transmit(to_smoltcp_time(now)) {
+                    send(token, from, to, &message);
                 }
             }
             ReturnPath::Stream(number) => {
                 if self.streams.respond(number, &message) {
-                    self.converse(way, now);
+                    self.poll_streams(output, now);
                 }
             }
         }
     }
 
-    /// Goes on with connections: takes questions, sends answers, ends what is silent.
-    pub(super) fn converse(&mut self, way: &mut StackOutput, now: Nanos) {
+    /// Polls the TCP connections: reads queries, sends responses and closes idle connections.
+    pub(super) fn poll_streams(&mut self, output: &mut StackOutput, now: Nanos) {
         let mut streams = std::mem::take(&mut self.streams);
-        let (place, time) = ((self.port, self.number), now.into());
-        let (mut live, mut phy) = self.open(way, moment(now));
-        streams.look(place, &mut live.sockets, &mut phy, time);
-        live.send(&mut phy, moment(now));
-        self.live = Some(live);
+        let (port, network, time) = (self.port, self.number, now.into());
+        let (mut ip_stack, mut phy) = self.take_stack(output, to_smoltcp_time(now));
+        streams.poll(port, network, &mut ip_stack.sockets, &mut phy, time);
+        ip_stack.send(&mut phy, to_smoltcp_time(now));
+        self.ip_stack = Some(ip_stack);
         self.streams = streams;
     }
 }
 
-type End = (MacAddr, SocketAddr);
+type Endpoint = (MacAddr, SocketAddr);
 
 fn ip_header(address: IpAddr) -> usize {
     if address.is_ipv4() { size_of::<ipv4::Header>() } else { size_of::<ipv6::Header>() }
 }
 
-/// Writes a datagram from one end to the other.
-fn send(token: impl TxToken, (from, to): (End, End), message: &[u8]) {
+fn send(token: impl TxToken, from: Endpoint, to: Endpoint, message: &[u8]) {
     let headers = ethernet::HEADER_LEN + ip_header(from.1.ip());
     let length = udp_header::HEADER_LEN + message.len();
     let caps = ChecksumCapabilities::default();
@@ -132,7 +138,7 @@ fn send(token: impl TxToken, (from, to): (End, End), message: &[u8]) {
                 let ip = Ipv6Repr { src_addr, dst_addr, next_header, payload_len, hop_limit };
                 ip.emit(&mut Ipv6Packet::new_unchecked(packet));
             }
-            // Both ends of a question are of one version.
+            // A query's source and destination have the same IP version.
             _ => return,
         }
         let udp = UdpRepr { src_port: from.1.port(), dst_port: to.1.port() };

@@ -24,16 +24,13 @@ const LIMIT: ConnectionLimit = ConnectionLimit { total: 128, per_client: 32 };
 const MAX_PIPELINED: usize = 16;
 /// Time allowed for the next complete query, or for progress in sending a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time allowed for the TCP handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Sizes of a socket's receive and send buffers.
 const BUFFERS: (usize, usize) = (1024, 8192);
-/// Size limit of a query.
 const MAX_QUERY_BYTES: usize = 4096;
 /// Response bytes buffered for a client that does not read.
 const MAX_UNSENT_BYTES: usize = 256 << 10;
 
-/// The DNS connections of one network.
 #[derive(Default)]
 pub(super) struct Streams {
     open: Vec<Stream>,
@@ -45,33 +42,30 @@ struct Stream {
     mac: EthernetAddress,
     client: SocketAddr,
     gateway: SocketAddr,
-    inbox: FrameDecoder,
-    outbox: Vec<u8>,
-    /// Queries that await their responses.
-    asked: usize,
+    decoder: FrameDecoder,
+    unsent: Vec<u8>,
+    pending: usize,
     is_established: bool,
     active_at: Duration,
 }
 
 impl Streams {
-    /// When the next connection times out.
     pub(super) fn due(&self) -> Option<Duration> {
         self.open.iter().map(Stream::deadline).min()
     }
 
-    /// Whether there are no connections.
     pub(super) fn is_empty(&self) -> bool {
         self.open.is_empty()
     }
 
     /// Creates a socket if `frame` opens a new connection to `gateway`. The caller delivers the
-    /// frame and then calls [`Streams::look`], which removes evicted and unused sockets.
+    /// frame and then calls [`Streams::poll`], which removes evicted and unused sockets.
     pub(super) fn listen(
         &mut self,
         gateway: SocketAddr,
         frame: &FrameInfo,
         sockets: &mut SocketSet<'static>,
-        way: &mut StackOutput,
+        output: &mut StackOutput,
         now: Duration,
     ) {
         let Some(client) = frame.address.zip(frame.syn_port).map(SocketAddr::from) else { return };
@@ -83,14 +77,14 @@ impl Streams {
             sockets.get_mut::<tcp::Socket<'_>>(victim).abort();
         }
         self.open.push(Stream {
-            number: way.number(),
+            number: output.next_number(),
             socket: sockets.add(listening_socket(gateway)),
             mac: frame.mac,
             client,
             gateway,
-            inbox: FrameDecoder::default(),
-            outbox: Vec::new(),
-            asked: 0,
+            decoder: FrameDecoder::default(),
+            unsent: Vec::new(),
+            pending: 0,
             is_established: false,
             active_at: now,
         });
@@ -100,26 +94,27 @@ impl Streams {
     pub(super) fn respond(&mut self, number: u64, message: &[u8]) -> bool {
         let stream = self.open.iter_mut().find(|stream| stream.number == number);
         let Some(stream) = stream else { return false };
-        stream.asked = stream.asked.saturating_sub(1);
-        stream.outbox.extend(framed(message));
+        stream.pending = stream.pending.saturating_sub(1);
+        stream.unsent.extend(framed(message));
         true
     }
 
     /// Passes queries on, sends responses, and removes connections that have ended or timed out.
-    pub(super) fn look(
+    pub(super) fn poll(
         &mut self,
-        place: (PortId, u64),
+        host: PortId,
+        network: u64,
         sockets: &mut SocketSet<'static>,
         phy: &mut Phy<'_>,
         now: Duration,
     ) {
         self.open.retain_mut(|stream| {
             let socket = sockets.get_mut::<tcp::Socket<'_>>(stream.socket);
-            let stays = now < stream.deadline() && stream.poll(socket, place, phy, now);
-            if !stays {
+            let is_open = now < stream.deadline() && stream.poll(socket, host, network, phy, now);
+            if !is_open {
                 sockets.remove(stream.socket);
             }
-            stays
+            is_open
         });
     }
 }
@@ -131,46 +126,48 @@ impl Stream {
     }
 
     fn usage(&self) -> Usage<EthernetAddress> {
-        Usage { client: self.mac, is_busy: self.asked > 0, active_at: self.active_at }
+        Usage { client: self.mac, is_busy: self.pending > 0, active_at: self.active_at }
     }
 
     /// Returns whether the connection stays open.
     fn poll(
         &mut self,
         socket: &mut tcp::Socket<'static>,
-        (host, network): (PortId, u64),
+        host: PortId,
+        network: u64,
         phy: &mut Phy<'_>,
         now: Duration,
     ) -> bool {
         self.is_established |= socket.may_send();
         let route = ReturnPath::Stream(self.number);
         let visitor = GatewayClient { host, network, client: self.client, route };
-        while self.asked < MAX_PIPELINED
+        while self.pending < MAX_PIPELINED
             && let Some(message) = self.next_query(socket)
         {
             self.active_at = now;
-            self.asked +=
-                usize::from(phy.way.ask(GatewayMessage { visitor, message }, phy.counters));
+            self.pending += usize::from(
+                phy.output.send_query(GatewayMessage { visitor, message }, phy.counters),
+            );
         }
-        if let Ok(sent @ 1..) = socket.send_slice(&self.outbox) {
-            self.outbox.drain(..sent);
+        if let Ok(sent @ 1..) = socket.send_slice(&self.unsent) {
+            self.unsent.drain(..sent);
             self.active_at = now;
         }
-        if socket.state() == tcp::State::CloseWait && self.asked == 0 && self.outbox.is_empty() {
+        if socket.state() == tcp::State::CloseWait && self.pending == 0 && self.unsent.is_empty() {
             socket.close();
         }
         socket.is_active()
-            && self.inbox.len() <= MAX_QUERY_BYTES
-            && self.outbox.len() <= MAX_UNSENT_BYTES
+            && self.decoder.len() <= MAX_QUERY_BYTES
+            && self.unsent.len() <= MAX_UNSENT_BYTES
     }
 
     fn next_query(&mut self, socket: &mut tcp::Socket<'static>) -> Option<Vec<u8>> {
         loop {
-            if let Some(message) = self.inbox.message() {
+            if let Some(message) = self.decoder.message() {
                 return Some(message);
             }
             let take = |bytes: &mut [u8]| {
-                self.inbox.take_in(bytes);
+                self.decoder.take_in(bytes);
                 (bytes.len(), bytes.len())
             };
             socket.recv(take).ok().filter(|length| *length > 0)?;
@@ -178,10 +175,10 @@ impl Stream {
     }
 }
 
-fn listening_socket(at: SocketAddr) -> tcp::Socket<'static> {
+fn listening_socket(local: SocketAddr) -> tcp::Socket<'static> {
     let buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
     let mut socket = tcp::Socket::new(buffer(BUFFERS.0), buffer(BUFFERS.1));
-    let listens = socket.listen((IpAddress::from(at.ip()), at.port()));
-    debug_assert!(listens.is_ok(), "{listens:?}");
+    let result = socket.listen((IpAddress::from(local.ip()), local.port()));
+    debug_assert!(result.is_ok(), "{result:?}");
     socket
 }

@@ -17,45 +17,44 @@ use smoltcp::wire::{EthernetAddress, IpAddress, IpListenEndpoint};
 use super::super::Counters;
 use super::super::neighbor_hint::NeighborHint;
 use super::super::phy::StackOutput;
-use super::{IpStack, Network, moment};
+use super::{IpStack, Network, to_smoltcp_time};
 use crate::health::{CheckFailure, CheckResult, CheckResults, RiseFall, Target};
 use crate::host_stack::quota::HOST_STACK_LIMIT;
 
 /// Limit on concurrent probes, and separately on connections that are closing. Further probes wait.
 const MAX_OPEN_PROBES: usize = 128;
-/// Time that a backend has to close the connection after its response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of probe source ports, taken from the start of [`SNAT_PORTS`]. It is prime, so that a backend
 /// sees every port before one repeats, however many backends are probed in turn: it may still have
 /// state for the earlier connection.
 const SOURCE_PORT_COUNT: u16 = 4_093;
-/// Bytes of an answer that are of interest: `HTTP/1.1 200`.
-const STATUS_LINE: usize = 12;
+/// The bytes of an HTTP response that are read: `HTTP/1.1 200`.
+const STATUS_LINE_LEN: usize = 12;
 
 /// The backends of a service to check. Replaces the service's previous set.
 #[derive(Debug)]
 pub struct HealthWatch {
     /// The service's name.
     pub service: String,
-    /// Its backends, each with whether it counts as up until it has been asked.
+    /// The backends, each with its state until the first result.
     pub targets: Vec<(Target, bool)>,
-    /// Where it is told what was found.
+    /// The channel for the results.
     pub findings: CheckResults,
 }
 
-/// The backends that are asked in a network, and the questions that are open.
+/// The checked backends of a network, and their open probes.
 #[derive(Default)]
 pub(super) struct Probes {
-    patients: BTreeMap<u32, CheckedBackend>,
-    /// When each is to be asked next.
-    agenda: BTreeSet<(Duration, u32)>,
+    backends: BTreeMap<u32, CheckedBackend>,
+    /// The time of each backend's next check.
+    timers: BTreeSet<(Duration, u32)>,
     open: Vec<Probe>,
-    /// Whether packets have come since answers were looked for.
-    pub(super) is_called: bool,
-    findings: CheckResults,
-    /// The number of the last one that came.
-    last: u32,
-    /// Which port the last question came from.
+    /// Whether packets have arrived since the probes were last polled.
+    pub(super) has_input: bool,
+    results: CheckResults,
+    /// The number of the most recently added backend.
+    last_backend: u32,
+    /// The offset of the last probe's source port.
     port: u16,
 }
 
@@ -63,256 +62,278 @@ pub(super) struct Probes {
 struct CheckedBackend {
     service: String,
     target: Target,
-    pulse: RiseFall,
-    told: Option<CheckResult>,
+    state: RiseFall,
+    reported: Option<CheckResult>,
 }
 
-/// An open question.
+/// One health check in progress.
 struct Probe {
-    patient: u32,
+    backend: u32,
     socket: SocketHandle,
-    /// What hears that a datagram was refused.
-    refusals: Option<SocketHandle>,
-    since: Duration,
-    until: Duration,
-    /// Whether a request was sent.
-    has_asked: bool,
-    /// Whether the answer is known: only the connection is still to end.
-    is_over: bool,
-    load: Load,
+    /// For a UDP check, the socket that receives ICMP port unreachable.
+    icmp_errors: Option<SocketHandle>,
+    started_at: Duration,
+    deadline: Duration,
+    has_sent_request: bool,
+    /// Whether the result is known, and only the connection remains to be closed.
+    has_result: bool,
+    load: PuntLoad,
 }
 
-/// What has come to the host stack in a network so far.
+/// A snapshot of the network's punt counters.
 #[derive(Clone, Copy)]
-struct Load {
+struct PuntLoad {
     received: u64,
     refused: u64,
 }
 
 impl Network {
-    /// Asks these backends of a service from now on, and no others of it.
+    /// Replaces the checked backends of a service.
     pub(in crate::host_stack) fn watch(&mut self, watch: HealthWatch, now: Nanos) {
         self.probes.watch(watch, now.into());
     }
 
-    /// Goes on with what another one of the same port has asked.
-    pub(in crate::host_stack) fn succeed(&mut self, before: Self) {
+    /// Takes over the health checks of the network's previous configuration.
+    pub(in crate::host_stack) fn inherit_from(&mut self, before: Self) {
         self.number = before.number;
-        // Its sockets are gone with it.
+        // The open probes' sockets belonged to the previous stack.
         self.probes = Probes { open: Vec::new(), ..before.probes };
     }
 
-    /// Asks whoever is due, and takes answers up. Answers whether there was anything to do.
-    pub(super) fn examine(&mut self, way: &mut StackOutput, now: Nanos) -> bool {
-        let (time, moment) = (Duration::from(now), moment(now));
+    /// Starts due checks and collects results. Returns whether there was any work.
+    pub(super) fn run_health_checks(&mut self, output: &mut StackOutput, now: Nanos) -> bool {
+        let (time, instant) = (Duration::from(now), to_smoltcp_time(now));
         if !self.probes.is_due(time) {
             return false;
         }
         let mut probes = std::mem::take(&mut self.probes);
-        let load = Load::of(&self.counters);
-        let site = (self.site.mac, self.site.addresses.clone());
-        let due: Vec<(u32, IpAddr)> = probes.next(time, &site.1);
-        let introductions: Vec<_> = due
+        let load = PuntLoad::of(&self.counters);
+        let gateway_mac = self.config.mac;
+        let due: Vec<(u32, IpAddr)> = probes.take_due(time, &self.config.addresses);
+        let hints: Vec<_> = due
             .iter()
-            .filter_map(|(patient, own)| {
-                let target = &probes.patients.get(patient)?.target;
-                // Who takes datagrams says nothing: so it must at least answer for its address.
+            .filter_map(|(backend, local)| {
+                let target = &probes.backends.get(backend)?.target;
+                // A UDP backend need not reply, so it must at least answer ARP or ND: give it no
+                // hint.
                 let mac =
                     (target.rule.check != Check::Udp).then_some(EthernetAddress(target.mac.0));
-                NeighborHint::new((mac?, target.at.ip()), (site.0, *own))
+                NeighborHint::new(mac?, target.at.ip(), gateway_mac, *local)
             })
             .collect();
-        let (mut live, mut phy) = self.open(way, moment);
-        for introduction in &introductions {
-            live.deliver(introduction.frame(), &mut phy, moment);
+        let (mut ip_stack, mut phy) = self.take_stack(output, instant);
+        for hint in &hints {
+            ip_stack.deliver(hint.frame(), &mut phy, instant);
         }
-        let IpStack { interface, sockets, .. } = &mut *live;
-        for (patient, own) in due {
-            probes.ask(patient, own, (interface, sockets), (time, load));
+        let IpStack { interface, sockets, .. } = &mut *ip_stack;
+        for (backend, local) in due {
+            probes.start(backend, local, interface, sockets, time, load);
         }
-        probes.look(sockets, time, load);
-        live.send(&mut phy, moment);
-        self.live = Some(live);
+        probes.poll(sockets, time, load);
+        ip_stack.send(&mut phy, instant);
+        self.ip_stack = Some(ip_stack);
         self.probes = probes;
         true
     }
 }
 
 impl Probes {
-    fn watch(&mut self, HealthWatch { service, targets, findings }: HealthWatch, now: Duration) {
-        self.findings = findings;
-        let is_kept = |patient: &CheckedBackend| {
-            patient.service != service
-                || targets.iter().any(|(target, _)| *target == patient.target)
+    fn watch(
+        &mut self,
+        HealthWatch { service, targets, findings: results }: HealthWatch,
+        now: Duration,
+    ) {
+        self.results = results;
+        let is_kept = |backend: &CheckedBackend| {
+            backend.service != service
+                || targets.iter().any(|(target, _)| *target == backend.target)
         };
-        self.patients.retain(|_, patient| is_kept(patient));
-        self.agenda.retain(|(_, number)| self.patients.contains_key(number));
-        let own = self.patients.values().filter(|patient| patient.service == service);
-        let known: Vec<Target> = own.map(|patient| patient.target.clone()).collect();
+        self.backends.retain(|_, backend| is_kept(backend));
+        self.timers.retain(|(_, number)| self.backends.contains_key(number));
+        let of_service = self.backends.values().filter(|backend| backend.service == service);
+        let known: Vec<Target> = of_service.map(|backend| backend.target.clone()).collect();
         for (target, is_up) in targets.into_iter().filter(|(target, _)| !known.contains(target)) {
-            self.last = self.last.wrapping_add(1);
-            // The golden ratio puts each next one where there is most room (Knuth, TAOCP 3, 6.4).
-            let seed = self.last.wrapping_mul(0x9e37_79b9);
-            let pulse = RiseFall::new(&target.rule, is_up, seed, now);
-            self.agenda.insert((pulse.due(), self.last));
-            let patient = CheckedBackend { service: service.clone(), target, pulse, told: None };
-            self.patients.insert(self.last, patient);
+            self.last_backend = self.last_backend.wrapping_add(1);
+            // Golden-ratio hashing spreads the checks evenly over the interval (Knuth, TAOCP 3,
+            // 6.4).
+            let seed = self.last_backend.wrapping_mul(0x9e37_79b9);
+            let state = RiseFall::new(&target.rule, is_up, seed, now);
+            self.timers.insert((state.due(), self.last_backend));
+            let backend =
+                CheckedBackend { service: service.clone(), target, state, reported: None };
+            self.backends.insert(self.last_backend, backend);
         }
     }
 
-    /// When there is something to do, whatever comes until then.
     pub(super) fn due(&self) -> Option<Duration> {
-        let next = self.agenda.first().filter(|_| self.room() > 0).map(|(due, _)| *due);
-        self.open.iter().map(|probe| probe.until).chain(next).min()
+        let next = self.timers.first().filter(|_| self.free_slots() > 0).map(|(due, _)| *due);
+        self.open.iter().map(|probe| probe.deadline).chain(next).min()
     }
 
     fn is_due(&self, now: Duration) -> bool {
-        (self.is_called && !self.open.is_empty()) || self.due().is_some_and(|due| due <= now)
+        (self.has_input && !self.open.is_empty()) || self.due().is_some_and(|due| due <= now)
     }
 
-    /// How many more can be asked now.
-    fn room(&self) -> usize {
-        MAX_OPEN_PROBES.saturating_sub(self.open.iter().filter(|probe| !probe.is_over).count())
+    fn free_slots(&self) -> usize {
+        MAX_OPEN_PROBES.saturating_sub(self.open.iter().filter(|probe| !probe.has_result).count())
     }
 
-    /// Takes out who is to be asked now, each with heddle's own address there.
-    fn next(&mut self, now: Duration, own: &[IpNet]) -> Vec<(u32, IpAddr)> {
-        let (mut next, room) = (Vec::new(), self.room());
-        while next.len() < room
-            && let Some(&(due, number)) = self.agenda.first()
+    /// Takes the backends that are due, each with the gateway address in its subnet.
+    fn take_due(&mut self, now: Duration, local: &[IpNet]) -> Vec<(u32, IpAddr)> {
+        let (mut due_backends, free_slots) = (Vec::new(), self.free_slots());
+        while due_backends.len() < free_slots
+            && let Some(&(due, number)) = self.timers.first()
             && due <= now
         {
-            self.agenda.pop_first();
-            let Some(patient) = self.patients.get_mut(&number) else { continue };
-            patient.pulse.ask(now);
-            self.agenda.insert((patient.pulse.due(), number));
-            let address = patient.target.at.ip();
-            let own = own.iter().find(|net| net.contains(&address)).map(IpNet::addr);
-            next.extend(own.map(|own| (number, own)));
+            self.timers.pop_first();
+            let Some(backend) = self.backends.get_mut(&number) else { continue };
+            backend.state.ask(now);
+            self.timers.insert((backend.state.due(), number));
+            let address = backend.target.at.ip();
+            let local = local.iter().find(|net| net.contains(&address)).map(IpNet::addr);
+            due_backends.extend(local.map(|local| (number, local)));
         }
-        next
+        due_backends
     }
 
-    fn ask(
+    fn start(
         &mut self,
         number: u32,
-        own: IpAddr,
-        (interface, sockets): (&mut Interface, &mut SocketSet<'static>),
-        (now, load): (Duration, Load),
+        local: IpAddr,
+        interface: &mut Interface,
+        sockets: &mut SocketSet<'static>,
+        now: Duration,
+        load: PuntLoad,
     ) {
         let port = self.next_port();
-        let Some(CheckedBackend { target, .. }) = self.patients.get(&number) else { return };
+        let Some(CheckedBackend { target, .. }) = self.backends.get(&number) else { return };
         let to = (IpAddress::from(target.at.ip()), target.at.port());
-        let from = IpListenEndpoint { addr: Some(own.into()), port };
-        let (socket, refusals) = if target.rule.check == Check::Udp {
-            let (socket, refusals) = datagram(from, to);
-            (sockets.add(socket), Some(sockets.add(refusals)))
+        let from = IpListenEndpoint { addr: Some(local.into()), port };
+        let (socket, icmp_errors) = if target.rule.check == Check::Udp {
+            let (socket, icmp_errors) = datagram(from, to);
+            (sockets.add(socket), Some(sockets.add(icmp_errors)))
         } else {
             let buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
             let mut socket = tcp::Socket::new(buffer(512), buffer(2048));
-            // It is to an address of the network, from a port of its own.
-            let begun = socket.connect(interface.context(), to, from);
-            debug_assert!(begun.is_ok(), "{begun:?}");
+            // This cannot fail: the target is on-link and the source port is unused.
+            let connected = socket.connect(interface.context(), to, from);
+            debug_assert!(connected.is_ok(), "{connected:?}");
             (sockets.add(socket), None)
         };
-        let until = now.saturating_add(target.rule.timeout.duration());
-        let (has_asked, is_over, patient) = (false, false, number);
-        let probe =
-            Probe { patient, socket, refusals, since: now, until, has_asked, is_over, load };
+        let deadline = now.saturating_add(target.rule.timeout.duration());
+        let (has_sent_request, has_result, backend) = (false, false, number);
+        let probe = Probe {
+            backend,
+            socket,
+            icmp_errors,
+            started_at: now,
+            deadline,
+            has_sent_request,
+            has_result,
+            load,
+        };
         self.open.push(probe);
     }
 
-    /// The next port: the others are not in use any more when it comes round again.
+    /// The next source port. A port's earlier probe has ended by the time it is reused.
     fn next_port(&mut self) -> u16 {
         self.port = (self.port + 1) % SOURCE_PORT_COUNT;
         SNAT_PORTS.start() + self.port
     }
 
-    /// Takes up what has come of open questions.
-    fn look(&mut self, sockets: &mut SocketSet<'static>, now: Duration, load: Load) {
-        self.is_called = false;
-        let (mut open, mut parting) = (std::mem::take(&mut self.open), 0);
+    /// Collects the results of open probes, and removes finished ones.
+    fn poll(&mut self, sockets: &mut SocketSet<'static>, now: Duration, load: PuntLoad) {
+        self.has_input = false;
+        let (mut open, mut closing) = (std::mem::take(&mut self.open), 0);
         open.retain_mut(|probe| {
-            let patient = self.patients.get_mut(&probe.patient);
-            let check = patient.as_ref().map(|patient| patient.target.rule.check.clone());
-            if let Some(check) = check.filter(|_| !probe.is_over) {
-                let Some(answer) = probe.answer(&check, sockets, now) else { return true };
-                let means_nothing = answer == Err(CheckFailure::Silent)
-                    && load.crowds(probe.load, now - probe.since);
-                if let Some(patient) = patient.filter(|_| !means_nothing) {
-                    patient.hear(answer, &self.findings);
+            let backend = self.backends.get_mut(&probe.backend);
+            let check = backend.as_ref().map(|backend| backend.target.rule.check.clone());
+            if let Some(check) = check.filter(|_| !probe.has_result) {
+                let Some(outcome) = probe.outcome(&check, sockets, now) else { return true };
+                let is_inconclusive = outcome == Err(CheckFailure::Silent)
+                    && load.may_have_dropped_reply(probe.load, now - probe.started_at);
+                if let Some(backend) = backend.filter(|_| !is_inconclusive) {
+                    backend.record(outcome, &self.results);
                 }
-                probe.part(sockets, now);
+                probe.close(sockets, now);
             }
-            let stays = probe.is_parting(sockets) && now < probe.until && parting < MAX_OPEN_PROBES;
-            parting += usize::from(stays);
-            if !stays {
+            let is_open =
+                probe.is_closing(sockets) && now < probe.deadline && closing < MAX_OPEN_PROBES;
+            closing += usize::from(is_open);
+            if !is_open {
                 sockets.remove(probe.socket);
-                probe.refusals.map(|socket| sockets.remove(socket));
+                probe.icmp_errors.map(|socket| sockets.remove(socket));
             }
-            stays
+            is_open
         });
         self.open = open;
     }
 }
 
 impl CheckedBackend {
-    /// Takes an answer up, and tells what is new.
-    fn hear(&mut self, answer: Result<(), CheckFailure>, findings: &CheckResults) {
-        self.pulse.hear(answer.is_ok());
-        let finding = CheckResult { is_up: self.pulse.is_up(), ailment: answer.err() };
-        if self.told.as_ref() != Some(&finding) {
-            findings.tell(&self.service, &self.target.backend, finding.clone());
-            self.told = Some(finding);
+    /// Records a check's outcome, and reports the result if it has changed.
+    fn record(&mut self, outcome: Result<(), CheckFailure>, results: &CheckResults) {
+        self.state.hear(outcome.is_ok());
+        let result = CheckResult { is_up: self.state.is_up(), ailment: outcome.err() };
+        if self.reported.as_ref() != Some(&result) {
+            results.tell(&self.service, &self.target.backend, result.clone());
+            self.reported = Some(result);
         }
     }
 }
 
 impl Probe {
-    /// What came of it, if that is known.
-    fn answer(
+    /// The probe's outcome, once it is known.
+    fn outcome(
         &mut self,
         check: &Check,
         sockets: &mut SocketSet<'static>,
         now: Duration,
     ) -> Option<Result<(), CheckFailure>> {
-        let is_late = now >= self.until;
+        let has_timed_out = now >= self.deadline;
         if *check == Check::Udp {
             let is_refused = |socket| sockets.get::<icmp::Socket<'_>>(socket).can_recv();
-            if self.refusals.is_some_and(is_refused) {
+            if self.icmp_errors.is_some_and(is_refused) {
                 return Some(Err(CheckFailure::Refused));
             }
             let socket = sockets.get::<udp::Socket<'_>>(self.socket);
-            // Few have an answer to nothing. But if it was never sent, nobody has the address.
-            let silence = if socket.send_queue() == 0 { Ok(()) } else { Err(CheckFailure::Silent) };
-            return if socket.can_recv() { Some(Ok(())) } else { is_late.then_some(silence) };
+            // Few services reply to an empty datagram, so silence passes, unless the datagram is
+            // still queued because the address did not resolve.
+            let on_timeout =
+                if socket.send_queue() == 0 { Ok(()) } else { Err(CheckFailure::Silent) };
+            return if socket.can_recv() {
+                Some(Ok(()))
+            } else {
+                has_timed_out.then_some(on_timeout)
+            };
         }
         let socket = sockets.get_mut::<tcp::Socket<'_>>(self.socket);
-        let silence = is_late.then_some(Err(CheckFailure::Silent));
+        let on_timeout = has_timed_out.then_some(Err(CheckFailure::Silent));
         match (socket.state(), check) {
-            (tcp::State::SynSent, _) => silence,
-            (tcp::State::Closed, _) if !self.has_asked => Some(Err(CheckFailure::Refused)),
-            (_, Check::Http(path)) => self.converse(socket, path).or(silence),
+            (tcp::State::SynSent, _) => on_timeout,
+            (tcp::State::Closed, _) if !self.has_sent_request => Some(Err(CheckFailure::Refused)),
+            (_, Check::Http(path)) => self.poll_http(socket, path).or(on_timeout),
             _ => Some(Ok(())),
         }
     }
 
-    /// Sends a request when there is a connection, and reads the status of the response (RFC 9112, 4).
-    fn converse(
+    /// Sends the request once connected, and reads the response's status (RFC 9112, 4).
+    fn poll_http(
         &mut self,
         socket: &mut tcp::Socket<'_>,
         path: &str,
     ) -> Option<Result<(), CheckFailure>> {
-        if !self.has_asked && socket.can_send() {
+        if !self.has_sent_request && socket.can_send() {
             let host = socket.remote_endpoint()?;
             let request =
                 format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-            self.has_asked = socket.send_slice(request.as_bytes()).is_ok();
+            self.has_sent_request = socket.send_slice(request.as_bytes()).is_ok();
         }
-        let mut line = [0; STATUS_LINE];
+        let mut line = [0; STATUS_LINE_LEN];
         let length = socket.peek_slice(&mut line).unwrap_or_default();
-        if length < STATUS_LINE {
-            return (self.has_asked && !socket.may_recv()).then_some(Err(CheckFailure::Closed));
+        if length < STATUS_LINE_LEN {
+            return (self.has_sent_request && !socket.may_recv())
+                .then_some(Err(CheckFailure::Closed));
         }
         let status = std::str::from_utf8(&line).ok().filter(|line| line.starts_with("HTTP/1."));
         let status = status.and_then(|line| line.get(9..)?.parse().ok());
@@ -323,40 +344,38 @@ impl Probe {
         })
     }
 
-    /// Has a connection end in good order.
-    fn part(&mut self, sockets: &mut SocketSet<'static>, now: Duration) {
-        (self.is_over, self.until) = (true, now.saturating_add(CLOSE_TIMEOUT));
-        if self.refusals.is_none() {
+    fn close(&mut self, sockets: &mut SocketSet<'static>, now: Duration) {
+        (self.has_result, self.deadline) = (true, now.saturating_add(CLOSE_TIMEOUT));
+        if self.icmp_errors.is_none() {
             sockets.get_mut::<tcp::Socket<'_>>(self.socket).close();
         }
     }
 
-    /// Whether the other end is still to agree to that.
-    fn is_parting(&self, sockets: &SocketSet<'static>) -> bool {
-        self.is_over
-            && self.refusals.is_none()
+    fn is_closing(&self, sockets: &SocketSet<'static>) -> bool {
+        self.has_result
+            && self.icmp_errors.is_none()
             && sockets.get::<tcp::Socket<'_>>(self.socket).is_active()
     }
 }
 
-impl Load {
+impl PuntLoad {
     fn of(counters: &Counters) -> Self {
         let refused = counters.drops.of(PUNT_LIMIT).read();
-        // Questions for names have a limit of their own.
+        // DNS queries have their own rate limit.
         let received = counters.received.read().saturating_sub(counters.questions.read());
         Self { received, refused }
     }
 
-    /// Whether so much came since `before`, in that time, that an answer may have been refused.
-    fn crowds(self, before: Self, time: Duration) -> bool {
-        // Nine tenths of what workers let through.
-        let most = u128::from(HOST_STACK_LIMIT) * time.as_millis() * 9 / 10_000;
+    /// Whether the rate limits may have dropped a reply, given the load since `before`.
+    fn may_have_dropped_reply(self, before: Self, time: Duration) -> bool {
+        // Nine tenths of the workers' punt limit.
+        let threshold = u128::from(HOST_STACK_LIMIT) * time.as_millis() * 9 / 10_000;
         let received = self.received.saturating_sub(before.received);
-        self.refused > before.refused || u128::from(received) > most
+        self.refused > before.refused || u128::from(received) > threshold
     }
 }
 
-/// A socket with an empty datagram for `to`, and one that hears if it is refused.
+/// A UDP socket with an empty datagram queued for `to`, and an ICMP socket for its errors.
 fn datagram(
     from: IpListenEndpoint,
     to: (IpAddress, u16),
@@ -365,11 +384,11 @@ fn datagram(
         |bytes| udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; 1], vec![0; bytes]);
     let mut socket = udp::Socket::new(buffer(2048), buffer(64));
     let sent = socket.bind(from).is_ok() && socket.send_slice(&[], to).is_ok();
-    debug_assert!(sent, "it is open, and empty");
+    debug_assert!(sent, "a new socket accepts the datagram");
     let buffer =
         |bytes| icmp::PacketBuffer::new(vec![icmp::PacketMetadata::EMPTY; 1], vec![0; bytes]);
-    let mut refusals = icmp::Socket::new(buffer(1280), buffer(1));
-    let hears = refusals.bind(icmp::Endpoint::Udp(from));
-    debug_assert!(hears.is_ok(), "{hears:?}");
-    (socket, refusals)
+    let mut icmp_errors = icmp::Socket::new(buffer(1280), buffer(1));
+    let bound = icmp_errors.bind(icmp::Endpoint::Udp(from));
+    debug_assert!(bound.is_ok(), "{bound:?}");
+    (socket, icmp_errors)
 }

@@ -12,55 +12,55 @@ const IPV4: usize = 20;
 const IPV6: usize = 40;
 
 #[test]
-fn a_fragmented_echo_comes_back_in_fragments() {
+fn fragmented_echo_request_gets_a_fragmented_reply() {
     let mut rig = Rig::new();
     let payload: Vec<u8> = (0..8000_u32).map(|i| i.to_le_bytes()[0] ^ 0x5a).collect();
     let fragments = frames::echo(&payload, 1480);
     assert_eq!(fragments.len(), 6);
-    // The last first: the order is the network's.
-    let mut answers = Vec::new();
+    // Send the fragments in reverse order.
+    let mut replies = Vec::new();
     for fragment in fragments.iter().rev() {
-        assert_eq!(answers.len(), 0, "answered before all was there");
-        answers = rig.ask(fragment);
+        assert_eq!(replies.len(), 0, "no reply before reassembly completes");
+        replies = rig.exchange(fragment);
     }
     let mut message = vec![0; 8008];
-    for answer in &answers {
-        let packet = SlicedPacket::from_ethernet(answer).unwrap();
+    for reply in &replies {
+        let packet = SlicedPacket::from_ethernet(reply).unwrap();
         let Some(NetSlice::Ipv4(ip)) = packet.net else { panic!("not IPv4") };
-        let (header, piece) = (ip.header(), ip.payload().payload);
-        assert!(answer.len() <= 1514 && header.destination() == frames::CLIENT);
+        let (header, data) = (ip.header(), ip.payload().payload);
+        assert!(reply.len() <= 1514 && header.destination() == frames::CLIENT);
         let offset = usize::from(header.fragments_offset().value()) * 8;
-        message[offset..offset + piece.len()].copy_from_slice(piece);
-        assert_eq!(header.more_fragments(), offset + piece.len() < 8008);
-        assert!(checksum::Sum::of(&answer[L3..L3 + IPV4]).is_right());
+        message[offset..offset + data.len()].copy_from_slice(data);
+        assert_eq!(header.more_fragments(), offset + data.len() < 8008);
+        assert!(checksum::Sum::of(&reply[L3..L3 + IPV4]).is_right());
     }
     assert_eq!((message[0], &message[8..]), (0, &payload[..]));
     assert!(checksum::Sum::of(&message).is_right());
-    rig.all_home();
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn a_fragment_without_the_others_is_forgotten() {
+fn incomplete_reassembly_times_out() {
     let mut rig = Rig::new();
     let fragments = frames::echo(&[7; 2000], 1480);
-    assert_eq!(rig.ask(&fragments[0]).len(), 0);
+    assert_eq!(rig.exchange(&fragments[0]).len(), 0);
     rig.now.0 += 3_000_000_000;
-    assert_eq!(rig.ask(&fragments[1]).len(), 0);
-    rig.all_home();
+    assert_eq!(rig.exchange(&fragments[1]).len(), 0);
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn a_connection_is_refused_at_once() {
+fn syn_to_a_closed_port_gets_rst() {
     for version in [4, 6] {
         let mut rig = Rig::new();
-        let answers = rig.ask(&frames::syn(version));
-        let [answer] = &answers[..] else { panic!("IPv{version}: {} answers", answers.len()) };
-        let packet = SlicedPacket::from_ethernet(answer).unwrap();
+        let replies = rig.exchange(&frames::syn(version));
+        let [reply] = &replies[..] else { panic!("IPv{version}: {} answers", replies.len()) };
+        let packet = SlicedPacket::from_ethernet(reply).unwrap();
         let Some(TransportSlice::Tcp(tcp)) = packet.transport else { panic!("not TCP") };
         assert!(tcp.rst() && tcp.ack());
         assert_eq!((tcp.source_port(), tcp.acknowledgment_number()), (80, 101));
-        assert_eq!(&answer[..12], &[frames::CLIENT_MAC, frames::GATEWAY_MAC].concat()[..]);
-        let right = match packet.net.unwrap() {
+        assert_eq!(&reply[..12], &[frames::CLIENT_MAC, frames::GATEWAY_MAC].concat()[..]);
+        let expected = match packet.net.unwrap() {
             NetSlice::Ipv4(ip) => {
                 let (source, destination) = (ip.header().source(), ip.header().destination());
                 tcp.calc_checksum_ipv4(source, destination).unwrap()
@@ -71,65 +71,65 @@ fn a_connection_is_refused_at_once() {
             }
             NetSlice::Arp(_) => panic!("ARP"),
         };
-        assert_eq!(tcp.checksum(), right);
-        rig.all_home();
+        assert_eq!(tcp.checksum(), expected);
+        rig.assert_no_frame_leaks();
     }
 }
 
 #[test]
-fn a_closed_udp_port_is_unreachable() {
+fn closed_udp_port_gets_icmp_port_unreachable() {
     let mut rig = Rig::new();
-    let question = frames::datagram(4, b"question");
-    let answers = rig.ask(&question);
-    let packet = SlicedPacket::from_ethernet(&answers[0]).unwrap();
+    let request = frames::datagram(4, b"question");
+    let replies = rig.exchange(&request);
+    let packet = SlicedPacket::from_ethernet(&replies[0]).unwrap();
     let Some(TransportSlice::Icmpv4(icmp)) = packet.transport else { panic!("not ICMP") };
     let port = icmpv4::DestUnreachableHeader::Port;
     assert_eq!(icmp.icmp_type(), Icmpv4Type::DestinationUnreachable(port));
-    assert!(checksum::Sum::of(&answers[0][L3 + IPV4..]).is_right());
-    // It quotes the datagram; of the IP header, what the stack keeps of it.
-    assert_eq!(&icmp.payload()[IPV4..], &question[L3 + IPV4..]);
+    assert!(checksum::Sum::of(&replies[0][L3 + IPV4..]).is_right());
+    // The error quotes the datagram. smoltcp rebuilds the quoted IP header, so skip that.
+    assert_eq!(&icmp.payload()[IPV4..], &request[L3 + IPV4..]);
 
-    let question = frames::datagram(6, b"question");
-    let answers = rig.ask(&question);
-    let packet = SlicedPacket::from_ethernet(&answers[0]).unwrap();
+    let request = frames::datagram(6, b"question");
+    let replies = rig.exchange(&request);
+    let packet = SlicedPacket::from_ethernet(&replies[0]).unwrap();
     let Some(TransportSlice::Icmpv6(icmp)) = packet.transport else { panic!("not ICMPv6") };
     let port = icmpv6::DestUnreachableCode::Port;
     assert_eq!(icmp.icmp_type(), Icmpv6Type::DestinationUnreachable(port));
     assert!(icmp.is_checksum_valid(frames::v6(1), frames::v6(2)));
-    assert_eq!(&icmp.payload()[IPV6..], &question[L3 + IPV6..]);
-    rig.all_home();
+    assert_eq!(&icmp.payload()[IPV6..], &request[L3 + IPV6..]);
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn a_fragment_of_ipv6_is_answered_with_a_parameter_problem() {
+fn ipv6_fragment_gets_a_parameter_problem() {
     let mut rig = Rig::new();
-    let answers = rig.ask(&frames::fragment_v6(&[128, 0, 0, 0, 0, 7, 0, 1]));
-    let packet = SlicedPacket::from_ethernet(&answers[0]).unwrap();
+    let replies = rig.exchange(&frames::fragment_v6(&[128, 0, 0, 0, 0, 7, 0, 1]));
+    let packet = SlicedPacket::from_ethernet(&replies[0]).unwrap();
     let Some(TransportSlice::Icmpv6(icmp)) = packet.transport else { panic!("not ICMPv6") };
     assert!(matches!(icmp.icmp_type(), Icmpv6Type::ParameterProblem(_)));
-    rig.all_home();
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn a_partial_checksum_is_completed_first() {
+fn partial_checksum_is_completed_before_delivery() {
     let mut rig = Rig::new();
-    let mut question = frames::datagram(4, b"question");
+    let mut request = frames::datagram(4, b"question");
     let pseudo = checksum::pseudo_v4(frames::CLIENT, frames::GATEWAY, 17, 16);
-    question[L3 + IPV4 + 6..][..2].copy_from_slice(&pseudo.fold().to_bytes());
-    assert_eq!(rig.ask(&question).len(), 0, "a wrong checksum, as it stands");
+    request[L3 + IPV4 + 6..][..2].copy_from_slice(&pseudo.fold().to_bytes());
+    assert_eq!(rig.exchange(&request).len(), 0, "without offload state the checksum is wrong");
     let csum_start = u16::try_from(L3 + IPV4).unwrap();
     let partial =
         Offload { checksum: Checksum::Partial, csum_start, csum_offset: 6, ..Offload::PLAIN };
-    rig.punt(GATEWAY, &question, partial);
+    rig.punt(GATEWAY, &request, partial);
     assert_eq!(rig.sent().len(), 1);
-    rig.punt(GATEWAY, &question, Offload { csum_start: 60_000, ..partial });
+    rig.punt(GATEWAY, &request, Offload { csum_start: 60_000, ..partial });
     assert_eq!(rig.sent().len(), 0);
     assert_eq!(rig.dropped(dataplane::drops::BAD_OFFLOAD), 1);
-    rig.all_home();
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn a_super_packet_is_cut_and_each_segment_refused() {
+fn gso_packet_is_segmented_and_each_segment_gets_rst() {
     let mut rig = Rig::new();
     let frame = frames::data_segment(&[9; 3001]);
     let csum_start = u16::try_from(L3 + IPV4).unwrap();
@@ -140,17 +140,17 @@ fn a_super_packet_is_cut_and_each_segment_refused() {
     rig.punt(GATEWAY, &frame, Offload { gso: Gso::Udp, ..offload });
     assert_eq!(rig.sent().len(), 0);
     assert_eq!(rig.dropped(dataplane::drops::BAD_OFFLOAD), 1);
-    rig.all_home();
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn only_the_networks_own_hosts_are_answered() {
+fn only_on_link_unicast_sources_get_replies() {
     let mut rig = Rig::new();
-    let strangers = [[192, 0, 2, 1], [10, 0, 9, 255], [10, 0, 9, 1], [0; 4], [224, 0, 0, 1]];
-    for source in strangers {
-        assert_eq!(rig.ask(&frames::datagram_from(source)).len(), 0, "{source:?}");
+    let invalid_sources = [[192, 0, 2, 1], [10, 0, 9, 255], [10, 0, 9, 1], [0; 4], [224, 0, 0, 1]];
+    for source in invalid_sources {
+        assert_eq!(rig.exchange(&frames::datagram_from(source)).len(), 0, "{source:?}");
     }
     assert_eq!(rig.dropped(drops::UNANSWERABLE), 5);
-    assert_eq!(rig.ask(&frames::datagram_from([10, 0, 9, 254])).len(), 1);
-    rig.all_home();
+    assert_eq!(rig.exchange(&frames::datagram_from([10, 0, 9, 254])).len(), 1);
+    rig.assert_no_frame_leaks();
 }

@@ -14,46 +14,45 @@ use super::{Command, FROM, GATEWAY, Rig, frames};
 const OTHER: PortId = PortId(9);
 
 #[test]
-fn a_flood_of_one_class_or_network_leaves_the_others_their_answers() {
+fn flood_of_one_class_or_network_does_not_starve_others() {
     let mut rig = Rig::new();
     rig.join(OTHER);
     for _ in 0..257 {
         rig.punt(GATEWAY, &frames::syn(4), Offload::PLAIN);
     }
-    // A tenth of a second's worth at once.
+    // The burst is a tenth of the rate.
     assert_eq!(rig.sent().len(), 200);
     assert_eq!(rig.dropped(drops::PUNT_LIMIT), 57);
-    assert_eq!(rig.ask(&frames::syn(6)).len(), 0);
-    assert_eq!(rig.ask(&frames::datagram(4, b"")).len(), 1);
+    assert_eq!(rig.exchange(&frames::syn(6)).len(), 0);
+    assert_eq!(rig.exchange(&frames::datagram(4, b"")).len(), 1);
     rig.punt(OTHER, &frames::syn(4), Offload::PLAIN);
     assert_eq!(rig.sent()[0].0, OTHER);
     rig.now.0 += 1_000_000_000;
-    assert_eq!(rig.ask(&frames::syn(4)).len(), 1);
-    rig.all_home();
+    assert_eq!(rig.exchange(&frames::syn(4)).len(), 1);
+    rig.assert_no_frame_leaks();
 }
 
-/// What a listener to multicast says, from the port that it came by; and what is damaged.
 #[test]
-fn listeners_are_heard_up_to_a_full_ring() {
+fn igmp_reports_reach_control_until_the_ring_is_full_and_corrupt_ones_are_dropped() {
     let mut rig = Rig::new();
     let mut frame = frames::membership();
     for _ in 0..1031 {
         rig.punt(GATEWAY, &frame, Offload::PLAIN);
-        rig.stack.turn(rig.now);
+        rig.stack.poll_once(rig.now);
         rig.pool.collect();
     }
-    let heard = std::iter::from_fn(|| rig.hearing.next());
-    assert_eq!(heard.filter(|said| (said.host, said.from) == (GATEWAY, FROM)).count(), 1024);
+    let events = std::iter::from_fn(|| rig.memberships.next());
+    assert_eq!(events.filter(|event| (event.host, event.from) == (GATEWAY, FROM)).count(), 1024);
     assert_eq!(rig.dropped(dataplane::drops::NO_HOST_STACK), 7);
     frame[40] ^= 1;
     rig.punt(GATEWAY, &frame, Offload::PLAIN);
-    assert!(rig.sent().is_empty() && rig.hearing.next().is_none());
+    assert!(rig.sent().is_empty() && rig.memberships.next().is_none());
     assert_eq!(rig.dropped(drops::BAD_MEMBERSHIP), 1);
-    rig.all_home();
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn a_super_packet_of_single_bytes_costs_no_more_than_its_quota() {
+fn gso_packet_with_one_byte_segments_stops_at_the_quota() {
     let mut rig = Rig::new();
     let frame = frames::data_segment(&[9; 60_000]);
     let (gso, csum_start, csum_offset) = (Gso::Tcp4, 34, 16);
@@ -61,11 +60,11 @@ fn a_super_packet_of_single_bytes_costs_no_more_than_its_quota() {
     rig.punt(GATEWAY, &frame, Offload { checksum, gso, gso_size: 1, csum_start, csum_offset });
     assert_eq!(rig.sent().len(), 200);
     assert_eq!(rig.dropped(drops::PUNT_LIMIT), 1);
-    rig.all_home();
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn what_finds_no_room_is_counted() {
+fn replies_to_a_full_ring_are_counted_as_drops() {
     let mut rig = Rig::new();
     for _ in 0..150 {
         rig.punt(GATEWAY, &frames::syn(4), Offload::PLAIN);
@@ -74,37 +73,37 @@ fn what_finds_no_room_is_counted() {
     }
     assert_eq!(rig.sent().len(), BATCH);
     assert_eq!(rig.dropped(dataplane::drops::HANDOFF_FULL), 300 - BATCH as u64);
-    rig.all_home();
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn without_packet_memory_nothing_is_sent_and_that_is_counted() {
+fn replies_without_packet_memory_are_counted_as_drops() {
     let mut rig = Rig::new();
-    let kept: Vec<Packet> = std::iter::from_fn(|| rig.stack.hold()).collect();
-    assert_eq!(rig.ask(&frames::syn(4)).len(), 0);
+    let held: Vec<Packet> = std::iter::from_fn(|| rig.stack.hold()).collect();
+    assert_eq!(rig.exchange(&frames::syn(4)).len(), 0);
     assert_eq!(rig.dropped(dataplane::drops::NO_MEMORY), 1);
-    kept.into_iter().for_each(|packet| rig.pool.give(packet.into_frame()));
+    held.into_iter().for_each(|packet| rig.pool.give(packet.into_frame()));
     rig.sent();
-    assert_eq!(rig.ask(&frames::syn(4)).len(), 1);
-    rig.all_home();
+    assert_eq!(rig.exchange(&frames::syn(4)).len(), 1);
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn a_network_that_goes_is_answered_to_the_last_and_then_never() {
+fn removed_network_answers_queued_packets_and_no_later_ones() {
     let mut rig = Rig::new();
     for _ in 0..300 {
         rig.punt(GATEWAY, &frames::fragment(0, &[8, 0, 0, 0, 0, 0, 0, 0], true), Offload::PLAIN);
     }
     rig.punt(GATEWAY, &frames::syn(4), Offload::PLAIN);
-    let (done, gone) = channel();
+    let (done, confirmed) = channel();
     rig.commands.send(Command::Leave(GATEWAY, done)).unwrap();
-    rig.stack.turn(rig.now);
-    gone.try_recv().expect("everything that waited is dealt with in the turn that says so");
+    rig.stack.poll_once(rig.now);
+    confirmed.try_recv().expect("one poll drains the queue and confirms the removal");
     assert_eq!(rig.sent().len(), 1);
-    assert_eq!(rig.ask(&frames::syn(4)).len(), 0);
+    assert_eq!(rig.exchange(&frames::syn(4)).len(), 0);
     rig.join(GATEWAY);
-    assert_eq!(rig.ask(&frames::syn(4)).len(), 1);
-    rig.all_home();
+    assert_eq!(rig.exchange(&frames::syn(4)).len(), 1);
+    rig.assert_no_frame_leaks();
 }
 
 fn seeds() -> Vec<Vec<u8>> {
@@ -131,10 +130,10 @@ fn offload() -> impl Strategy<Value = Offload> {
 }
 
 proptest! {
-    /// Damaged frames with any offload state never panic, and no frame is lost over them.
+    /// Corrupt frames with any offload state cause no panic and leak no buffer.
     #[test]
-    fn hostile_frames_cost_nothing(
-        hostile in prop::collection::vec(
+    fn corrupt_frames_cause_no_panic_or_leak(
+        inputs in prop::collection::vec(
             (
                 any::<prop::sample::Index>(),
                 prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..9),
@@ -146,22 +145,22 @@ proptest! {
     ) {
         let mut rig = Rig::new();
         let seeds = seeds();
-        for (seed, damages, end, offload) in hostile {
+        for (seed, corruptions, end, offload) in inputs {
             let mut frame = seed.get(&seeds).clone();
-            for (at, byte) in damages {
-                let at = at.index(frame.len());
-                frame[at] = byte;
+            for (index, byte) in corruptions {
+                let index = index.index(frame.len());
+                frame[index] = byte;
             }
             if offload.csum_start % 3 == 0 {
                 frame.truncate(end.index(frame.len()));
             }
             rig.now.0 += 100_000_000;
             rig.punt(GATEWAY, &frame, offload);
-            for (port, answer) in rig.sent() {
+            for (port, reply) in rig.sent() {
                 prop_assert_eq!(port, GATEWAY);
-                prop_assert!(answer.len() <= 1514);
+                prop_assert!(reply.len() <= 1514);
             }
         }
-        rig.all_home();
+        rig.assert_no_frame_leaks();
     }
 }

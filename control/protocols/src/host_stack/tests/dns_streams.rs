@@ -48,14 +48,14 @@ fn exchange(rig: &mut Rig, segment: PacketBuilderStep<TcpHeader>, data: &[u8]) -
     segment.write(&mut frame, data).unwrap();
     rig.pool.collect();
     let tcp = |frame: &Vec<u8>| PacketHeaders::from_ethernet_slice(frame).ok()?.transport?.tcp();
-    rig.ask(&frame).iter().filter_map(tcp).collect()
+    rig.exchange(&frame).iter().filter_map(tcp).collect()
 }
 
 #[test]
 fn incomplete_queries_do_not_displace_other_clients() {
-    // Within the limit of the network, and beyond it.
+    // Below the network's connection limit, and above it.
     for hosts in [1, 5] {
-        let (mut rig, mut office) = rig();
+        let (mut rig, mut dns_channel) = rig();
         let mut idle = Connection::open(&mut rig, 2, 1000);
         assert!(idle.send(&mut rig, &[]));
         let mut in_handshake = Connection::open(&mut rig, 3, 1001);
@@ -65,9 +65,9 @@ fn incomplete_queries_do_not_displace_other_clients() {
         let mut new = Connection::open(&mut rig, 4, 1002);
         for connection in [&mut idle, &mut in_handshake, &mut new] {
             assert!(connection.send(&mut rig, QUERY), "host {}", connection.host);
-            assert_eq!(office.questions.pop().unwrap().visitor.client.port(), connection.port);
+            assert_eq!(dns_channel.questions.pop().unwrap().visitor.client.port(), connection.port);
         }
-        rig.all_home();
+        rig.assert_no_frame_leaks();
     }
 }
 
@@ -75,7 +75,8 @@ fn incomplete_queries_do_not_displace_other_clients() {
 fn a_client_at_its_limit_loses_its_oldest_connection() {
     let (mut rig, _office) = rig();
     let mut all: Vec<_> = (2000..2033).map(|port| Connection::open(&mut rig, 2, port)).collect();
-    let open: Vec<bool> = all.iter_mut().map(|one| one.send(&mut rig, &[0])).collect();
+    let open: Vec<bool> =
+        all.iter_mut().map(|connection| connection.send(&mut rig, &[0])).collect();
     assert_eq!(open, [&[false][..], &[true; 32]].concat());
 }
 
@@ -104,13 +105,13 @@ fn only_complete_queries_extend_the_timeout() {
 
 #[test]
 fn pipelined_queries_wait_for_earlier_responses() {
-    let (mut rig, mut office) = rig();
+    let (mut rig, mut dns_channel) = rig();
     assert!(Connection::open(&mut rig, 2, 2000).send(&mut rig, &QUERY.repeat(67)));
-    assert_eq!(office.questions.slots(), 16);
+    assert_eq!(dns_channel.questions.slots(), 16);
     for _ in 0..67 {
-        let GatewayMessage { visitor, message } = office.questions.pop().unwrap();
-        office.answers.push(GatewayMessage { visitor, message }).unwrap();
+        let GatewayMessage { visitor, message } = dns_channel.questions.pop().unwrap();
+        dns_channel.answers.push(GatewayMessage { visitor, message }).unwrap();
         rig.sent();
     }
-    assert!(office.questions.is_empty());
+    assert!(dns_channel.questions.is_empty());
 }

@@ -27,7 +27,7 @@ fn ip(version: u8) -> etherparse::PacketBuilderStep<IpHeaders> {
     }
 }
 
-/// A report that somebody listens to 239.1.2.3 (RFC 2236).
+/// An IGMPv2 report for 239.1.2.3 (RFC 2236).
 pub(super) fn membership() -> Vec<u8> {
     let mut frame = Vec::new();
     let message = [0x16, 0, 0xf8, 0xfa, 239, 1, 2, 3];
@@ -60,21 +60,19 @@ pub(super) fn datagram_to(version: u8, port: u16, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A connection attempt from one port to another.
 pub(super) fn syn_to(from: u16, to: u16) -> Vec<u8> {
     let mut frame = Vec::new();
     ip(4).tcp(from, to, 100, 65_535).syn().write(&mut frame, &[]).unwrap();
     frame
 }
 
-/// A segment with data to port 53, whose sender has heard everything before `acknowledged`.
+/// A data segment to port 53 with this acknowledgement number.
 pub(super) fn segment_from(from: u16, acknowledged: u32, payload: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();
     ip(4).tcp(from, 53, 101, 65_535).ack(acknowledged).write(&mut frame, payload).unwrap();
     frame
 }
 
-/// A datagram from this address.
 pub(super) fn datagram_from(source: [u8; 4]) -> Vec<u8> {
     let mut frame = Vec::new();
     let builder = ethernet().ipv4(source, GATEWAY, 64).udp(40_000, 53);
@@ -84,27 +82,26 @@ pub(super) fn datagram_from(source: [u8; 4]) -> Vec<u8> {
 
 /// An echo request in fragments of `size` payload bytes, a multiple of eight.
 pub(super) fn echo(payload: &[u8], size: usize) -> Vec<Vec<u8>> {
-    let mut whole = Vec::new();
-    ip(4).icmpv4_echo_request(7, 1).write(&mut whole, payload).unwrap();
-    let message = &whole[L3 + Ipv4Header::MIN_LEN..];
-    let pieces = message.chunks(size).enumerate();
-    pieces.map(|(i, piece)| fragment(i * size, piece, (i + 1) * size < message.len())).collect()
+    let mut request = Vec::new();
+    ip(4).icmpv4_echo_request(7, 1).write(&mut request, payload).unwrap();
+    let message = &request[L3 + Ipv4Header::MIN_LEN..];
+    let chunks = message.chunks(size).enumerate();
+    chunks.map(|(i, data)| fragment(i * size, data, (i + 1) * size < message.len())).collect()
 }
 
-/// An IPv4 fragment at `offset`.
-pub(super) fn fragment(offset: usize, piece: &[u8], more_fragments: bool) -> Vec<u8> {
-    let len = u16::try_from(piece.len()).unwrap();
+pub(super) fn fragment(offset: usize, data: &[u8], more_fragments: bool) -> Vec<u8> {
+    let len = u16::try_from(data.len()).unwrap();
     let mut header = Ipv4Header::new(len, 64, IpNumber::ICMP, CLIENT, GATEWAY).unwrap();
     (header.identification, header.more_fragments) = (67, more_fragments);
     header.fragment_offset = IpFragOffset::try_new(u16::try_from(offset / 8).unwrap()).unwrap();
     let mut frame = Vec::new();
     let builder = ethernet().ip(IpHeaders::Ipv4(header, Default::default()));
-    builder.write(&mut frame, IpNumber::ICMP, piece).unwrap();
+    builder.write(&mut frame, IpNumber::ICMP, data).unwrap();
     frame
 }
 
-/// An IPv6 fragment, the first of more.
-pub(super) fn fragment_v6(piece: &[u8]) -> Vec<u8> {
+/// The first fragment of an IPv6 packet.
+pub(super) fn fragment_v6(data: &[u8]) -> Vec<u8> {
     let header =
         Ipv6Header { source: v6(2), destination: v6(1), hop_limit: 64, ..Default::default() };
     let extensions = etherparse::Ipv6Extensions {
@@ -113,6 +110,6 @@ pub(super) fn fragment_v6(piece: &[u8]) -> Vec<u8> {
     };
     let mut frame = Vec::new();
     let builder = ethernet().ip(IpHeaders::Ipv6(header, extensions));
-    builder.write(&mut frame, IpNumber::IPV6_ICMP, piece).unwrap();
+    builder.write(&mut frame, IpNumber::IPV6_ICMP, data).unwrap();
     frame
 }

@@ -26,11 +26,11 @@ use super::stack::{Command, Stack};
 use super::{Counters, GatewayConfig, Host, Wiring};
 
 const GATEWAY: PortId = PortId(7);
-/// Where packets come in.
+/// The ingress port of punted packets.
 const FROM: PortId = PortId(3);
 const GEOMETRY: Geometry = Geometry { owners: 2, small: 1031, runs: 5 };
 
-fn site() -> GatewayConfig {
+fn gateway_config() -> GatewayConfig {
     GatewayConfig {
         mac: MacAddr(frames::GATEWAY_MAC),
         addresses: vec!["10.0.9.1/24".parse().unwrap(), "fd00:9::1/64".parse().unwrap()],
@@ -38,15 +38,15 @@ fn site() -> GatewayConfig {
     }
 }
 
-/// A host stack, and this thread in the place of the workers.
+/// A host stack, with the test thread acting as the workers.
 struct Rig {
     stack: Stack,
     commands: Sender<Command>,
     counters: Arc<Counters>,
     pool: Pool,
     punt: Producer<Punted>,
-    hearing: EventReceiver<control_messages::MembershipEvent>,
-    back: Consumer<WorkerMessage>,
+    memberships: EventReceiver<control_messages::MembershipEvent>,
+    to_worker: Consumer<WorkerMessage>,
     now: Nanos,
 }
 
@@ -55,20 +55,20 @@ impl Rig {
         let mut pools = Arena::create(GEOMETRY).unwrap();
         let (host, pool) = (pools.remove(1), pools.remove(0));
         let (punt, punted) = RingBuffer::new(1024);
-        let (ring, back) = RingBuffer::new(BATCH);
+        let (ring, to_worker) = RingBuffer::new(BATCH);
         let (commands, receiver) = channel();
-        let (ear, hearing, _) = control_messages::control_tap();
-        let stack = Stack::new(host, vec![punted], ring, receiver, Some(ear));
+        let (control_tap, memberships, _) = control_messages::control_tap();
+        let stack = Stack::new(host, vec![punted], ring, receiver, Some(control_tap));
         let (counters, now) = (Arc::default(), Nanos::SECOND);
-        let mut rig = Self { stack, commands, counters, pool, punt, hearing, back, now };
+        let mut rig = Self { stack, commands, counters, pool, punt, memberships, to_worker, now };
         rig.join(GATEWAY);
         rig
     }
 
     fn join(&mut self, port: PortId) {
         let counters = Arc::clone(&self.counters);
-        self.commands.send(Command::Join(port, site(), counters)).unwrap();
-        self.stack.turn(self.now);
+        self.commands.send(Command::Join(port, gateway_config(), counters)).unwrap();
+        self.stack.poll_once(self.now);
     }
 
     fn punt(&mut self, port: PortId, frame: &[u8], offload: Offload) {
@@ -77,19 +77,19 @@ impl Rig {
         self.punt.push(Punted { from: FROM, packet }).unwrap();
     }
 
-    /// What the stack has sent, with the port in whose name it did.
+    /// The frames that the stack has sent, each with its port.
     fn sent(&mut self) -> Vec<(PortId, Vec<u8>)> {
-        while self.stack.turn(self.now) {}
+        while self.stack.poll_once(self.now) {}
         let mut sent = Vec::new();
-        while let Ok(WorkerMessage::Walk(packet)) = self.back.pop() {
+        while let Ok(WorkerMessage::Walk(packet)) = self.to_worker.pop() {
             sent.push((packet.in_port, packet.data().to_vec()));
             self.pool.give(packet.into_frame());
         }
         sent
     }
 
-    /// The answers to one plain frame.
-    fn ask(&mut self, frame: &[u8]) -> Vec<Vec<u8>> {
+    /// Punts one frame without offloads, and returns the replies.
+    fn exchange(&mut self, frame: &[u8]) -> Vec<Vec<u8>> {
         self.punt(GATEWAY, frame, Offload::PLAIN);
         let sent = self.sent();
         assert!(sent.iter().all(|(port, _)| *port == GATEWAY));
@@ -100,66 +100,67 @@ impl Rig {
         self.counters.drops.of(reason).read()
     }
 
-    /// That no frame was lost: all are in their owners' free lists.
-    fn all_home(mut self) {
+    fn assert_no_frame_leaks(mut self) {
         self.sent();
         self.stack.leave_all();
-        self.stack.turn(self.now);
+        self.stack.poll_once(self.now);
         self.pool.collect();
-        let each = (GEOMETRY.small, GEOMETRY.runs);
-        assert_eq!((self.pool.free(), self.stack.free()), (each, each));
+        let expected = (GEOMETRY.small, GEOMETRY.runs);
+        assert_eq!((self.pool.free(), self.stack.free()), (expected, expected));
     }
 }
 
 #[test]
-fn the_thread_wakes_answers_and_ends() {
+fn host_thread_wakes_on_punt_replies_and_stops_on_drop() {
     let mut pools = Arena::create(GEOMETRY).unwrap();
     let (host_pool, mut pool) = (pools.remove(1), pools.remove(0));
     assert_eq!(host_pool.owner(), WorkerId(1));
     let mut wiring = Wiring::new().unwrap();
-    let mut way = wiring.way();
-    let (ring, mut back) = RingBuffer::new(BATCH);
+    let mut punt_ring = wiring.way();
+    let (ring, mut to_worker) = RingBuffer::new(BATCH);
     let mut poll = Poll::new().unwrap();
     let waker = Waker::new(poll.registry(), Token(0)).unwrap();
     let bell: Arc<Bell> = Arc::new(Doorbell::new(waker));
     let mut host =
         Host::start(wiring, host_pool, ring, Arc::clone(&bell), None, Instant::now()).unwrap();
-    host.join(GATEWAY, site());
+    host.join(GATEWAY, gateway_config());
     for _ in 0..3 {
         let packet = Packet::holding(&mut pool, GATEWAY, &frames::syn(4)).unwrap();
-        way.push(Punted { from: FROM, packet }).unwrap();
-        way.ring();
+        punt_ring.push(Punted { from: FROM, packet }).unwrap();
+        punt_ring.ring();
         let deadline = Instant::now() + Duration::from_secs(10);
-        while back.is_empty() {
-            assert!(Instant::now() < deadline, "no answer");
+        while to_worker.is_empty() {
+            assert!(Instant::now() < deadline, "no reply");
             let asleep = bell.prepare();
-            if back.is_empty() {
-                let patience = Some(Duration::from_secs(1));
-                poll.poll(&mut mio::Events::with_capacity(1), patience).unwrap();
+            if to_worker.is_empty() {
+                let timeout = Some(Duration::from_secs(1));
+                poll.poll(&mut mio::Events::with_capacity(1), timeout).unwrap();
             }
             drop(asleep);
         }
-        let Ok(WorkerMessage::Walk(answer)) = back.pop() else { panic!("another errand") };
-        pool.give(answer.into_frame());
+        let Ok(WorkerMessage::Walk(reply)) = to_worker.pop() else {
+            panic!("expected a packet for the pipeline")
+        };
+        pool.give(reply.into_frame());
     }
     assert_eq!(host.counters(GATEWAY).unwrap().sent.read(), 3);
     host.leave(GATEWAY);
     assert!(host.counters(GATEWAY).is_none());
     drop(host);
-    assert!(way.is_abandoned() && back.is_abandoned());
+    assert!(punt_ring.is_abandoned() && to_worker.is_abandoned());
 }
 
 #[test]
-fn a_flush_ends_when_the_worker_has_taken_the_frames() {
+fn flush_completes_when_the_worker_has_taken_the_frames() {
     let mut rig = Rig::new();
     let frame = crate::snooping::Outgoing { host: GATEWAY, to: None, frame: [0; 60].into() };
     let (done, flushed) = channel();
     rig.commands.send(Command::Send(vec![frame])).unwrap();
     rig.commands.send(Command::Flush(done)).unwrap();
-    while rig.stack.turn(rig.now) {}
+    while rig.stack.poll_once(rig.now) {}
     assert_eq!(flushed.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty));
     assert_eq!(rig.sent().len(), 1);
-    rig.stack.turn(rig.now);
+    rig.stack.poll_once(rig.now);
     assert_eq!(flushed.try_recv(), Err(std::sync::mpsc::TryRecvError::Disconnected));
-    rig.all_home();
+    rig.assert_no_frame_leaks();
 }

@@ -9,32 +9,35 @@ use super::frames::{self, L3};
 use super::{Command, GATEWAY, Rig, Wiring};
 use crate::dns::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage, ReturnPath, open};
 
-/// A host stack whose questions somebody answers.
+/// A host stack with a DNS channel, and that channel's server end.
 pub(super) fn rig() -> (Rig, DnsServerEnd) {
     let bell = || Wiring::new().unwrap().bell();
-    let (desk, office) = open(bell(), bell());
+    let (client_end, dns_channel) = open(bell(), bell());
     let mut rig = Rig::new();
-    rig.stack.set_desk(desk);
-    (rig, office)
+    rig.stack.set_dns_channel(client_end);
+    (rig, dns_channel)
 }
 
 #[test]
-fn a_datagram_is_handed_on_and_its_answer_goes_back() {
+fn udp_query_reaches_the_dns_thread_and_its_response_the_client() {
     for (version, client) in [(4, "10.0.9.2:40000"), (6, "[fd00:9::2]:40000")] {
-        let (mut rig, mut office) = rig();
-        let question = frames::datagram_to(version, 53, b"question");
-        assert_eq!(rig.ask(&question).len(), 0);
-        let GatewayMessage { visitor, message } = office.questions.pop().unwrap();
+        let (mut rig, mut dns_channel) = rig();
+        let query = frames::datagram_to(version, 53, b"question");
+        assert_eq!(rig.exchange(&query).len(), 0);
+        let GatewayMessage { visitor, message } = dns_channel.questions.pop().unwrap();
         assert_eq!((&*message, visitor.host), (&b"question"[..], GATEWAY));
         assert_eq!(visitor.client, client.parse::<SocketAddr>().unwrap());
         let ReturnPath::Datagram { room, .. } = visitor.route else { panic!("{visitor:?}") };
         assert_eq!(room, if version == 4 { 1472 } else { 1452 });
 
-        office.answers.push(GatewayMessage { visitor, message: b"an answer".to_vec() }).unwrap();
+        dns_channel
+            .answers
+            .push(GatewayMessage { visitor, message: b"an answer".to_vec() })
+            .unwrap();
         let sent = rig.sent();
-        let [(GATEWAY, answer)] = &sent[..] else { panic!("{sent:?}") };
-        assert_eq!(&answer[..12], &[frames::CLIENT_MAC, frames::GATEWAY_MAC].concat()[..]);
-        let packet = PacketHeaders::from_ethernet_slice(answer).unwrap();
+        let [(GATEWAY, reply)] = &sent[..] else { panic!("{sent:?}") };
+        assert_eq!(&reply[..12], &[frames::CLIENT_MAC, frames::GATEWAY_MAC].concat()[..]);
+        let packet = PacketHeaders::from_ethernet_slice(reply).unwrap();
         let udp = packet.transport.unwrap().udp().unwrap();
         assert_eq!((udp.source_port, udp.destination_port), (53, 40_000));
         let sum = match packet.net.unwrap() {
@@ -46,36 +49,35 @@ fn a_datagram_is_handed_on_and_its_answer_goes_back() {
             NetHeaders::Arp(_) => panic!("ARP"),
         };
         assert_eq!(udp.checksum, sum.unwrap());
-        rig.all_home();
+        rig.assert_no_frame_leaks();
     }
 }
 
 #[test]
-fn damaged_questions_are_none_and_too_many_are_dropped() {
-    let (mut rig, mut office) = rig();
+fn corrupt_queries_and_queries_beyond_the_ring_are_dropped() {
+    let (mut rig, mut dns_channel) = rig();
     let good = frames::datagram_to(4, 53, b"question");
     let mut bad = good.clone();
     bad[L3 + 30] ^= 1;
-    assert_eq!((rig.ask(&bad).len(), office.questions.slots()), (0, 0));
+    assert_eq!((rig.exchange(&bad).len(), dns_channel.questions.slots()), (0, 0));
     for _ in 0..1031 {
         rig.pool.collect();
-        assert_eq!(rig.ask(&good).len(), 0);
+        assert_eq!(rig.exchange(&good).len(), 0);
     }
     assert_eq!(rig.dropped(dataplane::drops::HANDOFF_FULL), 7);
     assert_eq!(rig.dropped(drops::PUNT_LIMIT), 0);
-    assert_eq!(office.questions.slots(), 1024);
-    while office.questions.pop().is_ok() {}
-    rig.all_home();
+    assert_eq!(dns_channel.questions.slots(), 1024);
+    while dns_channel.questions.pop().is_ok() {}
+    rig.assert_no_frame_leaks();
 }
 
-/// Who does not finish a handshake doesn't keep others from theirs, and is forgotten.
 #[test]
-fn connections_are_accepted_however_many_come() {
+fn new_connections_are_accepted_despite_incomplete_handshakes() {
     let (mut rig, _office) = rig();
     for port in 40_000..40_067 {
-        let answers = rig.ask(&frames::syn_to(port, 53));
-        let accepted = answers.iter().any(|answer| {
-            let packet = SlicedPacket::from_ethernet(answer).unwrap();
+        let replies = rig.exchange(&frames::syn_to(port, 53));
+        let accepted = replies.iter().any(|reply| {
+            let packet = SlicedPacket::from_ethernet(reply).unwrap();
             matches!(packet.transport, Some(TransportSlice::Tcp(tcp)) if tcp.syn() && tcp.ack())
         });
         assert!(accepted, "port {port}");
@@ -84,42 +86,45 @@ fn connections_are_accepted_however_many_come() {
     rig.sent();
     rig.now.0 += 60_000_000_000;
     assert_eq!(rig.sent(), []);
-    rig.all_home();
+    rig.assert_no_frame_leaks();
 }
 
-/// Asks by a connection from this port. Answers who waits then.
-fn ask_by_stream(rig: &mut Rig, office: &mut DnsServerEnd, port: u16) -> GatewayClient {
-    let accepted = rig.ask(&frames::syn_to(port, 53)).into_iter().find_map(|answer| {
-        match SlicedPacket::from_ethernet(&answer).unwrap().transport {
+/// Sends a query over TCP from this port, and returns its client.
+fn query_over_tcp(rig: &mut Rig, dns_channel: &mut DnsServerEnd, port: u16) -> GatewayClient {
+    let accepted = rig.exchange(&frames::syn_to(port, 53)).into_iter().find_map(|reply| {
+        match SlicedPacket::from_ethernet(&reply).unwrap().transport {
             Some(TransportSlice::Tcp(tcp)) if tcp.syn() => Some(tcp.sequence_number()),
             _ => None,
         }
     });
-    rig.ask(&frames::segment_from(port, accepted.unwrap() + 1, b"\0\x08question"));
-    office.questions.pop().unwrap().visitor
+    rig.exchange(&frames::segment_from(port, accepted.unwrap() + 1, b"\0\x08question"));
+    dns_channel.questions.pop().unwrap().visitor
 }
 
-/// heddle's addresses in the network change, and then another network has the port.
+/// The gateway is reconfigured, and then another network takes its port.
 #[test]
-fn an_answer_finds_only_who_has_asked() {
-    let (mut rig, mut office) = rig();
-    let answer = |rig: &mut Rig, office: &mut DnsServerEnd, visitor| {
-        office.answers.push(GatewayMessage { visitor, message: b"an answer".to_vec() }).unwrap();
+fn late_response_reaches_only_its_own_connection_and_network() {
+    let (mut rig, mut dns_channel) = rig();
+    let reply = |rig: &mut Rig, dns_channel: &mut DnsServerEnd, visitor| {
+        dns_channel
+            .answers
+            .push(GatewayMessage { visitor, message: b"an answer".to_vec() })
+            .unwrap();
         let sent = rig.sent();
         sent.iter().any(|(_, frame)| frame.ends_with(b"an answer"))
     };
-    rig.ask(&frames::datagram_to(4, 53, b"question"));
-    let datagram = office.questions.pop().unwrap().visitor;
-    let first = ask_by_stream(&mut rig, &mut office, 40_000);
+    rig.exchange(&frames::datagram_to(4, 53, b"question"));
+    let datagram = dns_channel.questions.pop().unwrap().visitor;
+    let first = query_over_tcp(&mut rig, &mut dns_channel, 40_000);
     rig.join(GATEWAY);
-    let second = ask_by_stream(&mut rig, &mut office, 40_001);
-    assert!(!answer(&mut rig, &mut office, first), "its connection is gone");
-    assert!(answer(&mut rig, &mut office, second));
-    assert!(answer(&mut rig, &mut office, datagram));
+    let second = query_over_tcp(&mut rig, &mut dns_channel, 40_001);
+    assert!(!reply(&mut rig, &mut dns_channel, first), "its connection is gone");
+    assert!(reply(&mut rig, &mut dns_channel, second));
+    assert!(reply(&mut rig, &mut dns_channel, datagram));
 
     let (done, _gone) = std::sync::mpsc::channel();
     rig.commands.send(Command::Leave(GATEWAY, done)).unwrap();
     rig.join(GATEWAY);
-    assert!(!answer(&mut rig, &mut office, datagram));
-    rig.all_home();
+    assert!(!reply(&mut rig, &mut dns_channel, datagram));
+    rig.assert_no_frame_leaks();
 }

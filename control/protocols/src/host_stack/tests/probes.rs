@@ -9,12 +9,12 @@ use super::*;
 use crate::health::{CheckFailure, CheckResult, CheckResults, Target};
 use crate::host_stack::HealthWatch;
 
-/// What a backend does with what it is sent.
+/// The behaviour of a scripted backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Backend {
     Accepts(&'static str),
     Refuses,
-    Sleeps,
+    Silent,
 }
 
 fn target(host: u8, health: serde_json::Value) -> Target {
@@ -30,17 +30,18 @@ fn target(host: u8, health: serde_json::Value) -> Target {
     }
 }
 
-/// The answer to a frame, if it gets one.
-fn answer(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
+/// The backend's reply to a frame, if any.
+fn backend_reply(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
     let packet = SlicedPacket::from_ethernet(frame).unwrap();
     let Some(TransportSlice::Tcp(tcp)) = packet.transport else { return None };
     let Some(NetSlice::Ipv4(ip)) = packet.net else { return None };
-    let own = ip.header().destination();
-    let builder = PacketBuilder::ethernet2(CLIENT_MAC, GATEWAY_MAC).ipv4(own, frames::GATEWAY, 64);
+    let local = ip.header().destination();
+    let builder =
+        PacketBuilder::ethernet2(CLIENT_MAC, GATEWAY_MAC).ipv4(local, frames::GATEWAY, 64);
     let next = tcp.sequence_number().wrapping_add(1);
     let reply = |sequence| builder.tcp(80, tcp.source_port(), sequence, 65_535);
     let (reply, text) = match backend {
-        Backend::Sleeps => return None,
+        Backend::Silent => return None,
         Backend::Refuses => (reply(0).rst().ack(next), ""),
         Backend::Accepts(_) if tcp.syn() => (reply(67).syn().ack(next), ""),
         Backend::Accepts(text) if !tcp.payload().is_empty() => {
@@ -54,8 +55,8 @@ fn answer(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
     Some(frame)
 }
 
-/// Has backends asked for a while, and answers how often, and what was found of the first.
-fn examine(
+/// Runs health checks for a while. Returns the time and the last address byte of each SYN.
+fn run_checks(
     rig: &mut Rig,
     watch: Option<HealthWatch>,
     backend: Backend,
@@ -64,7 +65,7 @@ fn examine(
     if let Some(watch) = watch {
         rig.commands.send(Command::Watch(GATEWAY, watch)).unwrap();
     }
-    let mut asked = Vec::new();
+    let mut checks = Vec::new();
     for now in 0..milliseconds {
         rig.now = Nanos(rig.now.0 + 1_000_000);
         rig.pool.collect();
@@ -75,76 +76,79 @@ fn examine(
                 (&packet.net, &packet.transport)
                 && tcp.syn()
             {
-                assert!(!SnatAddress::Own.has(tcp.source_port()), "backends may see clients there");
-                asked.push((now, ip.header().destination()[3]));
+                assert!(
+                    !SnatAddress::Own.has(tcp.source_port()),
+                    "probes avoid the ports of client SNAT"
+                );
+                checks.push((now, ip.header().destination()[3]));
             }
-            if let Some(answer) = answer(&frame, backend) {
-                rig.punt(GATEWAY, &answer, Offload::PLAIN);
+            if let Some(backend_reply) = backend_reply(&frame, backend) {
+                rig.punt(GATEWAY, &backend_reply, Offload::PLAIN);
             }
         }
     }
-    asked
+    checks
 }
 
-fn watch(targets: Vec<Target>, findings: &CheckResults) -> HealthWatch {
+fn watch(targets: Vec<Target>, results: &CheckResults) -> HealthWatch {
     let targets = targets.into_iter().map(|target| (target, true)).collect();
-    HealthWatch { service: "s".to_owned(), targets, findings: findings.clone() }
+    HealthWatch { service: "s".to_owned(), targets, findings: results.clone() }
 }
 
 #[test]
-fn what_backends_answer_is_found() {
+fn tcp_and_http_checks_report_each_kind_of_failure() {
     let tcp = || serde_json::json!({ "check": "tcp" });
     let http = || serde_json::json!({ "check": "http", "path": "/up" });
     let cases = [
         (tcp(), Backend::Accepts(""), None),
         (tcp(), Backend::Refuses, Some(CheckFailure::Refused)),
-        (tcp(), Backend::Sleeps, Some(CheckFailure::Silent)),
+        (tcp(), Backend::Silent, Some(CheckFailure::Silent)),
         (http(), Backend::Accepts("HTTP/1.1 204 No Content\r\n"), None),
         (http(), Backend::Accepts("HTTP/1.1 503 Later\r\n"), Some(CheckFailure::Status(503))),
-        (http(), Backend::Accepts("SSH-2.0-somebody"), Some(CheckFailure::Strange)),
+        (http(), Backend::Accepts("SSH-2.0-server"), Some(CheckFailure::Strange)),
         (http(), Backend::Accepts("HTTP"), Some(CheckFailure::Silent)),
         (http(), Backend::Refuses, Some(CheckFailure::Refused)),
     ];
     for (health, backend, ailment) in cases {
-        let (mut rig, findings) = (Rig::new(), CheckResults::default());
+        let (mut rig, results) = (Rig::new(), CheckResults::default());
         let target = target(CLIENT[3], health);
-        let first = watch(vec![target.clone()], &findings);
-        let asked = examine(&mut rig, Some(first), backend, 10_000);
-        assert!((4..=5).contains(&asked.len()), "{backend:?}: {asked:?}");
+        let first = watch(vec![target.clone()], &results);
+        let checks = run_checks(&mut rig, Some(first), backend, 10_000);
+        assert!((4..=5).contains(&checks.len()), "{backend:?}: {checks:?}");
         let key = ("s".to_owned(), target.backend.clone());
-        let found = findings.take().remove(&key);
+        let found = results.take().remove(&key);
         let is_up = ailment.is_none();
         assert_eq!(found, Some(CheckResult { is_up, ailment }), "{backend:?}");
-        // One that comes back is told of, and one that isn't watched is left alone.
-        examine(&mut rig, None, Backend::Accepts("HTTP/1.1 200 Fine\r\n"), 6000);
-        let again = findings.take().remove(&key);
+        // A recovered backend is reported, and a removed one is no longer checked.
+        run_checks(&mut rig, None, Backend::Accepts("HTTP/1.1 200 Fine\r\n"), 6000);
+        let again = results.take().remove(&key);
         assert_eq!(again.is_some(), !is_up, "{backend:?}");
-        assert!(again.is_none_or(|finding| finding.is_up), "{backend:?}");
-        let none = watch(Vec::new(), &findings);
-        assert_eq!(examine(&mut rig, Some(none), backend, 6000), []);
-        rig.all_home();
+        assert!(again.is_none_or(|result| result.is_up), "{backend:?}");
+        let none = watch(Vec::new(), &results);
+        assert_eq!(run_checks(&mut rig, Some(none), backend, 6000), []);
+        rig.assert_no_frame_leaks();
     }
 }
 
 #[test]
-fn questions_are_spread_and_limited() {
-    let (mut rig, findings) = (Rig::new(), CheckResults::default());
+fn checks_are_spread_evenly_over_the_interval() {
+    let (mut rig, results) = (Rig::new(), CheckResults::default());
     let health = serde_json::json!({ "check": "tcp", "interval": "1s" });
     let targets: Vec<_> = (2..=250).map(|host| target(host, health.clone())).collect();
-    let asked = examine(&mut rig, Some(watch(targets, &findings)), Backend::Accepts(""), 1000);
-    assert_eq!(asked.len(), 249, "each once");
+    let checks = run_checks(&mut rig, Some(watch(targets, &results)), Backend::Accepts(""), 1000);
+    assert_eq!(checks.len(), 249, "one check per backend");
     for tenth in 0..10 {
-        let count = asked.iter().filter(|(now, _)| now / 100 == tenth).count();
+        let count = checks.iter().filter(|(now, _)| now / 100 == tenth).count();
         assert!((23..=27).contains(&count), "{count} in tenth {tenth}");
     }
-    rig.all_home();
+    rig.assert_no_frame_leaks();
 }
 
 #[test]
-fn silence_means_nothing_while_somebody_floods_the_gateway() {
-    let (mut rig, findings) = (Rig::new(), CheckResults::default());
+fn timeouts_are_ignored_while_the_gateway_is_flooded() {
+    let (mut rig, results) = (Rig::new(), CheckResults::default());
     let health = serde_json::json!({ "check": "tcp", "interval": "100ms", "fall": 1 });
-    let first = watch(vec![target(CLIENT[3], health)], &findings);
+    let first = watch(vec![target(CLIENT[3], health)], &results);
     rig.commands.send(Command::Watch(GATEWAY, first)).unwrap();
     for _ in 0..1000 {
         rig.now = Nanos(rig.now.0 + 1_000_000);
@@ -154,8 +158,8 @@ fn silence_means_nothing_while_somebody_floods_the_gateway() {
         rig.sent();
         rig.pool.collect();
     }
-    assert!(findings.take().is_empty());
-    examine(&mut rig, None, Backend::Sleeps, 1000);
-    assert_eq!(findings.take().len(), 1);
-    rig.all_home();
+    assert!(results.take().is_empty());
+    run_checks(&mut rig, None, Backend::Silent, 1000);
+    assert_eq!(results.take().len(), 1);
+    rig.assert_no_frame_leaks();
 }

@@ -11,14 +11,14 @@ use super::*;
 enum Event {
     Set(u16, &'static str),
     Remove(u16),
-    /// By a set of gateways; by none: no route.
+    /// A route through these next hops; an empty list removes the route.
     Route(&'static str, Vec<(u32, Option<&'static str>)>),
     Answer(&'static str, Resolution),
-    /// The device with this index has this name and carrier, or goes.
+    /// Sets the name and carrier of the device with this index, or removes it.
     Link(u32, Option<(&'static str, bool)>),
-    /// News are lost.
+    /// The netlink socket overruns, and events are lost.
     Overrun,
-    /// The kernel answers this often.
+    /// A tick in which the kernel answers this many requests.
     Tend(usize),
 }
 
@@ -39,54 +39,54 @@ fn event() -> impl Strategy<Value = Event> {
         (1..6u16, select(PEERS.to_vec())).prop_map(|(id, to)| Event::Set(id, to)),
         (1..6u16).prop_map(Event::Remove),
         (select(PEERS.to_vec()), vec(hop, 0..4)).prop_map(|(to, hops)| Event::Route(to, hops)),
-        (gateway(), answer).prop_map(|(who, answer)| Event::Answer(who, answer)),
+        (gateway(), answer).prop_map(|(address, answer)| Event::Answer(address, answer)),
         (index(), proptest::option::of(link)).prop_map(|(index, link)| Event::Link(index, link)),
         Just(Event::Overrun),
         (0..20usize).prop_map(Event::Tend),
     ]
 }
 
-/// The kernel, who listens to it, and what it was told.
-struct Scene {
-    kernel: Fake,
-    hops: NextHopResolver,
+/// The mock kernel, the resolver, and the routes that it has reported.
+struct Simulation {
+    kernel: MockKernel,
+    resolver: NextHopResolver,
     peers: BTreeMap<PortId, IpAddr>,
-    told: BTreeMap<PortId, PeerRoute>,
+    reported: BTreeMap<PortId, PeerRoute>,
 }
 
-impl Scene {
-    fn happen(&mut self, event: Event) {
+impl Simulation {
+    fn apply(&mut self, event: Event) {
         match event {
             Event::Set(id, to) => {
                 // One peer per address.
                 let (id, to) = (PortId(id), ip(to));
                 if self.peers.iter().all(|(other, address)| *other == id || *address != to) {
                     if self.peers.insert(id, to) != Some(to) {
-                        self.told.remove(&id);
+                        self.reported.remove(&id);
                     }
-                    self.hops.set(id, to);
+                    self.resolver.set(id, to);
                 }
             }
             Event::Remove(id) => {
-                self.hops.remove(PortId(id));
+                self.resolver.remove(PortId(id));
                 self.peers.remove(&PortId(id));
-                self.told.remove(&PortId(id));
+                self.reported.remove(&PortId(id));
             }
             Event::Route(to, hops) => {
-                self.kernel.route_by(to, &hops);
+                self.kernel.add_route(to, &hops);
                 if hops.is_empty() {
                     self.kernel.routes.remove(&ip(to));
                 }
-                self.hops.hear(&changes(|changes| changes.routes.extend([(ip(to), 32)])));
+                self.resolver.hear(&changes(|changes| changes.routes.extend([(ip(to), 32)])));
             }
-            Event::Answer(who, answer) => {
-                self.kernel.answers.insert(ip(who), answer);
-                let everywhere = [ETH0, ETH1, 4].map(|index| (index, ip(who)));
-                self.hops.hear(&changes(|changes| changes.neighbors.extend(everywhere)));
+            Event::Answer(address, answer) => {
+                self.kernel.answers.insert(ip(address), answer);
+                let everywhere = [ETH0, ETH1, 4].map(|index| (index, ip(address)));
+                self.resolver.hear(&changes(|changes| changes.neighbors.extend(everywhere)));
             }
             Event::Link(index, link) => self.link(index, link),
-            Event::Overrun => self.hops.hear(&RouteEvents::OfAny),
-            Event::Tend(patience) => self.tend(Some(patience)),
+            Event::Overrun => self.resolver.hear(&RouteEvents::OfAny),
+            Event::Tend(remaining_requests) => self.tend(Some(remaining_requests)),
         }
     }
 
@@ -95,53 +95,58 @@ impl Scene {
         match link {
             None => {
                 links.remove(&index);
-                // What was behind it goes as well, of which there are news.
-                let (stay, go) = self.kernel.kept.iter().partition(|(at, _)| *at != index);
-                self.kernel.kept = stay;
-                self.hops.hear(&changes(|changes| changes.neighbors = go));
+                // The device's neighbours are removed too, with events.
+                let (remaining, removed) =
+                    self.kernel.kept.iter().partition(|(device, _)| *device != index);
+                self.kernel.kept = remaining;
+                self.resolver.hear(&changes(|changes| changes.neighbors = removed));
             }
-            Some((name, _)) if links.values().any(|l| l.name == name && l.index != index) => return,
+            Some((name, _))
+                if links.values().any(|link| link.name == name && link.index != index) =>
+            {
+                return;
+            }
             Some((name, carrier)) => {
                 let (name, up) = (name.to_owned(), true);
-                let mac = OWN;
+                let mac = LOCAL_MAC;
                 links.insert(index, Link { index, name, mac, up, carrier, ..Link::default() });
             }
         }
-        self.hops.hear(&changes(|changes| changes.links.extend([index])));
+        self.resolver.hear(&changes(|changes| changes.links.extend([index])));
     }
 
-    fn tend(&mut self, patience: Option<usize>) {
-        self.kernel.patience = patience;
-        self.told.extend(self.hops.tend(&mut self.kernel).into_iter().flatten());
-        self.kernel.patience = None;
+    fn tend(&mut self, remaining_requests: Option<usize>) {
+        self.kernel.remaining_requests = remaining_requests;
+        self.reported.extend(self.resolver.tend(&mut self.kernel).into_iter().flatten());
+        self.kernel.remaining_requests = None;
     }
 }
 
 proptest! {
     #[test]
-    fn what_was_told_is_what_is_told_to_one_who_begins_now(events in vec(event(), 1..67)) {
-        let (peers, told) = Default::default();
-        let mut scene = Scene { kernel: Fake::new(), hops: hops(), peers, told };
+    fn incremental_routes_equal_those_of_a_fresh_resolver(events in vec(event(), 1..67)) {
+        let (peers, reported) = Default::default();
+        let mut simulation = Simulation { kernel: MockKernel::new(), resolver: resolver(), peers, reported };
         for event in events {
-            scene.happen(event);
+            simulation.apply(event);
         }
-        scene.tend(None);
-        let (mut kernel, mut fresh) = (scene.kernel.clone(), hops());
-        for (id, address) in &scene.peers {
+        simulation.tend(None);
+        let (mut kernel, mut fresh) = (simulation.kernel.clone(), resolver());
+        for (id, address) in &simulation.peers {
             fresh.set(*id, *address);
         }
-        let mut anew: BTreeMap<_, _> = fresh.tend(&mut kernel).unwrap().into_iter().collect();
-        // One who begins does not know yet who never answers.
-        for (id, way) in &mut anew {
-            if let (Err(NextHopError::Pending(who)), Some(Err(NextHopError::Silent(silent)))) =
-                (&*way, scene.told.get(id)) && who == silent
+        let mut expected: BTreeMap<_, _> = fresh.tend(&mut kernel).unwrap().into_iter().collect();
+        // A fresh resolver has not yet seen a neighbour fail.
+        for (id, route) in &mut expected {
+            if let (Err(NextHopError::Pending(address)), Some(Err(NextHopError::Silent(silent)))) =
+                (&*route, simulation.reported.get(id)) && address == silent
             {
-                *way = Err(NextHopError::Silent(*silent));
+                *route = Err(NextHopError::Silent(*silent));
             }
         }
-        prop_assert_eq!(&scene.told, &anew);
-        prop_assert_eq!(&scene.kernel.kept, &kernel.kept);
-        scene.hops.clear(&mut scene.kernel).unwrap();
-        prop_assert!(scene.kernel.kept.is_empty(), "{:?}", scene.kernel.kept);
+        prop_assert_eq!(&simulation.reported, &expected);
+        prop_assert_eq!(&simulation.kernel.kept, &kernel.kept);
+        simulation.resolver.clear(&mut simulation.kernel).unwrap();
+        prop_assert!(simulation.kernel.kept.is_empty(), "{:?}", simulation.kernel.kept);
     }
 }

@@ -18,77 +18,79 @@ use crate::pmtu::{State, Timing};
 
 const PEER: PortId = PortId(3);
 const PORT: u16 = 4789;
-/// How long anything may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// A timeout that is long enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A host, another one, and what is between them.
-struct World {
+/// Two hosts with a router or a bridge between them.
+struct Topology {
     host: Container,
     middle: Container,
     peer: Container,
     cancel: Cancel,
-    v4: bool,
+    is_v4: bool,
     routed: bool,
-    /// After how long more is tried.
+    /// The interval after which a larger MTU is probed.
     raise: Duration,
     _lab: Lab,
 }
 
-impl World {
-    fn new(v4: bool, routed: bool) -> Self {
+impl Topology {
+    fn new(is_v4: bool, routed: bool) -> Self {
         let cancel = Cancel::new();
         let lab = Lab::new(cancel.clone()).unwrap();
         let container = |name| lab.container(name).unwrap();
         let [host, middle, peer] = ["host", "middle", "peer"].map(container);
-        let world = Self {
+        let topology = Self {
             host,
             middle,
             peer,
             cancel,
-            v4,
+            is_v4,
             routed,
             raise: Duration::from_secs(2),
             _lab: lab,
         };
-        for (end, device) in [(&world.host, "m0"), (&world.peer, "m1")] {
+        for (end, device) in [(&topology.host, "m0"), (&topology.peer, "m1")] {
             let add = |netlink: &mut Netlink| {
-                netlink.add_veth("nic0", device, 1, Some(world.middle.netns()))
+                netlink.add_veth("nic0", device, 1, Some(topology.middle.netns()))
             };
             end.netlink(add).unwrap();
         }
         if routed {
-            world.route()
+            topology.route()
         } else {
-            world.bridge()
+            topology.bridge()
         }
-        world.assign(&world.host, "nic0", world.ours());
-        world.assign(&world.peer, "nic0", world.theirs());
-        let devices = [(&world.host, "nic0"), (&world.peer, "nic0")];
-        for (end, device) in devices.into_iter().chain(["m0", "m1"].map(|d| (&world.middle, d))) {
-            end.wait_until_running(device, PATIENCE, &world.cancel).unwrap();
+        topology.assign(&topology.host, "nic0", topology.local_address());
+        topology.assign(&topology.peer, "nic0", topology.peer_address());
+        let devices = [(&topology.host, "nic0"), (&topology.peer, "nic0")];
+        for (end, device) in
+            devices.into_iter().chain(["m0", "m1"].map(|device| (&topology.middle, device)))
+        {
+            end.wait_until_running(device, TIMEOUT, &topology.cancel).unwrap();
         }
-        world
+        topology
     }
 
-    /// Address `host` of the network to the left or right of the router.
+    /// An address in subnet `network`, on either side of the router.
     fn address(&self, network: u8, host: u8) -> IpAddr {
-        if self.v4 {
+        if self.is_v4 {
             return [10, network, 0, host].into();
         }
         [0xfd00, u16::from(network), 0, 0, 0, 0, 0, u16::from(host)].into()
     }
 
-    fn ours(&self) -> IpAddr {
+    fn local_address(&self) -> IpAddr {
         self.address(1, 1)
     }
 
-    fn theirs(&self) -> IpAddr {
+    fn peer_address(&self) -> IpAddr {
         self.address(if self.routed { 2 } else { 1 }, 2)
     }
 
     fn assign(&self, container: &Container, device: &str, address: IpAddr) {
-        let prefix = if self.v4 { 24 } else { 64 };
-        let gateway = self.address(if address == self.ours() { 1 } else { 2 }, 254);
+        let prefix = if self.is_v4 { 24 } else { 64 };
+        let gateway = self.address(if address == self.local_address() { 1 } else { 2 }, 254);
         let assign = |netlink: &mut Netlink| {
             let index = netlink.link(device)?.expect("the veth").index;
             netlink.add_address(index, (address, prefix))?;
@@ -111,7 +113,7 @@ impl World {
     fn assign_router(&self, device: &str, address: IpAddr) {
         let assign = |netlink: &mut Netlink| {
             let index = netlink.link(device)?.expect("the veth").index;
-            netlink.add_address(index, (address, if self.v4 { 24 } else { 64 }))?;
+            netlink.add_address(index, (address, if self.is_v4 { 24 } else { 64 }))?;
             netlink.set_up(index)
         };
         self.middle.netlink(assign).unwrap();
@@ -120,7 +122,7 @@ impl World {
     fn bridge(&self) {
         let make = |netlink: &mut Netlink| {
             netlink.add_bridge("br0")?;
-            let bridge = netlink.link("br0")?.expect("it was made").index;
+            let bridge = netlink.link("br0")?.expect("the bridge exists").index;
             for device in ["m0", "m1"] {
                 let index = netlink.link(device)?.expect("the veth").index;
                 netlink.set_master(index, Some(bridge))?;
@@ -131,8 +133,7 @@ impl World {
         self.middle.netlink(make).unwrap();
     }
 
-    /// Makes the path carry so much.
-    fn set_path(&self, mtu: u16) {
+    fn set_path_mtu(&self, mtu: u16) {
         let set = |netlink: &mut Netlink| {
             let index = netlink.link("m1")?.expect("the veth").index;
             netlink.set_mtu(index, mtu.into())
@@ -140,9 +141,12 @@ impl World {
         self.middle.netlink(set).unwrap();
     }
 
-    fn silence(&self) {
-        let file =
-            if self.v4 { "net/ipv4/icmp_echo_ignore_all" } else { "net/ipv6/icmp/echo_ignore_all" };
+    fn ignore_echo(&self) {
+        let file = if self.is_v4 {
+            "net/ipv4/icmp_echo_ignore_all"
+        } else {
+            "net/ipv6/icmp/echo_ignore_all"
+        };
         write(&self.peer, file, "1");
     }
 
@@ -152,26 +156,28 @@ impl World {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async {
                 let timing = Timing { raise: self.raise, ..Timing::default() };
-                let options = Options { address: self.ours(), port: PORT, mtu: 1500, timing };
+                let options =
+                    Options { address: self.local_address(), port: PORT, mtu: 1500, timing };
                 let prober = Prober::open(options, random()).unwrap();
-                prober.insert(PEER, self.theirs());
+                prober.insert(PEER, self.peer_address());
                 work(&prober).await;
             });
         };
         self.host.netns().run(run).unwrap();
     }
 
-    /// Sends the peer a datagram of `size` bytes with its IP header, which nobody may cut.
+    /// Sends the peer a datagram of `size` bytes including its IP header, with fragmentation
+    /// forbidden.
     fn send_datagram(&self, size: usize) {
-        let socket = UdpSocket::bind((self.ours(), 0)).unwrap();
-        let headers = if self.v4 {
+        let socket = UdpSocket::bind((self.local_address(), 0)).unwrap();
+        let headers = if self.is_v4 {
             set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE).unwrap();
             28
         } else {
             set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE).unwrap();
             48
         };
-        socket.send_to(&vec![0; size - headers], (self.theirs(), PORT)).unwrap();
+        socket.send_to(&vec![0; size - headers], (self.peer_address(), PORT)).unwrap();
     }
 }
 
@@ -180,7 +186,6 @@ fn write(container: &Container, file: &str, value: &str) {
     container.netns().run(|| fs::write(path, value).unwrap()).unwrap();
 }
 
-/// Numbers that differ.
 fn random() -> impl FnMut() -> u64 {
     let mut seed = 67u64;
     move || {
@@ -189,11 +194,11 @@ fn random() -> impl FnMut() -> u64 {
     }
 }
 
-/// Waits until so much is known of the path. Answers how long it took.
+/// Waits for this path MTU and state, and returns how long that took.
 async fn wait_for(prober: &Prober, mtu: u16, state: State) -> Duration {
     let start = Instant::now();
     let wait = async { while prober.next().await != (PathChange { peer: PEER, mtu, state }) {} };
-    let done = timeout(PATIENCE, wait).await;
+    let done = timeout(TIMEOUT, wait).await;
     assert!(done.is_ok(), "{mtu}, {state:?}: {:?}", prober.status(PEER));
     start.elapsed()
 }
@@ -201,30 +206,30 @@ async fn wait_for(prober: &Prober, mtu: u16, state: State) -> Duration {
 const BOTH: [bool; 2] = [true, false];
 
 #[test]
-fn a_path_that_changes_is_followed_with_and_without_a_word_from_it() {
-    for (v4, routed) in BOTH.into_iter().flat_map(|v4| BOTH.map(|routed| (v4, routed))) {
-        let world = World::new(v4, routed);
-        world.probe(async |prober| {
+fn mtu_changes_are_detected_with_and_without_icmp_errors() {
+    for (is_v4, routed) in BOTH.into_iter().flat_map(|is_v4| BOTH.map(|routed| (is_v4, routed))) {
+        let topology = Topology::new(is_v4, routed);
+        topology.probe(async |prober| {
             wait_for(prober, 1500, State::Complete).await;
-            let path = if v4 { 1237 } else { 1433 };
-            world.set_path(path);
+            let path = if is_v4 { 1237 } else { 1433 };
+            topology.set_path_mtu(path);
             let took = wait_for(prober, path, State::Complete).await;
             let status = prober.status(PEER).unwrap();
             assert_eq!(status.counts.too_big > 0, routed, "{took:?}, {status:?}");
-            world.set_path(1500);
+            topology.set_path_mtu(1500);
             wait_for(prober, 1500, State::Complete).await;
         });
     }
 }
 
 #[test]
-fn an_error_about_a_datagram_is_believed_at_once_and_confirmed() {
-    for v4 in BOTH {
-        let world = World::new(v4, true);
-        world.probe(async |prober| {
+fn too_big_for_a_tunnel_packet_lowers_the_mtu_and_is_confirmed() {
+    for is_v4 in BOTH {
+        let topology = Topology::new(is_v4, true);
+        topology.probe(async |prober| {
             wait_for(prober, 1500, State::Complete).await;
-            world.set_path(1400);
-            world.send_datagram(1500);
+            topology.set_path_mtu(1400);
+            topology.send_datagram(1500);
             wait_for(prober, 1400, State::Complete).await;
             let status = prober.status(PEER).unwrap();
             assert!(status.counts.too_big > 0, "{status:?}");
@@ -233,13 +238,13 @@ fn an_error_about_a_datagram_is_believed_at_once_and_confirmed() {
 }
 
 #[test]
-fn a_peer_that_does_not_answer_has_what_routers_say() {
-    for v4 in BOTH {
-        let world = World { raise: 2 * PATIENCE, ..World::new(v4, true) };
-        world.silence();
-        world.set_path(1400);
-        world.probe(async |prober| {
-            // The probes themselves are told of.
+fn peer_that_ignores_echo_gets_the_mtu_from_icmp_errors() {
+    for is_v4 in BOTH {
+        let topology = Topology { raise: 2 * TIMEOUT, ..Topology::new(is_v4, true) };
+        topology.ignore_echo();
+        topology.set_path_mtu(1400);
+        topology.probe(async |prober| {
+            // The router sends ICMP errors for the probes themselves.
             wait_for(prober, 1400, State::Unanswered).await;
             assert_eq!(prober.status(PEER).unwrap().counts.answered, 0);
         });
@@ -247,19 +252,21 @@ fn a_peer_that_does_not_answer_has_what_routers_say() {
 }
 
 #[test]
-fn pings_of_others_are_none_of_ours() {
-    let world = World::new(true, false);
-    world.probe(async |prober| {
+fn echo_replies_for_other_processes_are_ignored() {
+    let topology = Topology::new(true, false);
+    topology.probe(async |prober| {
         wait_for(prober, 1500, State::Complete).await;
-        let host = world.host.netns();
-        let ping = || perf::lab::traffic::ping::ping(host, world.theirs(), 5, 67, &world.cancel);
+        let host = topology.host.netns();
+        let ping = || {
+            perf::lab::traffic::ping::ping(host, topology.peer_address(), 5, 67, &topology.cancel)
+        };
         assert_eq!(ping().unwrap().lost(), 0);
         let ignored = async {
             while prober.ignored().replies < 5 {
                 let _ = timeout(Duration::from_millis(1), prober.next()).await;
             }
         };
-        timeout(PATIENCE, ignored).await.unwrap();
+        timeout(TIMEOUT, ignored).await.unwrap();
         assert_eq!(prober.mtu(PEER), Some(1500));
     });
 }

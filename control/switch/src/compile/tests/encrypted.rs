@@ -15,8 +15,7 @@ use crate::sa::static_keys::StaticSa;
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 
-/// Two hosts on an encrypted and a clear network, of which the first has these associations: way and
-/// index.
+/// Two hosts on an encrypted network. The first has these SAs, by direction and SPI.
 fn config(directory: &Path, sas: &[(&str, u32)]) -> Config {
     let mut text = String::from(
         "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
@@ -39,51 +38,51 @@ fn config(directory: &Path, sas: &[(&str, u32)]) -> Config {
 
 fn sealing(tables: &Tables, peer: PortId) -> &OutboundSet {
     let Role::Tunnel(tunnel) = &tables.port(peer).role else { panic!("a peer's row") };
-    tunnel.sealing.as_ref().expect("keys to send by")
+    tunnel.sealing.as_ref().expect("outbound SAs")
 }
 
 #[test]
-fn associations_go_on_until_they_change() {
+fn unchanged_static_sas_keep_their_state_across_reloads() {
     let directory = tempfile::tempdir().unwrap();
     let config = |sas: &[(&str, u32)]| config(directory.path(), sas);
     let first = config(&[("out", 257), ("in", 258), ("in", 259)]);
     let plan = Inventory::default().plan(&Desired::new(&first, &[]).0, Duration::ZERO).unwrap();
-    let (model, mut ways) = (plan.next.model(), PeerPaths::default());
+    let (model, mut paths) = (plan.next.model(), PeerPaths::default());
     let peer = model.peers["b"].id;
-    let mut tables = compile_all(model, &ways, SEED);
-    let mut follow = |config: &Config, now| {
-        let others = ways.secure(model, &StaticSa::load(config, 1).unwrap(), now);
-        tables = reroute(&tables, &others, model, &ways);
-        assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &ways, SEED)));
-        (others.is_empty(), tables.clone())
+    let mut tables = compile_all(model, &paths, SEED);
+    let mut reload = |config: &Config, now| {
+        let changed = paths.secure(model, &StaticSa::load(config, 1).unwrap(), now);
+        tables = reroute(&tables, &changed, model, &paths);
+        assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &paths, SEED)));
+        (changed.is_empty(), tables.clone())
     };
 
-    let (_, before) = follow(&first, NOW);
+    let (_, before) = reload(&first, NOW);
     assert_eq!(before.inbound.iter().count(), 2);
     assert_eq!(before.port(peer).mtu.bytes(), 1408);
-    assert!(follow(&first, 2 * NOW).0, "nothing changed");
+    assert!(reload(&first, 2 * NOW).0, "nothing changed");
 
-    let (_, after) = follow(&config(&[("in", 259), ("in", 260), ("out", 257)]), 2 * NOW);
+    let (_, after) = reload(&config(&[("in", 259), ("in", 260), ("out", 257)]), 2 * NOW);
     let spis =
         [258, 259, 260].map(|spi| after.inbound.find(dataplane::ids::Spi::new(spi).unwrap()));
     assert!(spis[0].is_none() && spis[2].is_some());
     let kept = before.inbound.find(spis[1].unwrap().spi).unwrap();
-    assert!(Arc::ptr_eq(kept, spis[1].unwrap()), "a window that is in use stays");
+    assert!(Arc::ptr_eq(kept, spis[1].unwrap()), "the replay window is kept");
     let [old, new] = [&before, &after].map(|tables| sealing(tables, peer).of(WorkerId(0)).unwrap());
-    assert!(std::ptr::eq(old, new), "so does the count of a key");
+    assert!(std::ptr::eq(old, new), "the sequence number is kept");
 
     let gone = [Change::PeerRemoved(Arc::clone(&model.peers["b"]))];
-    assert!(apply(&after, &gone, model, &ways).inbound.is_empty());
+    assert!(apply(&after, &gone, model, &paths).inbound.is_empty());
 }
 
 #[test]
-fn an_ip_header_more_takes_its_place() {
+fn tunnel_mode_reduces_the_peer_mtu_by_an_ip_header() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = config(directory.path(), &[("out", 257), ("in", 258)]);
     config.sas[0].tunnel = true;
     let plan = Inventory::default().plan(&Desired::new(&config, &[]).0, Duration::ZERO).unwrap();
-    let (model, mut ways) = (plan.next.model(), PeerPaths::default());
-    ways.secure(model, &StaticSa::load(&config, 1).unwrap(), NOW);
-    let tables = compile_all(model, &ways, SEED);
+    let (model, mut paths) = (plan.next.model(), PeerPaths::default());
+    paths.secure(model, &StaticSa::load(&config, 1).unwrap(), NOW);
+    let tables = compile_all(model, &paths, SEED);
     assert_eq!(tables.port(model.peers["b"].id).mtu.bytes(), 1408 - 20);
 }

@@ -7,38 +7,38 @@ use model::ipam::Ipam;
 use model::{Desired, Inventory};
 use proptest::prelude::*;
 
-use super::follow;
+use super::apply_desired;
 use crate::compile::testing::SEED;
 use crate::compile::*;
 
-/// Where a station is: nowhere, on this host, or on one of three peers.
+/// Where an endpoint is: absent, on this host, or on one of three peers.
 #[derive(Debug, Clone, Copy)]
-enum Place {
-    Nowhere,
-    Here,
+enum Location {
+    Absent,
+    Local,
     Peer(usize),
 }
 
-/// Of each of eight stations: in which of two networks it is and where, and which addresses it has
-/// there, by a rotation of all.
-type Stations = [(bool, Place, bool); 8];
+/// For each of eight endpoints: which of two networks it is in, its location, and whether it has a
+/// second IPv4 address.
+type Endpoints = [(bool, Location, bool); 8];
 
-/// Stations, by how much their addresses are rotated, the underlay's device, how far the peers'
-/// addresses are rotated, which of them are there, and the networks' numbers.
-type Wish = (Stations, usize, bool, usize, [bool; 3], bool);
+/// The endpoints, the rotation of their addresses, the underlay's device, the rotation of the
+/// peers' addresses, which peers exist, and whether the VNIs are swapped.
+type Scenario = (Endpoints, usize, bool, usize, [bool; 3], bool);
 
-fn place() -> impl Strategy<Value = Place> {
+fn location() -> impl Strategy<Value = Location> {
     prop_oneof![
-        1 => Just(Place::Nowhere),
-        2 => Just(Place::Here),
-        5 => (0usize..3).prop_map(Place::Peer),
+        1 => Just(Location::Absent),
+        2 => Just(Location::Local),
+        5 => (0usize..3).prop_map(Location::Peer),
     ]
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
-    let station = (any::<bool>(), place(), any::<bool>());
+fn scenario() -> impl Strategy<Value = Scenario> {
+    let endpoint = (any::<bool>(), location(), any::<bool>());
     (
-        prop::array::uniform8(station),
+        prop::array::uniform8(endpoint),
         0usize..8,
         prop::bool::weighted(0.1),
         0usize..3,
@@ -47,11 +47,10 @@ fn wish() -> impl Strategy<Value = Wish> {
     )
 }
 
-/// The configuration of this host.
-fn text((stations, rotation, device, peers, there, swapped): &Wish) -> String {
+fn text((endpoints, rotation, device, peers, exists, swapped): &Scenario) -> String {
     let mut text =
         format!("[underlay]\ndevice = \"eth{}\"\naddress = \"192.0.2.11\"\n", u8::from(*device));
-    for peer in (0..3).filter(|&peer| there[peer]) {
+    for peer in (0..3).filter(|&peer| exists[peer]) {
         let address = 12 + (peer + peers) % 3;
         text += &format!("[[peer]]\nname = \"peer{peer}\"\naddress = \"192.0.2.{address}\"\n");
     }
@@ -61,38 +60,40 @@ fn text((stations, rotation, device, peers, there, swapped): &Wish) -> String {
              subnets = [\"10.0.9.0/24\", \"fd00:9::/64\"]\n"
         );
     }
-    for (number, (network, place, second)) in stations.iter().enumerate() {
+    for (number, (network, location, second)) in endpoints.iter().enumerate() {
         let host = 2 + (number + rotation) % 8;
-        // In each family one that is asked for, so that none is kept.
+        // Request an address in each family, so that no earlier allocation is reused.
         let more = if *second { format!(", \"10.0.9.10{host}\"") } else { String::new() };
-        let what = format!(
+        let fields = format!(
             "network = \"n{}\"\nmac = \"02:00:00:00:00:0{number}\"\naddress = [\"10.0.9.{host}\", \"fd00:9::{host}\"{more}]\n",
             u8::from(*network)
         );
-        text += &match place {
-            Place::Nowhere => String::new(),
-            Place::Here => format!("[[port]]\n{what}name = \"p{number}\"\nkind = \"memory\"\n"),
-            Place::Peer(peer) if there[*peer] => {
-                format!("[[remote]]\n{what}peer = \"peer{peer}\"\n")
+        text += &match location {
+            Location::Absent => String::new(),
+            Location::Local => {
+                format!("[[port]]\n{fields}name = \"p{number}\"\nkind = \"memory\"\n")
             }
-            Place::Peer(_) => String::new(),
+            Location::Peer(peer) if exists[*peer] => {
+                format!("[[remote]]\n{fields}peer = \"peer{peer}\"\n")
+            }
+            Location::Peer(_) => String::new(),
         };
     }
     text
 }
 
 proptest! {
-    /// 256 cases of up to 32 states, in each of which up to eight stations move.
+    /// 256 cases of up to 32 states, in each of which up to eight endpoints move.
     #[test]
-    fn tables_follow_the_model(wishes in prop::collection::vec(wish(), 1..33)) {
-        // Addresses may be had again at once.
+    fn moving_endpoints_leave_no_stale_rows(scenarios in prop::collection::vec(scenario(), 1..33)) {
+        // Addresses are reusable at once.
         let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
         let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
-        for (step, wish) in (1u64..).zip(&wishes) {
-            let (desired, skipped) = Desired::new(&Config::parse(&text(wish), "test").unwrap(), &[]);
+        for (step, scenario) in (1u64..).zip(&scenarios) {
+            let (desired, skipped) = Desired::new(&Config::parse(&text(scenario), "test").unwrap(), &[]);
             prop_assert!(skipped.is_empty());
             let now = Duration::from_secs(step * 100);
-            (inventory, tables) = follow(&inventory, &tables, &desired, now)?;
+            (inventory, tables) = apply_desired(&inventory, &tables, &desired, now)?;
         }
     }
 }

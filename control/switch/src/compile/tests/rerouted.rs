@@ -2,49 +2,46 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
 
-use config::Config;
 use dataplane::ids::MacAddr;
-use model::{Desired, Inventory};
 use pipelines::packet::outer::{Ends, Template};
 use protocols::nexthop::{Hop, NextHopError};
 
+use super::inventory_of;
 use crate::compile::testing::{SEED, print_tables};
 use crate::compile::*;
 
-const OWN: MacAddr = MacAddr([2, 0, 0, 0, 0, 11]);
+const LOCAL_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 11]);
 
 #[test]
-fn rows_follow_the_ways_to_peers() {
+fn peer_rows_follow_resolved_next_hops() {
     let text = "[underlay]\ndevice = \"eth0\"\naddress = \"2001:db8::11\"\n\
                 [[peer]]\nname = \"b\"\naddress = \"2001:db8::12\"\n\
                 [[peer]]\nname = \"c\"\naddress = \"2001:db8::13\"\n\
                 [[network]]\nname = \"web\"\ndriver = \"overlay\"\n";
-    let wish = Desired::new(&Config::parse(text, "test").unwrap(), &[]).0;
-    let plan = Inventory::default().plan(&wish, Duration::ZERO).unwrap();
-    let model = plan.next.model();
+    let inventory = inventory_of(text);
+    let model = inventory.model();
     let (b, c) = (model.peers["b"].id, model.peers["c"].id);
 
     let by_sockets = compile_all(model, &PeerPaths::default(), SEED);
-    assert_eq!(hops(&by_sockets, b), [to(12, MacAddr::default(), MacAddr::default())]);
-    assert!(!has_checksums(&by_sockets, b), "a socket's");
+    assert_eq!(hops(&by_sockets, b), [template(12, MacAddr::default(), MacAddr::default())]);
+    assert!(!has_checksums(&by_sockets, b), "the kernel computes the checksum");
 
-    let mut ways = PeerPaths::default();
-    ways.forget_hops();
-    let mut tables = reroute(&by_sockets, &Rerouted::All, model, &ways);
+    let mut paths = PeerPaths::default();
+    paths.forget_hops();
+    let mut tables = reroute(&by_sockets, &Rerouted::All, model, &paths);
     assert!(hops(&tables, b).is_empty() && hops(&tables, c).is_empty());
     assert!(has_checksums(&tables, b) && has_checksums(&tables, c));
 
     let gateways = [MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 2])];
-    let hop = |destination_mac| Hop { source_mac: OWN, destination_mac };
-    ways.set(b, Ok(gateways.map(hop).to_vec()));
-    ways.set(c, Err(NextHopError::Encapsulated));
+    let hop = |destination_mac| Hop { source_mac: LOCAL_MAC, destination_mac };
+    paths.set(b, Ok(gateways.map(hop).to_vec()));
+    paths.set(c, Err(NextHopError::Encapsulated));
     let rerouted = Rerouted::Peers(BTreeSet::from([b, c]));
-    tables = reroute(&tables, &rerouted, model, &ways);
-    assert_eq!(hops(&tables, b), gateways.map(|gateway| to(12, OWN, gateway)));
+    tables = reroute(&tables, &rerouted, model, &paths);
+    assert_eq!(hops(&tables, b), gateways.map(|gateway| template(12, LOCAL_MAC, gateway)));
     assert!(hops(&tables, c).is_empty());
-    assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &ways, SEED)));
+    assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &paths, SEED)));
 
     tables = reroute(&tables, &Rerouted::All, model, &PeerPaths::default());
     assert_eq!(print_tables(&tables), print_tables(&by_sockets));
@@ -60,9 +57,9 @@ fn has_checksums(tables: &Tables, peer: PortId) -> bool {
     tunnel.underlay.checksum
 }
 
-fn to(host: u8, own: MacAddr, gateway: MacAddr) -> Template {
+fn template(host: u8, local: MacAddr, gateway: MacAddr) -> Template {
     let address = |host: u8| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, u16::from(host)]);
-    let macs = (own, gateway);
+    let macs = (local, gateway);
     let (source, destination) = (address(0x11), address(host / 10 * 16 + host % 10));
     Template::new(&Ends { macs, source, destination, port: 4789 }).expect("of one family")
 }

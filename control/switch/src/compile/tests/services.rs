@@ -6,7 +6,7 @@ use config::Config;
 use model::ipam::Ipam;
 use model::{Desired, Inventory};
 
-use super::follow;
+use super::apply_desired;
 use crate::compile::testing::SEED;
 use crate::compile::*;
 
@@ -28,28 +28,28 @@ vip = [\"10.0.9.200\", \"fd00:9::200\"]
 ports = [{ target = 80 }, { target = 53, protocol = \"udp\" }]
 backends = [{ endpoint = \"one\", weight = 2 }, { address = \"10.0.9.66:8000\" }, { endpoint = \"two\" }]
 ";
-const ONE: &str = "[[port]]\nnetwork = \"web\"\nname = \"one\"\nkind = \"memory\"\n\
+const LOCAL: &str = "[[port]]\nnetwork = \"web\"\nname = \"one\"\nkind = \"memory\"\n\
                    address = [\"10.0.9.65\", \"fd00:9::65\"]\n";
-const THERE: &str =
+const REMOTE: &str =
     "[[remote]]\nnetwork = \"web\"\npeer = \"b\"\nname = \"two\"\naddress = \"10.0.9.66\"\n";
 
 #[test]
-fn services_follow_their_backends() {
-    let moved = ONE.replace(".65\"", ".67\"");
+fn service_tables_track_added_moved_and_removed_backends() {
+    let moved = LOCAL.replace(".65\"", ".67\"");
     let other = WEB.replace("weight = 2", "weight = 0");
-    let other_port = ONE.replace("one", "three").replace("65\"", "68\"");
+    let other_port = LOCAL.replace("one", "three").replace("65\"", "68\"");
     let without = &WEB[..WEB.find("[[service]]").unwrap()];
-    // What there is, and how many backends the service has then: by TCP and UDP over IPv4, and over IPv6.
+    // Each configuration, with the expected number of IPv4 and IPv6 backends.
     let states = [
         (WEB.to_owned(), [0, 0]),
-        (format!("{WEB}{ONE}"), [1, 1]),
-        (format!("{WEB}{ONE}{THERE}"), [3, 1]),
-        (format!("{WEB}{ONE}{THERE}{other_port}"), [3, 1]),
-        (format!("{WEB}{moved}{THERE}"), [3, 1]),
-        (format!("{other}{moved}{THERE}"), [3, 1]),
-        (format!("{WEB}{THERE}"), [2, 0]),
-        (format!("{without}{THERE}"), [0, 0]),
-        (format!("{WEB}{ONE}{THERE}"), [3, 1]),
+        (format!("{WEB}{LOCAL}"), [1, 1]),
+        (format!("{WEB}{LOCAL}{REMOTE}"), [3, 1]),
+        (format!("{WEB}{LOCAL}{REMOTE}{other_port}"), [3, 1]),
+        (format!("{WEB}{moved}{REMOTE}"), [3, 1]),
+        (format!("{other}{moved}{REMOTE}"), [3, 1]),
+        (format!("{WEB}{REMOTE}"), [2, 0]),
+        (format!("{without}{REMOTE}"), [0, 0]),
+        (format!("{WEB}{LOCAL}{REMOTE}"), [3, 1]),
     ];
     let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
     let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
@@ -57,7 +57,7 @@ fn services_follow_their_backends() {
         let desired = Desired::new(&Config::parse(&text, "test").unwrap(), &[]).0;
         let before = (ring(&tables), tables.served);
         (inventory, tables) =
-            follow(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
+            apply_desired(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
         let segment = inventory.model().networks["web"].id;
         let services = tables.segment(segment).unwrap().services.clone().unwrap_or_default();
         let found: Vec<_> = services.all().map(|(_, service)| service.backends().len()).collect();
@@ -65,10 +65,14 @@ fn services_follow_their_backends() {
         let all = if text.contains("[[service]]") { vec![v4, v6, v4, v6] } else { vec![] };
         assert_eq!(found, all, "{text}");
         match step {
-            4 => assert_eq!(before, (ring(&tables), tables.served), "nothing of it has changed"),
+            4 => assert_eq!(
+                before,
+                (ring(&tables), tables.served),
+                "an unaffected service is shared"
+            ),
             6 => {
-                assert_ne!(before.0, ring(&tables), "another weight");
-                assert!(before.1 < tables.served, "connections may have to end");
+                assert_ne!(before.0, ring(&tables), "a new weight rebuilds the ring");
+                assert!(before.1 < tables.served, "conntrack must be revalidated");
             }
             _ => {}
         }
@@ -76,12 +80,12 @@ fn services_follow_their_backends() {
 }
 
 #[test]
-fn draining_backends_take_new_connections_only_if_nobody_else_does() {
+fn draining_backends_get_new_connections_only_without_active_ones() {
     let weights = |first: &str, second: &str| {
         let text = WEB.replace("weight = 2", &format!("weight = 2, state = \"{first}\""));
         let text = text.replace("8000\"", &format!("8000\", state = \"{second}\""));
         let text = text.replace("{ endpoint = \"two\" }", "").replace("}, ]", "}]");
-        let config = Config::parse(&format!("{text}{ONE}{THERE}"), "test").unwrap();
+        let config = Config::parse(&format!("{text}{LOCAL}{REMOTE}"), "test").unwrap();
         let plan =
             Inventory::default().plan(&Desired::new(&config, &[]).0, Duration::ZERO).unwrap();
         let tables = compile_all(plan.next.model(), &PeerPaths::default(), SEED);
@@ -97,7 +101,7 @@ fn draining_backends_take_new_connections_only_if_nobody_else_does() {
     assert!(weights("down", "down").is_empty());
 }
 
-/// Where the first service is in memory.
+/// The address of the first service's allocation.
 fn ring(tables: &Tables) -> Option<usize> {
     let services = tables.segments.iter().find_map(|row| row.services.as_ref())?;
     let (_, service) = services.all().next()?;

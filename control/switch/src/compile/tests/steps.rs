@@ -15,7 +15,7 @@ use std::time::Duration;
 use crate::adjacency::PeerPaths;
 use crate::compile;
 use crate::compile::testing::SEED;
-use crate::compile::tests::follow_plan;
+use crate::compile::tests::apply_plan;
 
 const FILE: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                     [[peer]]\nname = \"file\"\naddress = \"192.0.2.9\"\n\
@@ -28,9 +28,8 @@ const FILE: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                     [[port]]\nname = \"p\"\nnetwork = \"n0\"\nkind = \"memory\"\n\
                     [[remote]]\nnetwork = \"n1\"\npeer = \"file\"\naddress = \"10.0.9.3\"\n";
 
-/// An object that comes, or takes the place of the one of its name, or goes: the kind, which one, and
-/// what it is then.
-type Wish = (Kind, u8, Option<(u8, u8, bool)>);
+/// The kind and number of an object, and its new parameters; `None` removes it.
+type Edit = (Kind, u8, Option<(u8, u8, bool)>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
@@ -40,24 +39,24 @@ enum Kind {
     Service,
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
+fn edit() -> impl Strategy<Value = Edit> {
     let kinds = [Kind::Peer, Kind::Endpoint, Kind::Remote, Kind::Remote, Kind::Service];
-    let what = prop::option::weighted(0.7, (0u8..4, 0u8..8, any::<bool>()));
-    (prop::sample::select(kinds.to_vec()), 0u8..5, what)
+    let parameters = prop::option::weighted(0.7, (0u8..4, 0u8..8, any::<bool>()));
+    (prop::sample::select(kinds.to_vec()), 0u8..5, parameters)
 }
 
-fn body(kind: Kind, number: u8, (of, address, more): (u8, u8, bool)) -> Value {
-    let letter = if kind != Kind::Remote && of > 1 { "b" } else { "n" };
-    let network = format!("{letter}{}", of % 2);
+fn body(kind: Kind, number: u8, (variant, address, has_extras): (u8, u8, bool)) -> Value {
+    let letter = if kind != Kind::Remote && variant > 1 { "b" } else { "n" };
+    let network = format!("{letter}{}", variant % 2);
     let mut body = match kind {
         Kind::Peer => {
-            return json!({ "name": format!("h{number}"), "address": format!("192.0.2.{}", 9 + of) });
+            return json!({ "name": format!("h{number}"), "address": format!("192.0.2.{}", 9 + variant) });
         }
         Kind::Endpoint => {
             let (name, kind) =
                 (format!("e{number}"), if address % 2 == 0 { "memory" } else { "handover" });
             let mut body = json!({ "name": name, "network": network, "kind": kind });
-            // An engine may take it along.
+            // A container engine may move the device.
             if kind == "handover" {
                 body["device"] = format!("hd{number}").into();
                 body["netns"] = format!("ns{address}").into();
@@ -65,37 +64,37 @@ fn body(kind: Kind, number: u8, (of, address, more): (u8, u8, bool)) -> Value {
             body
         }
         Kind::Remote => json!({
-            "name": format!("r{number}"), "network": network, "peer": format!("h{of}"),
+            "name": format!("r{number}"), "network": network, "peer": format!("h{variant}"),
             "address": format!("10.0.9.{}", 2 + address),
         }),
         Kind::Service => {
-            let backends = json!([{ "endpoint": format!("e{of}") }, { "endpoint": format!("r{address}") },
+            let backends = json!([{ "endpoint": format!("e{variant}") }, { "endpoint": format!("r{address}") },
                        { "address": format!("10.0.9.{}", 2 + address) }]);
             let mut body = json!({
                 "name": format!("s{number}"), "network": network, "ports": [{ "target": 80 }],
                 "backends": backends, "drain": "3s",
             });
-            if more {
+            if has_extras {
                 body["backends"][0]["state"] = "draining".into();
-                body["ports"][0]["published"] = (8080 + u16::from(of)).into();
+                body["ports"][0]["published"] = (8080 + u16::from(variant)).into();
             }
-            // In overlays, addresses are needed.
-            if more || letter == "n" {
+            // Services in overlays need an explicit VIP.
+            if has_extras || letter == "n" {
                 body["vip"] = format!("10.0.9.{}", 2 + address).into();
             }
-            // Some are those of other hosts.
+            // Some services belong to other hosts.
             if letter == "n" && address % 2 == 1 {
-                body["host"] = format!("h{of}").into();
+                body["host"] = format!("h{variant}").into();
             }
             return body;
         }
     };
-    // Some ask for what others have by default.
-    if more && address > 3 {
+    // Some objects request the default addresses of others.
+    if has_extras && address > 3 {
         body["mac"] = format!("02:42:0a:00:09:0{address}").into();
-    } else if more && kind == Kind::Endpoint {
+    } else if has_extras && kind == Kind::Endpoint {
         body["address"] = format!("10.0.9.{}", 2 + address).into();
-        body["reuse"] = (of % 2 == 0).into();
+        body["reuse"] = (variant % 2 == 0).into();
     }
     body
 }
@@ -132,8 +131,8 @@ fn step_of(kind: Kind, old: Option<Value>, new: Option<Value>) -> Step {
 
 type Objects = BTreeMap<(Kind, u8), Value>;
 
-/// What is desired, with the object that changes last; `None` if it does not fit.
-fn whole(objects: &Objects, last: (Kind, u8)) -> Option<Desired> {
+/// The desired state, with the changed object last; `None` if an object is rejected.
+fn full(objects: &Objects, last: (Kind, u8)) -> Option<Desired> {
     let config = Config::parse(FILE, "test").unwrap();
     let mut sorted: Vec<_> = objects.iter().collect();
     sorted.sort_by_key(|(key, _)| **key == last);
@@ -143,47 +142,47 @@ fn whole(objects: &Objects, last: (Kind, u8)) -> Option<Desired> {
     skipped.is_empty().then_some(desired)
 }
 
-/// The same changes, whatever their order among objects of one kind.
+/// The changes as sorted text, for a comparison that ignores their order.
 fn sorted(changes: &[Change]) -> Vec<String> {
     let mut texts: Vec<String> = changes.iter().map(|change| format!("{change:?}")).collect();
     texts.sort_unstable();
     texts
 }
 
-fn same(plan: &Plan, whole: &Plan) -> Result<(), TestCaseError> {
+fn assert_same_plan(plan: &Plan, full: &Plan) -> Result<(), TestCaseError> {
     let Plan { next, changes, records, vnis, drains, published, retired } = plan;
-    prop_assert_eq!(next.model(), whole.next.model());
-    prop_assert_eq!(sorted(changes), sorted(&whole.changes));
-    prop_assert_eq!((vnis, drains, retired), (&whole.vnis, &whole.drains, &whole.retired));
-    prop_assert_eq!(published, &whole.published);
+    prop_assert_eq!(next.model(), full.next.model());
+    prop_assert_eq!(sorted(changes), sorted(&full.changes));
+    prop_assert_eq!((vnis, drains, retired), (&full.vnis, &full.drains, &full.retired));
+    prop_assert_eq!(published, &full.published);
     let by_address = |records: &[ipam::Record]| {
         let of = |r: &ipam::Record| ((r.network.clone(), r.address), r.lease.clone());
         records.iter().map(of).collect::<BTreeMap<_, _>>()
     };
-    prop_assert_eq!(by_address(records), by_address(&whole.records));
-    prop_assert!(next.ipam().leases().eq(whole.next.ipam().leases()));
-    prop_assert_eq!(next.bookkeeping(), whole.next.bookkeeping());
-    let replayed = Model::diff(whole.next.model(), next.model());
+    prop_assert_eq!(by_address(records), by_address(&full.records));
+    prop_assert!(next.ipam().leases().eq(full.next.ipam().leases()));
+    prop_assert_eq!(next.bookkeeping(), full.next.bookkeeping());
+    let replayed = Model::diff(full.next.model(), next.model());
     prop_assert_eq!(replayed, vec![]);
     Ok(())
 }
 
 proptest! {
-    /// A step and a plan of the whole refuse the same, and come to the same; and so do tables and names that
-    /// follow it and those made from nothing.
+    /// Incremental and full plans reject the same changes and give the same results, including the
+    /// tables and DNS zones.
     #[test]
-    fn steps_agree_with_plans_of_the_whole(wishes in prop::collection::vec(wish(), 1..40)) {
+    fn incremental_plans_equal_full_plans(edits in prop::collection::vec(edit(), 1..40)) {
         let mut objects = Objects::new();
-        let desired = whole(&objects, (Kind::Peer, 0)).unwrap();
+        let desired = full(&objects, (Kind::Peer, 0)).unwrap();
         let plan = Inventory::new(Ipam::new(Duration::from_secs(3))).plan(&desired, Duration::ZERO);
         let mut inventory = plan.unwrap().next;
         let mut tables = compile::compile_all(inventory.model(), &PeerPaths::default(), SEED);
         let mut zones = Zones::of(inventory.model());
-        let mut census: ObjectValidator = desired.into_census();
-        for (second, (kind, number, what)) in (1u64..).zip(wishes) {
+        let mut validator: ObjectValidator = desired.into_census();
+        for (second, (kind, number, parameters)) in (1u64..).zip(edits) {
             let (now, key) = (Duration::from_secs(second), (kind, number));
             let old = objects.get(&key).cloned();
-            let new = what.map(|what| body(kind, number, what));
+            let new = parameters.map(|parameters| body(kind, number, parameters));
             if old.is_none() && new.is_none() {
                 continue;
             }
@@ -193,28 +192,28 @@ proptest! {
                 None => _ = after.remove(&key),
             }
             let step = step_of(kind, old, new.clone());
-            // A peer with remotes is not removed alone: the daemon refuses it.
-            let is_left_alone = matches!(&step, Step::Peer { new: None, old: Some(old) }
+            // The daemon refuses to remove a peer that still has remotes.
+            let has_remotes = matches!(&step, Step::Peer { new: None, old: Some(old) }
                 if inventory.model().peers.get(&old.name).is_some_and(|p| !p.segments.is_empty()));
-            if is_left_alone {
+            if has_remotes {
                 continue;
             }
-            let desired = whole(&after, key);
-            prop_assert_eq!(census.step(&step).is_ok(), desired.is_some(), "{:?}", step);
+            let desired = full(&after, key);
+            prop_assert_eq!(validator.step(&step).is_ok(), desired.is_some(), "{:?}", step);
             let Some(desired) = desired else { continue };
-            let whole = inventory.plan(&desired, now);
-            let planned = match (inventory.step(&step, now), whole) {
-                (Ok(None), whole) => whole,
-                (Ok(Some(plan)), Ok(whole)) => {
-                    same(&plan, &whole)?;
+            let full = inventory.plan(&desired, now);
+            let planned = match (inventory.step(&step, now), full) {
+                (Ok(None), full) => full,
+                (Ok(Some(plan)), Ok(full)) => {
+                    assert_same_plan(&plan, &full)?;
                     Ok(plan)
                 }
-                (Err(errors), whole) => {
-                    prop_assert_eq!(Some(&errors), whole.as_ref().err());
+                (Err(errors), full) => {
+                    prop_assert_eq!(Some(&errors), full.as_ref().err());
                     Err(errors)
                 }
-                (planned, whole) => {
-                    return Err(TestCaseError::fail(format!("{planned:?} is not {whole:?}")));
+                (planned, full) => {
+                    return Err(TestCaseError::fail(format!("{planned:?} is not {full:?}")));
                 }
             };
             match planned {
@@ -222,42 +221,49 @@ proptest! {
                     let model = plan.next.model();
                     zones.follow(plan.changes.clone(), model.clone());
                     prop_assert_eq!(zones.print(), Zones::of(model).print());
-                    (inventory, tables) = follow_plan(plan, &tables)?;
+                    (inventory, tables) = apply_plan(plan, &tables)?;
                     objects = after;
                 }
-                Err(_) => census.step(&step.inverse()).unwrap(),
+                Err(_) => validator.step(&step.inverse()).unwrap(),
             }
         }
     }
 }
 
-/// Steps are for nearly all changes.
 #[test]
-fn what_touches_nothing_else_is_a_step() {
-    let desired = whole(&Objects::new(), (Kind::Peer, 0)).unwrap();
+fn single_object_changes_are_planned_incrementally() {
+    let desired = full(&Objects::new(), (Kind::Peer, 0)).unwrap();
     let mut inventory = Inventory::default().plan(&desired, Duration::ZERO).unwrap().next;
-    let mut take = |kind, old: Option<Value>, new: Option<Value>| {
+    let mut step_changes = |kind, old: Option<Value>, new: Option<Value>| {
         let plan = inventory.step(&step_of(kind, old, new), Duration::ZERO).unwrap();
-        let plan = plan.expect("it needs no plan of the whole");
+        let plan = plan.expect("an incremental plan");
         inventory = plan.next;
         plan.changes.len()
     };
     let peer = |number| body(Kind::Peer, number, (number, 0, false));
     let remote = |of| body(Kind::Remote, 0, (of, 6, false));
     let endpoint = || body(Kind::Endpoint, 0, (0, 0, false));
-    assert_eq!(take(Kind::Peer, None, Some(peer(1))), 1);
-    assert_eq!(take(Kind::Peer, None, Some(peer(3))), 1);
-    assert_eq!(take(Kind::Remote, None, Some(remote(1))), 2, "with the peer's first");
-    assert_eq!(take(Kind::Remote, Some(remote(1)), Some(remote(3))), 3, "with both peers");
-    assert_eq!(take(Kind::Remote, Some(remote(3)), None), 2);
-    assert_eq!(take(Kind::Endpoint, None, Some(endpoint())), 1);
-    assert_eq!(take(Kind::Endpoint, Some(endpoint()), None), 1);
+    assert_eq!(step_changes(Kind::Peer, None, Some(peer(1))), 1);
+    assert_eq!(step_changes(Kind::Peer, None, Some(peer(3))), 1);
+    assert_eq!(
+        step_changes(Kind::Remote, None, Some(remote(1))),
+        2,
+        "the first remote also changes the peer"
+    );
+    assert_eq!(
+        step_changes(Kind::Remote, Some(remote(1)), Some(remote(3))),
+        3,
+        "a move also changes both peers"
+    );
+    assert_eq!(step_changes(Kind::Remote, Some(remote(3)), None), 2);
+    assert_eq!(step_changes(Kind::Endpoint, None, Some(endpoint())), 1);
+    assert_eq!(step_changes(Kind::Endpoint, Some(endpoint()), None), 1);
     let service = |address| Some(body(Kind::Service, 0, (2, address, false)));
-    assert_eq!(take(Kind::Service, None, service(1)), 1);
-    assert_eq!(take(Kind::Service, service(1), service(2)), 1);
-    assert_eq!(take(Kind::Service, service(2), service(2)), 0);
-    assert_eq!(take(Kind::Service, service(2), None), 1);
+    assert_eq!(step_changes(Kind::Service, None, service(1)), 1);
+    assert_eq!(step_changes(Kind::Service, service(1), service(2)), 1);
+    assert_eq!(step_changes(Kind::Service, service(2), service(2)), 0);
+    assert_eq!(step_changes(Kind::Service, service(2), None), 1);
     let moved = json!({ "name": "h3", "address": "192.0.2.99" });
-    assert_eq!(take(Kind::Peer, Some(peer(3)), Some(moved.clone())), 1);
-    assert_eq!(take(Kind::Peer, Some(moved), None), 1);
+    assert_eq!(step_changes(Kind::Peer, Some(peer(3)), Some(moved.clone())), 1);
+    assert_eq!(step_changes(Kind::Peer, Some(moved), None), 1);
 }

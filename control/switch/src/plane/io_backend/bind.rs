@@ -13,46 +13,41 @@ use super::{IoBackendError, OpenRequest};
 /// How long the kernel may take to release a queue after its socket was closed.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The queues that are to be bound.
 pub(super) struct Binder<'a> {
     pub(super) request: &'a OpenRequest<'a>,
     pub(super) link: &'a Link,
-    /// How many receive queues the device has.
     pub(super) queues: u32,
-    /// Frames in the fill ring of each.
+    /// Frames in each fill ring.
     pub(super) depth: u32,
 }
 
 impl Binder<'_> {
-    /// Binds all queues and appends them to `sockets`: of hardware with the first of `bindings` that works,
-    /// of a virtual device in copy mode. Returns why hardware is not in zero-copy mode, if that was tried.
-    ///
-    /// # Errors
-    ///
-    /// [`IoBackendError`] of the last binding that was tried; nothing stays open.
+    /// Binds all queues and appends them to `sockets`. Hardware uses the first of `bindings` that
+    /// works, and a virtual device uses copy mode. Returns why zero-copy failed, if it was tried.
+    /// If every binding fails, returns the last error and leaves nothing open.
     pub(super) fn bind(
         &self,
         bindings: &[Binding],
         sockets: &mut Sockets,
     ) -> Result<Option<String>, IoBackendError> {
         let Self { request, link, .. } = *self;
-        let too_long = || IoBackendError::Mtu { device: link.name.clone(), mtu: link.mtu };
+        let mtu_error = || IoBackendError::Mtu { device: link.name.clone(), mtu: link.mtu };
         if link.kind.is_some() {
             let umem = request.resources.umem()?;
             if !umem.binding().carries(link.mtu) {
-                return Err(too_long());
+                return Err(mtu_error());
             }
             return self.bind_all(sockets, |settings| AfXdp::open(umem, settings)).map(|()| None);
         }
         let (ledger, mut refusal) = (request.resources.ledger(), None);
-        let mut failure = too_long();
+        let mut failure = mtu_error();
         for &binding in bindings {
             let bound = if binding.carries(link.mtu) {
                 self.bind_all(sockets, |settings| AfXdp::open_bound(ledger, settings, binding))
             } else if binding.mode == Mode::ZeroCopy {
                 Err(IoBackendError::NoJumboZeroCopy { device: link.name.clone(), mtu: link.mtu })
             } else {
-                Err(too_long())
+                Err(mtu_error())
             };
             failure = match bound {
                 Ok(()) => return Ok(refusal.filter(|_| binding.mode == Mode::Copy)),
@@ -69,8 +64,8 @@ impl Binder<'_> {
         Err(failure)
     }
 
-    /// Binds the first queue by `open`, and the others like it. Each is filled at once: until then a
-    /// zero-copy queue receives nothing for the host either.
+    /// Binds the first queue with `open`, and the others as its siblings. Each is filled at once:
+    /// an empty zero-copy queue also drops the host's packets.
     fn bind_all(
         &self,
         sockets: &mut Sockets,
@@ -82,7 +77,9 @@ impl Binder<'_> {
             // A mutable reference is `Send`; the rings are not `Sync`.
             let sibling = sockets.queues.get_mut(first);
             let bind = move || {
-                sibling.as_ref().map_or_else(|| open(settings), |one| one.open_sibling(settings))
+                sibling
+                    .as_ref()
+                    .map_or_else(|| open(settings), |sibling| sibling.open_sibling(settings))
             };
             let socket = self.request.netns.run(move || retry_while_busy(bind))??;
             self.fill(socket, settings.queue, sockets)
@@ -90,15 +87,16 @@ impl Binder<'_> {
         bound.inspect_err(|_| sockets.close_from(first, self.request))
     }
 
-    /// Makes the queue's worker lend it frames, after reclaiming those of its previous socket, and appends it.
+    /// Fills the socket from its worker's pool, after reclaiming the frames of the queue's previous
+    /// socket, and appends it to `sockets`.
     fn fill(
         &self,
         mut socket: AfXdp,
-        at: af_xdp::Queue,
+        queue: af_xdp::Queue,
         sockets: &mut Sockets,
     ) -> Result<(), IoBackendError> {
         let OpenRequest { resources, netns, workers, .. } = self.request;
-        let previous = resources.bindings().replace(netns.identity()?, at, &socket);
+        let previous = resources.bindings().replace(netns.identity()?, queue, &socket);
         let ledger = Arc::clone(resources.ledger());
         sockets.queues.push(workers[sockets.spread.owner(sockets.queues.len())].ask(
             move |worker| {

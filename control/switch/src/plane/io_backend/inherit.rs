@@ -26,33 +26,32 @@ use crate::plane::frame_match::FrameMatch;
 use crate::plane::handoff::Queue;
 use crate::plane::takeover::Inherited;
 
-/// Goes on with a device's sockets. `None` if it is to be driven otherwise now, or not all are there.
-///
-/// # Errors
-///
-/// [`IoBackendError`] if it can't be said how it is to be driven.
+/// Adopts a device's sockets. `None` if it now needs another backend, or a socket is missing.
 pub(in crate::plane) fn take_over(
     request: &OpenRequest<'_>,
     inherited: Inherited,
 ) -> Result<Option<Opened>, IoBackendError> {
-    if inherited.is_by_xdp() {
+    if inherited.uses_xdp() {
         return take_over_xdp(request, inherited);
     }
-    // Sockets work, and replacing them would lose packets.
+    // Keep working sockets even if AF_XDP is possible: replacing them would lose packets.
     let why = match choose(&request.frame_match, request.link, || Ok(true))? {
         (BackendKind::Xdp, BackendReason::Hardware) => BackendReason::NoXdp(inherited.refusal(0)),
         (BackendKind::Xdp, _) => return Ok(None),
         (BackendKind::Sockets, why) => why,
     };
-    let is_sealed = inherited.given.is_sealed;
-    let queues = inherited.queues.into_iter().map(|own| queue(request, own.files, is_sealed));
+    let has_esp = inherited.handoff.has_esp;
+    let queues = inherited
+        .queues
+        .into_iter()
+        .map(|inherited_queue| queue(request, inherited_queue.files, has_esp));
     let queues =
         queues.collect::<Option<Vec<_>>>().filter(|all| all.len() == request.workers.len());
-    Ok(queues.map(|queues| Opened::sockets(request, queues, is_sealed, why)))
+    Ok(queues.map(|queues| Opened::sockets(request, queues, has_esp, why)))
 }
 
-/// The same with AF_XDP sockets. Which queue a socket is bound to follows from the devices' queues,
-/// so these must be unchanged.
+/// Adopts AF_XDP sockets. Their queue numbers follow from the devices' queue counts, so these must
+/// be unchanged.
 fn take_over_xdp(
     request: &OpenRequest<'_>,
     mut inherited: Inherited,
@@ -66,24 +65,25 @@ fn take_over_xdp(
     let Some(why) = reason_to_keep(request, &sockets.queues)? else { return Ok(None) };
     let (netns, mut rest, mut backends) =
         (request.netns.identity()?, &sockets.queues[..], Vec::new());
-    for (link, counted) in stack.devices.into_iter().zip(counts) {
-        let own;
-        (own, rest) = rest.split_at(counted.receive.max(1) as usize);
-        for (number, socket) in (0..).zip(own) {
+    for (link, queue_counts) in stack.devices.into_iter().zip(counts) {
+        let device_sockets;
+        (device_sockets, rest) = rest.split_at(queue_counts.receive.max(1) as usize);
+        for (number, socket) in (0..).zip(device_sockets) {
             let queue = settings(request, &link, number, 0).queue;
             request.resources.bindings().replace(netns, queue, socket);
         }
-        let copies = link.kind.is_none() && own[0].mode() == Mode::Copy;
-        let mut receiver = Receiver::new(link, stack.vlan, !sockets.clear.is_empty());
+        let is_copy_mode = link.kind.is_none() && device_sockets[0].mode() == Mode::Copy;
+        let mut receiver = Receiver::new(link, stack.vlan, !sockets.vxlan_queues.is_empty());
         (receiver.queues, receiver.refusal) =
-            (counted, copies.then(|| inherited.refusal(backends.len())));
-        let fill = request.resources.held(counted.receive, own[0].depth());
-        backends.push(receiver.into_backend(own, fill, None, why.clone()));
+            (queue_counts, is_copy_mode.then(|| inherited.refusal(backends.len())));
+        let fill = request.resources.record_fill(queue_counts.receive, device_sockets[0].depth());
+        backends.push(receiver.into_backend(device_sockets, fill, None, why.clone()));
     }
     Ok(Some(sockets.finish(request.workers.len(), backends, why)))
 }
 
-/// Each worker has its sockets in the order of [`Sockets::finish`]. `None` if one is missing or left over.
+/// Each worker's sockets are in the order of [`Sockets::finish`]. `None` if one is missing or left
+/// over.
 fn restore_sockets(
     request: &OpenRequest<'_>,
     stack: &Stack,
@@ -92,17 +92,18 @@ fn restore_sockets(
 ) -> Result<Option<Sockets>, IoBackendError> {
     let mut sockets = Sockets { spread: Spread { owners: workers.len() }, ..Sockets::default() };
     if stack.is_lower {
-        let take = |own| take_packet_socket(request, own, Frames::Nothing);
+        let take = |worker_queue| take_packet_socket(request, worker_queue, Frames::Nothing);
         sockets.senders.extend(workers.iter_mut().filter_map(take));
     }
-    for (link, counted) in stack.devices.iter().zip(counts) {
-        for number in 0..counted.receive.max(1) {
+    for (link, queue_counts) in stack.devices.iter().zip(counts) {
+        for number in 0..queue_counts.receive.max(1) {
             let owner = &mut workers[sockets.spread.owner(sockets.queues.len())];
             let files = take_front(&mut owner.files, AfXdp::DESCRIPTORS);
             let parameters = take_front(&mut owner.parameters, AfXdp::PARAMETERS);
             let Some((files, parameters)) = files.zip(parameters) else { return Ok(None) };
-            let (ledger, own) = (request.resources.ledger(), settings(request, link, number, 0));
-            sockets.queues.push(AfXdp::take_over(ledger, own, files, &parameters)?);
+            let (ledger, settings) =
+                (request.resources.ledger(), settings(request, link, number, 0));
+            sockets.queues.push(AfXdp::take_over(ledger, settings, files, &parameters)?);
         }
     }
     let mut is_complete = !stack.is_lower || sockets.senders.len() == request.workers.len();
@@ -112,39 +113,43 @@ fn restore_sockets(
             is_complete &= sockets.groups.is_some();
         }
         FrameMatch::Tunnels(..) => {
-            let files = workers.iter_mut().map(|own| std::mem::take(&mut own.files));
-            sockets.clear.extend(files.filter_map(|files| queue(request, files, false)));
+            let files =
+                workers.iter_mut().map(|worker_queue| std::mem::take(&mut worker_queue.files));
+            sockets.vxlan_queues.extend(files.filter_map(|files| queue(request, files, false)));
         }
         FrameMatch::All(_) => {}
     }
-    is_complete &= workers.iter().all(|own| own.files.is_empty() && own.parameters.is_empty());
+    is_complete &= workers
+        .iter()
+        .all(|worker_queue| worker_queue.files.is_empty() && worker_queue.parameters.is_empty());
     Ok(is_complete.then_some(sockets))
 }
 
-/// Why the port goes on with these queues; `None` if it has to use sockets.
+/// The reason to keep these AF_XDP queues; `None` if the port must use kernel sockets.
 fn reason_to_keep(
     request: &OpenRequest<'_>,
     queues: &[AfXdp],
 ) -> Result<Option<BackendReason>, IoBackendError> {
     let zero_copy = queues.iter().all(|queue| queue.mode() == Mode::ZeroCopy);
     let is_underlay = matches!(request.frame_match, FrameMatch::Tunnels(..));
-    // Earlier versions chose AF_XDP for any parent or device on hardware. Replacing its sockets would lose packets.
+    // Earlier versions chose AF_XDP for any parent or device on hardware. Replacing those sockets
+    // would lose packets.
     Ok(match choose(&request.frame_match, request.link, || Ok(zero_copy || !is_underlay))? {
         (BackendKind::Xdp, why) => Some(why),
         (BackendKind::Sockets, BackendReason::Offload) => Some(BackendReason::Hardware),
-        // If that no longer needs AF_XDP, the underlay switches to sockets later, without a pause.
+        // An underlay that no longer needs AF_XDP switches to sockets later, without a pause.
         (BackendKind::Sockets, why) => {
-            (is_underlay && why != BackendReason::Asked).then_some(BackendReason::Published)
+            (is_underlay && why != BackendReason::Configured).then_some(BackendReason::Published)
         }
     })
 }
 
 fn take_packet_socket(
     request: &OpenRequest<'_>,
-    own: &mut Queue<OwnedFd>,
+    worker_queue: &mut Queue<OwnedFd>,
     frames: Frames,
 ) -> Option<af_packet::Queue> {
-    let socket = Socket::taken_over(take_front(&mut own.files, 1)?.pop()?, frames);
+    let socket = Socket::taken_over(take_front(&mut worker_queue.files, 1)?.pop()?, frames);
     Some(af_packet::Queue::new(request.port, socket))
 }
 
@@ -153,12 +158,8 @@ fn take_front<T>(items: &mut Vec<T>, count: usize) -> Option<Vec<T>> {
 }
 
 impl IoBackend {
-    /// Takes up the XDP programs that feed the sockets: the heddle before this one has ended.
-    ///
-    /// # Errors
-    ///
-    /// [`IoBackendError`] if a program can't be had, and the sockets go on with it.
-    pub(in crate::plane) fn settle_in(
+    /// Adopts the XDP programs that feed the sockets, after the old process has exited.
+    pub(in crate::plane) fn adopt_programs(
         &mut self,
         request: &OpenRequest<'_>,
     ) -> Result<(), IoBackendError> {
@@ -176,25 +177,29 @@ impl IoBackend {
     }
 }
 
-/// One worker's queue.
+/// Rebuilds one worker's queue from its descriptors.
 fn queue(
     request: &OpenRequest<'_>,
     mut files: Vec<OwnedFd>,
-    is_sealed: bool,
+    has_esp: bool,
 ) -> Option<Box<dyn Port>> {
     if let FrameMatch::Tunnels(_, tunnels) = request.frame_match {
         let queue = |files, port| {
-            let here = SocketAddr::new(tunnels.address, port);
-            Some(udp::port(request.port, udp::socket::Sockets::taken_over(here, files)?))
+            let local = SocketAddr::new(tunnels.address, port);
+            Some(udp::port(request.port, udp::socket::Sockets::taken_over(local, files)?))
         };
-        if !is_sealed {
+        if !has_esp {
             return queue(files, tunnels.port);
         }
-        let sealed = files.split_off(files.len() / 2);
-        return Some(Box::new(udp::both([queue(files, tunnels.port)?, queue(sealed, UDP_PORT)?])));
+        let esp_files = files.split_off(files.len() / 2);
+        return Some(Box::new(udp::both([
+            queue(files, tunnels.port)?,
+            queue(esp_files, UDP_PORT)?,
+        ])));
     }
     let [socket] = <[OwnedFd; 1]>::try_from(files).ok()?;
-    // Without flows for the device it passes every frame, so the old process can go on with it.
+    // The filter passes every frame while the device has no offloaded flows, so the old process is
+    // not affected.
     offload_filter(request)
         .map(|filter| sockopt::attach_program(&socket, filter))
         .transpose()

@@ -10,8 +10,8 @@ use crate::plane::frame_match::FrameMatch;
 const NOT_REPORTED: &str =
     "or af_xdp if the driver has zero-copy, which this kernel does not report";
 
-/// The I/O backend that a device among the `links` of the calling thread's namespace would get, or why
-/// its port would wait.
+/// Describes the I/O backend that a device would get, or why its port would stay closed. `links`
+/// are the devices of the calling thread's namespace.
 pub(in crate::plane) fn predict(
     link: &Link,
     links: &[Link],

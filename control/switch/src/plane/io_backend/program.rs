@@ -7,23 +7,23 @@ use dataplane::device::netlink::Link;
 use dataplane::device::xdp::{self, Program, Rule};
 
 use super::{IoBackendError, OpenRequest};
-use crate::plane::offloads::TurnedOff;
+use crate::plane::offloads::DisabledOffloads;
 
-/// A program on its device. A new one has no rules yet, so frames go on to the kernel until there
-/// are sockets for them.
+/// An attached XDP program. A new one has no rules, so frames pass to the kernel until sockets
+/// exist.
 pub(super) struct Attached {
     pub(super) program: Box<Program>,
     pub(super) mode: xdp::Mode,
-    /// Why it is not in driver mode.
+    /// Why the program is not in driver mode.
     pub(super) refusal: Option<String>,
-    pub(super) off: Option<TurnedOff>,
-    /// Whether an earlier process has left it there.
+    pub(super) off: Option<DisabledOffloads>,
+    /// Whether a previous process attached the program.
     adopted: bool,
 }
 
 impl Attached {
-    /// Attaches the program, or adopts that of an earlier process, which feeds the `inherited` sockets.
-    /// Without `rules` it takes every frame. After an error the device is as it was.
+    /// Attaches the program, or adopts the previous process's, which feeds the `inherited` sockets.
+    /// Without `rules` it redirects every frame. An error leaves the device unchanged.
     pub(super) fn new(
         request: &OpenRequest<'_>,
         link: &Link,
@@ -31,41 +31,43 @@ impl Attached {
         allows_skb: bool,
         inherited: &[OwnedFd],
     ) -> Result<Self, IoBackendError> {
-        let (pins, made) = (request.resources.pins()?, request.made);
+        let (pins, is_own_device) = (request.resources.pins()?, request.is_own_device);
         request.netns.run(|| {
             let load = if rules.is_some() { Program::load_with_rules } else { Program::load };
             let mut program = Box::new(load(pins, link.index)?);
             rules.iter().try_for_each(|rules| program.check_rules(rules))?;
             let adopted = program.has_earlier() || !inherited.is_empty();
             if adopted {
-                // This version's program may have another map for the sockets.
+                // This version's program may have a different socket map.
                 activate(&mut program, inherited, rules)?;
             }
-            // The far end of heddle's own veth keeps VLAN tags in its frames.
-            let mut off = (!made).then(|| TurnedOff::vlan_stripping(link, adopted)).transpose()?;
+            // The far end of heddle's own veth keeps VLAN tags inline.
+            let mut off = (!is_own_device)
+                .then(|| DisabledOffloads::disable_vlan_stripping(link, adopted))
+                .transpose()?;
             let (mode, refusal) = attach(&mut program, link, allows_skb, off.as_mut())
-                .inspect_err(|_| off.iter().for_each(TurnedOff::put_back))?;
+                .inspect_err(|_| off.iter().for_each(DisabledOffloads::restore))?;
             Ok(Self { program, mode, refusal, off, adopted })
         })?
     }
 
-    /// Undoes it, in the device's namespace. The program of an earlier process stays: otherwise the
-    /// host would reset the containers' connections.
+    /// Detaches the program; call it in the device's namespace. A previous process's program stays
+    /// attached, since otherwise the host would reset the containers' connections.
     pub(super) fn undo(self) -> Result<(), IoBackendError> {
         if !self.adopted {
             self.program.detach()?;
         }
-        self.off.iter().for_each(TurnedOff::put_back);
+        self.off.iter().for_each(DisabledOffloads::restore);
         Ok(())
     }
 }
 
-/// Returns the mode, and why that is not driver mode.
+/// Returns the attach mode, and the reason if that is not driver mode.
 fn attach(
     program: &mut Program,
     link: &Link,
     allows_skb: bool,
-    off: Option<&mut TurnedOff>,
+    off: Option<&mut DisabledOffloads>,
 ) -> Result<(xdp::Mode, Option<String>), IoBackendError> {
     if allows_skb && program.has_earlier() {
         // Changing the mode would leave the device without a program for a moment.
@@ -74,9 +76,9 @@ fn attach(
         return Ok((mode, (mode != xdp::Mode::Driver).then_some(refusal)));
     }
     let mut outcome = program.attach(Some(xdp::Mode::Driver));
-    // mlx5 and gve refuse while merging is on. Other drivers turn it off themselves, and on again.
+    // mlx5 and gve refuse while LRO or hardware GRO is on. Other drivers toggle these themselves.
     if matches!(outcome, Err(xdp::Error::Attach { .. }))
-        && off.map_or(Ok(false), |off| off.merging(link))?
+        && off.map_or(Ok(false), |off| off.disable_merging(link))?
     {
         outcome = program.attach(Some(xdp::Mode::Driver));
     }

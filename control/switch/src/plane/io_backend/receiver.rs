@@ -18,17 +18,16 @@ use crate::plane::frame_match::FrameMatch;
 /// A device that receives by AF_XDP.
 #[derive(Debug)]
 pub struct Receiver {
-    /// The port's own device or a lower one, as it was when the sockets were bound.
+    /// The port's device or a lower one, as it was when the sockets were bound.
     pub(super) link: Link,
-    /// The tag that the port's frames have on it.
+    /// The VLAN tag of the port's frames on this device.
     vlan: Option<Vid>,
-    /// Its queues then.
+    /// The queue counts when the sockets were bound.
     pub(super) queues: Queues,
-    /// Whether frames may span several buffers.
     multi_buffer: bool,
     /// Why hardware is not in driver mode with zero-copy.
     pub(super) refusal: Option<String>,
-    /// Whether its program leaves clear VXLAN to the kernel's VXLAN device.
+    /// Whether the XDP program passes unencrypted VXLAN to the kernel's VXLAN device.
     pub(super) passes_vxlan: bool,
 }
 
@@ -38,7 +37,7 @@ impl Receiver {
         Self { link, vlan, queues, multi_buffer: false, refusal: None, passes_vxlan }
     }
 
-    /// The device's backend with these sockets, at least one. In a hot restart it has no program yet.
+    /// Builds the backend from at least one socket. During a hot restart it has no program yet.
     pub(super) fn into_backend(
         self,
         sockets: &[AfXdp],
@@ -47,18 +46,15 @@ impl Receiver {
         why: BackendReason,
     ) -> IoBackend {
         let Binding { mode, multi_buffer } = sockets[0].binding();
-        let (program, off) = attached.map(|own| ((own.program, own.mode), own.off)).unzip();
+        let (program, off) =
+            attached.map(|attached| ((attached.program, attached.mode), attached.off)).unzip();
         let meters = sockets.iter().map(|socket| Arc::clone(socket.meter())).collect();
         let (queues, off, receiver) =
             (sockets.len(), off.flatten(), Self { multi_buffer, ..self }.into());
         IoBackend::Xdp { program, mode, queues, meters, fill, off, why, receiver }
     }
 
-    /// What its program is to take for `frame_match`; `None` is everything.
-    ///
-    /// # Errors
-    ///
-    /// [`IoBackendError::AnyStation`].
+    /// The XDP match rules for this device; `None` redirects every frame.
     pub(super) fn rules(
         &self,
         frame_match: &FrameMatch<'_>,
@@ -69,26 +65,26 @@ impl Receiver {
         Ok(Some(rules))
     }
 
-    /// Whether the device uses other queues now. No netlink message reports that.
-    pub(super) fn has_other_queues(&self, netns: &Netns) -> bool {
-        // What cannot be counted now is counted with the next call.
-        queues(netns, &self.link).is_ok_and(|now| now != self.queues)
+    /// Whether the device's queue counts have changed. No netlink message reports that.
+    pub(super) fn has_changed_queues(&self, netns: &Netns) -> bool {
+        // A failed query is repeated by the next call.
+        queues(netns, &self.link).is_ok_and(|current| current != self.queues)
     }
 
-    /// Whether its sockets suit a device as that is now.
+    /// Whether the sockets still suit the device's current state.
     pub(super) fn serves(&self, link: &Link) -> bool {
         (self.link.index, &self.link.name) == (link.index, &link.name)
             && !self.is_outdated_by(link.mtu)
     }
 
-    /// Whether this MTU needs other sockets, or may allow better ones.
+    /// Whether this MTU needs multi-buffer sockets, or may allow a faster mode.
     pub(super) fn is_outdated_by(&self, mtu: u32) -> bool {
         let outgrown = !self.multi_buffer && mtu > Binding::SINGLE_BUFFER_MTU;
         outgrown || (self.refusal.is_some() && mtu < self.link.mtu)
     }
 }
 
-/// The queues that a device uses. It may have more.
+/// The number of queues that a device uses, which may be below its maximum.
 pub(super) fn queues(netns: &Netns, link: &Link) -> Result<Queues, IoBackendError> {
     let all = link.rx_queues.max(1);
     let in_use = netns.run(|| ethtool::queues(&link.name))??;

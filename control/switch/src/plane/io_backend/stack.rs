@@ -8,27 +8,26 @@ use dataplane::device::netlink::Link;
 use dataplane::wire::vlan::Vid;
 use thiserror::Error;
 
-/// Where the frames of a device arrive.
+/// The devices on which a device's frames arrive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::plane) struct Stack {
     /// At least one, ordered by index.
     pub(super) devices: Vec<Link>,
-    /// The tag that the frames have there.
+    /// The VLAN tag that the frames have on those devices.
     pub(super) vlan: Option<Vid>,
-    /// Whether these are lower devices, and not the device itself.
     pub(super) is_lower: bool,
 }
 
 /// Why AF_XDP would lose frames of a device.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Unsupported {
-    /// Such as `lo`, a TUN or WireGuard.
+    /// For example `lo`, a TUN or WireGuard.
     #[error("`{0}` is not an Ethernet device, which AF_XDP needs")]
     NotEthernet(String),
     /// A bond without members.
     #[error("`{0}` has no lower device in this namespace")]
     NoLower(String),
-    /// Frames may arrive by any port, also by one that spanning tree blocks.
+    /// Frames may arrive on any bridge port, including one that spanning tree blocks.
     #[error("`{0}` is a bridge with {1} ports, and AF_XDP serves a bridge with one port only")]
     BridgePorts(String, usize),
     /// The bridge decides which tags a port's frames may have.
@@ -43,11 +42,7 @@ pub enum Unsupported {
 }
 
 impl Stack {
-    /// The stack of `link`, among all `links` of its namespace.
-    ///
-    /// # Errors
-    ///
-    /// [`Unsupported`] names the device that rules AF_XDP out.
+    /// Resolves the lower devices of `link` among all `links` of its namespace.
     pub(super) fn of(link: &Link, links: &[Link]) -> Result<Self, Unsupported> {
         let (mut devices, mut vlan) = (Vec::new(), None);
         // The kernel does not allow cycles.
@@ -68,7 +63,7 @@ impl Stack {
     }
 }
 
-/// The devices directly below one; none if it receives frames itself.
+/// The devices directly below `link`; empty if it receives frames itself.
 fn lower<'l>(link: &Link, links: &'l [Link]) -> Result<Vec<&'l Link>, Unsupported> {
     let name = link.name.clone();
     if !link.is_ethernet {
@@ -85,7 +80,7 @@ fn lower<'l>(link: &Link, links: &'l [Link]) -> Result<Vec<&'l Link>, Unsupporte
         Some("bridge") => members,
         Some("vlan") if link.vlan.is_none() => return Err(Unsupported::StackedVlan(name)),
         Some("vlan") => links.iter().filter(|other| Some(other.index) == link.lower).collect(),
-        // Without a kind, it is virtio's or Hyper-V's master of a virtual function.
+        // A master without a kind is a virtio or Hyper-V failover device over a virtual function.
         kind => return Err(Unsupported::Kind(name, kind.unwrap_or("failover").to_owned())),
     };
     if lower.is_empty() { Err(Unsupported::NoLower(name)) } else { Ok(lower) }
@@ -109,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vlan_on_a_bond_is_received_on_the_members() {
+    fn vlan_on_a_bond_resolves_to_the_bond_members() {
         let members = [link(3, None, Some(2)), link(4, None, Some(2))];
         let others = [vlan(1, 2), link(2, Some("bond"), None), link(5, None, None)];
         let links = [&others[..], &members].concat();
@@ -123,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_is_served_while_it_has_one_port() {
+    fn bridge_is_supported_only_with_one_port_and_no_vlan_filtering() {
         let links = [link(1, Some("bridge"), None), link(2, None, Some(1)), link(3, None, Some(1))];
         let devices = vec![links[1].clone()];
         assert_eq!(of_first(&links[..1]), Err(Unsupported::NoLower("d1".to_owned())));
@@ -134,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_device_that_rules_af_xdp_out_is_named() {
+    fn error_names_the_device_that_prevents_af_xdp() {
         let tun = Link { is_ethernet: false, ..link(1, Some("tun"), None) };
         assert_eq!(of_first(&[tun]), Err(Unsupported::NotEthernet("d1".to_owned())));
         let stacked = [vlan(1, 2), vlan(2, 3), link(3, None, None)];

@@ -15,49 +15,49 @@ use super::stack::Stack;
 use crate::plane::esp;
 use crate::plane::fill::Grant;
 use crate::plane::frame_match::FrameMatch;
-use crate::plane::offloads::TurnedOff;
-use crate::plane::published::XdpUnavailable;
+use crate::plane::offloads::DisabledOffloads;
+use crate::plane::port::XdpUnavailable;
 
 /// The I/O backend of a device.
 #[derive(Debug)]
 pub enum IoBackend {
     /// Packet sockets.
     Packet(BackendReason),
-    /// UDP sockets, for the packets of peers.
+    /// UDP sockets for tunnel packets.
     Udp {
-        /// Why.
+        /// Why this backend was chosen.
         why: BackendReason,
-        /// Those for ESP.
+        /// The state of the ESP sockets.
         esp: esp::Sockets,
-        /// Why AF_XDP has not taken their place, though ports are published.
+        /// Why AF_XDP is not used although direct server return needs it.
         refused: Option<XdpUnavailable>,
     },
     /// An XDP program and AF_XDP sockets.
     Xdp {
-        /// The program, and where it runs. It stays on the device when heddle dies. `None` while the heddle before
-        /// this one has it.
+        /// The program and its attach mode. It stays attached if heddle dies. `None` while the old
+        /// process of a hot restart owns it.
         program: Option<(Box<Program>, xdp::Mode)>,
-        /// Who moves the bytes.
+        /// Copy or zero-copy.
         mode: af_xdp::Mode,
-        /// Queues that are served.
+        /// The number of bound queues.
         queues: usize,
-        /// What the kernel counts at their sockets.
+        /// The kernel's statistics for each socket.
         meters: Vec<Arc<Meter>>,
-        /// What the queues hold for arrivals.
+        /// The frames reserved for the fill rings.
         fill: Grant,
-        /// What was turned off at the device.
-        off: Option<TurnedOff>,
-        /// Why.
+        /// The offloads that were disabled on the device.
+        off: Option<DisabledOffloads>,
+        /// Why this backend was chosen.
         why: BackendReason,
         /// The device, as it was when the sockets were bound.
         receiver: Box<Receiver>,
     },
     /// AF_XDP on the lower devices of a bond, a bridge or a VLAN device, and packet sockets that
-    /// transmit by the device itself.
+    /// transmit on the device itself.
     Lower {
         /// A [`IoBackend::Xdp`] for each lower device.
         devices: Vec<IoBackend>,
-        /// Why.
+        /// Why this backend was chosen.
         why: BackendReason,
     },
 }
@@ -65,40 +65,38 @@ pub enum IoBackend {
 /// Why a device has its I/O backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackendReason {
-    /// It was asked for.
-    Asked,
-    /// Super-packets cross a veth whole only by packet sockets.
+    /// The configuration requires it.
+    Configured,
+    /// Only packet sockets receive GSO packets from a veth unsegmented.
     Veth,
-    /// Hardware has receive queues that AF_XDP can have to itself.
+    /// The hardware supports zero-copy AF_XDP.
     Hardware,
-    /// Other devices of the kernel's copy for AF_XDP, and cut super-packets.
+    /// On other virtual devices, AF_XDP copies frames and GSO packets are segmented.
     Virtual,
-    /// The driver copies for AF_XDP, and sockets take trains of packets.
-    Copies,
-    /// AF_XDP was preferred, and is not used for this reason.
+    /// The driver supports only copy mode, which is slower than sockets with GRO and GSO.
+    CopyMode,
+    /// AF_XDP was preferred, but failed with this error.
     NoXdp(String),
-    /// What is published comes by it alone.
+    /// Direct server return for published ports requires AF_XDP.
     Published,
-    /// The program must know which frames are not the host's, and here any may be.
-    Stations,
+    /// The XDP program needs a list of MAC addresses, and the networks allow any.
+    AnyMac,
     /// The tc program of a parent would not see the frames that AF_XDP takes.
     Offload,
 }
 
-const COPIES: &str = "the driver would copy for AF_XDP";
+const COPY_MODE_REASON: &str = "the driver would copy for AF_XDP";
 
 impl IoBackend {
-    /// Whether AF_XDP receives the frames.
     pub(in crate::plane) fn is_xdp(&self) -> bool {
         matches!(self, Self::Xdp { .. } | Self::Lower { .. })
     }
 
-    /// Whether clear VXLAN goes through the kernel, by UDP sockets or a VXLAN device.
+    /// Whether unencrypted VXLAN goes through the kernel, via UDP sockets or a VXLAN device.
     pub(in crate::plane) fn has_kernel_vxlan(&self) -> bool {
         matches!(self, Self::Udp { .. }) || self.receivers().any(|receiver| receiver.passes_vxlan)
     }
 
-    /// Why it is driven so.
     pub(in crate::plane) fn why(&self) -> &BackendReason {
         let (Self::Packet(why)
         | Self::Udp { why, .. }
@@ -107,18 +105,18 @@ impl IoBackend {
         why
     }
 
-    /// For each of its [parts](Self::parts), why hardware is not driven in a better mode.
+    /// For each of the [parts](Self::parts), why the hardware does not use a faster XDP mode.
     pub(in crate::plane) fn refusals(&self) -> Vec<Option<String>> {
         let refusal = |part: &Self| match (part, part.why()) {
             (Self::Xdp { receiver, .. }, _) => receiver.refusal.clone(),
-            (_, BackendReason::Copies) => Some(COPIES.to_owned()),
+            (_, BackendReason::CopyMode) => Some(COPY_MODE_REASON.to_owned()),
             (_, BackendReason::NoXdp(reason)) => Some(reason.clone()),
             _ => None,
         };
         self.parts().iter().map(refusal).collect()
     }
 
-    /// Those of the lower devices, or else itself.
+    /// The backends of the lower devices, or else just this one.
     pub(in crate::plane) fn parts(&self) -> &[Self] {
         match self {
             Self::Lower { devices, .. } => devices,
@@ -140,7 +138,6 @@ impl IoBackend {
         })
     }
 
-    /// The meters of all its AF_XDP sockets.
     pub(in crate::plane) fn meters(&self) -> impl Iterator<Item = &Arc<Meter>> {
         self.parts().iter().flat_map(|part| match part {
             Self::Xdp { meters, .. } => &meters[..],
@@ -148,18 +145,18 @@ impl IoBackend {
         })
     }
 
-    /// Removes the programs and restores the offloads. Queues that workers still have get no more frames.
-    /// Without `netns`, the device's namespace is gone, and only the pins are removed.
+    /// Detaches the XDP programs and restores the offloads. Queues that workers still hold get no
+    /// more frames. `netns` is `None` if the namespace is gone; then only the pins are removed.
     pub(in crate::plane) fn stop(self, netns: Option<&Netns>) -> Result<(), IoBackendError> {
         match (self, netns) {
             (Self::Xdp { program, off, .. }, Some(netns)) => Ok(netns.run(|| {
                 // Drivers refuse LRO while a program is attached.
                 let detached = program.map_or(Ok(()), |(program, _)| program.detach());
-                off.iter().for_each(TurnedOff::put_back);
+                off.iter().for_each(DisabledOffloads::restore);
                 detached
             })??),
             (Self::Xdp { program: Some((program, _)), .. }, None) => Ok(program.abandon()?),
-            // One failure does not hold up the others.
+            // Stop every device, even if one fails.
             (Self::Lower { devices, .. }, _) => {
                 devices.into_iter().map(|device| device.stop(netns)).fold(Ok(()), Result::and)
             }
@@ -167,12 +164,7 @@ impl IoBackend {
         }
     }
 
-    /// Takes up what is heddle's of a shared device now. Packet sockets get everything anyway, and
-    /// UDP sockets what is sent to them.
-    ///
-    /// # Errors
-    ///
-    /// [`IoBackendError`] when a program can't be told, or any station may be there now.
+    /// Updates the XDP match rules. Packet and UDP sockets need no update.
     pub(in crate::plane) fn set_frame_match(
         &mut self,
         frame_match: &FrameMatch<'_>,
@@ -185,19 +177,18 @@ impl IoBackend {
         Ok(())
     }
 
-    /// Whether there are sockets for ESP in UDP.
     pub(in crate::plane) fn has_esp(&self) -> bool {
         matches!(self, Self::Udp { esp: esp::Sockets::Open, .. })
     }
 
-    /// Whether a device uses other queues now than those that are served.
-    pub(in crate::plane) fn misses_queues(&self, netns: &Netns) -> bool {
-        self.receivers().any(|receiver| receiver.has_other_queues(netns))
+    /// Whether a device's queue counts have changed since its sockets were bound.
+    pub(in crate::plane) fn has_changed_queues(&self, netns: &Netns) -> bool {
+        self.receivers().any(|receiver| receiver.has_changed_queues(netns))
     }
 
-    /// Why the device has to be opened again, now that it has changed from `before` to `now`, or
-    /// others have.
-    pub(in crate::plane) fn outdated(
+    /// Why the backend must be reopened, after the device has changed from `before` to `now` or its
+    /// lower devices have changed.
+    pub(in crate::plane) fn reason_to_reopen(
         &self,
         netns: &Netns,
         before: &Link,
@@ -224,7 +215,7 @@ impl IoBackend {
 
     fn fmt_mode(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self::Xdp { program, mode, receiver, .. } = self else { return Ok(()) };
-        program.iter().try_for_each(|(_, runs)| write!(f, "{runs} mode, "))?;
+        program.iter().try_for_each(|(_, attach_mode)| write!(f, "{attach_mode} mode, "))?;
         write!(f, "{mode}")?;
         receiver.refusal.iter().try_for_each(|refusal| write!(f, " ({refusal})"))
     }
@@ -261,14 +252,14 @@ impl fmt::Display for IoBackend {
 impl fmt::Display for BackendReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Asked => "",
+            Self::Configured => "",
             Self::Veth => " (auto: only sockets receive GSO packets from a veth unsegmented)",
             Self::Hardware => " (auto: a device with hardware receive queues)",
             Self::Virtual => " (auto: AF_XDP would copy, and segment GSO packets)",
-            Self::Copies => return write!(f, " (auto: {COPIES})"),
+            Self::CopyMode => return write!(f, " (auto: {COPY_MODE_REASON})"),
             Self::NoXdp(reason) => return write!(f, " (auto: {reason})"),
             Self::Published => " (required for direct return)",
-            Self::Stations => " (auto: its networks allow any MAC address, or have too many)",
+            Self::AnyMac => " (auto: its networks allow any MAC address, or have too many)",
             Self::Offload => " (auto: the flows of its veths are offloaded)",
         })
     }

@@ -19,17 +19,13 @@ use super::{
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::offloads;
 
-/// Opens a port by AF_XDP.
-///
-/// # Errors
-///
-/// [`IoBackendError`]; nothing stays open.
+/// Opens a port with AF_XDP. After an error nothing stays open.
 pub(in crate::plane) fn open_xdp(
     request: &OpenRequest<'_>,
     why: BackendReason,
 ) -> Result<Opened, IoBackendError> {
     let (Stack { devices, vlan, is_lower }, workers) = (receivers(request)?, request.workers.len());
-    // First, since a failure here needs no undoing.
+    // Open the kernel sockets first, since a failure here needs no cleanup.
     let mut sockets = Sockets { spread: Spread { owners: workers }, ..Sockets::default() };
     if is_lower {
         sockets.senders = packet_queues(request, Frames::Nothing, workers)?;
@@ -38,15 +34,18 @@ pub(in crate::plane) fn open_xdp(
         FrameMatch::Macs { .. } => {
             sockets.groups = packet_queues(request, Frames::Groups, 1)?.pop()
         }
-        // VXLAN that the program passes must find the device. With direct return, AF_XDP has other UDP to send.
-        FrameMatch::Tunnels(_, own) if why == BackendReason::Hardware && !own.direct_return => {
-            sockets.clear = vxlan_queues(request, own)?;
+        // VXLAN that the program passes needs the VXLAN device. With direct return, AF_XDP must
+        // also send other UDP.
+        FrameMatch::Tunnels(_, tunnels)
+            if why == BackendReason::Hardware && !tunnels.direct_return =>
+        {
+            sockets.vxlan_queues = vxlan_queues(request, tunnels)?;
         }
         _ => {}
     }
     let mut backends: Vec<IoBackend> = Vec::new();
     for link in devices {
-        let receiver = Receiver::new(link, vlan, !sockets.clear.is_empty());
+        let receiver = Receiver::new(link, vlan, !sockets.vxlan_queues.is_empty());
         match open_device(request, receiver, &why, &mut sockets) {
             Ok(backend) => backends.push(backend),
             Err(error) => {
@@ -59,24 +58,24 @@ pub(in crate::plane) fn open_xdp(
     Ok(sockets.finish(workers, backends, why))
 }
 
-/// Removes the program that an earlier process has left on a device which sockets are to serve:
-/// it would drop their traffic.
-pub(super) fn remove_earlier(request: &OpenRequest<'_>) -> Result<(), IoBackendError> {
+/// Removes a previous process's XDP program from a device that will use kernel sockets: it would
+/// drop their traffic.
+pub(super) fn remove_previous_program(request: &OpenRequest<'_>) -> Result<(), IoBackendError> {
     let Ok(pins) = request.resources.pins() else { return Ok(()) };
     let remove =
         || InheritedPins::hold(pins, request.link.index)?.map_or(Ok(()), InheritedPins::remove);
     match request.netns.run(remove)? {
-        // It serves another port.
+        // Another port uses the program.
         Err(xdp::Error::InUse { .. }) => Ok(()),
         removed => Ok(removed?),
     }
 }
 
-/// The devices that receive a port's frames, if they are free and their offloads can be turned off.
-/// This finds what rules AF_XDP out, as far as that is known without changing a device.
+/// The devices that receive a port's frames. Fails if something rules AF_XDP out that can be found
+/// without changing a device: it is in use, or has fixed offloads.
 pub(in crate::plane) fn receivers(request: &OpenRequest<'_>) -> Result<Stack, IoBackendError> {
-    // A veth that heddle has made has no lower devices, and no fixed offloads.
-    if request.made {
+    // A veth that heddle created has no lower devices and no fixed offloads.
+    if request.is_own_device {
         return Ok(Stack::of(request.link, &[])?);
     }
     let (link, frame_match) = (request.link, request.frame_match);
@@ -109,22 +108,22 @@ fn check_offloads(link: &Link) -> Result<(), IoBackendError> {
     if offloads::fixed_on(link, &TAG_STRIPPING)?.is_some() {
         return Err(IoBackendError::Tags(device));
     }
-    // Even where only tunnels are taken: attaching in skb mode would cause a kernel warning.
+    // This applies even if only tunnels are redirected: attaching in skb mode would cause a kernel
+    // warning.
     let merging = offloads::fixed_on(link, &MERGING)?;
     merging.map_or(Ok(()), |feature| Err(IoBackendError::Merges { device, feature }))
 }
 
-/// How the queues of a device are spread if its own sockets transmit.
 fn direct_spread(
     request: &OpenRequest<'_>,
     link: &Link,
-    counted: Queues,
+    queue_counts: Queues,
 ) -> Result<Spread, IoBackendError> {
     let is_hardware = link.kind.is_none();
     let in_use = is_hardware.then(|| request.netns.run(|| sysfs::transmit_queues(&link.name)));
     // Without sysfs, the first queue is the only one that is certain to transmit.
-    let send = in_use.transpose()?.map_or(counted.send, |count| count.unwrap_or(1));
-    Ok(Spread::direct(Queues { send, ..counted }, request.workers.len()))
+    let send = in_use.transpose()?.map_or(queue_counts.send, |count| count.unwrap_or(1));
+    Ok(Spread::direct(Queues { send, ..queue_counts }, request.workers.len()))
 }
 
 /// Attaches the program to one device, and adds its queues to `sockets`.
@@ -136,8 +135,8 @@ fn open_device(
 ) -> Result<IoBackend, IoBackendError> {
     let (rules, link) = (receiver.rules(&request.frame_match)?, &receiver.link);
     let (is_auto, first) = (*why == BackendReason::Hardware, sockets.queues.len());
-    // `auto` has sockets, which are faster than skb mode. There a veth would also deliver
-    // GSO packets, which AF_XDP loses.
+    // `auto` prefers kernel sockets to skb mode, which is slower. In skb mode a veth would also
+    // deliver GSO packets, which AF_XDP loses.
     let allows_skb = !is_auto && link.kind.as_deref() != Some("veth");
     let mut attached = Attached::new(request, link, rules.as_deref(), allows_skb, &[])?;
     let allows = |binding: &Binding| match binding.mode {
@@ -145,17 +144,17 @@ fn open_device(
         Mode::Copy => !is_auto,
     };
     let bindings: Vec<_> = Binding::ALL.into_iter().filter(allows).collect();
-    // After attaching, which makes virtio-net use more queues.
-    let bound = queues(request.netns, link).and_then(|counted| {
+    // Count queues after attaching, which makes virtio-net use more of them.
+    let bound = queues(request.netns, link).and_then(|queue_counts| {
         if sockets.senders.is_empty() {
-            sockets.spread = direct_spread(request, link, counted)?;
+            sockets.spread = direct_spread(request, link, queue_counts)?;
         }
-        let fill = request.resources.fill(counted.receive)?;
-        let binder = Binder { request, link, queues: counted.receive, depth: fill.depth() };
+        let fill = request.resources.fill(queue_counts.receive)?;
+        let binder = Binder { request, link, queues: queue_counts.receive, depth: fill.depth() };
         let refusal = binder.bind(&bindings, sockets)?;
-        let own = sockets.queues[first..].iter().map(AfXdp::socket);
-        activate(&mut attached.program, own, rules.as_deref())?;
-        (receiver.queues, receiver.refusal) = (counted, attached.refusal.take().or(refusal));
+        let new_sockets = sockets.queues[first..].iter().map(AfXdp::socket);
+        activate(&mut attached.program, new_sockets, rules.as_deref())?;
+        (receiver.queues, receiver.refusal) = (queue_counts, attached.refusal.take().or(refusal));
         Ok(fill)
     });
     match bound {

@@ -23,7 +23,7 @@ fn try_prepare(resources: &PortResources, programs: &Programs) -> Result<(), Att
         outer.map(|link| host.delete(link.index)).transpose()?;
         inner.map(|link| private.delete(link.index)).transpose()?;
         host.add_veth(&name, &name, 1, Some(netns))?;
-        // The host is to have no address there. A kernel without IPv6 lacks the file.
+        // The host needs no address on this device. A kernel without IPv6 lacks the file.
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
     }
     let start = |netlink: &mut Netlink, hook| {

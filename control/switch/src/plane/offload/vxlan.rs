@@ -1,5 +1,5 @@
-//! The kernel VXLAN device by which offloaded flows reach peers. It is in heddle's namespace, with
-//! its socket in the host's, and stays when heddle dies.
+//! The kernel VXLAN device through which offloaded flows reach peers. It is in heddle's namespace,
+//! with its socket in the host's, and stays if heddle dies.
 //!
 //! The kernel merges VXLAN packets (GRO) only for a port that such a device has. So the device
 //! takes the port from the underlay's sockets, and its program passes misses to a TAP.
@@ -22,7 +22,7 @@ use crate::plane::derive_spec::can_offload;
 use crate::plane::device::delete_links;
 
 const MISSES: &str = "vxlan-misses";
-/// About as many packets as an underlay's socket holds.
+/// About as many packets as an underlay's UDP socket buffers.
 const QUEUE_LENGTH: u32 = 8192;
 
 /// Whether an endpoint could have flows to peers offloaded. With direct server return, the underlay
@@ -37,7 +37,8 @@ pub(super) fn is_wanted(model: &Model) -> bool {
         && model.endpoints.values().any(|endpoint| qualifies(endpoint))
 }
 
-/// Whether a heddle with this `host.netns` has such a device on a UDP port, running or not.
+/// Whether the heddle instance with this `host.netns` has a VXLAN device on a UDP port, whether or
+/// not it is running.
 pub fn has_vxlan_device(netns: &str, port: u16) -> bool {
     let find = || Netns::open(netns).ok()?.run(|| Netlink::open()?.link(&name(port))).ok()?.ok()?;
     find().is_some()
@@ -79,29 +80,28 @@ pub(super) fn attach(
 /// Counts the misses that find the TAP's queues full. Only the kernel sees those.
 pub(super) struct LostMisses {
     netlink: Netlink,
-    known: u64,
+    last_total: u64,
     counters: Arc<PortCounters>,
 }
 
 impl LostMisses {
-    /// Counts from now on, among the underlay's counters.
+    /// Starts counting, into the underlay's `counters`.
     pub(super) fn open(
         resources: &PortResources,
         counters: Arc<PortCounters>,
     ) -> Result<Self, AttachError> {
         let mut netlink = resources.netns()?.run(Netlink::open)??;
-        Ok(Self { known: netlink.transmit_drops(MISSES)?, netlink, counters })
+        Ok(Self { last_total: netlink.transmit_drops(MISSES)?, netlink, counters })
     }
 
     pub(super) fn count(&mut self) {
         if let Ok(total) = self.netlink.transmit_drops(MISSES) {
-            let more = total.saturating_sub(std::mem::replace(&mut self.known, total));
-            self.counters.count_lost(drops::QUEUE_FULL, more);
+            let new_drops = total.saturating_sub(std::mem::replace(&mut self.last_total, total));
+            self.counters.count_lost(drops::QUEUE_FULL, new_drops);
         }
     }
 }
 
-/// Removes the device, if there is one.
 pub(in crate::plane) fn remove(resources: &PortResources) {
     if let Ok(netns) = Netns::open(resources.offload().owner())
         && let Err(error) = remove_unless(&netns, |_| false)
@@ -135,8 +135,8 @@ fn try_open(
     Ok(queues)
 }
 
-fn remove_unless(netns: &Netns, stays: impl Fn(&Link) -> bool) -> Result<(), AttachError> {
-    let is_stale = |link: &Link| link.kind.as_deref() == Some("vxlan") && !stays(link);
+fn remove_unless(netns: &Netns, keep: impl Fn(&Link) -> bool) -> Result<(), AttachError> {
+    let is_stale = |link: &Link| link.kind.as_deref() == Some("vxlan") && !keep(link);
     Ok(delete_links(&mut netns.run(Netlink::open)??, is_stale)?)
 }
 

@@ -1,5 +1,5 @@
-//! Where the proxy connects to for a client. A long range has one socket, to which nftables
-//! redirects its other ports; conntrack knows the port that the client has asked for.
+//! Chooses the proxy's backend address for a client. A long port range has one socket, to which
+//! nftables redirects its other ports; conntrack has the client's original destination port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,14 +9,14 @@ use base::privileges::confine_to_firewall;
 use dataplane::device::netlink::conntrack::Conntrack;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Look-ups that wait for the thread. Further clients wait for room.
+/// The length of the lookup queue. Further clients wait.
 const QUEUE_LEN: usize = 64;
 
 /// The DNAT targets of one socket.
 #[derive(Debug, Clone)]
 pub(super) struct Backends {
     pub protocol: u8,
-    /// Those of the socket's own port, in order of preference.
+    /// The targets for the socket's own port, in order of preference.
     pub targets: watch::Receiver<Vec<SocketAddr>>,
     /// The ports that are redirected to the socket.
     pub range: Option<(RangeInclusive<u16>, OriginalPorts)>,
@@ -27,11 +27,11 @@ pub(super) struct Backends {
 #[derive(Debug, Clone)]
 pub(super) struct OriginalPorts(mpsc::Sender<Query>);
 
-/// A connection's protocol and reply tuple, and where its original destination port goes.
+/// A connection's protocol and reply tuple, and the channel for its original destination port.
 type Query = (u8, [SocketAddr; 2], oneshot::Sender<Option<u16>>);
 
 impl Backends {
-    /// The targets for a client, at the port that it has asked for.
+    /// The targets for a client, offset by its original destination port.
     pub(super) async fn of(&self, local: SocketAddr, remote: SocketAddr) -> Vec<SocketAddr> {
         let mut targets = self.targets.borrow().clone();
         if let Some((ports, original)) = &self.range

@@ -25,24 +25,23 @@ enum Local {
 }
 
 impl Client {
-    /// The local and the remote address, for a socket that is bound to `own`.
-    pub(super) fn ends(self, own: SocketAddr) -> (SocketAddr, SocketAddr) {
+    /// The local and the remote address, for a socket bound to `bound`.
+    pub(super) fn ends(self, bound: SocketAddr) -> (SocketAddr, SocketAddr) {
         let local = match self.local {
             Some(Local::V4(address)) => address.to_ne_bytes().into(),
             Some(Local::V6(address)) => address.into(),
-            None => own.ip(),
+            None => bound.ip(),
         };
-        (SocketAddr::new(local, own.port()), self.remote)
+        (SocketAddr::new(local, bound.port()), self.remote)
     }
 }
 
-/// Has the socket report the local address of each datagram.
+/// Makes the socket report the local address of each datagram.
 pub(super) fn prepare(socket: &OwnedFd) -> io::Result<()> {
     let set = setsockopt(socket, Ipv6RecvPacketInfo, &true);
     Ok(set.or_else(|_| setsockopt(socket, Ipv4PacketInfo, &true))?)
 }
 
-/// Receives a datagram, and returns its length and sender.
 pub(super) fn receive(socket: &OwnedFd, bytes: &mut [u8]) -> io::Result<(usize, Client)> {
     let (mut parts, mut control) = ([IoSliceMut::new(bytes)], nix::cmsg_space!(in6_pktinfo));
     let message = recvmsg::<SockaddrStorage>(
@@ -63,7 +62,6 @@ pub(super) fn receive(socket: &OwnedFd, bytes: &mut [u8]) -> io::Result<(usize, 
     Ok((message.bytes, Client { remote: remote.ok_or(io::ErrorKind::InvalidData)?, local }))
 }
 
-/// Sends a reply.
 pub(super) fn send(socket: &OwnedFd, bytes: &[u8], client: Client) -> io::Result<usize> {
     let (v4, v6);
     let control = match client.local {

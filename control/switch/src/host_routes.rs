@@ -1,0 +1,41 @@
+//! The host's routes into networks, as the table compiler and the host's setup both read them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use model::Model;
+
+/// The subnets that the host has routes to, and the device that each route uses.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HostRoutes<'a> {
+    /// The subnets with a route, and their networks' names.
+    pub routed: &'a BTreeMap<IpNet, String>,
+    /// The networks that stay on the shared link.
+    pub shared: &'a BTreeSet<String>,
+}
+
+impl HostRoutes<'_> {
+    pub(crate) fn uses_host_port(self, model: &Model, network: &str) -> bool {
+        model.host_port(network).is_some() && !self.shared.contains(network)
+    }
+
+    /// The gateway's address in each of a network's subnets that has a route.
+    pub(crate) fn addresses(self, network: &config::Network) -> impl Iterator<Item = IpNet> {
+        let routed = network
+            .subnets
+            .iter()
+            .filter(move |subnet| self.routed.get(&subnet.prefix) == Some(&network.name));
+        routed.filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok())
+    }
+
+    pub(crate) fn is_on_link(
+        self,
+        model: &Model,
+        network: &config::Network,
+        address: IpAddr,
+    ) -> bool {
+        self.uses_host_port(model, &network.name)
+            && self.addresses(network).any(|gateway| gateway.contains(&address))
+    }
+}

@@ -1,0 +1,173 @@
+//! Tracks the peers' next hops, path MTUs and SAs, and republishes the tables when those change
+//! without a change to the model. SA rekeying reaches the workers here.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Instant;
+
+use base::clock::since_epoch;
+use dataplane::ids::PortId;
+use keys::{Batch, PeerId};
+use model::{Change, Model};
+use protocols::pmtu::{PathChange, Prober};
+
+use crate::adjacency::{PeerPaths, Rerouted};
+use crate::next_hops::NextHopTracker;
+use crate::path_mtu::PmtuTracker;
+use crate::plane::{Device, Plane, Ports};
+use crate::{Switch, SwitchError, compile};
+
+/// The state of the paths to all peers, and the monitors that keep it current.
+#[derive(Default)]
+pub(crate) struct PeerTracker {
+    pub(crate) paths: PeerPaths,
+    next_hops: NextHopTracker,
+    pmtu: PmtuTracker,
+    was_underlay_open: bool,
+}
+
+impl Switch {
+    /// Applies a peer's new path MTU.
+    pub fn resize(&mut self, change: PathChange) -> Result<(), SwitchError> {
+        let PathChange { peer, mtu, state } = change;
+        let model = self.inventory.model();
+        let entry = model.peers.values().find(|other| other.id == peer);
+        let Some(name) = entry.map(|entry| &entry.spec.name) else { return Ok(()) };
+        tracing::debug!(peer = name, mtu, ?state, "path MTU");
+        let device = model.underlay.as_ref().map(|underlay| underlay.mtu.bytes());
+        let before = self.peers.paths.mtu(peer).or(device);
+        self.peers.paths.set_mtu(peer, mtu);
+        if before == Some(mtu) {
+            return Ok(());
+        }
+        tracing::info!(peer = name, mtu, "path MTU changed");
+        let rerouted = Rerouted::Peers(BTreeSet::from([peer]));
+        self.peers.publish(&mut self.plane, model, &rerouted)
+    }
+
+    /// Applies changes of the static SAs that no plan has applied.
+    pub fn secure(&mut self) -> Result<(), SwitchError> {
+        let model = self.inventory.model();
+        let rerouted = self.peers.paths.secure(model, &self.manual, since_epoch());
+        self.peers.publish(&mut self.plane, model, &rerouted)
+    }
+
+    /// Installs negotiated SAs, and confirms each batch once all workers use it.
+    pub fn agree(&mut self, batches: Vec<Batch>) -> Result<(), SwitchError> {
+        let model = self.inventory.model();
+        // The peer may have been removed during the key exchange.
+        let has_peer =
+            |batch: &Batch| model.peers.values().any(|peer| PeerId::from(&**peer) == batch.peer);
+        let batches: Vec<_> = batches.into_iter().filter(has_peer).collect();
+        for batch in &batches {
+            self.peers.paths.agree(batch.peer, &batch.commands);
+        }
+        let peers = batches.iter().map(|batch| batch.peer.port).collect();
+        self.peers.publish(&mut self.plane, model, &Rerouted::Peers(peers))?;
+        batches.into_iter().for_each(Batch::published);
+        Ok(())
+    }
+}
+
+impl PeerTracker {
+    pub(crate) fn prober(&self) -> Option<&Rc<Prober>> {
+        self.pmtu.prober()
+    }
+
+    pub(crate) fn last_traffic(&self) -> Option<Instant> {
+        self.pmtu.last_traffic()
+    }
+
+    pub(crate) fn note_traffic(&mut self, model: &Model, plane: &Plane) {
+        self.pmtu.note_traffic(model, plane);
+    }
+
+    pub(crate) fn update_prober(&mut self, model: &Model) {
+        self.pmtu.update(model);
+    }
+
+    /// Starts a missing prober when the underlay's port opens, since its address is usable then.
+    pub(crate) fn retry_prober(&mut self, ports: &Ports, model: &Model) {
+        let port = model.underlay.as_ref().and_then(|underlay| ports.port(underlay.id));
+        let is_open = port.is_some_and(|port| matches!(port.device, Device::Driven { .. }));
+        if is_open && !self.was_underlay_open && self.prober().is_none() {
+            self.pmtu.update(model);
+        }
+        self.was_underlay_open = is_open;
+    }
+
+    /// Passes added and changed peers to the next-hop monitor and the prober.
+    pub(crate) fn apply_changes(&mut self, changes: &[Change], model: &Model) {
+        // A prober that failed to open its sockets may succeed now.
+        if self.prober().is_none() {
+            self.pmtu.update(model);
+        }
+        for change in changes {
+            match change {
+                Change::UnderlayAdded(_) | Change::UnderlayChanged { .. } => {
+                    self.next_hops.add_peers(model.peers.values());
+                    self.pmtu.update(model);
+                }
+                Change::PeerAdded(peer) | Change::PeerChanged { new: peer, .. } => {
+                    self.next_hops.add_peers([peer]);
+                    self.prober().inspect(|prober| prober.insert(peer.id, peer.spec.address));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(crate) fn remove(&mut self, peer: PortId) {
+        self.next_hops.remove(peer);
+        self.prober().inspect(|prober| prober.remove(peer));
+        self.paths.remove(peer);
+    }
+
+    pub(crate) fn close(&mut self) {
+        self.next_hops.close();
+    }
+
+    pub(crate) fn resolve_next_hops(&mut self, ports: &Ports, model: &Model) -> Rerouted {
+        self.next_hops.resolve(ports, model, &mut self.paths)
+    }
+
+    /// Resolves the next hops of peers and external hosts, and publishes any changes.
+    pub(crate) fn update_next_hops(
+        &mut self,
+        plane: &mut Plane,
+        ports: &Ports,
+        model: &Model,
+    ) -> Result<(), SwitchError> {
+        let rerouted = self.resolve_next_hops(ports, model);
+        self.publish(plane, model, &rerouted)?;
+        let tables = compile::update_direct_egress(&plane.tables(), model, &self.paths);
+        tables.map_or(Ok(()), |tables| Ok(plane.publish(tables)?))
+    }
+
+    /// Switches the underlay's backend as direct server return needs. The tables must have the next hops.
+    pub(crate) fn update_underlay(
+        &mut self,
+        plane: &mut Plane,
+        ports: &mut Ports,
+        model: &Model,
+    ) -> Result<(), SwitchError> {
+        let Some(underlay) = &model.underlay else { return Ok(()) };
+        ports.set_detour(plane, underlay.id, self.next_hops.detour(model));
+        if ports.take_in_published(plane, underlay.id)? {
+            self.update_next_hops(plane, ports, model)?;
+        }
+        Ok(())
+    }
+
+    fn publish(
+        &self,
+        plane: &mut Plane,
+        model: &Model,
+        rerouted: &Rerouted,
+    ) -> Result<(), SwitchError> {
+        if rerouted.is_empty() {
+            return Ok(());
+        }
+        Ok(plane.publish(compile::reroute(&plane.tables(), rerouted, model, &self.paths))?)
+    }
+}

@@ -1,0 +1,169 @@
+//! Devices that heddle does not create: an endpoint's existing device, a parent, and the underlay.
+
+use std::path::PathBuf;
+
+use config::{Io, Transport};
+use dataplane::device::netlink::LinkEvents;
+use dataplane::device::netns::{Identity, Netns, identity_of};
+use dataplane::ids::Mtu;
+
+use super::device::{DeviceError, connect};
+use super::frame_match::{FrameMatch, MacSet, Tunnels};
+use super::io_backend::IoBackendError;
+use super::mtu_mismatch::MtuMismatch;
+use super::port::{Device, PortQueues};
+use super::port_error::PortError;
+use super::port_spec::{DeviceKind, current_netns};
+use super::private_netns::{PortLinkEvents, PortResources, PortResourcesError};
+
+/// A device that is found by its name. `mtu` is the MTU that its networks need.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum HostDevice {
+    /// An endpoint's device, in `netns` or else in the host's namespace.
+    Existing { netns: Option<PathBuf>, name: String, io: Io, mtu: Mtu },
+    /// The parent of networks, shared with the host. `has_veths` is set if one of its endpoints can have
+    /// offloaded flows.
+    Parent { name: String, io: Io, macs: MacSet, mtu: Mtu, has_veths: bool },
+    /// The device that carries the tunnels, shared with the host.
+    Underlay { name: String, io: Transport, tunnels: Tunnels, required_mtu: Option<RequiredMtu> },
+}
+
+/// The underlay MTU that the overlay networks need, including outer headers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct RequiredMtu {
+    pub mtu: Mtu,
+    /// The names of the networks with the largest MTU.
+    pub networks: String,
+}
+
+impl HostDevice {
+    pub(super) fn name(&self) -> &str {
+        let (Self::Existing { name, .. } | Self::Parent { name, .. } | Self::Underlay { name, .. }) =
+            self;
+        name
+    }
+
+    pub(super) fn matched_frames(&self) -> FrameMatch<'_> {
+        match self {
+            Self::Existing { io, .. } => FrameMatch::All(*io),
+            Self::Parent { io, macs, has_veths, .. } => {
+                FrameMatch::Macs { io: *io, macs, has_veths: *has_veths }
+            }
+            Self::Underlay { io, tunnels, .. } => FrameMatch::Tunnels(*io, tunnels),
+        }
+    }
+
+    pub(super) fn link_events<'e>(&self, events: &'e PortLinkEvents) -> &'e LinkEvents {
+        if self.netns_path().is_some() { &events.elsewhere } else { &events.host }
+    }
+
+    pub(super) fn mtu_mismatch(&self, device_mtu: u32) -> Option<MtuMismatch> {
+        match self {
+            Self::Existing { mtu, .. } | Self::Parent { mtu, .. } => {
+                MtuMismatch::check(device_mtu, *mtu)
+            }
+            Self::Underlay { required_mtu, .. } => {
+                let RequiredMtu { mtu, networks } = required_mtu.as_ref()?;
+                let mismatch = MtuMismatch::check(device_mtu, *mtu)?;
+                Some(MtuMismatch { overlays: Some(networks.clone()), ..mismatch })
+            }
+        }
+    }
+
+    pub(super) fn needs_reopening(&self, other: &Self) -> bool {
+        match (self, other) {
+            (
+                Self::Parent { io: old, macs: before, .. },
+                Self::Parent { io: new, macs: after, .. },
+            ) => old != new || before.is_some() != after.is_some(),
+            (
+                Self::Underlay { name, io, tunnels: before, .. },
+                Self::Underlay { name: new_name, io: new_io, tunnels: after, .. },
+            ) => {
+                (name, io, before.address, before.port)
+                    != (new_name, new_io, after.address, after.port)
+            }
+            _ => false,
+        }
+    }
+
+    /// `None` for the host's namespace.
+    fn netns_path(&self) -> Option<&PathBuf> {
+        if let Self::Existing { netns, .. } = self { netns.as_ref() } else { None }
+    }
+}
+
+impl DeviceKind for HostDevice {
+    fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
+        let netns = self.socket_netns(queues.resources()).map_err(IoBackendError::from)?;
+        let Some(link) = connect(&netns)?.link(self.name()).map_err(DeviceError::from)? else {
+            let (name, netns) = (self.name().to_owned(), self.netns_path().cloned());
+            return Err(PortError::NoDevice { name, netns });
+        };
+        if let Self::Underlay { tunnels, .. } = self
+            && let Some(missing) = tunnels.missing()
+        {
+            return Err(missing.into());
+        }
+        let identity = netns.identity()?;
+        let drive = queues.open_backend(&netns, &link, self.matched_frames())?;
+        Ok(Device::Driven { link, netns: identity, drive, adopted: false })
+    }
+
+    fn netns(&self) -> Option<Identity> {
+        self.netns_path().map_or_else(current_netns, |path| identity_of(path).ok())
+    }
+
+    fn queue_key(&self) -> Option<String> {
+        Some(match self {
+            Self::Existing { netns, name, io, .. } => format!("device {io:?} {name} {netns:?}"),
+            Self::Parent { name, io, .. } => format!("parent {io:?} {name}"),
+            Self::Underlay { name, io, tunnels: Tunnels { address, port, .. }, .. } => {
+                format!("underlay {io:?} {name} {address} {port}")
+            }
+        })
+    }
+
+    fn frame_match(&self) -> Option<FrameMatch<'_>> {
+        Some(self.matched_frames())
+    }
+
+    fn socket_netns(&self, _: &PortResources) -> Result<Netns, PortResourcesError> {
+        Ok(self.netns_path().map_or_else(Netns::current, Netns::open)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn parent_is_reopened_only_for_a_new_io_mode_or_mac_policy() {
+        let spec = |io, macs| {
+            let (name, mtu) = ("eth1".to_owned(), Mtu::ETHERNET);
+            HostDevice::Parent { name, io, macs, mtu, has_veths: false }
+        };
+        let some = |number| Some(BTreeSet::from([dataplane::ids::MacAddr::from_u64(number)]));
+        let before = spec(Io::Auto, some(1));
+        assert!(!before.needs_reopening(&spec(Io::Auto, some(2))), "only the XDP rules change");
+        assert!(before.needs_reopening(&spec(Io::AfPacket, some(1))));
+        assert!(before.needs_reopening(&spec(Io::Auto, None)), "a trunk was added");
+        assert!(spec(Io::Auto, None).needs_reopening(&before), "the trunk was removed");
+    }
+
+    #[test]
+    fn underlay_is_reopened_for_a_new_address_but_not_for_new_vnis() {
+        let spec = |io, number: u8, vni| HostDevice::Underlay {
+            name: "eth0".to_owned(),
+            io,
+            tunnels: Tunnels::for_test(number, vni),
+            required_mtu: None,
+        };
+        let before = spec(Transport::AfXdp, 11, 67);
+        assert!(!before.needs_reopening(&spec(Transport::AfXdp, 11, 257)));
+        assert!(before.needs_reopening(&spec(Transport::AfXdp, 12, 67)));
+        assert!(before.needs_reopening(&spec(Transport::Udp, 11, 67)));
+    }
+}

@@ -1,0 +1,92 @@
+//! The data plane's steps of a hot restart, in both processes: hand over, pause, resume and finish.
+
+use std::iter::repeat;
+use std::sync::Arc;
+
+use base::descriptors::FdList;
+use dataplane::cpu::Scheduling;
+use dataplane::memory::Reclaim;
+use dataplane::worker::WorkerError;
+
+use super::takeover::InheritedState;
+use super::{Plane, PlaneHandoff, PlaneHandoffError, Ports};
+
+impl Plane {
+    /// Duplicates the descriptors and state that another process needs to take over the ports.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaneHandoffError`]; the data plane is unchanged.
+    pub fn bequeath(
+        &self,
+        ports: &Ports,
+        cores: &[Option<usize>],
+        files: &mut FdList,
+    ) -> Result<PlaneHandoff, PlaneHandoffError> {
+        PlaneHandoff::of(self, ports, cores, files)
+    }
+
+    /// Whether this is the new process of a hot restart, and the old one is still running.
+    pub fn is_heir(&self) -> bool {
+        self.inherited.is_some()
+    }
+
+    /// One warning for each table or port that the hot restart does not take over.
+    pub fn anew(&self) -> Vec<String> {
+        self.inherited.iter().flat_map(InheritedState::warnings).collect()
+    }
+
+    /// Pauses the workers and the host stack after draining their pending packets, and releases
+    /// packet memory for another process.
+    pub fn rest(&self) -> Result<(), WorkerError> {
+        let ledger = self.resources.ledger();
+        self.workers.drain()?;
+        // The host stack may still reply to the last packets that it received.
+        self.host.rest(ledger);
+        self.workers.drain()?;
+        self.workers().iter().try_for_each(|worker| worker.leave(ledger))
+    }
+
+    /// Runs `work` with real-time priority for this thread, the workers and the host stack. Use it
+    /// while no process forwards packets.
+    // At normal priority, workers paused for up to 8 ms, and the host stack waited up to 110 ms for
+    // a core behind them.
+    pub fn urgently<R>(&self, work: impl FnOnce() -> R) -> Result<R, WorkerError> {
+        let previous = Scheduling::FIRST.begin();
+        // Raise the host stack first: workers at this priority may never yield their cores.
+        let previous_host = self.host.schedule(Scheduling::URGENT);
+        let result = self.workers.schedule(repeat(Scheduling::URGENT)).and_then(|policies| {
+            let result = work();
+            self.workers.schedule(policies).map(|_| result)
+        });
+        if let Some(policies) = previous_host {
+            self.host.schedule_again(policies);
+        }
+        previous.begin();
+        result
+    }
+
+    /// Resumes forwarding: in the new process once the old one has paused, or in the old process
+    /// after a failed upgrade.
+    pub fn resume(&self) -> Result<(), WorkerError> {
+        let reclaim = if self.is_heir() { Reclaim::Free } else { Reclaim::All };
+        self.conntrack.tables().import_handed(self.now().tick());
+        if self.is_heir() {
+            self.conntrack.move_direct_egress(&self.tables(), self.now().tick());
+        }
+        let ledger = self.resources.ledger();
+        let lent = Arc::new(ledger.lent_by_all());
+        self.workers().iter().try_for_each(|worker| worker.resume(ledger, &lent, reclaim))?;
+        self.host.resume(reclaim);
+        Ok(())
+    }
+
+    /// Takes sole ownership after the old process has exited. `None` outside a hot restart.
+    pub(super) fn finish_takeover(&mut self) -> Result<Option<InheritedState>, WorkerError> {
+        let Some(inherited) = self.inherited.take() else { return Ok(None) };
+        inherited.reclaim_frames(self.workers(), &self.host, self.resources.ledger())?;
+        let (connections, datapath) = self.split();
+        connections.finish_takeover(&datapath);
+        Ok(Some(inherited))
+    }
+}

@@ -1,0 +1,78 @@
+//! The table of learned MAC addresses: its allocation and ageing.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use dataplane::ids::PortId;
+use dataplane::publish::Publication;
+use dataplane::shm::SharedLines;
+use dataplane::time::Tick;
+use pipelines::tables::Tables;
+use pipelines::tables::fdb::{self, Sweeper};
+
+use super::PlaneError;
+use super::workers::quiesce;
+
+/// From this many entries on, lookups miss the TLB unless the MAC table is in huge pages.
+const HUGE_FDB_ENTRIES: usize = 256;
+const MAX_PORTS: usize = 1 << 16;
+
+pub(crate) struct MacTable {
+    table: Arc<fdb::Table>,
+    sweeper: Sweeper,
+    lost_ports: RefCell<BTreeSet<PortId>>,
+}
+
+impl MacTable {
+    pub(super) fn new(table: Arc<fdb::Table>) -> Self {
+        Self { sweeper: Sweeper::new(Arc::clone(&table)), table, lost_ports: RefCell::default() }
+    }
+
+    pub(super) fn table(&self) -> &Arc<fdb::Table> {
+        &self.table
+    }
+
+    /// Makes the next sweep remove the addresses learned on a port.
+    pub(super) fn mark_lost(&self, port: PortId) {
+        self.lost_ports.borrow_mut().insert(port);
+    }
+
+    pub(crate) fn has_lost_ports(&self) -> bool {
+        !self.lost_ports.borrow().is_empty()
+    }
+
+    pub(super) fn sweep(
+        &mut self,
+        tables: &mut Publication<Tables>,
+        now: Tick,
+        is_taking_over: bool,
+    ) -> Result<(), PlaneError> {
+        if self.table.len() >= HUGE_FDB_ENTRIES {
+            // Collapse only a few pages per call, to keep it short.
+            self.table.collapse(4);
+        }
+        let lost = self.lost_ports.take();
+        // The old process's workers also read the table, and cannot be waited for.
+        if self.table.is_empty() || is_taking_over {
+            return Ok(());
+        }
+        let current = tables.current();
+        let keep = |row: &fdb::Row| current.remembers(row, now) && !lost.contains(&row.entry.port);
+        let retired = self.sweeper.sweep(self.sweeper.buckets(), keep);
+        if !retired.is_empty() {
+            let generation = tables.advance();
+            quiesce(tables, generation)?;
+            self.sweeper.recycle(retired);
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn allocate(bytes: usize, seed: [u64; 2]) -> Result<Arc<fdb::Table>, PlaneError> {
+    let lines = (bytes / 64).max(64);
+    let lines = SharedLines::create("heddle-fdb", fdb::LAYOUT, lines)?;
+    let counts = fdb::count_lines_for(MAX_PORTS);
+    let counts = SharedLines::create("heddle-fdb-counts", fdb::COUNTS, counts)?;
+    Ok(Arc::new(fdb::Table::with_counts(lines, counts, seed)?))
+}

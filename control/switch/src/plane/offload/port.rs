@@ -1,0 +1,118 @@
+//! Chooses and attaches the offload program of one port.
+
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use config::{OUTSIDE, Outside};
+use dataplane::counters::PortCounters;
+use dataplane::device::netlink::Netlink;
+use dataplane::flows::{DeviceId, Hook};
+use dataplane::port::tap::device as tap_device;
+use pipelines::offload;
+
+use super::{AttachError, OffloadContext, attach_to_veth, parent, vxlan};
+use crate::plane::host_device::HostDevice;
+use crate::plane::io_backend::{BackendReason, IoBackend};
+use crate::plane::port::{Device, Owner, Port};
+use crate::plane::port_spec::PortSpec;
+
+#[derive(Debug, Default)]
+pub(in crate::plane) struct PortOffload {
+    /// The [open count](Port::served) for which the program was attached, and its device. The device is
+    /// `None` if the kernel refused, or an underlay has no VXLAN device.
+    attached: Option<(u32, Option<DeviceId>)>,
+    /// Counts offloaded packets. It is also in [`Port::counters`].
+    counters: Option<Arc<PortCounters>>,
+}
+
+impl PortOffload {
+    /// Makes the next update attach the program again.
+    pub(in crate::plane) fn reset(&mut self) {
+        self.attached = None;
+    }
+
+    pub(in crate::plane) fn is_attached(&self) -> bool {
+        matches!(self.attached, Some((_, Some(_))))
+    }
+}
+
+pub(super) fn hook(port: &Port) -> Option<Hook> {
+    let has_packet_sockets = matches!(port.backend(), Some(IoBackend::Packet(_)));
+    let is_host_link = || port.name() == OUTSIDE || Outside::is_host_port(port.name());
+    match &port.spec {
+        PortSpec::Veth(_) | PortSpec::Engine(_) if has_packet_sockets => Some(Hook::Veth),
+        PortSpec::Host(HostDevice::Parent { .. }) if has_packet_sockets => Some(Hook::Parent),
+        _ if port.has_kernel_vxlan() => Some(Hook::Tunnel),
+        _ if matches!(port.device, Device::Tap { .. }) && is_host_link() => Some(Hook::HostLink),
+        _ => None,
+    }
+}
+
+/// Whether the port is an underlay on UDP sockets, or on AF_XDP that `auto` chose for tunnels only.
+pub(super) fn can_have_vxlan_device(port: &Port) -> bool {
+    port.spec.tunnels().zip(port.backend()).is_some_and(|(tunnels, backend)| {
+        backend.has_kernel_vxlan()
+            || *backend.why() == BackendReason::Hardware && !tunnels.direct_return
+    })
+}
+
+/// Attaches the program once each time the port is opened, and returns the device if it has one.
+pub(super) fn attach(
+    context: &OffloadContext<'_>,
+    port: &mut Port,
+    hook: Hook,
+) -> Option<offload::Device> {
+    let open_count = port.served()?;
+    if port.offload.attached.is_none_or(|(count, _)| count != open_count) {
+        let attached = attach_program(context, port, hook).inspect_err(|error| {
+            tracing::warn!(port = port.name(), %error, "workers forward all its flows");
+        });
+        port.offload.attached = Some((open_count, attached.ok().flatten()));
+    }
+    let (id, device) = (port.id(), port.offload.attached?.1?);
+    let counters =
+        port.offload.counters.get_or_insert_with(|| port.counters.push_mut(Arc::default()).clone());
+    let (counters, generation) = (Arc::clone(counters), context.tables.port(id).generation);
+    let is_open = !needs_workers(port);
+    Some(offload::Device { port: id, generation, id: device, is_open, counters })
+}
+
+/// Whether the port is rate-limited or mirrored, or a parent whose driver would get packets above its MTU.
+fn needs_workers(port: &Port) -> bool {
+    port.mirror.is_some()
+        || match &port.owner {
+            Owner::Endpoint(endpoint) => {
+                endpoint.spec.limits.egress.is_some() || endpoint.spec.limits.ingress.is_some()
+            }
+            Owner::Uplink(_) => port.narrow.is_some(),
+            Owner::Underlay(_) => false,
+        }
+}
+
+fn attach_program(
+    context: &OffloadContext<'_>,
+    port: &Port,
+    hook: Hook,
+) -> Result<Option<DeviceId>, AttachError> {
+    let OffloadContext { resources, programs, .. } = *context;
+    if let Some(tunnels) = port.spec.tunnels() {
+        return vxlan::attach(resources, programs, tunnels.local());
+    }
+    match &port.device {
+        Device::Driven { link, .. } if hook == Hook::Parent => {
+            parent::attach_parent(context, port.id(), link)
+        }
+        Device::Driven { link, .. } => {
+            attach_to_veth(resources, programs, link)?;
+            Ok(Some(DeviceId::private(link.index)))
+        }
+        Device::Tap { carrier, .. } => {
+            let name = tap_device::name(carrier.as_fd()).ok_or(AttachError::Gone)?;
+            let mut netlink = Netlink::open()?;
+            let index = netlink.link(&name)?.ok_or(AttachError::Gone)?.index;
+            programs.attach(&mut netlink, index, hook)?;
+            Ok(Some(DeviceId::on_host(index)))
+        }
+        Device::Memory(_) | Device::Waiting { .. } => Err(AttachError::Gone),
+    }
+}

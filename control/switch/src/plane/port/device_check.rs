@@ -1,0 +1,97 @@
+//! Detects that the device of an open port has disappeared or changed.
+
+use std::os::fd::AsFd;
+
+use dataplane::device::netlink::{Link, Netlink};
+use dataplane::device::netns::Identity;
+use dataplane::port::tap::device as tap_device;
+
+use super::Device;
+use crate::plane::Plane;
+use crate::plane::io_backend::IoBackend;
+use crate::plane::offload::{PortOffload, vxlan};
+use crate::plane::port_spec::PortSpec;
+use crate::plane::private_netns::PortLinkEvents;
+
+pub(super) struct DeviceCheck<'a> {
+    pub plane: &'a Plane,
+    pub spec: &'a PortSpec,
+    pub events: &'a PortLinkEvents,
+}
+
+impl DeviceCheck<'_> {
+    /// Why the port must be closed, if it must. Refreshes the link attributes stored in `device`.
+    pub(super) fn fault(
+        &self,
+        device: &mut Device,
+        current_netns: Option<Identity>,
+        offload: &PortOffload,
+    ) -> Option<String> {
+        let fault = match device {
+            Device::Memory(_) | Device::Waiting { .. } => return None,
+            Device::Tap { netns, .. } | Device::Driven { netns, .. }
+                if current_netns != Some(*netns) =>
+            {
+                Some("its container is gone")
+            }
+            Device::Tap { carrier, .. } => {
+                let gone = !tap_device::is_there(carrier.as_fd());
+                gone.then_some("its device was deleted")
+            }
+            _ if offload.is_attached() && self.has_lost_vxlan_device() => {
+                Some("its VXLAN device was deleted")
+            }
+            Device::Driven { link, drive, .. } => self.link_fault(link, drive),
+        };
+        fault.map(str::to_owned).or_else(|| self.address_fault())
+    }
+
+    /// Whether the queue count differs from the one that AF_XDP is bound to. Hardware sends no event for
+    /// that, so it is polled. heddle's veths do send one, and there may be hundreds.
+    pub(super) fn has_changed_queues(&self, device: &Device) -> bool {
+        let Device::Driven { link, drive, .. } = device else { return false };
+        let may_differ =
+            self.spec.host_device().is_some() || self.events.private.concern(link.index);
+        let netns = || self.spec.socket_netns(&self.plane.resources);
+        drive.is_xdp()
+            && may_differ
+            && !self.plane.is_heir()
+            && netns().is_ok_and(|netns| drive.has_changed_queues(&netns))
+    }
+
+    fn has_lost_vxlan_device(&self) -> bool {
+        let tunnels = self.spec.tunnels().filter(|_| !self.events.private.is_empty());
+        let netns = self.plane.resources.offload().owner();
+        tunnels.is_some_and(|tunnels| !vxlan::has_vxlan_device(netns, tunnels.port))
+    }
+
+    /// The underlay's address may be on another device, so any link event of the host triggers this check.
+    fn address_fault(&self) -> Option<String> {
+        let tunnels = self.spec.tunnels().filter(|_| !self.events.host.is_empty())?;
+        tunnels.missing().map(|missing| missing.to_string())
+    }
+
+    /// Queries a link that has had an event. A query that fails is repeated after the next event.
+    fn link_fault(&self, link: &mut Link, backend: &IoBackend) -> Option<&'static str> {
+        let host_device = self.spec.host_device();
+        let events =
+            host_device.map_or(&self.events.private, |device| device.link_events(self.events));
+        // Any device may have joined a bond or a bridge.
+        let is_stacked = matches!(backend, IoBackend::Lower { .. }) && !events.is_empty();
+        if !is_stacked && !events.concern(link.index) {
+            return None;
+        }
+        let netns = self.spec.socket_netns(&self.plane.resources).ok()?;
+        match netns.run(|| Netlink::open()?.link_at(link.index)).ok()?.ok()? {
+            None => Some("its device was deleted"),
+            Some(current) if host_device.is_some_and(|device| device.name() != current.name) => {
+                Some("its device was renamed")
+            }
+            Some(current) => {
+                let reason = backend.reason_to_reopen(&netns, link, &current);
+                *link = current;
+                reason
+            }
+        }
+    }
+}

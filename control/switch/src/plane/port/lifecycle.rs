@@ -1,0 +1,310 @@
+//! Opens, changes, reconciles and closes a port.
+
+use std::fmt::Display;
+
+use dataplane::device::xdp::InheritedPins;
+use dataplane::worker::WorkerError;
+
+use super::device_check::DeviceCheck;
+use super::queues::hold_previous_program;
+use super::{Device, Owner, Port, PortQueues, RETRY_INTERVAL, UnderlayPort};
+use crate::plane::device::DeviceError;
+use crate::plane::host_device::HostDevice;
+use crate::plane::io_backend::{BackendReason, IoBackend, IoBackendError, OpenRequest};
+use crate::plane::offload::vxlan;
+use crate::plane::offloads::DisabledOffloads;
+use crate::plane::port_error::PortError;
+use crate::plane::port_spec::PortSpec;
+use crate::plane::private_netns::PortLinkEvents;
+use crate::plane::takeover::InheritedState;
+use crate::plane::{Plane, carrier};
+
+impl Port {
+    /// Opens the device and attaches its queues. If the device fails, the port records why and waits.
+    pub(in crate::plane) fn open(&mut self, plane: &Plane) -> Result<(), WorkerError> {
+        // Release a previous process's XDP program, so that the new backend can adopt it.
+        let had_program = match &mut self.device {
+            Device::Waiting { left, .. } => left.take().is_some(),
+            _ => false,
+        };
+        let queues = PortQueues::new(plane, self);
+        let opened = match &plane.inherited {
+            Some(inherited) if self.spec != PortSpec::Memory => inherited.adopt(&self.spec, queues),
+            _ => self.spec.open(queues),
+        };
+        self.device = match opened {
+            Ok(device) => {
+                self.open_count += 1;
+                device
+            }
+            Err(PortError::Worker(error @ WorkerError::Ended(_))) => return Err(error),
+            Err(error) => {
+                // Some workers may already have their queue.
+                plane.workers.detach(self.id())?;
+                error.into_waiting(self.spec.netns())
+            }
+        };
+        if had_program && let Ok(pins) = plane.resources.pins() {
+            // The port may now have another device, or a backend without XDP.
+            log_detach_error(self.name(), pins.sweep());
+        }
+        self.refresh(plane)
+    }
+
+    /// Tries to open a closed port, and raises its carrier.
+    pub(in crate::plane) fn retry(&mut self, plane: &Plane) -> Result<(), WorkerError> {
+        let before = self.reason().map(str::to_owned);
+        self.open(plane)?;
+        match self.reason() {
+            None => {
+                carrier::raise(&plane.resources, &[self]);
+                tracing::info!(port = self.name(), "device is available");
+            }
+            Some(reason) if before.as_deref() != Some(reason) => {
+                tracing::warn!(port = self.name(), reason, "waiting for its device");
+            }
+            Some(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Applies a new owner and spec. The device is reopened only if its I/O backend must change.
+    pub(in crate::plane) fn change(
+        &mut self,
+        plane: &Plane,
+        owner: Owner,
+        spec: PortSpec,
+    ) -> Result<(), WorkerError> {
+        self.owner = owner;
+        if self.limits.update(&self.owner) && self.served().is_some() {
+            let added = PortQueues::new(plane, self).add_limiters();
+            self.close_on_error(plane, added)?;
+        }
+        if self.spec == spec {
+            return Ok(());
+        }
+        let before = std::mem::replace(&mut self.spec, spec);
+        if let (PortSpec::Engine(old), PortSpec::Engine(new)) = (&before, &self.spec)
+            && old.config == new.config
+            && self.served().is_some()
+        {
+            // Only the namespace has changed, and open queues work in any namespace.
+            return Ok(());
+        }
+        if before.needs_reopening(&self.spec) || has_outgrown_af_xdp(self, &before) {
+            if self.served().is_none() {
+                return self.retry(plane);
+            }
+            self.close(plane, "reopening the device with new I/O settings")?;
+            return self.open(plane);
+        }
+        if let Some(mut underlay) = UnderlayPort::of(self, plane) {
+            underlay.open_esp_sockets()?;
+            underlay.check_xdp_support();
+        }
+        self.reconfigure(plane);
+        self.check_mtu();
+        Ok(())
+    }
+
+    /// Closes, rebinds or opens the port after changes of its device or namespace.
+    pub(in crate::plane) fn reconcile(
+        &mut self,
+        plane: &Plane,
+        events: &PortLinkEvents,
+    ) -> Result<(), WorkerError> {
+        let current_netns = self.spec.netns();
+        let check = DeviceCheck { plane, spec: &self.spec, events };
+        if let Some(reason) = check.fault(&mut self.device, current_netns, &self.offload) {
+            self.close(plane, &reason)?;
+        } else if check.has_changed_queues(&self.device) {
+            self.rebind(plane, "the queue count of its device has changed")?;
+        }
+        self.refresh(plane)?;
+        let Device::Waiting { netns, tried, missing, .. } = &self.device else { return Ok(()) };
+        let link_events = self.spec.host_device().map(|device| device.link_events(events));
+        let may_have_appeared = *missing && link_events.is_some_and(|events| !events.is_empty());
+        let is_due =
+            *netns != current_netns || tried.elapsed() >= RETRY_INTERVAL || may_have_appeared;
+        if current_netns.is_some() && is_due { self.retry(plane) } else { Ok(()) }
+    }
+
+    /// Binds sockets to the device's current queues. The XDP program stays attached meanwhile: detaching
+    /// it resets the link of many NICs, and the host would reset published connections.
+    pub(in crate::plane) fn rebind(
+        &mut self,
+        plane: &Plane,
+        reason: &str,
+    ) -> Result<(), WorkerError> {
+        let Some(IoBackend::Xdp { .. }) = self.backend() else { return self.close(plane, reason) };
+        plane.workers.detach(self.id())?;
+        tracing::info!(port = self.name(), "{reason}");
+        self.closed_stats = self.sockets();
+        let before = std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None));
+        let Device::Driven { link, drive: IoBackend::Xdp { program, off, fill, .. }, .. } = before
+        else {
+            return Ok(());
+        };
+        drop((program, fill));
+        let Ok(netns) = self.spec.socket_netns(&plane.resources) else { return Ok(()) };
+        if let Device::Waiting { left, .. } = &mut self.device {
+            *left = hold_previous_program(&plane.resources, &netns, &link);
+        }
+        self.retry(plane)?;
+        match &mut self.device {
+            Device::Driven { drive: IoBackend::Xdp { off: adopted, .. }, .. } => *adopted = off,
+            _ => _ = netns.run(|| off.iter().for_each(DisabledOffloads::restore)),
+        }
+        Ok(())
+    }
+
+    /// Completes a hot restart after the old process has exited: adopts the XDP program, and applies any
+    /// change of the spec.
+    pub(in crate::plane) fn finish_takeover(
+        &mut self,
+        plane: &Plane,
+        inherited: &InheritedState,
+    ) -> Result<(), WorkerError> {
+        if self.served().is_none() {
+            return self.retry(plane);
+        }
+        if let Err(error) = adopt_programs(self, plane) {
+            tracing::warn!(
+                port = self.name(),
+                %error,
+                "cannot adopt the XDP program; reopening the port"
+            );
+            self.close(plane, "its XDP program could not be adopted after the upgrade")?;
+            return self.retry(plane);
+        }
+        if inherited.has_changed(self.id()) {
+            self.reconfigure(plane);
+            UnderlayPort::of(self, plane)
+                .map_or(Ok(()), |mut underlay| underlay.open_esp_sockets())?;
+            self.check_mtu();
+        }
+        Ok(())
+    }
+
+    /// Closes the queues and removes heddle's XDP program. The device itself stays.
+    pub(in crate::plane) fn release(
+        &mut self,
+        plane: &Plane,
+        reason: &str,
+    ) -> Result<(), WorkerError> {
+        plane.workers.detach(self.id())?;
+        match std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None)) {
+            Device::Driven { drive, .. } => self.stop_backend(plane, drive),
+            Device::Waiting { left, .. } => {
+                log_detach_error(self.name(), left.map_or(Ok(()), InheritedPins::remove));
+            }
+            Device::Tap { .. } | Device::Memory(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Closes the port if a worker has refused a queue. Reconciliation reopens it.
+    pub(super) fn close_on_error(
+        &mut self,
+        plane: &Plane,
+        result: Result<(), WorkerError>,
+    ) -> Result<(), WorkerError> {
+        match result {
+            Ok(()) | Err(WorkerError::Ended(_)) => result,
+            Err(error) => self.close(plane, &error.to_string()),
+        }
+    }
+
+    pub(super) fn stop_backend(&mut self, plane: &Plane, backend: IoBackend) {
+        if backend.is_xdp() {
+            self.closed_stats = Some(self.closed_stats.unwrap_or_default().with(backend.meters()));
+        }
+        // The new backend may use the same VXLAN device.
+        if backend.has_kernel_vxlan() && !self.has_kernel_vxlan() {
+            vxlan::remove(&plane.resources);
+            self.offload.reset();
+        }
+        let netns = self.spec.socket_netns(&plane.resources).ok();
+        log_detach_error(self.name(), backend.stop(netns.as_ref()));
+    }
+
+    /// Releases a port that has lost its device. Its queues would keep the namespace alive.
+    fn close(&mut self, plane: &Plane, reason: &str) -> Result<(), WorkerError> {
+        self.release(plane, reason)?;
+        plane.mac_table.mark_lost(self.id());
+        tracing::info!(port = self.name(), "{reason}");
+        Ok(())
+    }
+
+    fn refresh(&mut self, plane: &Plane) -> Result<(), WorkerError> {
+        UnderlayPort::of(self, plane).map_or(Ok(()), |mut underlay| underlay.update_sockets())?;
+        self.check_mtu();
+        Ok(())
+    }
+
+    /// Applies the spec to the device without closing it.
+    fn reconfigure(&mut self, plane: &Plane) {
+        let result = match (&mut self.device, &self.spec) {
+            (Device::Waiting { netns, .. }, _) => {
+                // The new spec may work, so retry at the next reconciliation.
+                *netns = None;
+                Ok(())
+            }
+            (Device::Driven { drive, .. }, PortSpec::Host(device)) => {
+                drive.set_frame_match(&device.matched_frames()).map_err(DeviceError::from)
+            }
+            (_, spec) => spec.reconfigure(&plane.resources),
+        };
+        if let Err(error) = result {
+            tracing::warn!(port = self.name(), %error, "cannot reconfigure the device");
+        }
+    }
+
+    /// Compares the device's MTU with that of its networks, and logs changes.
+    fn check_mtu(&mut self) {
+        let mismatch = match (&self.device, self.spec.host_device()) {
+            (Device::Driven { link, .. }, Some(device)) => device.mtu_mismatch(link.mtu),
+            _ => None,
+        };
+        let before = std::mem::replace(&mut self.narrow, mismatch);
+        match &self.narrow {
+            Some(mismatch) if before.as_ref() != Some(mismatch) => {
+                tracing::warn!(port = self.name(), "{mismatch}");
+            }
+            None if before.is_some() && self.reason().is_none() => {
+                tracing::info!(port = self.name(), "its MTU is large enough now");
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Whether AF_XDP, as `auto` chose it, no longer suits the port: a parent has its first veth, or an
+/// underlay that passes VXLAN to the kernel now needs direct server return.
+fn has_outgrown_af_xdp(port: &Port, before: &PortSpec) -> bool {
+    let has_veths = |spec: &PortSpec| {
+        matches!(spec, PortSpec::Host(HostDevice::Parent { has_veths: true, .. }))
+    };
+    let is_auto_xdp =
+        |backend: &&IoBackend| backend.is_xdp() && *backend.why() == BackendReason::Hardware;
+    let has_direct_return = port.spec.tunnels().is_some_and(|tunnels| tunnels.direct_return);
+    port.backend().filter(is_auto_xdp).is_some_and(|backend| {
+        has_veths(&port.spec) && !has_veths(before)
+            || backend.has_kernel_vxlan() && has_direct_return
+    })
+}
+
+fn adopt_programs(port: &mut Port, plane: &Plane) -> Result<(), IoBackendError> {
+    let (id, netns) = (port.id(), port.spec.socket_netns(&plane.resources)?);
+    match (&mut port.device, port.spec.frame_match()) {
+        (Device::Driven { link, drive, .. }, Some(frame_match)) => drive
+            .adopt_programs(&OpenRequest::new(plane, id, &port.spec, &netns, link, frame_match)),
+        _ => Ok(()),
+    }
+}
+
+fn log_detach_error<T>(port: &str, result: Result<T, impl Display>) {
+    if let Err(error) = result {
+        tracing::warn!(port, %error, "cannot remove the XDP program from the device");
+    }
+}

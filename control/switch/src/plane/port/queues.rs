@@ -1,0 +1,143 @@
+//! Attaches a port's queues to the workers.
+
+use std::sync::Arc;
+
+use dataplane::device::netlink::Link;
+use dataplane::device::netns::Netns;
+use dataplane::device::xdp::InheritedPins;
+use dataplane::engine::Placement;
+use dataplane::ids::PortId;
+use dataplane::worker::WorkerError;
+
+use super::Port;
+use crate::plane::frame_match::FrameMatch;
+use crate::plane::io_backend::{self, IoBackend, IoBackendError, OpenRequest};
+use crate::plane::port_error::PortError;
+use crate::plane::{Plane, PortResources, mirror};
+
+/// The access to a port and the workers that a device needs in order to open.
+#[derive(Clone, Copy)]
+pub(in crate::plane) struct PortQueues<'a> {
+    plane: &'a Plane,
+    port: &'a Port,
+}
+
+impl<'a> PortQueues<'a> {
+    pub(super) fn new(plane: &'a Plane, port: &'a Port) -> Self {
+        Self { plane, port }
+    }
+
+    pub(in crate::plane) fn port_id(self) -> PortId {
+        self.port.id()
+    }
+
+    pub(in crate::plane) fn port_name(self) -> &'a str {
+        self.port.name()
+    }
+
+    pub(in crate::plane) fn worker_count(self) -> usize {
+        self.plane.workers().len()
+    }
+
+    pub(in crate::plane) fn has_big_tcp(self) -> bool {
+        self.plane.has_big_tcp
+    }
+
+    pub(in crate::plane) fn resources(self) -> &'a PortResources {
+        &self.plane.resources
+    }
+
+    pub(in crate::plane) fn private_netns(self) -> Result<&'a Netns, IoBackendError> {
+        Ok(self.resources().netns()?)
+    }
+
+    pub(in crate::plane) fn request(
+        self,
+        netns: &'a Netns,
+        link: &'a Link,
+        frame_match: FrameMatch<'a>,
+    ) -> OpenRequest<'a> {
+        OpenRequest::new(self.plane, self.port.id(), &self.port.spec, netns, link, frame_match)
+    }
+
+    /// Gives each worker its placement, with the port's rate limits and mirror. After an error, the
+    /// remaining queues are closed.
+    pub(in crate::plane) fn attach(self, placements: Vec<Placement>) -> Result<(), WorkerError> {
+        let Self { plane, port } = self;
+        let mut placements = placements.into_iter().zip(plane.workers()).zip(&port.counters);
+        let attached = placements.by_ref().try_for_each(|((placement, worker), counters)| {
+            let placement = match placement {
+                Placement::Here(queue) => {
+                    match port.limits.limiter(plane, worker.id(), port.id()) {
+                        Ok(Some(limiter)) => Placement::Here(limiter(queue)),
+                        Ok(None) => Placement::Here(queue),
+                        Err(error) => {
+                            worker.close(queue);
+                            return Err(error);
+                        }
+                    }
+                }
+                other => other,
+            };
+            worker.attach(port.id(), placement, Arc::clone(counters))
+        });
+        for ((placement, worker), _) in placements {
+            if let Placement::Here(queue) = placement {
+                worker.close(queue);
+            }
+        }
+        attached?;
+        if port.mirror.is_some() { mirror::install(plane, port) } else { Ok(()) }
+    }
+
+    /// Adds rate limiters to the attached queues, which keep their packets.
+    pub(super) fn add_limiters(self) -> Result<(), WorkerError> {
+        let Self { plane, port } = self;
+        plane.workers().iter().zip(&port.counters).try_for_each(|(worker, counters)| {
+            let limiter = port.limits.limiter(plane, worker.id(), port.id())?;
+            limiter
+                .map_or(Ok(()), |limiter| worker.extend(port.id(), Arc::clone(counters), limiter))
+        })
+    }
+
+    pub(in crate::plane) fn open_backend(
+        self,
+        netns: &Netns,
+        link: &Link,
+        frame_match: FrameMatch<'_>,
+    ) -> Result<IoBackend, PortError> {
+        let request = self.request(netns, link, frame_match);
+        let io_backend::Opened { placements, backend } =
+            io_backend::open(&request).map_err(|error| {
+                let hold = || hold_previous_program(self.resources(), netns, link);
+                let left = if frame_match.excludes_xdp() { None } else { hold() };
+                let advice = frame_match.advice().filter(|_| !error.is_transient());
+                PortError::BackendUnavailable { error: error.into(), advice, left }
+            })?;
+        match self.attach(placements) {
+            Ok(()) => Ok(backend),
+            Err(error) => self.abandon(netns, backend).and(Err(error.into())),
+        }
+    }
+
+    /// Detaches and stops a backend after a later step of opening the port has failed.
+    pub(in crate::plane) fn abandon(
+        self,
+        netns: &Netns,
+        backend: IoBackend,
+    ) -> Result<(), PortError> {
+        self.plane.workers.detach(self.port.id())?;
+        Ok(backend.stop(Some(netns))?)
+    }
+}
+
+/// Keeps a previous process's XDP program attached to a device that cannot be opened.
+pub(super) fn hold_previous_program(
+    resources: &PortResources,
+    netns: &Netns,
+    link: &Link,
+) -> Option<InheritedPins> {
+    let pins = resources.pins().ok()?;
+    // Pins that cannot be held are removed by the next sweep.
+    netns.run(|| InheritedPins::hold(pins, link.index)).ok()?.ok()?
+}

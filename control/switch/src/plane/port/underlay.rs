@@ -1,0 +1,213 @@
+//! Switches the underlay between UDP sockets and AF_XDP. Direct server return requires AF_XDP, so
+//! with `direct_return` it replaces UDP sockets from the first published port until the last is
+//! removed. Unless AF_XDP was configured explicitly, the underlay also falls back to UDP sockets
+//! while the route to a peer uses another device.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dataplane::device::netns::Netns;
+use dataplane::port::udp;
+use dataplane::wire::esp::UDP_PORT;
+use dataplane::worker::WorkerError;
+
+use super::{Device, Port, PortQueues, RETRY_INTERVAL};
+use crate::plane::frame_match::FrameMatch;
+use crate::plane::io_backend::{
+    self, BackendReason, IoBackend, IoBackendError, OpenRequest, Opened,
+};
+use crate::plane::{Plane, esp};
+
+/// The longest backoff before AF_XDP is tried again: on some hardware each attempt resets the link.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why AF_XDP, and with it direct server return, is unavailable.
+#[derive(Debug)]
+pub struct XdpUnavailable {
+    reason: String,
+    tried: Instant,
+    /// The time until the next attempt, which doubles with each failure.
+    backoff: Duration,
+}
+
+/// The suffix of the I/O column in `show ports`.
+impl fmt::Display for XdpUnavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, ", direct return unavailable: {}", self.reason)
+    }
+}
+
+/// The operations that only the underlay's port has.
+pub(in crate::plane) struct UnderlayPort<'a> {
+    port: &'a mut Port,
+    plane: &'a Plane,
+}
+
+impl<'a> UnderlayPort<'a> {
+    /// `None` for any other port.
+    pub(in crate::plane) fn of(port: &'a mut Port, plane: &'a Plane) -> Option<Self> {
+        port.spec.tunnels()?;
+        Some(Self { port, plane })
+    }
+
+    /// Records a peer whose route AF_XDP cannot follow, with the reason, or that there is none.
+    pub(in crate::plane) fn set_detour(&mut self, detour: Option<String>) {
+        if self.port.detour != detour
+            && let Some(failure) = self.xdp_failure()
+        {
+            *failure = None;
+        }
+        self.port.detour = detour;
+    }
+
+    /// Switches to the backend that published ports need, and opens ESP sockets if they are needed.
+    pub(in crate::plane) fn update_sockets(&mut self) -> Result<(), WorkerError> {
+        // During a hot restart, the old process still has the queues.
+        if !self.plane.is_heir() {
+            self.switch_backend()?;
+        }
+        self.open_esp_sockets()
+    }
+
+    /// Opens the ESP sockets if there are encrypted networks. After a failure, unencrypted networks keep
+    /// working and the sockets are retried.
+    pub(super) fn open_esp_sockets(&mut self) -> Result<(), WorkerError> {
+        let (id, workers) = (self.port.id(), self.plane.workers());
+        let tunnels = self.port.spec.tunnels().filter(|tunnels| tunnels.has_esp);
+        let (Some(tunnels), Device::Driven { drive: IoBackend::Udp { esp, .. }, .. }) =
+            (tunnels, &mut self.port.device)
+        else {
+            return Ok(());
+        };
+        if !esp.should_open() {
+            return Ok(());
+        }
+        let opened = Netns::current().map_err(Into::into).and_then(|netns| {
+            io_backend::udp_queues(&netns, workers.len(), id, tunnels.address, UDP_PORT)
+        });
+        let queues = match opened {
+            Ok(queues) => queues,
+            Err(error) => {
+                let reason = error.to_string();
+                if !matches!(esp, esp::Sockets::Refused { reason: before, .. } if *before == reason)
+                {
+                    tracing::warn!(%error, "cannot open ESP sockets; encrypted networks are unavailable");
+                }
+                *esp = esp::Sockets::Refused { reason, tried: Instant::now() };
+                return Ok(());
+            }
+        };
+        *esp = esp::Sockets::Open;
+        let extended = queues.zip(workers).zip(&self.port.counters).try_for_each(
+            |((esp, worker), counters)| {
+                worker.extend(id, Arc::clone(counters), |vxlan| Box::new(udp::both([vxlan, esp])))
+            },
+        );
+        self.port.close_on_error(self.plane, extended)
+    }
+
+    /// Records at once that the device rules AF_XDP out. Otherwise the tables would first switch to
+    /// resolved next hops, which such a device may not have, and the overlay would lose packets.
+    pub(super) fn check_xdp_support(&mut self) {
+        let port = &*self.port;
+        let Device::Driven { link, drive: IoBackend::Udp { refused: None, .. }, .. } = &port.device
+        else {
+            return;
+        };
+        let Some(frame_match) = port.spec.frame_match().filter(FrameMatch::publishes) else {
+            return;
+        };
+        let Ok(netns) = port.spec.socket_netns(&self.plane.resources) else { return };
+        let request = PortQueues::new(self.plane, port).request(&netns, link, frame_match);
+        if let Err(error) = io_backend::receivers(&request) {
+            self.record_xdp_failure(&error);
+        }
+    }
+
+    /// If AF_XDP fails, the underlay stays on UDP sockets and retries with a backoff.
+    fn switch_backend(&mut self) -> Result<(), WorkerError> {
+        let (publishes, detour) =
+            (publishes(self.port), self.port.detour.clone().map(IoBackendError::Detour));
+        if self.port.is_raw() && needs_switch(self.port) {
+            self.replace_backend(|request| io_backend::reopen_sockets(request, detour.as_ref()))?;
+        }
+        let Some(failure) = self.xdp_failure() else { return Ok(()) };
+        match (&*failure, detour) {
+            _ if !publishes => *failure = None,
+            (Some(XdpUnavailable { tried, backoff, .. }), _) if tried.elapsed() < *backoff => {}
+            (_, Some(detour)) => self.record_xdp_failure(&detour),
+            (_, None) => self.replace_backend(|request| {
+                io_backend::open_xdp(request, BackendReason::Published)
+            })?,
+        }
+        Ok(())
+    }
+
+    /// Replaces the backend without loss: new packets wait in the new queues, and the old queues are
+    /// drained before they are closed.
+    fn replace_backend(
+        &mut self,
+        open: impl FnOnce(&OpenRequest<'_>) -> Result<Opened, IoBackendError>,
+    ) -> Result<(), WorkerError> {
+        let (port, plane) = (&mut *self.port, self.plane);
+        let Device::Driven { link, .. } = &port.device else { return Ok(()) };
+        let Some(frame_match) = port.spec.frame_match() else { return Ok(()) };
+        let netns = port.spec.socket_netns(&plane.resources).map_err(IoBackendError::from);
+        let opened = netns.and_then(|netns| {
+            open(&PortQueues::new(plane, port).request(&netns, link, frame_match))
+        });
+        let Opened { placements, backend } = match opened {
+            Ok(opened) => opened,
+            Err(error) => {
+                self.record_xdp_failure(&error);
+                return Ok(());
+            }
+        };
+        let Device::Driven { drive: current, .. } = &mut port.device else { return Ok(()) };
+        let before = std::mem::replace(current, backend);
+        // After this, the old queues receive nothing.
+        port.stop_backend(plane, before);
+        let attached = PortQueues::new(plane, port).attach(placements);
+        port.close_on_error(plane, attached)
+    }
+
+    fn record_xdp_failure(&mut self, error: &IoBackendError) {
+        let Some(failure) = self.xdp_failure() else { return };
+        let (reason, tried) = (error.to_string(), Instant::now());
+        if failure.as_ref().is_none_or(|before| before.reason != reason) {
+            tracing::warn!(%error, "direct server return is unavailable until AF_XDP can be used");
+        }
+        let backoff = failure
+            .as_ref()
+            .map_or(RETRY_INTERVAL, |before| MAX_RETRY_INTERVAL.min(before.backoff * 2));
+        *failure = Some(XdpUnavailable { reason, tried, backoff });
+    }
+
+    /// The last failure to switch to AF_XDP; `None` unless the underlay uses UDP sockets.
+    fn xdp_failure(&mut self) -> Option<&mut Option<XdpUnavailable>> {
+        match &mut self.port.device {
+            Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => Some(refused),
+            _ => None,
+        }
+    }
+}
+
+/// See [`Port::is_behind`].
+pub(super) fn needs_switch(port: &Port) -> bool {
+    match &port.device {
+        Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {
+            publishes(port) && refused.is_none()
+        }
+        // While the link is down, as it is after attaching XDP, any route may use another device.
+        Device::Driven { link, .. } if port.detour.is_some() => link.running,
+        Device::Driven { drive, .. } => {
+            *drive.why() == BackendReason::Published && !publishes(port)
+        }
+        _ => false,
+    }
+}
+
+fn publishes(port: &Port) -> bool {
+    port.spec.frame_match().is_some_and(|frame_match| frame_match.publishes())
+}

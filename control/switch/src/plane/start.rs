@@ -1,0 +1,148 @@
+//! Starts the data plane: allocates or inherits its memory, and starts its threads.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base::descriptors::FdList;
+use dataplane::memory::{Arena, ArenaError, Geometry, Pool};
+use dataplane::publish::Publication;
+use dataplane::worker::{Policy, WorkerSlot};
+use pipelines::context::state::WorkerState;
+use pipelines::tables::{Tables, fdb};
+use protocols::dns::DnsServer;
+use protocols::host_stack::{Host, Wiring};
+
+use super::connections::Connections;
+use super::conntrack_tables::{ConntrackTables, conntrack_tables};
+use super::mac_table::{self, MacTable};
+use super::packets::PacketMemory;
+use super::takeover::InheritedState;
+use super::virtual_ports::VirtualPorts;
+use super::workers::{Workers, connect_rings};
+use super::{Plane, PlaneError, PlaneHandoff, PortResources, monotonic};
+
+/// The MAC table gets this fraction of the memory: at 512 MiB, room for 400,000 addresses.
+const FDB_PART: usize = 32;
+
+/// The resources and options of the data plane.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// The core of each worker; `None` leaves the choice to the scheduler.
+    pub cores: Vec<Option<usize>>,
+    /// The memory budget for packets and the MAC table, in bytes.
+    pub memory: usize,
+    /// How long a worker polls before it sleeps.
+    pub linger: Duration,
+    /// The name of heddle's private network namespace.
+    pub netns: String,
+    /// Whether flows are offloaded to the kernel.
+    pub offload: config::Offload,
+    /// Whether new veths get BIG TCP.
+    pub big_tcp: bool,
+}
+
+impl Plane {
+    /// Starts the workers with `tables`. In a hot restart, `handoff` is the old process's state,
+    /// and the workers start paused.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaneError`] if memory, threads or descriptors cannot be allocated.
+    pub fn start(
+        settings: &Settings,
+        tables: Tables,
+        seed: [u64; 2],
+        handoff: Option<(PlaneHandoff, &mut FdList)>,
+    ) -> Result<Self, PlaneError> {
+        Self::start_instance("", settings, tables, seed, handoff)
+    }
+
+    /// Like [`Plane::start`]; `instance` identifies the pinned conntrack tables of previous
+    /// processes.
+    pub(crate) fn start_instance(
+        instance: &str,
+        settings: &Settings,
+        tables: Tables,
+        seed: [u64; 2],
+        mut handoff: Option<(PlaneHandoff, &mut FdList)>,
+    ) -> Result<Self, PlaneError> {
+        let count = settings.cores.len();
+        let owners = u16::try_from(count + 1).unwrap_or(u16::MAX);
+        let mut fdb = mac_table::allocate(settings.memory / FDB_PART, seed)?;
+        let geometry = geometry(settings.memory, owners);
+        let memory = handoff.as_mut().and_then(|(handoff, files)| handoff.packets(files, geometry));
+        let PacketMemory { mut pools, ledger, umem } =
+            memory.map_or_else(|| PacketMemory::create(geometry), Ok)?;
+        let resources =
+            PortResources::new(settings.netns.clone(), ledger, umem, count, settings.offload);
+        if handoff.is_none() {
+            resources.offload().adopt();
+        }
+        let host_pool = pools.pop().ok_or(ArenaError::Owners(owners))?;
+        let slots = pools.iter().map(|pool| WorkerSlot::new(pool.owner()));
+        let slots: Vec<WorkerSlot> = slots.collect::<Result<_, _>>()?;
+        let first_waker = slots.first().map(|slot| Arc::clone(slot.bell()));
+        let first_waker = first_waker.ok_or(ArenaError::Owners(0))?;
+        let mut wiring = Wiring::new().map_err(PlaneError::Host)?;
+        let (rings, from_host) = connect_rings(&slots, &mut wiring);
+        let empty = conntrack_tables(settings.memory, seed[0])?;
+        let mut conntrack = ConntrackTables::new(empty, &settings.netns, instance, monotonic());
+        let inherited = handoff
+            .map(|(handoff, files)| InheritedState::new(handoff, files, &mut fdb, &mut conntrack));
+        if inherited.is_none() {
+            conntrack.open_pinned();
+        }
+        let started = Instant::now();
+        let origin =
+            started.checked_sub(monotonic().saturating_sub(conntrack.origin())).unwrap_or(started);
+        let tables = Publication::new(Arc::new(tables), count);
+        let mut workers = Workers::new(origin);
+        for (((slot, pool), rings), &core) in
+            slots.into_iter().zip(pools).zip(rings).zip(&settings.cores)
+        {
+            let (state, policy) =
+                (worker_state(&fdb, &conntrack), Policy { core, linger: settings.linger });
+            workers.spawn(slot, state, &tables, pool, rings, policy)?;
+        }
+        let (dns, dns_channel) = DnsServer::start(wiring.bell()).map_err(PlaneError::Host)?;
+        let host =
+            Host::start(wiring, host_pool, from_host, first_waker, Some(dns_channel), origin);
+        let plane = Self {
+            workers,
+            host: host.map_err(PlaneError::Host)?,
+            dns,
+            gateways: VirtualPorts::default(),
+            tunnels: VirtualPorts::default(),
+            tables,
+            mac_table: MacTable::new(fdb),
+            conntrack: Connections::new(conntrack),
+            resources,
+            offload: None,
+            has_big_tcp: settings.big_tcp,
+            started,
+            inherited,
+        };
+        if plane.is_heir() {
+            plane.rest()?;
+        }
+        Ok(plane)
+    }
+}
+
+/// Allocates a MAC table and `owners` packet pools within a budget of `bytes`.
+pub fn memory(
+    bytes: usize,
+    owners: u16,
+    seed: [u64; 2],
+) -> Result<(Arc<fdb::Table>, Vec<Pool>), PlaneError> {
+    Ok((mac_table::allocate(bytes / FDB_PART, seed)?, Arena::create(geometry(bytes, owners))?))
+}
+
+fn geometry(bytes: usize, owners: u16) -> Geometry {
+    Geometry::within(bytes / FDB_PART * (FDB_PART - 1), owners)
+}
+
+pub(super) fn worker_state(fdb: &Arc<fdb::Table>, conntrack: &ConntrackTables) -> WorkerState {
+    let [connections, flows] = conntrack.current();
+    WorkerState { connections, flows, ..WorkerState::new(Arc::clone(fdb)) }
+}

@@ -1,0 +1,163 @@
+//! The worker threads, their clock and their statistics.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base::privileges::{SandboxProfile, confine};
+use dataplane::cpu::Scheduling;
+use dataplane::engine::{BATCH, RingSender, Rings, WorkerMessage};
+use dataplane::ids::PortId;
+use dataplane::memory::Pool;
+use dataplane::publish::{Generation, Publication};
+use dataplane::time::Nanos;
+use dataplane::worker::{Handle, Policy, WorkerError, WorkerSlot};
+use pipelines::context::state::{Balancing, Learning, WorkerState};
+use pipelines::switch::Switch;
+use pipelines::tables::Tables;
+use pipelines::tables::duplicates::DuplicateLog;
+use protocols::host_stack::Wiring;
+use rtrb::{Producer, RingBuffer};
+
+use super::error::QUIESCE_TIMEOUT;
+use super::{CountersByWorker, PlaneError};
+
+/// Messages that may be queued from one worker to another.
+const HANDOFF_RING_CAPACITY: usize = BATCH;
+const MAX_DRAIN_ROUNDS: usize = 67;
+
+pub(super) struct Workers {
+    handles: Vec<Handle<Switch>>,
+    learning: Vec<Arc<Learning>>,
+    balancing: Vec<Arc<Balancing>>,
+    duplicates: Vec<Arc<DuplicateLog>>,
+    /// The zero of the workers' clock, which may be inherited from a previous process.
+    origin: Instant,
+}
+
+impl Workers {
+    pub(super) fn new(origin: Instant) -> Self {
+        let (handles, learning, balancing, duplicates) = Default::default();
+        Self { handles, learning, balancing, duplicates, origin }
+    }
+
+    /// Starts one more worker thread, and confines it with seccomp.
+    pub(super) fn spawn(
+        &mut self,
+        slot: WorkerSlot,
+        state: WorkerState,
+        tables: &Publication<Tables>,
+        pool: Pool,
+        rings: Rings,
+        policy: Policy,
+    ) -> Result<(), PlaneError> {
+        self.learning.push(Arc::clone(&state.learning));
+        self.duplicates.push(Arc::clone(&state.duplicates));
+        self.add_balancing(&state);
+        let switch = Switch::new(state, tables.subscribe(pool.owner())?);
+        let worker = pipelines::worker::start(slot, switch, pool, rings, policy, self.origin)?;
+        worker.ask(|_| confine(SandboxProfile::Packets))?;
+        self.handles.push(worker);
+        Ok(())
+    }
+
+    /// Includes the connection counters of `state` in [`Workers::balancing`].
+    pub(super) fn add_balancing(&mut self, state: &WorkerState) {
+        self.balancing.push(Arc::clone(&state.balancing));
+    }
+
+    pub(super) fn handles(&self) -> &[Handle<Switch>] {
+        &self.handles
+    }
+
+    pub(super) fn learning(&self) -> &[Arc<Learning>] {
+        &self.learning
+    }
+
+    pub(super) fn balancing(&self) -> &[Arc<Balancing>] {
+        &self.balancing
+    }
+
+    pub(super) fn duplicates(&self) -> impl Iterator<Item = &DuplicateLog> {
+        self.duplicates.iter().map(|log| &**log)
+    }
+
+    pub(super) fn origin(&self) -> Instant {
+        self.origin
+    }
+
+    pub(super) fn now(&self) -> Nanos {
+        Nanos::from(self.origin.elapsed())
+    }
+
+    pub(super) fn new_counters(&self) -> CountersByWorker {
+        self.handles.iter().map(|_| Arc::default()).collect()
+    }
+
+    pub(super) fn detach(&self, port: PortId) -> Result<(), WorkerError> {
+        self.handles.iter().try_for_each(|worker| worker.detach(port))
+    }
+
+    /// Pauses the workers and drains the rings between them, which takes one or two rounds.
+    pub(super) fn drain(&self) -> Result<(), WorkerError> {
+        for _ in 0..MAX_DRAIN_ROUNDS {
+            let mut busy = false;
+            for worker in &self.handles {
+                busy |= worker.rest()?;
+            }
+            if !busy {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets each worker's scheduling policy, and returns the previous ones.
+    pub(super) fn schedule(
+        &self,
+        policies: impl IntoIterator<Item = Scheduling>,
+    ) -> Result<Vec<Scheduling>, WorkerError> {
+        let pairs = self.handles.iter().zip(policies);
+        pairs.map(|(worker, policy)| worker.ask(move |_| policy.begin())).collect()
+    }
+}
+
+/// Waits until every worker has reported `generation` or is offline.
+pub(super) fn quiesce(
+    tables: &Publication<Tables>,
+    generation: Generation,
+) -> Result<(), PlaneError> {
+    let deadline = Instant::now() + QUIESCE_TIMEOUT;
+    while !tables.quiesced(generation) {
+        if Instant::now() > deadline {
+            return Err(PlaneError::Stuck(generation));
+        }
+        std::thread::sleep(Duration::from_micros(50));
+    }
+    Ok(())
+}
+
+/// Creates the hand-off rings from each worker to every other and to the host stack, and from the
+/// host stack to the first worker.
+pub(super) fn connect_rings(
+    slots: &[WorkerSlot],
+    host: &mut Wiring,
+) -> (Vec<Rings>, Producer<WorkerMessage>) {
+    let mut all: Vec<Rings> =
+        slots.iter().map(|_| Rings { host: Some(host.way()), ..Rings::default() }).collect();
+    for from in 0..slots.len() {
+        for (to, slot) in slots.iter().enumerate() {
+            let (producer, consumer) = RingBuffer::<WorkerMessage>::new(HANDOFF_RING_CAPACITY);
+            let sender = RingSender::new(producer, Some(Arc::clone(slot.bell())));
+            all[from].to.push((to != from).then_some(sender));
+            if to != from {
+                all[to].from.push(consumer);
+            }
+        }
+    }
+    // No deeper than a worker drains in one batch, which its `detach` relies on.
+    let (from_host, consumer) = RingBuffer::new(BATCH);
+    if let Some(first) = all.first_mut() {
+        first.from.push(consumer);
+    }
+    (all, from_host)
+}
