@@ -39,8 +39,9 @@ use crate::state::recovery::Epoch;
 use crate::state::{RaftOperation, Reply, Request};
 use crate::{HostId, Role};
 
-/// How long a poll for the view waits before it returns nothing.
-pub(crate) const VIEW_POLL_TIMEOUT: Duration = Duration::from_secs(25);
+/// Idle long polls for the view end at multiples of this period, but not before the minimum wait.
+pub(crate) const VIEW_POLL_PERIOD: Duration = Duration::from_secs(25);
+const MIN_VIEW_POLL_WAIT: Duration = Duration::from_secs(5);
 /// How long a leader has to confirm its quorum for a status request.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -321,7 +322,7 @@ impl Manager {
                 let known: Revision = serde_json::from_slice(body)?;
                 handler.rollback.check(self, known.general).await?;
                 let next = self.machine().next(host, known);
-                encode_response(&timeout(VIEW_POLL_TIMEOUT, next).await.ok())
+                encode_response(&timeout(view_poll_timeout(since_epoch()), next).await.ok())
             }
             USAGE_PATH => encode_response(&self.machine().state().allocations.usage()),
             RENEW_PATH => encode_response(&self.issue(&caller.certificate, host)?),
@@ -419,6 +420,14 @@ impl RpcHandler for ClusterRpcHandler {
     }
 }
 
+/// The timeout of a long poll that starts at the Unix time `now`. All polls expire together, on all
+/// managers, so that a manager wakes for one burst per period instead of twice for each member.
+fn view_poll_timeout(now: Duration) -> Duration {
+    let phase = (now + MIN_VIEW_POLL_WAIT).as_nanos() % VIEW_POLL_PERIOD.as_nanos();
+    MIN_VIEW_POLL_WAIT + VIEW_POLL_PERIOD
+        - Duration::from_nanos(phase.try_into().unwrap_or_default())
+}
+
 fn encode_response(answer: &impl Serialize) -> Result<Vec<u8>, RpcError> {
     Ok(serde_json::to_vec(answer)?)
 }
@@ -463,6 +472,14 @@ mod tests {
 
     const HOSTS: usize = RELAY_THRESHOLD;
     const IDLE: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn view_polls_expire_together_and_never_at_once() {
+        let at = |millis: u64| 1_000 * VIEW_POLL_PERIOD + Duration::from_millis(millis);
+        for (start, end) in [(0, 25_000), (67, 25_000), (19_999, 25_000), (24_999, 50_000)] {
+            assert_eq!(at(start) + view_poll_timeout(at(start)), at(end));
+        }
+    }
 
     fn own(endpoints: u8) -> LocalRecords {
         let record = |number: u8| EndpointRecord {

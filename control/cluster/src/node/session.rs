@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::duplicate::DuplicateCheck;
 use super::lifecycle::NodeEvent;
-use super::rpc_handler::VIEW_POLL_TIMEOUT;
+use super::rpc_handler::VIEW_POLL_PERIOD;
 use super::thread::NodeInfo;
 use crate::HostId;
 use crate::raft::view::{Update, View};
@@ -98,7 +98,7 @@ impl ManagerSession {
         loop {
             let known = view.edition();
             let next = line.ask::<Option<Update>>(VIEW_PATH, &known);
-            match timeout(VIEW_POLL_TIMEOUT + MANAGER_TIMEOUT, next).await {
+            match timeout(VIEW_POLL_PERIOD + MANAGER_TIMEOUT, next).await {
                 Ok(Ok(Some(update))) => {
                     is_heard = true;
                     let pause = view.take(update);

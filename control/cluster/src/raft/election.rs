@@ -20,7 +20,8 @@ use super::manager::Manager;
 use super::types::{LEADER_LEASE, LogId, RPC_TIMEOUT, Random, VOTE_TIMEOUT};
 use crate::HostId;
 
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// Heartbeats are most of what an idle leader does beyond the work of any member.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long after the leader's lease a follower polls, and between two polls.
 const POLL_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
 /// How long a poll waits for the leader's objection.

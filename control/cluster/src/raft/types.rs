@@ -38,7 +38,7 @@ pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a voter has to store its vote and respond.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// For so long after a heartbeat, a follower votes for no other manager.
-pub(super) const LEADER_LEASE: Duration = Duration::from_millis(1_500);
+pub(super) const LEADER_LEASE: Duration = Duration::from_secs(2);
 
 /// How managers take turns. A snapshot is made after so many `entries`, and an eighth of them kept for those who are a
 /// little behind.
