@@ -76,7 +76,7 @@ pub struct KeyingSpec {
     pub address: Option<IpAddr>,
     /// The TCP port on which hosts agree on keys, here and on every peer.
     pub port: u16,
-    /// Addresses of all peers: others are not even told that they are strangers.
+    /// Addresses of all peers: connections from others are refused without a handshake.
     pub hosts: Vec<IpAddr>,
     /// Those that share an encrypted network with this host. SAs with others go.
     pub peers: Vec<Peer>,

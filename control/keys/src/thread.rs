@@ -6,13 +6,13 @@
 //! | data plane commands and their confirmations | this thread, control | control, this thread |
 //! | accepted fingerprints | this thread | this thread, during handshakes |
 //!
-//! Connections from addresses that belong to no peer are closed before anything is read. Each
+//! Connections from addresses that belong to no peer get a TLS alert and are not read. Each
 //! address may have a few handshakes in progress, for five seconds each; one more ends the oldest.
 //! After the handshake, a connection lasts as long as the exchange and a few kilobytes are read
 //! from it. Each peer has one exchange at a time.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::io;
+use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -342,7 +342,7 @@ impl Exchanges {
             let stream =
                 dial(from, to).await.map_err(|e| KeyExchangeError::Unreachable(e.kind()))?;
             let name = ServerName::from(to.ip());
-            let stream = TlsConnector::from(client).connect(name, stream).await.map_err(refused)?;
+            let stream = TlsConnector::from(client).connect(name, stream).await.map_err(broken)?;
             let secret = tls::secret(stream.get_ref().1).map_err(|error| tls::failure(&error))?;
             let _ = events.send(Event::Connected { link, secret });
             Ok(TlsStream::from(stream))
@@ -353,6 +353,8 @@ impl Exchanges {
     fn greet(&mut self, stream: TcpStream, from: IpAddr) {
         if !self.known_addresses.contains(&from) {
             tracing::debug!(%from, "key exchange connection refused: not a peer's address");
+            // The socket is non-blocking, and its send buffer is empty.
+            let _ = stream.into_std().and_then(|mut stream| stream.write(&tls::REFUSAL_ALERT));
             return;
         }
         // Others than the peer may connect from its address, and must not keep it out.
@@ -471,14 +473,6 @@ fn socket(address: IpAddr) -> io::Result<TcpSocket> {
 fn broken(error: io::Error) -> KeyExchangeError {
     let tls = error.get_ref().and_then(|source| source.downcast_ref());
     tls.map_or(KeyExchangeError::Broken, tls::failure)
-}
-
-/// Why an outgoing handshake failed. A host closes connections from unknown addresses without an alert.
-fn refused(error: io::Error) -> KeyExchangeError {
-    match broken(error) {
-        KeyExchangeError::Broken => KeyExchangeError::Refused,
-        failure => failure,
-    }
 }
 
 /// Since the host was started, sleep included.

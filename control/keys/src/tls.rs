@@ -25,6 +25,10 @@ const PROTOCOL: &[u8] = b"heddle-keys/1";
 /// What the exporter's output is for (RFC 8446, 7.5; RFC 5705, 4).
 const LABEL: &[u8] = b"EXPORTER-heddle-esp";
 
+/// A plaintext record with the fatal alert `certificate_unknown` (RFC 8446, 5.1 and 6). It lets a host
+/// whose address is not known yet distinguish the refusal from a network fault.
+pub(crate) const REFUSAL_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 46];
+
 /// The fingerprints of the certificates that are accepted.
 #[derive(Debug, Default)]
 pub(crate) struct PinnedFingerprints(RwLock<HashSet<Fingerprint>>);

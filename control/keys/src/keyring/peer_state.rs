@@ -38,6 +38,8 @@ pub(crate) struct PeerState {
     renewal: Duration,
     /// In a row.
     failures: u32,
+    /// How many of the last failures were all refusals, or all other errors. Each such run is logged once.
+    similar_failures: u32,
     /// Whether people know that the present keys come to their end.
     alarmed: bool,
     /// Whether packets are to be in UDP, since nothing has come back otherwise.
@@ -96,6 +98,7 @@ impl PeerState {
             exchange: None,
             renewal: start,
             failures: 0,
+            similar_failures: 0,
             alarmed: false,
             needs_udp: false,
             failure: None,
@@ -376,7 +379,11 @@ impl PeerState {
         let patience = INITIAL_BACKOFF * (1 << self.failures.min(16));
         self.renewal = cx.now + cx.spread(patience.min(MAX_BACKOFF), 0.5);
         self.failures = self.failures.saturating_add(1);
-        if self.failures == MAX_UNLOGGED_FAILURES + 1 {
+        let is_refusal = |failure: &KeyExchangeError| *failure == KeyExchangeError::Refused;
+        let is_similar = self.failure.as_ref().map(is_refusal) == Some(is_refusal(&failure));
+        self.similar_failures =
+            if is_similar { self.similar_failures.saturating_add(1) } else { 1 };
+        if self.similar_failures == MAX_UNLOGGED_FAILURES + 1 {
             cx.act(Action::Warn { peer: self.peer, failure: failure.clone() });
         }
         self.failure = Some(failure);

@@ -228,11 +228,21 @@ async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
     one.failure(KeyExchangeError::Refused).await;
 }
 
+#[tokio::test]
+async fn a_connection_that_breaks_during_the_handshake_is_not_a_refusal() {
+    let lab = Lab::new(6, Duration::from_secs(3600));
+    let [one, other] = &lab.sites;
+    let listener = listener(SocketAddr::new(address(6, 3), KEY_EXCHANGE_PORT)).unwrap();
+    one.follow(Peer { address: address(6, 3), ..other.peer() }, Duration::from_secs(3600));
+    drop(listener.accept().await.unwrap());
+    one.failure(KeyExchangeError::Broken).await;
+}
+
 /// The time after which the other host ends a connection on which nothing is said.
 async fn let_go(mut stream: TcpStream) -> Duration {
     let begun = Instant::now();
-    match timeout(DEADLINE, stream.read(&mut [0; 64])).await.expect("it ends") {
-        Ok(0) => {}
+    match timeout(DEADLINE, stream.read_to_end(&mut Vec::new())).await.expect("it ends") {
+        Ok(length) if length <= tls::REFUSAL_ALERT.len() => {}
         Err(error) if error.kind() == ErrorKind::ConnectionReset => {}
         other => panic!("{other:?}"),
     }

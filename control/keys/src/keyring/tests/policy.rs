@@ -101,3 +101,20 @@ fn another_cipher_is_agreed_on_at_once() {
     rig.now += Duration::from_millis(10);
     assert_eq!(told(&rig.actions()), ["connect"]);
 }
+
+#[test]
+fn a_lasting_fault_is_logged_even_after_refusals() {
+    let mut rig = Rig::new(&[peer(9)]);
+    let (refused, broken) = (KeyExchangeError::Refused, KeyExchangeError::Broken);
+    for (failure, count, warnings) in [(&refused, 7, 1), (&broken, 3, 0), (&broken, 7, 1)] {
+        let mut actions = Vec::new();
+        for _ in 0..count {
+            let link = rig.connects();
+            rig.ring.closed(link, failure.clone(), rig.now);
+            actions.extend(rig.actions());
+        }
+        actions
+            .retain(|it| matches!(it, Action::Warn { failure: logged, .. } if logged == failure));
+        assert_eq!(actions.len(), warnings, "{failure}");
+    }
+}
