@@ -24,6 +24,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::autolock::UnlockKey;
+use super::engine::{Engine, EngineError};
+
 /// The TCP port on swarm managers.
 pub(super) const PORT: u16 = 7951;
 /// The DNS name that a swarm's CA puts into the certificates of managers only.
@@ -59,7 +62,9 @@ pub(super) struct Credentials {
 pub(super) enum EnrolmentError {
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("the swarm's autolock encrypts this node's key: use `heddle cluster init` or `join`")]
+    #[error("cannot get the swarm's unlock key: {0}")]
+    UnlockKey(#[from] EngineError),
+    #[error("the swarm's unlock key does not decrypt this node's key")]
     Locked,
     #[error("invalid swarm certificate or key: {0}")]
     Pem(#[from] pem::Error),
@@ -81,29 +86,38 @@ pub(super) enum EnrolmentError {
 
 impl Credentials {
     /// Reads the credentials from the engine's data directory, where the swarm renews them.
-    pub(super) fn read(docker_root: &Path) -> Result<Self, EnrolmentError> {
+    pub(super) async fn read(engine: &Engine, docker_root: &Path) -> Result<Self, EnrolmentError> {
         let read = |name| {
             let path = docker_root.join("swarm/certificates").join(name);
             fs::read_to_string(&path).map_err(|source| EnrolmentError::Read { path, source })
         };
         let (roots, chain) = (read("swarm-root-ca.crt")?, read("swarm-node.crt")?);
-        Self::parse(&roots, &chain, &read("swarm-node.key")?)
+        let key = read("swarm-node.key")?;
+        let is_locked = key.contains("ENCRYPTED");
+        let unlock_key =
+            if is_locked { Some(engine.fetch("/swarm/unlockkey").await?) } else { None };
+        Self::parse(&roots, &chain, &key, unlock_key)
     }
 
-    fn parse(roots: &str, chain: &str, key: &str) -> Result<Self, EnrolmentError> {
-        if key.contains("ENCRYPTED") {
-            return Err(EnrolmentError::Locked);
-        }
+    fn parse(
+        roots: &str,
+        chain: &str,
+        key: &str,
+        unlock_key: Option<UnlockKey>,
+    ) -> Result<Self, EnrolmentError> {
         let mut store = RootCertStore::empty();
         for root in CertificateDer::pem_slice_iter(roots.as_bytes()) {
             store.add(root?)?;
         }
         // The swarm keeps its own data in PEM headers, which rustls does not read.
-        let key: Vec<_> = key.lines().filter(|line| !line.contains(':')).collect();
+        let key = key.lines().filter(|line| !line.contains(':')).collect::<Vec<_>>().join("\n");
         Ok(Self {
             roots: Arc::new(store),
             chain: CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>()?,
-            key: PrivateKeyDer::from_pem_slice(key.join("\n").as_bytes())?,
+            key: match unlock_key {
+                Some(unlock_key) => unlock_key.decrypt(&key).ok_or(EnrolmentError::Locked)?,
+                None => PrivateKeyDer::from_pem_slice(key.as_bytes())?,
+            },
         })
     }
 
@@ -216,7 +230,7 @@ mod tests {
         let params = CertificateParams::new(names.map(str::to_owned)).unwrap();
         let certificate = params.signed_by(&key, issuer).unwrap();
         let key = key.serialize_pem().replacen("KEY-----\n", "KEY-----\nkek-version: 0\n\n", 1);
-        Credentials::parse(&trusted.pem(), &certificate.pem(), &key).unwrap()
+        Credentials::parse(&trusted.pem(), &certificate.pem(), &key, None).unwrap()
     }
 
     const FINGERPRINT: Fingerprint = Fingerprint([67; 32]);

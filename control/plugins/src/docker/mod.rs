@@ -4,6 +4,7 @@
 //! the reply arrives. Handlers are therefore fast and idempotent, and never call Docker. Docker announces
 //! each network only once, so the networks are kept in a state file.
 
+mod autolock;
 mod builtin_options;
 mod container_names;
 mod driver;

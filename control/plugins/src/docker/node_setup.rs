@@ -61,8 +61,6 @@ pub struct NodeSetup {
     inactive_polls: u32,
     /// The number of consecutive polls in which the cluster needed a recovery.
     quorum_lost_polls: u32,
-    /// Whether this node's key was encrypted when it last was a manager.
-    has_autolock: bool,
     /// The enrolment server, while this host is a swarm manager and a member of the cluster.
     server: JoinSet<()>,
 }
@@ -86,9 +84,8 @@ enum SetupError {
     #[error("cannot listen on TCP port {port}: {0}", port = enrolment::PORT)]
     Listen(io::Error),
     #[error(
-        "no swarm manager has sent a join token from TCP port {port} ({0}). With the swarm's \
-         autolock, use `heddle cluster join`; if the node that created the cluster is lost, run \
-         `docker config rm {CREATOR_CONFIG}`",
+        "no swarm manager has sent a join token from TCP port {port} ({0}). If the node that \
+         created the cluster is lost, run `docker config rm {CREATOR_CONFIG}`",
         port = enrolment::PORT
     )]
     NoInvitation(String),
@@ -115,7 +112,6 @@ impl NodeSetup {
             has_address: false,
             inactive_polls: 0,
             quorum_lost_polls: 0,
-            has_autolock: false,
             server: JoinSet::new(),
         }
     }
@@ -299,14 +295,11 @@ impl NodeSetup {
     }
 
     /// Checks that a member is the swarm manager at an address. It was bound to that node by what it
-    /// reports of itself. With autolock, no manager can use its certificate for this.
+    /// reports of itself.
     async fn confirm(&self, member: &Member, address: IpAddr) -> Result<(), SetupError> {
         let info: Info = self.apis.engine.fetch("/info").await?;
-        let credentials = Credentials::read(&info.docker_root_dir);
-        if self.has_autolock || matches!(credentials, Err(EnrolmentError::Locked)) {
-            return Ok(());
-        }
-        let reason = match credentials?.identify(address).await {
+        let credentials = Credentials::read(&self.apis.engine, &info.docker_root_dir).await?;
+        let reason = match credentials.identify(address).await {
             Ok(found) if Some(found) == member.fingerprint => return Ok(()),
             Ok(found) => format!("its fingerprint is {found}"),
             Err(error) => error.to_string(),
@@ -321,7 +314,8 @@ impl NodeSetup {
         let others =
             swarm.remote_managers.iter().flatten().filter(|manager| manager.id != swarm.node);
         for address in others.filter_map(Manager::address) {
-            match Credentials::read(docker_root_dir)?.request(address, &swarm.node).await {
+            let credentials = Credentials::read(&self.apis.engine, docker_root_dir).await?;
+            match credentials.request(address, &swarm.node).await {
                 Ok(Invitation { token, manager }) => {
                     client.join_cluster(&token, manager).await?;
                     tracing::info!(%manager, "joined the cluster of the swarm");
@@ -363,11 +357,9 @@ impl NodeSetup {
         let info: Info = self.apis.engine.fetch("/info").await?;
         // Also for a cluster that was created by hand, so that no manager creates a second one.
         self.cluster_creator(&info.swarm.node).await?;
-        let credentials = Credentials::read(&info.docker_root_dir);
-        self.has_autolock = matches!(credentials, Err(EnrolmentError::Locked));
-        credentials?;
+        Credentials::read(&self.apis.engine, &info.docker_root_dir).await?;
         let status = swarm_api::status(&self.apis.client).await?;
-        let Some(fingerprint) = status.own().and_then(|fingerprint| fingerprint.fingerprint) else {
+        let Some(fingerprint) = status.own().and_then(|own| own.fingerprint) else {
             return Ok(());
         };
         let addresses: [SocketAddr; 2] = [
@@ -416,8 +408,12 @@ impl LocalApis {
         fingerprint: Fingerprint,
     ) {
         let invite = async |node: &str| self.invite(node).await.map_err(|error| error.to_string());
-        let served =
-            async { Credentials::read(&docker_root)?.respond(stream, fingerprint, invite).await };
+        let served = async {
+            Credentials::read(&self.engine, &docker_root)
+                .await?
+                .respond(stream, fingerprint, invite)
+                .await
+        };
         if let Err(error) = served.await {
             tracing::debug!(%error, "an enrolment failed");
         }

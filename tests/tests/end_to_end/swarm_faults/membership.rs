@@ -45,16 +45,27 @@ fn roles_and_members_follow_the_swarm() {
 }
 
 #[test]
-fn a_node_that_cannot_enrol_refuses_tasks() {
+fn a_swarm_with_autolock_forms_the_cluster_and_follows_promotions() {
     let swarm = Swarm::install();
     swarm.host(0).run("docker swarm init --autolock");
+    swarm.join(1, "worker", 0);
+    swarm.wait_for_cluster(1, 2, 1);
+    swarm.host(0).run("docker swarm unlock-key --rotate && docker node promote host-1");
+    swarm.join(2, "manager", 0);
+    swarm.wait_for_cluster(2, 3, 3);
+}
+
+#[test]
+fn a_node_that_cannot_enrol_refuses_tasks() {
+    let swarm = Swarm::install();
+    swarm.host(0).run(&block(7951).replace("drop", "reject"));
+    swarm.host(0).run("docker swarm init");
     swarm.join(1, "worker", 0);
     let manager = swarm.host(0);
     manager.run("docker network create --driver heddle:swarm mynet");
     manager.run("docker service create --detach --no-resolve-image --name app --network mynet --mode global web");
-    manager.retry(
-        "docker service ps --no-trunc app | grep 'host-1.*not in heddle.s cluster.*autolock'",
-    );
+    manager
+        .retry("docker service ps --no-trunc app | grep 'host-1.*not in heddle.s cluster.*7951'");
     assert_eq!(swarm.host(1).run("docker ps --quiet"), "");
 }
 
