@@ -1,8 +1,9 @@
 //! Checks of the direct path to a host. SWIM counts a host as alive if any other host reaches it, but
 //! overlay traffic is not relayed.
 //!
-//! A check starts when a probe has to be repeated indirectly, and sends ordinary probes until one is
-//! acknowledged. It therefore costs nothing while all paths work, and needs nothing of the other host.
+//! Both hosts start a check when a probe between them has to be repeated indirectly, and send ordinary
+//! probes until one is acknowledged. A check therefore costs nothing while all paths work, and needs
+//! nothing of the other host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

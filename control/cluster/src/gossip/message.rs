@@ -167,6 +167,11 @@ impl MessageHeader {
     pub(super) fn indirect_target(&self) -> Option<HostId> {
         (self.kind == PING_REQ).then(|| self.other.host())
     }
+
+    /// The host on whose behalf this is an indirect probe, if it is one.
+    pub(super) fn indirect_origin(&self) -> Option<HostId> {
+        (self.kind == INDIRECT_PING).then(|| self.other.host())
+    }
 }
 
 /// Takes a message apart.

@@ -45,6 +45,8 @@ use message::{GossipCodec, GossipId, MemberState, MessageHeader, Update};
 
 /// The interval between probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval for a host that [probes slowly](Detector::set_slow_probing).
+const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a reply before probing indirectly.
 const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(60);
 /// How many hosts probe indirectly, and how many receive each round of gossip.
@@ -124,6 +126,7 @@ pub(crate) struct Detector {
     acked: Option<GossipId>,
     /// Whether all hosts are alive and there is nothing to spread, so that no hellos are needed.
     is_stable: bool,
+    may_probe_slowly: bool,
 }
 
 /// Another host of the cluster.
@@ -153,6 +156,7 @@ struct Effects {
     /// How often this host has said that it is not dead.
     incarnation: u16,
     paths: PathChecks,
+    probes_slowly: bool,
 }
 
 impl Runtime<GossipId> for Effects {
@@ -170,6 +174,8 @@ impl Runtime<GossipId> for Effects {
 
     fn submit_after(&mut self, timer: Timer<GossipId>, after: Duration) {
         self.serial += 1;
+        let is_slow = self.probes_slowly && matches!(timer, Timer::ProbeRandomMember(_));
+        let after = if is_slow { SLOW_PROBE_INTERVAL } else { after };
         self.timers.insert((self.now + after, self.serial), timer);
     }
 }
@@ -189,6 +195,7 @@ impl Detector {
             sequence: 0,
             acked: None,
             is_stable: false,
+            may_probe_slowly: false,
         }
     }
 
@@ -213,6 +220,12 @@ impl Detector {
         self.settle();
     }
 
+    /// Lets this host probe less often while all hosts are alive. Failures are detected as soon as before,
+    /// provided that many other hosts keep the normal interval.
+    pub(crate) fn set_slow_probing(&mut self, is_allowed: bool) {
+        self.may_probe_slowly = is_allowed;
+    }
+
     /// Takes what another host says.
     pub(crate) fn hear(&mut self, message: &[u8], now: Duration) -> Result<(), MessageRejection> {
         self.run(now);
@@ -227,6 +240,9 @@ impl Detector {
         } else {
             sender.take(head)?;
             self.effects.is_news |= head.is_ack() && self.effects.paths.stop(head.from.host());
+            if let Some(origin) = head.indirect_origin() {
+                self.effects.paths.start(origin, self.effects.now);
+            }
             let is_dead = sender.liveness == Liveness::Dead && sender.name == head.from;
             let opinion = head.opinion.of(own).map_err(|_| MessageRejection::Nonsense)?;
             let is_doubted = opinion.state() != State::Alive;
@@ -271,6 +287,9 @@ impl Detector {
     /// Does what is due.
     pub(crate) fn pass(&mut self, now: Duration) {
         self.run(now);
+        // A host whose probe went unanswered may itself be cut off, and then has to probe all others.
+        self.effects.probes_slowly =
+            self.may_probe_slowly && self.is_stable && self.acked.is_some();
         while let Some(timer) = self.effects.expired() {
             self.acked.take_if(|_| matches!(timer, Timer::ProbeRandomMember(_)));
             // What it says is that it was late, or about whom nobody cares any more.

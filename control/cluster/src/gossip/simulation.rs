@@ -62,6 +62,8 @@ impl World {
             let begun = Duration::from_micros(Random.gen_range(0..200_000));
             let mut detector = Detector::new(id, START, begun);
             detector.know(&ids, begun);
+            // As three managers among enough workers do.
+            detector.set_slow_probing(number >= 19 && id.0 > number - 3);
             let others = ids.iter().filter(|&&other| other != id);
             let others = others.map(|&other| Member::alive(GossipId::new(other, START)));
             detector.foca.apply_many(others, false, &mut detector.effects).unwrap();
@@ -213,7 +215,9 @@ fn told(what: &str, times: &[Duration]) -> Duration {
 
 #[test]
 fn all_know_of_a_dead_host_within_five_seconds() {
-    for (number, dead, seeds) in [(2, 1, 0..300), (3, 1, 0..300), (12, 2, 0..200), (67, 5, 0..8)] {
+    for (number, dead, seeds) in
+        [(2, 1, 0..300), (3, 1, 0..300), (12, 2, 0..200), (19, 2, 0..100), (67, 5, 0..8)]
+    {
         let times = deaths(number, dead, seeds);
         let most = told(&format!("a dead host of {number} is known to all"), &times);
         assert!(most < 5 * SECOND, "{number} hosts: {most:?}");
@@ -272,6 +276,7 @@ fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
         for history in 0..20 {
             seed(history);
             let mut world = World::new(number, loss);
+            world.hosts.get_mut(&HostId(1)).unwrap().detector.set_slow_probing(number > 3);
             let liveness = |world: &World| {
                 let of = |host, other| {
                     world.hosts[&HostId(host)].detector.hosts[&HostId(other)].liveness

@@ -44,7 +44,13 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn a_stable_cluster_needs_one_timer_per_probe() {
+    let [normal, slow] = [false, true].map(timers_in_ten_seconds);
+    assert!((49..=52).contains(&normal) && (9..=12).contains(&slow), "{normal}, {slow}");
+}
+
+fn timers_in_ten_seconds(probes_slowly: bool) -> usize {
     let (mut own, mut other) = (detector(OWN, STARTED), detector(OTHER, STARTED));
+    own.set_slow_probing(probes_slowly);
     talk(&mut own, &mut other, Duration::ZERO, 10 * SECOND);
     let mut timers = 0;
     while own.due() < 20 * SECOND {
@@ -58,8 +64,8 @@ fn a_stable_cluster_needs_one_timer_per_probe() {
             other.sent().iter().for_each(|(_, message)| own.hear(message, now).unwrap());
         }
     }
-    assert!((49..=52).contains(&timers), "{timers}");
     assert_eq!((own.alive(), own.missed), (1, Duration::ZERO));
+    timers
 }
 
 #[test]

@@ -43,6 +43,7 @@ pub(crate) struct GossipConfig {
     /// Where each host is.
     pub(crate) hosts: BTreeMap<HostId, SocketAddr>,
     pub(crate) ring: GossipKeyring,
+    pub(crate) probes_slowly: bool,
 }
 
 /// Starts a thread that does nothing else: whoever waits for a disk is not dead. It is asked by saying who the hosts are, and
@@ -150,7 +151,8 @@ impl GossipTransport {
         })
     }
 
-    fn learn(&mut self, GossipConfig { hosts, ring }: GossipConfig) {
+    fn learn(&mut self, GossipConfig { hosts, ring, probes_slowly }: GossipConfig) {
+        self.detector.set_slow_probing(probes_slowly);
         (self.hosts, self.seals) = (hosts, GossipCipher::new(&ring));
         // Without a key, nobody could answer.
         let hosts = self.hosts.keys().copied().filter(|_| self.seals.can_seal());

@@ -57,6 +57,9 @@ use crate::{HostId, Role};
 
 pub(crate) use renewal::{certified, self_signed_certificate};
 
+/// With this many workers, managers leave most gossip probes to them, which offsets the CPU time of Raft.
+const MIN_PROBING_WORKERS: usize = 16;
+
 /// An event from one of the membership's tasks.
 #[derive(Debug)]
 pub(crate) enum NodeEvent {
@@ -259,7 +262,10 @@ impl LocalNode {
 
     /// What is to be known of the others to find out whether they answer.
     fn known(&self) -> GossipConfig {
-        GossipConfig { hosts: self.others(), ring: self.card.view.ring.clone() }
+        let View { members, ring, .. } = &self.card.view;
+        let workers = members.values().filter(|member| member.role == Role::Worker).count();
+        let probes_slowly = self.is_manager() && workers >= MIN_PROBING_WORKERS;
+        GossipConfig { hosts: self.others(), ring: ring.clone(), probes_slowly }
     }
 
     /// Where managers are: this host, and those that answer, come first.

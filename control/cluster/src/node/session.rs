@@ -5,6 +5,8 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::convert::Infallible;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -59,10 +61,13 @@ impl ManagerSession {
         let (mut in_vain, mut clients) = (0, BTreeMap::new());
         for turn in 0.. {
             let managers = self.managers.borrow().clone();
-            clients.retain(|address, _| managers.contains(address));
             let to = managers[turn % managers.len()];
-            let client = clients.entry(to).or_insert_with(|| self.client_for(to));
-            let is_heard = self.listen(client, &mut view, &told).await;
+            let mut client = clients.remove(&to).unwrap_or_else(|| self.client_for(to));
+            let is_heard = tokio::select! {
+                is_heard = self.listen(&mut client, &mut view, &told) => is_heard,
+                never = self.connect_standbys(&mut clients, to) => match never {},
+            };
+            clients.insert(to, client);
             in_vain = if is_heard { 0 } else { in_vain + 1 };
             if in_vain >= managers.len() {
                 self.search(&mut view, &told).await;
@@ -126,6 +131,28 @@ impl ManagerSession {
                     return is_heard;
                 }
             }
+        }
+    }
+
+    /// Connects once to each manager except `current`, as soon as it is known. Otherwise all members would
+    /// start their handshakes with the next manager at the same moment.
+    async fn connect_standbys(
+        &self,
+        clients: &mut BTreeMap<SocketAddr, RpcClient>,
+        current: SocketAddr,
+    ) -> Infallible {
+        let mut changes = self.managers.subscribe();
+        loop {
+            let managers = changes.borrow_and_update().clone();
+            clients.retain(|address, _| managers.contains(address));
+            for to in managers.into_iter().filter(|to| *to != current) {
+                if let Entry::Vacant(entry) = clients.entry(to) {
+                    // After a failure, the first poll connects again.
+                    let _ = entry.insert(self.client_for(to)).open().await;
+                }
+            }
+            // `self` holds the sender, so this cannot fail.
+            let _ = changes.changed().await;
         }
     }
 

@@ -178,7 +178,7 @@ impl Manager {
     pub(crate) async fn tend(self) {
         loop {
             self.follow_roles().await;
-            sleep(self.until_next(TICK)).await;
+            self.next_tick().await;
         }
     }
 
@@ -190,8 +190,19 @@ impl Manager {
                 // Without a majority, it is tried again.
                 let _ = self.turn(false).await;
             }
-            sleep(self.until_next(TICK)).await;
+            self.next_tick().await;
         }
+    }
+
+    /// Waits for the next periodic check. A follower with a snapshot has nothing to check, so it sleeps until
+    /// it becomes the leader.
+    async fn next_tick(&self) {
+        if self.machine.is_kept() {
+            let mut metrics = self.raft.server_metrics();
+            // An error means that Raft has stopped.
+            let _ = metrics.wait_for(|it| it.current_leader == Some(self.own)).await;
+        }
+        sleep(self.until_next(TICK)).await;
     }
 
     /// The time until the next multiple of `period`, so that periodic tasks share their wake-ups.

@@ -92,7 +92,8 @@ impl RpcClient {
         let body = Full::new(Bytes::from(serde_json::to_vec(body)?));
         let request = Request::post(path).header(HOST, "heddle").body(body);
         let request = request.map_err(|error| RpcError::Refused(error.to_string()))?;
-        let mut open = match self.open.take().filter(|open| is_fresh || open.is_ready()) {
+        let is_usable = |open: &SendRequest<_>| open.is_ready() || is_fresh && !open.is_closed();
+        let mut open = match self.open.take().filter(is_usable) {
             Some(open) => open,
             None => self.connect_in_time().await?,
         };

@@ -16,7 +16,7 @@ pub(crate) const PROTOCOL: &[u8] = b"heddle-cluster/1";
 /// The timeout for connecting, including the TLS handshake.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member's connection may be idle.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a connection may be silent until it is tried, and then until it ends.
 pub(super) const KEEPALIVE: Duration = Duration::from_secs(3);
 
