@@ -34,37 +34,37 @@ use crate::records::signed_set::RecordSigner;
 use crate::rpc::transport::ErrorResponse;
 use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 
-/// Hosts of the cluster, of which the first one hears it all.
+/// The number of hosts in the cluster. The first one receives all input.
 const HOSTS: u64 = 5;
-/// Since when that one is there: most messages are for one start of a host.
-const START: u64 = 7;
-/// More than a host ever answers to one message, with what is due at that time.
-const ANSWERS: usize = 64;
+/// The first host's boot epoch, which most messages must name.
+const BOOT_EPOCH: u64 = 7;
+/// An upper bound of the messages that one input and the due timers may cause.
+const MAX_MESSAGES: usize = 64;
 
-/// Takes messages, each with a time before it and its length: an octet of tens of milliseconds, and two octets. Makes sure
-/// that nobody is told of who does not belong to the cluster, and nobody too much.
+/// Feeds gossip messages to a failure detector. Each is preceded by a delay (one byte, in units of 10
+/// ms) and its length (two bytes).
 ///
 /// # Panics
-/// If somebody is.
+/// If the detector sends too many messages, or sends to or reports a non-member.
 pub fn hear(mut script: &[u8]) {
     let hosts: BTreeSet<_> = (1..=HOSTS).map(HostId).collect();
     let mut now = Duration::ZERO;
-    let mut detector = Detector::new(HostId(1), START, now);
-    detector.know(&hosts, now);
-    let mut ring = GossipKeyring::default();
-    ring.turn(SecretString::random::<32>(), now);
-    let seals = GossipCipher::new(&ring);
+    let mut detector = Detector::new(HostId(1), BOOT_EPOCH, now);
+    detector.set_members(&hosts, now);
+    let mut keyring = GossipKeyring::default();
+    keyring.rotate(SecretString::random::<32>(), now);
+    let cipher = GossipCipher::new(&keyring);
     while let Some((&[time, high, low], rest)) = script.split_first_chunk() {
         let length = usize::from(u16::from_be_bytes([high, low])).min(rest.len());
         let (message, rest) = rest.split_at(length);
         script = rest;
         now += Duration::from_millis(10) * u32::from(time);
-        assert_eq!(seals.open(&mut message.to_vec()), None, "nobody has sealed it");
-        let _ = detector.hear(message, now);
-        detector.pass(now);
+        assert_eq!(cipher.open(&mut message.to_vec()), None, "the input is not authenticated");
+        let _ = detector.receive(message, now);
+        detector.handle_timeout(now);
         assert!(detector.due() > now);
-        let sent = detector.sent();
-        assert!(sent.len() <= ANSWERS, "{} answers", sent.len());
+        let sent = detector.take_outgoing();
+        assert!(sent.len() <= MAX_MESSAGES, "{} messages", sent.len());
         for (to, message) in sent {
             assert!(hosts.contains(&to) && message.len() <= MAX_MESSAGE_BYTES);
         }
@@ -74,34 +74,34 @@ pub fn hear(mut script: &[u8]) {
     }
 }
 
-/// Takes what members ask managers for, what hosts say of themselves, and all else that is said by TLS, a line of JSON each. Makes sure that managers
-/// go on with what they can write down and read again.
+/// Parses each line of JSON as every kind of RPC message, and applies allocation requests, membership
+/// changes and record updates.
 ///
 /// # Panics
-/// If they don't.
+/// If an unsigned record set is accepted, or the resulting state does not survive serialization.
 pub fn serve(script: &str) {
-    let (mut state, library) = (State::default(), LazyCell::new(library));
+    let (mut state, replica) = (State::default(), LazyCell::new(new_store));
     for (serial, line) in (1..).zip(script.lines()) {
         let time = Duration::from_secs(serial);
-        if let Ok(ask) = serde_json::from_str::<AllocRequest>(line) {
+        if let Ok(op) = serde_json::from_str::<AllocRequest>(line) {
             let host = HostId(serial % HOSTS + 1);
-            let session = Session { generation: serial, start: START };
-            let request = Request { host, session, serial, asks: vec![ask] };
+            let session = Session { generation: serial, start: BOOT_EPOCH };
+            let request = Request { host, session, serial, asks: vec![op] };
             let reply = state.apply(Command { time, wish: RaftOperation::Serve(request) });
             assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
         }
         if let Ok(change) = serde_json::from_str(line) {
             state.apply(Command { time, wish: RaftOperation::Change(change) });
         }
-        if let Ok(SyncResponse { sheets, .. }) = serde_json::from_str(line) {
-            let is_taken = |sheet| matches!(library.take(sheet), Ok(true));
-            assert!(!sheets.into_iter().any(is_taken), "nobody has sealed it");
+        if let Ok(SyncResponse { sets, .. }) = serde_json::from_str(line) {
+            let is_taken = |set| matches!(replica.take(set), Ok(true));
+            assert!(!sets.into_iter().any(is_taken), "the input is not authenticated");
         }
-        if let Ok(question) = serde_json::from_str(line) {
-            let answer = library.find(HostId(2), &question);
-            assert!(answer.is_none_or(|answer| !answer.sheets.is_empty()));
+        if let Ok(request) = serde_json::from_str(line) {
+            let response = replica.respond(HostId(2), &request);
+            assert!(response.is_none_or(|response| !response.sets.is_empty()));
         }
-        read(line).map(|who: JoinRequest| state.roster.role_for(&who.secret));
+        read(line).map(|request: JoinRequest| state.roster.role_for(&request.secret));
         read::<Admission>(line).as_ref().map(Admission::issued);
         read(line).map(|update| View::default().take(update));
         read(line).as_ref().map(validate_member);
@@ -112,10 +112,10 @@ pub fn serve(script: &str) {
         read::<AppendEntriesResponse<HostId>>(line);
         read::<VoteResponse<HostId>>(line);
         read::<SnapshotResponse<HostId>>(line);
-        // As a member may have it under its own seal.
+        // A member can sign any record of its own.
         if let Some((item, text)) = read::<Item>(line).zip(read::<Box<RawValue>>(line)) {
             let mut records = Records::default();
-            records.read((&item.key(), item.vni()), Some(&text));
+            records.read(&item.key(), item.vni(), Some(&text));
             assert_eq!(records.changes(&Records::default()).count(), 1);
             if let Item::Service(service) = item {
                 let _ = config::Service::from_other(service.body);
@@ -130,38 +130,34 @@ pub fn serve(script: &str) {
     assert_eq!(again, state);
 }
 
-/// A message, if the line is one. What is taken can be written down, and is taken again then.
+/// Parses a line as a message, and checks that the message can be encoded and parsed again.
 fn read<T: Serialize + DeserializeOwned>(line: &str) -> Option<T> {
     let message: T = serde_json::from_str(line).ok()?;
     let text = serde_json::to_string(&message).expect("it can be written");
     Some(serde_json::from_str(&text).expect("it is read again"))
 }
 
-/// Of a host that is in some networks, with nothing on them.
-fn library() -> ReplicaStore {
+/// The store of a host that is in some empty networks.
+fn new_store() -> ReplicaStore {
     let authority = Authority::new().expect("keys can be made");
-    let (certificate, pen) = signer_for(&authority, HostId(1)).expect("it is issued");
-    let library = ReplicaStore::new(HostId(1), certificate, pen, 1);
-    library.publish(LocalRecords { networks: (0..100).collect(), ..LocalRecords::default() });
-    library
+    let (certificate, signer) = signer_for(&authority, HostId(1)).expect("it is issued");
+    let replica = ReplicaStore::new(HostId(1), certificate, signer, 1);
+    replica.publish(LocalRecords { networks: (0..100).collect(), ..LocalRecords::default() });
+    replica
 }
 
-/// The authority's certificate, and with what a host seals what it says.
-///
-/// # Errors
-///
-/// [`enum@Error`].
+/// The CA's certificate, and a record signer for a host.
 pub(crate) fn signer_for(
     authority: &Authority,
     host: HostId,
 ) -> Result<(CertificateDer<'static>, RecordSigner), Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    let shown = CertificateParams::default().self_signed(&key)?;
-    let pass = HostClaims { host, role: Role::Worker };
-    let certificate = authority.issue(shown.der(), pass, since_epoch())?;
+    let presented = CertificateParams::default().self_signed(&key)?;
+    let claims = HostClaims { host, role: Role::Worker };
+    let certificate = authority.issue(presented.der(), claims, since_epoch())?;
     let key = PrivateKeyDer::try_from(key.serialize_der()).expect("it was just written");
     let key = any_supported_type(&key).expect("it is of P-256");
     let certified = CertifiedKey::new(vec![der(&certificate)?], key);
-    let pen = RecordSigner::new(certificate, &certified).expect("it is of P-256");
-    Ok((der(&authority.certificate)?, pen))
+    let signer = RecordSigner::new(certificate, &certified).expect("it is of P-256");
+    Ok((der(&authority.certificate)?, signer))
 }

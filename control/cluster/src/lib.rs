@@ -36,6 +36,8 @@ mod simulation;
 pub mod state;
 #[cfg(test)]
 mod sync_simulation;
+#[cfg(test)]
+mod testing;
 
 use std::fmt;
 
@@ -94,7 +96,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The word for it.
+    /// The role's name in certificates and in the API.
     pub fn name(self) -> &'static str {
         match self {
             Self::Worker => "worker",

@@ -28,7 +28,6 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use tokio::sync::{oneshot, watch};
 
-/// The prefixes of record keys.
 const DATA: &str = "data/";
 const ENDPOINT: &str = "endpoint/";
 const FAILING: &str = "failing/";
@@ -36,32 +35,32 @@ const FAILING: &str = "failing/";
 /// An endpoint in an overlay network, as published by its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointRecord {
-    /// The network's number on the wire.
+    /// The network's VNI.
     pub vni: u32,
-    /// What the endpoint is called.
+    /// The endpoint's name.
     pub name: String,
-    /// What else it is called.
+    /// Its additional DNS names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
     /// Its addresses, each with its subnet's prefix length.
     pub addresses: Vec<IpNet>,
-    /// Its station's address.
+    /// Its MAC address.
     pub mac: String,
 }
 
-/// A service in an overlay network, as its host has it.
+/// A service in an overlay network, as published by the host that owns it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// The network's number on the wire.
+    /// The network's VNI.
     pub vni: u32,
-    /// With the keys of `[[service]]`. Its `network` is what its host calls that.
+    /// The keys of `[[service]]`. Its `network` is the owning host's name for the network.
     pub body: Value,
 }
 
 /// A backend that fails the publishing host's health checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailingBackend {
-    /// The number on the wire of its service's network.
+    /// The VNI of the service's network.
     pub vni: u32,
     /// The service's name.
     pub service: String,
@@ -82,21 +81,21 @@ pub struct DataRecord {
     pub value: String,
 }
 
-/// One of a host's records, as it is sent. One of a kind that a version does not know is left out there.
+/// A record in its wire format. A host ignores kinds that its version does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Item {
-    /// One of its endpoints.
+    /// A local endpoint.
     Endpoint(EndpointRecord),
-    /// A service that belongs to it.
+    /// A service that the host owns.
     Service(Service),
-    /// A backend that it has found not to work, whomever the service belongs to.
+    /// A backend of any service that fails the host's health checks.
     Failing(FailingBackend),
     /// Plugin data.
     Data(DataRecord),
 }
 
-/// All records of a host, by their keys and networks. A copy is cheap, and so is finding out how it has changed since.
+/// All records of a host, by key and VNI. Cloning is cheap, and so is comparing with an earlier clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Records(Map<(String, u32), Arc<Item>>);
 
@@ -105,11 +104,12 @@ pub struct Records(Map<(String, u32), Arc<Item>>);
 pub struct RemoteRecords {
     /// Its records.
     pub records: Records,
-    /// Networks that it is in, and of which nothing is heard yet. What was known there before this start still counts.
+    /// The host's networks whose records have not arrived yet. Records cached before this start stay
+    /// valid there.
     pub awaited: BTreeSet<u32>,
-    /// Whether it has said more than anybody listens to.
+    /// Whether some of its records were dropped for exceeding the size limit.
     pub is_cut: bool,
-    /// The host is asked for more when this is dropped: as soon as all of that counts here.
+    /// Backpressure: sync with the host continues when this is dropped, after the records are applied.
     pub hold: Option<oneshot::Sender<()>>,
 }
 
@@ -118,19 +118,19 @@ pub struct RemoteRecords {
 pub struct LocalRecords {
     /// Its records.
     pub records: Records,
-    /// The numbers of its overlay networks on the wire.
+    /// The VNIs of its overlay networks.
     pub networks: BTreeSet<u32>,
 }
 
 impl Service {
-    /// What it is called; nothing, if it says no name.
+    /// The service's name, or an empty string if the body has none.
     pub fn name(&self) -> &str {
         self.body["name"].as_str().unwrap_or_default()
     }
 }
 
 impl Item {
-    /// What the next record in its network takes the place of.
+    /// The key, which is unique among a host's records in one network.
     pub(crate) fn key(&self) -> String {
         match self {
             Self::Endpoint(EndpointRecord { name, .. }) => format!("{ENDPOINT}{name}"),
@@ -142,7 +142,6 @@ impl Item {
         }
     }
 
-    /// Its network's number on the wire.
     pub(crate) fn vni(&self) -> u32 {
         match self {
             Self::Endpoint(EndpointRecord { vni, .. })
@@ -154,17 +153,17 @@ impl Item {
 }
 
 impl Records {
-    /// Has a record, in the place of the one that says the same thing otherwise.
+    /// Inserts a record, or replaces the one with the same key.
     pub fn put(&mut self, item: Item) {
         self.0.insert((item.key(), item.vni()), Arc::new(item));
     }
 
-    /// Does without that one.
+    /// Removes the record with this one's key.
     pub fn remove(&mut self, item: &Item) {
         self.0.remove(&(item.key(), item.vni()));
     }
 
-    /// Has those of some networks that others have, too.
+    /// Copies the records of these networks from `others`.
     pub fn keep(&mut self, others: &Self, networks: &BTreeSet<u32>) {
         let within = others.0.iter().take_while(|_| !networks.is_empty());
         for (key, item) in within.filter(|((_, vni), _)| networks.contains(vni)) {
@@ -172,12 +171,12 @@ impl Records {
         }
     }
 
-    /// Whether there are none.
+    /// Whether there are no records.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// All of them, by key.
+    /// All records, by key.
     pub fn iter(&self) -> impl Iterator<Item = &Item> {
         self.0.values().map(Arc::as_ref)
     }
@@ -187,17 +186,17 @@ impl Records {
         self.endpoints_from("")
     }
 
-    /// Those of one name: one that moves may be heard of in two networks for a moment.
+    /// The endpoints with this name. One that moves may briefly appear in two networks.
     pub fn endpoints_called(&self, name: &str) -> impl Iterator<Item = &EndpointRecord> {
         self.endpoints_from(name).take_while(move |record| record.name == name)
     }
 
-    /// The backends that don't work, by service.
+    /// The failing backends, by service.
     pub fn failing(&self) -> impl Iterator<Item = &FailingBackend> {
         self.failing_from("")
     }
 
-    /// Those of one service.
+    /// The failing backends of one service.
     pub fn failing_of(&self, service: &str) -> impl Iterator<Item = &FailingBackend> {
         self.failing_from(&format!("{service}/")).take_while(move |one| one.service == service)
     }
@@ -210,14 +209,14 @@ impl Records {
         })
     }
 
-    /// The records that have come, changed or gone, as they are or were last, and whether they are still there.
+    /// The added, changed and removed records, each with its latest content and whether it still exists.
     pub fn changes<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = (&'a Item, bool)> {
         self.0.changes(&before.0).filter_map(|(_, old, new)| Some((&**new.or(old)?, new.is_some())))
     }
 
-    /// Takes up what is said under a key in a network, or that it is gone. A record that belongs elsewhere is left out, and
-    /// one of a kind that this version does not know.
-    pub(crate) fn read(&mut self, (key, vni): (&str, u32), text: Option<&RawValue>) {
+    /// Decodes and stores the record under a key, or removes it. A record of an unknown kind, or with
+    /// another key or VNI, is dropped.
+    pub(crate) fn read(&mut self, key: &str, vni: u32, text: Option<&RawValue>) {
         let item = text.and_then(|text| serde_json::from_str::<Item>(text.get()).ok());
         match item.filter(|item| item.vni() == vni && item.key() == key) {
             Some(item) => self.put(item),
@@ -263,25 +262,23 @@ impl FromIterator<EndpointRecord> for Records {
 pub(crate) struct LocalRecordsWatch(watch::Sender<Option<Rc<LocalRecords>>>);
 
 impl LocalRecordsWatch {
-    /// Says this from now on.
     pub(crate) fn put(&self, own: LocalRecords) {
         self.0.send_replace(Some(Rc::new(own)));
     }
 
-    /// What it is, whenever it is something else.
-    pub(crate) fn follow(&self) -> watch::Receiver<Option<Rc<LocalRecords>>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Rc<LocalRecords>>> {
         self.0.subscribe()
     }
 
-    /// The host's own networks, as soon as it has said something, and they are others than these.
-    pub(crate) async fn other_networks(&self, known: Option<&BTreeSet<u32>>) -> BTreeSet<u32> {
-        let mut own = self.follow();
+    /// Waits until this host has published a set of networks that differs from `known`, and returns it.
+    pub(crate) async fn changed_networks(&self, known: Option<&BTreeSet<u32>>) -> BTreeSet<u32> {
+        let mut own = self.subscribe();
         loop {
             let networks = own.borrow_and_update().as_ref().map(|own| own.networks.clone());
             if let Some(networks) = networks.filter(|networks| Some(networks) != known) {
                 return networks;
             }
-            // The board is there for as long as somebody looks at it.
+            // `self` holds the sender, so this cannot fail.
             let _ = own.changed().await;
         }
     }
@@ -292,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_another_version_says_besides_is_left_out() {
+    fn unknown_fields_and_invalid_records_are_ignored() {
         let mut records = Records::default();
         let endpoint = |vni: u32, name: &str| {
             format!(
@@ -306,7 +303,7 @@ mod tests {
             ("zone/x", r#"{"zone":{"vni":5000}}"#.to_owned()),
             ("endpoint/e", "7".to_owned()),
         ] {
-            records.read((key, 5000), Some(&RawValue::from_string(text).unwrap()));
+            records.read(key, 5000, Some(&RawValue::from_string(text).unwrap()));
         }
         assert!(records.iter().map(Item::key).eq(["endpoint/a"]));
     }

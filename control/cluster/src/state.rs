@@ -23,88 +23,87 @@ use gossip_keys::GossipKeyring;
 use members::{Change, MemberTable};
 use network_members::NetworkMembers;
 
-/// Maximum allocation operations in one request.
 const MAX_OPERATIONS_PER_REQUEST: usize = 64;
 
-/// What managers put into their log.
+/// An entry of the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// The time since 1970, as the manager who leads says.
+    /// The leader's Unix time.
     pub time: Duration,
-    /// What is to be done.
+    /// The operation to apply.
     pub wish: RaftOperation,
 }
 
 /// The payload of a Raft log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RaftOperation {
-    /// Gives a host what it asks for.
+    /// Applies a host's allocation request.
     Serve(Request),
-    /// Changes who belongs to the cluster.
+    /// Changes the membership or the cluster's settings.
     Change(Change),
-    /// Goes on with the keys by which hosts seal datagrams, if it is time, or wished before that.
+    /// Takes the next step of the gossip key rotation, if one is due.
     Turn {
-        /// For a new key, if there is to be one: 256 bits in hex.
+        /// The secret of the new key, if this step adds one: 256 bits in hex.
         secret: SecretString,
-        /// Whether it is wished.
+        /// Whether a new key is requested ahead of schedule.
         is_wished: bool,
     },
-    /// The same, if it is wished, by a new kind of command: so there is one that an older version does not know.
+    /// A forced [`Self::Turn`] under a new name, so that tests have a command which the previous version lacks.
     #[cfg(feature = "next")]
     Renew(SecretString),
 }
 
-/// What a host asks for: several things at once, each done once however often the request comes.
+/// A batch of a host's allocation operations. It is applied once, however often it is sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// Who asks.
+    /// The requesting host.
     pub host: HostId,
-    /// Since when it has been asking.
+    /// The host's current session.
     pub session: Session,
-    /// Counts its requests since then.
+    /// The request's sequence number within the session.
     pub serial: u64,
-    /// What it asks for, in this order.
+    /// The operations, in order.
     pub asks: Vec<AllocRequest>,
 }
 
-/// From one start of a host to the next.
+/// Identifies one run of a host's allocation client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Higher than that of every session before.
+    /// Higher than that of every earlier session.
     pub generation: u64,
-    /// A random number: what was asked before the start may still be on its way.
+    /// A random number, because requests from before the restart may still be in flight.
     pub start: u64,
 }
 
-/// What becomes of a command.
+/// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// There was nothing to reply to.
+    /// The command has no result.
     Nothing,
-    /// Done.
+    /// The allocation request was applied.
     Done {
-        /// The request's.
+        /// The request's sequence number.
         serial: u64,
-        /// To each ask.
+        /// The result of each operation.
         answers: Vec<Result<Grant, AllocError>>,
     },
-    /// Nothing was done: the host has another session, or has asked for something else meanwhile.
+    /// The request was ignored, because the host has a newer session or request.
     Late {
-        /// That of the host's latest session.
+        /// The generation of the host's latest session.
         generation: u64,
     },
-    /// Whom a change of the cluster was about, or why there was none.
+    /// The host that a membership change concerned, or why it was refused.
     Changed(Result<HostId, members::MembershipError>),
 }
 
-/// What the managers have agreed on.
+/// The managers' replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     clock: Clock,
     last: BTreeMap<HostId, LastReply>,
-    /// Who has what.
+    /// The networks, address blocks and published ports.
     pub allocations: Allocations,
-    /// Who belongs to the cluster.
+    /// The members, the CA and the join secrets.
     pub roster: MemberTable,
     /// Which hosts are in which networks.
     #[serde(default)]
@@ -114,16 +113,16 @@ pub struct State {
     #[serde(default)]
     catalog: Catalog,
     revision: u64,
-    /// The place in the log of the last change that every host is told of.
-    #[serde(default)]
-    pub(crate) told: u64,
+    /// The log index of the last change that all hosts are notified of.
+    #[serde(default, rename = "told")]
+    pub(crate) view_revision: u64,
 }
 
-/// The time of all managers together.
+/// A monotonic cluster time, derived from the leaders' timestamps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Clock {
-    /// What was heard last.
-    heard: Duration,
+    #[serde(rename = "heard")]
+    last_timestamp: Duration,
     now: Duration,
 }
 
@@ -136,29 +135,30 @@ struct LastReply {
 }
 
 impl Request {
-    /// How many of these, from the first on, go into one request: no more than one of them is [long](AllocRequest::is_long).
-    pub(crate) fn room_for<'a>(asks: impl Iterator<Item = &'a AllocRequest>) -> usize {
+    /// How many of the first operations fit into one request, which may have only one
+    /// [long](AllocRequest::is_long) operation.
+    pub(crate) fn batch_length<'a>(asks: impl Iterator<Item = &'a AllocRequest>) -> usize {
         let mut long = 0;
-        let fits = |ask: &&AllocRequest| {
-            long += usize::from(ask.is_long());
+        let fits = |op: &&AllocRequest| {
+            long += usize::from(op.is_long());
             long <= 1
         };
         asks.take(MAX_OPERATIONS_PER_REQUEST).take_while(fits).count()
     }
 
-    /// Whether it may go into the managers' log.
+    /// Whether the request is within the limits for a log entry.
     pub(crate) fn is_bounded(&self) -> bool {
-        Self::room_for(self.asks.iter()) == self.asks.len()
+        Self::batch_length(self.asks.iter()) == self.asks.len()
             && self.asks.iter().all(AllocRequest::is_bounded)
     }
 }
 
 impl State {
-    /// Obeys.
-    pub fn apply(&mut self, Command { time, wish }: Command) -> Reply {
-        let now = self.clock.pass(time);
-        self.roster.note_command(version::since(&wish));
-        match wish {
+    /// Applies a committed command.
+    pub fn apply(&mut self, Command { time, wish: operation }: Command) -> Reply {
+        let now = self.clock.advance(time);
+        self.roster.note_command(version::required_version(&operation));
+        match operation {
             RaftOperation::Serve(request) => self.serve(request, now),
             RaftOperation::Change(change) => Reply::Changed(self.change(change, now)),
             #[cfg(feature = "next")]
@@ -167,15 +167,15 @@ impl State {
             }
             RaftOperation::Turn { secret, is_wished } => {
                 if is_wished {
-                    self.ring.want();
+                    self.ring.request_rotation();
                 }
-                self.revision += u64::from(self.ring.turn(secret, now));
+                self.revision += u64::from(self.ring.rotate(secret, now));
                 Reply::Nothing
             }
         }
     }
 
-    /// Counts changes of hosts and networks, of which every host is told.
+    /// The number of changes to members and networks, which all hosts are notified of.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -187,15 +187,15 @@ impl State {
         all
     }
 
-    /// The keys by which hosts seal datagrams.
+    /// The gossip keys.
     pub fn ring(&self) -> &GossipKeyring {
         &self.ring
     }
 
-    /// Whether it is time to go on with them, when somebody takes this for the time.
-    pub(crate) fn is_turn_due(&self, time: Duration) -> bool {
+    /// Whether a step of the gossip key rotation is due at the leader's `time`.
+    pub(crate) fn is_key_rotation_due(&self, time: Duration) -> bool {
         let mut clock = self.clock;
-        self.ring.is_due(clock.pass(time))
+        self.ring.is_due(clock.advance(time))
     }
 
     fn change(
@@ -203,10 +203,10 @@ impl State {
         change: Change,
         now: Duration,
     ) -> Result<HostId, members::MembershipError> {
-        let leaves = matches!(change, Change::Dismiss(_));
+        let is_removal = matches!(change, Change::Dismiss(_));
         let pools = if let Change::Configure(pools) = &change { Some(pools.clone()) } else { None };
         let host = self.roster.apply(change)?;
-        if leaves {
+        if is_removal {
             self.release(host, now);
         }
         if let Some(pools) = pools {
@@ -217,17 +217,16 @@ impl State {
         Ok(host)
     }
 
-    /// Takes back all that a removed host had.
     fn release(&mut self, host: HostId, now: Duration) {
         self.allocations.forget(host, now);
         self.presence.forget(host);
         self.catalog.forget_host(host);
         self.last.remove(&host);
-        // It knows the keys.
-        self.ring.want();
+        // The removed host knows the gossip keys.
+        self.ring.request_rotation();
     }
 
-    /// Does what a host asks for, unless it is done.
+    /// Applies a request, unless it is a duplicate or stale.
     fn serve(&mut self, request: Request, now: Duration) -> Reply {
         let Request { host, session, serial, asks } = request;
         if let Some(last) = self.last.get(&host) {
@@ -244,38 +243,38 @@ impl State {
                 return Reply::Late { generation };
             }
         }
-        // It may have asked before it heard of that. Nobody would give back what it gets now.
+        // The request may predate the host's removal, and nothing would release its grants.
         if self.roster.was_dismissed(host) {
             return Reply::Done { serial, answers: vec![Err(AllocError::NotHeld); asks.len()] };
         }
-        let changes = |ask: &AllocRequest| {
+        let changes_view = |op: &AllocRequest| {
             matches!(
-                ask,
+                op,
                 AllocRequest::CreateNetwork { .. }
                     | AllocRequest::RemoveNetwork { .. }
                     | AllocRequest::Publish { .. }
                     | AllocRequest::Unpublish { .. }
             )
         };
-        self.revision += u64::from(asks.iter().any(changes));
+        self.revision += u64::from(asks.iter().any(changes_view));
         let underlay: Vec<_> = self.roster.underlay().collect();
-        let answer = |ask| self.answer(host, ask, &underlay, now);
+        let answer = |op| self.apply_operation(host, op, &underlay, now);
         let answers: Vec<_> = asks.into_iter().map(answer).collect();
         self.last.insert(host, LastReply { session, serial, answers: answers.clone() });
         Reply::Done { serial, answers }
     }
 
-    fn answer(
+    fn apply_operation(
         &mut self,
         host: HostId,
-        ask: AllocRequest,
+        op: AllocRequest,
         underlay: &[IpAddr],
         now: Duration,
     ) -> Result<Grant, AllocError> {
-        if let Some(change) = CatalogChange::of(&ask) {
+        if let Some(change) = CatalogChange::of(&op) {
             return self.change_catalog(host, change, now).map(|()| Grant::Done);
         }
-        match &ask {
+        match &op {
             AllocRequest::Attend { networks } => {
                 self.presence.attend(host, networks.clone());
                 Ok(Grant::Done)
@@ -284,10 +283,10 @@ impl State {
                 Err(AllocError::InUse { network: name.clone(), hosts: vec![HostId::default()] })
             }
             AllocRequest::RemoveNetwork { name } => {
-                let removed = self.allocations.apply(host, ask.clone(), underlay, now);
+                let removed = self.allocations.apply(host, op.clone(), underlay, now);
                 removed.inspect(|_| self.catalog.forget_network(name))
             }
-            _ => self.allocations.apply(host, ask, underlay, now),
+            _ => self.allocations.apply(host, op, underlay, now),
         }
     }
 
@@ -309,50 +308,32 @@ impl State {
 }
 
 impl Clock {
-    /// Goes on by what has passed since somebody said the time. That one who leads has a clock of its own, which may be
-    /// wrong, shifts the time once, and never stops it.
-    fn pass(&mut self, time: Duration) -> Duration {
-        self.now += time.saturating_sub(self.heard);
-        self.heard = time;
+    /// Advances by the time since the last timestamp. A leader with a wrong clock shifts the cluster
+    /// time once, but never stops it.
+    fn advance(&mut self, time: Duration) -> Duration {
+        self.now += time.saturating_sub(self.last_timestamp);
+        self.last_timestamp = time;
         self.now
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use config::Fingerprint;
-
     use super::*;
-    use crate::state::members::Member;
+    use crate::testing::{self, member};
 
     fn request((generation, start): (u64, u64), serial: u64) -> Command {
-        let ask = AllocRequest::Publish {
-            protocol: 6,
-            port: None,
-            service: "web".to_owned(),
-            network: String::new(),
-        };
+        let op = testing::publish_any_port();
         let (host, session) = (HostId(1), Session { generation, start });
-        let wish = RaftOperation::Serve(Request { host, session, serial, asks: vec![ask] });
-        Command { time: Duration::from_secs(7), wish }
-    }
-
-    fn member(role: Role, number: u8) -> Member {
-        Member {
-            name: format!("host-{number}"),
-            role,
-            address: ([192, 0, 2, number], 7946).into(),
-            underlay: vec![[192, 0, 2, number].into()],
-            fingerprint: Fingerprint([number; 32]),
-            version: 1,
-        }
+        let operation = RaftOperation::Serve(Request { host, session, serial, asks: vec![op] });
+        Command { time: Duration::from_secs(7), wish: operation }
     }
 
     #[test]
-    fn who_is_no_member_any_more_gets_nothing() {
+    fn removed_member_gets_no_grants() {
         let mut state = State::default();
         for number in [1, 2] {
-            let admit = Change::Admit(member(Role::Manager, number));
+            let admit = Change::Admit(member(number, Role::Manager));
             state.change(admit, Duration::ZERO).unwrap();
         }
         state.change(Change::Dismiss(HostId(1)), Duration::ZERO).unwrap();
@@ -362,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_done_once() {
+    fn duplicate_and_stale_requests_are_not_applied() {
         let mut state = State::default();
         let (one, other, next) = ((1, 67), (1, 257), (2, 257));
         let first = state.apply(request(one, 1));
@@ -378,36 +359,37 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_does_not_stop_the_time() {
+    fn cluster_time_keeps_advancing_after_a_clock_step() {
         let mut clock = Clock::default();
-        let pass = |clock: &mut Clock, seconds| clock.pass(Duration::from_secs(seconds)).as_secs();
-        assert_eq!(pass(&mut clock, 100), 100);
-        assert_eq!(pass(&mut clock, 1_000_000), 1_000_000);
-        assert_eq!(pass(&mut clock, 110), 1_000_000);
-        assert_eq!(pass(&mut clock, 120), 1_000_010);
+        let advance_to =
+            |clock: &mut Clock, seconds| clock.advance(Duration::from_secs(seconds)).as_secs();
+        assert_eq!(advance_to(&mut clock, 100), 100);
+        assert_eq!(advance_to(&mut clock, 1_000_000), 1_000_000);
+        assert_eq!(advance_to(&mut clock, 110), 1_000_000);
+        assert_eq!(advance_to(&mut clock, 120), 1_000_010);
     }
 
     #[test]
-    fn hosts_get_other_keys_in_time_and_when_somebody_leaves() {
-        // As one is stored that knows of no keys yet.
+    fn gossip_keys_rotate_on_schedule_and_after_a_removal() {
+        // A stored state from before gossip keys existed.
         let mut stored = serde_json::to_value(State::default()).unwrap();
         stored.as_object_mut().unwrap().remove("ring").unwrap();
         let mut state: State = serde_json::from_value(stored).unwrap();
-        let turn = |state: &mut State, minutes: u64| {
+        let rotate = |state: &mut State, minutes: u64| {
             let time = Duration::from_secs(60 * minutes);
-            let (before, is_due) = (state.revision(), state.is_turn_due(time));
-            let wish =
+            let (before, is_due) = (state.revision(), state.is_key_rotation_due(time));
+            let operation =
                 RaftOperation::Turn { secret: SecretString::random::<32>(), is_wished: false };
-            assert_eq!(state.apply(Command { time, wish }), Reply::Nothing);
+            assert_eq!(state.apply(Command { time, wish: operation }), Reply::Nothing);
             assert_eq!(state.revision() > before, is_due);
             is_due
         };
-        assert_eq!([1, 2, 700].map(|minutes| turn(&mut state, minutes)), [true, false, false]);
-        for member in [member(Role::Manager, 1), member(Role::Worker, 2)] {
+        assert_eq!([1, 2, 700].map(|minutes| rotate(&mut state, minutes)), [true, false, false]);
+        for member in [member(1, Role::Manager), member(2, Role::Worker)] {
             state.change(Change::Admit(member), Duration::ZERO).unwrap();
         }
-        assert!(!turn(&mut state, 701));
+        assert!(!rotate(&mut state, 701));
         state.change(Change::Dismiss(HostId(2)), Duration::ZERO).unwrap();
-        assert!(turn(&mut state, 702), "that one knows the keys");
+        assert!(rotate(&mut state, 702), "the removed host knows the keys");
     }
 }

@@ -16,7 +16,7 @@ use rand::Rng;
 use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::unbounded_channel;
-use tokio::task::{JoinSet, LocalSet, spawn_local};
+use tokio::task::{JoinSet, spawn_local};
 use tokio::time::{Instant, sleep};
 
 use super::HostId;
@@ -30,62 +30,66 @@ use super::records::replica::{ReplicaStore, SyncRequest, SyncResponse, SyncTrans
 use super::records::{
     EndpointRecord, Item, LocalRecords, LocalRecordsWatch, Records, RemoteRecords,
 };
-use super::simulation::{SeedReporter, each, seeds};
+use super::simulation::{SeedReporter, for_each_seed, seeds};
 use super::state::network_members::NetworkMembers;
 
-/// How many there are.
 #[derive(Debug, Clone, Copy)]
 struct Size {
     hosts: u64,
     networks: u32,
-    /// Networks that a host is on.
-    each: usize,
-    /// Where there are more others than this, they are relays.
-    many: usize,
+    networks_per_host: usize,
+    /// A network with more other hosts than this uses relays.
+    relay_threshold: usize,
     endpoints: usize,
-    /// Changes per second, and for how long there are any.
-    pace: u64,
+    /// Changes per second, and the duration of the changes.
+    changes_per_second: u64,
     time: Duration,
-    /// Of a hundred of them, so many have a host change its networks.
-    renewals: u32,
-    /// How long nothing happens afterwards.
-    silence: Duration,
+    /// The percentage of changes in which a host changes its networks.
+    network_change_percent: u32,
+    idle_time: Duration,
 }
 
 const SMALL: Size = Size {
     hosts: 12,
     networks: 6,
-    each: 3,
-    many: RELAY_THRESHOLD,
+    networks_per_host: 3,
+    relay_threshold: RELAY_THRESHOLD,
     endpoints: 120,
-    pace: 50,
-    renewals: 1,
-    // Longer than anybody remembers what does not count.
-    silence: Duration::from_secs(70),
+    changes_per_second: 50,
+    network_change_percent: 1,
+    // Longer than inactive sets are kept.
+    idle_time: Duration::from_secs(70),
     time: Duration::from_secs(10),
 };
-/// Little of everything, so that there can be thousands of histories.
+/// Small enough to run thousands of seeds.
 const BRIEF: Size = Size {
     networks: 4,
-    each: 1,
-    many: 2,
+    networks_per_host: 1,
+    relay_threshold: 2,
     endpoints: 12,
-    pace: 8,
-    renewals: 20,
+    changes_per_second: 8,
+    network_change_percent: 20,
     time: Duration::from_secs(1),
-    silence: Duration::ZERO,
+    idle_time: Duration::ZERO,
     ..SMALL
 };
-const RELAYED: Size = Size { hosts: 40, many: 8, networks: 3, each: 2, ..SMALL };
-const FULL: Size =
-    Size { hosts: 1_000, networks: 200, each: 5, endpoints: 100_000, pace: 500, ..SMALL };
+const RELAYED: Size =
+    Size { hosts: 40, relay_threshold: 8, networks: 3, networks_per_host: 2, ..SMALL };
+const FULL: Size = Size {
+    hosts: 1_000,
+    networks: 200,
+    networks_per_host: 5,
+    endpoints: 100_000,
+    changes_per_second: 500,
+    ..SMALL
+};
 
-/// Of a thousand questions, so many break off; as many answers are repeated, and forged.
-const BROKEN: u32 = 5;
+/// The share of requests that fail, and of responses that are replayed or forged, per thousand.
+const FAULTS_PER_THOUSAND: u32 = 5;
 /// The fault-free time at the end: longer than one request and the start of the next.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// What there is of a host, and since when. An endpoint's number counts its changes.
+/// A host's endpoints by VNI and name, each with a change count and the time of its last change.
 type Endpoints = BTreeMap<(u32, String), (u32, Instant)>;
 
 /// A former endpoint: its host, name and MAC address.
@@ -93,103 +97,101 @@ type RemovedEndpoint = (HostId, String, String);
 
 struct World {
     authority: Authority,
-    programs: RefCell<BTreeMap<HostId, Program>>,
+    daemons: RefCell<BTreeMap<HostId, Daemon>>,
     endpoints: RefCell<BTreeMap<HostId, Endpoints>>,
     networks: RefCell<BTreeMap<HostId, BTreeSet<u32>>>,
     presence: RefCell<NetworkMembers>,
-    /// What hosts know of others.
+    /// The records that each host has of each other host.
     known: RefCell<BTreeMap<(HostId, HostId), Records>>,
-    /// What each has seen go since it last came to other networks.
-    buried: RefCell<BTreeMap<HostId, BTreeSet<RemovedEndpoint>>>,
-    /// The host of every endpoint that there has been, by name.
+    /// The endpoints whose removal each host has seen since it last changed networks.
+    seen_removed: RefCell<BTreeMap<HostId, BTreeSet<RemovedEndpoint>>>,
+    /// The owner of every endpoint so far, by name.
     owners: RefCell<BTreeMap<String, HostId>>,
-    /// Who has heard of such a one again, or of one from another host. It is found in tasks, whose panics nobody would see.
-    risen: RefCell<Vec<(HostId, EndpointRecord)>>,
-    /// Those beyond a cut in the wire.
-    far: RefCell<BTreeSet<HostId>>,
-    /// When hosts last came to other networks, where they find what there has been for long.
-    renewed: RefCell<BTreeMap<HostId, Instant>>,
-    /// How long it took until somebody knew of a change.
+    /// Removed or forged endpoints that a host has accepted. They are collected because a panic in a
+    /// task would go unnoticed.
+    violations: RefCell<Vec<(HostId, EndpointRecord)>>,
+    partitioned: RefCell<BTreeSet<HostId>>,
+    /// When each host last changed networks. Records that it then finds are old, and not measured.
+    networks_changed_at: RefCell<BTreeMap<HostId, Instant>>,
+    /// The propagation delay of each change to each host.
     delays: RefCell<Vec<Duration>>,
-    /// Octets that were sent, but for their headers.
+    /// The bytes sent, without headers.
     sent: Cell<usize>,
-    breaks: Cell<u32>,
-    /// Counts starts.
+    faults_per_thousand: Cell<u32>,
+    /// The last boot epoch assigned.
     starts: Cell<u64>,
     size: Size,
 }
 
-/// What runs on a host, from one start to the next.
-struct Program {
-    library: Rc<ReplicaStore>,
-    board: Rc<LocalRecordsWatch>,
-    listeners: SyncTasks,
-    /// Who follows what is heard.
-    _follower: JoinSet<()>,
-    /// Wakes those who wait for it when it ends.
+struct Daemon {
+    replica: Rc<ReplicaStore>,
+    local_records: Rc<LocalRecordsWatch>,
+    sync_tasks: SyncTasks,
+    _consumer: JoinSet<()>,
+    /// Ends the pending long polls when the daemon stops.
     end: Rc<Notify>,
 }
 
-/// The way from one host to another.
-struct Wire {
+struct SimulatedTransport {
     own: HostId,
     to: HostId,
     world: Rc<World>,
-    /// What was answered last.
+    /// The previous response, for replays.
     last: Option<SyncResponse>,
 }
 
-impl SyncTransport for Wire {
-    async fn question(&mut self, question: &SyncRequest) -> Option<Option<SyncResponse>> {
-        let passage = || sleep(Duration::from_micros(Random.gen_range(100..20_000)));
-        passage().await;
-        self.is_whole().then_some(())?;
-        let (library, end) = {
-            let programs = self.world.programs.borrow();
-            let program = programs.get(&self.to)?;
-            (Rc::clone(&program.library), Rc::clone(&program.end))
+impl SyncTransport for SimulatedTransport {
+    async fn sync_request(&mut self, request: &SyncRequest) -> Option<Option<SyncResponse>> {
+        let latency = || sleep(Duration::from_micros(Random.gen_range(100..20_000)));
+        latency().await;
+        self.is_connected().then_some(())?;
+        let (replica, end) = {
+            let daemons = self.world.daemons.borrow();
+            let daemon = daemons.get(&self.to)?;
+            (Rc::clone(&daemon.replica), Rc::clone(&daemon.end))
         };
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = library.answer(self.own, question) => answer,
+            response = replica.long_poll(self.own, request) => response,
             () = end.notified() => return None,
         };
-        self.world.sent.set(self.world.sent.get() + octets(question) + octets(&answer));
-        passage().await;
-        (self.is_whole() && !self.goes_wrong()).then(|| answer.map(|answer| self.spoil(answer)))
+        self.world.sent.set(self.world.sent.get() + encoded_len(request) + encoded_len(&response));
+        latency().await;
+        (self.is_connected() && !self.has_fault())
+            .then(|| response.map(|response| self.corrupt(response)))
     }
 }
 
-impl Wire {
-    fn goes_wrong(&self) -> bool {
-        Random.gen_range(0..1_000) < self.world.breaks.get()
+impl SimulatedTransport {
+    fn has_fault(&self) -> bool {
+        Random.gen_range(0..1_000) < self.world.faults_per_thousand.get()
     }
 
-    /// Now and then the last answer comes once more instead, or one host's sheet as another one's besides.
-    fn spoil(&mut self, mut answer: SyncResponse) -> SyncResponse {
-        if self.goes_wrong()
+    /// Occasionally replays the previous response, or adds a set that is forged as another host's.
+    fn corrupt(&mut self, mut response: SyncResponse) -> SyncResponse {
+        if self.has_fault()
             && let Some(last) = self.last.take()
         {
             return last;
         }
-        if self.goes_wrong()
-            && let Some(mut forged) = answer.sheets.last().cloned()
+        if self.has_fault()
+            && let Some(mut forged) = response.sets.last().cloned()
         {
             forged.source.host.0 += 1;
-            (forged.edition.start, forged.is_whole) = (u64::MAX, false);
-            answer.sheets.push(forged);
+            (forged.version.start, forged.is_whole) = (u64::MAX, false);
+            response.sets.push(forged);
         }
-        self.last = Some(answer.clone());
-        answer
+        self.last = Some(response.clone());
+        response
     }
 
-    fn is_whole(&self) -> bool {
-        let far = self.world.far.borrow();
-        far.contains(&self.own) == far.contains(&self.to)
+    fn is_connected(&self) -> bool {
+        let partitioned = self.world.partitioned.borrow();
+        partitioned.contains(&self.own) == partitioned.contains(&self.to)
     }
 }
 
-fn octets(message: &impl Serialize) -> usize {
+fn encoded_len(message: &impl Serialize) -> usize {
     serde_json::to_vec(message).unwrap().len()
 }
 
@@ -208,58 +210,65 @@ fn record((vni, name): &(u32, String), number: u32) -> EndpointRecord {
 impl World {
     fn new(size: Size) -> Self {
         let hosts = || (1..=size.hosts).map(HostId);
-        let (programs, presence, known, buried, risen, far, renewed, delays, sent) =
-            Default::default();
+        let (
+            daemons,
+            presence,
+            known,
+            seen_removed,
+            violations,
+            partitioned,
+            networks_changed_at,
+            delays,
+            sent,
+        ) = Default::default();
         Self {
             authority: Authority::new().unwrap(),
-            programs,
+            daemons,
             endpoints: RefCell::new(hosts().map(|host| (host, Endpoints::new())).collect()),
             networks: RefCell::new(hosts().map(|host| (host, some_networks(size))).collect()),
             presence,
             known,
-            buried,
+            seen_removed,
             owners: RefCell::default(),
-            risen,
-            far,
-            renewed,
+            violations,
+            partitioned,
+            networks_changed_at,
             delays,
             sent,
-            breaks: Cell::new(BROKEN),
+            faults_per_thousand: Cell::new(FAULTS_PER_THOUSAND),
             starts: Cell::new(0),
             size,
         }
     }
 
-    /// Starts a host's program.
     fn start(self: &Rc<Self>, host: HostId) {
-        if let Some(program) = self.programs.borrow_mut().remove(&host) {
-            program.end.notify_waiters();
+        if let Some(daemon) = self.daemons.borrow_mut().remove(&host) {
+            daemon.end.notify_waiters();
         }
         self.known.borrow_mut().retain(|(own, _), _| *own != host);
-        let (authority, pen) = signer_for(&self.authority, host).unwrap();
+        let (authority, signer) = signer_for(&self.authority, host).unwrap();
         self.starts.set(self.starts.get() + 1);
-        let library = Rc::new(ReplicaStore::new(host, authority, pen, self.starts.get()));
-        // That much is on its disk.
-        library.follow(None, self.presence.borrow().stays(host));
-        let board = Rc::default();
-        let (told, mut heard) = unbounded_channel();
-        let listeners = SyncTasks::new(Rc::clone(&board), Rc::clone(&library), told);
-        let (mut follower, world) = (JoinSet::new(), Rc::clone(self));
-        follower.spawn_local(async move {
-            while let Some(news) = heard.recv().await {
-                if let NodeEvent::Said(other, said) = news {
-                    world.hear((host, other), said);
+        let replica = Rc::new(ReplicaStore::new(host, authority, signer, self.starts.get()));
+        // The membership epochs survive a restart on disk.
+        replica.set_peers(None, self.presence.borrow().stays(host));
+        let local_records = Rc::default();
+        let (sender, mut events) = unbounded_channel();
+        let sync_tasks = SyncTasks::new(Rc::clone(&local_records), Rc::clone(&replica), sender);
+        let (mut consumer, world) = (JoinSet::new(), Rc::clone(self));
+        consumer.spawn_local(async move {
+            while let Some(event) = events.recv().await {
+                if let NodeEvent::Records(other, remote) = event {
+                    world.apply_records(host, other, remote);
                 }
             }
         });
         let end = Rc::default();
-        let program = Program { library, board, listeners, _follower: follower, end };
-        self.programs.borrow_mut().insert(host, program);
+        let daemon = Daemon { replica, local_records, sync_tasks, _consumer: consumer, end };
+        self.daemons.borrow_mut().insert(host, daemon);
         self.publish(host);
-        self.attend(host);
+        self.report_networks(host);
     }
 
-    /// Has a host say what it has.
     fn publish(&self, host: HostId) {
         let endpoints = self.endpoints.borrow();
         self.owners
@@ -268,60 +277,64 @@ impl World {
         let records = endpoints[&host].iter().map(|(key, (number, _))| record(key, *number));
         let networks = self.networks.borrow()[&host].clone();
         let own = LocalRecords { records: records.collect(), networks };
-        self.programs.borrow()[&host].board.put(own);
+        self.daemons.borrow()[&host].local_records.put(own);
     }
 
-    /// Has managers know on which networks a host is, and tell all who are there. Not all hear it at once.
-    fn attend(self: &Rc<Self>, host: HostId) {
-        let near =
+    /// Reports a host's networks to the managers, which notify its peers after random delays.
+    fn report_networks(self: &Rc<Self>, host: HostId) {
+        let peers_of =
             |world: &Self| world.presence.borrow().around(host).into_values().flatten().collect();
-        let mut told: BTreeSet<_> = near(self);
+        let mut notified: BTreeSet<_> = peers_of(self);
         self.presence.borrow_mut().attend(host, self.networks.borrow()[&host].clone());
-        told.extend::<BTreeSet<_>>(near(self));
-        told.insert(host);
-        for host in told {
+        notified.extend::<BTreeSet<_>>(peers_of(self));
+        notified.insert(host);
+        for host in notified {
             let world = Rc::clone(self);
             spawn_local(async move {
                 sleep(Duration::from_millis(Random.gen_range(1..300))).await;
-                world.follow(host);
+                world.deliver_view(host);
             });
         }
     }
 
-    /// Has a host know what managers say by now.
-    fn follow(self: &Rc<Self>, host: HostId) {
+    fn deliver_view(self: &Rc<Self>, host: HostId) {
         let present = self.presence.borrow().around(host);
-        let mut programs = self.programs.borrow_mut();
-        let Some(Program { library, listeners, .. }) = programs.get_mut(&host) else { return };
-        let others = library.follow(Some(present.clone()), self.presence.borrow().stays(host));
-        let sources = sources(host, &present, &BTreeSet::new(), self.size.many).into_iter();
+        let mut daemons = self.daemons.borrow_mut();
+        let Some(Daemon { replica, sync_tasks, .. }) = daemons.get_mut(&host) else { return };
+        let others = replica.set_peers(Some(present.clone()), self.presence.borrow().stays(host));
+        let sources =
+            sources(host, &present, &BTreeSet::new(), self.size.relay_threshold).into_iter();
         let sources = sources.map(|(host, wanted)| (host, (SocketAddr::from(([0; 4], 0)), wanted)));
-        let wire = |to, _| Ok::<_, ()>(Wire { own: host, to, world: Rc::clone(self), last: None });
-        listeners.attend(sources.collect(), wire).unwrap();
-        let said: Vec<_> = others.into_iter().map(|other| (other, library.said(other))).collect();
-        drop(programs);
-        said.into_iter().for_each(|(other, said)| self.hear((host, other), said));
+        let connect = |to, _| {
+            Ok::<_, ()>(SimulatedTransport { own: host, to, world: Rc::clone(self), last: None })
+        };
+        sync_tasks.set_sources(sources.collect(), connect).unwrap();
+        let remote: Vec<_> =
+            others.into_iter().map(|other| (other, replica.records_of(other))).collect();
+        drop(daemons);
+        remote.into_iter().for_each(|(other, remote)| self.apply_records(host, other, remote));
     }
 
-    fn hear(&self, (own, to): (HostId, HostId), RemoteRecords { records, .. }: RemoteRecords) {
+    fn apply_records(&self, own: HostId, to: HostId, RemoteRecords { records, .. }: RemoteRecords) {
         let mut known = self.known.borrow_mut();
         let before = known.entry((own, to)).or_default();
-        let there = &self.endpoints.borrow()[&to];
-        let renewed = self.renewed.borrow();
-        let is_new = |since| ![own, to].iter().any(|host| renewed.get(host) > Some(since));
+        let actual = &self.endpoints.borrow()[&to];
+        let networks_changed_at = self.networks_changed_at.borrow();
+        let is_new =
+            |since| ![own, to].iter().any(|host| networks_changed_at.get(host) > Some(since));
         let since = |record: &EndpointRecord| {
             let key = (record.vni, record.name.clone());
-            let (number, since) = there.get(&key)?;
+            let (number, since) = actual.get(&key)?;
             (self::record(&key, *number) == *record).then_some(since)
         };
-        let mut buried = self.buried.borrow_mut();
-        let buried = buried.entry(own).or_default();
-        let grave = |record: &EndpointRecord| (to, record.name.clone(), record.mac.clone());
-        for record in beyond(&records, before) {
-            if buried.contains(&grave(record))
+        let mut seen_removed = self.seen_removed.borrow_mut();
+        let seen_removed = seen_removed.entry(own).or_default();
+        let removal_key = |record: &EndpointRecord| (to, record.name.clone(), record.mac.clone());
+        for record in added_endpoints(&records, before) {
+            if seen_removed.contains(&removal_key(record))
                 || self.owners.borrow().get(&record.name) != Some(&to)
             {
-                self.risen.borrow_mut().push((own, record.clone()));
+                self.violations.borrow_mut().push((own, record.clone()));
             }
             let delay = since(record).filter(|since| is_new(*since)).map(Instant::elapsed);
             self.delays.borrow_mut().extend(delay);
@@ -329,24 +342,23 @@ impl World {
         let networks = &self.networks.borrow()[&own];
         let is_gone =
             |record: &&EndpointRecord| since(record).is_none() && networks.contains(&record.vni);
-        buried.extend(beyond(before, &records).filter(is_gone).map(grave));
+        seen_removed.extend(added_endpoints(before, &records).filter(is_gone).map(removal_key));
         *before = records;
     }
 
-    /// Has things happen for a while.
-    async fn go_on(self: &Rc<Self>, time: Duration) {
-        let (begun, size) = (Instant::now(), self.size);
-        while begun.elapsed() < time {
-            sleep(Duration::from_secs(1) / u32::try_from(size.pace).unwrap()).await;
-            if Random.gen_range(0..100) < size.renewals {
-                self.renew(size)
+    async fn run_changes(self: &Rc<Self>, time: Duration) {
+        let (started, size) = (Instant::now(), self.size);
+        while started.elapsed() < time {
+            sleep(Duration::from_secs(1) / u32::try_from(size.changes_per_second).unwrap()).await;
+            if Random.gen_range(0..100) < size.network_change_percent {
+                self.change_networks(size)
             } else {
                 self.change(size)
             }
         }
     }
 
-    /// Something happens on a host.
+    /// Adds, changes or removes an endpoint of a random host.
     fn change(self: &Rc<Self>, size: Size) {
         let host = HostId(Random.gen_range(1..=size.hosts));
         let mut endpoints = self.endpoints.borrow_mut();
@@ -369,8 +381,8 @@ impl World {
         self.publish(host);
     }
 
-    /// A host is on other networks from now on, with nothing on them yet. It may just have started.
-    fn renew(self: &Rc<Self>, size: Size) {
+    /// Moves a random host to other networks, and sometimes restarts it.
+    fn change_networks(self: &Rc<Self>, size: Size) {
         let host = HostId(Random.gen_range(1..=size.hosts));
         let networks = some_networks(size);
         self.endpoints
@@ -379,35 +391,35 @@ impl World {
             .unwrap()
             .retain(|(vni, _), _| networks.contains(vni));
         self.networks.borrow_mut().insert(host, networks);
-        self.renewed.borrow_mut().insert(host, Instant::now());
-        self.buried.borrow_mut().remove(&host);
+        self.networks_changed_at.borrow_mut().insert(host, Instant::now());
+        self.seen_removed.borrow_mut().remove(&host);
         if Random.r#gen() {
             self.start(host);
         } else {
             self.publish(host);
-            self.attend(host);
+            self.report_networks(host);
         }
     }
 
-    /// Fails unless everybody knows all that is in his networks, and nothing else.
+    /// Checks that each host has exactly the records of its networks.
     fn check(&self) {
-        assert_eq!(*self.risen.borrow(), []);
+        assert_eq!(*self.violations.borrow(), []);
         let (known, endpoints, networks) =
             (self.known.borrow(), self.endpoints.borrow(), self.networks.borrow());
         for &own in networks.keys() {
             for &to in networks.keys().filter(|to| **to != own) {
-                let there =
+                let actual =
                     endpoints[&to].iter().filter(|((vni, _), _)| networks[&own].contains(vni));
-                let there: Records = there.map(|(key, (number, _))| record(key, *number)).collect();
+                let actual: Records =
+                    actual.map(|(key, (number, _))| record(key, *number)).collect();
                 let known = known.get(&(own, to)).cloned().unwrap_or_default();
-                assert_eq!(known, there, "{own} of {to}");
+                assert_eq!(known, actual, "{own} of {to}");
             }
         }
     }
 }
 
-/// The endpoints that are not among `others`.
-fn beyond<'r>(
+fn added_endpoints<'r>(
     records: &'r Records,
     others: &'r Records,
 ) -> impl Iterator<Item = &'r EndpointRecord> {
@@ -419,19 +431,18 @@ fn beyond<'r>(
 
 fn some_networks(size: Size) -> BTreeSet<u32> {
     let mut networks = BTreeSet::new();
-    while networks.len() < size.each {
+    while networks.len() < size.networks_per_host {
         networks.insert(Random.gen_range(0..size.networks));
     }
     networks
 }
 
-/// What it came to: how long 99 of 100 took to know of a change, and octets that each host sent in a second.
-fn live(seed: u64, size: Size) -> (Duration, usize) {
-    let _named = SeedReporter(seed);
+/// Runs one simulation. Returns the 99th percentile of the propagation delay, and the bytes per second
+/// that a host sent.
+fn simulate(seed: u64, size: Size) -> (Duration, usize) {
+    let _reporter = SeedReporter(seed);
     types::seed(seed);
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(LocalSet::new().run_until(async {
+    crate::testing::run_paused(async {
         let world = Rc::new(World::new(size));
         let hosts: Vec<_> = world.networks.borrow().keys().copied().collect();
         for number in 0..size.endpoints {
@@ -445,73 +456,79 @@ fn live(seed: u64, size: Size) -> (Duration, usize) {
         world.check();
         world.delays.take();
         world.sent.set(0);
-        let begun = Instant::now();
-        world.go_on(size.time).await;
-        world.breaks.set(0);
+        let started = Instant::now();
+        world.run_changes(size.time).await;
+        world.faults_per_thousand.set(0);
         sleep(SETTLE_TIME).await;
         let sent =
-            world.sent.get() / hosts.len() / usize::try_from(begun.elapsed().as_secs()).unwrap();
+            world.sent.get() / hosts.len() / usize::try_from(started.elapsed().as_secs()).unwrap();
         world.check();
         let mut delays = world.delays.take();
         delays.sort_unstable();
-        world.far.replace(hosts.iter().copied().filter(|_| Random.gen_range(0..3) == 0).collect());
-        world.go_on(size.time / 3).await;
-        world.far.take();
+        world
+            .partitioned
+            .replace(hosts.iter().copied().filter(|_| Random.gen_range(0..3) == 0).collect());
+        world.run_changes(size.time / 3).await;
+        world.partitioned.take();
         sleep(SETTLE_TIME).await;
         world.check();
-        sleep(size.silence).await;
+        sleep(size.idle_time).await;
         (0..10).for_each(|_| world.change(size));
-        world.renew(size);
+        world.change_networks(size);
         sleep(SETTLE_TIME).await;
         world.check();
         (delays.get(delays.len() * 99 / 100).copied().unwrap_or_default(), sent)
-    }))
+    })
 }
 
 #[test]
-fn everybody_knows_what_is_in_his_networks() {
+fn hosts_converge_on_the_records_of_their_networks() {
     for (size, seeds) in [(SMALL, seeds(6)), (RELAYED, seeds(2))] {
-        let all: Vec<_> = seeds.clone().map(|seed| live(seed, size)).collect();
+        let all: Vec<_> = seeds.clone().map(|seed| simulate(seed, size)).collect();
         let (slowest, sent) = all.iter().copied().max().unwrap();
         println!(
-            "figure: {} hosts: 99 of 100 know of a change within {slowest:.0?}; a host sends {sent} B/s",
+            "figure: {} hosts: 99 % of changes arrive within {slowest:.0?}; a host sends {sent} B/s",
             size.hosts
         );
         assert!(slowest < Duration::from_secs(1), "{slowest:?}");
         if size.hosts == SMALL.hosts {
-            // Seals are random, and so are their lengths.
-            assert_eq!(all[0].0, live(seeds.start, size).0, "a seed repeats itself");
+            // Signatures are random and vary in length, so only the delays are compared.
+            assert_eq!(all[0].0, simulate(seeds.start, size).0, "a seed is reproducible");
         }
     }
 }
 
 #[test]
-fn no_endpoint_comes_back_whatever_goes_wrong() {
-    let (seeds, heard) = (seeds(50), AtomicUsize::new(0));
-    each(&seeds, |seed| {
-        _ = heard.fetch_add(usize::from(live(seed, BRIEF).0 > Duration::ZERO), Ordering::Relaxed)
+fn removed_endpoints_never_reappear_under_faults() {
+    let (seeds, active_runs) = (seeds(50), AtomicUsize::new(0));
+    for_each_seed(&seeds, |seed| {
+        _ = active_runs
+            .fetch_add(usize::from(simulate(seed, BRIEF).0 > Duration::ZERO), Ordering::Relaxed)
     });
     println!("figure: {} histories of records", seeds.clone().count());
-    assert!(2 * heard.into_inner() >= seeds.count(), "hardly anything happens");
+    assert!(2 * active_runs.into_inner() >= seeds.count(), "hardly anything happens");
 }
 
 #[test]
-fn what_a_host_sends_grows_with_its_networks_and_not_with_the_cluster() {
-    let Size { hosts, networks, endpoints, pace, .. } = SMALL;
-    let (hosts, networks, endpoints, pace) = (4 * hosts, 4 * networks, 4 * endpoints, 4 * pace);
+fn sync_traffic_per_host_is_independent_of_cluster_size() {
+    let Size { hosts, networks, endpoints, changes_per_second, .. } = SMALL;
+    let (hosts, networks, endpoints, changes_per_second) =
+        (4 * hosts, 4 * networks, 4 * endpoints, 4 * changes_per_second);
     // Each network has as many hosts and changes, and each host as many networks.
-    let larger = Size { hosts, networks, endpoints, pace, time: SMALL.time / 2, ..SMALL };
-    let [small, large] = [Size { time: larger.time, ..SMALL }, larger].map(|size| live(67, size).1);
+    let larger =
+        Size { hosts, networks, endpoints, changes_per_second, time: SMALL.time / 2, ..SMALL };
+    let [small, large] =
+        [Size { time: larger.time, ..SMALL }, larger].map(|size| simulate(67, size).1);
     println!("figure: a host sends {small} B/s, and {large} in four times the cluster");
     assert!(large < small * 2, "{large} of {small}");
 }
 
 #[test]
 #[ignore = "it takes minutes, and gigabytes"]
-fn a_thousand_hosts_know_what_is_in_their_networks() {
-    let (delay, sent) = live(67, FULL);
+fn records_converge_among_a_thousand_hosts() {
+    let (delay, sent) = simulate(67, FULL);
     println!(
-        "figure: {FULL:?}: 99 of 100 know of a change within {delay:.0?}; a host sends {sent} B/s"
+        "figure: {FULL:?}: 99 % of changes arrive within {delay:.0?}; a host sends {sent} B/s"
     );
     assert!(delay < Duration::from_secs(1) && sent < 12_000, "{delay:?}, {sent} B/s");
 }

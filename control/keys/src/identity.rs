@@ -18,21 +18,21 @@ use thiserror::Error;
 
 use zeroize::Zeroizing;
 
-/// In the state directory: the certificate and its private key, in PEM.
+/// The file in the state directory with the certificate and its private key, in PEM.
 pub const FILE_NAME: &str = "identity.pem";
 
-/// Why this host has no identity.
+/// Why the identity cannot be loaded or created.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The file can't be read or written.
+    /// The file cannot be read or written.
     #[error("{}: {source}", path.display())]
     File {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Others may have read the private key.
+    /// Other users can read the private key.
     #[error(
         "{}: other users can read the private key (mode {mode:o}); if it was not exposed, `chmod \
          600` it, otherwise remove it and configure the new fingerprint on all peers",
@@ -44,7 +44,7 @@ pub enum Error {
         /// Its permissions.
         mode: u32,
     },
-    /// The file is not what heddle wrote.
+    /// The file has no valid certificate and key.
     #[error(
         "{}: no valid certificate and key ({detail}); restore it from a backup, or remove it and \
          configure the new fingerprint on all peers",
@@ -53,10 +53,10 @@ pub enum Error {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parser's error message.
         detail: String,
     },
-    /// No certificate could be made.
+    /// Certificate generation failed.
     #[error("cannot create a certificate: {0}")]
     Make(#[from] rcgen::Error),
 }
@@ -70,19 +70,18 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Reads the identity in the state directory, which is made if it is not there. One process
-    /// at a time does this: the one that has the directory's [store](model::store) open.
+    /// Loads the identity from the state directory, or creates it. Only the process that has the
+    /// directory's [store](model::store) open may call this.
     ///
     /// # Errors
     ///
-    /// [`enum@Error`]. A file that is damaged or that others may read is never replaced: peers know
-    /// this host by it.
+    /// [`enum@Error`]. A damaged or exposed file is never replaced, because peers have pinned its fingerprint.
     pub fn open(directory: &Path) -> Result<Self, Error> {
         let path = directory.join(FILE_NAME);
         let failed = |source| Error::File { path: path.clone(), source };
         match fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                write_private(directory, FILE_NAME, &make()?).map_err(failed)?;
+                write_private(directory, FILE_NAME, &generate()?).map_err(failed)?;
             }
             found => {
                 let mode = found.map_err(failed)?.permissions().mode() & 0o777;
@@ -95,7 +94,7 @@ impl Identity {
         Self::parse(&text).map_err(|detail| Error::Damaged { path, detail })
     }
 
-    /// What peers know this host by.
+    /// The fingerprint that peers pin for this host.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
@@ -117,16 +116,16 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// What a certificate in DER is known by.
+/// The SHA-256 fingerprint of a certificate in DER.
 pub fn fingerprint(certificate: &[u8]) -> Fingerprint {
-    let mut octets = [0; 32];
-    octets.copy_from_slice(digest(&SHA256, certificate).as_ref());
-    Fingerprint(octets)
+    let mut bytes = [0; 32];
+    bytes.copy_from_slice(digest(&SHA256, certificate).as_ref());
+    Fingerprint(bytes)
 }
 
-/// A new certificate and its key. What it says of its holder and its time is for people: peers look
-/// at its fingerprint alone.
-fn make() -> Result<Zeroizing<String>, rcgen::Error> {
+/// Generates a certificate and its key. Subject and validity are informational: peers check only the
+/// fingerprint.
+fn generate() -> Result<Zeroizing<String>, rcgen::Error> {
     let key = Zeroizing::new(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?);
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "heddle");
@@ -140,21 +139,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_is_made_once_and_only_root_reads_it() {
+    fn identity_is_created_once_with_mode_0600() {
         let directory = tempfile::tempdir().unwrap();
-        let made = Identity::open(directory.path()).unwrap();
+        let created = Identity::open(directory.path()).unwrap();
         let again = Identity::open(directory.path()).unwrap();
-        assert_eq!(made.fingerprint(), again.fingerprint());
+        assert_eq!(created.fingerprint(), again.fingerprint());
         let path = directory.path().join(FILE_NAME);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
         let other = tempfile::tempdir().unwrap();
-        assert_ne!(Identity::open(other.path()).unwrap().fingerprint(), made.fingerprint());
+        assert_ne!(Identity::open(other.path()).unwrap().fingerprint(), created.fingerprint());
     }
 
     /// `openssl x509 -fingerprint -sha256` prints the same digits.
     #[test]
-    fn the_fingerprint_is_that_of_the_certificate_in_der() {
+    fn fingerprint_is_sha256_of_the_der_certificate() {
         let directory = tempfile::tempdir().unwrap();
         let identity = Identity::open(directory.path()).unwrap();
         let text = fs::read(directory.path().join(FILE_NAME)).unwrap();
@@ -165,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_ours_alone_or_not_whole_is_refused_and_kept() {
+    fn exposed_or_damaged_identity_file_is_rejected_and_kept() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(FILE_NAME);
         Identity::open(directory.path()).unwrap();
@@ -176,10 +175,10 @@ mod tests {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         let other = tempfile::tempdir().unwrap();
         Identity::open(other.path()).unwrap();
-        let stranger = fs::read_to_string(other.path().join(FILE_NAME)).unwrap();
+        let other_pem = fs::read_to_string(other.path().join(FILE_NAME)).unwrap();
         let key = text.find("-----BEGIN PRIVATE").unwrap();
-        let strange_key = &stranger[stranger.find("-----BEGIN PRIVATE").unwrap()..];
-        let mixed = [&text[..key], strange_key].concat();
+        let other_key = &other_pem[other_pem.find("-----BEGIN PRIVATE").unwrap()..];
+        let mixed = [&text[..key], other_key].concat();
         for damaged in ["", &text[..key], &text[key..], &text[..text.len() - 60], &mixed] {
             fs::write(&path, damaged).unwrap();
             let refused = Identity::open(directory.path());
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn no_secret_is_shown() {
+    fn debug_output_omits_the_private_key() {
         let directory = tempfile::tempdir().unwrap();
         let identity = Identity::open(directory.path()).unwrap();
         assert_eq!(format!("{identity:?}"), format!("Identity({})", identity.fingerprint()));

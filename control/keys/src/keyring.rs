@@ -19,289 +19,284 @@ use peer_state::PeerState;
 /// about a millisecond.
 const HANDSHAKE_SPACING: Duration = Duration::from_millis(2);
 
-/// A local identifier of a connection between two hosts.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub(crate) struct ConnectionId(u64);
 
-/// All that another process needs to go on with the keys of this host. No secrets.
+/// The key exchange state that passes to the new process in a hot restart. It has no secrets.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Saved {
-    /// The last connection.
     last: ConnectionId,
-    /// By their certificates.
-    relations: Vec<(Fingerprint, peer_state::Saved)>,
+    #[serde(rename = "relations")]
+    peers: Vec<(Fingerprint, peer_state::Saved)>,
 }
 
-/// What is to be done, in order.
+/// An action for the key exchange thread. Actions are executed in order.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Connect to a peer, and say when that is [done](Keyring::connected) or [failed](Keyring::closed).
-    Connect { link: ConnectionId, peer: Peer },
-    /// Say something on a connection.
-    Send { link: ConnectionId, message: Message },
-    /// End a connection once everything is sent. What still comes by it is not for us.
+    /// Connect to a peer, and report [success](Keyring::connected) or [failure](Keyring::closed).
+    Connect {
+        conn: ConnectionId,
+        peer: Peer,
+    },
+    Send {
+        conn: ConnectionId,
+        message: Message,
+    },
+    /// Flush and close a connection, and ignore further messages on it.
     Close(ConnectionId),
-    /// Have the data plane do this. With a link, say when it is [in force](Keyring::applied).
-    Apply { peer: PeerId, commands: Vec<Command>, link: Option<ConnectionId> },
-    /// Tell people that there are no new keys with a peer, although it was tried several times.
-    Warn { peer: Peer, failure: KeyExchangeError },
-    /// Tell them that three quarters are gone of the time, the packets or the bytes for which the present keys
-    /// can be used.
-    Alarm(Peer),
-    /// Tell them that packets for a peer are in UDP from now on.
-    Detour(Peer),
-    /// Tell them that there are again.
-    Relieve(Peer),
+    /// Pass commands to the data plane. If there is a connection, report when they are
+    /// [applied](Keyring::applied).
+    Apply {
+        peer: PeerId,
+        commands: Vec<Command>,
+        conn: Option<ConnectionId>,
+    },
+    /// Log that several key exchanges in a row have failed.
+    LogFailure {
+        peer: Peer,
+        failure: KeyExchangeError,
+    },
+    /// Log that the SAs have reached three quarters of their time, packet or byte limit.
+    LogExpiry(Peer),
+    LogUdpFallback(Peer),
+    LogRecovery(Peer),
 }
 
-/// Who this host is, and what it is made of.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Host {
     pub(crate) fingerprint: Fingerprint,
-    /// How many workers send, from one to 255.
+    /// The number of data plane workers, from 1 to 255.
     pub(crate) workers: u8,
 }
 
-/// Gives numbers that nobody can guess.
+/// A source of unpredictable numbers.
 pub(crate) type Random = Box<dyn FnMut() -> u32 + Send>;
 
 /// The keys of one host with all of its peers.
 ///
-/// `now` is the time since any moment, by a clock that goes on while the host is asleep, and is the same
-/// for all calls.
+/// `now` is a monotonic time that includes suspend, with the same origin in all calls.
 pub(crate) struct Keyring {
-    relations: BTreeMap<PeerId, PeerState>,
-    /// The peer of each certificate.
-    names: HashMap<Fingerprint, PeerId>,
-    due: BTreeSet<(Duration, PeerId)>,
-    /// When the next peer may have its first try.
-    start: Duration,
-    /// What another process has had with peers that are still to be wished for.
+    peers: BTreeMap<PeerId, PeerState>,
+    by_fingerprint: HashMap<Fingerprint, PeerId>,
+    timers: BTreeSet<(Duration, PeerId)>,
+    /// The earliest time for the next first attempt.
+    next_start: Duration,
+    /// State from the previous process, for peers that have not been configured yet.
     saved: HashMap<Fingerprint, peer_state::Saved>,
     shared: Shared,
 }
 
-/// What all peers have in common.
 struct Shared {
     host: Host,
     policy: KeyPolicy,
-    /// Of all inbound SAs.
+    /// The SPIs of all negotiated inbound SAs.
     spis: HashSet<Spi>,
-    /// Of inbound SAs that are not ours.
-    taken: HashSet<Spi>,
-    /// Whether this host can be reached, and reach others.
+    /// The SPIs of other inbound SAs, such as static ones.
+    foreign_spis: HashSet<Spi>,
+    /// Whether this host has an underlay address.
     online: bool,
-    links: u64,
-    /// With whom connections are.
-    peers: HashMap<ConnectionId, PeerId>,
+    last_connection: u64,
+    connections: HashMap<ConnectionId, PeerId>,
     random: Random,
     actions: VecDeque<Action>,
 }
 
-/// What a relation needs beside itself, for one step.
+/// The time and the shared state, for one step of a [`PeerState`].
 pub(crate) struct Context<'a> {
     pub(crate) now: Duration,
     shared: &'a mut Shared,
 }
 
 impl Keyring {
-    /// Without peers.
     pub(crate) fn new(host: Host, random: Random) -> Self {
         let shared = Shared {
             host,
             policy: KeyPolicy::default(),
             spis: HashSet::new(),
-            taken: HashSet::new(),
+            foreign_spis: HashSet::new(),
             online: false,
-            links: 0,
-            peers: HashMap::new(),
+            last_connection: 0,
+            connections: HashMap::new(),
             random,
             actions: VecDeque::new(),
         };
-        let (relations, names, due, saved) = Default::default();
-        Self { relations, names, due, start: Duration::ZERO, saved, shared }
+        let (peers, by_fingerprint, timers, saved) = Default::default();
+        Self { peers, by_fingerprint, timers, next_start: Duration::ZERO, saved, shared }
     }
 
-    /// Goes on with what another process has had with those peers that are wished for.
+    /// Takes over a previous process's state. Each peer's part applies once that peer is configured.
     pub(crate) fn restore(&mut self, saved: Saved) {
-        self.shared.links = saved.last.0;
-        self.saved = saved.relations.into_iter().collect();
+        self.shared.last_connection = saved.last.0;
+        self.saved = saved.peers.into_iter().collect();
     }
 
-    /// Ends what is under way, and answers what another process needs to go on. What there is to be done before is
-    /// among the actions.
+    /// Aborts running exchanges and returns the state for a hot restart. The caller must execute the
+    /// remaining actions.
     pub(crate) fn save(&mut self, now: Duration) -> Saved {
-        let peers: Vec<PeerId> = self.relations.keys().copied().collect();
-        let mut relations = Vec::new();
-        for id in peers {
-            self.step(id, now, |relation, cx| {
-                relations.push((relation.peer().fingerprint, relation.save(cx)));
+        let ids: Vec<PeerId> = self.peers.keys().copied().collect();
+        let mut peers = Vec::new();
+        for id in ids {
+            self.step(id, now, |state, cx| {
+                peers.push((state.peer().fingerprint, state.save(cx)));
             });
         }
-        Saved { last: ConnectionId(self.shared.links), relations }
+        Saved { last: ConnectionId(self.shared.last_connection), peers }
     }
 
-    /// Takes up what is wished: who shares an encrypted network with this host, and how keys are renewed.
-    pub(crate) fn follow(&mut self, wish: &KeyingSpec, now: Duration) {
-        self.shared.taken = wish.taken.iter().copied().collect();
-        let online = std::mem::replace(&mut self.shared.online, wish.address.is_some());
-        let before = std::mem::replace(&mut self.shared.policy, wish.policy);
-        let policy = wish.policy;
-        let others = (before.cipher, before.udp_encap) != (policy.cipher, policy.udp_encap);
-        let wished: BTreeMap<PeerId, &Peer> = wish.peers.iter().map(|p| (p.id, p)).collect();
-        let stays = |relation: &PeerState| {
-            let peer = wished.get(&relation.peer().id);
-            peer.is_some_and(|peer| peer.fingerprint == relation.peer().fingerprint)
+    pub(crate) fn configure(&mut self, spec: &KeyingSpec, now: Duration) {
+        self.shared.foreign_spis = spec.taken.iter().copied().collect();
+        let was_online = std::mem::replace(&mut self.shared.online, spec.address.is_some());
+        let before = std::mem::replace(&mut self.shared.policy, spec.policy);
+        let policy = spec.policy;
+        let parameters_changed =
+            (before.cipher, before.udp_encap) != (policy.cipher, policy.udp_encap);
+        let desired: BTreeMap<PeerId, &Peer> = spec.peers.iter().map(|p| (p.id, p)).collect();
+        let is_retained = |state: &PeerState| {
+            let peer = desired.get(&state.peer().id);
+            peer.is_some_and(|peer| peer.fingerprint == state.peer().fingerprint)
         };
-        let gone = self.relations.iter().filter(|(_, relation)| !stays(relation));
+        let gone = self.peers.iter().filter(|(_, state)| !is_retained(state));
         let gone: Vec<PeerId> = gone.map(|(id, _)| *id).collect();
         gone.into_iter().for_each(|id| self.remove(id, now));
-        let anew = before != policy || online != self.shared.online;
-        for (id, peer) in wished {
-            match self.relations.get(&id).map(|relation| relation.peer().address) {
+        let needs_review = before != policy || was_online != self.shared.online;
+        for (id, peer) in desired {
+            match self.peers.get(&id).map(|state| state.peer().address) {
                 None => self.insert(*peer, now),
                 Some(address) => {
                     let moved = address != peer.address;
                     if moved {
-                        self.step(id, now, |relation, cx| relation.move_to(peer.address, cx));
+                        self.step(id, now, |state, cx| state.change_address(peer.address, cx));
                     }
-                    if moved || anew {
-                        let start = self.turn(now);
-                        self.step(id, now, |relation, cx| relation.reconsider(start, others, cx));
+                    if moved || needs_review {
+                        let start = self.reserve_start(now);
+                        self.step(id, now, |state, cx| {
+                            state.reschedule(start, parameters_changed, cx)
+                        });
                     }
                 }
             }
         }
     }
 
-    /// A number for a connection that somebody makes to this host.
-    pub(crate) fn link(&mut self) -> ConnectionId {
-        self.shared.links += 1;
-        ConnectionId(self.shared.links)
+    pub(crate) fn next_connection_id(&mut self) -> ConnectionId {
+        self.shared.last_connection += 1;
+        ConnectionId(self.shared.last_connection)
     }
 
-    /// Somebody with a certificate that is known has connected.
+    /// Handles an incoming connection with a pinned certificate.
     pub(crate) fn accepted(
         &mut self,
-        link: ConnectionId,
+        conn: ConnectionId,
         from: Fingerprint,
         secret: Secret,
         now: Duration,
     ) {
-        match self.names.get(&from) {
+        match self.by_fingerprint.get(&from) {
             Some(&id) => {
-                self.shared.peers.insert(link, id);
-                self.step(id, now, |relation, cx| relation.accepted(link, secret, cx));
+                self.shared.connections.insert(conn, id);
+                self.step(id, now, |state, cx| state.accepted(conn, secret, cx));
             }
-            None => self.shared.actions.push_back(Action::Close(link)),
+            None => self.shared.actions.push_back(Action::Close(conn)),
         }
     }
 
-    /// A connection that was to be made is there.
-    pub(crate) fn connected(&mut self, link: ConnectionId, secret: Secret, now: Duration) {
-        self.step_by(link, now, |relation, cx| relation.connected(link, secret, cx));
+    pub(crate) fn connected(&mut self, conn: ConnectionId, secret: Secret, now: Duration) {
+        self.step_by_conn(conn, now, |state, cx| state.connected(conn, secret, cx));
     }
 
-    /// The peer has said something.
-    pub(crate) fn received(&mut self, link: ConnectionId, message: Message, now: Duration) {
-        self.step_by(link, now, |relation, cx| relation.received(link, message, cx));
+    pub(crate) fn received(&mut self, conn: ConnectionId, message: Message, now: Duration) {
+        self.step_by_conn(conn, now, |state, cx| state.received(conn, message, cx));
     }
 
-    /// A connection is gone, or was never made.
-    pub(crate) fn closed(&mut self, link: ConnectionId, failure: KeyExchangeError, now: Duration) {
-        self.step_by(link, now, |relation, cx| relation.closed(link, failure, cx));
+    /// Handles a connection that was lost or could not be established.
+    pub(crate) fn closed(&mut self, conn: ConnectionId, failure: KeyExchangeError, now: Duration) {
+        self.step_by_conn(conn, now, |state, cx| state.closed(conn, failure, cx));
     }
 
-    /// All workers do what [`Action::Apply`] said with this link.
-    pub(crate) fn applied(&mut self, link: ConnectionId, now: Duration) {
-        self.step_by(link, now, |relation, cx| relation.applied(link, cx));
+    /// Handles the confirmation that all workers have executed this connection's [`Action::Apply`].
+    pub(crate) fn applied(&mut self, conn: ConnectionId, now: Duration) {
+        self.step_by_conn(conn, now, |state, cx| state.applied(conn, cx));
     }
 
-    /// Takes up what an outbound SA has carried.
-    pub(crate) fn used(&mut self, usage: Usage, now: Duration) {
-        self.step(usage.peer, now, |relation, cx| relation.used(usage, cx));
+    pub(crate) fn report_usage(&mut self, usage: Usage, now: Duration) {
+        self.step(usage.peer, now, |state, cx| state.report_usage(usage, cx));
     }
 
-    /// Renews the keys with a peer as soon as possible.
     #[cfg(test)]
-    pub(crate) fn renew(&mut self, peer: PeerId, now: Duration) {
-        self.step(peer, now, |relation, cx| relation.renew(cx));
+    pub(crate) fn rekey_now(&mut self, peer: PeerId, now: Duration) {
+        self.step(peer, now, |state, cx| state.rekey_now(cx));
     }
 
-    /// Tries again with all that there were no keys with.
+    /// Retries with all peers whose last exchange failed.
     pub(crate) fn retry(&mut self, now: Duration) {
-        let failed = self.relations.iter().filter(|(_, relation)| relation.has_failed());
+        let failed = self.peers.iter().filter(|(_, state)| state.has_failed());
         let failed: Vec<PeerId> = failed.map(|(id, _)| *id).collect();
         for id in failed {
-            let start = self.turn(now);
-            self.step(id, now, |relation, cx| relation.reconsider(start, true, cx));
+            let start = self.reserve_start(now);
+            self.step(id, now, |state, cx| state.reschedule(start, true, cx));
         }
     }
 
-    /// Does what is due.
-    pub(crate) fn tend(&mut self, now: Duration) {
-        // Each has one turn: whatever it puts off for no time at all has the next.
-        let due = self.due.iter().take_while(|(due, _)| *due <= now);
+    pub(crate) fn handle_timeout(&mut self, now: Duration) {
+        // Each peer runs once. A timer that is set to `now` again fires in the next call.
+        let due = self.timers.iter().take_while(|(due, _)| *due <= now);
         let due: Vec<PeerId> = due.map(|(_, peer)| *peer).collect();
         for peer in due {
-            self.step(peer, now, PeerState::tend);
+            self.step(peer, now, PeerState::handle_timeout);
         }
     }
 
-    /// When [`Keyring::tend`] has something to do.
-    pub(crate) fn due(&self) -> Option<Duration> {
-        self.due.first().map(|(due, _)| *due)
+    pub(crate) fn next_timeout(&self) -> Option<Duration> {
+        self.timers.first().map(|(due, _)| *due)
     }
 
-    /// The next thing that is to be done.
-    pub(crate) fn action(&mut self) -> Option<Action> {
+    pub(crate) fn next_action(&mut self) -> Option<Action> {
         self.shared.actions.pop_front()
     }
 
-    /// What there is with each peer, in their order.
+    /// The status of each peer, sorted by ID.
     pub(crate) fn status(&self, now: Duration) -> Vec<Status> {
-        self.relations.values().map(|relation| relation.status(now)).collect()
+        self.peers.values().map(|state| state.status(now)).collect()
     }
 
     fn insert(&mut self, peer: Peer, now: Duration) {
-        let start = self.turn(now);
+        let start = self.reserve_start(now);
         let cx = &mut Context { now, shared: &mut self.shared };
-        let relation = match self.saved.remove(&peer.fingerprint) {
+        let state = match self.saved.remove(&peer.fingerprint) {
             Some(saved) => PeerState::restored(peer, saved, cx),
             None => PeerState::new(peer, start),
         };
-        self.due.insert((relation.due(), peer.id));
-        self.names.insert(peer.fingerprint, peer.id);
-        self.relations.insert(peer.id, relation);
+        self.timers.insert((state.next_timeout(), peer.id));
+        self.by_fingerprint.insert(peer.fingerprint, peer.id);
+        self.peers.insert(peer.id, state);
     }
 
-    /// When one more may begin.
-    fn turn(&mut self, now: Duration) -> Duration {
-        let at = self.start.max(now);
-        self.start = at + HANDSHAKE_SPACING;
+    fn reserve_start(&mut self, now: Duration) -> Duration {
+        let at = self.next_start.max(now);
+        self.next_start = at + HANDSHAKE_SPACING;
         at
     }
 
     fn remove(&mut self, id: PeerId, now: Duration) {
-        self.step(id, now, PeerState::end);
-        let Some(relation) = self.relations.remove(&id) else { return };
-        self.due.remove(&(relation.due(), id));
-        let fingerprint = relation.peer().fingerprint;
-        if self.names.get(&fingerprint) == Some(&id) {
-            self.names.remove(&fingerprint);
+        self.step(id, now, PeerState::remove_all);
+        let Some(state) = self.peers.remove(&id) else { return };
+        self.timers.remove(&(state.next_timeout(), id));
+        let fingerprint = state.peer().fingerprint;
+        if self.by_fingerprint.get(&fingerprint) == Some(&id) {
+            self.by_fingerprint.remove(&fingerprint);
         }
     }
 
-    /// Does something with the peer that a connection is with, unless that has ended.
-    fn step_by(
+    /// Runs a step on a connection's peer, unless the connection is closed.
+    fn step_by_conn(
         &mut self,
-        link: ConnectionId,
+        conn: ConnectionId,
         now: Duration,
         work: impl FnOnce(&mut PeerState, &mut Context<'_>),
     ) {
-        if let Some(&id) = self.shared.peers.get(&link) {
+        if let Some(&id) = self.shared.connections.get(&conn) {
             self.step(id, now, work);
         }
     }
@@ -312,20 +307,20 @@ impl Keyring {
         now: Duration,
         work: impl FnOnce(&mut PeerState, &mut Context<'_>),
     ) {
-        let Some(relation) = self.relations.get_mut(&id) else { return };
-        let before = relation.due();
-        work(relation, &mut Context { now, shared: &mut self.shared });
-        let after = relation.due();
+        let Some(state) = self.peers.get_mut(&id) else { return };
+        let before = state.next_timeout();
+        work(state, &mut Context { now, shared: &mut self.shared });
+        let after = state.next_timeout();
         if before != after {
-            self.due.remove(&(before, id));
-            self.due.insert((after, id));
+            self.timers.remove(&(before, id));
+            self.timers.insert((after, id));
         }
     }
 }
 
 impl std::fmt::Debug for Keyring {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Keyring").field("relations", &self.relations).finish_non_exhaustive()
+        f.debug_struct("Keyring").field("peers", &self.peers).finish_non_exhaustive()
     }
 }
 
@@ -342,50 +337,47 @@ impl Context<'_> {
         self.shared.online
     }
 
-    pub(crate) fn act(&mut self, action: Action) {
+    pub(crate) fn push_action(&mut self, action: Action) {
         self.shared.actions.push_back(action);
     }
 
-    /// Connects to a peer.
     pub(crate) fn connect(&mut self, peer: Peer) -> ConnectionId {
-        self.shared.links += 1;
-        let link = ConnectionId(self.shared.links);
-        self.shared.peers.insert(link, peer.id);
-        self.act(Action::Connect { link, peer });
-        link
+        self.shared.last_connection += 1;
+        let conn = ConnectionId(self.shared.last_connection);
+        self.shared.connections.insert(conn, peer.id);
+        self.push_action(Action::Connect { conn, peer });
+        conn
     }
 
-    /// Ends a connection; nothing that comes by it is heard any more.
-    pub(crate) fn close(&mut self, link: ConnectionId) {
-        self.shared.peers.remove(&link);
-        self.act(Action::Close(link));
+    /// Closes a connection. Later messages on it are ignored.
+    pub(crate) fn close(&mut self, conn: ConnectionId) {
+        self.shared.connections.remove(&conn);
+        self.push_action(Action::Close(conn));
     }
 
-    /// An SPI that no inbound SA has, of those that are not left to the host.
-    pub(crate) fn take_spi(&mut self) -> Spi {
-        let Shared { spis, taken, random, .. } = &mut *self.shared;
+    /// Allocates a random unused inbound SPI below [`FIRST_FOREIGN_SPI`].
+    pub(crate) fn allocate_spi(&mut self) -> Spi {
+        let Shared { spis, foreign_spis, random, .. } = &mut *self.shared;
         loop {
             let spi = Spi::new(random() % FIRST_FOREIGN_SPI);
-            if let Some(spi) = spi.filter(|spi| !taken.contains(spi) && spis.insert(*spi)) {
+            if let Some(spi) = spi.filter(|spi| !foreign_spis.contains(spi) && spis.insert(*spi)) {
                 return spi;
             }
         }
     }
 
-    /// An inbound SA has this SPI already.
-    pub(crate) fn keep_spi(&mut self, spi: Spi) {
+    pub(crate) fn reserve_spi(&mut self, spi: Spi) {
         self.shared.spis.insert(spi);
     }
 
-    /// An SPI is free again.
     pub(crate) fn free_spi(&mut self, spi: Spi) {
         self.shared.spis.remove(&spi);
     }
 
-    /// A time that is up to `part` of it shorter, so that not everything is at once.
-    pub(crate) fn spread(&mut self, time: Duration, part: f64) -> Duration {
+    /// Shortens `time` by a random share of up to `fraction`, so that timers do not synchronize.
+    pub(crate) fn jitter(&mut self, time: Duration, fraction: f64) -> Duration {
         let random = f64::from((self.shared.random)()) / f64::from(u32::MAX);
-        time.mul_f64(1.0 - part * random)
+        time.mul_f64(1.0 - fraction * random)
     }
 }
 

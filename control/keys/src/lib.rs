@@ -72,22 +72,21 @@ pub use thread::{Batch, StartError, Thread};
 /// The desired state of key exchange on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyingSpec {
-    /// This host's address on the underlay; without one nobody can connect, and there are no new keys.
+    /// This host's underlay address. Without one, no keys are exchanged.
     pub address: Option<IpAddr>,
-    /// The TCP port on which hosts agree on keys, here and on every peer.
+    /// The TCP port for key exchanges, on this host and on every peer.
     pub port: u16,
     /// Addresses of all peers: connections from others are refused without a handshake.
     pub hosts: Vec<IpAddr>,
-    /// Those that share an encrypted network with this host. SAs with others go.
+    /// The peers that share an encrypted network with this host. SAs with any other are removed.
     pub peers: Vec<Peer>,
-    /// When keys are renewed, and what for.
+    /// The cipher, the encapsulation and the rekeying limits.
     pub policy: KeyPolicy,
-    /// SPIs of inbound SAs that are not ours, such as manual ones.
+    /// The SPIs of inbound SAs that are not negotiated here, such as static ones.
     pub taken: Vec<Spi>,
 }
 
 impl Default for KeyingSpec {
-    /// No keys with anybody.
     fn default() -> Self {
         let (hosts, peers, taken) = Default::default();
         Self {
@@ -101,12 +100,12 @@ impl Default for KeyingSpec {
     }
 }
 
-/// A peer, told from an earlier one whose port had the same number.
+/// Identifies a peer. The generation distinguishes it from earlier peers with the same port number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerId {
-    /// Its port here.
+    /// The peer's port on this switch.
     pub port: PortId,
-    /// How often that number has been used.
+    /// How often that port number has been reused.
     pub generation: PortGeneration,
 }
 
@@ -116,37 +115,36 @@ impl From<&model::Peer> for PeerId {
     }
 }
 
-/// A host that keys are shared with.
+/// A host to negotiate SAs with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
-    /// Which one it is.
+    /// The peer's local identifier.
     pub id: PeerId,
     /// Its address on the underlay.
     pub address: IpAddr,
-    /// That of its certificate.
+    /// The fingerprint of its certificate.
     pub fingerprint: Fingerprint,
 }
 
-/// What the data plane is to do, in order.
+/// A change to the data plane's SAs. Commands are applied in order.
 #[derive(Debug, Clone)]
 pub enum Command {
-    /// Receives by this SA as well. Its worker is one of the peer's, which alone sends by it.
+    /// Adds an inbound SA. Its `worker` is the peer's worker that sends with it.
     InstallInbound(Sa),
-    /// Sends by this SA from now on, with its worker, in place of what that sent by to this peer. Its
-    /// sequence numbers begin anew.
+    /// Replaces a worker's outbound SA for this peer. Sequence numbers restart.
     InstallOutbound(Sa),
-    /// Forgets an SA.
+    /// Removes an SA.
     Remove {
-        /// Whether it is one that the peer sends by, or this host.
+        /// Whether the SA is inbound or outbound.
         direction: Direction,
         /// The sender's worker.
         worker: WorkerId,
-        /// The receiver's index.
+        /// The SA's SPI.
         spi: Spi,
     },
 }
 
-/// The way of an SA's packets.
+/// The direction of an SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Direction {
@@ -156,14 +154,14 @@ pub enum Direction {
     Outbound,
 }
 
-/// A security association: one way, by one worker of the sender.
+/// A security association, for one direction and one worker of the sender.
 #[derive(Debug, Clone)]
 pub struct Sa {
     /// The sender's worker.
     pub worker: WorkerId,
-    /// The receiver's index.
+    /// The SPI, chosen by the receiver.
     pub spi: Spi,
-    /// The sender's choice.
+    /// The cipher, chosen by the sender.
     pub cipher: Cipher,
     /// Key and salt.
     pub material: KeyMaterial,
@@ -171,59 +169,59 @@ pub struct Sa {
     pub in_udp: bool,
 }
 
-/// What an outbound SA has carried since it was installed.
+/// The traffic counters of an outbound SA since it was installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
     /// The other host.
     pub peer: PeerId,
-    /// The receiver's index.
+    /// The SA's SPI.
     pub spi: Spi,
-    /// Packets that were sealed.
+    /// Packets that were encrypted.
     pub packets: u64,
     /// Bytes that were encrypted.
     pub bytes: u64,
-    /// Packets that have come from the peer, by whatever inbound SAs there are.
+    /// Packets received from the peer, over all inbound SAs.
     pub received: u64,
 }
 
-/// The keys shared with a peer.
+/// The key exchange status of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// The other host.
     pub peer: PeerId,
-    /// What this host sends by, if it can.
+    /// The outbound SAs, if there are any.
     pub sending: Option<OutboundStatus>,
-    /// How many SAs it receives by: of this epoch, and of earlier ones for their last packets.
+    /// The number of inbound SAs, including those in their grace period.
     pub inbound: usize,
-    /// Until the next epoch is tried; `None` while one is.
+    /// The time until the next exchange; `None` while one is running.
     pub renewal: Option<Duration>,
-    /// Why there is no new epoch, if the last try failed.
+    /// The error of the last exchange, if it failed.
     pub failure: Option<KeyExchangeError>,
 }
 
 /// The outbound SAs in use for a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutboundStatus {
-    /// One for each worker, in their order.
+    /// One SPI for each worker, in worker order.
     pub spis: Vec<Spi>,
-    /// How they encrypt.
+    /// The SAs' cipher.
     pub cipher: Cipher,
-    /// Since when.
+    /// The time since they were installed.
     pub age: Duration,
-    /// Until they are no longer used, if they can't be renewed.
+    /// The time until they expire, unless they are rekeyed.
     pub left: Duration,
 }
 
 /// Why a key exchange failed. It is retried.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum KeyExchangeError {
-    /// No connection, for what the system says.
+    /// The TCP connection could not be established.
     #[error("cannot connect: {0}")]
     Unreachable(std::io::ErrorKind),
-    /// Somebody else is there.
+    /// The host at the peer's address presented a certificate with this other fingerprint.
     #[error("the host at the peer's address has the unexpected fingerprint {0}")]
     Stranger(Fingerprint),
-    /// It does not take this host for a peer that shares an encrypted network.
+    /// The peer rejected this host with a TLS alert.
     #[error(
         "the peer does not know this host's fingerprint, or shares no encrypted network with it"
     )]
@@ -231,19 +229,19 @@ pub enum KeyExchangeError {
     /// TLS failed otherwise.
     #[error("TLS: {0}")]
     Tls(String),
-    /// It did not answer in time.
+    /// The peer did not respond in time.
     #[error("the key exchange timed out")]
     Silent,
-    /// The connection ended too early.
+    /// The connection closed before the exchange was complete.
     #[error("connection lost")]
     Broken,
-    /// It said something that makes no sense, or not at this point.
+    /// The peer sent a malformed or unexpected message.
     #[error("the peer violated the key exchange protocol")]
     Confused,
     /// This host has no address on the underlay.
     #[error("this host has no underlay address")]
     Offline,
-    /// Too many earlier epochs are not at their end.
+    /// Too many old epochs are still in their grace period.
     #[error("too many rekeys in a short time")]
     Crowded,
 }

@@ -11,49 +11,53 @@ pub(crate) const MAX_BYTES_PER_CONNECTION: u64 = 16 << 10;
 /// The longest lifetime that a host can announce. Its peer keeps the SAs that long.
 const MAX_SA_LIFETIME: Duration = Duration::from_secs(366 * 86_400);
 
-/// In the order in which they are said. `sending` names an SA that the sender seals by now (that of its
-/// first worker), so that the receiver can forget those of other epochs; `None` if there is none.
+/// The messages, in protocol order. `sending` is the SPI of the outbound SA that the sender's first
+/// worker currently uses, if any, so that the receiver can retire other epochs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Message {
-    /// The initiator wants an epoch.
     Propose(SaParameters),
-    /// The responder wants it too.
-    Accept { terms: SaParameters, sending: Option<Spi> },
-    /// The sender takes what comes by these SPIs, one for each worker of the other host.
-    Installed { spis: Vec<Spi>, sending: Option<Spi> },
-    /// The initiator sends by the new epoch alone.
+    Accept {
+        #[serde(rename = "terms")]
+        params: SaParameters,
+        sending: Option<Spi>,
+    },
+    /// The sender has installed inbound SAs with these SPIs, one for each worker of the other host.
+    Installed {
+        spis: Vec<Spi>,
+        sending: Option<Spi>,
+    },
+    /// The initiator now sends only with the new epoch.
     Sending(Spi),
 }
 
-/// The parameters of a host's outbound SAs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SaParameters {
     pub(crate) cipher: Cipher,
-    /// How many send: from one to 255.
+    /// The number of sending workers, from 1 to 255.
     workers: u8,
-    /// How long it sends by them, at the most.
+    /// The longest time that the host uses the SAs.
     lifetime_ms: u64,
-    /// Whether it wants packets of both ways in UDP, since it takes no others or may not get them.
+    /// Whether the host requests UDP encapsulation in both directions, because it accepts or receives
+    /// no plain ESP.
     pub(crate) udp_encap: bool,
 }
 
 impl Message {
-    /// The line, with its end.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut line = serde_json::to_vec(self).expect("it has string keys and plain numbers");
         line.push(b'\n');
         line
     }
 
-    /// Reads a line without its end. `None` if it is no message.
+    /// Parses a line without its newline. `None` if it is not a valid message.
     pub(crate) fn decode(line: &str) -> Option<Self> {
         let message: Self = serde_json::from_str(line).ok()?;
-        let sound = match &message {
-            Self::Propose(terms) | Self::Accept { terms, .. } => terms.workers > 0,
+        let is_valid = match &message {
+            Self::Propose(params) | Self::Accept { params, .. } => params.workers > 0,
             Self::Installed { .. } | Self::Sending(_) => true,
         };
-        sound.then_some(message)
+        is_valid.then_some(message)
     }
 }
 
@@ -64,13 +68,11 @@ impl SaParameters {
         Self { cipher, workers, lifetime_ms, udp_encap: false }
     }
 
-    /// The workers that send.
     pub(crate) fn workers(self) -> impl Iterator<Item = WorkerId> {
         (0..self.workers).map(WorkerId)
     }
 
-    /// Whether there is one SPI for each worker.
-    pub(crate) fn fits(self, spis: &[Spi]) -> bool {
+    pub(crate) fn has_spi_per_worker(self, spis: &[Spi]) -> bool {
         spis.len() == usize::from(self.workers)
     }
 
@@ -92,13 +94,13 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     #[test]
-    fn messages_read_back() {
-        let terms = SaParameters::new(Cipher::ChaCha20Poly1305, 255, DAY);
+    fn messages_round_trip() {
+        let params = SaParameters::new(Cipher::ChaCha20Poly1305, 255, DAY);
         let spis: Vec<Spi> = (0..255).map(|n| spi(u32::MAX - n)).collect();
         let sending = spis.first().copied();
         let messages = [
-            Message::Propose(terms),
-            Message::Accept { terms, sending },
+            Message::Propose(params),
+            Message::Accept { params, sending },
             Message::Installed { spis, sending: None },
             Message::Sending(spi(256)),
         ];
@@ -115,12 +117,12 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_no_message() {
+    fn out_of_range_values_are_rejected() {
         let propose = r#"{"propose":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":1000,"udp_encap":true}}"#;
         assert!(Message::decode(propose).is_some());
         let long = Message::decode(&propose.replace("1000", "18446744073709551615"));
-        let Some(Message::Propose(terms)) = long else { panic!("{long:?}") };
-        assert_eq!(terms.lifetime(), MAX_SA_LIFETIME);
+        let Some(Message::Propose(params)) = long else { panic!("{long:?}") };
+        assert_eq!(params.lifetime(), MAX_SA_LIFETIME);
         for (found, with) in [("2", "0"), ("2", "256"), ("128", "64"), ("propose", "accept")] {
             let line = propose.replacen(found, with, 1);
             assert_eq!(Message::decode(&line), None, "{line}");
@@ -130,9 +132,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever a peer says is a message or none, and never ends the thread.
         #[test]
-        fn any_text_is_read(text in r#"(\{"(propose|accept|installed|sending)":)?[\[\{"a-z0-9:,\]\}]{0,99}|.{0,99}"#) {
+        fn arbitrary_text_is_rejected_or_round_trips(text in r#"(\{"(propose|accept|installed|sending)":)?[\[\{"a-z0-9:,\]\}]{0,99}|.{0,99}"#) {
             if let Some(message) = Message::decode(&text) {
                 let line = String::from_utf8(message.encode()).unwrap();
                 prop_assert_eq!(Message::decode(line.trim_end()), Some(message));

@@ -14,18 +14,16 @@ use zeroize::Zeroizing;
 
 /// The start of HKDF's `info` (RFC 5869, 3.2). The number is the version of this derivation.
 const HKDF_LABEL: &[u8] = b"heddle esp 1";
-/// In bytes (RFC 4106, 4; RFC 7634, 2).
-const SALT: usize = 4;
+/// RFC 4106, 4; RFC 7634, 2.
+const SALT_BYTES: usize = 4;
 
-/// What two hosts share after one TLS handshake. Wiped when it goes.
+/// The exporter secret of one TLS handshake. It is zeroized on drop.
 pub(crate) struct Secret(pub(crate) Zeroizing<[u8; 32]>);
 
-/// Which end of a connection a host is, and by that which direction its SAs have.
+/// A host's role in a connection, which selects the direction of its SAs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// The one that connects.
     Initiator,
-    /// The one that is connected to.
     Responder,
 }
 
@@ -35,7 +33,7 @@ pub(crate) enum Role {
 pub struct KeyMaterial(Zeroizing<Vec<u8>>);
 
 impl Secret {
-    /// What `sender` seals with for this worker of its own and this SPI of the receiver's.
+    /// Derives the key and salt for one of `sender`'s workers and one of the receiver's SPIs.
     pub(crate) fn material(
         &self,
         sender: Role,
@@ -46,9 +44,9 @@ impl Secret {
         let label = cipher.to_string();
         let direction = [u8::from(sender == Role::Responder), worker.0];
         let info = [HKDF_LABEL, &direction, &spi.to_u32().to_be_bytes(), label.as_bytes()];
-        let mut material = Zeroizing::new(vec![0; cipher.key_length() + SALT]);
+        let mut material = Zeroizing::new(vec![0; cipher.key_length() + SALT_BYTES]);
         let secret = Prk::new_less_safe(HKDF_SHA256, &*self.0);
-        let expanded = secret.expand(&info, Length(material.len()));
+        let expanded = secret.expand(&info, OutputLength(material.len()));
         expanded
             .and_then(|expanded| expanded.fill(&mut material))
             .expect("HKDF gives up to 8,160 bytes, and as many as it is asked for");
@@ -57,15 +55,15 @@ impl Secret {
 }
 
 impl KeyMaterial {
-    /// Bytes of what is made for a cipher.
+    /// The length of key and salt for a cipher, in bytes.
     pub const fn length(cipher: Cipher) -> usize {
-        cipher.key_length() + SALT
+        cipher.key_length() + SALT_BYTES
     }
 
-    /// What [`bytes`](Self::bytes) has answered; `None` if it can't be for this cipher.
+    /// The inverse of [`bytes`](Self::bytes). `None` if the length does not match the cipher.
     pub fn of(cipher: Cipher, bytes: &[u8]) -> Option<Self> {
-        let fits = bytes.len() == Self::length(cipher);
-        fits.then(|| Self(Zeroizing::new(bytes.to_vec())))
+        let has_right_length = bytes.len() == Self::length(cipher);
+        has_right_length.then(|| Self(Zeroizing::new(bytes.to_vec())))
     }
 
     /// The key, then the salt.
@@ -73,15 +71,15 @@ impl KeyMaterial {
         &self.0
     }
 
-    /// As many bytes as the cipher's key has.
+    /// The cipher key.
     pub fn key(&self) -> &[u8] {
-        &self.0[..self.0.len() - SALT]
+        &self.0[..self.0.len() - SALT_BYTES]
     }
 
     /// The first four bytes of each nonce.
-    pub fn salt(&self) -> [u8; SALT] {
-        let mut salt = [0; SALT];
-        salt.copy_from_slice(&self.0[self.0.len() - SALT..]);
+    pub fn salt(&self) -> [u8; SALT_BYTES] {
+        let mut salt = [0; SALT_BYTES];
+        salt.copy_from_slice(&self.0[self.0.len() - SALT_BYTES..]);
         salt
     }
 }
@@ -98,10 +96,9 @@ impl fmt::Debug for KeyMaterial {
     }
 }
 
-/// As many bytes as a key and its salt have.
-struct Length(usize);
+struct OutputLength(usize);
 
-impl KeyType for Length {
+impl KeyType for OutputLength {
     fn len(&self) -> usize {
         self.0
     }
@@ -113,9 +110,8 @@ mod tests {
 
     use super::*;
 
-    /// Whatever differs between two SAs, their keys have nothing in common.
     #[test]
-    fn every_sa_has_a_key_of_its_own() {
+    fn every_sa_gets_a_distinct_key() {
         let mut seen = HashSet::new();
         for secret in [1, 2] {
             let secret = Secret(Zeroizing::new([secret; 32]));
@@ -134,21 +130,23 @@ mod tests {
         assert_eq!(seen.len(), 2 * 2 * 2 * 3 * 3);
     }
 
-    /// HKDF-Expand by another implementation (Python's `hmac`): a change here, and hosts of two
-    /// versions don't understand each other.
+    /// The values are from Python's `hmac`. If they change, hosts of two versions derive different keys.
     #[test]
-    fn keys_stay_what_they_are() {
+    fn key_derivation_matches_the_test_vector() {
         let secret = Secret(Zeroizing::new([7; 32]));
         let spi = Spi::new(0x1234_5678).unwrap();
         let material = secret.material(Role::Responder, WorkerId(3), spi, Cipher::Aes128Gcm);
         let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
-        assert_eq!((hex(material.key()).as_str(), hex(&material.salt()).as_str()), KNOWN);
+        assert_eq!(
+            (hex(material.key()).as_str(), hex(&material.salt()).as_str()),
+            EXPECTED_KEY_AND_SALT
+        );
     }
 
-    const KNOWN: (&str, &str) = ("c4923cdc4cf0fcb8471fb19408979c87", "55d0d35c");
+    const EXPECTED_KEY_AND_SALT: (&str, &str) = ("c4923cdc4cf0fcb8471fb19408979c87", "55d0d35c");
 
     #[test]
-    fn no_secret_is_shown() {
+    fn debug_output_omits_key_material() {
         let secret = Secret(Zeroizing::new([0xab; 32]));
         let spi = Spi::new(256).unwrap();
         let material = secret.material(Role::Initiator, WorkerId(0), spi, Cipher::Aes256Gcm);

@@ -37,21 +37,18 @@ use super::secret::Secret;
 use super::tls::{self, PinnedFingerprints, Tls};
 use super::{Command, Identity, KeyExchangeError, KeyingSpec, Peer, PeerId, Status, Usage};
 
-/// The timeout of an incoming TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum concurrent handshakes from one address.
 const MAX_HANDSHAKES_PER_ADDRESS: usize = 4;
-/// The timeout for closing a TLS connection.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after a failed `bind` or `accept`. It is also the timeout of queries to the thread.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The runtime's clock stops during suspend, so the boot-time clock is checked at least this often.
 const MAX_SLEEP: Duration = Duration::from_secs(10);
 
-/// Why the thread can't start.
+/// Why the key exchange thread cannot start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The certificate is of no use to TLS.
+    /// TLS cannot use the certificate.
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
     /// The system has no thread or descriptor left.
@@ -59,46 +56,47 @@ pub enum StartError {
     System(#[from] io::Error),
 }
 
-/// The running thread, as control sees it. Dropping it ends the thread; SAs stay as they are.
+/// The control thread's handle of the key exchange thread. Dropping it ends the thread and keeps the SAs.
 #[derive(Debug)]
 pub struct Thread(ServiceThread<Request>);
 
-/// Commands that belong together.
+/// SA commands for one peer, which are applied together.
 #[derive(Debug)]
 pub struct Batch {
-    /// With whom these associations are.
+    /// The peer of these SAs.
     pub peer: PeerId,
-    /// In this order.
+    /// The commands, in order.
     pub commands: Vec<Command>,
     confirmation: Option<(ConnectionId, UnboundedSender<Event>)>,
 }
 
 #[derive(Debug)]
 enum Request {
-    Follow(KeyingSpec),
-    Used(Vec<Usage>),
-    Show(SyncSender<Vec<Status>>),
+    Configure(KeyingSpec),
+    ReportUsage(Vec<Usage>),
+    Status(SyncSender<Vec<Status>>),
     Save(SyncSender<Saved>),
 }
 
-/// What connections and control have to say.
+/// An event from a connection task or from the control thread.
 #[derive(Debug)]
 enum Event {
-    Accepted { link: ConnectionId, from: Fingerprint, secret: Secret },
-    Connected { link: ConnectionId, secret: Secret },
-    Received { link: ConnectionId, message: Message },
-    Closed { link: ConnectionId, failure: KeyExchangeError },
+    Accepted { conn: ConnectionId, from: Fingerprint, secret: Secret },
+    Connected { conn: ConnectionId, secret: Secret },
+    Received { conn: ConnectionId, message: Message },
+    Closed { conn: ConnectionId, failure: KeyExchangeError },
     Applied(ConnectionId),
 }
 
 impl Thread {
-    /// Starts the thread in the network namespace of the calling one. It does nothing until it is told
-    /// what is [wished](Thread::follow). Commands for the data plane come by the channel. `workers` is how
-    /// many this host has, from one to 255. It goes on with the SAs that another one has [`saved`](Thread::save).
+    /// Starts the thread in the caller's network namespace. It is idle until it gets a
+    /// [spec](Thread::follow), and sends data plane commands on the returned channel. `workers` is this
+    /// host's number of workers, from 1 to 255. `saved` is the result of a previous thread's
+    /// [`save`](Thread::save).
     ///
     /// # Errors
     ///
-    /// [`StartError`]. That the port is taken is no error: it is tried again, and warned of.
+    /// [`StartError`]. A port that is in use is not an error: the thread logs a warning and retries.
     pub fn start(
         identity: &Identity,
         workers: u8,
@@ -107,70 +105,67 @@ impl Thread {
         let (commands, batches) = unbounded_channel();
         let exchanges = Exchanges::new(identity, workers, commands, saved)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let work = move |wishes| {
+        let work = move |requests| {
             confine(SandboxProfile::Serve);
-            runtime.block_on(exchanges.run(wishes));
+            runtime.block_on(exchanges.run(requests));
         };
         Ok((Self(ServiceThread::start("keys", work)?), batches))
     }
 
-    /// Says who shares an encrypted network with this host, and the rest of what is wished.
-    pub fn follow(&self, wish: KeyingSpec) {
-        self.0.ask(Request::Follow(wish));
+    /// Sets the desired peers, address and policy.
+    pub fn follow(&self, spec: KeyingSpec) {
+        self.0.ask(Request::Configure(spec));
     }
 
-    /// Says what outbound SAs have carried; every few seconds is often enough.
+    /// Reports the traffic counters of outbound SAs. Once every few seconds is enough.
     pub fn used(&self, usage: Vec<Usage>) {
-        self.0.ask(Request::Used(usage));
+        self.0.ask(Request::ReportUsage(usage));
     }
 
-    /// Ends the thread, and answers what another one needs to go on: in this process or the next. What the data plane
-    /// has to do before is in the channel by then.
+    /// Ends the thread and returns the state for its successor, in this process or the next. Its last
+    /// data plane commands are in the channel by then.
     pub fn save(&mut self) -> Saved {
-        let (answer, saved) = sync_channel(1);
-        self.0.ask(Request::Save(answer));
+        let (reply, saved) = sync_channel(1);
+        self.0.ask(Request::Save(reply));
         let saved = saved.recv_timeout(RETRY_INTERVAL).unwrap_or_default();
         self.0.end();
         saved
     }
 
-    /// What there is with each peer. No secrets.
+    /// The status of each peer. It has no secrets.
     pub fn status(&self) -> Vec<Status> {
-        let (answer, status) = sync_channel(1);
-        self.0.ask(Request::Show(answer));
+        let (reply, status) = sync_channel(1);
+        self.0.ask(Request::Status(reply));
         status.recv_timeout(RETRY_INTERVAL).unwrap_or_default()
     }
 }
 
 impl Batch {
-    /// What another process has agreed on with a peer.
+    /// A batch that installs the SAs of a previous process.
     pub fn inherited(peer: PeerId, commands: Vec<Command>) -> Self {
         Self { peer, commands, confirmation: None }
     }
 
-    /// Says that all workers use the tables with these commands. Until then the peer is not told of them;
-    /// if it is never said, there are no new keys.
+    /// Confirms that all workers use tables with these commands. The exchange continues only after this call.
     pub fn published(self) {
-        if let Some((link, events)) = self.confirmation {
-            let _ = events.send(Event::Applied(link));
+        if let Some((conn, events)) = self.confirmation {
+            let _ = events.send(Event::Applied(conn));
         }
     }
 }
 
-/// All connections of this host.
 struct Exchanges {
-    ring: Keyring,
+    keyring: Keyring,
     tls: Tls,
-    known: Arc<PinnedFingerprints>,
+    pinned: Arc<PinnedFingerprints>,
     port: u16,
     address: Option<IpAddr>,
     listener: Option<TcpListener>,
-    /// Whether people know that the port can't be had.
-    warned: bool,
+    is_bind_error_logged: bool,
     known_addresses: HashSet<IpAddr>,
-    links: HashMap<ConnectionId, UnboundedSender<Message>>,
-    /// Those who have not shown who they are, and their addresses.
-    greetings: BTreeMap<ConnectionId, IpAddr>,
+    connections: HashMap<ConnectionId, UnboundedSender<Message>>,
+    /// Incoming connections that are not authenticated yet, with their source addresses.
+    handshakes: BTreeMap<ConnectionId, IpAddr>,
     events: (UnboundedSender<Event>, UnboundedReceiver<Event>),
     commands: UnboundedSender<Batch>,
 }
@@ -182,229 +177,231 @@ impl Exchanges {
         commands: UnboundedSender<Batch>,
         saved: Saved,
     ) -> Result<Self, StartError> {
-        let known = Arc::new(PinnedFingerprints::default());
+        let pinned = Arc::new(PinnedFingerprints::default());
         let host = Host { fingerprint: identity.fingerprint(), workers };
-        let mut ring = Keyring::new(host, Box::new(random));
-        ring.restore(saved);
+        let mut keyring = Keyring::new(host, Box::new(random));
+        keyring.restore(saved);
         Ok(Self {
-            ring,
-            tls: Tls::new(identity, Arc::clone(&known))?,
-            known,
+            keyring,
+            tls: Tls::new(identity, Arc::clone(&pinned))?,
+            pinned,
             port: KEY_EXCHANGE_PORT,
             address: None,
             listener: None,
-            warned: false,
+            is_bind_error_logged: false,
             known_addresses: HashSet::new(),
-            links: HashMap::new(),
-            greetings: BTreeMap::new(),
+            connections: HashMap::new(),
+            handshakes: BTreeMap::new(),
             events: unbounded_channel(),
             commands,
         })
     }
 
-    /// Works until nobody wishes anything any more.
     async fn run(mut self, mut requests: UnboundedReceiver<Request>) {
         loop {
-            self.ring.tend(now());
-            while let Some(action) = self.ring.action() {
-                self.act(action);
+            self.keyring.handle_timeout(now());
+            while let Some(action) = self.keyring.next_action() {
+                self.execute(action);
             }
             self.listen();
-            let due = self.ring.due().map_or(MAX_SLEEP, |due| due.saturating_sub(now()));
-            let longest = if self.is_deaf() { RETRY_INTERVAL } else { MAX_SLEEP };
+            let due =
+                self.keyring.next_timeout().map_or(MAX_SLEEP, |due| due.saturating_sub(now()));
+            let max_sleep = if self.needs_listener() { RETRY_INTERVAL } else { MAX_SLEEP };
             tokio::select! {
                 request = requests.recv() => match request {
-                    Some(request) => self.obey(request),
+                    Some(request) => self.handle_request(request),
                     None => return,
                 },
-                Some(event) = self.events.1.recv() => self.take(event),
-                (stream, from) = accept(self.listener.as_ref()) => self.greet(stream, from),
-                () = sleep(due.min(longest)) => {}
+                Some(event) = self.events.1.recv() => self.handle_event(event),
+                (stream, from) = accept(self.listener.as_ref()) => self.accept_handshake(stream, from),
+                () = sleep(due.min(max_sleep)) => {}
             }
         }
     }
 
-    fn obey(&mut self, request: Request) {
+    fn handle_request(&mut self, request: Request) {
         match request {
-            Request::Follow(wish) => self.follow(&wish),
-            Request::Used(usage) => usage.into_iter().for_each(|one| self.ring.used(one, now())),
-            // Who asked may have gone.
-            Request::Show(answer) => _ = answer.send(self.ring.status(now())),
-            Request::Save(answer) => {
-                let saved = self.ring.save(now());
-                while let Some(action) = self.ring.action() {
-                    self.act(action);
+            Request::Configure(spec) => self.follow(&spec),
+            Request::ReportUsage(usage) => {
+                usage.into_iter().for_each(|usage| self.keyring.report_usage(usage, now()))
+            }
+            // The caller may have timed out.
+            Request::Status(reply) => _ = reply.send(self.keyring.status(now())),
+            Request::Save(reply) => {
+                let saved = self.keyring.save(now());
+                while let Some(action) = self.keyring.next_action() {
+                    self.execute(action);
                 }
-                let _ = answer.send(saved);
+                let _ = reply.send(saved);
             }
         }
     }
 
-    fn follow(&mut self, wish: &KeyingSpec) {
-        if (self.address, self.port) != (wish.address, wish.port) {
-            (self.address, self.port) = (wish.address, wish.port);
-            (self.listener, self.warned) = (None, false);
+    fn follow(&mut self, spec: &KeyingSpec) {
+        if (self.address, self.port) != (spec.address, spec.port) {
+            (self.address, self.port) = (spec.address, spec.port);
+            (self.listener, self.is_bind_error_logged) = (None, false);
         }
-        self.known.replace(wish.peers.iter().map(|peer| peer.fingerprint));
-        self.known_addresses = wish.hosts.iter().copied().collect();
-        self.ring.follow(wish, now());
+        self.pinned.replace(spec.peers.iter().map(|peer| peer.fingerprint));
+        self.known_addresses = spec.hosts.iter().copied().collect();
+        self.keyring.configure(spec, now());
     }
 
-    fn take(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Accepted { link, from, secret } => {
-                self.greetings.remove(&link);
-                self.ring.accepted(link, from, secret, now());
+            Event::Accepted { conn, from, secret } => {
+                self.handshakes.remove(&conn);
+                self.keyring.accepted(conn, from, secret, now());
             }
-            Event::Connected { link, secret } => self.ring.connected(link, secret, now()),
-            Event::Received { link, message } => self.ring.received(link, message, now()),
-            Event::Closed { link, failure } => {
-                self.greetings.remove(&link);
-                self.links.remove(&link);
-                self.ring.closed(link, failure, now());
+            Event::Connected { conn, secret } => self.keyring.connected(conn, secret, now()),
+            Event::Received { conn, message } => self.keyring.received(conn, message, now()),
+            Event::Closed { conn, failure } => {
+                self.handshakes.remove(&conn);
+                self.connections.remove(&conn);
+                self.keyring.closed(conn, failure, now());
             }
-            Event::Applied(link) => self.ring.applied(link, now()),
+            Event::Applied(conn) => self.keyring.applied(conn, now()),
         }
     }
 
-    fn act(&mut self, action: Action) {
+    fn execute(&mut self, action: Action) {
         match action {
-            Action::Connect { link, peer } => self.connect(link, peer),
-            Action::Send { link, message } => {
-                // A connection that has just ended says so next.
-                let _ = self.links.get(&link).map(|outbox| outbox.send(message));
+            Action::Connect { conn, peer } => self.connect(conn, peer),
+            Action::Send { conn, message } => {
+                // If the connection has just closed, its `Closed` event follows.
+                let _ = self.connections.get(&conn).map(|outbox| outbox.send(message));
             }
-            Action::Close(link) => _ = self.links.remove(&link),
-            Action::Apply { peer, commands, link } => {
-                let confirmation = link.map(|link| (link, self.events.0.clone()));
-                // Without control there is no data plane either.
+            Action::Close(conn) => _ = self.connections.remove(&conn),
+            Action::Apply { peer, commands, conn } => {
+                let confirmation = conn.map(|conn| (conn, self.events.0.clone()));
+                // This fails only after the control thread has exited.
                 let _ = self.commands.send(Batch { peer, commands, confirmation });
             }
-            // It has no endpoint on the network, or is still to be told of this host.
-            Action::Warn {
+            // The peer has no endpoint in the network, or has not learned of this host yet.
+            Action::LogFailure {
                 peer: Peer { address, .. },
                 failure: failure @ KeyExchangeError::Refused,
             } => {
                 tracing::info!(%address, %failure, "peer refused the key exchange");
             }
-            Action::Warn { peer: Peer { address, .. }, failure } => {
+            Action::LogFailure { peer: Peer { address, .. }, failure } => {
                 tracing::warn!(%address, %failure,
                     "key exchange with a peer failed; existing SAs stay in use until they expire");
             }
-            Action::Detour(Peer { address, .. }) => {
+            Action::LogUdpFallback(Peer { address, .. }) => {
                 tracing::warn!(%address,
                     "no plain ESP received from a peer: switching both directions to ESP in UDP");
             }
-            Action::Alarm(Peer { address, .. }) => {
+            Action::LogExpiry(Peer { address, .. }) => {
                 tracing::error!(%address,
                     "the SAs of a peer have reached three quarters of their lifetime without \
                      rekeying");
             }
-            Action::Relieve(Peer { address, .. }) => {
+            Action::LogRecovery(Peer { address, .. }) => {
                 tracing::info!(%address, "key exchange with a peer succeeded again");
             }
         }
     }
 
-    fn is_deaf(&self) -> bool {
+    fn needs_listener(&self) -> bool {
         self.address.is_some() && self.listener.is_none()
     }
 
-    /// Opens the port if it is not open. Without it this host still connects to others.
+    /// Binds the port if necessary. Outgoing exchanges work without it.
     fn listen(&mut self) {
         let Some(address) = self.address.filter(|_| self.listener.is_none()) else { return };
         let address = SocketAddr::new(address, self.port);
         match listener(address) {
             Ok(listener) => {
                 self.listener = Some(listener);
-                // The address was not there, and so nobody could be reached from it.
-                if std::mem::take(&mut self.warned) {
-                    self.ring.retry(now());
+                // The address was missing, so outgoing connections have failed too.
+                if std::mem::take(&mut self.is_bind_error_logged) {
+                    self.keyring.retry(now());
                 }
             }
-            Err(error) if !self.warned => {
-                self.warned = true;
+            Err(error) if !self.is_bind_error_logged => {
+                self.is_bind_error_logged = true;
                 tracing::warn!(%address, %error, "cannot listen for key exchanges; retrying");
             }
             Err(_) => {}
         }
     }
 
-    /// Begins a connection to a peer.
-    fn connect(&mut self, link: ConnectionId, peer: Peer) {
+    fn connect(&mut self, conn: ConnectionId, peer: Peer) {
         let (outbox, messages) = unbounded_channel();
         let events = self.events.0.clone();
-        self.links.insert(link, outbox);
+        self.connections.insert(conn, outbox);
         let to = SocketAddr::new(peer.address, self.port);
         let (from, client) = (self.address, self.tls.client(peer.fingerprint));
-        tokio::spawn(run_connection(link, messages, events.clone(), async move {
+        tokio::spawn(run_connection(conn, messages, events.clone(), async move {
             let client = client.map_err(|error| tls::failure(&error))?;
             let stream =
                 dial(from, to).await.map_err(|e| KeyExchangeError::Unreachable(e.kind()))?;
             let name = ServerName::from(to.ip());
-            let stream = TlsConnector::from(client).connect(name, stream).await.map_err(broken)?;
+            let stream =
+                TlsConnector::from(client).connect(name, stream).await.map_err(classify_error)?;
             let secret = tls::secret(stream.get_ref().1).map_err(|error| tls::failure(&error))?;
-            let _ = events.send(Event::Connected { link, secret });
+            let _ = events.send(Event::Connected { conn, secret });
             Ok(TlsStream::from(stream))
         }));
     }
 
-    /// Lets somebody show who he is, if that can be a peer.
-    fn greet(&mut self, stream: TcpStream, from: IpAddr) {
+    /// Starts the TLS handshake of an incoming connection, if it comes from a peer's address.
+    fn accept_handshake(&mut self, stream: TcpStream, from: IpAddr) {
         if !self.known_addresses.contains(&from) {
             tracing::debug!(%from, "key exchange connection refused: not a peer's address");
             // The socket is non-blocking, and its send buffer is empty.
             let _ = stream.into_std().and_then(|mut stream| stream.write(&tls::REFUSAL_ALERT));
             return;
         }
-        // Others than the peer may connect from its address, and must not keep it out.
-        let open = self.greetings.iter().filter(|(_, address)| **address == from);
-        let (count, oldest) = (open.clone().count(), open.map(|(link, _)| *link).next());
+        // Other clients at the peer's address must not be able to lock the peer out.
+        let open = self.handshakes.iter().filter(|(_, address)| **address == from);
+        let (count, oldest) = (open.clone().count(), open.map(|(conn, _)| *conn).next());
         if let Some(oldest) = oldest.filter(|_| count >= MAX_HANDSHAKES_PER_ADDRESS) {
-            self.greetings.remove(&oldest);
-            self.links.remove(&oldest);
+            self.handshakes.remove(&oldest);
+            self.connections.remove(&oldest);
         }
-        let link = self.ring.link();
+        let conn = self.keyring.next_connection_id();
         let (outbox, messages) = unbounded_channel();
         let (events, server) = (self.events.0.clone(), self.tls.server());
-        self.links.insert(link, outbox);
-        self.greetings.insert(link, from);
-        tokio::spawn(run_connection(link, messages, events.clone(), async move {
+        self.connections.insert(conn, outbox);
+        self.handshakes.insert(conn, from);
+        tokio::spawn(run_connection(conn, messages, events.clone(), async move {
             let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(server).accept(stream));
-            let stream = handshake.await.map_err(|_| KeyExchangeError::Silent)?.map_err(broken)?;
+            let stream =
+                handshake.await.map_err(|_| KeyExchangeError::Silent)?.map_err(classify_error)?;
             let connection = stream.get_ref().1;
             let secret = tls::secret(connection).map_err(|error| tls::failure(&error))?;
             let from = tls::peer(connection).map_err(|error| tls::failure(&error))?;
-            let _ = events.send(Event::Accepted { link, from, secret });
+            let _ = events.send(Event::Accepted { conn, from, secret });
             Ok(TlsStream::from(stream))
         }));
     }
 }
 
-/// A connection's life: it is made, says what it is given and tells what it hears, until nobody gives it
-/// anything any more.
+/// Establishes a connection, then relays messages in both directions until `messages` is closed.
 async fn run_connection(
-    link: ConnectionId,
+    conn: ConnectionId,
     mut messages: UnboundedReceiver<Message>,
     events: UnboundedSender<Event>,
-    made: impl Future<Output = Result<TlsStream<TcpStream>, KeyExchangeError>>,
+    handshake: impl Future<Output = Result<TlsStream<TcpStream>, KeyExchangeError>>,
 ) {
     let stream = tokio::select! {
-        stream = made => stream,
-        // Nothing is said before the connection is there: it is not wanted any more.
+        stream = handshake => stream,
+        // No message is sent before the handshake completes, so the channel was closed.
         _ = messages.recv() => return,
     };
     let ended = match stream {
-        Ok(stream) => relay_messages(link, stream, messages, &events).await,
+        Ok(stream) => relay_messages(conn, stream, messages, &events).await,
         Err(failure) => Err(failure),
     };
     if let Err(failure) = ended {
-        let _ = events.send(Event::Closed { link, failure });
+        let _ = events.send(Event::Closed { conn, failure });
     }
 }
 
 async fn relay_messages(
-    link: ConnectionId,
+    conn: ConnectionId,
     stream: TlsStream<TcpStream>,
     mut messages: UnboundedReceiver<Message>,
     events: &UnboundedSender<Event>,
@@ -414,30 +411,30 @@ async fn relay_messages(
     loop {
         tokio::select! {
             message = messages.recv() => match message {
-                // If that fails, reading says why: the peer's alert may be there.
+                // After a write error, the next read reports the cause, which may be the peer's alert.
                 Some(message) => _ = writer.write_all(&message.encode()).await,
                 None => {
-                    // The peer may be gone, and needs no farewell then.
+                    // The peer may be gone, so a failed shutdown is ignored.
                     let _ = timeout(SHUTDOWN_TIMEOUT, writer.shutdown()).await;
                     return Ok(());
                 }
             },
             line = lines.next_line() => {
-                let line = line.map_err(broken)?.ok_or(KeyExchangeError::Broken)?;
+                let line = line.map_err(classify_error)?.ok_or(KeyExchangeError::Broken)?;
                 let message = Message::decode(&line).ok_or(KeyExchangeError::Confused)?;
-                let _ = events.send(Event::Received { link, message });
+                let _ = events.send(Event::Received { conn, message });
             }
         }
     }
 }
 
-/// The next connection that somebody makes, and from where.
+/// Waits for the next incoming connection, and returns it with its source address.
 async fn accept(listener: Option<&TcpListener>) -> (TcpStream, IpAddr) {
     let Some(listener) = listener else { return std::future::pending().await };
     loop {
         match listener.accept().await {
             Ok((stream, from)) => return (stream, from.ip()),
-            // The system has no descriptor left, or the connection is gone already.
+            // The process is out of descriptors, or the connection was aborted.
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a key exchange connection");
                 sleep(RETRY_INTERVAL).await;
@@ -448,13 +445,13 @@ async fn accept(listener: Option<&TcpListener>) -> (TcpStream, IpAddr) {
 
 fn listener(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = socket(address.ip())?;
-    // Connections of an earlier start may still be known to the system.
+    // Connections of a previous process may be in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(128)
 }
 
-/// Connects from this host's address on the underlay, by which the peer knows it.
+/// Connects from this host's underlay address, which the peer checks.
 async fn dial(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = socket(to.ip())?;
     if let Some(from) = from {
@@ -469,22 +466,22 @@ fn socket(address: IpAddr) -> io::Result<TcpSocket> {
     if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
 }
 
-/// Why a connection that was there is gone: TLS may know more than the system.
-fn broken(error: io::Error) -> KeyExchangeError {
+/// Classifies an I/O error of a connection, by its TLS error if it has one.
+fn classify_error(error: io::Error) -> KeyExchangeError {
     let tls = error.get_ref().and_then(|source| source.downcast_ref());
     tls.map_or(KeyExchangeError::Broken, tls::failure)
 }
 
-/// Since the host was started, sleep included.
+/// The time since boot, including suspend.
 fn now() -> Duration {
     let time = clock_gettime(ClockId::Boottime);
     Duration::try_from(time).unwrap_or_default()
 }
 
 fn random() -> u32 {
-    let mut octets = [0; 4];
-    rand::fill(&mut octets).expect("AWS-LC ends the process rather than give no random numbers");
-    u32::from_ne_bytes(octets)
+    let mut bytes = [0; 4];
+    rand::fill(&mut bytes).expect("AWS-LC ends the process rather than give no random numbers");
+    u32::from_ne_bytes(bytes)
 }
 
 #[cfg(test)]

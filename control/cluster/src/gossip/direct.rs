@@ -17,7 +17,6 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A path is broken when so many probes in a row have had no reply.
 const MAX_MISSED_PROBES: u8 = 5;
 
-/// The running checks.
 #[derive(Debug, Default)]
 pub(super) struct PathChecks(BTreeMap<HostId, Check>);
 
@@ -41,7 +40,6 @@ impl PathChecks {
         self.0.get(&host).is_some_and(Check::has_failed)
     }
 
-    /// A host that is to be probed now.
     pub(super) fn next_probe(&mut self, now: Duration) -> Option<HostId> {
         let (host, check) = self.0.iter_mut().find(|(_, check)| check.due <= now)?;
         check.probes = check.probes.saturating_add(1);

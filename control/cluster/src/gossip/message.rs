@@ -40,7 +40,7 @@ impl GossipId {
 impl Identity for GossipId {
     type Addr = HostId;
 
-    /// A host that others took for dead comes back as if it had started again.
+    /// A host that was declared dead returns with the next boot epoch.
     fn renew(&self) -> Option<Self> {
         let start = self.start.get().checked_add(1)?;
         Some(Self { start: start.into(), ..*self })
@@ -55,21 +55,20 @@ impl Identity for GossipId {
     }
 }
 
-/// The header of every message.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct MessageHeader {
     pub(super) from: GossipId,
-    /// Counts the sender's messages, whoever they are for, from one.
+    /// The sender's sequence number over all receivers, from one.
     pub(super) sequence: U64,
-    /// Counts how often the sender has said that it is not dead.
+    /// The sender's incarnation number, which rises with each refutation.
     pub(super) incarnation: U16,
     pub(super) to: GossipId,
-    /// What the sender takes the receiver for, which may know better.
-    pub(super) opinion: MemberState,
+    /// The receiver's state in the sender's view, so that the receiver can refute it.
+    pub(super) state: MemberState,
     kind: u8,
     probe: u8,
-    /// Whom the message is about, or for.
+    /// The target or origin of an indirect probe.
     other: GossipId,
 }
 
@@ -85,15 +84,15 @@ pub(super) struct MemberState {
     incarnation: U16,
 }
 
-/// What is said of a third host.
+/// The state of a third host.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct Update {
-    pub(super) name: GossipId,
-    pub(super) opinion: MemberState,
+    pub(super) id: GossipId,
+    pub(super) state: MemberState,
 }
 
-/// Kinds of messages, as `foca` has them.
+/// The message types, as in `foca`.
 const PING: u8 = 0;
 const ACK: u8 = 1;
 const PING_REQ: u8 = 2;
@@ -101,15 +100,13 @@ const INDIRECT_PING: u8 = 3;
 const INDIRECT_ACK: u8 = 4;
 const FORWARDED_ACK: u8 = 5;
 const GOSSIP: u8 = 6;
-/// Only says who sends it.
+/// Only announces the sender's identity.
 const HELLO: u8 = 7;
 
-/// What hosts are taken for.
 const ALIVE: u8 = 0;
 const SUSPECT: u8 = 1;
 const DOWN: u8 = 2;
 
-/// Why a message cannot be encoded or decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(super) enum CodecError {
     #[error("invalid message length: {0} bytes")]
@@ -130,19 +127,20 @@ impl MemberState {
         Self { state, incarnation: incarnation.into() }
     }
 
-    /// Whether a host has not objected to it that has objected so often. Nobody who is dead can object: he starts anew.
-    pub(super) fn is_news(self, objected: u16) -> bool {
-        self.state == DOWN || self.incarnation.get() >= objected
+    /// Whether a host with this incarnation number has yet to refute the state. A dead host cannot
+    /// refute: it takes a new boot epoch.
+    pub(super) fn is_unrefuted(self, incarnation: u16) -> bool {
+        self.state == DOWN || self.incarnation.get() >= incarnation
     }
 
-    pub(super) fn of(self, name: GossipId) -> Result<Member<GossipId>, CodecError> {
+    pub(super) fn to_member(self, id: GossipId) -> Result<Member<GossipId>, CodecError> {
         let state = match self.state {
             ALIVE => State::Alive,
             SUSPECT => State::Suspect,
             DOWN => State::Down,
             other => return Err(CodecError::State(other)),
         };
-        Ok(Member::new(name, self.incarnation.get(), state))
+        Ok(Member::new(id, self.incarnation.get(), state))
     }
 }
 
@@ -151,19 +149,18 @@ impl MessageHeader {
         self.kind == ACK
     }
 
-    /// A message that only says who sends it, before it is sent.
+    /// A hello, without its sequence number.
     pub(super) fn hello(from: GossipId, incarnation: u16, to: GossipId) -> Self {
-        let opinion = MemberState::new(State::Alive, 0);
+        let state = MemberState::new(State::Alive, 0);
         let (sequence, incarnation) = (U64::ZERO, incarnation.into());
-        Self { from, sequence, incarnation, to, opinion, kind: HELLO, probe: 0, other: to }
+        Self { from, sequence, incarnation, to, state, kind: HELLO, probe: 0, other: to }
     }
 
-    /// A direct probe, before it is sent.
+    /// A direct probe, without its sequence number.
     pub(super) fn ping(from: GossipId, incarnation: u16, to: GossipId) -> Self {
         Self { kind: PING, ..Self::hello(from, incarnation, to) }
     }
 
-    /// The host that it asks its receiver to probe, if it does.
     pub(super) fn indirect_target(&self) -> Option<HostId> {
         (self.kind == PING_REQ).then(|| self.other.host())
     }
@@ -174,37 +171,35 @@ impl MessageHeader {
     }
 }
 
-/// Takes a message apart.
 pub(super) fn parse(message: &[u8]) -> Result<(&MessageHeader, &[Update]), CodecError> {
     let bad = || CodecError::Length(message.len());
-    let (head, rest) = MessageHeader::ref_from_prefix(message).map_err(|_| bad())?;
+    let (header, rest) = MessageHeader::ref_from_prefix(message).map_err(|_| bad())?;
     if rest.is_empty() {
-        return Ok((head, &[]));
+        return Ok((header, &[]));
     }
     let (count, updates) = U16::ref_from_prefix(rest).map_err(|_| bad())?;
     let updates = <[Update]>::ref_from_bytes(updates).map_err(|_| bad())?;
-    let is_whole = updates.len() == usize::from(count.get()) && head.kind != HELLO;
-    is_whole.then_some((head, updates)).ok_or_else(bad)
+    let is_valid = updates.len() == usize::from(count.get()) && header.kind != HELLO;
+    is_valid.then_some((header, updates)).ok_or_else(bad)
 }
 
-/// Puts one together again, with those of its updates that are wanted.
+/// Rebuilds a message with only the wanted updates.
 pub(super) fn filter_updates(
-    head: &MessageHeader,
+    header: &MessageHeader,
     updates: &[Update],
     is_wanted: impl Fn(&Update) -> bool,
 ) -> Vec<u8> {
-    let mut message = head.as_bytes().to_vec();
+    let mut message = header.as_bytes().to_vec();
     let wanted = updates.iter().filter(|update| is_wanted(update));
     let wanted: Vec<_> = wanted.copied().collect();
     if !wanted.is_empty() {
-        let count = u16::try_from(wanted.len()).expect("there were no more before");
+        let count = u16::try_from(wanted.len()).expect("the original count was a u16");
         message.extend_from_slice(&count.to_be_bytes());
         message.extend_from_slice(wanted.as_bytes());
     }
     message
 }
 
-/// Encodes and decodes messages for `foca`.
 #[derive(Debug)]
 pub(super) struct GossipCodec;
 
@@ -225,7 +220,7 @@ impl Codec<GossipId> for GossipCodec {
             Message::IndirectAck { target, probe_number } => (INDIRECT_ACK, probe_number, target),
             Message::ForwardedAck { origin, probe_number } => (FORWARDED_ACK, probe_number, origin),
             Message::Gossip => (GOSSIP, 0, dst),
-            // The others are not in use: managers say who belongs to the cluster.
+            // The other types are unused, because the managers decide membership.
             _ => (HELLO, 0, dst),
         };
         put(
@@ -261,22 +256,22 @@ impl Codec<GossipId> for GossipCodec {
         member: &Member<GossipId>,
         buffer: impl BufMut,
     ) -> Result<(), CodecError> {
-        let opinion = MemberState::new(member.state(), member.incarnation());
-        put(&Update { name: *member.id(), opinion }, buffer)
+        let state = MemberState::new(member.state(), member.incarnation());
+        put(&Update { id: *member.id(), state }, buffer)
     }
 
     fn decode_member(&mut self, buffer: impl Buf) -> Result<Member<GossipId>, CodecError> {
-        let Update { name, opinion } = take(buffer)?;
-        opinion.of(name)
+        let Update { id, state } = take(buffer)?;
+        state.to_member(id)
     }
 }
 
 fn put(part: &(impl IntoBytes + Immutable), mut buffer: impl BufMut) -> Result<(), CodecError> {
-    let (octets, room) = (part.as_bytes(), buffer.remaining_mut());
-    if room < octets.len() {
+    let (bytes, room) = (part.as_bytes(), buffer.remaining_mut());
+    if room < bytes.len() {
         return Err(CodecError::Length(room));
     }
-    buffer.put_slice(octets);
+    buffer.put_slice(bytes);
     Ok(())
 }
 

@@ -2,8 +2,8 @@
 //! heddle's own timing.
 //!
 //! The managers decide membership; this only determines which members are alive. It does no I/O and
-//! reads no clock: the gossip thread feeds it [messages](Detector::hear) and
-//! [time](Detector::pass), and collects [messages](Detector::sent) and
+//! reads no clock: the gossip thread feeds it [messages](Detector::receive) and
+//! [time](Detector::handle_timeout), and collects [messages](Detector::take_outgoing) and
 //! [changes](Detector::changes).
 //!
 //! Every [`PROBE_INTERVAL`], a host probes another, and does so indirectly if there is no prompt reply. A
@@ -43,17 +43,14 @@ use crate::raft::types::Random;
 use direct::PathChecks;
 use message::{GossipCodec, GossipId, MemberState, MessageHeader, Update};
 
-/// The interval between probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval for a host that [probes slowly](Detector::set_slow_probing).
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for a reply before probing indirectly.
 const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(60);
 /// How many hosts probe indirectly, and how many receive each round of gossip.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(5).expect("it is not zero");
 /// How long a host may be suspect. One that stalls for two seconds still has time to refute.
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(2_800);
-/// The interval between rounds of gossip.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
 /// How often each host forwards an update: enough to reach all of 1,000 hosts.
 const MAX_TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(20).expect("it is not zero");
@@ -78,7 +75,7 @@ pub enum Liveness {
 }
 
 impl Liveness {
-    /// The word for it.
+    /// The state's name in the API.
     pub fn name(self) -> &'static str {
         match self {
             Self::Alive => "alive",
@@ -88,39 +85,32 @@ impl Liveness {
     }
 }
 
-/// Somebody is taken for something else than before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Change {
     pub(crate) host: HostId,
     pub(crate) liveness: Liveness,
-    /// Whether it has started anew, or was dead: connections to it may be of no use.
-    pub(crate) is_back: bool,
+    /// Whether the host has restarted or was dead, so that connections to it may be stale.
+    pub(crate) has_returned: bool,
 }
 
-/// Why a gossip message is ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MessageRejection {
-    /// It makes no sense.
-    Nonsense,
-    /// Its sender does not belong to the cluster.
-    Stranger,
-    /// It has come before, or much later than others.
-    Copy,
+    Malformed,
+    UnknownSender,
+    /// The message is a duplicate, or too old for the replay window.
+    Replay,
 }
 
-/// What this host knows of the others.
 pub(crate) struct Detector {
     foca: Foca<GossipId, GossipCodec, Random, NoCustomBroadcast>,
     effects: Effects,
     hosts: BTreeMap<HostId, Host>,
     changes: Vec<Change>,
-    /// For how long this host has not run when it should have.
-    missed: Duration,
-    /// When others are greeted next.
-    greeting: Duration,
-    /// Who was greeted last.
-    greeted: HostId,
-    /// Counts messages.
+    /// The total time for which this host has stalled.
+    stalled: Duration,
+    next_hello: Duration,
+    /// The last host of the previous round of hellos.
+    last_hello_to: HostId,
     sequence: u64,
     /// The host that has replied since the last probe.
     acked: Option<GossipId>,
@@ -129,31 +119,28 @@ pub(crate) struct Detector {
     may_probe_slowly: bool,
 }
 
-/// Another host of the cluster.
 #[derive(Debug)]
 struct Host {
-    /// Since its last start of which anybody has heard; zero before that.
-    name: GossipId,
+    /// Its ID with the latest known boot epoch, which is zero until one is known.
+    id: GossipId,
     liveness: Liveness,
-    /// What it is told that it is taken for since that start.
-    opinion: MemberState,
-    /// Which of its messages have come, since the start that said the last one.
-    heard: (u64, Window),
-    /// Whether it was told this host's name lately.
-    is_answered: bool,
+    /// Its SWIM state in that boot epoch, which is sent in each message to it.
+    state: MemberState,
+    /// The boot epoch of its last message, and the replay window for that epoch.
+    replay_window: (u64, Window),
+    /// Whether it has been sent a hello in reply since the last round.
+    has_hello_reply: bool,
 }
 
-/// What `foca` wants, in the time that this host has lived.
+/// The messages and timers that `foca` requests. Times exclude this host's stalls.
 #[derive(Debug, Default)]
 struct Effects {
     now: Duration,
     sent: Vec<(HostId, Vec<u8>)>,
     timers: BTreeMap<(Duration, u64), Timer<GossipId>>,
-    /// Counts timers.
+    /// Orders timers with the same deadline.
     serial: u64,
-    /// Whether somebody has come or gone.
-    is_news: bool,
-    /// How often this host has said that it is not dead.
+    has_changes: bool,
     incarnation: u16,
     paths: PathChecks,
     probes_slowly: bool,
@@ -161,13 +148,13 @@ struct Effects {
 
 impl Runtime<GossipId> for Effects {
     fn notify(&mut self, _: Notification<'_, GossipId>) {
-        self.is_news = true;
+        self.has_changes = true;
     }
 
     fn send_to(&mut self, to: GossipId, message: &[u8]) {
-        if let Ok((head, _)) = MessageHeader::ref_from_prefix(message) {
-            self.incarnation = head.incarnation.get();
-            head.indirect_target().into_iter().for_each(|host| self.paths.start(host, self.now));
+        if let Ok((header, _)) = MessageHeader::ref_from_prefix(message) {
+            self.incarnation = header.incarnation.get();
+            header.indirect_target().into_iter().for_each(|host| self.paths.start(host, self.now));
         }
         self.sent.push((to.host(), message.to_vec()));
     }
@@ -181,17 +168,18 @@ impl Runtime<GossipId> for Effects {
 }
 
 impl Detector {
-    /// Knows nobody yet. `start` is higher than at this host's last start: if it is not, others say so.
-    pub(crate) fn new(own: HostId, start: u64, now: Duration) -> Self {
+    /// A detector without members. `boot_epoch` should exceed that of the last start; if it does not,
+    /// other hosts correct it.
+    pub(crate) fn new(own: HostId, boot_epoch: u64, now: Duration) -> Self {
         Self {
-            // Zero is for hosts that have not been heard.
-            foca: Foca::new(GossipId::new(own, start.max(1)), config(), Random, GossipCodec),
+            // Zero stands for an unknown boot epoch.
+            foca: Foca::new(GossipId::new(own, boot_epoch.max(1)), config(), Random, GossipCodec),
             effects: Effects { now, ..Effects::default() },
             hosts: BTreeMap::new(),
             changes: Vec::new(),
-            missed: Duration::ZERO,
-            greeting: now,
-            greeted: own,
+            stalled: Duration::ZERO,
+            next_hello: now,
+            last_hello_to: own,
             sequence: 0,
             acked: None,
             is_stable: false,
@@ -199,25 +187,24 @@ impl Detector {
         }
     }
 
-    /// These hosts belong to the cluster, and no others.
-    pub(crate) fn know(&mut self, hosts: &BTreeSet<HostId>, now: Duration) {
-        self.run(now);
-        let gone = self.hosts.extract_if(.., |host, _| !hosts.contains(host));
-        let gone: Vec<_> = gone.map(|(_, host)| Member::down(host.name)).collect();
-        // They are not probed any more. What others are told of them is for managers to say.
-        let _ = self.foca.apply_many(gone.into_iter(), false, &mut self.effects);
+    pub(crate) fn set_members(&mut self, hosts: &BTreeSet<HostId>, now: Duration) {
+        self.advance_clock(now);
+        let removed = self.hosts.extract_if(.., |host, _| !hosts.contains(host));
+        let removed: Vec<_> = removed.map(|(_, host)| Member::down(host.id)).collect();
+        // Removed hosts are no longer probed. That is not gossiped, because the managers announce removals.
+        let _ = self.foca.apply_many(removed.into_iter(), false, &mut self.effects);
         let own = self.foca.identity().host();
         for &host in hosts.iter().filter(|&&host| host != own) {
             self.hosts.entry(host).or_insert_with(|| {
-                let (liveness, is_back) = (Liveness::Suspect, false);
-                self.changes.push(Change { host, liveness, is_back });
-                let (name, opinion) = (GossipId::new(host, 0), MemberState::new(State::Alive, 0));
-                let heard = (0, Window::new(DEFAULT_SIZE));
-                Host { name, liveness, opinion, heard, is_answered: false }
+                let (liveness, has_returned) = (Liveness::Suspect, false);
+                self.changes.push(Change { host, liveness, has_returned });
+                let (id, state) = (GossipId::new(host, 0), MemberState::new(State::Alive, 0));
+                let replay_window = (0, Window::new(DEFAULT_SIZE));
+                Host { id, liveness, state, replay_window, has_hello_reply: false }
             });
         }
-        (self.greeting, self.is_stable) = (self.effects.now, false);
-        self.settle();
+        (self.next_hello, self.is_stable) = (self.effects.now, false);
+        self.finish_step();
     }
 
     /// Lets this host probe less often while all hosts are alive. Failures are detected as soon as before,
@@ -226,49 +213,56 @@ impl Detector {
         self.may_probe_slowly = is_allowed;
     }
 
-    /// Takes what another host says.
-    pub(crate) fn hear(&mut self, message: &[u8], now: Duration) -> Result<(), MessageRejection> {
-        self.run(now);
-        let (head, updates) = message::parse(message).map_err(|_| MessageRejection::Nonsense)?;
+    /// Handles a decrypted message from another host.
+    pub(crate) fn receive(
+        &mut self,
+        message: &[u8],
+        now: Duration,
+    ) -> Result<(), MessageRejection> {
+        self.advance_clock(now);
+        let (header, updates) = message::parse(message).map_err(|_| MessageRejection::Malformed)?;
         let own = *self.foca.identity();
-        let sender = self.hosts.get_mut(&head.from.host()).ok_or(MessageRejection::Stranger)?;
-        if head.to.host() != own.host() {
-            return Err(MessageRejection::Nonsense);
+        let sender =
+            self.hosts.get_mut(&header.from.host()).ok_or(MessageRejection::UnknownSender)?;
+        if header.to.host() != own.host() {
+            return Err(MessageRejection::Malformed);
         }
-        if head.to != own || sender.name.win_addr_conflict(&head.from) {
-            self.introduce(head.from, head.to);
+        if header.to != own || sender.id.win_addr_conflict(&header.from) {
+            self.reply_with_hello(header.from, header.to);
         } else {
-            sender.take(head)?;
-            self.effects.is_news |= head.is_ack() && self.effects.paths.stop(head.from.host());
-            if let Some(origin) = head.indirect_origin() {
+            sender.check_replay(header)?;
+            self.effects.has_changes |=
+                header.is_ack() && self.effects.paths.stop(header.from.host());
+            if let Some(origin) = header.indirect_origin() {
                 self.effects.paths.start(origin, self.effects.now);
             }
-            let is_dead = sender.liveness == Liveness::Dead && sender.name == head.from;
-            let opinion = head.opinion.of(own).map_err(|_| MessageRejection::Nonsense)?;
-            let is_doubted = opinion.state() != State::Alive;
-            // To what is older, it has objected, and others need not hear that again each time.
-            let objected = self.effects.incarnation;
-            if head.opinion.is_news(objected) {
-                self.object(opinion);
+            let is_dead = sender.liveness == Liveness::Dead && sender.id == header.from;
+            let state = header.state.to_member(own).map_err(|_| MessageRejection::Malformed)?;
+            let is_suspected = state.state() != State::Alive;
+            // Older suspicions are already refuted, and need no further gossip.
+            let incarnation = self.effects.incarnation;
+            if header.state.is_unrefuted(incarnation) {
+                self.refute(state);
             }
             if !is_dead {
-                let message = message::filter_updates(head, updates, |Update { name, opinion }| {
-                    let is_own = *name == own && opinion.is_news(objected);
-                    is_own || self.hosts.contains_key(&name.host())
+                let message = message::filter_updates(header, updates, |Update { id, state }| {
+                    let is_own = *id == own && state.is_unrefuted(incarnation);
+                    is_own || self.hosts.contains_key(&id.host())
                 });
-                let heard = self.foca.handle_data(&message, &mut self.effects);
-                heard.map_err(|_| MessageRejection::Nonsense)?;
-                self.acked = head.is_ack().then_some(head.from).or(self.acked);
+                let handled = self.foca.handle_data(&message, &mut self.effects);
+                handled.map_err(|_| MessageRejection::Malformed)?;
+                self.acked = header.is_ack().then_some(header.from).or(self.acked);
             }
-            if is_dead || is_doubted {
-                self.introduce(head.from, head.to);
+            if is_dead || is_suspected {
+                self.reply_with_hello(header.from, header.to);
             }
         }
-        self.settle();
+        self.finish_step();
         Ok(())
     }
 
-    /// When [`pass`](Self::pass) is to be called. A timer that would have no effect waits for the next call.
+    /// When [`handle_timeout`](Self::handle_timeout) must be called. A timer that would have no effect
+    /// waits for the next call.
     pub(crate) fn due(&self) -> Duration {
         let has_effect = |timer: &Timer<GossipId>| match timer {
             Timer::PeriodicGossip(_) => self.foca.updates_backlog() > 0,
@@ -277,82 +271,80 @@ impl Detector {
         };
         let due = match self.effects.timers.iter().find(|(_, timer)| has_effect(timer)) {
             Some(((first, _), _)) if self.is_stable => *first,
-            Some(((first, _), _)) => self.greeting.min(*first),
-            None => self.greeting,
+            Some(((first, _), _)) => self.next_hello.min(*first),
+            None => self.next_hello,
         };
-        // That a timer has waited is no stall.
-        self.missed + due.max(self.effects.now)
+        // A timer that was deliberately deferred does not count as a stall.
+        self.stalled + due.max(self.effects.now)
     }
 
-    /// Does what is due.
-    pub(crate) fn pass(&mut self, now: Duration) {
-        self.run(now);
+    pub(crate) fn handle_timeout(&mut self, now: Duration) {
+        self.advance_clock(now);
         // A host whose probe went unanswered may itself be cut off, and then has to probe all others.
         self.effects.probes_slowly =
             self.may_probe_slowly && self.is_stable && self.acked.is_some();
         while let Some(timer) = self.effects.expired() {
             self.acked.take_if(|_| matches!(timer, Timer::ProbeRandomMember(_)));
-            // What it says is that it was late, or about whom nobody cares any more.
+            // The errors mean that a timer was late, or concerns a removed host.
             let _ = self.foca.handle_timer(timer, &mut self.effects);
         }
         self.check_paths();
-        self.settle();
-        if self.greeting <= self.effects.now {
-            self.greeting = self.effects.now + HELLO_INTERVAL;
+        self.finish_step();
+        if self.next_hello <= self.effects.now {
+            self.next_hello = self.effects.now + HELLO_INTERVAL;
             if !self.is_stable {
-                self.look_around();
-                self.greet();
+                self.update_liveness();
+                self.send_hellos();
                 self.is_stable = self.foca.updates_backlog() == 0
                     && self.hosts.values().all(|host| host.liveness == Liveness::Alive);
             }
         }
     }
 
-    /// Messages to be sent, each to its host.
-    pub(crate) fn sent(&mut self) -> Vec<(HostId, Vec<u8>)> {
+    pub(crate) fn take_outgoing(&mut self) -> Vec<(HostId, Vec<u8>)> {
         let mut sent = mem::take(&mut self.effects.sent);
         sent.retain_mut(|(host, message)| {
-            // Others may ask to probe somebody who does not belong to the cluster, as far as is known here.
+            // Another host may request an indirect probe of a host that is not a known member.
             let Some(host) = self.hosts.get(host) else { return false };
-            let Ok((head, _)) = MessageHeader::mut_from_prefix(message) else { return false };
+            let Ok((header, _)) = MessageHeader::mut_from_prefix(message) else { return false };
             self.sequence += 1;
-            head.sequence = self.sequence.into();
-            if host.name == head.to {
-                head.opinion = host.opinion;
+            header.sequence = self.sequence.into();
+            if host.id == header.to {
+                header.state = host.state;
             }
             true
         });
         sent
     }
 
-    /// What has changed.
     pub(crate) fn changes(&mut self) -> Vec<Change> {
         mem::take(&mut self.changes)
     }
 
-    /// Takes up what time it is. Answers may have come in vain while this host did not run: others get that time back.
-    fn run(&mut self, now: Duration) {
-        self.missed += now.saturating_sub(self.due() + MAX_TIMER_LAG);
-        self.effects.now = now.saturating_sub(self.missed);
+    /// Advances the clock. Time in which this host stalled is not counted, because replies may have
+    /// gone unread.
+    fn advance_clock(&mut self, now: Duration) {
+        self.stalled += now.saturating_sub(self.due() + MAX_TIMER_LAG);
+        self.effects.now = now.saturating_sub(self.stalled);
     }
 
-    /// Objects to what somebody takes this host for.
-    fn object(&mut self, opinion: Member<GossipId>) {
-        let next = match opinion.state() {
+    /// Refutes another host's claim that this host is suspect or dead.
+    fn refute(&mut self, state: Member<GossipId>) {
+        let next = match state.state() {
             State::Alive => return,
-            State::Suspect => opinion.incarnation().saturating_add(1),
-            // It comes back as another start.
+            State::Suspect => state.incarnation().saturating_add(1),
+            // This host returns with the next boot epoch.
             State::Down => 0,
         };
-        let _ = self.foca.apply_many(iter::once(opinion), false, &mut self.effects);
+        let _ = self.foca.apply_many(iter::once(state), false, &mut self.effects);
         self.effects.incarnation = next;
     }
 
-    /// Says who this host is to somebody who knows another start of it, or doubts that it is there, or is taken for dead
-    /// himself. That may have been a copy of an old message: a new one tells the one from the other.
-    fn introduce(&mut self, from: GossipId, to: GossipId) {
+    /// Sends a hello to a host that has another boot epoch of this one, suspects it, or is itself
+    /// considered dead. Its message may have been a replay, which a fresh exchange reveals.
+    fn reply_with_hello(&mut self, from: GossipId, to: GossipId) {
         self.is_stable = false;
-        // This start's number is too low: the clock was set back.
+        // This host's boot epoch is too low, because the clock was set back.
         if to.win_addr_conflict(self.foca.identity())
             && let Some(next) = to.renew()
         {
@@ -360,14 +352,13 @@ impl Detector {
         }
         let own = *self.foca.identity();
         if let Some(other) = self.hosts.get_mut(&from.host())
-            && !mem::replace(&mut other.is_answered, true)
+            && !mem::replace(&mut other.has_hello_reply, true)
         {
-            let is_over = other.name.win_addr_conflict(&from);
-            self.effects.greet(own, if is_over { other.name } else { from });
+            let is_superseded = other.id.win_addr_conflict(&from);
+            self.effects.send_hello(own, if is_superseded { other.id } else { from });
         }
     }
 
-    /// Sends the direct probes that are due.
     fn check_paths(&mut self) {
         let Self { foca, hosts, effects, .. } = self;
         while let Some(id) = effects.paths.next_probe(effects.now) {
@@ -375,71 +366,71 @@ impl Detector {
                 effects.paths.stop(id);
                 continue;
             };
-            let head = MessageHeader::ping(*foca.identity(), effects.incarnation, host.name);
-            effects.sent.push((id, head.as_bytes().to_vec()));
-            effects.is_news |= host.liveness == Liveness::Alive && effects.paths.is_broken(id);
+            let header = MessageHeader::ping(*foca.identity(), effects.incarnation, host.id);
+            effects.sent.push((id, header.as_bytes().to_vec()));
+            effects.has_changes |= host.liveness == Liveness::Alive && effects.paths.is_broken(id);
         }
     }
 
-    /// Ends whatever was done.
-    fn settle(&mut self) {
-        // Only this begins to probe when there is somebody, and ends it.
+    /// Completes a step, and derives the liveness changes.
+    fn finish_step(&mut self) {
+        // Only this call makes `foca` start or stop probing when members appear or disappear.
         let _ = self.foca.apply_many(iter::empty(), false, &mut self.effects);
-        self.is_stable &= !self.effects.is_news && self.foca.updates_backlog() == 0;
-        if mem::take(&mut self.effects.is_news) {
-            self.look_around();
+        self.is_stable &= !self.effects.has_changes && self.foca.updates_backlog() == 0;
+        if mem::take(&mut self.effects.has_changes) {
+            self.update_liveness();
         }
     }
 
-    /// Notes what has become of the others. Who was never heard stays suspect: perhaps something lets no datagrams through
-    /// between them, and all else.
-    fn look_around(&mut self) {
+    /// Derives each host's liveness from `foca`. A host that has never answered stays suspect, because
+    /// a firewall may block only the gossip.
+    fn update_liveness(&mut self) {
         let Self { foca, hosts, changes, effects, .. } = self;
         for member in foca.iter_membership_state() {
-            let name = *member.id();
-            let Some(host) = hosts.get_mut(&name.host()) else { continue };
-            let has_restarted = host.name != name && host.name.start != 0;
-            host.name = name;
-            host.opinion = MemberState::new(member.state(), member.incarnation());
+            let id = *member.id();
+            let Some(host) = hosts.get_mut(&id.host()) else { continue };
+            let has_restarted = host.id != id && host.id.start != 0;
+            host.id = id;
+            host.state = MemberState::new(member.state(), member.incarnation());
             if has_restarted || member.state() == State::Down {
-                effects.paths.stop(name.host());
+                effects.paths.stop(id.host());
             }
             let liveness = match member.state() {
-                State::Alive if effects.paths.is_broken(name.host()) => Liveness::Suspect,
+                State::Alive if effects.paths.is_broken(id.host()) => Liveness::Suspect,
                 State::Alive => Liveness::Alive,
                 State::Suspect => Liveness::Suspect,
                 State::Down => Liveness::Dead,
             };
-            changes.extend(host.turn(liveness, has_restarted));
+            changes.extend(host.set_liveness(liveness, has_restarted));
         }
     }
 
-    /// Tells those who are suspect, and some of those who are dead or were never heard, what they are taken for: it may be
-    /// the first that they hear of it, and they answer.
-    fn greet(&mut self) {
+    /// Sends hellos to suspect hosts, and to a share of the dead and silent ones. A hello carries the
+    /// receiver's state, which the receiver then refutes.
+    fn send_hellos(&mut self) {
         let own = *self.foca.identity();
-        self.hosts.values_mut().for_each(|host| host.is_answered = false);
-        // Whoever has found it out says so, and not everybody who has heard of it.
-        let judged = self.effects.timers.values().filter_map(|timer| match timer {
+        self.hosts.values_mut().for_each(|host| host.has_hello_reply = false);
+        // Only the host that raised a suspicion sends the hello, not all that learned of it.
+        let suspected = self.effects.timers.values().filter_map(|timer| match timer {
             Timer::ChangeSuspectToDown { member_id, .. } => Some(member_id.host()),
             _ => None,
         });
-        for host in judged.collect::<BTreeSet<_>>() {
+        for host in suspected.collect::<BTreeSet<_>>() {
             if let Some(host) =
                 self.hosts.get(&host).filter(|host| host.liveness == Liveness::Suspect)
             {
-                self.effects.greet(own, host.name);
+                self.effects.send_hello(own, host.id);
             }
         }
-        let is_absent = |host: &&Host| host.name.start == 0 || host.liveness == Liveness::Dead;
+        let is_absent = |host: &&Host| host.id.start == 0 || host.liveness == Liveness::Dead;
         let absent = self.hosts.values().filter(is_absent).count();
-        let last = self.greeted;
+        let last = self.last_hello_to;
         let (before, after) = (self.hosts.range(..=last), self.hosts.range(last..));
         let next = after.skip_while(|(host, _)| **host == last).chain(before);
         let next = next.map(|(_, host)| host).filter(is_absent).take(absent.div_ceil(HELLO_ROUNDS));
         for host in next {
-            self.effects.greet(own, host.name);
-            self.greeted = host.name.host();
+            self.effects.send_hello(own, host.id);
+            self.last_hello_to = host.id.host();
         }
     }
 }
@@ -450,29 +441,30 @@ impl Effects {
         (first.key().0 <= self.now).then(|| first.remove())
     }
 
-    fn greet(&mut self, own: GossipId, other: GossipId) {
-        let head = MessageHeader::hello(own, self.incarnation, other);
-        self.sent.push((other.host(), head.as_bytes().to_vec()));
+    fn send_hello(&mut self, own: GossipId, other: GossipId) {
+        let header = MessageHeader::hello(own, self.incarnation, other);
+        self.sent.push((other.host(), header.as_bytes().to_vec()));
     }
 }
 
 impl Host {
-    /// Takes up that a message has come.
-    fn take(&mut self, head: &MessageHeader) -> Result<(), MessageRejection> {
-        let start = head.from.start.get();
-        if start > self.heard.0 {
-            self.heard = (start, Window::new(DEFAULT_SIZE));
+    fn check_replay(&mut self, header: &MessageHeader) -> Result<(), MessageRejection> {
+        let start = header.from.start.get();
+        if start > self.replay_window.0 {
+            self.replay_window = (start, Window::new(DEFAULT_SIZE));
         }
-        let is_old = start < self.heard.0 || self.heard.1.advance(head.sequence.get()).is_err();
-        if is_old { Err(MessageRejection::Copy) } else { Ok(()) }
+        let is_old = start < self.replay_window.0
+            || self.replay_window.1.advance(header.sequence.get()).is_err();
+        if is_old { Err(MessageRejection::Replay) } else { Ok(()) }
     }
 
-    /// Is taken for something; `None` if that is what it was taken for.
-    fn turn(&mut self, liveness: Liveness, has_restarted: bool) -> Option<Change> {
+    /// Sets the liveness, and returns the change if there is one.
+    fn set_liveness(&mut self, liveness: Liveness, has_restarted: bool) -> Option<Change> {
         let before = mem::replace(&mut self.liveness, liveness);
-        let is_back = liveness != Liveness::Dead && (has_restarted || before == Liveness::Dead);
-        let change = Change { host: self.name.host(), liveness, is_back };
-        (before != liveness || is_back).then_some(change)
+        let has_returned =
+            liveness != Liveness::Dead && (has_restarted || before == Liveness::Dead);
+        let change = Change { host: self.id.host(), liveness, has_returned };
+        (before != liveness || has_returned).then_some(change)
     }
 }
 
@@ -486,7 +478,7 @@ fn config() -> Config {
         suspect_to_down_after: SUSPICION_TIMEOUT,
         remove_down_after: None,
         max_packet_size: NonZeroUsize::new(MAX_MESSAGE_BYTES).expect("it is not zero"),
-        // This would also tell those who have objected. Whoever is talked to hears what it is taken for in any case.
+        // That would also notify hosts that have refuted. Every message carries the receiver's state anyway.
         notify_down_members: false,
         periodic_announce: None,
         periodic_announce_to_down_members: None,

@@ -4,7 +4,7 @@ use super::*;
 
 const OWN: HostId = HostId(1);
 const OTHER: HostId = HostId(2);
-const STARTED: u64 = 7;
+const BOOT_EPOCH: u64 = 7;
 
 impl Detector {
     pub(super) fn alive(&self) -> usize {
@@ -12,32 +12,37 @@ impl Detector {
     }
 }
 
-/// One that knows of another host, and has not heard it.
+/// A detector with one other member, which has not answered yet.
 fn detector(own: HostId, start: u64) -> Detector {
     let mut detector = Detector::new(own, start, Duration::ZERO);
-    detector.know(&BTreeSet::from([OWN, OTHER]), Duration::ZERO);
+    detector.set_members(&BTreeSet::from([OWN, OTHER]), Duration::ZERO);
     detector
 }
 
-/// Lets two hosts talk for a while; answers all that was said to the first one.
-fn talk(one: &mut Detector, other: &mut Detector, from: Duration, time: Duration) -> Vec<Vec<u8>> {
-    let mut heard = Vec::new();
+/// Exchanges messages between two hosts for a time, and returns those sent to the first.
+fn exchange(
+    one: &mut Detector,
+    other: &mut Detector,
+    from: Duration,
+    time: Duration,
+) -> Vec<Vec<u8>> {
+    let mut received = Vec::new();
     let mut now = from;
     while now < from + time {
         now += Duration::from_millis(10);
         for detector in [&mut *one, &mut *other] {
-            detector.pass(now);
+            detector.handle_timeout(now);
         }
-        for (to, message) in one.sent() {
+        for (to, message) in one.take_outgoing() {
             assert_eq!(to, OTHER);
-            let _ = other.hear(&message, now);
+            let _ = other.receive(&message, now);
         }
-        for (_, message) in other.sent() {
-            let _ = one.hear(&message, now);
-            heard.push(message);
+        for (_, message) in other.take_outgoing() {
+            let _ = one.receive(&message, now);
+            received.push(message);
         }
     }
-    heard
+    received
 }
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -49,47 +54,52 @@ fn a_stable_cluster_needs_one_timer_per_probe() {
 }
 
 fn timers_in_ten_seconds(probes_slowly: bool) -> usize {
-    let (mut own, mut other) = (detector(OWN, STARTED), detector(OTHER, STARTED));
+    let (mut own, mut other) = (detector(OWN, BOOT_EPOCH), detector(OTHER, BOOT_EPOCH));
     own.set_slow_probing(probes_slowly);
-    talk(&mut own, &mut other, Duration::ZERO, 10 * SECOND);
+    exchange(&mut own, &mut other, Duration::ZERO, 10 * SECOND);
     let mut timers = 0;
     while own.due() < 20 * SECOND {
         let now = own.due().min(other.due());
         timers += usize::from(now == own.due());
         // A probe and its reply.
         for _ in 0..2 {
-            own.pass(now);
-            other.pass(now);
-            own.sent().iter().for_each(|(_, message)| other.hear(message, now).unwrap());
-            other.sent().iter().for_each(|(_, message)| own.hear(message, now).unwrap());
+            own.handle_timeout(now);
+            other.handle_timeout(now);
+            own.take_outgoing()
+                .iter()
+                .for_each(|(_, message)| other.receive(message, now).unwrap());
+            other
+                .take_outgoing()
+                .iter()
+                .for_each(|(_, message)| own.receive(message, now).unwrap());
         }
     }
-    assert_eq!((own.alive(), own.missed), (1, Duration::ZERO));
+    assert_eq!((own.alive(), own.stalled), (1, Duration::ZERO));
     timers
 }
 
 #[test]
-fn copies_of_what_a_dead_host_said_do_not_bring_it_back() {
-    let (mut own, mut other) = (detector(OWN, STARTED), detector(OTHER, STARTED));
-    // For so long that an answer to each probe is among them.
-    let said = talk(&mut own, &mut other, Duration::ZERO, 60 * SECOND);
+fn replayed_messages_do_not_revive_a_dead_host() {
+    let (mut own, mut other) = (detector(OWN, BOOT_EPOCH), detector(OTHER, BOOT_EPOCH));
+    // Long enough to capture a reply for every probe number.
+    let captured = exchange(&mut own, &mut other, Duration::ZERO, 60 * SECOND);
     assert_eq!((own.alive(), other.alive()), (1, 1));
     let mut now = 60 * SECOND;
     while own.alive() > 0 {
-        for message in &said {
-            let _ = own.hear(message, now);
+        for message in &captured {
+            let _ = own.receive(message, now);
         }
         now = own.due();
-        own.pass(now);
+        own.handle_timeout(now);
         assert!(now < 65 * SECOND);
     }
     own.changes();
-    // The same start, and another one that knows of nobody.
-    for mut detector in [own, detector(OWN, STARTED + 1)] {
-        for message in said.iter().cycle().take(3 * said.len()) {
+    // Replays to the same detector, and to one that has just restarted.
+    for mut detector in [own, detector(OWN, BOOT_EPOCH + 1)] {
+        for message in captured.iter().cycle().take(3 * captured.len()) {
             now += Duration::from_millis(1);
-            let _ = detector.hear(message, now);
-            detector.pass(now);
+            let _ = detector.receive(message, now);
+            detector.handle_timeout(now);
             assert_eq!(detector.alive(), 0);
         }
         assert!(detector.changes().iter().all(|change| change.liveness != Liveness::Alive));
@@ -97,63 +107,66 @@ fn copies_of_what_a_dead_host_said_do_not_bring_it_back() {
 }
 
 #[test]
-fn a_suspect_host_has_no_less_time_because_this_one_did_not_run() {
-    let (mut own, mut other) = (detector(OWN, STARTED), detector(OTHER, STARTED));
-    talk(&mut own, &mut other, Duration::ZERO, SECOND);
+fn local_stall_does_not_count_against_the_suspicion_timeout() {
+    let (mut own, mut other) = (detector(OWN, BOOT_EPOCH), detector(OTHER, BOOT_EPOCH));
+    exchange(&mut own, &mut other, Duration::ZERO, SECOND);
     own.changes();
     while own.changes().is_empty() {
-        own.pass(own.due());
+        own.handle_timeout(own.due());
         assert!(own.due() < 2 * SECOND);
     }
-    // Both were suspended then, as machines of one hypervisor may be.
-    talk(&mut own, &mut other, 60 * SECOND, SECOND);
-    assert_eq!(own.changes(), [Change { host: OTHER, liveness: Liveness::Alive, is_back: false }]);
+    // Both hosts were suspended, as VMs on one hypervisor may be.
+    exchange(&mut own, &mut other, 60 * SECOND, SECOND);
+    assert_eq!(
+        own.changes(),
+        [Change { host: OTHER, liveness: Liveness::Alive, has_returned: false }]
+    );
 }
 
 #[test]
-fn who_is_never_heard_stays_suspect_and_is_gone_when_managers_say_so() {
-    let mut own = detector(OWN, STARTED);
-    let suspect = Change { host: OTHER, liveness: Liveness::Suspect, is_back: false };
+fn silent_host_stays_suspect_until_it_is_removed() {
+    let mut own = detector(OWN, BOOT_EPOCH);
+    let suspect = Change { host: OTHER, liveness: Liveness::Suspect, has_returned: false };
     assert_eq!(own.changes(), [suspect]);
     while own.due() < 60 * SECOND {
-        own.pass(own.due());
+        own.handle_timeout(own.due());
         assert_eq!(own.changes(), []);
     }
-    own.know(&BTreeSet::from([OWN]), own.due());
-    own.sent();
-    own.pass(own.due());
-    assert_eq!(own.sent(), []);
+    own.set_members(&BTreeSet::from([OWN]), own.due());
+    own.take_outgoing();
+    own.handle_timeout(own.due());
+    assert_eq!(own.take_outgoing(), []);
 }
 
 #[test]
-fn nonsense_and_strangers_are_not_heard() {
-    let (mut own, mut other) = (detector(OWN, STARTED), detector(OTHER, STARTED));
-    let said = talk(&mut own, &mut other, Duration::ZERO, SECOND);
-    let longest = said.iter().max_by_key(|message| message.len()).unwrap();
+fn malformed_messages_and_unknown_senders_are_rejected() {
+    let (mut own, mut other) = (detector(OWN, BOOT_EPOCH), detector(OTHER, BOOT_EPOCH));
+    let captured = exchange(&mut own, &mut other, Duration::ZERO, SECOND);
+    let longest = captured.iter().max_by_key(|message| message.len()).unwrap();
     for length in 0..longest.len() {
-        let cut = own.hear(&longest[..length], SECOND);
+        let cut = own.receive(&longest[..length], SECOND);
         let is_head = length == size_of::<MessageHeader>();
-        let expected = if is_head { MessageRejection::Copy } else { MessageRejection::Nonsense };
+        let expected = if is_head { MessageRejection::Replay } else { MessageRejection::Malformed };
         assert_eq!(cut, Err(expected), "{length}");
     }
-    let stranger = GossipId::new(HostId(3), 1);
-    let hello = MessageHeader::hello(stranger, 0, *own.foca.identity());
-    assert_eq!(own.hear(hello.as_bytes(), SECOND), Err(MessageRejection::Stranger));
+    let non_member = GossipId::new(HostId(3), 1);
+    let hello = MessageHeader::hello(non_member, 0, *own.foca.identity());
+    assert_eq!(own.receive(hello.as_bytes(), SECOND), Err(MessageRejection::UnknownSender));
     assert_eq!(own.hosts.len(), 1);
 }
 
 #[test]
-fn nobody_is_taken_up_who_does_not_belong_to_the_cluster() {
-    let (mut own, mut other) = (detector(OWN, STARTED), detector(OTHER, STARTED));
-    let stranger = HostId(3);
-    other.know(&BTreeSet::from([OWN, OTHER, stranger]), Duration::ZERO);
-    let heard = iter::once(Member::alive(GossipId::new(stranger, 1)));
-    other.foca.apply_many(heard, true, &mut other.effects).unwrap();
-    let said = talk(&mut own, &mut other, Duration::ZERO, SECOND);
-    let of_stranger = |message: &Vec<u8>| {
+fn gossip_about_non_members_is_ignored() {
+    let (mut own, mut other) = (detector(OWN, BOOT_EPOCH), detector(OTHER, BOOT_EPOCH));
+    let non_member = HostId(3);
+    other.set_members(&BTreeSet::from([OWN, OTHER, non_member]), Duration::ZERO);
+    let received = iter::once(Member::alive(GossipId::new(non_member, 1)));
+    other.foca.apply_many(received, true, &mut other.effects).unwrap();
+    let captured = exchange(&mut own, &mut other, Duration::ZERO, SECOND);
+    let mentions_non_member = |message: &Vec<u8>| {
         let (_, updates) = message::parse(message).unwrap();
-        updates.iter().any(|update| update.name.host() == stranger)
+        updates.iter().any(|update| update.id.host() == non_member)
     };
-    assert!(said.iter().any(of_stranger));
+    assert!(captured.iter().any(mentions_non_member));
     assert_eq!(own.foca.iter_membership_state().count(), 1);
 }

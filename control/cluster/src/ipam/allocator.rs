@@ -24,7 +24,7 @@ use crate::HostId;
 pub use request::{AllocError, AllocRequest, Grant, NetworkDefinition, SubnetRequest};
 pub use usage::Usage;
 
-/// The first VXLAN identifier that is chosen for a network: lower ones are left to people.
+/// The first automatically assigned VNI. Lower ones are left for manual configuration.
 const FIRST_VNI: u128 = 4096;
 const LAST_VNI: u128 = (1 << 24) - 1;
 /// The range from which published ports are chosen automatically.
@@ -37,25 +37,24 @@ const FREE_SPACE_DIVISOR: u128 = 16;
 /// The pseudo-host that owns gateways, reserved addresses and the ports of the cluster's services.
 const RESERVED_OWNER: HostId = HostId(0);
 
-/// Who has what.
+/// All cluster-wide allocations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocations {
     settings: Settings,
     networks: BTreeMap<String, Network>,
-    /// By the networks that have them.
     vnis: RangeAllocator<String>,
     next_vni: u128,
-    /// The protocol's number in the upper half, the port in the lower one.
+    /// Keyed by the protocol number shifted left by 16 bits, plus the port.
     ports: RangeAllocator<Publisher>,
     next_port: u128,
 }
 
-/// What the cluster's people decide.
+/// The allocator's settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// Where subnets come from that nobody has given.
+    /// The pools for networks that specify no subnet.
     pub pools: Vec<Pool>,
-    /// How long an address rests that was given back, since neighbours still know it by its old owner.
+    /// The quarantine of a released address, during which neighbour caches may still have its old owner.
     pub rest: Duration,
 }
 
@@ -69,7 +68,6 @@ pub struct Pool {
     pub length: u8,
 }
 
-/// A network's part.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Network {
     vni: u32,
@@ -77,28 +75,25 @@ struct Network {
     settings: String,
 }
 
-/// The addresses of a subnet, an IPv4 address as the IPv6 address that it is mapped to (RFC 4291, 2.5.5.2).
+/// The addresses of a subnet. IPv4 addresses are stored as IPv4-mapped IPv6 addresses (RFC 4291, 2.5.5.2).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Subnet {
     prefix: IpNet,
-    /// Where those come from that nobody has asked for.
     range: Range,
     blocks: RangeAllocator<HostId>,
     next: u128,
 }
 
-/// Who has published a port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Publisher {
     host: HostId,
     service: String,
-    /// That of the service.
     #[serde(default)]
     network: String,
 }
 
 impl Default for Settings {
-    /// The pool that swarm mode has.
+    /// The same pool as in Docker's swarm mode.
     fn default() -> Self {
         let base = IpNet::new(IpAddr::from([10, 0, 0, 0]), 8).expect("an address has 32 bits");
         Self { pools: vec![Pool { base, length: 24 }], rest: Duration::from_secs(60) }
@@ -106,12 +101,12 @@ impl Default for Settings {
 }
 
 impl Allocations {
-    /// What the cluster's people have decided.
+    /// The current settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Decides otherwise. What was given out stays.
+    /// Replaces the settings. Existing allocations stay.
     pub fn configure(&mut self, settings: Settings) {
         self.settings = settings;
     }
@@ -121,29 +116,29 @@ impl Allocations {
         self.networks.iter().map(|(name, network)| network.definition(name))
     }
 
-    /// The networks with services that all hosts answer for.
+    /// The networks that have a service with a published port.
     pub fn publishing(&self) -> BTreeSet<String> {
         self.ports.held().map(|(_, publisher)| publisher.network.clone()).collect()
     }
 
-    /// Gives a host what it asks for. Addresses of hosts are in no subnet that is chosen.
+    /// Applies a host's operation. An automatically chosen subnet contains no `underlay` address.
     ///
     /// # Errors
     ///
-    /// [`AllocError`]; then nothing has changed.
+    /// [`AllocError`], after which nothing has changed.
     pub fn apply(
         &mut self,
         host: HostId,
-        ask: AllocRequest,
+        op: AllocRequest,
         underlay: &[IpAddr],
         now: Duration,
     ) -> Result<Grant, AllocError> {
-        if !self.has_room_for(&ask, now) {
+        if !self.has_room_for(&op, now) {
             return Err(AllocError::TooMuch);
         }
-        match ask {
+        match op {
             AllocRequest::Review => Ok(Grant::All(self.held_by(host))),
-            // It is nothing that is handed out.
+            // Network membership is not an allocation.
             AllocRequest::Attend { .. } => Ok(Grant::Done),
             AllocRequest::CreateNetwork { name, subnets, vni, settings } => {
                 let subnets = self.subnets(&name, subnets, underlay, now)?;
@@ -159,10 +154,10 @@ impl Allocations {
                 let subnet = |subnet: &Subnet| subnet.prefix.contains(&address);
                 let subnet = self.subnet(&network, subnet, || address.to_string())?;
                 let number = number(address);
-                // Who gave a slice back a moment ago gets it back whole.
-                let slice = subnet.blocks.resting(number, &host).unwrap_or((number, number));
-                match subnet.blocks.claim(slice, host, now) {
-                    Ok(()) => Ok(addresses(network, slice)),
+                // A host that claims an address of its own quarantined block gets the whole block back.
+                let block = subnet.blocks.resting(number, &host).unwrap_or((number, number));
+                match subnet.blocks.claim(block, host, now) {
+                    Ok(()) => Ok(addresses(network, block)),
                     Err(host) => Err(AllocError::Taken { network, address, host }),
                 }
             }
@@ -177,28 +172,28 @@ impl Allocations {
                 self.publish(protocol, port, Publisher { host, service, network }, now)
             }
             AllocRequest::Unpublish { protocol, port, service } => {
-                let door = port_key(protocol, port);
+                let key = port_key(protocol, port);
                 let is_own = |one: &&Publisher| one.host == host && one.service == service;
-                let own = self.ports.holder(door).filter(is_own).cloned();
-                let was_own = own.is_some_and(|own| self.ports.release(door, &own, now));
+                let own = self.ports.holder(key).filter(is_own).cloned();
+                let was_own = own.is_some_and(|own| self.ports.release(key, &own, now));
                 if was_own { Ok(Grant::Done) } else { Err(AllocError::NotHeld) }
             }
         }
     }
 
-    /// What a host has, but for networks, which are everybody's.
+    /// A host's address blocks and published ports. Networks belong to no host.
     pub fn held_by(&self, host: HostId) -> Vec<Grant> {
-        let slices = self.networks.iter().flat_map(|(name, network)| {
+        let blocks_held = self.networks.iter().flat_map(|(name, network)| {
             let blocks = network.subnets.iter().flat_map(|subnet| subnet.blocks.held());
             blocks
                 .filter(|(_, holder)| **holder == host)
                 .map(|(range, _)| addresses(name.clone(), range))
         });
         let own = self.ports.held().filter(|(_, publisher)| publisher.host == host);
-        slices.chain(own.map(|((door, _), publisher)| published(door, publisher))).collect()
+        blocks_held.chain(own.map(|((key, _), publisher)| published(key, publisher))).collect()
     }
 
-    /// Takes everything back that a host has.
+    /// Releases all of a host's address blocks and ports.
     pub fn forget(&mut self, host: HostId, now: Duration) {
         let until = now + self.settings.rest;
         let subnets = self.networks.values_mut().flat_map(|network| &mut network.subnets);
@@ -212,7 +207,7 @@ impl Allocations {
         own.iter().for_each(|(first, publisher)| _ = self.ports.release(*first, publisher, now));
     }
 
-    /// A slice of the first subnet of an IP version that has one left.
+    /// Leases a block from the first subnet of an IP version that has one.
     fn lease(
         &mut self,
         name: String,
@@ -226,14 +221,14 @@ impl Allocations {
         let subnets = network.subnets.iter_mut();
         let subnets = subnets.filter(|subnet| subnet.prefix.addr().is_ipv6() == v6);
         let wanted = if v6 { "IPv6" } else { "IPv4" }.to_owned();
-        let mut answer = Err(AllocError::OutsideSubnets { network: name.clone(), wanted });
+        let mut result = Err(AllocError::OutsideSubnets { network: name.clone(), wanted });
         for subnet in subnets {
-            answer = subnet.lease(name.clone(), host, now);
-            if answer.is_ok() {
+            result = subnet.lease(name.clone(), host, now);
+            if result.is_ok() {
                 break;
             }
         }
-        answer
+        result
     }
 
     fn subnet(
@@ -284,7 +279,6 @@ impl Allocations {
         claimed.map_err(|network| AllocError::VniTaken { vni, network }).map(|()| vni)
     }
 
-    /// The subnets of a new network.
     fn subnets(
         &self,
         name: &str,
@@ -295,7 +289,7 @@ impl Allocations {
         if self.networks.contains_key(name) {
             return Err(AllocError::Exists(name.to_owned()));
         }
-        let each = || {
+        let default_subnets = || {
             let is_v4 = |pool: &Pool| pool.base.addr().is_ipv4();
             let v4 = self.settings.pools.iter().any(is_v4).then_some(SubnetRequest::V4);
             let v6 =
@@ -303,7 +297,7 @@ impl Allocations {
             v4.into_iter().chain(v6).collect()
         };
         let mut subnets: Vec<Subnet> = Vec::new();
-        for wanted in wanted.unwrap_or_else(each) {
+        for wanted in wanted.unwrap_or_else(default_subnets) {
             let subnet = match wanted {
                 SubnetRequest::V4 => self.choose(false, underlay, &subnets)?,
                 SubnetRequest::V6 => self.choose(true, underlay, &subnets)?,
@@ -326,7 +320,7 @@ impl Allocations {
         Ok(subnets)
     }
 
-    /// A subnet of the pools that overlaps no other one.
+    /// Chooses a subnet from the pools that overlaps no other.
     fn choose(&self, v6: bool, underlay: &[IpAddr], more: &[Subnet]) -> Result<Subnet, AllocError> {
         let networks = self.networks.values().flat_map(|network| &network.subnets);
         let taken = networks.chain(more).map(|subnet| range(&subnet.prefix));
@@ -354,22 +348,22 @@ impl Allocations {
         now: Duration,
     ) -> Result<Grant, AllocError> {
         let taken = if let Some(port) = port {
-            let door = port_key(protocol, port);
-            // A service that is on another network now keeps its port.
+            let key = port_key(protocol, port);
+            // A service that has moved to another network keeps its port.
             let same = self
                 .ports
-                .holder(door)
+                .holder(key)
                 .filter(|one| (one.host, &one.service) == (publisher.host, &publisher.service));
             if let Some(old) = same.filter(|one| **one != publisher).cloned() {
-                self.ports.release(door, &old, now);
+                self.ports.release(key, &old, now);
             }
-            let claimed = self.ports.claim((door, door), publisher.clone(), now);
+            let claimed = self.ports.claim((key, key), publisher.clone(), now);
             claimed.map_err(|other| AllocError::PortTaken {
                 port,
                 service: other.service,
                 host: other.host,
             })?;
-            door
+            key
         } else {
             let all = (port_key(protocol, DYNAMIC_PORTS.0), port_key(protocol, DYNAMIC_PORTS.1));
             let taken = self.ports.take(all, self.next_port, 1, publisher.clone(), now);
@@ -394,32 +388,33 @@ impl Network {
 }
 
 impl Pool {
-    /// Whether there are subnets in it, with room for a gateway and somebody else.
+    /// Whether the pool has subnets, with room for a gateway and an endpoint.
     pub fn is_good(&self) -> bool {
         let Self { base, length } = self;
         *length >= base.prefix_len() && *length < base.max_prefix_len()
     }
 
-    /// Its first subnet that has none of the numbers that are taken, in their order.
+    /// The first subnet that overlaps none of the sorted `taken` ranges.
     fn free(&self, taken: &[Range]) -> Option<IpNet> {
         let (mut first, last) = range(&self.base);
         let bits = u32::from(self.base.max_prefix_len().checked_sub(self.length)?);
-        let more = 1_u128.checked_shl(bits)? - 1;
+        let span = 1_u128.checked_shl(bits)? - 1;
         for (start, end) in taken {
-            if *start > first + more {
+            if *start > first + span {
                 break;
             }
             if *end >= first {
-                first = (end | more).checked_add(1)?;
+                first = (end | span).checked_add(1)?;
             }
         }
         let prefix = IpNet::new(address(first), self.length).ok()?;
-        (first.checked_add(more)? <= last).then_some(prefix)
+        (first.checked_add(span)? <= last).then_some(prefix)
     }
 }
 
 impl Subnet {
-    /// The subnet's own address and, in IPv4, its last one are nobody's (RFC 1122, 3.2.1.3; RFC 4291, 2.6.1).
+    /// Reserves the subnet's first address and, in IPv4, its broadcast address (RFC 1122, 3.2.1.3; RFC
+    /// 4291, 2.6.1).
     fn new(prefix: IpNet, automatic: Option<IpNet>, kept: &[IpAddr], now: Duration) -> Self {
         let prefix = prefix.trunc();
         let (first, last) = range(&prefix);
@@ -429,32 +424,32 @@ impl Subnet {
         let ends = ends.into_iter().flatten().filter(|_| has_ends);
         let gateway = kept.is_empty().then_some(first + u128::from(has_ends));
         for own in ends.chain(gateway).chain(kept.iter().map(|address| number(*address))) {
-            // What is kept twice is kept.
+            // An address may be reserved twice.
             let _ = blocks.claim((own, own), RESERVED_OWNER, now);
         }
         let range = automatic.map_or((first, last), |automatic| range(&automatic));
         Self { prefix, range, blocks, next: 0 }
     }
 
-    /// The next slice of addresses that nobody has asked for, or what is left of one.
+    /// Leases the next free block, or a smaller one if few addresses are left.
     fn lease(&mut self, network: String, host: HostId, now: Duration) -> Result<Grant, AllocError> {
-        let more = self.range.1 - self.range.0;
-        let bits = u128::BITS - more.leading_zeros();
-        let left = more.saturating_add(1).saturating_sub(self.blocks.taken(self.range));
-        let most = (left / FREE_SPACE_DIVISOR).max(1).ilog2().min(MAX_BLOCK_BITS);
-        let mut sizes = (0..=bits.saturating_sub(BLOCK_FRACTION_BITS).min(most)).rev();
-        let slice =
+        let span = self.range.1 - self.range.0;
+        let bits = u128::BITS - span.leading_zeros();
+        let left = span.saturating_add(1).saturating_sub(self.blocks.taken(self.range));
+        let max_bits = (left / FREE_SPACE_DIVISOR).max(1).ilog2().min(MAX_BLOCK_BITS);
+        let mut sizes = (0..=bits.saturating_sub(BLOCK_FRACTION_BITS).min(max_bits)).rev();
+        let block =
             sizes.find_map(|bits| self.blocks.take(self.range, self.next, 1 << bits, host, now));
-        let Some(slice) = slice else {
+        let Some(block) = block else {
             return Err(AllocError::NoAddress {
                 network,
                 subnet: format!("{} to {}", address(self.range.0), address(self.range.1)),
                 taken: self.blocks.taken(self.range),
-                all: more.saturating_add(1),
+                all: span.saturating_add(1),
             });
         };
-        self.next = slice.1.saturating_add(1);
-        Ok(addresses(network, slice))
+        self.next = block.1.saturating_add(1);
+        Ok(addresses(network, block))
     }
 }
 
@@ -462,8 +457,8 @@ fn addresses(network: String, (first, last): Range) -> Grant {
     Grant::Addresses { network, first: address(first), last: address(last) }
 }
 
-fn published(door: u128, Publisher { service, network, .. }: &Publisher) -> Grant {
-    let [.., protocol, high, low] = door.to_be_bytes();
+fn published(key: u128, Publisher { service, network, .. }: &Publisher) -> Grant {
+    let [.., protocol, high, low] = key.to_be_bytes();
     let port = u16::from_be_bytes([high, low]);
     Grant::Port { protocol, port, service: service.clone(), network: network.clone() }
 }

@@ -6,25 +6,25 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Neighbouring numbers: the first and the last one.
+/// An inclusive range of numbers.
 pub type Range = (u128, u128);
 
 /// The owners of blocks of numbers. Its size is proportional to the number of allocated and
 /// quarantined blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeAllocator<Holder> {
-    /// By their first numbers.
+    /// Keyed by their first number.
     blocks: BTreeMap<u128, Block<Holder>>,
-    /// When blocks have rested enough, with their first numbers.
+    /// The end of each quarantine, with the first number of its block.
     resting: BTreeSet<(Duration, u128)>,
 }
 
-/// A block that somebody has, or had until a moment ago.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Block<Holder> {
     last: u128,
     holder: Holder,
-    rests_until: Option<Duration>,
+    #[serde(rename = "rests_until")]
+    quarantined_until: Option<Duration>,
 }
 
 impl<Holder> Default for RangeAllocator<Holder> {
@@ -34,8 +34,8 @@ impl<Holder> Default for RangeAllocator<Holder> {
 }
 
 impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
-    /// Takes the first free block of `size` numbers, a power of two, which begins at a multiple of it: one within a
-    /// range, from a number in it on, and then from the range's beginning. `None` if there is none.
+    /// Allocates the first free, aligned block of `size` numbers, a power of two. The search starts at
+    /// `from` and wraps around in `within`. `None` if no block is free.
     pub fn take(
         &mut self,
         within: Range,
@@ -48,15 +48,15 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         let after = (from.max(within.0), within.1);
         let first = self.gap(after, size).or_else(|| self.gap(within, size))?;
         let range = (first, first + (size - 1));
-        self.blocks.insert(first, Block { last: range.1, holder, rests_until: None });
+        self.blocks.insert(first, Block { last: range.1, holder, quarantined_until: None });
         Some(range)
     }
 
-    /// Takes these numbers for somebody, who may have had them last, or has them.
+    /// Allocates a specific range. It succeeds if `holder` already holds or last held exactly that range.
     ///
     /// # Errors
     ///
-    /// Who else has one of them, or had it a moment ago.
+    /// The holder of an overlapping block, which may be in quarantine.
     pub fn claim(&mut self, range: Range, holder: Holder, now: Duration) -> Result<(), Holder> {
         self.expire(now);
         match self.last_within(range) {
@@ -65,56 +65,58 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
             }
             _ => {
                 self.forget(range.0);
-                self.blocks.insert(range.0, Block { last: range.1, holder, rests_until: None });
+                self.blocks
+                    .insert(range.0, Block { last: range.1, holder, quarantined_until: None });
                 Ok(())
             }
         }
     }
 
-    /// Takes a block back, which then rests for a while. Answers whether it was this one's.
+    /// Releases a block into quarantine. Returns whether `holder` held it.
     pub fn release(&mut self, first: u128, holder: &Holder, until: Duration) -> bool {
         let block = self.blocks.get_mut(&first);
-        let held = block.filter(|block| block.holder == *holder && block.rests_until.is_none());
+        let held =
+            block.filter(|block| block.holder == *holder && block.quarantined_until.is_none());
         let Some(block) = held else { return false };
-        block.rests_until = Some(until);
+        block.quarantined_until = Some(until);
         self.resting.insert((until, first));
         true
     }
 
-    /// Who has a number.
+    /// The current holder of a number.
     pub fn holder(&self, number: u128) -> Option<&Holder> {
         let (_, block) = self.last_within((number, number))?;
-        block.rests_until.is_none().then_some(&block.holder)
+        block.quarantined_until.is_none().then_some(&block.holder)
     }
 
-    /// The block with a number that this holder gave back a moment ago.
+    /// The quarantined block that contains a number, if `holder` released it.
     pub fn resting(&self, number: u128, holder: &Holder) -> Option<Range> {
         let (first, block) = self.last_within((number, number))?;
-        let is_own = block.holder == *holder && block.rests_until.is_some();
+        let is_own = block.holder == *holder && block.quarantined_until.is_some();
         is_own.then_some((first, block.last))
     }
 
-    /// All blocks that somebody has.
+    /// All allocated blocks, with their holders.
     pub fn held(&self) -> impl Iterator<Item = (Range, &Holder)> {
-        let held = self.blocks.iter().filter(|(_, block)| block.rests_until.is_none());
+        let held = self.blocks.iter().filter(|(_, block)| block.quarantined_until.is_none());
         held.map(|(&first, block)| ((first, block.last), &block.holder))
     }
 
-    /// How many numbers within a range can't be had: those that somebody has, and those that rest.
+    /// The count of allocated and quarantined numbers in a range.
     pub fn taken(&self, (first, last): Range) -> u128 {
         let overlap = |(&start, block): (&u128, &Block<Holder>)| {
             let (start, end) = (start.max(first), block.last.min(last));
-            end.checked_sub(start).map_or(0, |more| more.saturating_add(1))
+            end.checked_sub(start).map_or(0, |span| span.saturating_add(1))
         };
         self.blocks.range(..=last).map(overlap).fold(0, u128::saturating_add)
     }
 
-    /// How many blocks somebody has, or has had.
+    /// The count of allocated and quarantined blocks.
     pub fn count(&self) -> usize {
         self.blocks.len()
     }
 
-    /// Forgets what has rested enough.
+    /// Frees the blocks whose quarantine has ended.
     pub fn expire(&mut self, now: Duration) {
         while let Some(&(until, first)) = self.resting.first().filter(|(until, _)| *until <= now) {
             self.resting.remove(&(until, first));
@@ -127,16 +129,16 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         while let Some((first, _)) = self.last_within(range) {
             self.forget(first);
         }
-        self.blocks.insert(range.0, Block { last: range.1, holder, rests_until: None });
+        self.blocks.insert(range.0, Block { last: range.1, holder, quarantined_until: None });
     }
 
     fn forget(&mut self, first: u128) {
-        if let Some(Block { rests_until: Some(until), .. }) = self.blocks.remove(&first) {
+        if let Some(Block { quarantined_until: Some(until), .. }) = self.blocks.remove(&first) {
             self.resting.remove(&(until, first));
         }
     }
 
-    /// Where a free block of this size begins.
+    /// The start of the first free, aligned block of this size.
     fn gap(&self, (first, last): Range, size: u128) -> Option<u128> {
         let mut first = first.checked_next_multiple_of(size)?;
         loop {
@@ -150,7 +152,7 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         }
     }
 
-    /// The last block that has a number of a range.
+    /// The last block that overlaps a range.
     fn last_within(&self, (first, last): Range) -> Option<(u128, &Block<Holder>)> {
         let (start, block) = self.blocks.range(..=last).next_back()?;
         (block.last >= first).then_some((*start, block))
@@ -163,12 +165,12 @@ mod tests {
 
     use super::*;
 
-    const REST: Duration = Duration::from_secs(5);
+    const QUARANTINE: Duration = Duration::from_secs(5);
 
     #[derive(Debug, Clone)]
     enum Step {
         Take { within: (u8, u8), from: u8, power: u32, holder: u8 },
-        Claim { first: u8, more: u8, holder: u8 },
+        Claim { first: u8, span: u8, holder: u8 },
         Release { first: u8, holder: u8 },
         Wait(u8),
     }
@@ -179,9 +181,9 @@ mod tests {
             (any::<(u8, u8)>(), any::<u8>(), 0..5u32, holder.clone()).prop_map(
                 |(within, from, power, holder)| Step::Take { within, from, power, holder }
             ),
-            (any::<u8>(), 0..9u8, holder.clone()).prop_map(|(first, more, holder)| Step::Claim {
+            (any::<u8>(), 0..9u8, holder.clone()).prop_map(|(first, span, holder)| Step::Claim {
                 first,
-                more,
+                span,
                 holder
             }),
             (any::<u8>(), holder).prop_map(|(first, holder)| Step::Release { first, holder }),
@@ -189,18 +191,18 @@ mod tests {
         ]
     }
 
-    /// Of each number: its block's first one, who has it, and until when it rests.
+    /// For each number: the start of its block, its holder, and the end of its quarantine.
     type Model = BTreeMap<u128, (u128, u8, Option<Duration>)>;
 
     fn blocks(model: &Model) -> Vec<(Range, u8)> {
         let firsts =
-            model.iter().filter(|(number, (first, _, rest))| *number == first && rest.is_none());
+            model.iter().filter(|(number, (first, _, until))| *number == first && until.is_none());
         let last =
             |first| model.iter().filter(|(_, one)| one.0 == first).map(|(number, _)| *number).max();
         firsts.map(|(first, one)| ((*first, last(*first).unwrap()), one.1)).collect()
     }
 
-    /// The first of `size` numbers that nobody has, or had a moment ago.
+    /// The start of the first aligned run of `size` free numbers.
     fn free(model: &Model, (first, last): Range, size: u128) -> Option<u128> {
         (first..=last).find(|at| {
             at % size == 0
@@ -210,33 +212,33 @@ mod tests {
     }
 
     proptest! {
-        /// A list of who has each number says the same.
+        /// Compares the allocator with a model that tracks each number.
         #[test]
-        fn no_number_is_given_twice(steps in prop::collection::vec(step(), 0..200)) {
-            let (mut space, mut model) = (RangeAllocator::default(), Model::new());
+        fn no_number_is_allocated_twice(steps in prop::collection::vec(step(), 0..200)) {
+            let (mut allocator, mut model) = (RangeAllocator::default(), Model::new());
             let mut now = Duration::ZERO;
             for step in steps {
-                model.retain(|_, (_, _, rest)| rest.is_none_or(|until| until > now));
+                model.retain(|_, (_, _, end)| end.is_none_or(|until| until > now));
                 match step {
                     Step::Take { within: (a, b), from, power, holder } => {
                         let within: Range = (a.min(b).into(), a.max(b).into());
                         let (from, size) = (from.into(), 1 << power);
                         let after = (within.0.max(from), within.1);
                         let first = free(&model, after, size).or_else(|| free(&model, within, size));
-                        let taken = space.take(within, from, size, holder, now);
+                        let taken = allocator.take(within, from, size, holder, now);
                         prop_assert_eq!(taken.map(|range| range.0), first);
                         let numbers = taken.into_iter().flat_map(|(first, last)| first..=last);
                         model.extend(numbers.map(|number| (number, (first.unwrap(), holder, None))));
                     }
-                    Step::Claim { first, more, holder } => {
-                        let range = (u128::from(first), u128::from(first) + u128::from(more));
-                        let there = model.range(range.0..=range.1).next_back();
+                    Step::Claim { first, span, holder } => {
+                        let range = (u128::from(first), u128::from(first) + u128::from(span));
+                        let overlapping = model.range(range.0..=range.1).next_back();
                         let whole = |first| model.iter().filter(|(_, one)| one.0 == first).count();
-                        let other = there.filter(|(_, (start, own, _))| {
-                            *start != range.0 || *own != holder || whole(*start) != usize::from(more) + 1
+                        let other = overlapping.filter(|(_, (start, own, _))| {
+                            *start != range.0 || *own != holder || whole(*start) != usize::from(span) + 1
                         });
                         let expected = other.map_or(Ok(()), |(_, (_, own, _))| Err(*own));
-                        prop_assert_eq!(space.claim(range, holder, now), expected);
+                        prop_assert_eq!(allocator.claim(range, holder, now), expected);
                         if expected.is_ok() {
                             model.extend((range.0..=range.1).map(|n| (n, (range.0, holder, None))));
                         }
@@ -244,28 +246,28 @@ mod tests {
                     Step::Release { first, holder } => {
                         let first = u128::from(first);
                         let is_own = model.get(&first) == Some(&(first, holder, None));
-                        prop_assert_eq!(space.release(first, &holder, now + REST), is_own);
+                        prop_assert_eq!(allocator.release(first, &holder, now + QUARANTINE), is_own);
                         let own = model.values_mut().filter(|one| is_own && one.0 == first);
-                        own.for_each(|one| one.2 = Some(now + REST));
+                        own.for_each(|one| one.2 = Some(now + QUARANTINE));
                     }
                     Step::Wait(seconds) => now += Duration::from_secs(seconds.into()),
                 }
-                prop_assert!(space.held().map(|(range, holder)| (range, *holder)).eq(blocks(&model)));
-                prop_assert!(space.resting.len() <= space.blocks.len());
+                prop_assert!(allocator.held().map(|(range, holder)| (range, *holder)).eq(blocks(&model)));
+                prop_assert!(allocator.resting.len() <= allocator.blocks.len());
             }
-            let text = serde_json::to_string(&space).unwrap();
-            prop_assert_eq!(serde_json::from_str::<RangeAllocator<u8>>(&text).unwrap(), space);
+            let text = serde_json::to_string(&allocator).unwrap();
+            prop_assert_eq!(serde_json::from_str::<RangeAllocator<u8>>(&text).unwrap(), allocator);
         }
     }
 
     #[test]
-    fn the_last_numbers_of_all_can_be_had() {
-        let mut space = RangeAllocator::default();
+    fn blocks_at_the_end_of_the_u128_range_can_be_allocated() {
+        let mut allocator = RangeAllocator::default();
         let all = (0, u128::MAX);
         let (half, now) = (1 << 127, Duration::ZERO);
-        assert_eq!(space.take(all, half, half, 1, now), Some((half, u128::MAX)));
-        assert_eq!(space.take(all, half, half, 1, now), Some((0, half - 1)));
-        assert_eq!(space.take(all, half, 1, 1, now), None);
-        assert_eq!(space.holder(u128::MAX), Some(&1));
+        assert_eq!(allocator.take(all, half, half, 1, now), Some((half, u128::MAX)));
+        assert_eq!(allocator.take(all, half, half, 1, now), Some((0, half - 1)));
+        assert_eq!(allocator.take(all, half, 1, 1, now), None);
+        assert_eq!(allocator.holder(u128::MAX), Some(&1));
     }
 }

@@ -26,84 +26,77 @@ use crate::HostId;
 use crate::ipam::allocator::{AllocError, AllocRequest, Grant};
 use crate::raft::types::Random;
 use crate::records::LocalRecordsWatch;
-use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, ask_any};
+use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, call_any};
 use crate::rpc::paths::ALLOCATE_PATH;
 use crate::rpc::transport::{MAY_STILL_APPLY, RpcError};
 use crate::state::{Reply, Request};
 
-/// Delay before retrying after a failed write to disk.
 const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The error text for when the managers do not respond.
 const NO_QUORUM: &str = "the cluster has no quorum: too few of its managers are reachable";
 
 /// Why an allocation request did not result in a grant.
 #[derive(Debug, Error)]
 pub enum GrantError {
-    /// The managers won't.
+    /// The managers refused the operation.
     #[error(transparent)]
     Refused(#[from] AllocError),
-    /// They have not answered, or what they gave could not be kept. What was under way may still be done.
+    /// The managers did not respond, or the grant could not be stored. The operation may still be applied.
     #[error("{0}")]
     Unanswered(String),
 }
 
-/// The channel for the result of an allocation request.
 pub(crate) type GrantSender = oneshot::Sender<Result<Grant, GrantError>>;
 
-/// Carries allocation requests to the managers.
 pub(crate) trait AllocTransport {
-    /// What one of them answers, as soon as any does; or why none has for a while.
+    /// Returns the first reply of any manager, or the last error after a timeout.
     async fn request(&self, request: &Request) -> Result<Reply, RpcError>;
 }
 
-/// The transport that uses cluster RPC.
 pub(crate) struct RpcAllocTransport {
     pub(crate) client: Arc<ClientConfig>,
-    /// Where they are, as far as is known by now.
-    pub(crate) at: watch::Receiver<Vec<SocketAddr>>,
+    pub(crate) managers: watch::Receiver<Vec<SocketAddr>>,
 }
 
 impl AllocTransport for RpcAllocTransport {
     async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
-        ask_any(&self.client, &self.at, ALLOCATE_PATH, request).await
+        call_any(&self.client, &self.managers, ALLOCATE_PATH, request).await
     }
 }
 
-/// What managers are not asked for yet, each for as long as somebody waits for it.
+/// The operations that have not been sent to the managers yet.
 struct Queue {
-    asks: UnboundedReceiver<(AllocRequest, GrantSender)>,
-    /// What has come while managers were asked for something else, and until when it is waited for.
-    late: VecDeque<(Instant, AllocRequest, GrantSender)>,
+    ops: UnboundedReceiver<(AllocRequest, GrantSender)>,
+    /// Those that arrived during another request, each with its deadline.
+    backlog: VecDeque<(Instant, AllocRequest, GrantSender)>,
 }
 
 impl Queue {
-    /// The next one, or `None` when nobody is left who may want something.
+    /// Waits for the next operation; `None` once all senders are dropped.
     async fn next(&mut self) -> Option<(AllocRequest, GrantSender)> {
-        match self.late.pop_front() {
-            Some((_, ask, answered)) => Some((ask, answered)),
-            None => self.asks.recv().await,
+        match self.backlog.pop_front() {
+            Some((_, op, reply_to)) => Some((op, reply_to)),
+            None => self.ops.recv().await,
         }
     }
 
-    /// The next one that is there already.
     fn take(&mut self) -> Option<(AllocRequest, GrantSender)> {
-        let late = self.late.pop_front().map(|(_, ask, answered)| (ask, answered));
-        late.or_else(|| self.asks.try_recv().ok())
+        let backlog = self.backlog.pop_front().map(|(_, op, reply_to)| (op, reply_to));
+        backlog.or_else(|| self.ops.try_recv().ok())
     }
 
-    /// Refuses whoever has waited for long enough, for as long as managers are asked for something else.
-    async fn turn_away(&mut self, why: &str) -> Infallible {
+    /// Fails queued operations at their deadlines, while another request is in flight.
+    async fn expire_backlog(&mut self, why: &str) -> Infallible {
         loop {
-            let until = self.late.front().map(|(until, ..)| *until);
+            let until = self.backlog.front().map(|(until, ..)| *until);
             tokio::select! {
                 biased;
-                Some((ask, answered)) = self.asks.recv() => {
-                    self.late.push_back((Instant::now() + MANAGER_TIMEOUT, ask, answered));
+                Some((op, reply_to)) = self.ops.recv() => {
+                    self.backlog.push_back((Instant::now() + MANAGER_TIMEOUT, op, reply_to));
                 }
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
-                    let gone = self.late.pop_front();
-                    gone.into_iter().for_each(|(.., answered)| tell(answered, Err(no_quorum(why))));
+                    let expired = self.backlog.pop_front();
+                    expired.into_iter().for_each(|(.., reply_to)| send_result(reply_to, Err(no_quorum(why))));
                 }
                 else => pending().await,
             }
@@ -111,51 +104,51 @@ impl Queue {
     }
 }
 
-/// The task that sends allocation requests to the managers.
 pub(crate) struct AllocClient<W> {
-    way: W,
-    book: Rc<GrantStore>,
-    board: Rc<LocalRecordsWatch>,
+    transport: W,
+    grants: Rc<GrantStore>,
+    local_records: Rc<LocalRecordsWatch>,
     queue: Queue,
-    /// When managers are asked again what this host has, if not all of that could be kept.
-    review: Option<Instant>,
+    /// When to fetch this host's grants again, after one could not be stored.
+    next_review: Option<Instant>,
 }
 
 impl<W: AllocTransport> AllocClient<W> {
     pub(crate) fn new(
-        way: W,
-        (book, board): (Rc<GrantStore>, Rc<LocalRecordsWatch>),
-        asks: UnboundedReceiver<(AllocRequest, GrantSender)>,
+        transport: W,
+        grants: Rc<GrantStore>,
+        local_records: Rc<LocalRecordsWatch>,
+        ops: UnboundedReceiver<(AllocRequest, GrantSender)>,
     ) -> Self {
-        let queue = Queue { asks, late: VecDeque::new() };
-        Self { way, book, board, queue, review: None }
+        let queue = Queue { ops, backlog: VecDeque::new() };
+        Self { transport, grants, local_records, queue, next_review: None }
     }
 
-    /// Asks for a host, as long as there is somebody who may want something. Managers are told in which networks it is.
+    /// Sends a host's operations and its network membership to the managers, until all senders are dropped.
     pub(crate) async fn run(mut self, host: HostId) {
-        let mut asker = RequestSequencer::new(host, Random.next_u64());
-        let mut next = (AllocRequest::Review, nobody());
-        let mut attended = None;
+        let mut sequencer = RequestSequencer::new(host, Random.next_u64());
+        let mut next = (AllocRequest::Review, ignored_reply());
+        let mut reported_networks = None;
         loop {
-            // By itself: what is given back is forgotten here at once, and would be there again.
+            // A review is sent alone: its result would restore a block whose release is in the same batch.
             let is_alone = next.0 == AllocRequest::Review;
-            self.put(&mut asker, next);
-            while !is_alone && let Some(more) = self.queue.take() {
-                self.put(&mut asker, more);
+            self.put(&mut sequencer, next.0, next.1);
+            while !is_alone && let Some((op, reply_to)) = self.queue.take() {
+                self.put(&mut sequencer, op, reply_to);
             }
-            self.settle(&mut asker).await;
-            let review = self.review;
+            self.send_pending(&mut sequencer).await;
+            let next_review = self.next_review;
             next = tokio::select! {
-                () = sleep_until(review.unwrap_or_else(Instant::now)), if review.is_some() => {
-                    (AllocRequest::Review, nobody())
+                () = sleep_until(next_review.unwrap_or_else(Instant::now)), if next_review.is_some() => {
+                    (AllocRequest::Review, ignored_reply())
                 }
-                asked = self.queue.next() => match asked {
-                    Some(asked) => asked,
+                queued = self.queue.next() => match queued {
+                    Some(queued) => queued,
                     None => return,
                 },
-                networks = self.board.other_networks(attended.as_ref()) => {
-                    attended = Some(networks.clone());
-                    (AllocRequest::Attend { networks }, nobody())
+                networks = self.local_records.changed_networks(reported_networks.as_ref()) => {
+                    reported_networks = Some(networks.clone());
+                    (AllocRequest::Attend { networks }, ignored_reply())
                 }
             };
         }
@@ -163,45 +156,52 @@ impl<W: AllocTransport> AllocClient<W> {
 
     pub(super) fn put(
         &self,
-        asker: &mut RequestSequencer<GrantSender>,
-        (ask, answered): (AllocRequest, GrantSender),
+        sequencer: &mut RequestSequencer<GrantSender>,
+        op: AllocRequest,
+        reply_to: GrantSender,
     ) {
-        // Managers would refuse all that comes with it.
-        if !ask.is_bounded() {
-            return tell(answered, Err(AllocError::TooMuch.into()));
+        // The managers would refuse the whole batch.
+        if !op.is_bounded() {
+            return send_result(reply_to, Err(AllocError::TooMuch.into()));
         }
-        match self.book.change(|held| held.forget(&ask)) {
-            Ok(()) => asker.ask(answered, ask),
-            Err(error) => tell(answered, Err(store_failed(&error))),
+        match self.grants.change(|held| held.forget(&op)) {
+            Ok(()) => sequencer.ask(reply_to, op),
+            Err(error) => send_result(reply_to, Err(store_failed(&error))),
         }
     }
 
-    /// Asks until there is an answer to everything.
-    async fn settle(&mut self, asker: &mut RequestSequencer<GrantSender>) {
-        let mut trouble = String::new();
-        while let Some(request) = asker.request() {
-            let answer = tokio::select! {
+    /// Repeats requests until every operation has a result.
+    async fn send_pending(&mut self, sequencer: &mut RequestSequencer<GrantSender>) {
+        let mut last_error = String::new();
+        while let Some(request) = sequencer.request() {
+            let result = tokio::select! {
                 biased;
-                answer = self.way.request(&request) => answer,
-                never = self.queue.turn_away(&trouble) => match never {},
+                result = self.transport.request(&request) => result,
+                never = self.queue.expire_backlog(&last_error) => match never {},
             };
-            match answer {
+            match result {
                 Ok(reply) => {
-                    for (answered, answer) in asker.reply(reply) {
-                        tell(answered, answer.map_err(GrantError::from).and_then(|g| self.keep(g)));
+                    for (reply_to, result) in sequencer.reply(reply) {
+                        send_result(
+                            reply_to,
+                            result.map_err(GrantError::from).and_then(|g| self.store_grant(g)),
+                        );
                     }
                 }
                 Err(RpcError::Refused(why)) => {
-                    for answered in asker.withdraw(must_be_delivered) {
-                        tell(answered, Err(GrantError::Unanswered(why.clone())));
+                    for reply_to in sequencer.withdraw(must_be_delivered) {
+                        send_result(reply_to, Err(GrantError::Unanswered(why.clone())));
                     }
                     sleep(FAILOVER_DELAY).await;
                 }
                 Err(failure) => {
-                    trouble = format!(": {failure}");
-                    let why = format!("{trouble}; {MAY_STILL_APPLY}");
-                    asker.waiting().for_each(|waits| {
-                        tell(std::mem::replace(waits, nobody()), Err(no_quorum(&why)));
+                    last_error = format!(": {failure}");
+                    let why = format!("{last_error}; {MAY_STILL_APPLY}");
+                    sequencer.waiting().for_each(|sender| {
+                        send_result(
+                            std::mem::replace(sender, ignored_reply()),
+                            Err(no_quorum(&why)),
+                        );
                     });
                     sleep(FAILOVER_DELAY).await;
                 }
@@ -209,11 +209,11 @@ impl<W: AllocTransport> AllocClient<W> {
         }
     }
 
-    fn keep(&mut self, grant: Grant) -> Result<Grant, GrantError> {
-        let kept = self.book.change(|held| held.put(&grant));
+    fn store_grant(&mut self, grant: Grant) -> Result<Grant, GrantError> {
+        let kept = self.grants.change(|held| held.put(&grant));
         match &grant {
-            _ if kept.is_err() => self.review = Some(Instant::now() + STORE_RETRY_INTERVAL),
-            Grant::All(_) => self.review = None,
+            _ if kept.is_err() => self.next_review = Some(Instant::now() + STORE_RETRY_INTERVAL),
+            Grant::All(_) => self.next_review = None,
             _ => {}
         }
         kept.map_err(|error| store_failed(&error))?;
@@ -221,10 +221,10 @@ impl<W: AllocTransport> AllocClient<W> {
     }
 }
 
-/// Whether managers have to hear it sooner or later, since it is what this host does.
-fn must_be_delivered(ask: &AllocRequest) -> bool {
+/// Whether an operation must be retried until it is applied, because it reflects local state.
+fn must_be_delivered(op: &AllocRequest) -> bool {
     matches!(
-        ask,
+        op,
         AllocRequest::Review
             | AllocRequest::Attend { .. }
             | AllocRequest::Return { .. }
@@ -232,8 +232,7 @@ fn must_be_delivered(ask: &AllocRequest) -> bool {
     )
 }
 
-/// When it does not matter what comes of it.
-fn nobody() -> GrantSender {
+fn ignored_reply() -> GrantSender {
     oneshot::channel().0
 }
 
@@ -246,9 +245,9 @@ fn store_failed(error: &io::Error) -> GrantError {
     GrantError::Unanswered(format!("{FILE_NAME}: {error}"))
 }
 
-/// Who has asked may have gone.
-fn tell(answered: GrantSender, answer: Result<Grant, GrantError>) {
-    let _ = answered.send(answer);
+/// The caller may have gone.
+fn send_result(reply_to: GrantSender, result: Result<Grant, GrantError>) {
+    let _ = reply_to.send(result);
 }
 
 #[cfg(test)]
@@ -263,17 +262,17 @@ mod tests {
     use crate::state::{Command, RaftOperation, State};
 
     #[test]
-    fn what_was_given_is_there_after_a_start() {
+    fn grants_survive_a_restart() {
         let directory = tempfile::tempdir().unwrap();
-        let book = GrantStore::open(directory.path().to_owned()).unwrap();
-        let slice = |first: &str, last: &str| AddressBlock {
+        let grants = GrantStore::open(directory.path().to_owned()).unwrap();
+        let block = |first: &str, last: &str| AddressBlock {
             network: "web".to_owned(),
             first: first.parse().unwrap(),
             last: last.parse().unwrap(),
         };
-        let both = vec![slice("10.0.9.8", "10.0.9.15"), slice("fd00:9::7", "fd00:9::7")];
+        let both = vec![block("10.0.9.8", "10.0.9.15"), block("fd00:9::7", "fd00:9::7")];
         let held = HeldGrants { slices: both.clone(), ports: Vec::new() };
-        book.change(|all| all.clone_from(&held)).unwrap();
+        grants.change(|all| all.clone_from(&held)).unwrap();
         let next = GrantStore::open(directory.path().to_owned()).unwrap();
         assert_eq!(*next.watch().borrow(), held);
         assert!(both[0].contains("10.0.9.15".parse().unwrap()));
@@ -282,47 +281,51 @@ mod tests {
         assert!(GrantStore::open(directory.path().to_owned()).is_err());
     }
 
-    /// Managers that nobody reaches until then.
-    struct Away(Instant, RefCell<State>);
+    /// Managers that are unreachable until the given time.
+    struct Unreachable(Instant, RefCell<State>);
 
-    impl AllocTransport for Away {
+    impl AllocTransport for Unreachable {
         async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
             let managers = watch::Sender::new(vec!["192.0.2.1:7946".parse().unwrap()]).subscribe();
-            let ask = async |at| match Instant::now() < self.0 {
+            let op = async |at| match Instant::now() < self.0 {
                 true => Err(RpcError::Silent(at)),
                 false => {
-                    let wish = RaftOperation::Serve(request.clone());
-                    Ok(self.1.borrow_mut().apply(Command { time: Duration::ZERO, wish }))
+                    let operation = RaftOperation::Serve(request.clone());
+                    Ok(self.1.borrow_mut().apply(Command { time: Duration::ZERO, wish: operation }))
                 }
             };
-            Ok(try_each(&managers, ask).await?.0)
+            Ok(try_each(&managers, op).await?.0)
         }
     }
 
     #[test]
-    fn managers_have_as_long_for_whoever_asks_late() {
+    fn queued_operation_gets_its_own_full_timeout() {
         let directory = tempfile::tempdir().unwrap();
-        let book = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
-            let begun = Instant::now();
-            let managers = Away(begun + MANAGER_TIMEOUT + 2 * FAILOVER_DELAY, RefCell::default());
-            let (asks, asked) = unbounded_channel();
-            let ask = async |after| {
+        let grants = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
+        crate::testing::run_paused(async {
+            let started = Instant::now();
+            let managers =
+                Unreachable(started + MANAGER_TIMEOUT + 2 * FAILOVER_DELAY, RefCell::default());
+            let (ops, queued) = unbounded_channel();
+            let op = async |after| {
                 sleep(after).await;
-                let (answered, answer) = oneshot::channel();
+                let (reply_to, result) = oneshot::channel();
                 let (port, service, network) = (None, "web".to_owned(), "web".to_owned());
-                let ask = AllocRequest::Publish { protocol: 6, port, service, network };
-                asks.send((ask, answered)).unwrap();
-                (answer.await.unwrap(), begun.elapsed())
+                let op = AllocRequest::Publish { protocol: 6, port, service, network };
+                ops.send((op, reply_to)).unwrap();
+                (result.await.unwrap(), started.elapsed())
             };
-            let both = async { tokio::join!(ask(Duration::ZERO), ask(MANAGER_TIMEOUT - FAILOVER_DELAY)) };
+            let both =
+                async { tokio::join!(op(Duration::ZERO), op(MANAGER_TIMEOUT - FAILOVER_DELAY)) };
             let (early, late) = tokio::select! {
-                () = AllocClient::new(managers, (book, Rc::default()), asked).run(HostId(1)) => panic!(),
+                () = AllocClient::new(managers, grants, Rc::default(), queued).run(HostId(1)) => panic!(),
                 both = both => both,
             };
             assert!(matches!(early.0, Err(GrantError::Unanswered(_))), "{early:?}");
-            assert!((MANAGER_TIMEOUT..=MANAGER_TIMEOUT + FAILOVER_DELAY).contains(&early.1), "{early:?}");
+            assert!(
+                (MANAGER_TIMEOUT..=MANAGER_TIMEOUT + FAILOVER_DELAY).contains(&early.1),
+                "{early:?}"
+            );
             assert!(matches!(late.0, Ok(Grant::Port { .. })), "{late:?}");
         });
     }

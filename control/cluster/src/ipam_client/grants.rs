@@ -9,7 +9,6 @@ use tokio::sync::watch;
 
 use crate::ipam::allocator::{AllocRequest, Grant};
 
-/// Its name in the state directory.
 pub(super) const FILE_NAME: &str = "granted.json";
 
 /// A contiguous, inclusive range of a network's addresses that this host may assign.
@@ -19,12 +18,12 @@ pub struct AddressBlock {
     pub network: String,
     /// The first address.
     pub first: IpAddr,
-    /// The last one: the same if it is one alone.
+    /// The last address, which equals the first for a single one.
     pub last: IpAddr,
 }
 
 impl AddressBlock {
-    /// Whether an address of its network is one of them.
+    /// Whether the block contains an address.
     pub fn contains(&self, address: IpAddr) -> bool {
         (self.first..=self.last).contains(&address)
     }
@@ -47,7 +46,7 @@ pub struct PortGrant {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HeldGrants {
-    /// Addresses.
+    /// The address blocks.
     pub slices: Vec<AddressBlock>,
     /// Published ports.
     pub ports: Vec<PortGrant>,
@@ -58,7 +57,7 @@ impl HeldGrants {
         match grant.clone() {
             Grant::Addresses { network, first, last } => {
                 let new = AddressBlock { network, first, last };
-                self.slices.retain(|slice| *slice != new);
+                self.slices.retain(|block| *block != new);
                 self.slices.push(new);
             }
             Grant::Port { protocol, port, service, network } => {
@@ -74,15 +73,14 @@ impl HeldGrants {
         }
     }
 
-    /// Forgets what is to be given back.
-    pub(super) fn forget(&mut self, ask: &AllocRequest) {
-        match ask {
+    pub(super) fn forget(&mut self, op: &AllocRequest) {
+        match op {
             AllocRequest::Return { network, first } => {
-                self.slices.retain(|slice| slice.network != *network || slice.first != *first);
+                self.slices.retain(|block| block.network != *network || block.first != *first);
             }
             AllocRequest::Unpublish { protocol, port, service } => {
-                let gone = (*protocol, *port, service);
-                self.ports.retain(|one| (one.protocol, one.port, &one.service) != gone);
+                let released = (*protocol, *port, service);
+                self.ports.retain(|one| (one.protocol, one.port, &one.service) != released);
             }
             _ => {}
         }
@@ -96,7 +94,6 @@ pub(crate) struct GrantStore {
 }
 
 impl GrantStore {
-    /// With what was written last.
     pub(crate) fn open(directory: impl Directory + Send + 'static) -> io::Result<Self> {
         let held = match directory.read(FILE_NAME) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => HeldGrants::default(),
@@ -106,12 +103,11 @@ impl GrantStore {
         Ok(Self { directory: Box::new(directory), held: watch::Sender::new(held) })
     }
 
-    /// The same for control.
     pub(crate) fn watch(&self) -> watch::Receiver<HeldGrants> {
         self.held.subscribe()
     }
 
-    /// Changes what there is, unless the disk does not take it.
+    /// Changes the grants, unless writing them to disk fails.
     pub(crate) fn change(&self, change: impl FnOnce(&mut HeldGrants)) -> io::Result<()> {
         let mut held = self.held.borrow().clone();
         change(&mut held);

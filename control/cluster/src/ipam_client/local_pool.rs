@@ -22,8 +22,8 @@ pub const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// still holds one after a while, the release was lost.
 #[derive(Debug, Default)]
 pub struct PendingReleases {
-    slices: Vec<(AddressBlock, Instant)>,
-    /// Everybody who waits has a copy.
+    blocks: Vec<(AddressBlock, Instant)>,
+    /// Each [`PendingGrant`] holds a clone.
     waiting: Rc<()>,
 }
 
@@ -35,73 +35,75 @@ pub struct PendingGrant {
 }
 
 impl PendingReleases {
-    /// Gives a slice back, by what managers are then to be asked.
-    pub fn put(&mut self, slice: AddressBlock, now: Instant) -> AllocRequest {
-        let ask = release_request(&slice);
-        self.slices.push((slice, now));
-        ask
+    /// Starts to release a block, and returns the request for the managers.
+    pub fn put(&mut self, block: AddressBlock, now: Instant) -> AllocRequest {
+        let request = release_request(&block);
+        self.blocks.push((block, now));
+        request
     }
 
-    /// Somebody is about to ask managers for something.
+    /// Registers a caller that is about to request a grant.
     pub fn wait(&self, now: Instant) -> PendingGrant {
         PendingGrant { since: now, _own: Rc::clone(&self.waiting) }
     }
 
-    /// Whether what seems to be idle may have been granted for somebody who does not know it yet.
+    /// Whether a seemingly idle block may have been granted to a caller that has not seen the reply yet.
     pub fn is_awaited(&self) -> bool {
         Rc::strong_count(&self.waiting) > 1
     }
 
-    /// Managers have granted somebody a slice, perhaps again: then it was given back before he asked.
-    pub fn take(&mut self, slice: &AddressBlock, by: &PendingGrant) {
-        self.slices.retain(|(returned, since)| returned != slice || *since >= by.since);
+    /// Handles a granted block. A release of it from before the request is complete, and is forgotten.
+    pub fn take(&mut self, block: &AddressBlock, grant: &PendingGrant) {
+        self.blocks.retain(|(released, since)| released != block || *since >= grant.since);
     }
 
-    /// Of what the host has, what is its to choose, by networks.
+    /// The held blocks that are available for assignment, by network.
     pub fn choice(
         &mut self,
         held: &[AddressBlock],
         now: Instant,
     ) -> BTreeMap<String, Vec<ipam::AddressBlock>> {
-        self.slices.retain(|(slice, since)| {
-            held.contains(slice) && now.duration_since(*since) < REFUSAL_RETRY_INTERVAL
+        self.blocks.retain(|(block, since)| {
+            held.contains(block) && now.duration_since(*since) < REFUSAL_RETRY_INTERVAL
         });
         let mut own: BTreeMap<String, Vec<_>> = BTreeMap::new();
-        for slice in self.left_of(held.to_vec()) {
-            own.entry(slice.network).or_default().push((slice.first, slice.last));
+        for block in self.left_of(held.to_vec()) {
+            own.entry(block.network).or_default().push((block.first, block.last));
         }
         own
     }
 
-    /// The same as slices.
+    /// The held blocks that are not being released.
     pub fn left_of(&self, mut held: Vec<AddressBlock>) -> Vec<AddressBlock> {
-        held.retain(|slice| !self.slices.iter().any(|(returned, _)| returned == slice));
+        held.retain(|block| !self.blocks.iter().any(|(released, _)| released == block));
         held
     }
 }
 
-/// How managers are asked to take a slice back.
-pub fn release_request(slice: &AddressBlock) -> AllocRequest {
-    AllocRequest::Return { network: slice.network.clone(), first: slice.first }
+/// The request that releases a block.
+pub fn release_request(block: &AddressBlock) -> AllocRequest {
+    AllocRequest::Return { network: block.network.clone(), first: block.first }
 }
 
-/// What managers have to be asked for before something on a network has addresses: those that it names, and one of each IP
-/// version that it names none of, if it is given some. `None` if nothing is missing.
+/// The next request needed before an endpoint can get its addresses: a claim of a `requested` one or,
+/// if `assigns_automatically`, a lease for an IP version without a requested address. `None` if nothing
+/// is missing.
 pub fn missing(
     ipam: &Ipam,
     (network, own): (&NetworkDefinition, &[AddressBlock]),
-    (named, is_given): (&[IpAddr], bool),
+    (requested, assigns_automatically): (&[IpAddr], bool),
     now: Duration,
 ) -> Option<AllocRequest> {
     let NetworkDefinition { name, subnets, .. } = network;
     let is_own = |address: &IpAddr| {
-        own.iter().any(|slice| slice.network == *name && slice.contains(*address))
+        own.iter().any(|block| block.network == *name && block.contains(*address))
     };
-    if let Some(&address) = named.iter().find(|address| !is_own(address)) {
+    if let Some(&address) = requested.iter().find(|address| !is_own(address)) {
         return Some(AllocRequest::Claim { network: name.clone(), address });
     }
     let lacks = |family: &Family| {
-        let is_wanted = is_given && !named.iter().any(|own| Family::of(*own) == *family);
+        let is_wanted =
+            assigns_automatically && !requested.iter().any(|own| Family::of(*own) == *family);
         let is_served = subnets.iter().any(|subnet| Family::of(subnet.addr()) == *family);
         is_wanted && is_served && ipam.left_to_choose(name, *family, now) == 0
     };
@@ -109,8 +111,7 @@ pub fn missing(
     Some(AllocRequest::Lease { network: name.clone(), v6: family == Family::V6 })
 }
 
-/// Which addresses of a network that is in use are missing, by what managers are to be asked, and which slices are too
-/// many.
+/// The requests that refill a network's local pool, and the surplus blocks to release.
 pub fn rebalance(
     ipam: &Ipam,
     name: &str,
@@ -119,34 +120,35 @@ pub fn rebalance(
 ) -> (Vec<AllocRequest>, Vec<AddressBlock>) {
     let leases: Vec<_> = ipam.leases_of(name).collect();
     let held = leases.iter().filter(|(_, lease)| lease.rests_until.is_none());
-    let strange = held.filter(|(address, _)| !own.iter().any(|slice| slice.contains(*address)));
-    let strange: Vec<IpAddr> = strange.map(|(address, _)| *address).collect();
-    let (mut asks, mut idle) = (Vec::new(), Vec::new());
+    let unclaimed = held.filter(|(address, _)| !own.iter().any(|block| block.contains(*address)));
+    let unclaimed: Vec<IpAddr> = unclaimed.map(|(address, _)| *address).collect();
+    let (mut requests, mut idle) = (Vec::new(), Vec::new());
     for family in [Family::V4, Family::V6] {
         let mut left = ipam.left_to_choose(name, family, now);
-        let own = own.iter().filter(|slice| Family::of(slice.first) == family);
+        let own = own.iter().filter(|block| Family::of(block.first) == family);
         let (single, several): (Vec<_>, Vec<_>) = own.partition(|s| s.first == s.last);
-        // Who has joined with addresses needs others for those that another host turns out to have.
-        let is_new = strange.iter().any(|address| Family::of(*address) == family);
+        // A host that joins with addresses needs spare ones, in case another host already holds some of them.
+        let is_new = unclaimed.iter().any(|address| Family::of(*address) == family);
         if left < MIN_FREE_ADDRESSES && (is_new || !several.is_empty()) {
-            asks.push(AllocRequest::Lease { network: name.to_owned(), v6: family == Family::V6 });
+            requests
+                .push(AllocRequest::Lease { network: name.to_owned(), v6: family == Family::V6 });
         }
-        let is_free = |slice: &AddressBlock| !leases.iter().any(|(own, _)| slice.contains(*own));
-        idle.extend(single.into_iter().filter(|slice| is_free(slice)).cloned());
-        for slice in several.into_iter().filter(|slice| is_free(slice)) {
-            let size = ipam.left_in(name, (slice.first, slice.last), now);
-            // As much again is kept, so that nothing goes to and fro.
+        let is_free = |block: &AddressBlock| !leases.iter().any(|(own, _)| block.contains(*own));
+        idle.extend(single.into_iter().filter(|block| is_free(block)).cloned());
+        for block in several.into_iter().filter(|block| is_free(block)) {
+            let size = ipam.left_in(name, (block.first, block.last), now);
+            // At least as many addresses are kept, so that blocks are not released and leased in turn.
             if left >= 2 * size && left - size >= MIN_FREE_ADDRESSES {
                 left -= size;
-                idle.push(slice.clone());
+                idle.push(block.clone());
             }
         }
     }
-    // Last, so that there is something to choose from when one is refused.
-    asks.extend(
-        strange
+    // Claims come last, so that a block is available when one is refused.
+    requests.extend(
+        unclaimed
             .into_iter()
             .map(|address| AllocRequest::Claim { network: name.to_owned(), address }),
     );
-    (asks, idle)
+    (requests, idle)
 }

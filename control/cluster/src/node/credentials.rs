@@ -25,26 +25,23 @@ use crate::state::members::Member;
 use crate::state::recovery::Epoch;
 use crate::{HostId, Role};
 
-/// Its name in the state directory.
 const FILE_NAME: &str = "cluster.json";
 
 /// What a member stores in order to resume its membership after a restart.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct NodeCredentials {
-    /// Number, role and certificates.
     pub(crate) admission: Admission,
-    /// When that was, since 1970, as the certificate says: this host's clock may have been wrong.
+    /// When the certificate was issued, in Unix time. It is read from the certificate, because the
+    /// local clock may have been wrong.
     pub(crate) admitted: Duration,
-    /// Where this host takes what others say about the cluster.
+    /// The address of this host's RPC server and gossip socket.
     pub(crate) listen: SocketAddr,
-    /// Who let it in: the only one that it knows at first.
+    /// The manager that admitted this host, and the only one known until the first view.
     pub(crate) sponsor: SocketAddr,
-    /// Where people said that managers are, when it joined.
     #[serde(default)]
     pub(crate) seeds: Vec<Seed>,
-    /// What managers said last.
     pub(crate) view: View,
-    /// Which start of this host it is, of numbers that rise.
+    /// The boot epoch, which rises at each start.
     #[serde(default)]
     pub(crate) start: u64,
     /// The newest epoch that this host has followed.
@@ -56,23 +53,22 @@ pub(crate) struct NodeCredentials {
 }
 
 impl NodeCredentials {
-    /// Of a host that has just been admitted.
     pub(crate) fn new(admission: Admission, listen: SocketAddr, sponsor: SocketAddr) -> Self {
         let (seeds, view, start, lost_revision) = Default::default();
         let (admitted, epoch) = (admission.issued(), admission.epoch());
-        let mut card =
+        let mut credentials =
             Self { admission, admitted, listen, sponsor, seeds, view, start, epoch, lost_revision };
-        card.begin();
-        card
+        credentials.start_boot_epoch();
+        credentials
     }
 
-    /// Begins anew: later than ever before, by the clock and by what was stored, if one of them was set back.
-    pub(crate) fn begin(&mut self) {
+    /// Starts a new boot epoch. It rises even if the clock or the disk was rolled back.
+    pub(crate) fn start_boot_epoch(&mut self) {
         let now = u64::try_from(since_epoch().as_micros()).unwrap_or(u64::MAX);
         self.start = now.max(self.start.saturating_add(1));
     }
 
-    /// Where managers are, as far as is known; never nowhere.
+    /// The addresses of the known managers. The list is never empty.
     pub(crate) fn managers(&self) -> Vec<SocketAddr> {
         let own = self.admission.host;
         let managers = self.view.members.iter().filter(|(_, other)| other.role == Role::Manager);
@@ -85,20 +81,23 @@ impl NodeCredentials {
 
     /// The TLS endpoint that presents these credentials, with what they trust.
     pub(crate) fn prober(&self, identity: &Identity) -> Result<Prober, Error> {
-        let side = TlsEndpoint::new(certified(&self.admission, identity)?, PROTOCOL);
+        let tls = TlsEndpoint::new(certified(&self.admission, identity)?, PROTOCOL);
         let trust = ClusterTrust::from(der(&self.admission.authority)?);
         trust.note_epoch(self.epoch);
-        trust.follow(&self.view);
-        Ok(Prober { side, trust, timeout: PROBE_TIMEOUT })
+        trust.set_members(&self.view);
+        Ok(Prober { tls, trust, timeout: PROBE_TIMEOUT })
     }
 
-    /// Reads it; `None` if this host belongs to no cluster.
+    /// Reads the credentials; `None` if this host is in no cluster.
     pub(crate) fn load(directory: &Path) -> io::Result<Option<Self>> {
         match fs::read(directory.join(FILE_NAME)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             text => {
-                let card = serde_json::from_slice(&text?);
-                Ok(Some(card.map_err(|error| io::Error::other(format!("{FILE_NAME}: {error}")))?))
+                let credentials = serde_json::from_slice(&text?);
+                Ok(Some(
+                    credentials
+                        .map_err(|error| io::Error::other(format!("{FILE_NAME}: {error}")))?,
+                ))
             }
         }
     }
@@ -116,18 +115,17 @@ impl NodeCredentials {
 mod tests {
     use super::*;
 
-    /// Whether the clock was set back, or the disk.
     #[test]
-    fn each_start_is_later_than_all_before() {
+    fn boot_epoch_rises_even_if_the_clock_is_behind() {
         let at = "192.0.2.1:7946".parse().unwrap();
         let (host, role, authority, certificate) =
             (HostId(1), Role::Worker, String::new(), String::new());
-        let mut card =
+        let mut credentials =
             NodeCredentials::new(Admission { host, role, authority, certificate }, at, at);
-        assert!(card.start > 1_700_000_000_000_000);
-        let later = 10 * card.start;
-        card.start = later;
-        card.begin();
-        assert_eq!(card.start, later + 1);
+        assert!(credentials.start > 1_700_000_000_000_000);
+        let later = 10 * credentials.start;
+        credentials.start = later;
+        credentials.start_boot_epoch();
+        assert_eq!(credentials.start, later + 1);
     }
 }

@@ -14,9 +14,9 @@ use super::status::{Prober, Status, StatusRequest};
 use crate::HostId;
 use crate::rpc::paths::STATUS_PATH;
 
-/// A host that has moved starts so much later if its old address is silent.
+/// The startup delay of a host that has moved, if nothing answers at its old address.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The same behind NAT, where it can delay every restart and must not let the host be declared dead.
+/// The timeout behind NAT, where it can delay every restart and must not let the host be declared dead.
 const NAT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Looks for another process with this host's identity.
@@ -25,44 +25,44 @@ pub(crate) struct DuplicateCheck {
     prober: Prober,
     host: HostId,
     identity: Fingerprint,
-    start: u64,
+    boot_epoch: u64,
 }
 
 impl DuplicateCheck {
-    pub(crate) fn new(prober: Prober, card: &NodeCredentials, identity: &Identity) -> Self {
+    pub(crate) fn new(prober: Prober, credentials: &NodeCredentials, identity: &Identity) -> Self {
         let prober = Prober { timeout: TIMEOUT, ..prober };
-        let (host, identity, start) = (card.admission.host, identity.fingerprint(), card.start);
-        Self { prober, host, identity, start }
+        let (host, identity, boot_epoch) =
+            (credentials.admission.host, identity.fingerprint(), credentials.start);
+        Self { prober, host, identity, boot_epoch }
     }
 
-    /// Whether one answers at an address.
+    /// Whether another process with this identity answers at an address.
     pub(crate) async fn is_at(&self, address: SocketAddr) -> bool {
         let request = StatusRequest::default();
-        let status = self.prober.ask::<Status>((self.host, address), STATUS_PATH, &request).await;
-        status.is_ok_and(|other| other.identity == self.identity && other.start != self.start)
+        let status = self.prober.call::<Status>(self.host, address, STATUS_PATH, &request).await;
+        status.is_ok_and(|other| other.identity == self.identity && other.start != self.boot_epoch)
     }
 }
 
 /// The address of the original, if this host is a clone. It is asked before the membership resumes,
 /// so that a clone neither votes nor releases the original's addresses.
 pub(crate) async fn find_original(
-    card: &NodeCredentials,
+    credentials: &NodeCredentials,
     identity: &Identity,
 ) -> Option<SocketAddr> {
-    let registered = card.view.members.get(&card.admission.host)?.address;
-    let timeout = match TcpListener::bind(card.listen).await {
-        Ok(_) if card.listen == registered => return None,
+    let registered = credentials.view.members.get(&credentials.admission.host)?.address;
+    let timeout = match TcpListener::bind(credentials.listen).await {
+        Ok(_) if credentials.listen == registered => return None,
         Ok(_) => NAT_TIMEOUT,
-        // A predecessor on this host is no original.
+        // The port belongs to the previous process on this host, which is not a duplicate.
         Err(error) if error.kind() == ErrorKind::AddrInUse => return None,
         Err(_) => TIMEOUT,
     };
-    let mut check = DuplicateCheck::new(card.prober(identity).ok()?, card, identity);
+    let mut check = DuplicateCheck::new(credentials.prober(identity).ok()?, credentials, identity);
     check.prober.timeout = timeout;
     check.is_at(registered).await.then_some(registered)
 }
 
-/// What the operator of a clone has to know.
 pub(crate) fn explanation(original: SocketAddr) -> String {
     format!(
         "the state directory is a copy of that of the host at {original}, which is running: stop \

@@ -32,32 +32,28 @@ use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 /// tenth of this rate.
 const RECEIVE_BATCH: usize = 128;
 const BATCH_PAUSE: Duration = Duration::from_millis(10);
-/// The size of the receive buffer.
 const MAX_DATAGRAM_BYTES: usize = 1_200;
-/// How often the count of rejected datagrams is reported.
 const REJECT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The members and keys for gossip, from the cluster view.
 #[derive(Debug)]
 pub(crate) struct GossipConfig {
-    /// Where each host is.
     pub(crate) hosts: BTreeMap<HostId, SocketAddr>,
-    pub(crate) ring: GossipKeyring,
+    pub(crate) keyring: GossipKeyring,
     pub(crate) probes_slowly: bool,
 }
 
-/// Starts a thread that does nothing else: whoever waits for a disk is not dead. It is asked by saying who the hosts are, and
-/// what it finds out is `told`.
+/// Starts the gossip thread, which is separate so that a host that waits for its disk is not declared
+/// dead. It takes the member list as requests, and reports liveness changes on `events`.
 pub(crate) fn start(
     own: HostId,
     socket: tokio::net::UdpSocket,
-    told: UnboundedSender<NodeEvent>,
+    events: UnboundedSender<NodeEvent>,
 ) -> io::Result<ServiceThread<GossipConfig>> {
-    let pulse = GossipTransport::new(own, socket.into_std()?)?;
+    let transport = GossipTransport::new(own, socket.into_std()?)?;
     let wakeup = Arc::new(Wakeup(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?));
-    ServiceThread::start("pulse", move |known| {
+    ServiceThread::start("pulse", move |configs| {
         confine(SandboxProfile::Talk);
-        follow(pulse, known, &wakeup, &told);
+        run(transport, configs, &wakeup, &events);
     })
 }
 
@@ -83,31 +79,31 @@ impl Wakeup {
 }
 
 /// Reports changes of liveness until the channel is closed.
-fn follow(
-    mut pulse: GossipTransport,
-    mut known: UnboundedReceiver<GossipConfig>,
+fn run(
+    mut transport: GossipTransport,
+    mut configs: UnboundedReceiver<GossipConfig>,
     wakeup: &Arc<Wakeup>,
-    told: &UnboundedSender<NodeEvent>,
+    events: &UnboundedSender<NodeEvent>,
 ) {
     let waker = Waker::from(Arc::clone(wakeup));
     loop {
-        match known.poll_recv(&mut Context::from_waker(&waker)) {
-            Poll::Ready(Some(known)) => pulse.learn(known),
+        match configs.poll_recv(&mut Context::from_waker(&waker)) {
+            Poll::Ready(Some(config)) => transport.configure(config),
             Poll::Ready(None) => return,
             Poll::Pending => {
-                let timeout = pulse.detector.due().saturating_sub(pulse.begun.elapsed());
-                wakeup.wait(&pulse.socket, timeout);
+                let timeout = transport.detector.due().saturating_sub(transport.started.elapsed());
+                wakeup.wait(&transport.socket, timeout);
             }
         }
-        // What has come counts before what has not: this host may have been late.
-        let is_flooded = pulse.receive();
-        pulse.detector.pass(pulse.begun.elapsed());
-        pulse.send();
-        for change in pulse.detector.changes() {
-            let _ = told.send(NodeEvent::Liveness(change));
+        // Received messages go before timers, because this thread may have been delayed.
+        let is_flooded = transport.receive();
+        transport.detector.handle_timeout(transport.started.elapsed());
+        transport.send();
+        for change in transport.detector.changes() {
+            let _ = events.send(NodeEvent::Liveness(change));
         }
-        if let Some(refused) = pulse.notice() {
-            let _ = told.send(NodeEvent::Refused(refused));
+        if let Some(rejected) = transport.rejections_to_report() {
+            let _ = events.send(NodeEvent::Refused(rejected));
         }
         if is_flooded {
             sleep(BATCH_PAUSE);
@@ -115,19 +111,18 @@ fn follow(
     }
 }
 
-/// The failure detector with its sockets and keys.
 struct GossipTransport {
-    begun: Instant,
+    started: Instant,
     detector: Detector,
     socket: UdpSocket,
     is_v4: bool,
     /// Sends to hosts of the other IP version, if this one has it.
-    aside: Option<UdpSocket>,
+    other_family_socket: Option<UdpSocket>,
     hosts: BTreeMap<HostId, SocketAddr>,
-    seals: GossipCipher,
-    /// Datagrams that say nothing, and of how many that was told, and when.
-    refused: u64,
-    noticed: (u64, Instant),
+    cipher: GossipCipher,
+    /// The number of rejected datagrams, and the last reported number with its time.
+    rejected: u64,
+    last_report: (u64, Instant),
 }
 
 impl GossipTransport {
@@ -136,60 +131,63 @@ impl GossipTransport {
         let other =
             if is_v4 { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { Ipv4Addr::UNSPECIFIED.into() };
         let start = u64::try_from(since_epoch().as_millis()).unwrap_or_default();
-        let begun = Instant::now();
-        let aside = UdpSocket::bind((other, 0)).ok();
+        let started = Instant::now();
+        let other_family_socket = UdpSocket::bind((other, 0)).ok();
         Ok(Self {
-            begun,
+            started,
             detector: Detector::new(own, start, Duration::ZERO),
             socket,
             is_v4,
-            aside: aside.filter(|aside| aside.set_nonblocking(true).is_ok()),
+            other_family_socket: other_family_socket
+                .filter(|other_family_socket| other_family_socket.set_nonblocking(true).is_ok()),
             hosts: BTreeMap::new(),
-            seals: GossipCipher::default(),
-            refused: 0,
-            noticed: (0, begun),
+            cipher: GossipCipher::default(),
+            rejected: 0,
+            last_report: (0, started),
         })
     }
 
-    fn learn(&mut self, GossipConfig { hosts, ring, probes_slowly }: GossipConfig) {
+    fn configure(&mut self, GossipConfig { hosts, keyring, probes_slowly }: GossipConfig) {
         self.detector.set_slow_probing(probes_slowly);
-        (self.hosts, self.seals) = (hosts, GossipCipher::new(&ring));
-        // Without a key, nobody could answer.
-        let hosts = self.hosts.keys().copied().filter(|_| self.seals.can_seal());
+        (self.hosts, self.cipher) = (hosts, GossipCipher::new(&keyring));
+        // Without a key no host could answer, so none is probed.
+        let hosts = self.hosts.keys().copied().filter(|_| self.cipher.can_seal());
         let hosts: BTreeSet<_> = hosts.collect();
-        self.detector.know(&hosts, self.begun.elapsed());
+        self.detector.set_members(&hosts, self.started.elapsed());
     }
 
-    /// Takes what has come. Answers whether there may be more.
+    /// Processes a batch of datagrams. Returns whether more may be waiting.
     fn receive(&mut self) -> bool {
         let mut datagram = [0; MAX_DATAGRAM_BYTES];
         for _ in 0..RECEIVE_BATCH {
             let Ok(length) = self.socket.recv(&mut datagram) else { return false };
-            let message = self.seals.open(&mut datagram[..length]);
-            let heard = message.map(|message| self.detector.hear(message, self.begun.elapsed()));
-            self.refused += u64::from(!matches!(heard, Some(Ok(()))));
+            let message = self.cipher.open(&mut datagram[..length]);
+            let handled =
+                message.map(|message| self.detector.receive(message, self.started.elapsed()));
+            self.rejected += u64::from(!matches!(handled, Some(Ok(()))));
         }
         true
     }
 
-    /// What can't be sent is lost, as it may be on the way.
+    /// A datagram that cannot be sent counts as lost in the network.
     fn send(&mut self) {
-        for (host, message) in self.detector.sent() {
+        for (host, message) in self.detector.take_outgoing() {
             let Some(&to) = self.hosts.get(&host) else { continue };
-            let Some(datagram) = self.seals.seal(&message) else { continue };
-            let is_near = self.is_v4 == to.is_ipv4();
-            let socket = if is_near { Some(&self.socket) } else { self.aside.as_ref() };
+            let Some(datagram) = self.cipher.seal(&message) else { continue };
+            let is_same_family = self.is_v4 == to.is_ipv4();
+            let socket =
+                if is_same_family { Some(&self.socket) } else { self.other_family_socket.as_ref() };
             _ = socket.map(|socket| socket.send_to(&datagram, to));
         }
     }
 
-    /// How many datagrams were refused, if that is news.
-    fn notice(&mut self) -> Option<u64> {
-        let (before, at) = self.noticed;
-        let is_news = self.refused > before && at.elapsed() >= REJECT_REPORT_INTERVAL;
-        is_news.then(|| {
-            self.noticed = (self.refused, Instant::now());
-            self.refused
+    /// The number of rejected datagrams, if it has risen and a report is due.
+    fn rejections_to_report(&mut self) -> Option<u64> {
+        let (before, at) = self.last_report;
+        let is_due = self.rejected > before && at.elapsed() >= REJECT_REPORT_INTERVAL;
+        is_due.then(|| {
+            self.last_report = (self.rejected, Instant::now());
+            self.rejected
         })
     }
 }

@@ -66,9 +66,12 @@ pub struct Contact {
 }
 
 impl Health {
-    /// Queries the managers and some workers.
-    pub(crate) async fn of(card: NodeCredentials, prober: Prober, problem: Option<String>) -> Self {
-        let NodeCredentials { admission, view, sponsor, .. } = &card;
+    pub(crate) async fn of(
+        credentials: NodeCredentials,
+        prober: Prober,
+        problem: Option<String>,
+    ) -> Self {
+        let NodeCredentials { admission, view, sponsor, .. } = &credentials;
         let others = view.members.iter().filter(|(host, _)| **host != admission.host);
         let (managers, workers): (Vec<_>, Vec<_>) = others.partition(|(host, member)| {
             member.role == Role::Manager || view.deciding.contains(host)
@@ -78,7 +81,8 @@ impl Health {
             queries.spawn_local(query(prober.clone(), Some(*host), member.address));
         }
         // A manager behind NAT may advertise another address than the one that this host joined by.
-        if *sponsor != card.listen && view.members.values().all(|it| it.address != *sponsor) {
+        if *sponsor != credentials.listen && view.members.values().all(|it| it.address != *sponsor)
+        {
             queries.spawn_local(query(prober, None, *sponsor));
         }
         let results = queries.join_all().await;
@@ -88,7 +92,7 @@ impl Health {
             let mut contacts = contacts.filter(|(identity, _)| *identity == member.fingerprint);
             // An earlier release refuses the request, and so is reachable.
             let error = direct.and_then(|result| result.as_ref().err());
-            let error = error.filter(|error| !is_of_earlier_release(error));
+            let error = error.filter(|error| !is_from_earlier_release(error));
             MemberHealth {
                 name: member.name.clone(),
                 address: member.address,
@@ -99,8 +103,8 @@ impl Health {
                 error: error.map(ToString::to_string),
             }
         });
-        let expires_in = difference_ms(card.admitted + LIFETIME, since_epoch()) / 1_000;
-        let (epoch, members) = (card.epoch.0, members.collect());
+        let expires_in = difference_ms(credentials.admitted + LIFETIME, since_epoch()) / 1_000;
+        let (epoch, members) = (credentials.epoch.0, members.collect());
         Self { problem, epoch, certificate_expires_in: Some(expires_in), members }
     }
 }
@@ -111,16 +115,16 @@ async fn query(
     address: SocketAddr,
 ) -> (Option<HostId>, Result<(Fingerprint, Contact), RpcError>) {
     let sent = since_epoch();
-    let status = prober.ask((host, address), STATUS_PATH, &StatusRequest::default()).await;
+    let status = prober.call(host, address, STATUS_PATH, &StatusRequest::default()).await;
     let contact = status.map(|Status { identity, time, seen_as, .. }| {
-        // It has read its clock at some time during the request.
+        // The other host read its clock at some time during the request.
         let clock_offset_ms = difference_ms(time, time.max(sent).min(since_epoch()));
         (identity, Contact { reached_at: address, seen_as, clock_offset_ms })
     });
     (host, contact)
 }
 
-fn is_of_earlier_release(error: &RpcError) -> bool {
+fn is_from_earlier_release(error: &RpcError) -> bool {
     match error {
         RpcError::Refused(why) => why.starts_with("unknown request"),
         other => matches!(other, RpcError::Elsewhere(_)),

@@ -26,7 +26,7 @@ use super::credentials::NodeCredentials;
 use super::duplicate::DuplicateCheck;
 use super::gossip_transport::{self, GossipConfig};
 use super::health::Health;
-use super::record_sync::{SyncTasks, tell};
+use super::record_sync::{SyncTasks, send_records};
 use super::recovery::Membership;
 use super::rpc_handler::{Admission, ClusterRpcHandler, JoinRequest};
 use super::session::{ManagerSession, NodeInfoReporter};
@@ -45,7 +45,7 @@ use crate::records::relays::{RELAY_THRESHOLD, sources};
 use crate::records::replica::{ReplicaStore, SYNC_KEEPALIVE};
 use crate::records::{self, LocalRecordsWatch};
 use crate::rpc::client::RpcClient;
-use crate::rpc::failover::{FAILOVER_DELAY, ask_to_change};
+use crate::rpc::failover::{FAILOVER_DELAY, call_mutating};
 use crate::rpc::paths::JOIN_PATH;
 use crate::rpc::server::serve;
 use crate::rpc::transport::PROTOCOL;
@@ -60,225 +60,217 @@ pub(crate) use renewal::{certified, self_signed_certificate};
 /// With this many workers, managers leave most gossip probes to them, which offsets the CPU time of Raft.
 const MIN_PROBING_WORKERS: usize = 16;
 
-/// An event from one of the membership's tasks.
 #[derive(Debug)]
 pub(crate) enum NodeEvent {
-    /// What managers say.
     View(View),
-    /// What another host says.
-    Said(HostId, records::RemoteRecords),
-    /// That this host has other networks.
+    Records(HostId, records::RemoteRecords),
+    /// This host has joined or left a network.
     Networks,
-    /// Whether another host answers.
     Liveness(gossip::Change),
-    /// How many datagrams said nothing.
+    /// The total number of rejected gossip datagrams.
     Refused(u64),
-    /// Another certificate for this host.
     Renewed(Admission),
-    /// That this host is no member any more.
     Dismissed,
-    /// That another host with this one's identity is running at an address.
+    /// Another process with this host's identity is running at this address.
     Duplicate(SocketAddr),
-    /// That the managers of a new epoch have replaced this host's grants.
+    /// The managers of a new epoch have replaced this host's grants.
     Reviewed,
+}
+
+/// The local state that outlives any membership.
+#[derive(Clone)]
+pub(crate) struct NodeResources {
+    pub(crate) identity: Identity,
+    pub(crate) directory: PathBuf,
+    pub(crate) local_records: Rc<LocalRecordsWatch>,
+    pub(crate) grants: Rc<GrantStore>,
 }
 
 /// This host as a cluster member. Dropping it stops its tasks.
 pub(crate) struct LocalNode {
-    card: NodeCredentials,
-    /// Whether it has changed since it was stored.
-    is_news: bool,
+    credentials: NodeCredentials,
+    /// Whether the credentials have changed since they were stored.
+    is_dirty: bool,
     identity: Identity,
     directory: PathBuf,
-    /// This host's TLS endpoint, and what it trusts.
     prober: Prober,
-    heard: (UnboundedSender<NodeEvent>, UnboundedReceiver<NodeEvent>),
-    /// What this host is by now, if it has said so since it started, and who tells managers.
+    event_sender: UnboundedSender<NodeEvent>,
+    event_receiver: UnboundedReceiver<NodeEvent>,
+    /// This host's current name and addresses, once the daemon has reported them.
     own: Option<NodeInfo>,
-    teller: NodeInfoReporter,
-    contact: ManagerSession,
-    /// Who listens to managers.
-    follower: JoinSet<()>,
-    /// Who asks them.
-    supplier: JoinSet<()>,
-    book: Rc<GrantStore>,
-    asks: UnboundedSender<(AllocRequest, GrantSender)>,
-    /// Who listens to other hosts.
-    listeners: SyncTasks,
-    /// Who answers, and whom it is of no use to listen to.
+    reporter: NodeInfoReporter,
+    session: ManagerSession,
+    view_task: JoinSet<()>,
+    alloc_task: JoinSet<()>,
+    grants: Rc<GrantStore>,
+    alloc_requests: UnboundedSender<(AllocRequest, GrantSender)>,
+    sync_tasks: SyncTasks,
     alive: BTreeSet<HostId>,
     dead: BTreeSet<HostId>,
-    /// Who finds that out, once the port is there.
-    pulse: Option<ServiceThread<GossipConfig>>,
-    board: Rc<LocalRecordsWatch>,
-    library: Rc<ReplicaStore>,
-    office: Rc<ClusterRpcHandler>,
-    /// Who answers others, once the port is there.
-    serving: JoinSet<()>,
-    /// What a manager sees to.
-    managing: JoinSet<()>,
-    /// Who asks for another certificate.
-    renewing: JoinSet<()>,
+    /// The failure detector's thread, which starts once the port is bound.
+    gossip: Option<ServiceThread<GossipConfig>>,
+    local_records: Rc<LocalRecordsWatch>,
+    replica: Rc<ReplicaStore>,
+    handler: Rc<ClusterRpcHandler>,
+    /// The RPC server, which starts once the port is bound.
+    server_task: JoinSet<()>,
+    manager_tasks: JoinSet<()>,
+    renewal_task: JoinSet<()>,
     /// When a new certificate last showed that this host's clock disagrees with the leader's.
-    wrong_clock: Option<Instant>,
+    clock_skew_seen_at: Option<Instant>,
     /// A manager of a new epoch, until this host has a view of that epoch.
     announced: Option<SocketAddr>,
-    /// Why this host does not do its part.
     problem: Option<String>,
 }
 
 impl LocalNode {
-    /// Goes on as a member, who says of itself what is on the board, and has what is in the book.
     pub(crate) fn new(
-        card: NodeCredentials,
-        (identity, directory): (Identity, PathBuf),
-        (board, book): (Rc<LocalRecordsWatch>, Rc<GrantStore>),
+        credentials: NodeCredentials,
+        NodeResources { identity, directory, local_records, grants }: NodeResources,
     ) -> Result<Self, Error> {
-        let prober = card.prober(&identity)?;
+        let prober = credentials.prober(&identity)?;
         let trust = prober.trust.clone();
         let client =
-            prober.side.client(Arc::new(CaVerifier { trust: trust.clone(), host: None }))?;
-        let managers = watch::Sender::new(card.managers());
-        let seeds = watch::Sender::new(card.seeds.clone());
-        let contact = ManagerSession { client, managers, seeds, warned: Rc::default() };
-        let pen = renewal::signer(&card.admission, &identity)?;
-        let library = Rc::new(ReplicaStore::new(card.admission.host, trust, pen, card.start));
-        let local = LocalStatus::new(identity.fingerprint(), card.start, Rc::clone(&book));
-        let office = Rc::new(ClusterRpcHandler::new(prober.clone(), Rc::clone(&library), local));
-        let duplicates = DuplicateCheck::new(prober.clone(), &card, &identity);
-        let heard = unbounded_channel();
-        let listeners = SyncTasks::new(Rc::clone(&board), Rc::clone(&library), heard.0.clone());
-        let teller = NodeInfoReporter::new(duplicates, heard.0.clone());
-        let view = card.view.clone();
+            prober.tls.client(Arc::new(CaVerifier { trust: trust.clone(), host: None }))?;
+        let managers = watch::Sender::new(credentials.managers());
+        let seeds = watch::Sender::new(credentials.seeds.clone());
+        let session = ManagerSession { client, managers, seeds, warned_at: Rc::default() };
+        let signer = renewal::signer(&credentials.admission, &identity)?;
+        let replica = Rc::new(ReplicaStore::new(
+            credentials.admission.host,
+            trust,
+            signer,
+            credentials.start,
+        ));
+        let local = LocalStatus::new(identity.fingerprint(), credentials.start, Rc::clone(&grants));
+        let handler = Rc::new(ClusterRpcHandler::new(prober.clone(), Rc::clone(&replica), local));
+        let duplicates = DuplicateCheck::new(prober.clone(), &credentials, &identity);
+        let (event_sender, event_receiver) = unbounded_channel();
+        let sync_tasks =
+            SyncTasks::new(Rc::clone(&local_records), Rc::clone(&replica), event_sender.clone());
+        let reporter = NodeInfoReporter::new(duplicates, event_sender.clone());
+        let view = credentials.view.clone();
         let mut member = Self {
-            card,
-            is_news: true,
+            credentials,
+            is_dirty: true,
             identity,
             directory,
             prober,
-            heard,
+            event_sender,
+            event_receiver,
             own: None,
-            teller,
-            contact,
-            follower: JoinSet::new(),
-            supplier: JoinSet::new(),
-            book,
-            asks: unbounded_channel().0,
-            listeners,
+            reporter,
+            session,
+            view_task: JoinSet::new(),
+            alloc_task: JoinSet::new(),
+            grants,
+            alloc_requests: unbounded_channel().0,
+            sync_tasks,
             alive: BTreeSet::new(),
             dead: BTreeSet::new(),
-            pulse: None,
-            board,
-            library,
-            office,
-            serving: JoinSet::new(),
-            managing: JoinSet::new(),
-            renewing: JoinSet::new(),
-            wrong_clock: None,
+            gossip: None,
+            local_records,
+            replica,
+            handler,
+            server_task: JoinSet::new(),
+            manager_tasks: JoinSet::new(),
+            renewal_task: JoinSet::new(),
+            clock_skew_seen_at: None,
             announced: None,
             problem: None,
         };
-        member.start_supplier();
-        member.learn(view)?;
-        member.follow_managers();
+        member.start_alloc_client();
+        member.apply_view(view)?;
+        member.restart_view_polling();
         Ok(member)
     }
 
-    /// Begins a cluster.
-    pub(crate) async fn found(
-        own: NodeInfo,
-        (identity, directory): (Identity, PathBuf),
-        (board, book): (Rc<LocalRecordsWatch>, Rc<GrantStore>),
-    ) -> Result<Self, Error> {
+    /// Creates a cluster with this host as its only manager.
+    pub(crate) async fn init(own: NodeInfo, resources: NodeResources) -> Result<Self, Error> {
         let authority = Authority::new()?;
         let (host, role) = (HostId(1), Role::Manager);
-        let (shown, claims) = (self_signed_certificate(&identity), HostClaims { host, role });
-        let admission = Admission::new(&authority, Epoch::default(), shown, claims)?;
-        let card = NodeCredentials::new(admission, own.listen, own.listen);
-        let mut founder = Self::new(card, (identity, directory), (board, book))?;
-        founder.listen().await?;
-        // Of a cluster that this host has left, or never came to found.
-        Manager::forget(&founder.directory);
-        let manager = founder.manage().await?;
+        let (presented, claims) =
+            (self_signed_certificate(&resources.identity), HostClaims { host, role });
+        let admission = Admission::new(&authority, Epoch::default(), presented, claims)?;
+        let credentials = NodeCredentials::new(admission, own.listen, own.listen);
+        let mut node = Self::new(credentials, resources)?;
+        node.start_server().await?;
+        // A log may remain from a cluster that this host left, or from a failed `init`.
+        Manager::forget(&node.directory);
+        let manager = node.start_raft().await?;
         let NodeInfo { name, address, underlay, .. } = own;
-        let fingerprint = founder.identity.fingerprint();
+        let fingerprint = node.identity.fingerprint();
         let member = Member { name, role, address, underlay, fingerprint, version: VERSION };
         let change = Change::Found { authority, member, secrets: secrets() };
-        manager.begin(address, change).await?;
-        founder.store()?;
-        Ok(founder)
+        manager.initialize(address, change).await?;
+        node.store()?;
+        Ok(node)
     }
 
-    /// Joins the cluster that a token is for, which one of its managers lets this host into.
+    /// Joins the token's cluster through one of its managers.
     pub(crate) async fn join(
         own: NodeInfo,
         token: Token,
         seeds: Vec<Seed>,
-        (identity, directory): (Identity, PathBuf),
-        (board, book): (Rc<LocalRecordsWatch>, Rc<GrantStore>),
+        resources: NodeResources,
     ) -> Result<Self, Error> {
-        let side = TlsEndpoint::new(identity.certified.as_ref().clone(), PROTOCOL);
-        let client = side.client(Arc::new(TokenVerifier(token.authority)))?;
+        let tls = TlsEndpoint::new(resources.identity.certified.as_ref().clone(), PROTOCOL);
+        let client = tls.client(Arc::new(TokenVerifier(token.authority)))?;
         let NodeInfo { name, listen, address, underlay } = own;
-        // Before anybody counts on this host: another program may have the port.
+        // Checks that the port is free before the cluster counts on this host.
         drop(listener(listen).await?);
-        let introduction =
+        let request =
             JoinRequest { secret: token.secret, name, address, underlay, version: VERSION };
-        let sponsors = watch::Sender::new(resolve_seeds(&seeds).await?).subscribe();
-        let (admission, sponsor) =
-            ask_to_change(&client, &sponsors, JOIN_PATH, &introduction).await?;
-        // Of a cluster that this host never came to found.
-        Manager::forget(&directory);
-        let card = NodeCredentials { seeds, ..NodeCredentials::new(admission, listen, sponsor) };
-        let joined = Self::new(card, (identity, directory), (board, book))?;
+        let managers = watch::Sender::new(resolve_seeds(&seeds).await?).subscribe();
+        let (admission, sponsor) = call_mutating(&client, &managers, JOIN_PATH, &request).await?;
+        // A log may remain from a failed `init`.
+        Manager::forget(&resources.directory);
+        let credentials =
+            NodeCredentials { seeds, ..NodeCredentials::new(admission, listen, sponsor) };
+        let joined = Self::new(credentials, resources)?;
         joined.store()?;
         Ok(joined)
     }
 
-    /// The next thing that managers say.
-    pub(crate) async fn hear(&mut self) -> NodeEvent {
-        match self.heard.1.recv().await {
-            Some(heard) => heard,
-            None => std::future::pending().await,
-        }
+    pub(crate) async fn next_event(&mut self) -> NodeEvent {
+        self.event_receiver.recv().await.expect("`self` holds a sender")
     }
 
-    /// Takes up what managers say.
-    pub(crate) fn learn(&mut self, view: View) -> Result<(), Error> {
-        self.office.know(view.members.iter().map(|(host, m)| (*host, m.address)).collect());
-        let others = self.library.follow(view.present.clone(), view.stays.clone());
-        tell(&self.library, others, &self.heard.0);
-        self.prober.trust.follow(&view);
-        self.office.local.view.replace(view.clone());
+    pub(crate) fn apply_view(&mut self, view: View) -> Result<(), Error> {
+        self.handler.set_members(view.members.iter().map(|(host, m)| (*host, m.address)).collect());
+        let others = self.replica.set_peers(view.present.clone(), view.stays.clone());
+        send_records(&self.replica, others, &self.event_sender);
+        self.prober.trust.set_members(&view);
+        self.handler.local.view.replace(view.clone());
         self.announced.take_if(|_| view.revision >= self.prober.trust.epoch().first_index());
-        self.card.view = view;
-        self.is_news = true;
-        let hosts = self.others();
+        self.credentials.view = view;
+        self.is_dirty = true;
+        let hosts = self.other_addresses();
         self.dead.retain(|host| hosts.contains_key(host));
-        self.pulse.iter().for_each(|pulse| pulse.ask(self.known()));
-        self.contact.managers.send_replace(self.managers());
-        self.listen_to_others()
+        self.gossip.iter().for_each(|gossip| gossip.ask(self.gossip_config()));
+        self.session.managers.send_replace(self.managers());
+        self.update_sync_tasks()
     }
 
-    /// What is to be known of the others to find out whether they answer.
-    fn known(&self) -> GossipConfig {
-        let View { members, ring, .. } = &self.card.view;
+    fn gossip_config(&self) -> GossipConfig {
+        let View { members, ring, .. } = &self.credentials.view;
         let workers = members.values().filter(|member| member.role == Role::Worker).count();
         let probes_slowly = self.is_manager() && workers >= MIN_PROBING_WORKERS;
-        GossipConfig { hosts: self.others(), ring: ring.clone(), probes_slowly }
+        GossipConfig { hosts: self.other_addresses(), keyring: ring.clone(), probes_slowly }
     }
 
-    /// Where managers are: this host, and those that answer, come first.
+    /// The managers' addresses, with this host and live managers first.
     fn managers(&self) -> Vec<SocketAddr> {
-        let (mut managers, others) = (self.card.managers(), self.others());
+        let (mut managers, others) = (self.credentials.managers(), self.other_addresses());
         let alive: Vec<_> = self.alive.iter().filter_map(|host| others.get(host)).collect();
-        managers.sort_by_key(|at| *at != self.card.listen && !alive.contains(&at));
+        managers.sort_by_key(|at| *at != self.credentials.listen && !alive.contains(&at));
         self.announced.into_iter().chain(managers).collect()
     }
 
-    /// Takes up whether another host answers. Whatever was said to it before may never be answered.
-    pub(crate) fn follow_liveness(&mut self, change: gossip::Change) -> Result<(), Error> {
-        let gossip::Change { host, liveness, is_back } = change;
+    /// Applies a liveness change. Sync with a restarted host reconnects, because its pending request
+    /// may never be answered.
+    pub(crate) fn apply_liveness(&mut self, change: gossip::Change) -> Result<(), Error> {
+        let gossip::Change { host, liveness, has_returned } = change;
         for (hosts, is_so) in [
             (&mut self.alive, liveness == Liveness::Alive),
             (&mut self.dead, liveness == Liveness::Dead),
@@ -290,55 +282,55 @@ impl LocalNode {
             };
         }
         if liveness != Liveness::Suspect {
-            self.library.mourn(host, liveness == Liveness::Dead);
+            self.replica.set_dead(host, liveness == Liveness::Dead);
         }
-        if is_back {
-            self.listeners.forget(host);
+        if has_returned {
+            self.sync_tasks.restart(host);
         }
-        self.contact.managers.send_replace(self.managers());
-        self.listen_to_others()
+        self.session.managers.send_replace(self.managers());
+        self.update_sync_tasks()
     }
 
-    /// Where the others are.
-    fn others(&self) -> BTreeMap<HostId, SocketAddr> {
-        let NodeCredentials { admission, view, .. } = &self.card;
+    fn other_addresses(&self) -> BTreeMap<HostId, SocketAddr> {
+        let NodeCredentials { admission, view, .. } = &self.credentials;
         let others = view.members.iter().filter(|(host, _)| **host != admission.host);
         others.map(|(host, member)| (*host, member.address)).collect()
     }
 
-    /// Listens to those from whom it hears all that is said in its networks.
-    pub(crate) fn listen_to_others(&mut self) -> Result<(), Error> {
-        let addresses = self.others();
-        let present = self.present(&addresses);
-        let wanted = sources(self.card.admission.host, &present, &self.dead, RELAY_THRESHOLD);
+    /// Starts and stops sync tasks, so that this host gets all records of its networks.
+    pub(crate) fn update_sync_tasks(&mut self) -> Result<(), Error> {
+        let addresses = self.other_addresses();
+        let present = self.network_peers(&addresses);
+        let wanted = sources(self.host_id(), &present, &self.dead, RELAY_THRESHOLD);
         let at = wanted.into_iter().map(|(host, wanted)| (host, (addresses[&host], wanted)));
-        let Prober { side, trust, .. } = &self.prober;
-        self.listeners.attend(at.collect(), |host, address| {
+        let Prober { tls, trust, .. } = &self.prober;
+        self.sync_tasks.set_sources(at.collect(), |host, address| {
             let trusted = CaVerifier { trust: trust.clone(), host: Some(host) };
-            Ok(RpcClient::new(address, side.client(Arc::new(trusted))?).keepalive(SYNC_KEEPALIVE))
+            Ok(RpcClient::new(address, tls.client(Arc::new(trusted))?).keepalive(SYNC_KEEPALIVE))
         })
     }
 
-    /// Which others are in this host's networks. Before managers have said it, any neighbour may be.
-    fn present(&self, others: &BTreeMap<HostId, SocketAddr>) -> NetworkPeers {
-        let view = &self.card.view;
-        let is_there = |host: &&HostId| others.contains_key(host);
-        let around = |vni| match view.present.as_ref().and_then(|present| present.get(vni)) {
-            Some(hosts) => hosts.iter().filter(is_there).copied().collect(),
-            None => others.keys().filter(is_there).copied().filter(|h| view.is_near(*h)).collect(),
+    /// The other hosts in each local network. Until the managers list a network, all network peers are
+    /// assumed to be in it.
+    fn network_peers(&self, others: &BTreeMap<HostId, SocketAddr>) -> NetworkPeers {
+        let view = &self.credentials.view;
+        let is_member = |host: &&HostId| others.contains_key(host);
+        let peers_in = |vni| match view.present.as_ref().and_then(|present| present.get(vni)) {
+            Some(hosts) => hosts.iter().filter(is_member).copied().collect(),
+            None => others.keys().filter(is_member).copied().filter(|h| view.is_near(*h)).collect(),
         };
-        let own = self.board.follow().borrow().clone().unwrap_or_default();
-        own.networks.iter().map(|vni| (*vni, around(vni))).collect()
+        let own = self.local_records.subscribe().borrow().clone().unwrap_or_default();
+        own.networks.iter().map(|vni| (*vni, peers_in(vni))).collect()
     }
 
-    /// Looks after what has changed.
-    pub(crate) async fn tend(&mut self) {
-        self.follow_epoch().await;
+    /// Reconciles the epoch, listener, role and certificate, and stores changed credentials.
+    pub(crate) async fn reconcile(&mut self) {
+        self.reconcile_epoch().await;
         let done = async {
-            self.listen().await?;
-            let own = self.card.view.members.get(&self.card.admission.host);
-            self.teller.see_to(&self.contact, self.own.as_ref(), own);
-            self.follow_role().await?;
+            self.start_server().await?;
+            let own = self.credentials.view.members.get(&self.host_id());
+            self.reporter.reconcile(&self.session, self.own.as_ref(), own);
+            self.reconcile_role().await?;
             self.renew_if_due()
         };
         let problem = done.await.err().map(|error| error.to_string());
@@ -346,9 +338,9 @@ impl LocalNode {
             tracing::error!(%error, "this host cannot perform its cluster role; retrying");
         }
         self.problem = problem;
-        if self.is_news {
+        if self.is_dirty {
             match self.store() {
-                Ok(()) => self.is_news = false,
+                Ok(()) => self.is_dirty = false,
                 Err(error) => {
                     tracing::error!(%error, "cannot store the cluster state")
                 }
@@ -356,19 +348,19 @@ impl LocalNode {
         }
     }
 
-    /// Takes leave of the others. Who is alone just goes.
+    /// Asks the managers to remove this host. The only member needs no request.
     pub(crate) async fn leave(&self) -> Result<(), Error> {
-        let (host, view) = (self.card.admission.host, &self.card.view);
+        let (host, view) = (self.host_id(), &self.credentials.view);
         if view.members.keys().eq([&host]) {
             return Ok(());
         }
         if self.is_manager() || view.keeping.contains(&host) {
             return Err(Error::Deciding);
         }
-        self.envoy().change(Change::Dismiss(host)).await
+        self.admin_client().change(Change::Dismiss(host)).await
     }
 
-    /// Forgets that this host was a member. Another membership can begin then.
+    /// Stops all tasks and deletes the stored membership.
     pub(crate) async fn end(self) {
         let directory = self.directory.clone();
         self.stop().await;
@@ -378,113 +370,116 @@ impl LocalNode {
     /// Stops all tasks and frees the port. This host stays a member.
     pub(crate) async fn stop(mut self) -> NodeCredentials {
         self.stop_raft().await;
-        self.serving.shutdown().await;
-        self.card
+        self.server_task.shutdown().await;
+        self.credentials
     }
 
-    /// Examines this membership.
     pub(crate) fn health(&self) -> impl Future<Output = Health> + use<> {
-        Health::of(self.card.clone(), self.prober.clone(), self.problem.clone())
+        Health::of(self.credentials.clone(), self.prober.clone(), self.problem.clone())
     }
 
     /// What a recovery keeps of this membership.
     pub(crate) fn membership(&self) -> Membership<'_> {
-        Membership { card: &self.card, status: &self.office.local }
+        Membership { credentials: &self.credentials, status: &self.handler.local }
     }
 
-    fn start_supplier(&mut self) {
-        let (client, at) = (Arc::clone(&self.contact.client), self.contact.managers.subscribe());
-        let (asks, asked) = unbounded_channel();
-        let papers = (Rc::clone(&self.book), Rc::clone(&self.board));
-        let supply = AllocClient::new(RpcAllocTransport { client, at }, papers, asked);
-        (self.asks, self.supplier) = (asks, JoinSet::new());
-        self.supplier.spawn_local(supply.run(self.card.admission.host));
+    fn start_alloc_client(&mut self) {
+        let (client, at) = (Arc::clone(&self.session.client), self.session.managers.subscribe());
+        let (alloc_requests, requests) = unbounded_channel();
+        let transport = RpcAllocTransport { client, managers: at };
+        let client = AllocClient::new(
+            transport,
+            Rc::clone(&self.grants),
+            Rc::clone(&self.local_records),
+            requests,
+        );
+        (self.alloc_requests, self.alloc_task) = (alloc_requests, JoinSet::new());
+        self.alloc_task.spawn_local(client.run(self.host_id()));
     }
 
     /// Gets this host's grants again and reports its networks, since a recovery may have missed both.
     fn review_grants(&mut self) {
-        self.start_supplier();
-        let (asks, told) = (self.asks.clone(), self.heard.0.clone());
-        self.supplier.spawn_local(async move {
+        self.start_alloc_client();
+        let (alloc_requests, events) = (self.alloc_requests.clone(), self.event_sender.clone());
+        self.alloc_task.spawn_local(async move {
             loop {
-                let (answered, answer) = oneshot::channel();
-                let _ = asks.send((AllocRequest::Review, answered));
+                let (reply_to, answer) = oneshot::channel();
+                let _ = alloc_requests.send((AllocRequest::Review, reply_to));
                 if !matches!(answer.await, Ok(Err(_))) {
                     break;
                 }
                 sleep(FAILOVER_DELAY).await;
             }
-            let _ = told.send(NodeEvent::Reviewed);
+            let _ = events.send(NodeEvent::Reviewed);
         });
     }
 
     fn store(&self) -> Result<(), Error> {
-        self.card
+        self.credentials
             .store(&self.directory)
             .map_err(|error| Error::System(self.directory.clone(), error))
     }
 
+    fn host_id(&self) -> HostId {
+        self.credentials.admission.host
+    }
+
     fn is_manager(&self) -> bool {
-        let NodeCredentials { admission, view, .. } = &self.card;
+        let NodeCredentials { admission, view, .. } = &self.credentials;
         let known = view.members.get(&admission.host);
         known.map_or(admission.role, |member| member.role) == Role::Manager
     }
 
-    /// Takes up what this host is by now, and where people say that managers are.
     pub(crate) async fn introduce(&mut self, own: NodeInfo, seeds: Vec<Seed>) -> Result<(), Error> {
-        self.contact.seeds.send_replace([self.card.seeds.clone(), seeds].concat());
+        self.session.seeds.send_replace([self.credentials.seeds.clone(), seeds].concat());
         let listen = own.listen;
         self.own = Some(own);
-        if listen == self.card.listen {
+        if listen == self.credentials.listen {
             return Ok(());
         }
-        // It listens there with the next look at what has changed.
-        self.serving.shutdown().await;
-        self.pulse = None;
-        self.card.listen = listen;
-        self.is_news = true;
-        self.contact.managers.send_replace(self.managers());
-        // Nothing comes any more to where it was.
-        self.follow_managers();
-        self.listeners.clear();
-        self.listen_to_others()
+        // The next reconciliation binds the new address.
+        self.server_task.shutdown().await;
+        self.gossip = None;
+        self.credentials.listen = listen;
+        self.is_dirty = true;
+        self.session.managers.send_replace(self.managers());
+        // Connections from the old address get no more responses.
+        self.restart_view_polling();
+        self.sync_tasks.clear();
+        self.update_sync_tasks()
     }
 
-    fn follow_managers(&mut self) {
-        self.follower = JoinSet::new();
-        let (view, told) = (self.card.view.clone(), self.heard.0.clone());
-        self.follower.spawn_local(self.contact.clone().follow(view, told));
+    fn restart_view_polling(&mut self) {
+        self.view_task = JoinSet::new();
+        let (view, events) = (self.credentials.view.clone(), self.event_sender.clone());
+        self.view_task.spawn_local(self.session.clone().poll_views(view, events));
     }
 
-    /// Lets others ask, if they can't yet.
-    async fn listen(&mut self) -> Result<(), Error> {
-        if self.serving.is_empty() {
-            let (listener, socket) = listener(self.card.listen).await?;
-            let tls = self.prober.side.server(Arc::new(AcceptAnyClient))?;
-            self.serving.spawn_local(serve(listener, tls, Rc::clone(&self.office)));
-            let pulse =
-                gossip_transport::start(self.card.admission.host, socket, self.heard.0.clone());
-            let pulse = pulse.map_err(|error| Error::Port(self.card.listen, error))?;
-            pulse.ask(self.known());
-            self.pulse = Some(pulse);
+    async fn start_server(&mut self) -> Result<(), Error> {
+        if self.server_task.is_empty() {
+            let (listener, socket) = listener(self.credentials.listen).await?;
+            let tls = self.prober.tls.server(Arc::new(AcceptAnyClient))?;
+            self.server_task.spawn_local(serve(listener, tls, Rc::clone(&self.handler)));
+            let gossip = gossip_transport::start(self.host_id(), socket, self.event_sender.clone());
+            let gossip = gossip.map_err(|error| Error::Port(self.credentials.listen, error))?;
+            gossip.ask(self.gossip_config());
+            self.gossip = Some(gossip);
         }
         Ok(())
     }
 
-    /// Somebody who has managers do something for this host.
-    pub(crate) fn envoy(&self) -> AdminClient {
+    pub(crate) fn admin_client(&self) -> AdminClient {
         AdminClient {
-            card: self.card.clone(),
+            credentials: self.credentials.clone(),
             prober: self.prober.clone(),
-            managers: self.contact.managers.subscribe(),
-            client: Arc::clone(&self.contact.client),
+            managers: self.session.managers.subscribe(),
+            client: Arc::clone(&self.session.client),
         }
     }
 
-    /// Asks the managers for something that is handed out once.
-    pub(crate) fn ask(&self, ask: AllocRequest, answered: GrantSender) {
-        // As long as this host is a member, somebody takes it.
-        let _ = self.asks.send((ask, answered));
+    pub(crate) fn allocate(&self, request: AllocRequest, reply_to: GrantSender) {
+        // The allocation client runs for as long as this host is a member.
+        let _ = self.alloc_requests.send((request, reply_to));
     }
 }
 

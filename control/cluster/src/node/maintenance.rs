@@ -12,7 +12,6 @@ use crate::state::State;
 use crate::state::members::MembershipError;
 use crate::state::version::VERSION;
 
-/// The format of backups.
 const FORMAT: u32 = 1;
 
 /// The managers' replicated state as a whole. It contains the CA's key and the join tokens.
@@ -53,19 +52,19 @@ pub enum MaintenanceError {
     /// As for other admin commands.
     #[error(transparent)]
     Cluster(#[from] thread::Error),
-    /// The Raft log can't be read or written.
+    /// The Raft log cannot be read or written.
     #[error("the Raft log: {0}")]
     Log(#[from] log_store::Error),
-    /// A leader has a quorum.
+    /// The named leader still has a quorum.
     #[error("the cluster needs no recovery: `{0}` is its leader and has a quorum")]
     HasQuorum(String),
     /// There is nothing to recover from.
     #[error("this host has no Raft log: recover on a manager, or from a backup with `--from FILE`")]
     NoLog,
-    /// This version may lose a part of the backup.
+    /// The backup is from a newer version, so restoring it could lose data.
     #[error("the backup was written by a newer heddle: upgrade this host first")]
     Newer,
-    /// The backup's state can't be read.
+    /// The backup's state cannot be parsed.
     #[error("the backup is damaged: {0}")]
     Damaged(String),
     /// The members would not accept the recovered manager.
@@ -74,7 +73,7 @@ pub enum MaintenanceError {
          is older than the last `heddle cluster rotate-ca`"
     )]
     OtherAuthority,
-    /// This host can't be a member beside the others.
+    /// This host's name, address or version conflicts with the other members.
     #[error(transparent)]
     Conflict(#[from] MembershipError),
 }

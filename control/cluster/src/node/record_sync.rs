@@ -15,104 +15,101 @@ use crate::records::LocalRecordsWatch;
 use crate::records::relays::Subscriptions;
 use crate::records::replica::{ReplicaStore, SyncTransport, sync_from};
 
-/// The running record sync tasks.
 pub(crate) struct SyncTasks {
-    library: Rc<ReplicaStore>,
-    told: UnboundedSender<NodeEvent>,
-    all: BTreeMap<HostId, SyncTask>,
+    replica: Rc<ReplicaStore>,
+    events: UnboundedSender<NodeEvent>,
+    tasks: BTreeMap<HostId, SyncTask>,
     _publisher: JoinSet<()>,
 }
 
-/// The task that pulls records from one host.
 struct SyncTask {
     address: SocketAddr,
-    wanted: watch::Sender<Subscriptions>,
+    subscriptions: watch::Sender<Subscriptions>,
     _task: JoinSet<()>,
 }
 
 impl SyncTasks {
-    /// Nobody yet. What is on the board is said to all who ask.
+    /// Starts the task that publishes the local records, and no sync task yet.
     pub(crate) fn new(
-        board: Rc<LocalRecordsWatch>,
-        library: Rc<ReplicaStore>,
-        told: UnboundedSender<NodeEvent>,
+        local_records: Rc<LocalRecordsWatch>,
+        replica: Rc<ReplicaStore>,
+        events: UnboundedSender<NodeEvent>,
     ) -> Self {
         let mut publisher = JoinSet::new();
-        publisher.spawn_local(publish(board, Rc::clone(&library), told.clone()));
-        Self { library, told, all: BTreeMap::new(), _publisher: publisher }
+        publisher.spawn_local(publish(local_records, Rc::clone(&replica), events.clone()));
+        Self { replica, events, tasks: BTreeMap::new(), _publisher: publisher }
     }
 
-    /// Listens to these hosts from now on, and to no others.
-    pub(crate) fn attend<W: SyncTransport + 'static, E>(
+    /// Syncs from exactly these hosts. `connect` creates the transport for a new one.
+    pub(crate) fn set_sources<W: SyncTransport + 'static, E>(
         &mut self,
         sources: BTreeMap<HostId, (SocketAddr, Subscriptions)>,
-        way: impl Fn(HostId, SocketAddr) -> Result<W, E>,
+        connect: impl Fn(HostId, SocketAddr) -> Result<W, E>,
     ) -> Result<(), E> {
-        self.all.retain(|host, listener| {
-            sources.get(host).is_some_and(|(address, _)| *address == listener.address)
+        self.tasks.retain(|host, task| {
+            sources.get(host).is_some_and(|(address, _)| *address == task.address)
         });
-        for (host, (address, wanted)) in sources {
-            if let Some(listener) = self.all.get(&host) {
-                listener.wanted.send_if_modified(|before| {
-                    let is_new = *before != wanted;
-                    *before = wanted;
+        for (host, (address, subscriptions)) in sources {
+            if let Some(task) = self.tasks.get(&host) {
+                task.subscriptions.send_if_modified(|before| {
+                    let is_new = *before != subscriptions;
+                    *before = subscriptions;
                     is_new
                 });
                 continue;
             }
-            let way = way(host, address)?;
-            let (library, told) = (Rc::clone(&self.library), self.told.clone());
-            let (wanted, own) = watch::channel(wanted);
+            let transport = connect(host, address)?;
+            let (replica, events) = (Rc::clone(&self.replica), self.events.clone());
+            let (subscriptions, updates) = watch::channel(subscriptions);
             let mut task = JoinSet::new();
             task.spawn_local(async move {
-                let tell = |host, said| _ = told.send(NodeEvent::Said(host, said));
-                sync_from(host, way, &library, own, tell).await;
+                let on_records = |host, records| _ = events.send(NodeEvent::Records(host, records));
+                sync_from(host, transport, &replica, updates, on_records).await;
             });
-            self.all.insert(host, SyncTask { address, wanted, _task: task });
+            self.tasks.insert(host, SyncTask { address, subscriptions, _task: task });
         }
         Ok(())
     }
 
-    /// Begins anew with a host: whatever was said to it may never be answered.
-    pub(crate) fn forget(&mut self, host: HostId) {
-        self.all.remove(&host);
+    /// Drops a host's task, whose pending request may never be answered. [`Self::set_sources`] starts a
+    /// new one.
+    pub(crate) fn restart(&mut self, host: HostId) {
+        self.tasks.remove(&host);
     }
 
-    /// Begins anew with all.
     pub(crate) fn clear(&mut self) {
-        self.all.clear();
+        self.tasks.clear();
     }
 }
 
-/// Has others hear what is on the board, and the thread that the networks are others.
+/// Publishes each change of the local records, and reports changes of this host's networks.
 async fn publish(
-    board: Rc<LocalRecordsWatch>,
-    library: Rc<ReplicaStore>,
-    told: UnboundedSender<NodeEvent>,
+    local_records: Rc<LocalRecordsWatch>,
+    replica: Rc<ReplicaStore>,
+    events: UnboundedSender<NodeEvent>,
 ) {
-    let (mut own, mut networks) = (board.follow(), BTreeSet::new());
+    let (mut updates, mut networks) = (local_records.subscribe(), BTreeSet::new());
     loop {
-        let said = own.borrow_and_update().clone();
-        if let Some(said) = said {
-            tell(&library, library.publish(Rc::clone(&said)), &told);
-            if said.networks != networks {
-                networks.clone_from(&said.networks);
-                let _ = told.send(NodeEvent::Networks);
+        let records = updates.borrow_and_update().clone();
+        if let Some(records) = records {
+            send_records(&replica, replica.publish(Rc::clone(&records)), &events);
+            if records.networks != networks {
+                networks.clone_from(&records.networks);
+                let _ = events.send(NodeEvent::Networks);
             }
         }
-        if own.changed().await.is_err() {
+        if updates.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Tells what these hosts say, as far as it counts by now.
-pub(crate) fn tell(
-    library: &ReplicaStore,
+pub(crate) fn send_records(
+    replica: &ReplicaStore,
     hosts: BTreeSet<HostId>,
-    told: &UnboundedSender<NodeEvent>,
+    events: &UnboundedSender<NodeEvent>,
 ) {
     for host in hosts {
-        let _ = told.send(NodeEvent::Said(host, library.said(host)));
+        let _ = events.send(NodeEvent::Records(host, replica.records_of(host)));
     }
 }

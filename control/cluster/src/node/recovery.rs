@@ -33,15 +33,14 @@ use crate::{HostId, Role};
 /// The new epoch's log in the state directory, until it replaces the old one.
 const STAGED_FILE_NAME: &str = "managers.redb.new";
 
-/// This host's membership before the recovery.
 pub(crate) struct Membership<'a> {
-    pub(crate) card: &'a NodeCredentials,
+    pub(crate) credentials: &'a NodeCredentials,
     pub(crate) status: &'a LocalStatus,
 }
 
 /// A new epoch whose log is written but not yet in use.
 pub(crate) struct StagedEpoch {
-    card: NodeCredentials,
+    credentials: NodeCredentials,
     /// The members that have not answered, with their names.
     pub(crate) unreachable: BTreeMap<HostId, String>,
 }
@@ -52,7 +51,8 @@ impl StagedEpoch {
         mut state: State,
         own: NodeInfo,
         before: Option<Membership<'_>>,
-        (identity, directory): &(Identity, impl AsRef<Path>),
+        identity: &Identity,
+        directory: &Path,
     ) -> Result<Self, MaintenanceError> {
         let survey = Survey::new(&state, &own, before.as_ref(), identity)?;
         let holdings = survey.complete(&mut state, before.as_ref()).await?;
@@ -62,35 +62,36 @@ impl StagedEpoch {
         let member = Member { name, role, address, underlay, fingerprint, version: VERSION };
         let host = state.begin_epoch(epoch, member, &holdings)?;
 
-        let directory = directory.as_ref();
-        // Of an attempt that has failed.
+        // A staged log may remain from a failed attempt.
         let _ = directory.remove(STAGED_FILE_NAME);
         let log = LogStore::open(&directory.join(STAGED_FILE_NAME))?;
-        let view = restart::begin(&log, &state, (host, address)).await?;
+        let view = restart::begin(&log, &state, host, address).await?;
         let silent = view.members.iter().filter(|(h, _)| **h != host && !holdings.contains_key(h));
         let unreachable = silent.map(|(host, member)| (*host, member.name.clone())).collect();
-        let mut card = NodeCredentials::new(admit(&state, epoch, host, identity)?, listen, listen);
-        card.view = view;
-        if let Some(Membership { card: old, .. }) = before {
-            (card.seeds, card.start) = (old.seeds.clone(), old.start);
-            card.begin();
+        let mut credentials =
+            NodeCredentials::new(admit(&state, epoch, host, identity)?, listen, listen);
+        credentials.view = view;
+        if let Some(Membership { credentials: old, .. }) = before {
+            (credentials.seeds, credentials.start) = (old.seeds.clone(), old.start);
+            credentials.start_boot_epoch();
         }
-        Ok(Self { card, unreachable })
+        Ok(Self { credentials, unreachable })
     }
 
     /// Puts the log in place. Raft must not be running.
     pub(crate) fn commit(self, directory: &Path) -> Result<(NodeCredentials, Recovered), Error> {
-        let Self { card, unreachable } = self;
-        let stored =
-            directory.rename(STAGED_FILE_NAME, FILE_NAME).and_then(|()| card.store(directory));
+        let Self { credentials, unreachable } = self;
+        let stored = directory
+            .rename(STAGED_FILE_NAME, FILE_NAME)
+            .and_then(|()| credentials.store(directory));
         stored.map_err(|error| Error::System(directory.to_owned(), error))?;
         let unreachable = unreachable.into_values().collect();
-        let recovered = Recovered { epoch: card.epoch.0, unreachable };
-        Ok((card, recovered))
+        let recovered = Recovered { epoch: credentials.epoch.0, unreachable };
+        Ok((credentials, recovered))
     }
 }
 
-/// Queries the members as a manager of the old epoch, which fences off nobody.
+/// Queries the members as a manager of the old epoch, so that no host is fenced off.
 struct Survey {
     prober: Prober,
     /// The other hosts that are members by the state or by this host's view.
@@ -104,22 +105,26 @@ impl Survey {
         before: Option<&Membership<'_>>,
         identity: &Identity,
     ) -> Result<Self, MaintenanceError> {
-        let (host, epoch) =
-            before.map(|it| (it.card.admission.host, it.card.epoch)).unwrap_or_default();
+        let (host, epoch) = before
+            .map(|it| (it.credentials.admission.host, it.credentials.epoch))
+            .unwrap_or_default();
         let admission = admit(state, epoch.max(state.roster.epoch), host, identity)?;
-        if let Some(Membership { card, .. }) = before {
+        if let Some(Membership { credentials, .. }) = before {
             // This host may not have followed a CA rotation yet.
             let is_behind = state.roster.known_by(identity.fingerprint()) == Some(host)
-                && card.view.revision <= state.told;
-            if card.admission.authority != admission.authority && !is_behind {
+                && credentials.view.revision <= state.view_revision;
+            if credentials.admission.authority != admission.authority && !is_behind {
                 return Err(MaintenanceError::OtherAuthority);
             }
         }
-        let mut card = NodeCredentials::new(admission, own.listen, own.listen);
-        card.view.members = state.roster.members().clone();
-        card.view.members.extend(before.into_iter().flat_map(|it| it.card.view.members.clone()));
-        let prober = card.prober(identity)?;
-        let mut hosts = card.view.members;
+        let mut credentials = NodeCredentials::new(admission, own.listen, own.listen);
+        credentials.view.members = state.roster.members().clone();
+        credentials
+            .view
+            .members
+            .extend(before.into_iter().flat_map(|it| it.credentials.view.members.clone()));
+        let prober = credentials.prober(identity)?;
+        let mut hosts = credentials.view.members;
         // Behind NAT, a host may not reach its own advertised address.
         hosts.entry(host).and_modify(|member| member.address = own.listen);
         Ok(Self { prober, hosts })
@@ -137,16 +142,18 @@ impl Survey {
             return Err(MaintenanceError::HasQuorum(self.hosts[leader].name.clone()));
         }
         let newest = statuses.iter().max_by_key(|(_, status)| status.revision);
-        if let Some((&host, status)) = newest.filter(|(_, status)| status.revision > state.told) {
+        if let Some((&host, status)) =
+            newest.filter(|(_, status)| status.revision > state.view_revision)
+        {
             state.catch_up_with(&self.view_of(host, status).await?);
         }
-        if let Some(Membership { card, .. }) = before {
-            state.catch_up_with(&card.view);
+        if let Some(Membership { credentials, .. }) = before {
+            state.catch_up_with(&credentials.view);
         }
         let silent: BTreeSet<_> = self.hosts.keys().filter(|h| !statuses.contains_key(h)).collect();
         let others = addresses(state.roster.members()).filter(|(host, _)| !silent.contains(host));
-        let mut holdings = self.prober.ask_all(others, HOLDINGS_PATH, ()).await;
-        holdings.extend(before.map(|own| (own.card.admission.host, own.status.holdings())));
+        let mut holdings = self.prober.call_all(others, HOLDINGS_PATH, ()).await;
+        holdings.extend(before.map(|own| (own.credentials.admission.host, own.status.holdings())));
         Ok(holdings)
     }
 
@@ -154,7 +161,7 @@ impl Survey {
         if status.authority != self.prober.trust.authority() {
             return Err(MaintenanceError::OtherAuthority);
         }
-        let view = self.prober.ask((host, self.hosts[&host].address), KNOWN_VIEW_PATH, &()).await;
+        let view = self.prober.call(host, self.hosts[&host].address, KNOWN_VIEW_PATH, &()).await;
         Ok(view.map_err(Error::from)?)
     }
 }

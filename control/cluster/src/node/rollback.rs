@@ -15,14 +15,13 @@ use crate::HostId;
 use crate::raft::manager::Manager;
 use crate::rpc::transport::RpcError;
 
-/// How long after its start a manager believes members that report a rollback. The limit keeps a
-/// faulty worker from stopping one leader after the other.
-const WINDOW: Duration = Duration::from_secs(600);
+/// How long after its start a manager trusts members that report a rollback. The limit keeps a faulty
+/// worker from stopping one leader after another.
+const DETECTION_WINDOW: Duration = Duration::from_secs(600);
 /// How many members a sole voter asks before it starts, and how long it waits for them.
 const MAX_WITNESSES: usize = 32;
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The error of a manager that has detected a rollback.
 pub(crate) const EXPLANATION: &str = "this manager's Raft log is older than what members know, so \
     its state directory was rolled back: run `heddle cluster recover`";
 
@@ -34,25 +33,23 @@ pub(crate) struct RollbackDetector {
 }
 
 impl RollbackDetector {
-    /// Begins with a manager that has just started.
     pub(crate) fn arm(&self) {
         self.started.set(Some(Instant::now()));
         self.lost_revision.set(None);
     }
 
-    /// The revision that has proved a rollback.
     pub(crate) fn lost_revision(&self) -> Option<u64> {
         self.lost_revision.get()
     }
 
-    /// Sends a member elsewhere if this manager's log lacks the revision that the member has.
+    /// Redirects a member if this manager's log lacks the revision that the member has.
     pub(crate) async fn check(&self, manager: &Manager, revision: u64) -> Result<(), RpcError> {
         let is_lacking = || revision > manager.machine().log().last_index();
         if !is_lacking() {
             return Ok(());
         }
         manager.catch_up().await?;
-        if is_lacking() && self.started.get().is_some_and(|at| at.elapsed() < WINDOW) {
+        if is_lacking() && self.started.get().is_some_and(|at| at.elapsed() < DETECTION_WINDOW) {
             self.lost_revision.set(Some(revision));
         }
         Err(RpcError::Elsewhere(None))

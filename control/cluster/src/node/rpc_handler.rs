@@ -56,64 +56,59 @@ pub(crate) struct JoinRequest {
     pub(crate) version: u32,
 }
 
-/// What makes a host a member.
+/// A host's ID, role and certificates, as the managers issue them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Admission {
     pub(crate) host: HostId,
     pub(crate) role: Role,
-    /// The authority's certificate, in PEM.
+    /// The CA's certificate, in PEM.
     pub(crate) authority: String,
-    /// The host's own one, in PEM.
+    /// The host's certificate, in PEM.
     pub(crate) certificate: String,
 }
 
 impl Admission {
-    /// Issues a certificate for the key of `shown`.
     pub(crate) fn new(
         authority: &Authority,
         epoch: Epoch,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         claims: HostClaims,
     ) -> Result<Self, certificate::Error> {
-        let certificate = authority.issue_in(epoch, shown, claims, since_epoch())?;
+        let certificate = authority.issue_in(epoch, presented, claims, since_epoch())?;
         let HostClaims { host, role } = claims;
         Ok(Self { host, role, authority: authority.certificate.clone(), certificate })
     }
 
-    /// The epoch in which it was given.
     pub(crate) fn epoch(&self) -> Epoch {
         der(&self.certificate).map(|certificate| epoch_of(&certificate)).unwrap_or_default()
     }
 
-    /// When it was given, since 1970. One that can't be read is as old as can be.
+    /// When the certificate was issued, in Unix time; zero if it cannot be parsed.
     pub(crate) fn issued(&self) -> Duration {
         let read = || issued(&der(&self.certificate).ok()?, &der(&self.authority).ok()?);
         read().unwrap_or_default()
     }
 }
 
-/// Serves the requests of other hosts.
 pub(crate) struct ClusterRpcHandler {
     prober: Prober,
     /// Closes the connections that were authenticated before.
     revocation: Notify,
     pub(crate) local: LocalStatus,
     pub(crate) rollback: RollbackDetector,
-    /// What hosts say of themselves.
-    library: Rc<ReplicaStore>,
-    /// Those who may hear it, and where they are, as managers say.
+    replica: Rc<ReplicaStore>,
+    /// The members that may sync records, with their addresses from the view.
     members: RefCell<BTreeMap<HostId, SocketAddr>>,
-    places: HostAddresses,
-    /// This host's part among the managers, if it has one.
+    addresses: HostAddresses,
     manager: RefCell<Option<Manager>>,
     /// The epoch of that manager's log.
     epoch: Cell<Epoch>,
 }
 
 impl ClusterRpcHandler {
-    pub(crate) fn new(prober: Prober, library: Rc<ReplicaStore>, local: LocalStatus) -> Self {
-        let (revocation, rollback, members, places, manager, epoch) = Default::default();
-        Self { prober, revocation, local, rollback, library, members, places, manager, epoch }
+    pub(crate) fn new(prober: Prober, replica: Rc<ReplicaStore>, local: LocalStatus) -> Self {
+        let (revocation, rollback, members, addresses, manager, epoch) = Default::default();
+        Self { prober, revocation, local, rollback, replica, members, addresses, manager, epoch }
     }
 
     /// Closes all connections of members.
@@ -121,37 +116,33 @@ impl ClusterRpcHandler {
         self.revocation.notify_waiters();
     }
 
-    /// Answers these hosts, and no others.
-    pub(crate) fn know(&self, members: BTreeMap<HostId, SocketAddr>) {
+    /// Sets the members that may sync records, and updates the addresses that have changed.
+    pub(crate) fn set_members(&self, members: BTreeMap<HostId, SocketAddr>) {
         let before = self.members.replace(members);
         let members = self.members.borrow();
         let moved = members.iter().filter(|(host, at)| before.get(host) != Some(at));
-        self.places.borrow_mut().extend(moved.map(|(host, at)| (*host, *at)));
+        self.addresses.borrow_mut().extend(moved.map(|(host, at)| (*host, *at)));
     }
 
-    /// Where hosts are.
-    pub(crate) fn places(&self) -> HostAddresses {
-        Rc::clone(&self.places)
+    pub(crate) fn addresses(&self) -> HostAddresses {
+        Rc::clone(&self.addresses)
     }
 
-    /// Answers as a manager of an epoch.
-    pub(crate) fn appoint(&self, manager: Manager, epoch: Epoch) {
+    pub(crate) fn set_manager(&self, manager: Manager, epoch: Epoch) {
         self.manager.replace(Some(manager));
         self.epoch.set(epoch);
         self.rollback.arm();
     }
 
-    /// No longer answers as a manager.
-    pub(crate) fn dismiss(&self) -> Option<Manager> {
+    pub(crate) fn take_manager(&self) -> Option<Manager> {
         self.manager.take()
     }
 
-    /// What this host does as a manager, if it is one.
     pub(crate) fn manager(&self) -> Option<Manager> {
         self.manager.borrow().clone()
     }
 
-    /// The same, unless its log is known to be superseded or rolled back.
+    /// The running manager, unless its log is known to be superseded or rolled back.
     fn serving_manager(&self) -> Option<Manager> {
         let is_current = self.epoch.get() == self.prober.trust.epoch();
         self.manager().filter(|_| is_current && self.rollback.lost_revision().is_none())
@@ -160,7 +151,8 @@ impl ClusterRpcHandler {
     /// Answers a request about this host itself; `None` for other requests.
     async fn report(
         &self,
-        (caller, peer): (&Caller, Authenticated),
+        caller: &Caller,
+        peer: Authenticated,
         path: &str,
         body: &[u8],
     ) -> Result<Option<Vec<u8>>, RpcError> {
@@ -187,38 +179,38 @@ impl ClusterRpcHandler {
 }
 
 impl Manager {
-    /// Takes a host in that knows a secret.
+    /// Admits a host that presents a valid join secret.
     async fn admit(
         &self,
         caller: &Caller,
-        who: JoinRequest,
+        request: JoinRequest,
         prober: &Prober,
     ) -> Result<Admission, RpcError> {
-        let role = self.machine().state().roster.role_for(&who.secret);
+        let role = self.machine().state().roster.role_for(&request.secret);
         let role = role.ok_or_else(|| {
-            let sentence =
+            let message =
                 "invalid join token: run `heddle cluster token` on a manager to get the current \
                  one";
-            RpcError::Refused(sentence.to_owned())
+            RpcError::Refused(message.to_owned())
         })?;
-        let JoinRequest { name, address, underlay, version, .. } = who;
+        let JoinRequest { name, address, underlay, version, .. } = request;
         let fingerprint = fingerprint(&caller.certificate);
         let member = Member { name, role, address, underlay, fingerprint, version };
         validate_member(&member)?;
         let known = self.machine().state().roster.known_by(fingerprint);
-        if let Some(host) = known.filter(|host| self.counts_on(*host)) {
-            let sentence = format!(
+        if let Some(host) = known.filter(|host| self.is_raft_member(*host)) {
+            let message = format!(
                 "this host is still a manager of the cluster, as host {host}: remove it with \
                  `heddle cluster rm` on another manager first"
             );
-            return Err(RpcError::Refused(sentence));
+            return Err(RpcError::Refused(message));
         }
         let registered = known.and_then(|host| {
             Some((host, self.machine().state().roster.members().get(&host)?.address))
         });
         if let Some(original) = registered.filter(|(_, at)| *at != address) {
             let request = StatusRequest::default();
-            if prober.ask::<Status>(original, STATUS_PATH, &request).await.is_ok() {
+            if prober.call::<Status>(original.0, original.1, STATUS_PATH, &request).await.is_ok() {
                 return Err(RpcError::Refused(duplicate::explanation(original.1)));
             }
         }
@@ -235,21 +227,22 @@ impl Manager {
         }
     }
 
-    /// A certificate for the key that somebody has shown one for.
+    /// Issues a certificate for the public key of `presented`, with the host's current role.
     pub(crate) fn issue(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         host: HostId,
     ) -> Result<Admission, RpcError> {
         let state = self.machine().state();
         let member = state.roster.members().get(&host);
-        let role =
-            member.map(|member| member.role).ok_or_else(|| RpcError::Refused(unknown(host)))?;
+        let role = member
+            .map(|member| member.role)
+            .ok_or_else(|| RpcError::Refused(not_a_member(host)))?;
         let authority = state.roster.authority();
         let authority = authority
             .ok_or_else(|| RpcError::Refused("the cluster is not initialized yet".to_owned()))?;
         let issued =
-            Admission::new(authority, state.roster.epoch, shown, HostClaims { host, role });
+            Admission::new(authority, state.roster.epoch, presented, HostClaims { host, role });
         issued.map_err(|error| RpcError::Refused(error.to_string()))
     }
 
@@ -259,21 +252,21 @@ impl Manager {
         let authority = Authority::new().map_err(failed)?;
         let new = fingerprint(&der(&authority.certificate).map_err(failed)?);
         let member = self.machine().state().roster.members().get(&host).cloned();
-        let member = member.ok_or_else(|| RpcError::Refused(unknown(host)))?;
+        let member = member.ok_or_else(|| RpcError::Refused(not_a_member(host)))?;
         self.change(Change::Found { authority, member, secrets: secrets() }).await?;
         Ok(new)
     }
 
-    /// Refuses to do without the only one who decides: others may be managers, and not be able to do it yet.
-    fn spare(&self, change: &Change) -> Result<(), RpcError> {
+    /// Refuses to remove or demote the only voter: other managers may still be learners.
+    fn protect_last_voter(&self, change: &Change) -> Result<(), RpcError> {
         let (Change::Dismiss(host) | Change::Appoint { host, role: Role::Worker }) = change else {
             return Ok(());
         };
         if self.machine().view().deciding.iter().eq([host]) {
-            let sentence = format!(
+            let message = format!(
                 "host {host} is the only voting manager: wait until another manager has caught up"
             );
-            return Err(RpcError::Refused(sentence));
+            return Err(RpcError::Refused(message));
         }
         Ok(())
     }
@@ -286,7 +279,7 @@ impl Manager {
         path: &str,
         body: &[u8],
     ) -> Result<Vec<u8>, RpcError> {
-        // What was agreed on counts, and not what this manager has heard of it.
+        // These requests need linearizable reads.
         if path == JOIN_PATH
             || caller.peer.is_ok()
                 && [RENEW_PATH, SECRET_PATH, CHANGE_PATH, USAGE_PATH, BACKUP_PATH].contains(&path)
@@ -304,19 +297,19 @@ impl Manager {
                 return refused(&format!("only cluster members may make this request: {why}"));
             }
         };
-        // A manager is told when the others no longer need it to decide that.
-        if self.machine().state().roster.was_dismissed(host) && !self.counts_on(host) {
+        // A removed manager learns of its removal only after it has left the Raft membership.
+        if self.machine().state().roster.was_dismissed(host) && !self.is_raft_member(host) {
             return Err(RpcError::Dismissed);
         }
         if role == Role::Manager
             && epoch == handler.epoch.get()
-            && let Some(answer) = self.hear(path, body).await
+            && let Some(response) = self.handle_rpc(path, body).await
         {
-            return answer;
+            return response;
         }
-        // A certificate may say what the host was.
+        // The role in the certificate may be outdated.
         let known = self.machine().state().roster.members().get(&host).map(|member| member.role);
-        let Some(role) = known else { return refused(&unknown(host)) };
+        let Some(role) = known else { return refused(&not_a_member(host)) };
         match path {
             VIEW_PATH => {
                 let known: Revision = serde_json::from_slice(body)?;
@@ -350,13 +343,13 @@ impl Manager {
                         "only managers may change the cluster's membership or settings",
                     );
                 }
-                self.spare(&change)?;
+                self.protect_last_voter(&change)?;
                 encode_response(&self.change(change).await?)
             }
             ROTATE_KEYS_PATH if role != Role::Manager => {
                 refused("only managers may rotate the cluster's keys")
             }
-            ROTATE_KEYS_PATH => encode_response(&self.turn(true).await?),
+            ROTATE_KEYS_PATH => encode_response(&self.rotate_gossip_keys(true).await?),
             ROTATE_CA_PATH if role != Role::Manager => refused("only managers may rotate the CA"),
             ROTATE_CA_PATH => encode_response(&self.rotate_authority(host).await?),
             BACKUP_PATH if role != Role::Manager => {
@@ -388,29 +381,31 @@ impl RpcHandler for ClusterRpcHandler {
         self.members.borrow().values().any(|at| at.ip() == from.to_canonical())
     }
 
-    async fn answer(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError> {
+    async fn handle(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError> {
         if path == RECORDS_PATH {
             let is_known = |host: &HostId| self.members.borrow().contains_key(host);
-            let asker = caller.claims().map(|claims| claims.host).filter(is_known);
-            let stranger =
+            let requester = caller.claims().map(|claims| claims.host).filter(is_known);
+            let not_member =
                 || RpcError::Refused("the caller is not a known cluster member".to_owned());
-            let (asker, question) = (asker.ok_or_else(stranger)?, serde_json::from_slice(body)?);
-            return encode_response(&self.library.answer(asker, &question).await);
+            let (requester, request) =
+                (requester.ok_or_else(not_member)?, serde_json::from_slice(body)?);
+            return encode_response(&self.replica.long_poll(requester, &request).await);
         }
         if let Ok(peer) = caller.peer
-            && let Some(report) = self.report((caller, peer), path, body).await?
+            && let Some(report) = self.report(caller, peer, path, body).await?
         {
             return Ok(report);
         }
         if path == NODE_INFO_PATH
             && let Some(HostClaims { host, .. }) = caller.claims()
         {
-            // Before managers agree on it: as long as they don't find each other, they can't.
+            // Uses the new address before it is committed: managers that cannot reach each other commit
+            // nothing.
             let Member { address, .. } = serde_json::from_slice(body)?;
-            self.places.borrow_mut().insert(host, address);
+            self.addresses.borrow_mut().insert(host, address);
         }
         let Some(manager) = self.serving_manager() else {
-            // Somebody who wants to join asks nobody else.
+            // A joining host does not retry with other managers.
             let refused = || {
                 RpcError::Refused("the contacted host is not a manager of its cluster".to_owned())
             };
@@ -428,11 +423,11 @@ fn view_poll_timeout(now: Duration) -> Duration {
         - Duration::from_nanos(phase.try_into().unwrap_or_default())
 }
 
-fn encode_response(answer: &impl Serialize) -> Result<Vec<u8>, RpcError> {
-    Ok(serde_json::to_vec(answer)?)
+fn encode_response(response: &impl Serialize) -> Result<Vec<u8>, RpcError> {
+    Ok(serde_json::to_vec(response)?)
 }
 
-/// Refuses what no other host could take for a peer.
+/// Refuses a member that other hosts could not configure as a peer.
 pub(crate) fn validate_member(member: &Member) -> Result<(), RpcError> {
     Peer::from_json(member.as_peer()).map(drop).map_err(|problems| {
         let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
@@ -440,7 +435,7 @@ pub(crate) fn validate_member(member: &Member) -> Result<(), RpcError> {
     })
 }
 
-fn unknown(host: HostId) -> String {
+fn not_a_member(host: HostId) -> String {
     format!("host {host} is not a member of the cluster")
 }
 
@@ -481,7 +476,7 @@ mod tests {
         }
     }
 
-    fn own(endpoints: u8) -> LocalRecords {
+    fn local_records(endpoints: u8) -> LocalRecords {
         let record = |number: u8| EndpointRecord {
             vni: 5000,
             name: format!("web-{number}"),
@@ -493,22 +488,21 @@ mod tests {
         LocalRecords { records, networks: [5000].into() }
     }
 
-    /// Octets in memory.
-    fn resident() -> usize {
+    fn resident_bytes() -> usize {
         let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
         4096 * pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap()
     }
 
-    fn worked() -> Duration {
+    fn cpu_time() -> Duration {
         let time = clock_gettime(ClockId::ProcessCPUTime);
         Duration::new(time.tv_sec.try_into().unwrap(), time.tv_nsec.try_into().unwrap())
     }
 
-    /// What it costs to be in a network with so many that each host still listens to all others. By itself:
-    /// `cargo test --release -p control --lib many_neighbours -- --ignored --nocapture`.
+    /// Measures the cost of sync in the largest network without relays. Run it alone: `cargo test
+    /// --release -p cluster --lib sync_cost -- --ignored --nocapture`.
     #[test]
     #[ignore = "it measures, for more than a minute"]
-    fn many_neighbours_listen() {
+    fn sync_cost_in_the_largest_network_without_relays() {
         let files = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -517,7 +511,7 @@ mod tests {
             let identity = Identity::open(directory.path()).unwrap();
             let issuer = Authority::new().unwrap();
             let authority = der(&issuer.certificate).unwrap();
-            let side = |host| {
+            let tls = |host| {
                 let role = Role::Worker;
                 let certificate = issuer.issue(
                     self_signed_certificate(&identity),
@@ -528,60 +522,64 @@ mod tests {
                 let admission = Admission { host, role, authority, certificate };
                 TlsEndpoint::new(certified(&admission, &identity).unwrap(), PROTOCOL)
             };
-            let library = |host| {
-                let (authority, pen) = signer_for(&issuer, host).unwrap();
-                Rc::new(ReplicaStore::new(host, authority, pen, 1))
+            let new_replicas = |host| {
+                let (authority, signer) = signer_for(&issuer, host).unwrap();
+                Rc::new(ReplicaStore::new(host, authority, signer, 1))
             };
             let host = HostId(1);
-            let said = library(host);
-            said.publish(own(100));
+            let server = new_replicas(host);
+            server.publish(local_records(100));
             let trust = ClusterTrust::from(authority);
-            let prober = Prober { side: side(host), trust: trust.clone(), timeout: IDLE };
+            let prober = Prober { tls: tls(host), trust: trust.clone(), timeout: IDLE };
             let grants = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
             let local = LocalStatus::new(identity.fingerprint(), 1, grants);
-            let office = Rc::new(ClusterRpcHandler::new(prober, Rc::clone(&said), local));
+            let handler = Rc::new(ClusterRpcHandler::new(prober, Rc::clone(&server), local));
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let at = listener.local_addr().unwrap();
             let others: Vec<_> = (2..).map(HostId).take(HOSTS).collect();
-            office.know(others.iter().chain([&host]).map(|host| (*host, at)).collect());
+            handler.set_members(others.iter().chain([&host]).map(|host| (*host, at)).collect());
             spawn_local(serve(
                 listener,
-                side(host).server(Arc::new(AcceptAnyClient)).unwrap(),
-                office,
+                tls(host).server(Arc::new(AcceptAnyClient)).unwrap(),
+                handler,
             ));
             let trusted = Arc::new(CaVerifier { trust, host: Some(host) });
-            let (before, begun, heard) = (resident(), Instant::now(), Rc::new(Cell::new(0)));
+            let (before, started, updates) =
+                (resident_bytes(), Instant::now(), Rc::new(Cell::new(0)));
             for other in others {
-                let client = side(other).client(Arc::<CaVerifier>::clone(&trusted)).unwrap();
-                let (line, library) = (RpcClient::new(at, client), library(other));
-                library.publish(own(0));
-                let heard = Rc::clone(&heard);
-                let (wanted, asked) =
+                let client = tls(other).client(Arc::<CaVerifier>::clone(&trusted)).unwrap();
+                let (client, store) = (RpcClient::new(at, client), new_replicas(other));
+                store.publish(local_records(0));
+                let updates = Rc::clone(&updates);
+                let (wanted, subscriptions) =
                     watch::channel(Subscriptions::from([(5000, RecordScope::Own)]));
                 spawn_local(async move {
                     let _wanted = wanted;
-                    let tell = |_, _| heard.set(heard.get() + 1);
-                    sync_from(host, line, &library, asked, tell).await;
+                    let on_records = |_, _| updates.set(updates.get() + 1);
+                    sync_from(host, client, &store, subscriptions, on_records).await;
                 });
             }
             let all = async |times: usize| {
-                while heard.get() < times * HOSTS {
+                while updates.get() < times * HOSTS {
                     sleep(Duration::from_millis(1)).await;
                 }
             };
             all(1).await;
-            println!("figure: {HOSTS} hosts are heard after {:.2?}", begun.elapsed());
-            println!("figure: both ends of a connection take {} B", (resident() - before) / HOSTS);
-            let before = worked();
+            println!("figure: {HOSTS} hosts have synced after {:.2?}", started.elapsed());
+            println!(
+                "figure: both ends of a connection take {} B",
+                (resident_bytes() - before) / HOSTS
+            );
+            let before = cpu_time();
             sleep(IDLE).await;
-            println!("figure: nothing new for {IDLE:?} takes {:.2?} of CPU", worked() - before);
-            let (before, begun) = (worked(), Instant::now());
-            said.publish(own(101));
+            println!("figure: idling for {IDLE:?} takes {:.2?} of CPU", cpu_time() - before);
+            let (before, started) = (cpu_time(), Instant::now());
+            server.publish(local_records(101));
             all(2).await;
             println!(
-                "figure: a change is heard by all after {:.2?}, for {:.2?} of CPU",
-                begun.elapsed(),
-                worked() - before
+                "figure: a change reaches all after {:.2?}, for {:.2?} of CPU",
+                started.elapsed(),
+                cpu_time() - before
             );
         }));
     }

@@ -29,14 +29,13 @@ use crate::raft::view::{Update, View};
 use crate::rpc::client::RpcClient;
 use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT};
 use crate::rpc::paths::{NODE_INFO_PATH, VIEW_PATH};
-use crate::rpc::transport::RpcError;
+use crate::rpc::transport::{KEEPALIVE, RpcError};
 use crate::state::members::Member;
 use crate::state::version::VERSION;
 
 /// The first and the longest interval between reports that the managers have not applied.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(16);
-/// The interval between warnings of a failed authentication.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The managers' addresses and the TLS configuration to reach them. Clones share them.
@@ -44,78 +43,76 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 pub(crate) struct ManagerSession {
     /// For connections to any manager.
     pub(crate) client: Arc<ClientConfig>,
-    /// Where managers are, as far as is known by now; never nowhere.
+    /// The addresses of the known managers. The list is never empty.
     pub(crate) managers: watch::Sender<Vec<SocketAddr>>,
-    /// Where people say that they are.
     pub(crate) seeds: watch::Sender<Vec<Seed>>,
-    /// When a failed authentication was last logged.
-    pub(crate) warned: Rc<Cell<Option<Instant>>>,
+    pub(crate) warned_at: Rc<Cell<Option<Instant>>>,
 }
 
 impl ManagerSession {
-    /// Tells whatever managers say that is new.
-    pub(crate) async fn follow(self, mut view: View, told: UnboundedSender<NodeEvent>) {
-        // Once more, since an older heddle may have kept less of it.
+    /// Long-polls the managers in turn, and sends each new view as an event.
+    pub(crate) async fn poll_views(self, mut view: View, events: UnboundedSender<NodeEvent>) {
+        // Fetches the stored revision again, because an older version may have stored only part of it.
         (view.revision, view.is_whole) = (view.revision.saturating_sub(1), false);
         // Connections stay open between their turns, which spares managers a handshake for each poll.
-        let (mut in_vain, mut clients) = (0, BTreeMap::new());
-        for turn in 0.. {
+        let (mut failures, mut clients) = (0, BTreeMap::new());
+        for attempt in 0.. {
             let managers = self.managers.borrow().clone();
-            let to = managers[turn % managers.len()];
+            let to = managers[attempt % managers.len()];
             let mut client = clients.remove(&to).unwrap_or_else(|| self.client_for(to));
-            let is_heard = tokio::select! {
-                is_heard = self.listen(&mut client, &mut view, &told) => is_heard,
+            let has_responded = tokio::select! {
+                has_responded = self.poll_manager(&mut client, &mut view, &events) => has_responded,
                 never = self.connect_standbys(&mut clients, to) => match never {},
             };
             clients.insert(to, client);
-            in_vain = if is_heard { 0 } else { in_vain + 1 };
-            if in_vain >= managers.len() {
-                self.search(&mut view, &told).await;
-                in_vain = 0;
+            failures = if has_responded { 0 } else { failures + 1 };
+            if failures >= managers.len() {
+                self.search(&mut view, &events).await;
+                failures = 0;
             }
         }
     }
 
-    /// Listens to the first manager that answers where no known one does: they may be elsewhere by now, and somebody may
-    /// be one who was none.
-    async fn search(&self, view: &mut View, told: &UnboundedSender<NodeEvent>) {
-        let mut places = self.seeds.borrow().clone();
-        places.extend(view.members.values().map(|member| Seed::Address(member.address)));
+    /// Polls the first seed or member that answers, after all known managers have failed. They may have
+    /// moved, or another host may have been promoted.
+    async fn search(&self, view: &mut View, events: &UnboundedSender<NodeEvent>) {
+        let mut candidates = self.seeds.borrow().clone();
+        candidates.extend(view.members.values().map(|member| Seed::Address(member.address)));
         let known = self.managers.borrow().clone();
-        places.retain(|place| !known.iter().any(|at| *place == Seed::Address(*at)));
-        for place in places {
-            for to in place.resolve().await.unwrap_or_default() {
-                if self.listen(&mut self.client_for(to), view, told).await {
+        candidates.retain(|seed| !known.iter().any(|at| *seed == Seed::Address(*at)));
+        for seed in candidates {
+            for to in seed.resolve().await.unwrap_or_default() {
+                if self.poll_manager(&mut self.client_for(to), view, events).await {
                     return;
                 }
             }
         }
     }
 
-    /// Listens to one manager for as long as it says anything. Answers whether it has.
-    async fn listen(
+    /// Polls one manager until a poll is idle or fails. Returns whether the manager has responded.
+    async fn poll_manager(
         &self,
-        line: &mut RpcClient,
+        client: &mut RpcClient,
         view: &mut View,
-        told: &UnboundedSender<NodeEvent>,
+        events: &UnboundedSender<NodeEvent>,
     ) -> bool {
-        let mut is_heard = false;
+        let mut has_responded = false;
         loop {
             let known = view.edition();
-            let next = line.ask::<Option<Update>>(VIEW_PATH, &known);
+            let next = client.call::<Option<Update>>(VIEW_PATH, &known);
             match timeout(VIEW_POLL_PERIOD + MANAGER_TIMEOUT, next).await {
                 Ok(Ok(Some(update))) => {
-                    is_heard = true;
+                    has_responded = true;
                     let pause = view.take(update);
-                    let _ = told.send(NodeEvent::View(view.clone()));
+                    let _ = events.send(NodeEvent::View(view.clone()));
                     sleep(pause).await;
                 }
                 Ok(Err(RpcError::Dismissed)) => {
-                    let _ = told.send(NodeEvent::Dismissed);
-                    // With the membership, this ends.
+                    let _ = events.send(NodeEvent::Dismissed);
+                    // This task is dropped with the membership.
                     pending().await
                 }
-                // One who says nothing for long may hear nothing either.
+                // An idle manager may be cut off from the leader, so the next one is polled.
                 ended => {
                     if let Ok(Err(error @ (RpcError::Untrusted(..) | RpcError::Refused(_)))) =
                         &ended
@@ -126,9 +123,9 @@ impl ManagerSession {
                         return true;
                     }
                     // The manager may accept this host's certificate in a new handshake.
-                    line.close();
+                    client.close();
                     sleep(FAILOVER_DELAY).await;
-                    return is_heard;
+                    return has_responded;
                 }
             }
         }
@@ -157,12 +154,12 @@ impl ManagerSession {
     }
 
     fn client_for(&self, to: SocketAddr) -> RpcClient {
-        RpcClient::new(to, Arc::clone(&self.client)).alert()
+        RpcClient::new(to, Arc::clone(&self.client)).keepalive(KEEPALIVE)
     }
 
     fn warn(&self, error: &RpcError) {
-        if self.warned.get().is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-            self.warned.set(Some(Instant::now()));
+        if self.warned_at.get().is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            self.warned_at.set(Some(Instant::now()));
             tracing::warn!(%error, "cannot get the cluster's state from a manager");
         }
     }
@@ -172,64 +169,65 @@ impl ManagerSession {
 /// ones.
 pub(crate) struct NodeInfoReporter {
     duplicates: DuplicateCheck,
-    told: UnboundedSender<NodeEvent>,
+    events: UnboundedSender<NodeEvent>,
     running: Option<(Member, JoinSet<()>)>,
 }
 
 impl NodeInfoReporter {
-    pub(crate) fn new(duplicates: DuplicateCheck, told: UnboundedSender<NodeEvent>) -> Self {
-        Self { duplicates, told, running: None }
+    pub(crate) fn new(duplicates: DuplicateCheck, events: UnboundedSender<NodeEvent>) -> Self {
+        Self { duplicates, events, running: None }
     }
 
-    /// Compares what this host says with what is known of it.
-    pub(crate) fn see_to(
+    /// Starts or stops reporting, depending on whether `own` differs from the managers' entry.
+    pub(crate) fn reconcile(
         &mut self,
-        contact: &ManagerSession,
+        session: &ManagerSession,
         own: Option<&NodeInfo>,
         known: Option<&Member>,
     ) {
-        let news = own.zip(known).map(|(NodeInfo { address, underlay, .. }, known)| {
+        let update = own.zip(known).map(|(NodeInfo { address, underlay, .. }, known)| {
             let (address, underlay) = (*address, underlay.clone());
             Member { address, underlay, version: VERSION, ..known.clone() }
         });
-        let news = news.filter(|news| Some(news) != known);
-        if news.as_ref() != self.running.as_ref().map(|(told, _)| told) {
-            self.running = news.map(|own| {
+        let update = update.filter(|update| Some(update) != known);
+        if update.as_ref() != self.running.as_ref().map(|(reported, _)| reported) {
+            self.running = update.map(|own| {
                 let registered = known.map(|known| known.address).filter(|at| *at != own.address);
-                let (duplicates, told) = (self.duplicates.clone(), self.told.clone());
-                let (report, mut teller) = (tell(contact.clone(), own.clone()), JoinSet::new());
-                teller.spawn_local(async move {
+                let (duplicates, events) = (self.duplicates.clone(), self.events.clone());
+                let (report, mut task) =
+                    (report_node_info(session.clone(), own.clone()), JoinSet::new());
+                task.spawn_local(async move {
                     match registered {
                         Some(at) if duplicates.is_at(at).await => {
-                            let _ = told.send(NodeEvent::Duplicate(at));
+                            let _ = events.send(NodeEvent::Duplicate(at));
                         }
                         _ => report.await,
                     }
                 });
-                (own, teller)
+                (own, task)
             });
         }
     }
 }
 
-/// Tells managers what they don't know yet of this host. It never ends: whoever has begun it knows when they do.
-async fn tell(contact: ManagerSession, own: Member) {
+/// Reports this host's entry with backoff. The caller drops the task once the view has it.
+async fn report_node_info(session: ManagerSession, own: Member) {
     let (mut pause, mut refused) = (MIN_REPORT_INTERVAL, String::new());
     loop {
-        // All of them, since none may lead as long as they don't find each other.
-        let (managers, seeds) = (contact.managers.borrow().clone(), contact.seeds.borrow().clone());
-        let (mut all, mut tellers) = (BTreeSet::new(), JoinSet::new());
-        for place in managers.into_iter().map(Seed::Address).chain(seeds) {
-            let found = place.resolve().await.unwrap_or_default();
+        // Reports to all managers, because there may be no leader while they cannot reach each other.
+        let (managers, seeds) = (session.managers.borrow().clone(), session.seeds.borrow().clone());
+        let (mut all, mut requests) = (BTreeSet::new(), JoinSet::new());
+        for seed in managers.into_iter().map(Seed::Address).chain(seeds) {
+            let found = seed.resolve().await.unwrap_or_default();
             for to in found.into_iter().filter(|to| all.insert(*to)) {
-                let (mut line, own) =
-                    (RpcClient::new(to, Arc::clone(&contact.client)), own.clone());
-                let tell = async move { line.ask::<HostId>(NODE_INFO_PATH, &own).await };
-                tellers.spawn_local(timeout(MANAGER_TIMEOUT, tell));
+                let (mut client, own) =
+                    (RpcClient::new(to, Arc::clone(&session.client)), own.clone());
+                let request = async move { client.call::<HostId>(NODE_INFO_PATH, &own).await };
+                requests.spawn_local(timeout(MANAGER_TIMEOUT, request));
             }
         }
-        while let Some(told) = tellers.join_next().await {
-            if let Ok(Ok(Err(RpcError::Refused(why)))) = told
+        while let Some(result) = requests.join_next().await {
+            if let Ok(Ok(Err(RpcError::Refused(why)))) = result
                 && why != refused
             {
                 tracing::error!(

@@ -27,12 +27,9 @@ use crate::rpc::paths::STATUS_PATH;
 use crate::rpc::transport::RpcError;
 use crate::state::recovery::Holdings;
 
-/// How long a member has to answer.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum concurrent requests.
 const MAX_PROBES: usize = 256;
 
-/// Asks a member for its [`Status`].
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct StatusRequest {
@@ -42,17 +39,14 @@ pub(crate) struct StatusRequest {
     pub(crate) confirms_quorum: bool,
 }
 
-/// What a member says of itself.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Status {
     pub(crate) identity: Fingerprint,
     /// Its boot epoch, which differs between two hosts with copies of one state directory.
     pub(crate) start: u64,
-    /// The revision of its view.
     pub(crate) revision: u64,
-    /// The CA that it trusts.
     pub(crate) authority: Fingerprint,
-    /// Its clock, since 1970.
+    /// Its clock, in Unix time.
     pub(crate) time: Duration,
     /// The source address of the request.
     pub(crate) seen_as: IpAddr,
@@ -60,7 +54,6 @@ pub(crate) struct Status {
     pub(crate) has_quorum: bool,
 }
 
-/// What this host answers from.
 pub(crate) struct LocalStatus {
     identity: Fingerprint,
     start: u64,
@@ -94,31 +87,31 @@ impl LocalStatus {
     }
 }
 
-/// Sends requests to given members.
 #[derive(Clone)]
 pub(crate) struct Prober {
-    pub(crate) side: TlsEndpoint,
+    pub(crate) tls: TlsEndpoint,
     pub(crate) trust: ClusterTrust,
     pub(crate) timeout: Duration,
 }
 
 impl Prober {
-    /// Sends a request to one host, or to any manager, by a new connection.
-    pub(crate) async fn ask<T: DeserializeOwned>(
+    /// Sends a request to one host, or to any manager, on a new connection.
+    pub(crate) async fn call<T: DeserializeOwned>(
         &self,
-        (host, address): (impl Into<Option<HostId>>, SocketAddr),
+        host: impl Into<Option<HostId>>,
+        address: SocketAddr,
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
         let verifier = CaVerifier { trust: self.trust.clone(), host: host.into() };
-        let tls = self.side.client(Arc::new(verifier));
+        let tls = self.tls.client(Arc::new(verifier));
         let tls = tls.map_err(|error| RpcError::Refused(error.to_string()))?;
-        let answer = timeout(self.timeout, RpcClient::new(address, tls).ask(path, body)).await;
-        answer.unwrap_or(Err(RpcError::Silent(address)))
+        let response = timeout(self.timeout, RpcClient::new(address, tls).call(path, body)).await;
+        response.unwrap_or(Err(RpcError::Silent(address)))
     }
 
     /// Sends the same request to several hosts, and returns the responses of those that answer.
-    pub(crate) async fn ask_all<T: DeserializeOwned + 'static>(
+    pub(crate) async fn call_all<T: DeserializeOwned + 'static>(
         &self,
         hosts: impl IntoIterator<Item = (HostId, SocketAddr)>,
         path: &'static str,
@@ -129,10 +122,11 @@ impl Prober {
         loop {
             for to in hosts.by_ref().take(MAX_PROBES - running.len()) {
                 let prober = self.clone();
-                running.spawn_local(async move { (to.0, prober.ask(to, path, &body).await) });
+                running
+                    .spawn_local(async move { (to.0, prober.call(to.0, to.1, path, &body).await) });
             }
             match running.join_next().await {
-                Some(Ok((host, Ok(answer)))) => _ = all.insert(host, answer),
+                Some(Ok((host, Ok(response)))) => _ = all.insert(host, response),
                 Some(_) => {}
                 None => return all,
             }
@@ -145,6 +139,6 @@ impl Prober {
         hosts: impl IntoIterator<Item = (HostId, SocketAddr)>,
         request: StatusRequest,
     ) -> BTreeMap<HostId, Status> {
-        self.ask_all(hosts, STATUS_PATH, request).await
+        self.call_all(hosts, STATUS_PATH, request).await
     }
 }

@@ -29,7 +29,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::credentials::NodeCredentials;
 use super::duplicate::{self, find_original};
-use super::lifecycle::{self, LocalNode, NodeEvent};
+use super::lifecycle::{self, LocalNode, NodeEvent, NodeResources};
 use crate::gossip::Liveness;
 use crate::ipam::allocator::{AllocRequest, Grant, Pool, Usage};
 use crate::ipam_client::client::{GrantError, GrantSender};
@@ -43,99 +43,98 @@ use crate::rpc::transport::RpcError;
 use crate::{HostId, Role};
 use maintenance::Maintenance;
 
-/// How often it is looked after what has changed by itself.
-const TICK: Duration = Duration::from_secs(1);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The name and addresses that this host advertises to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// What others call it.
+    /// The host's name in the cluster.
     pub name: String,
-    /// Where it takes what others say about the cluster.
+    /// The local address for cluster traffic.
     pub listen: SocketAddr,
-    /// Where they reach it: behind NAT, that is another address.
+    /// The address that other hosts connect to. Behind NAT it differs from `listen`.
     pub address: SocketAddr,
-    /// Its addresses on the underlay, the one that takes packets of overlays first.
+    /// The host's underlay addresses. The first one is the tunnel endpoint.
     pub underlay: Vec<IpAddr>,
 }
 
 /// An operator's command to the cluster.
 #[derive(Debug)]
 pub enum AdminCommand {
-    /// A new cluster, with this host as its first manager.
+    /// Creates a cluster with this host as its first manager.
     Found(NodeInfo),
-    /// To belong to a cluster, which one of these managers lets it into.
+    /// Joins a cluster through one of these managers.
     Join(NodeInfo, Token, Vec<Seed>),
-    /// Not to belong to it any more: whatever managers say, if that is wished.
+    /// Leaves the cluster. If true, it leaves even if the managers refuse or do not respond.
     Leave(bool),
-    /// The token by which a host gets a role; a new one, so that nobody joins by the old one, if that is wished.
+    /// Returns the join token of a role. If true, it first replaces the token, which revokes the old one.
     Token(Role, bool),
-    /// That a host gets another role.
+    /// Promotes or demotes the named host.
     Appoint(String, Role),
-    /// That a host is taken out that is gone for good.
+    /// Removes the named host from the cluster.
     Dismiss(String),
-    /// Other keys for what hosts tell each other by UDP.
+    /// Rotates the gossip keys.
     RotateKeys,
-    /// How much of what the cluster hands out is taken.
+    /// Returns the utilization of the cluster-wide resources.
     Usage,
-    /// That new networks get their subnets from these pools.
+    /// Sets the address pools for the subnets of new networks.
     Configure(Vec<Pool>),
 }
 
 /// The result of a successful admin command.
 #[derive(Debug)]
 pub enum AdminReply {
-    /// It is done.
+    /// The command has no result.
     Done,
-    /// A token.
+    /// A join token.
     Token(Token),
-    /// How much is taken of what.
+    /// The utilization of each resource.
     Usage(Vec<Usage>),
 }
 
-/// Why it is not done.
+/// Why an admin command failed, or the cluster thread cannot start.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// It does belong to one.
+    /// This host is already in a cluster.
     #[error("this host belongs to a cluster already: run `heddle cluster leave` first")]
     Member,
-    /// It does not belong to one.
+    /// This host is in no cluster.
     #[error(
         "this host belongs to no cluster: create one with `heddle cluster init`, or join one with \
          `heddle cluster join`"
     )]
     Alone,
-    /// A manager can't just go.
+    /// A manager must be demoted before it leaves.
     #[error(
         "this host is a manager: run `heddle cluster demote` for it on another manager, and wait \
          until it is a worker"
     )]
     Deciding,
-    /// Nobody is called so.
+    /// No member has this name.
     #[error("the cluster has no host `{0}`")]
     NoHost(String),
-    /// Its managers have not done it.
+    /// The request to the managers failed.
     #[error(transparent)]
     Managers(#[from] RpcError),
-    /// This host fails as a manager.
+    /// Raft failed on this host.
     #[error(transparent)]
     Manager(#[from] manager::Error),
-    /// A certificate can't be made or read.
+    /// A certificate cannot be created or parsed.
     #[error(transparent)]
     Certificate(#[from] certificate::Error),
-    /// TLS can't be set up.
+    /// TLS cannot be configured.
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
-    /// Nobody knows where managers are.
+    /// No seed could be resolved.
     #[error(transparent)]
     Nowhere(#[from] UnresolvedSeeds),
-    /// Others could not reach this host.
+    /// The cluster port cannot be bound.
     #[error("cannot listen on {0}: {1}")]
     Port(SocketAddr, io::Error),
-    /// The state directory can't be used, or the thread not be started.
+    /// The state directory cannot be used, or the thread cannot be started.
     #[error("{0}: {1}")]
     System(PathBuf, io::Error),
-    /// The thread is gone.
+    /// The cluster thread has exited.
     #[error("the cluster thread has exited: see the log")]
     Ended,
 }
@@ -143,222 +142,218 @@ pub enum Error {
 /// An event that the cluster thread reports to the daemon.
 #[derive(Debug)]
 pub enum ClusterEvent {
-    /// Who belongs to it; nobody, when this host no longer does.
+    /// A new view of the cluster. It is empty when this host has left.
     Cluster(View),
-    /// All that another host says in networks that this one has.
+    /// Another host's records in the networks that it shares with this one.
     Said(HostId, records::RemoteRecords),
-    /// Whether another host answers.
+    /// A change of another host's liveness.
     Liveness(HostId, Liveness),
-    /// How many datagrams no host of the cluster has sealed, or said nothing, since this one is a member.
+    /// The number of gossip datagrams that failed authentication or were ignored since this host joined.
     Refused(u64),
 }
 
-/// The channel for the result of an admin command.
 type AdminReplySender = oneshot::Sender<Result<AdminReply, Error>>;
 
 /// A request from the control thread that is processed in order.
 #[derive(Debug)]
 enum QueuedRequest {
-    Order(AdminCommand, AdminReplySender),
-    Ask(AllocRequest, GrantSender),
-    Introduce(NodeInfo, Vec<Seed>),
+    Admin(AdminCommand, AdminReplySender),
+    Allocate(AllocRequest, GrantSender),
+    SetNodeInfo(NodeInfo, Vec<Seed>),
     Maintain(Maintenance),
 }
 
-/// What control says to the thread.
 #[derive(Debug)]
 enum Request {
     Queued(QueuedRequest),
-    Tell(records::LocalRecords),
+    Publish(records::LocalRecords),
 }
 
-/// The running thread, as control sees it. Dropping it ends the thread; the host stays a member.
+/// The control thread's handle of the cluster thread. Dropping it ends the thread; the host stays a member.
 #[derive(Debug)]
 pub struct Thread {
-    servant: ServiceThread<Request>,
+    service_thread: ServiceThread<Request>,
     held: watch::Receiver<HeldGrants>,
 }
 
 impl Thread {
-    /// Starts the thread in the network namespace of the calling one. What becomes known of the cluster comes by the
-    /// channel, and an empty view when the host does not belong to one any more. With what was known before, if it belongs
-    /// to one.
+    /// Starts the thread in the caller's network namespace. Returns its handle, the channel for its
+    /// events, and the stored view if this host is a member.
     ///
     /// # Errors
     ///
-    /// [`Error::System`]. What keeps a member from taking part is tried again, and warned of.
+    /// [`Error::System`]. Other failures of a member are logged and retried.
     pub fn start(
         identity: Identity,
         directory: PathBuf,
     ) -> Result<(Self, UnboundedReceiver<ClusterEvent>, Option<View>), Error> {
-        let (news, heard) = unbounded_channel();
+        let (events, event_receiver) = unbounded_channel();
         let system = |error| Error::System(directory.clone(), error);
-        let mut card = NodeCredentials::load(&directory).map_err(system)?;
-        if let Some(card) = &mut card {
-            card.begin();
-            // Before others hear of it. Later starts have the clock besides.
-            if let Err(error) = card.store(&directory) {
+        let mut credentials = NodeCredentials::load(&directory).map_err(system)?;
+        if let Some(credentials) = &mut credentials {
+            credentials.start_boot_epoch();
+            // Stored before other hosts see it. If that fails, later starts rely on the clock.
+            if let Err(error) = credentials.store(&directory) {
                 tracing::warn!(%error, "cannot store the new boot epoch yet");
             }
         }
-        let known = card.as_ref().map(|card| card.view.clone());
-        let book = GrantStore::open(directory.clone()).map_err(system)?;
-        let held = book.watch();
+        let stored_view = credentials.as_ref().map(|credentials| credentials.view.clone());
+        let grants = GrantStore::open(directory.clone()).map_err(system)?;
+        let held = grants.watch();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(system)?;
-        let own = directory.clone();
+        let state_directory = directory.clone();
         let work = move |mut requests: UnboundedReceiver<Request>| {
             confine(SandboxProfile::Record);
-            let board = Rc::new(LocalRecordsWatch::default());
-            let work = EventLoop::new((identity, own), (Rc::clone(&board), Rc::new(book)), news);
-            let (orders, ordered) = unbounded_channel();
+            let local_records = Rc::new(LocalRecordsWatch::default());
+            let resources = NodeResources {
+                identity,
+                directory: state_directory,
+                local_records: Rc::clone(&local_records),
+                grants: Rc::new(grants),
+            };
+            let work = EventLoop::new(resources, events);
+            let (queue, queued) = unbounded_channel();
             LocalSet::new().block_on(&runtime, async {
-                let pass_on = async {
+                let forward_requests = async {
                     while let Some(request) = requests.recv().await {
                         match request {
-                            Request::Queued(request) => _ = orders.send(request),
-                            Request::Tell(own) => board.put(own),
+                            Request::Queued(request) => _ = queue.send(request),
+                            Request::Publish(records) => local_records.put(records),
                         }
                     }
                 };
-                // When nobody asks any more, it is not waited for whatever the work is waiting for.
+                // When the request channel closes, the event loop is cancelled wherever it is waiting.
                 tokio::select! {
-                    () = work.run(card, ordered) => {}
-                    () = pass_on => {}
+                    () = work.run(credentials, queued) => {}
+                    () = forward_requests => {}
                 }
             });
-            // Somebody may still be looking up names.
+            // A blocking DNS lookup may still be running.
             runtime.shutdown_background();
         };
-        let servant = ServiceThread::start("cluster", work).map_err(system)?;
-        Ok((Self { servant, held }, heard, known))
+        let service_thread = ServiceThread::start("cluster", work).map_err(system)?;
+        Ok((Self { service_thread, held }, event_receiver, stored_view))
     }
 
-    /// Ends the thread before its time; the host stays a member.
+    /// Ends the thread now; the host stays a member.
     pub fn end(&mut self) {
-        self.servant.end();
+        self.service_thread.end();
     }
 
-    /// Gives an order. What comes of it is said later.
-    pub fn order(&self, order: AdminCommand) -> oneshot::Receiver<Result<AdminReply, Error>> {
+    /// Queues an admin command, and returns the channel for its result.
+    pub fn order(&self, command: AdminCommand) -> oneshot::Receiver<Result<AdminReply, Error>> {
         let (done, outcome) = oneshot::channel();
-        self.queue(QueuedRequest::Order(order, done));
+        self.queue(QueuedRequest::Admin(command, done));
         outcome
     }
 
-    /// Asks the managers for what is handed out once in the cluster. The answer comes after addresses are there that it
-    /// grants.
-    pub fn ask(&self, ask: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
-        let (answered, answer) = oneshot::channel();
-        self.queue(QueuedRequest::Ask(ask, answered));
-        answer
+    /// Sends an allocation request to the managers. A grant is in [`Self::held`] before its result is
+    /// delivered.
+    pub fn ask(&self, request: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
+        let (reply_to, reply) = oneshot::channel();
+        self.queue(QueuedRequest::Allocate(request, reply_to));
+        reply
     }
 
-    /// Says what this host is by now, and where people say that managers are. In no cluster, that is nobody's business.
+    /// Sets this host's current addresses and configured seeds. It has no effect outside a cluster.
     pub fn introduce(&self, own: NodeInfo, seeds: Vec<Seed>) {
-        self.queue(QueuedRequest::Introduce(own, seeds));
+        self.queue(QueuedRequest::SetNodeInfo(own, seeds));
     }
 
-    /// What managers have given this host.
+    /// The grants that this host holds.
     pub fn held(&self) -> HeldGrants {
         self.held.borrow().clone()
     }
 
-    /// Says what other hosts may know of this one from now on.
-    pub fn tell(&self, own: records::LocalRecords) {
-        self.servant.ask(Request::Tell(own));
+    /// Sets the records that this host publishes to other hosts.
+    pub fn tell(&self, records: records::LocalRecords) {
+        self.service_thread.ask(Request::Publish(records));
     }
 
     fn queue(&self, request: QueuedRequest) {
-        self.servant.ask(Request::Queued(request));
+        self.service_thread.ask(Request::Queued(request));
     }
 }
 
-/// The state of the cluster thread.
 struct EventLoop {
-    /// This host's certificate, and the state directory.
-    files: (Identity, PathBuf),
-    /// What this host says of itself, and what managers have given it.
-    papers: (Rc<LocalRecordsWatch>, Rc<GrantStore>),
-    news: UnboundedSender<ClusterEvent>,
+    resources: NodeResources,
+    events: UnboundedSender<ClusterEvent>,
     member: Option<LocalNode>,
-    /// What managers are doing for people of this host.
-    errands: JoinSet<()>,
+    admin_tasks: JoinSet<()>,
     /// The host that this one was found to be a clone of.
     original: Option<SocketAddr>,
 }
 
 impl EventLoop {
-    fn new(
-        files: (Identity, PathBuf),
-        papers: (Rc<LocalRecordsWatch>, Rc<GrantStore>),
-        news: UnboundedSender<ClusterEvent>,
-    ) -> Self {
-        Self { files, papers, news, member: None, errands: JoinSet::new(), original: None }
+    fn new(resources: NodeResources, events: UnboundedSender<ClusterEvent>) -> Self {
+        Self { resources, events, member: None, admin_tasks: JoinSet::new(), original: None }
     }
 
     async fn run(
         mut self,
-        card: Option<NodeCredentials>,
-        mut orders: UnboundedReceiver<QueuedRequest>,
+        credentials: Option<NodeCredentials>,
+        mut queue: UnboundedReceiver<QueuedRequest>,
     ) {
-        if let Some(card) = card {
-            match find_original(&card, &self.files.0).await {
+        if let Some(credentials) = credentials {
+            match find_original(&credentials, &self.resources.identity).await {
                 Some(original) => {
-                    lifecycle::forget(&self.files.1);
-                    self.yield_to(original).await;
+                    lifecycle::forget(&self.resources.directory);
+                    self.leave_as_duplicate(original).await;
                 }
-                // Of what was known before the start, control needs nothing new.
-                None => self.resume(card),
+                // The control thread already has the stored view.
+                None => self.resume(credentials),
             }
         }
-        let mut tick = interval(TICK);
+        let mut tick = interval(RECONCILE_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                ordered = orders.recv() => match ordered {
-                    Some(QueuedRequest::Order(order, done)) => self.obey(order, done).await,
-                    Some(QueuedRequest::Ask(ask, answered)) => self.ask(ask, answered),
-                    Some(QueuedRequest::Introduce(own, seeds)) => {
+                queued = queue.recv() => match queued {
+                    Some(QueuedRequest::Admin(command, done)) => self.execute(command, done).await,
+                    Some(QueuedRequest::Allocate(request, reply_to)) => self.allocate(request, reply_to),
+                    Some(QueuedRequest::SetNodeInfo(own, seeds)) => {
                         // These come once a second, and then replace the timer's wake-ups.
                         self.introduce(own, seeds).await;
-                        tick.reset_after(2 * TICK);
+                        tick.reset_after(2 * RECONCILE_INTERVAL);
                     }
                     Some(QueuedRequest::Maintain(request)) => self.maintain(request).await,
                     None => break,
                 },
-                heard = hear(self.member.as_mut()) => self.take(heard).await,
-                Some(_) = self.errands.join_next() => {}
-                _ = tick.tick(), if self.member.is_some() => self.tend().await,
+                event = next_event(self.member.as_mut()) => self.handle_event(event).await,
+                Some(_) = self.admin_tasks.join_next() => {}
+                _ = tick.tick(), if self.member.is_some() => self.reconcile().await,
             }
         }
     }
 
-    fn resume(&mut self, card: NodeCredentials) {
-        match LocalNode::new(card, self.files.clone(), self.papers.clone()) {
+    fn resume(&mut self, credentials: NodeCredentials) {
+        match LocalNode::new(credentials, self.resources.clone()) {
             Ok(member) => self.member = Some(member),
             Err(error) => tracing::error!(%error, "cannot resume this host's cluster membership"),
         }
     }
 
-    /// Gives up a membership that is another host's, without telling the managers.
-    async fn yield_to(&mut self, original: SocketAddr) {
+    /// Drops a membership that belongs to the original host, without notifying the managers.
+    async fn leave_as_duplicate(&mut self, original: SocketAddr) {
         tracing::error!("this host has left its cluster: {}", duplicate::explanation(original));
         self.original = Some(original);
         self.forget().await;
     }
 
-    /// Does what people want; what managers do for them is not waited for. Who asked may have gone.
-    async fn obey(&mut self, order: AdminCommand, done: AdminReplySender) {
-        if matches!(order, AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_))
-        {
-            let _ = done.send(self.belong(order).await);
+    /// Executes an admin command. Requests to the managers run as separate tasks. The caller may have gone.
+    async fn execute(&mut self, command: AdminCommand, done: AdminReplySender) {
+        if matches!(
+            command,
+            AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_)
+        ) {
+            let _ = done.send(self.change_membership(command).await);
             return;
         }
-        match self.member.as_ref().ok_or(Error::Alone).map(LocalNode::envoy) {
-            Ok(envoy) => {
-                _ = self.errands.spawn_local(async move {
-                    let _ = done.send(envoy.run(order).await);
+        match self.member.as_ref().ok_or(Error::Alone).map(LocalNode::admin_client) {
+            Ok(client) => {
+                _ = self.admin_tasks.spawn_local(async move {
+                    let _ = done.send(client.run(command).await);
                 })
             }
             Err(error) => _ = done.send(Err(error)),
@@ -371,40 +366,35 @@ impl EventLoop {
         {
             tracing::error!(%error, "cannot sync records with other hosts");
         }
-        self.tend().await;
+        self.reconcile().await;
     }
 
-    async fn tend(&mut self) {
+    async fn reconcile(&mut self) {
         if let Some(member) = &mut self.member {
-            member.tend().await;
+            member.reconcile().await;
         }
     }
 
-    fn ask(&self, ask: AllocRequest, answered: GrantSender) {
+    fn allocate(&self, request: AllocRequest, reply_to: GrantSender) {
         match &self.member {
-            Some(member) => member.ask(ask, answered),
-            None => _ = answered.send(Err(GrantError::Unanswered(Error::Alone.to_string()))),
+            Some(member) => member.allocate(request, reply_to),
+            None => _ = reply_to.send(Err(GrantError::Unanswered(Error::Alone.to_string()))),
         }
     }
 
-    /// Begins to belong to a cluster, or ends it.
-    async fn belong(&mut self, order: AdminCommand) -> Result<AdminReply, Error> {
-        let (files, papers) = (self.files.clone(), self.papers.clone());
-        if self.member.is_none() {
-            // Of a membership that ended while this host had no power.
-            let emptied = papers.1.change(|held| *held = HeldGrants::default());
-            emptied.map_err(|error| Error::System(files.1.clone(), error))?;
-        }
-        match (order, &self.member) {
+    async fn change_membership(&mut self, command: AdminCommand) -> Result<AdminReply, Error> {
+        self.clear_stale_grants()?;
+        let resources = self.resources.clone();
+        match (command, &self.member) {
             (AdminCommand::Found(own), None) => {
-                self.member = Some(LocalNode::found(own, files, papers).await?);
+                self.member = Some(LocalNode::init(own, resources).await?);
             }
             (AdminCommand::Join(own, token, seeds), None) => {
-                self.member = Some(LocalNode::join(own, token, seeds, files, papers).await?);
+                self.member = Some(LocalNode::join(own, token, seeds, resources).await?);
             }
-            (AdminCommand::Leave(in_any_case), Some(member)) => {
+            (AdminCommand::Leave(force), Some(member)) => {
                 let left = member.leave().await;
-                if !in_any_case {
+                if !force {
                     left?;
                 }
                 self.forget().await;
@@ -415,33 +405,32 @@ impl EventLoop {
         Ok(AdminReply::Done)
     }
 
-    async fn take(&mut self, heard: NodeEvent) {
-        match heard {
+    /// Clears grants that remain from a membership whose end was interrupted by a power loss.
+    fn clear_stale_grants(&self) -> Result<(), Error> {
+        if self.member.is_some() {
+            return Ok(());
+        }
+        let cleared = self.resources.grants.change(|held| *held = HeldGrants::default());
+        cleared.map_err(|error| Error::System(self.resources.directory.clone(), error))
+    }
+
+    async fn handle_event(&mut self, event: NodeEvent) {
+        match event {
             NodeEvent::View(view) => {
-                let learned = self.member.as_mut().map(|member| member.learn(view.clone()));
-                if let Some(Err(error)) = learned {
-                    tracing::error!(%error, "cannot sync records with other hosts");
-                }
-                self.tell(ClusterEvent::Cluster(view));
+                self.update_sync(|member| member.apply_view(view.clone()));
+                self.emit(ClusterEvent::Cluster(view));
             }
-            NodeEvent::Said(host, said) => self.tell(ClusterEvent::Said(host, said)),
-            NodeEvent::Networks => {
-                let listened = self.member.as_mut().map(LocalNode::listen_to_others);
-                if let Some(Err(error)) = listened {
-                    tracing::error!(%error, "cannot sync records with other hosts");
-                }
-            }
+            NodeEvent::Records(host, records) => self.emit(ClusterEvent::Said(host, records)),
+            NodeEvent::Networks => self.update_sync(LocalNode::update_sync_tasks),
             NodeEvent::Liveness(change) => {
-                let followed = self.member.as_mut().map(|member| member.follow_liveness(change));
-                if let Some(Err(error)) = followed {
-                    tracing::error!(%error, "cannot sync records after a host's liveness changed");
-                }
-                self.tell(ClusterEvent::Liveness(change.host, change.liveness));
+                self.update_sync(|member| member.apply_liveness(change));
+                self.emit(ClusterEvent::Liveness(change.host, change.liveness));
             }
-            NodeEvent::Refused(count) => self.tell(ClusterEvent::Refused(count)),
+            NodeEvent::Refused(count) => self.emit(ClusterEvent::Refused(count)),
             NodeEvent::Renewed(admission) => {
-                let shown = self.member.as_mut().map(|member| member.show(admission));
-                if let Some(Err(error)) = shown {
+                let result =
+                    self.member.as_mut().map(|member| member.install_certificate(admission));
+                if let Some(Err(error)) = result {
                     tracing::error!(%error, "the renewed cluster certificate is unusable");
                 }
             }
@@ -449,40 +438,46 @@ impl EventLoop {
                 tracing::warn!("this host was removed from its cluster");
                 self.forget().await;
             }
-            NodeEvent::Duplicate(original) => self.yield_to(original).await,
+            NodeEvent::Duplicate(original) => self.leave_as_duplicate(original).await,
             NodeEvent::Reviewed => self.repeat_view(),
         }
     }
 
-    /// Has control compare this host's objects with the view and the grants again.
-    fn repeat_view(&self) {
-        if let Some(member) = &self.member {
-            self.tell(ClusterEvent::Cluster(member.membership().card.view.clone()));
+    /// Applies a change that may start or stop sync tasks.
+    fn update_sync(&mut self, change: impl FnOnce(&mut LocalNode) -> Result<(), Error>) {
+        if let Some(Err(error)) = self.member.as_mut().map(change) {
+            tracing::error!(%error, "cannot sync records with other hosts");
         }
     }
 
-    /// Belongs to no cluster from now on.
+    /// Makes the control thread reconcile its objects with the view and the grants again.
+    fn repeat_view(&self) {
+        if let Some(member) = &self.member {
+            self.emit(ClusterEvent::Cluster(member.membership().credentials.view.clone()));
+        }
+    }
+
+    /// Ends the membership and deletes its stored state.
     async fn forget(&mut self) {
-        // Before the host can be a member again, somebody else may have them.
-        if let Err(error) = self.papers.1.change(|held| *held = HeldGrants::default()) {
+        // Other hosts may get these grants before this host joins again.
+        if let Err(error) = self.resources.grants.change(|held| *held = HeldGrants::default()) {
             tracing::error!(%error, "cannot clear this host's stored cluster allocations");
         }
         if let Some(member) = self.member.take() {
             member.end().await;
         }
-        self.tell(ClusterEvent::Cluster(View::default()));
+        self.emit(ClusterEvent::Cluster(View::default()));
     }
 
-    /// Control may have ended.
-    fn tell(&self, news: ClusterEvent) {
-        let _ = self.news.send(news);
+    fn emit(&self, event: ClusterEvent) {
+        let _ = self.events.send(event);
     }
 }
 
-/// The next thing that is heard of the cluster.
-async fn hear(member: Option<&mut LocalNode>) -> NodeEvent {
+/// Waits for the membership's next event. It never completes outside a cluster.
+async fn next_event(member: Option<&mut LocalNode>) -> NodeEvent {
     match member {
-        Some(member) => member.hear().await,
+        Some(member) => member.next_event().await,
         None => std::future::pending().await,
     }
 }

@@ -19,25 +19,24 @@ use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 use crate::state::recovery::Epoch;
 use crate::{HostId, Role};
 
-/// For how long a certificate is good.
+/// The validity period of a host certificate.
 pub const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 /// How far other hosts' clocks may be behind.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
-/// The end of the name that a certificate gives its host.
 const DOMAIN: &str = "heddle";
-/// The end of the name that states a certificate's epoch.
+/// The suffix of the DNS name that carries a certificate's epoch.
 const EPOCH_SUFFIX: &str = ".epoch.heddle";
-/// What comes before the point of a P-256 key in its `SubjectPublicKeyInfo` (RFC 5480, 2).
-const P256: [u8; 26] = [
+/// The bytes before the point of a P-256 key in its `SubjectPublicKeyInfo` (RFC 5480, 2).
+const P256_SPKI_PREFIX: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
     0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 const ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[webpki::aws_lc_rs::ECDSA_P256_SHA256];
 
-/// Who issues a cluster's certificates. Every manager can.
+/// The cluster's CA. Every manager has its key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Authority {
-    /// Its own certificate, in PEM.
+    /// The CA's certificate, in PEM.
     pub certificate: String,
     key: SecretString,
 }
@@ -47,25 +46,25 @@ pub struct Authority {
 pub struct HostClaims {
     /// The host.
     pub host: HostId,
-    /// What it may do.
+    /// The host's role when the certificate was issued.
     pub role: Role,
 }
 
-/// Why there is no certificate, or why one is not good.
+/// Why a certificate cannot be issued or is invalid.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// It could not be made.
+    /// Certificate generation failed.
     #[error("cannot create a certificate: {0}")]
     Make(#[from] rcgen::Error),
-    /// It could not be read.
+    /// The PEM cannot be parsed.
     #[error("invalid PEM certificate: {0}")]
     Pem(#[from] rustls::pki_types::pem::Error),
-    /// The cluster has not issued it, or it is too old.
+    /// The cluster's CA did not issue it, or it is outside its validity period.
     #[error(
         "the certificate was not issued by the cluster's CA, or is not valid at this time: {0}"
     )]
     Foreign(#[from] webpki::Error),
-    /// It is for a key of another kind.
+    /// Its key is not a P-256 key.
     #[error("the certificate's key is not a P-256 key")]
     OtherKey,
     /// It names no host.
@@ -93,7 +92,7 @@ impl Error {
 }
 
 impl Authority {
-    /// Makes one.
+    /// Generates a CA with a new key.
     ///
     /// # Errors
     ///
@@ -104,31 +103,27 @@ impl Authority {
         Ok(Self { certificate, key: SecretString(key.serialize_pem()) })
     }
 
-    /// Issues a certificate for the key that another one is for. `now` is the time since 1970. In PEM.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`].
+    /// Issues a certificate in PEM for the public key of `presented`. `now` is the Unix time.
     pub fn issue(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         claims: HostClaims,
         now: Duration,
     ) -> Result<String, Error> {
-        self.issue_in(Epoch::default(), shown, claims, now)
+        self.issue_in(Epoch::default(), presented, claims, now)
     }
 
-    /// The same in an epoch, which is a second name in the certificate.
+    /// Issues a certificate in an epoch, which it carries as a second DNS name.
     pub(crate) fn issue_in(
         &self,
         Epoch(epoch): Epoch,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         HostClaims { host, role }: HostClaims,
         now: Duration,
     ) -> Result<String, Error> {
         let issuer = Issuer::new(authority()?, KeyPair::from_pem(&self.key.0)?);
-        let key = EndEntityCert::try_from(shown)?.subject_public_key_info();
-        let point = key.strip_prefix(&P256).ok_or(Error::OtherKey)?.to_vec();
+        let key = EndEntityCert::try_from(presented)?.subject_public_key_info();
+        let point = key.strip_prefix(&P256_SPKI_PREFIX).ok_or(Error::OtherKey)?.to_vec();
         let names = [format!("{host}.{}.{DOMAIN}", role.name()), format!("{epoch}{EPOCH_SUFFIX}")];
         let mut params = CertificateParams::new(names)?;
         params.distinguished_name.push(DnType::CommonName, format!("host {host}"));
@@ -140,18 +135,18 @@ impl Authority {
 }
 
 impl HostClaims {
-    /// Whom a certificate is for that an authority has issued.
+    /// Verifies a certificate against a CA, and returns its claims.
     ///
     /// # Errors
     ///
     /// [`Error::Foreign`] and [`Error::NoHost`].
     pub fn of(
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         authority: &CertificateDer<'_>,
         now: Duration,
     ) -> Result<Self, Error> {
         let (certificate, anchor) =
-            (EndEntityCert::try_from(shown)?, anchor_from_trusted_cert(authority)?);
+            (EndEntityCert::try_from(presented)?, anchor_from_trusted_cert(authority)?);
         let (time, usage) = (UnixTime::since_unix_epoch(now), KeyUsage::client_auth());
         certificate.verify_for_usage(ALGORITHMS, &[anchor], &[], time, usage, None, None)?;
         certificate.valid_dns_names().find_map(Self::parse).ok_or(Error::NoHost)
@@ -164,10 +159,10 @@ impl HostClaims {
     }
 }
 
-/// When a certificate was issued, since 1970, by the clock of who did that; `None` if it does not say.
-pub fn issued(shown: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> Option<Duration> {
-    // `webpki` tells dates only to who comes at the wrong time.
-    match HostClaims::of(shown, authority, Duration::ZERO) {
+/// When a certificate was issued, in Unix time by the issuer's clock; `None` if it cannot be read.
+pub fn issued(presented: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> Option<Duration> {
+    // `webpki` exposes the dates only in its validity errors.
+    match HostClaims::of(presented, authority, Duration::ZERO) {
         Err(Error::Foreign(webpki::Error::CertNotValidYet { not_before, .. })) => {
             Some(Duration::from_secs(not_before.as_secs()) + MAX_CLOCK_SKEW)
         }
@@ -176,13 +171,12 @@ pub fn issued(shown: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> Opt
 }
 
 /// The epoch that a certificate states, without verifying it. Earlier releases state none.
-pub(crate) fn epoch_of(shown: &CertificateDer<'_>) -> Epoch {
+pub(crate) fn epoch_of(presented: &CertificateDer<'_>) -> Epoch {
     let parse = |name: &str| name.strip_suffix(EPOCH_SUFFIX)?.parse().ok();
-    let certificate = EndEntityCert::try_from(shown).ok();
+    let certificate = EndEntityCert::try_from(presented).ok();
     certificate.and_then(|it| it.valid_dns_names().find_map(parse)).map(Epoch).unwrap_or_default()
 }
 
-/// Writes a certificate in PEM.
 pub(crate) fn pem(certificate: &CertificateDer<'_>) -> String {
     let text = BASE64_STANDARD.encode(certificate);
     format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
@@ -197,7 +191,7 @@ pub fn der(pem: &str) -> Result<CertificateDer<'static>, Error> {
     Ok(CertificateDer::from_pem_slice(pem.as_bytes())?)
 }
 
-/// What every authority says of itself: it issues certificates for hosts, and for nobody who issues more.
+/// The parameters of every CA: it signs host certificates, and no intermediate CAs.
 fn authority() -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new([])?;
     params.distinguished_name.push(DnType::CommonName, "heddle cluster");
@@ -224,56 +218,56 @@ mod tests {
     use super::*;
 
     const NOW: Duration = Duration::from_secs(1_800_000_000);
-    const PASS: HostClaims = HostClaims { host: HostId(67), role: Role::Manager };
+    const CLAIMS: HostClaims = HostClaims { host: HostId(67), role: Role::Manager };
 
-    /// What a host shows before it has a certificate of the cluster.
-    fn shown(algorithm: &'static SignatureAlgorithm) -> CertificateDer<'static> {
+    /// A host's self-signed certificate.
+    fn presented(algorithm: &'static SignatureAlgorithm) -> CertificateDer<'static> {
         let key = KeyPair::generate_for(algorithm).unwrap();
         CertificateParams::default().self_signed(&key).unwrap().der().clone()
     }
 
     #[test]
-    fn a_certificate_is_good_under_its_authority_and_for_its_time() {
+    fn certificate_is_valid_only_under_its_ca_and_within_its_lifetime() {
         let (one, other) = (Authority::new().unwrap(), Authority::new().unwrap());
-        let shown = shown(&PKCS_ECDSA_P256_SHA256);
-        let issued = der(&one.issue(&shown, PASS, NOW).unwrap()).unwrap();
+        let presented = presented(&PKCS_ECDSA_P256_SHA256);
+        let issued = der(&one.issue(&presented, CLAIMS, NOW).unwrap()).unwrap();
         let of = |authority: &Authority, now| {
             HostClaims::of(&issued, &der(&authority.certificate).unwrap(), now)
         };
         assert_eq!(super::issued(&issued, &der(&one.certificate).unwrap()), Some(NOW));
-        assert_eq!(of(&one, NOW).unwrap(), PASS);
-        assert_eq!(of(&one, NOW - MAX_CLOCK_SKEW / 2).unwrap(), PASS);
+        assert_eq!(of(&one, NOW).unwrap(), CLAIMS);
+        assert_eq!(of(&one, NOW - MAX_CLOCK_SKEW / 2).unwrap(), CLAIMS);
         assert!(matches!(of(&one, NOW + LIFETIME + MAX_CLOCK_SKEW), Err(Error::Foreign(_))));
         assert!(matches!(of(&other, NOW), Err(Error::Foreign(_))));
-        let own = HostClaims::of(&shown, &der(&one.certificate).unwrap(), NOW);
+        let own = HostClaims::of(&presented, &der(&one.certificate).unwrap(), NOW);
         assert!(matches!(own, Err(Error::Foreign(_))), "{own:?}");
         let key =
             |certificate| EndEntityCert::try_from(certificate).unwrap().subject_public_key_info();
-        assert_eq!(key(&issued), key(&shown));
+        assert_eq!(key(&issued), key(&presented));
     }
 
     #[test]
-    fn a_host_issues_nothing() {
+    fn host_certificate_cannot_act_as_a_ca() {
         let authority = Authority::new().unwrap();
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let own = CertificateParams::default().self_signed(&key).unwrap().der().clone();
-        let issued = authority.issue(&own, PASS, NOW).unwrap();
-        let false_one =
+        let issued = authority.issue(&own, CLAIMS, NOW).unwrap();
+        let fake_ca =
             Authority { certificate: issued.clone(), key: SecretString(key.serialize_pem()) };
-        let forged = false_one.issue(&shown(&PKCS_ECDSA_P256_SHA256), PASS, NOW).unwrap();
+        let forged = fake_ca.issue(&presented(&PKCS_ECDSA_P256_SHA256), CLAIMS, NOW).unwrap();
         let anchor = der(&authority.certificate).unwrap();
         assert!(HostClaims::of(&der(&forged).unwrap(), &anchor, NOW).is_err());
     }
 
     #[test]
-    fn keys_of_another_kind_get_no_certificate() {
-        let issued = Authority::new().unwrap().issue(&shown(&rcgen::PKCS_ED25519), PASS, NOW);
+    fn only_p256_keys_get_a_certificate() {
+        let issued = Authority::new().unwrap().issue(&presented(&rcgen::PKCS_ED25519), CLAIMS, NOW);
         assert!(matches!(issued, Err(Error::OtherKey)), "{issued:?}");
     }
 
     #[test]
-    fn names_are_read_back() {
-        assert_eq!(HostClaims::parse("67.manager.heddle"), Some(PASS));
+    fn host_and_role_are_parsed_from_the_dns_name() {
+        assert_eq!(HostClaims::parse("67.manager.heddle"), Some(CLAIMS));
         for bad in
             ["", "heddle", "67.heddle", "67.king.heddle", "-1.worker.heddle", "67.manager.heddler"]
         {

@@ -10,16 +10,16 @@ use thiserror::Error;
 /// The start of every token. The number is the version of the format.
 const TOKEN_PREFIX: &str = "heddle-1-";
 
-/// A token for workers or managers, whichever secret it has.
+/// A join token. Its secret determines the role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
-    /// That of the authority's certificate, by which the host knows that it talks to this cluster.
+    /// The fingerprint of the CA's certificate, which authenticates the cluster to the joining host.
     pub authority: Fingerprint,
-    /// By which the cluster knows that somebody has let the host in.
+    /// The secret that authenticates the joining host to the cluster.
     pub secret: SecretString,
 }
 
-/// A text that is no token. It is not repeated: most of it may be right.
+/// A malformed token. The error omits the text, which may contain most of the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("this is not a token as `heddle cluster token` prints it")]
 pub struct BadToken;
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_reads_back() {
+    fn token_round_trips_and_malformed_ones_are_rejected() {
         let token =
             Token { authority: Fingerprint([0x67; 32]), secret: SecretString("0f".repeat(16)) };
         let text = token.to_string();

@@ -20,7 +20,7 @@ use crate::Role;
 use crate::raft::view::View;
 use crate::state::recovery::Epoch;
 
-/// What this host trusts. Clones share it.
+/// This host's trust anchors. Clones share them.
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterTrust(Arc<Mutex<Anchors>>);
 
@@ -34,7 +34,6 @@ struct Anchors {
     has_seen_other_authority: bool,
 }
 
-/// An authenticated host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Authenticated {
     pub(crate) claims: HostClaims,
@@ -54,7 +53,7 @@ impl ClusterTrust {
     ///
     /// # Errors
     ///
-    /// Why the CA does not vouch for a certificate that is not a member's either.
+    /// The CA's verification error, if the certificate is not a member's either.
     pub(crate) fn authenticate(
         &self,
         own: &CertificateDer<'_>,
@@ -79,14 +78,14 @@ impl ClusterTrust {
         Ok(Authenticated { claims, epoch })
     }
 
-    /// The same for a cluster certificate in PEM, which an identity may follow.
+    /// Authenticates a cluster certificate in PEM, optionally followed by an identity.
     pub(crate) fn authenticate_pem(&self, chain: &str, now: Duration) -> Result<HostClaims, Error> {
         let identity = CertificateDer::pem_slice_iter(chain.as_bytes()).nth(1).transpose()?;
         Ok(self.authenticate(&der(chain)?, identity.as_slice(), now)?.claims)
     }
 
     /// Accepts the members of a view by their identities.
-    pub(crate) fn follow(&self, view: &View) {
+    pub(crate) fn set_members(&self, view: &View) {
         let members = view.members.iter().map(|(&host, member)| {
             // A demoted manager takes part in Raft until the others have removed it.
             let role = if view.keeping.contains(&host) { Role::Manager } else { member.role };
@@ -95,12 +94,11 @@ impl ClusterTrust {
         self.anchors().members = members.collect();
     }
 
-    /// The fingerprint of the CA's certificate.
     pub(crate) fn authority(&self) -> Fingerprint {
         fingerprint(&self.anchors().authority)
     }
 
-    /// Trusts this CA alone. Returns whether it is another one.
+    /// Trusts only this CA. Returns whether it has changed.
     pub(crate) fn set_authority(&self, authority: CertificateDer<'static>) -> bool {
         let mut anchors = self.anchors();
         anchors.has_seen_other_authority = false;
@@ -111,7 +109,6 @@ impl ClusterTrust {
         self.anchors().has_seen_other_authority
     }
 
-    /// The newest epoch that is known.
     pub(crate) fn epoch(&self) -> Epoch {
         self.anchors().epoch
     }
@@ -135,7 +132,9 @@ impl Anchors {
     ) -> Option<HostClaims> {
         let identity = others.last()?;
         let claims = self.members.get(&fingerprint(identity).0)?;
-        let key = |shown| EndEntityCert::try_from(shown).ok().map(|c| c.subject_public_key_info());
+        let key = |presented| {
+            EndEntityCert::try_from(presented).ok().map(|c| c.subject_public_key_info())
+        };
         (key(own)? == key(identity)?).then_some(*claims)
     }
 }
@@ -160,16 +159,10 @@ mod tests {
 
     /// Trusts a CA, and one worker by its identity.
     fn trust(authority: &Authority, worker: &CertificateDer<'_>) -> ClusterTrust {
-        let member = Member {
-            name: "worker".to_owned(),
-            role: Role::Worker,
-            address: ([192, 0, 2, 67], 7946).into(),
-            underlay: Vec::new(),
-            fingerprint: fingerprint(worker),
-            version: 1,
-        };
+        let member =
+            Member { fingerprint: fingerprint(worker), ..crate::testing::member(67, Role::Worker) };
         let trust = ClusterTrust::from(der(&authority.certificate).unwrap());
-        trust.follow(&View { members: [(WORKER.host, member)].into(), ..View::default() });
+        trust.set_members(&View { members: [(WORKER.host, member)].into(), ..View::default() });
         trust
     }
 
@@ -177,9 +170,9 @@ mod tests {
     fn only_members_are_accepted_with_an_expired_certificate() {
         let (authority, member, removed) = (Authority::new().unwrap(), identity(), identity());
         let trust = trust(&authority, &member);
-        let later = |key: &CertificateDer<'static>, shown: &CertificateDer<'static>| {
+        let later = |key: &CertificateDer<'static>, presented: &CertificateDer<'static>| {
             let own = der(&authority.issue(key, WORKER, NOW).unwrap()).unwrap();
-            trust.authenticate(&own, std::slice::from_ref(shown), NOW + 2 * LIFETIME).ok()
+            trust.authenticate(&own, std::slice::from_ref(presented), NOW + 2 * LIFETIME).ok()
         };
         assert_eq!(later(&member, &member).map(|host| host.claims), Some(WORKER));
         assert_eq!(later(&removed, &removed), None);

@@ -52,7 +52,6 @@ impl Trust for TokenVerifier {
     }
 }
 
-/// Why a server's certificate was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Rejection {
     #[error("{}", .0.explain("that host"))]
@@ -74,7 +73,7 @@ pub(crate) enum Rejection {
 }
 
 impl Rejection {
-    /// The one for which a handshake has failed.
+    /// The rejection that caused a handshake error, if any.
     pub(crate) fn of(error: &io::Error) -> Option<&Self> {
         match error.get_ref()?.downcast_ref()? {
             Error::Other(OtherError(why)) => why.downcast_ref(),

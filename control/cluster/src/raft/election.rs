@@ -1,9 +1,10 @@
 //! Heartbeats and the start of elections.
 //!
-//! openraft's own timers add its leader lease to the election timeout, and tie the heartbeat interval to the
-//! timeout of a disk write, so they are not used. A follower that hears no leader first polls the other
-//! voters (pre-vote: D. Ongaro, Consensus: bridging theory and practice, 2014, 9.6). It starts an election
-//! if a majority agrees and the leader does not object, so one slow or isolated follower disturbs nobody.
+//! openraft's own timers add its leader lease to the election timeout, and tie the heartbeat interval
+//! to the timeout of a disk write, so they are not used. A follower that gets no heartbeat first sends
+//! the other voters a pre-vote (D. Ongaro, Consensus: bridging theory and practice, 2014, 9.6). It
+//! starts an election if a majority agrees and the leader does not object, so a slow or isolated
+//! follower disrupts nothing.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -22,11 +23,11 @@ use crate::HostId;
 
 /// Heartbeats are most of what an idle leader does beyond the work of any member.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long after the leader's lease a follower polls, and between two polls.
-const POLL_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
-/// How long a poll waits for the leader's objection.
+/// The delay of a pre-vote after the leader's lease ends, and between two pre-votes.
+const PRE_VOTE_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
 const OBJECTION_TIMEOUT: Duration = Duration::from_millis(300);
-/// After so long a follower needs no poll. Managers of the first release answer none.
+/// After this long, a follower starts an election without a pre-vote. Managers of the first release
+/// answer none.
 const FALLBACK_TIMEOUT: Range<Duration> = Duration::from_secs(9)..Duration::from_secs(12);
 
 /// Asks whether the sender would get a vote. The response is a boolean, or null.
@@ -35,21 +36,19 @@ pub(crate) struct PreVote {
     last_log: Option<LogId>,
 }
 
-/// What a manager knows of the leader.
 struct Leadership {
     is_leader: bool,
-    /// The leader that this manager follows.
     leader: Option<HostId>,
     /// The time since its last heartbeat, or since this manager's last vote.
     silence: Duration,
 }
 
 impl Manager {
-    /// Sends heartbeats as the leader, and starts elections as a follower, until Raft fails. `ask` sends a
+    /// Sends heartbeats as the leader, and starts elections as a follower, until Raft fails. `send_pre_vote` sends a
     /// pre-vote to a manager: `None` if there is no response, and `false` for a refusal.
-    pub(crate) async fn keep_leader<F: Future<Output = Option<bool>> + 'static>(
+    pub(crate) async fn run_timers<F: Future<Output = Option<bool>> + 'static>(
         self,
-        ask: impl Fn(HostId, SocketAddr, PreVote) -> F,
+        send_pre_vote: impl Fn(HostId, SocketAddr, PreVote) -> F,
     ) {
         let mut fallback = Random.gen_range(FALLBACK_TIMEOUT);
         while let Some(Leadership { is_leader, leader, silence }) = self.leadership().await {
@@ -58,16 +57,16 @@ impl Manager {
                 self.until_next(HEARTBEAT_INTERVAL)
             } else if silence <= LEADER_LEASE {
                 // Short enough to send the first heartbeats after winning an election.
-                let left = LEADER_LEASE - silence + Random.gen_range(POLL_DELAY);
+                let left = LEADER_LEASE - silence + Random.gen_range(PRE_VOTE_DELAY);
                 if leader.is_some() { left } else { left.min(RPC_TIMEOUT) }
             } else {
-                let is_agreed = silence > fallback || self.poll(leader, &ask).await;
-                // The leader may have been heard during the poll.
+                let is_agreed = silence > fallback || self.pre_vote(leader, &send_pre_vote).await;
+                // A heartbeat may have arrived during the pre-vote.
                 if is_agreed && self.leadership().await.is_some_and(|now| now.silence >= silence) {
                     let _ = self.raft.trigger().elect().await;
                     fallback = Random.gen_range(FALLBACK_TIMEOUT);
                 }
-                Random.gen_range(POLL_DELAY)
+                Random.gen_range(PRE_VOTE_DELAY)
             };
             sleep(pause).await;
         }
@@ -80,28 +79,28 @@ impl Manager {
     }
 
     /// Whether this manager is a voter, a majority would vote for it, and `leader` does not object.
-    async fn poll<F: Future<Output = Option<bool>> + 'static>(
+    async fn pre_vote<F: Future<Output = Option<bool>> + 'static>(
         &self,
         leader: Option<HostId>,
-        ask: impl Fn(HostId, SocketAddr, PreVote) -> F,
+        send_pre_vote: impl Fn(HostId, SocketAddr, PreVote) -> F,
     ) -> bool {
         let membership = self.raft.metrics().borrow().membership_config.membership().clone();
         if !membership.voter_ids().any(|voter| voter == self.own) {
             return false;
         }
-        let (begun, mut answers) = (Instant::now(), JoinSet::new());
+        let (started, mut responses) = (Instant::now(), JoinSet::new());
         for voter in membership.voter_ids().filter(|voter| *voter != self.own) {
             if let Some(address) = membership.get_node(&voter).and_then(|at| at.addr.parse().ok()) {
-                let answer = ask(voter, address, PreVote { last_log: self.last_log() });
-                answers.spawn_local(async move { (voter, answer.await) });
+                let response = send_pre_vote(voter, address, PreVote { last_log: self.last_log() });
+                responses.spawn_local(async move { (voter, response.await) });
             }
         }
         let mut agreed = BTreeSet::from([self.own]);
         loop {
             let mut groups = membership.get_joint_config().iter();
             let is_majority = groups.all(|all| 2 * all.intersection(&agreed).count() > all.len());
-            let deadline = begun + if is_majority { OBJECTION_TIMEOUT } else { VOTE_TIMEOUT };
-            match timeout_at(deadline, answers.join_next()).await {
+            let deadline = started + if is_majority { OBJECTION_TIMEOUT } else { VOTE_TIMEOUT };
+            match timeout_at(deadline, responses.join_next()).await {
                 Ok(Some(Ok((voter, Some(true))))) => _ = agreed.insert(voter),
                 Ok(Some(Ok((voter, Some(false))))) if Some(voter) == leader => return false,
                 Ok(Some(_)) => {}

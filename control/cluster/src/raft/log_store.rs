@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use super::types::{Entry, LogId, RaftTypes, StorageError, Vote};
 use crate::HostId;
 
-/// Entries of the log in JSON, by their places.
+/// Log entries in JSON, by index.
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 /// The vote, the commit and purge positions and the snapshot, in JSON, by name.
 const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("rest");
@@ -39,18 +39,17 @@ const VOTE: &str = "vote";
 const PURGED: &str = "purged";
 const COMMITTED: &str = "committed";
 const SNAPSHOT: &str = "snapshot";
-/// How long a purge waits for the snapshot that covers it to be written.
 const SNAPSHOT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The log is read from memory, so that the file's own cache need not be large.
 const CACHE_BYTES: usize = 1 << 20;
 
-/// Why the journal can't be read or written.
+/// Why the Raft log store cannot be read or written.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The file, or the disk.
+    /// A database or I/O error.
     #[error(transparent)]
     Storage(#[from] redb::Error),
-    /// Something in it makes no sense.
+    /// A stored value cannot be parsed.
     #[error("the Raft log store is damaged: {0}")]
     Damaged(#[from] serde_json::Error),
 }
@@ -72,34 +71,26 @@ struct Log {
     purged: Option<LogId>,
 }
 
-/// The state as it was after some entry.
+/// A Raft snapshot: the replicated state as of one log entry.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// After which one.
+    /// The last log ID and membership that the snapshot includes.
     pub meta: SnapshotMeta<HostId, BasicNode>,
     /// The state in JSON.
     pub state: Box<serde_json::value::RawValue>,
 }
 
 impl LogStore {
-    /// Opens the journal in a file, which is made if it is not there.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`].
+    /// Opens the log store in a file, and creates the file if necessary.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        // It holds what lets hosts into the cluster.
+        // The log contains the CA's key and the join secrets.
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(path).map_err(redb::Error::from)?;
         Self::open_on(FileBackend::new(file).map_err(redb::Error::from)?)
     }
 
-    /// The same on something else than a file.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`].
+    /// Opens the log store on any storage back end.
     pub fn open_on(backend: impl StorageBackend) -> Result<Self, Error> {
         let opened = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend);
         Self::new(opened.map_err(redb::Error::from)?)
@@ -128,11 +119,7 @@ impl LogStore {
         self.0.snapshot.borrow().clone()
     }
 
-    /// Keeps a snapshot in place of the one before.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`].
+    /// Stores a snapshot, which replaces the previous one.
     pub fn keep(&self, snapshot: Rc<Snapshot>) -> Result<(), Error> {
         self.0.put(SNAPSHOT, &*snapshot)?;
         self.0.snapshot.send_replace(Some(snapshot));
@@ -146,15 +133,13 @@ impl LogStore {
         logged.max(in_snapshot.map(|last| last.index)).unwrap_or_default()
     }
 
-    /// The entries that follow a snapshot.
     pub(crate) fn entries_after(&self, snapshot: Option<LogId>) -> Vec<Entry> {
         let log = self.0.log.borrow();
         let entries = log.entries.range(snapshot.map_or(0, |last| last.index + 1)..);
-        // Older ones are left of a log that a leader's snapshot has replaced.
+        // Entries with lower IDs remain from a log that a leader's snapshot has replaced.
         entries.map(|(_, entry)| entry).filter(|it| Some(it.log_id) > snapshot).cloned().collect()
     }
 
-    /// Whether the latest membership has no voter but this one.
     pub(crate) fn is_sole_voter(&self, host: HostId) -> bool {
         let (snapshot, log) = (self.snapshot(), self.0.log.borrow());
         let stored = snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
@@ -175,7 +160,7 @@ impl LogStore {
         }
     }
 
-    /// Has an empty log begin after the snapshot that ends with `last`.
+    /// Makes an empty log start after the snapshot that ends with `last`.
     pub(crate) fn begin_after(&self, last: LogId) -> Result<(), Error> {
         self.0.put(VOTE, &Vote::new(last.leader_id.term, last.leader_id.node_id))?;
         self.0.put(PURGED, &last)?;
@@ -185,25 +170,25 @@ impl LogStore {
 }
 
 impl File {
-    fn read<T: DeserializeOwned>(&self, what: &str) -> Result<Option<T>, Error> {
+    fn read<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, Error> {
         let read = self.database.begin_read().map_err(redb::Error::from)?;
         let table = match read.open_table(METADATA) {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
             table => table.map_err(redb::Error::from)?,
         };
-        let found = table.get(what).map_err(redb::Error::from)?;
+        let found = table.get(key).map_err(redb::Error::from)?;
         Ok(found.map(|bytes| serde_json::from_slice(bytes.value())).transpose()?)
     }
 
-    fn put(&self, what: &str, value: &impl Serialize) -> Result<(), Error> {
+    fn put(&self, key: &str, value: &impl Serialize) -> Result<(), Error> {
         let bytes = serde_json::to_vec(value)?;
         self.write(|write| {
-            write.open_table(METADATA)?.insert(what, &*bytes)?;
+            write.open_table(METADATA)?.insert(key, &*bytes)?;
             Ok(())
         })
     }
 
-    /// Makes a change, which is on the disk when this returns.
+    /// Runs a write transaction, which is durable when this returns.
     fn write(
         &self,
         change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
@@ -257,14 +242,14 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     async fn append<I: IntoIterator<Item = Entry>>(
         &mut self,
         entries: I,
-        kept: LogFlushed<RaftTypes>,
+        flushed: LogFlushed<RaftTypes>,
     ) -> Result<(), StorageError> {
         let entries: Vec<_> = entries.into_iter().collect();
-        let texts: Result<Vec<_>, _> = entries.iter().map(serde_json::to_vec).collect();
-        let written = texts.map_err(Error::from).and_then(|texts| {
+        let encoded: Result<Vec<_>, _> = entries.iter().map(serde_json::to_vec).collect();
+        let written = encoded.map_err(Error::from).and_then(|encoded| {
             self.0.write(|write| {
                 let mut log = write.open_table(LOG)?;
-                for (entry, text) in entries.iter().zip(&texts) {
+                for (entry, text) in entries.iter().zip(&encoded) {
                     log.insert(entry.log_id.index, &**text)?;
                 }
                 Ok(())
@@ -273,7 +258,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         written.map_err(|error| StorageIOError::write_logs(&error))?;
         let entries = entries.into_iter().map(|entry| (entry.log_id.index, entry));
         self.0.log.borrow_mut().entries.extend(entries);
-        kept.log_io_completed(Ok(()));
+        flushed.log_io_completed(Ok(()));
         Ok(())
     }
 
@@ -287,14 +272,14 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), StorageError> {
-        // Another task may be about to write a snapshot of another manager. If the log went first, nobody would know after
-        // a crash what it had come to.
-        let covers = |kept: &Option<Rc<Snapshot>>| {
-            kept.as_ref().is_some_and(|kept| kept.meta.last_log_id >= Some(up_to))
+        // Another task may be about to store a snapshot from the leader. Purging first would lose the
+        // state in a crash.
+        let covers = |snapshot: &Option<Rc<Snapshot>>| {
+            snapshot.as_ref().is_some_and(|snapshot| snapshot.meta.last_log_id >= Some(up_to))
         };
         let mut snapshots = self.0.snapshot.subscribe();
-        let kept = timeout(SNAPSHOT_WRITE_TIMEOUT, snapshots.wait_for(covers)).await.map(drop);
-        kept.map_err(|late| StorageIOError::write_logs(&late))?;
+        let snapshot = timeout(SNAPSHOT_WRITE_TIMEOUT, snapshots.wait_for(covers)).await.map(drop);
+        snapshot.map_err(|elapsed| StorageIOError::write_logs(&elapsed))?;
         let purge = || {
             let text = serde_json::to_vec(&up_to)?;
             self.0.write(|write| {

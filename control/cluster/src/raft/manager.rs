@@ -24,44 +24,42 @@ use super::transport::{APPEND, PRE_VOTE, SNAPSHOT, SnapshotMessage, VOTE};
 use super::types::{RaftTypes, config};
 use crate::rpc::transport::RpcError;
 use crate::state::members::Change;
-use crate::state::version::since;
+use crate::state::version::required_version;
 use crate::state::{Command, RaftOperation, Reply};
 use crate::{HostId, Role};
 
-/// The journal's name in the state directory.
 pub(crate) const FILE_NAME: &str = "managers.redb";
-/// Log entries between Raft snapshots.
 pub(crate) const SNAPSHOT_INTERVAL: u64 = 8_192;
 /// How long to wait for a quorum.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many entries a learner may lag behind when it is promoted to voter.
 const MAX_LEARNER_LAG: u64 = 64;
-/// How often it is looked after who decides.
+/// The interval between checks of the voters and of the gossip keys.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Why a host can't be a manager.
+/// Why Raft cannot run on this host.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// Its journal can't be read or written.
+    /// The log store cannot be read or written.
     #[error(transparent)]
     Journal(#[from] log_store::Error),
-    /// It has failed.
+    /// Raft has stopped with a fatal error.
     #[error("Raft has failed on this manager: {0}")]
     Failed(#[from] Box<Fatal<HostId>>),
-    /// Nobody knows what it had agreed to.
+    /// The log of a voter is missing.
     #[error(
         "the Raft log {} is missing: remove this host with `heddle cluster rm` on another manager, \
          then join it again",
         .0.display()
     )]
     Lost(PathBuf),
-    /// It was one before, in another cluster.
+    /// A new Raft group cannot be initialized, usually because the log is not empty.
     #[error("cannot initialize Raft; this host may have been a manager before: {0}")]
     Used(String),
 }
 
-/// This host as a manager. Copies are the same one.
+/// This host's Raft node. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Manager {
     pub(super) own: HostId,
@@ -71,27 +69,28 @@ pub(crate) struct Manager {
 }
 
 impl Manager {
-    /// Opens the journal in the state directory.
-    /// Without a journal only a new manager begins: others count on what one has kept who `decides`.
-    pub(crate) fn open_log(directory: &Path, decides: bool) -> Result<LogStore, Error> {
+    /// Opens the log in the state directory. Only a new manager may start without one: the quorum
+    /// relies on a voter's log.
+    pub(crate) fn open_log(directory: &Path, is_voter: bool) -> Result<LogStore, Error> {
         let path = directory.join(FILE_NAME);
-        if decides && !path.exists() {
+        if is_voter && !path.exists() {
             return Err(Error::Lost(path));
         }
         Ok(LogStore::open(&path)?)
     }
 
-    /// Goes on where a journal ends, which has a snapshot after so many entries.
+    /// Starts Raft on a log, with a snapshot every `interval` entries.
     pub(crate) async fn start(
         own: HostId,
-        journal: LogStore,
-        wires: impl RaftNetworkFactory<RaftTypes>,
-        entries: u64,
+        log: LogStore,
+        transport: impl RaftNetworkFactory<RaftTypes>,
+        interval: u64,
     ) -> Result<Self, Error> {
-        let machine = StateMachine::new(journal.clone())?;
-        let is_sole_voter = journal.is_sole_voter(own);
-        journal.resign(own)?;
-        let raft = Raft::new(own, Arc::new(config(entries)), wires, journal, machine.clone()).await;
+        let machine = StateMachine::new(log.clone())?;
+        let is_sole_voter = log.is_sole_voter(own);
+        log.resign(own)?;
+        let raft =
+            Raft::new(own, Arc::new(config(interval)), transport, log, machine.clone()).await;
         let raft = raft.map_err(Box::new)?;
         if is_sole_voter {
             raft.trigger().elect().await.map_err(Box::new)?;
@@ -99,7 +98,7 @@ impl Manager {
         Ok(Self { own, raft, machine, started: Instant::now() })
     }
 
-    /// Forgets what a manager must not forget as long as it is one.
+    /// Deletes the Raft log. This host must not be a manager.
     pub(crate) fn forget(directory: &Path) {
         match std::fs::remove_file(directory.join(FILE_NAME)) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -109,27 +108,29 @@ impl Manager {
         }
     }
 
-    /// Begins as the only manager, with a first change.
-    pub(crate) async fn begin(&self, address: SocketAddr, first: Change) -> Result<(), Error> {
+    /// Initializes a Raft group with this host as its only voter, and commits a first change.
+    pub(crate) async fn initialize(&self, address: SocketAddr, first: Change) -> Result<(), Error> {
         let all = BTreeMap::from([(self.own, BasicNode::new(address))]);
-        let begun = self.raft.initialize(all).await;
-        begun.map_err(|error| Error::Used(error.to_string()))?;
-        let leads = |metrics: &RaftMetrics<_, _>| metrics.current_leader == Some(self.own);
-        let led =
-            self.raft.wait(Some(COMMIT_TIMEOUT)).metrics(leads, "this manager is the leader").await;
-        led.map_err(|error| Error::Used(error.to_string()))?;
+        let initialized = self.raft.initialize(all).await;
+        initialized.map_err(|error| Error::Used(error.to_string()))?;
+        let is_leader = |metrics: &RaftMetrics<_, _>| metrics.current_leader == Some(self.own);
+        let won = self
+            .raft
+            .wait(Some(COMMIT_TIMEOUT))
+            .metrics(is_leader, "this manager is the leader")
+            .await;
+        won.map_err(|error| Error::Used(error.to_string()))?;
         match self.command(RaftOperation::Change(first)).await {
             Ok(Reply::Changed(Ok(_))) => Ok(()),
             answer => Err(Error::Used(format!("{answer:?}"))),
         }
     }
 
-    /// What the managers have agreed on, as far as this one knows.
     pub(crate) fn machine(&self) -> &StateMachine {
         &self.machine
     }
 
-    /// Knows all that was agreed on, if this one leads.
+    /// Confirms leadership and waits until all committed entries are applied, for a linearizable read.
     pub(crate) async fn catch_up(&self) -> Result<(), RpcError> {
         match timeout(COMMIT_TIMEOUT, self.raft.ensure_linearizable()).await {
             Ok(Ok(_)) => Ok(()),
@@ -140,33 +141,32 @@ impl Manager {
         }
     }
 
-    /// Has the managers agree on something, if all hosts understand it.
-    pub(crate) async fn command(&self, wish: RaftOperation) -> Result<Reply, RpcError> {
-        let lacks = || self.machine.state().roster.lacks(since(&wish)).cloned();
+    /// Commits an operation, if all members support it.
+    pub(crate) async fn command(&self, operation: RaftOperation) -> Result<Reply, RpcError> {
+        let lacks = || self.machine.state().roster.lacks(required_version(&operation)).cloned();
         if lacks().is_some() {
             self.catch_up().await?;
         }
         if let Some(old) = lacks() {
-            let sentence = format!(
+            let message = format!(
                 "`{}` runs an older heddle, which does not support this operation: upgrade it \
                  first",
                 old.name
             );
-            return Err(RpcError::Refused(sentence));
+            return Err(RpcError::Refused(message));
         }
-        let command = Command { time: since_epoch(), wish };
+        let command = Command { time: since_epoch(), wish: operation };
         match timeout(COMMIT_TIMEOUT, self.raft.client_write(command)).await {
             Err(_) => Err(RpcError::Elsewhere(None)),
             Ok(Ok(done)) => Ok(done.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
                 Err(RpcError::Elsewhere(address(to)))
             }
-            // This one has failed, and others may do it.
+            // Raft has failed here, and another manager may succeed.
             Ok(Err(_)) => Err(RpcError::Elsewhere(None)),
         }
     }
 
-    /// Why this manager does nothing any more, if that is so.
     pub(crate) fn failure(&self) -> Option<Fatal<HostId>> {
         let metrics = self.raft.metrics();
         let is_gone = metrics.has_changed().is_err();
@@ -174,21 +174,21 @@ impl Manager {
         failure.or_else(|| is_gone.then_some(Fatal::Panicked))
     }
 
-    /// Whenever this one leads, has those decide who are managers by now. It never ends.
-    pub(crate) async fn tend(self) {
+    /// On the leader, keeps the Raft voters equal to the managers. It never returns.
+    pub(crate) async fn reconcile_voters(self) {
         loop {
-            self.follow_roles().await;
+            self.step_membership().await;
             self.next_tick().await;
         }
     }
 
-    /// Whenever this one leads, goes on with the keys by which hosts seal datagrams. It never ends.
-    pub(crate) async fn turn_keys(self) {
+    /// On the leader, rotates the gossip keys when that is due. It never returns.
+    pub(crate) async fn rotate_gossip_keys_when_due(self) {
         loop {
-            let leads = self.raft.metrics().borrow().current_leader == Some(self.own);
-            if leads && self.machine.state().is_turn_due(since_epoch()) {
-                // Without a majority, it is tried again.
-                let _ = self.turn(false).await;
+            let is_leader = self.raft.metrics().borrow().current_leader == Some(self.own);
+            if is_leader && self.machine.state().is_key_rotation_due(since_epoch()) {
+                // Without a quorum, the next tick retries.
+                let _ = self.rotate_gossip_keys(false).await;
             }
             self.next_tick().await;
         }
@@ -211,105 +211,108 @@ impl Manager {
         period.saturating_sub(Duration::from_nanos(u64::try_from(phase).unwrap_or_default()))
     }
 
-    /// Goes on with them if it is time, or wished.
-    pub(crate) async fn turn(&self, is_wished: bool) -> Result<Reply, RpcError> {
+    /// Commits the next step of the gossip key rotation. `force` requests a new key ahead of schedule.
+    pub(crate) async fn rotate_gossip_keys(&self, force: bool) -> Result<Reply, RpcError> {
         let secret = SecretString::random::<32>();
         #[cfg(feature = "next")]
-        if is_wished {
+        if force {
             return self.command(RaftOperation::Renew(secret)).await;
         }
-        self.command(RaftOperation::Turn { secret, is_wished }).await
+        self.command(RaftOperation::Turn { secret, is_wished: force }).await
     }
 
-    async fn follow_roles(&self) {
+    async fn step_membership(&self) {
         if !self.machine.is_kept() && self.machine.state().roster.authority().is_some() {
-            // Managers whose certificates have all run out need the authority before they can talk.
+            // With a snapshot, the CA is available at startup, which managers with expired certificates need.
             let _ = self.raft.trigger().snapshot().await;
         }
         if self.raft.metrics().borrow().current_leader != Some(self.own) {
             return;
         }
         let metrics = self.raft.metrics().borrow().clone();
-        let wanted: BTreeMap<_, _> = {
+        let desired: BTreeMap<_, _> = {
             let state = self.machine.state();
             if state.roster.members().is_empty() {
                 return;
             }
             let managers =
-                state.roster.members().iter().filter(|(_, one)| one.role == Role::Manager);
+                state.roster.members().iter().filter(|(_, member)| member.role == Role::Manager);
             managers.map(|(host, member)| (*host, BasicNode::new(member.address))).collect()
         };
         let membership = metrics.membership_config.membership();
         if membership.get_node(&self.own).is_none() {
-            // It has taken itself out, and only seems to lead until Raft's next tick.
+            // This manager has removed itself, and steps down at Raft's next tick.
             return;
         }
-        let deciding: BTreeSet<_> = membership.voter_ids().collect();
-        let unheard = wanted.iter().find(|(host, node)| membership.get_node(host) != Some(*node));
-        if let Some((host, node)) = unheard {
-            // A new one only listens at first. One that is elsewhere by now goes on with what it does.
-            self.regroup(ChangeMembers::SetNodes([(*host, node.clone())].into())).await;
+        let voters: BTreeSet<_> = membership.voter_ids().collect();
+        let outdated = desired.iter().find(|(host, node)| membership.get_node(host) != Some(*node));
+        if let Some((host, node)) = outdated {
+            // A new manager starts as a learner. One whose address has changed keeps its role.
+            self.change_membership(ChangeMembers::SetNodes([(*host, node.clone())].into())).await;
             return;
         }
-        // Whoever decides has to know what was agreed on: without that, nothing would be any more.
+        // Only a learner that has caught up becomes a voter, or commits could stall.
         let last = metrics.last_log_index.unwrap_or_default();
-        let known = |host: &HostId| Some((*metrics.replication.as_ref()?.get(host)?)?.index);
+        let matched = |host: &HostId| Some((*metrics.replication.as_ref()?.get(host)?)?.index);
         let is_ready =
-            |host: &HostId| known(host).is_some_and(|known| known + MAX_LEARNER_LAG >= last);
-        let hosts = wanted.keys().filter(|&host| deciding.contains(host) || is_ready(host));
+            |host: &HostId| matched(host).is_some_and(|index| index + MAX_LEARNER_LAG >= last);
+        let hosts = desired.keys().filter(|&host| voters.contains(host) || is_ready(host));
         let hosts = match &membership.get_joint_config()[..] {
-            // A change that was begun is ended first: on the way to another one, this host might be out halfway.
+            // A joint configuration is completed first: moving to another one could remove this host halfway.
             [_, next] => next.clone(),
             _ => hosts.copied().collect(),
         };
         if !hosts.is_empty() && *membership.get_joint_config() != [hosts.clone()] {
-            self.regroup(ChangeMembers::ReplaceAllVoters(hosts)).await;
+            self.change_membership(ChangeMembers::ReplaceAllVoters(hosts)).await;
             return;
         }
-        let gone = membership.nodes().map(|(host, _)| *host);
-        let gone = gone.filter(|host| !wanted.contains_key(host) && !deciding.contains(host));
-        let gone: BTreeSet<_> = gone.collect();
-        if !gone.is_empty() {
-            self.regroup(ChangeMembers::RemoveNodes(gone)).await;
+        let removed = membership.nodes().map(|(host, _)| *host);
+        let removed = removed.filter(|host| !desired.contains_key(host) && !voters.contains(host));
+        let removed: BTreeSet<_> = removed.collect();
+        if !removed.is_empty() {
+            self.change_membership(ChangeMembers::RemoveNodes(removed)).await;
         }
     }
 
-    /// Changes who decides, and who listens. One that decides no more is out of both.
-    async fn regroup(&self, change: ChangeMembers<HostId, BasicNode>) {
+    /// Changes the voters or learners. A removed voter does not become a learner.
+    async fn change_membership(&self, change: ChangeMembers<HostId, BasicNode>) {
         let changed = timeout(COMMIT_TIMEOUT, self.raft.change_membership(change, false)).await;
         if !matches!(changed, Ok(Ok(_))) {
             tracing::warn!("Raft membership change failed; retrying");
         }
     }
 
-    /// Whether the others still need a host as a manager.
-    pub(crate) fn counts_on(&self, host: HostId) -> bool {
+    pub(crate) fn is_raft_member(&self, host: HostId) -> bool {
         self.machine.view().keeping.contains(&host)
     }
 
-    /// Hears another manager. `None` if it says nothing that managers say.
-    pub(crate) async fn hear(&self, path: &str, body: &[u8]) -> Option<Result<Vec<u8>, RpcError>> {
+    /// Handles a Raft RPC from another manager. `None` if the path is not one of Raft's.
+    pub(crate) async fn handle_rpc(
+        &self,
+        path: &str,
+        body: &[u8],
+    ) -> Option<Result<Vec<u8>, RpcError>> {
         Some(match path {
             APPEND => {
-                self.answer(body, async |entries| self.raft.append_entries(entries).await).await
+                self.dispatch(body, async |request| self.raft.append_entries(request).await).await
             }
-            VOTE => self.answer(body, async |vote| self.raft.vote(vote).await).await,
+            VOTE => self.dispatch(body, async |vote| self.raft.vote(vote).await).await,
             PRE_VOTE => {
-                let answer = async |poll| Ok::<_, Infallible>(self.would_vote(poll).await);
-                self.answer(body, answer).await
+                let answer = async |request| Ok::<_, Infallible>(self.would_vote(request).await);
+                self.dispatch(body, answer).await
             }
             SNAPSHOT => {
                 let install = async |SnapshotMessage { vote, meta, state }| {
                     let snapshot = Box::new(state.get().as_bytes().to_vec());
                     self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await
                 };
-                self.answer(body, install).await
+                self.dispatch(body, install).await
             }
             _ => return None,
         })
     }
 
-    async fn answer<A: DeserializeOwned, T: Serialize, E: std::error::Error>(
+    async fn dispatch<A: DeserializeOwned, T: Serialize, E: std::error::Error>(
         &self,
         body: &[u8],
         work: impl AsyncFnOnce(A) -> Result<T, E>,
@@ -320,7 +323,6 @@ impl Manager {
     }
 }
 
-/// Where somebody is who leads.
 fn address(to: ForwardToLeader<HostId, BasicNode>) -> Option<SocketAddr> {
     to.leader_node.and_then(|node| node.addr.parse().ok())
 }

@@ -15,8 +15,8 @@ use super::view::{Revision, View};
 use crate::HostId;
 use crate::state::State;
 
-/// The state after all entries of a log, also those that are not known to be committed: the lost
-/// managers may have committed them.
+/// The state after all entries of a log, including those not known to be committed: the lost managers
+/// may have committed them.
 pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
     let mut machine = StateMachine::new(log.clone())?;
     let applied = log.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
@@ -30,7 +30,8 @@ pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
 pub(crate) async fn begin(
     log: &LogStore,
     state: &State,
-    (own, address): (HostId, SocketAddr),
+    own: HostId,
+    address: SocketAddr,
 ) -> Result<View, Error> {
     let epoch = state.roster.epoch;
     let first = LogId::new(CommittedLeaderId::new(epoch.0.into(), own), epoch.first_index());

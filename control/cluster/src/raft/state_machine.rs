@@ -29,18 +29,18 @@ const RECENT_VIEWS: usize = 8;
 #[derive(Debug, Clone)]
 pub struct StateMachine {
     applied: Rc<RefCell<Applied>>,
-    journal: LogStore,
-    news: Rc<watch::Sender<ViewCounters>>,
-    /// The last views, the latest first: who has one of them is told what has changed since.
+    log: LogStore,
+    counters: Rc<watch::Sender<ViewCounters>>,
+    /// The latest views, newest first. A host that has one of them gets an incremental update.
     recent: Rc<RefCell<VecDeque<View>>>,
 }
 
 /// The positions of the latest changes that hosts are notified of.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ViewCounters {
-    /// The place in the log of the last one for every host.
+    /// The log index of the last change that concerns all hosts.
     general: u64,
-    /// Counts those of who is in which network.
+    /// The number of changes of network membership.
     presence: u64,
 }
 
@@ -52,35 +52,30 @@ struct Applied {
 }
 
 impl StateMachine {
-    /// Begins with the journal's snapshot.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`].
-    pub fn new(journal: LogStore) -> Result<Self, Error> {
-        let applied = journal.snapshot().map(|snapshot| Applied::new(&snapshot)).transpose()?;
+    /// Starts from the log's snapshot.
+    pub fn new(log: LogStore) -> Result<Self, Error> {
+        let applied = log.snapshot().map(|snapshot| Applied::new(&snapshot)).transpose()?;
         let applied = Rc::new(RefCell::new(applied.unwrap_or_default()));
-        let machine = Self { applied, journal, news: Rc::default(), recent: Rc::default() };
-        machine.tell();
+        let machine = Self { applied, log, counters: Rc::default(), recent: Rc::default() };
+        machine.notify();
         Ok(machine)
     }
 
-    /// Whether a new start begins with what there is now, and not with nothing until the managers have agreed on
-    /// something.
+    /// Whether a snapshot is stored. Without one, the state is empty after a restart until entries are
+    /// committed.
     pub fn is_kept(&self) -> bool {
-        self.journal.snapshot().is_some()
+        self.log.snapshot().is_some()
     }
 
-    /// The log that it applies.
     pub(crate) fn log(&self) -> &LogStore {
-        &self.journal
+        &self.log
     }
 
-    /// What every host knows, as far as this manager does.
+    /// The part of the view that is the same for all hosts, from the applied state.
     pub fn view(&self) -> View {
         let Applied { state, membership, last } = &*self.applied.borrow();
         View {
-            revision: self.news.borrow().general,
+            revision: self.counters.borrow().general,
             leader: last.map(|last| last.leader_id.node_id),
             members: state.roster.members().clone(),
             deciding: membership.voter_ids().collect(),
@@ -97,18 +92,18 @@ impl StateMachine {
         }
     }
 
-    /// What a host does not know that knows this, as soon as there is anything.
+    /// Waits until a host's view is newer than `known`, and returns the update.
     pub async fn next(&self, host: HostId, known: Revision) -> Update {
-        let mut news = self.news.subscribe();
+        let mut counters = self.counters.subscribe();
         loop {
-            let general = news.borrow_and_update().general;
+            let general = counters.borrow_and_update().general;
             let neighbours = self.state().presence.revision(host);
-            // One that was just taken out has no neighbours, and is to hear it at once.
-            let is_gone = self.state().roster.was_dismissed(host);
-            if is_gone || (Revision { general, neighbours, is_whole: true }).is_after(known) {
+            // A removed host has no network peers, and must learn of its removal at once.
+            let is_removed = self.state().roster.was_dismissed(host);
+            if is_removed || (Revision { general, neighbours, is_whole: true }).is_after(known) {
                 let (present, presence) = (self.state().presence.around(host), neighbours);
                 let stays = self.state().presence.stays(host);
-                if !is_gone && general == known.general {
+                if !is_removed && general == known.general {
                     return Update::Neighbours { present, presence, stays };
                 }
                 let view = View { present: Some(present), presence, stays, ..self.view() };
@@ -117,26 +112,26 @@ impl StateMachine {
                     .iter()
                     .find(|one| known.is_whole && one.revision == known.general)
                 {
-                    Some(before) => view.since(before),
+                    Some(before) => view.changes_since(before),
                     None => Update::View(Box::new(view)),
                 };
             }
-            // The machine is there for as long as somebody asks it.
-            let _ = news.changed().await;
+            // `self` holds the sender, so this cannot fail.
+            let _ = counters.changed().await;
         }
     }
 
-    /// The state, as far as this manager knows.
+    /// The applied state.
     pub fn state(&self) -> Ref<'_, State> {
         Ref::map(self.applied.borrow(), |applied| &applied.state)
     }
 
-    /// Has hosts hear what is new: all of them, or those whose neighbours are others.
-    fn tell(&self) {
-        let (general, presence) = (self.state().told, self.state().presence.count());
-        self.news.send_if_modified(|news| {
+    /// Wakes the long polls if the view or a network's membership has changed.
+    fn notify(&self) {
+        let (general, presence) = (self.state().view_revision, self.state().presence.count());
+        self.counters.send_if_modified(|counters| {
             let next = ViewCounters { general, presence };
-            std::mem::replace(news, next) != next
+            std::mem::replace(counters, next) != next
         });
         let mut recent = self.recent.borrow_mut();
         if recent.front().is_none_or(|last| last.revision != general) {
@@ -151,23 +146,23 @@ impl StateMachine {
         let meta =
             SnapshotMeta { last_log_id: *last, last_membership: membership.clone(), snapshot_id };
         let snapshot = Rc::new(Snapshot { meta, state: to_raw_value(state)? });
-        self.journal.keep(Rc::clone(&snapshot))?;
+        self.log.keep(Rc::clone(&snapshot))?;
         Ok(snapshot)
     }
 
     fn install(&self, meta: SnapshotMeta<HostId, BasicNode>, state: Vec<u8>) -> Result<(), Error> {
         let snapshot = Snapshot { meta, state: raw(state)? };
         let applied = Applied::new(&snapshot)?;
-        self.journal.keep(Rc::new(snapshot))?;
+        self.log.keep(Rc::new(snapshot))?;
         self.applied.replace(applied);
-        self.tell();
+        self.notify();
         Ok(())
     }
 }
 
 impl Applied {
-    /// What is another one whenever every host is told of a change.
-    fn told(&self) -> (u64, Option<LogId>, Option<HostId>) {
+    /// The state revision, the membership's log ID and the leader. If any changes, all hosts get a new view.
+    fn view_key(&self) -> (u64, Option<LogId>, Option<HostId>) {
         let leader = self.last.map(|last| last.leader_id.node_id);
         (self.state.revision(), *self.membership.log_id(), leader)
     }
@@ -180,8 +175,9 @@ impl Applied {
 
 impl RaftSnapshotBuilder<RaftTypes> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<openraft::Snapshot<RaftTypes>, StorageError> {
-        let made = self.snapshot().map_err(|error| StorageIOError::write_snapshot(None, &error))?;
-        Ok(as_sent(&made))
+        let snapshot =
+            self.snapshot().map_err(|error| StorageIOError::write_snapshot(None, &error))?;
+        Ok(to_raft_snapshot(&snapshot))
     }
 }
 
@@ -199,7 +195,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     ) -> Result<Vec<Reply>, StorageError> {
         let mut applied = self.applied.borrow_mut();
         let replies = entries.into_iter().map(|Entry { log_id, payload }| {
-            let before = applied.told();
+            let before = applied.view_key();
             applied.last = Some(log_id);
             let reply = match payload {
                 EntryPayload::Blank => Reply::Nothing,
@@ -209,15 +205,15 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
                     Reply::Nothing
                 }
             };
-            // All managers come to the same, however many entries they apply at once.
-            if applied.told() != before {
-                applied.state.told = log_id.index;
+            // Checked for each entry, so that the result does not depend on how entries are batched.
+            if applied.view_key() != before {
+                applied.state.view_revision = log_id.index;
             }
             reply
         });
         let replies = replies.collect();
         drop(applied);
-        self.tell();
+        self.notify();
         Ok(replies)
     }
 
@@ -242,11 +238,11 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<openraft::Snapshot<RaftTypes>>, StorageError> {
-        Ok(self.journal.snapshot().map(|snapshot| as_sent(&snapshot)))
+        Ok(self.log.snapshot().map(|snapshot| to_raft_snapshot(&snapshot)))
     }
 }
 
-fn as_sent(Snapshot { meta, state }: &Snapshot) -> openraft::Snapshot<RaftTypes> {
+fn to_raft_snapshot(Snapshot { meta, state }: &Snapshot) -> openraft::Snapshot<RaftTypes> {
     let state = state.get().as_bytes().to_vec();
     openraft::Snapshot { meta: meta.clone(), snapshot: Box::new(state) }
 }
@@ -260,83 +256,63 @@ fn raw(state: Vec<u8>) -> Result<Box<RawValue>, serde_json::Error> {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
-    use std::net::IpAddr;
     use std::time::Duration;
 
-    use config::CLUSTER_PORT;
-    use config::Fingerprint;
     use openraft::CommittedLeaderId;
     use rand::Rng;
     use redb::backends::InMemoryBackend;
-    use tokio::task::{LocalSet, spawn_local};
+    use tokio::task::spawn_local;
     use tokio::time::sleep;
 
     use super::*;
-    use crate::Role;
     use crate::ipam::allocator::AllocRequest;
     use crate::raft::types::{self, Random};
-    use crate::state::members::{Change, Member};
+    use crate::state::members::Change;
     use crate::state::network_members::NetworkPeers;
     use crate::state::{Command, RaftOperation, Request, Session};
+    use crate::testing::{self, create_network as create};
 
     const HOSTS: u16 = 300;
 
-    fn member(number: u16) -> Member {
-        let [high, low] = number.to_be_bytes();
-        let address = IpAddr::from([198, 18, high, low]);
-        let mut fingerprint = Fingerprint([0; 32]);
-        fingerprint.0[..2].copy_from_slice(&[high, low]);
-        Member {
-            name: format!("host-{number}"),
-            role: Role::Worker,
-            address: (address, CLUSTER_PORT).into(),
-            underlay: vec![address],
-            fingerprint,
-            version: 1,
-        }
-    }
-
-    fn attend(host: HostId) -> RaftOperation {
+    fn join_network(host: HostId) -> RaftOperation {
         let session = Session { generation: 1, start: 0 };
         let asks = vec![AllocRequest::Attend { networks: [5000].into() }];
         RaftOperation::Serve(Request { host, session, serial: 1, asks })
     }
 
-    async fn obey(machine: &StateMachine, index: u64, wish: RaftOperation) {
+    async fn apply(machine: &StateMachine, index: u64, operation: RaftOperation) {
         let log_id = LogId::new(CommittedLeaderId::new(1, HostId(1)), index);
-        let payload = EntryPayload::Normal(Command { time: Duration::from_secs(index), wish });
+        let payload =
+            EntryPayload::Normal(Command { time: Duration::from_secs(index), wish: operation });
         machine.clone().apply([Entry { log_id, payload }]).await.unwrap();
     }
 
     #[test]
-    fn who_is_up_to_date_hears_what_has_changed_however_many_there_are() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(async {
+    fn incremental_view_updates_stay_small_in_a_large_cluster() {
+        testing::run_paused(async {
             let machine =
                 StateMachine::new(LogStore::open_on(InMemoryBackend::new()).unwrap()).unwrap();
             let ask = |serial, ask| {
                 let session = Session { generation: 1, start: 0 };
                 RaftOperation::Serve(Request { host: HostId(1), session, serial, asks: vec![ask] })
             };
-            let create = |name: &str| AllocRequest::CreateNetwork {
-                name: name.to_owned(),
-                subnets: None,
-                vni: None,
-                settings: String::new(),
-            };
             let remove = || AllocRequest::RemoveNetwork { name: "b".to_owned() };
-            let admissions = (1..=HOSTS)
-                .map(|number| vec![RaftOperation::Change(Change::Admit(member(number)))]);
+            let admissions = (1..=HOSTS).map(|number| {
+                vec![RaftOperation::Change(Change::Admit(testing::member(
+                    number,
+                    crate::Role::Worker,
+                )))]
+            });
             let others = [
                 vec![ask(1, create("b")), ask(2, create("c")), ask(3, create("a"))],
                 vec![ask(4, remove()), ask(5, create("b"))],
                 vec![ask(6, remove()), RaftOperation::Change(Change::Dismiss(HostId(2)))],
             ];
             let (mut view, mut index) = (View::default(), 0);
-            for wishes in admissions.chain(others) {
-                for wish in wishes {
+            for operations in admissions.chain(others) {
+                for operation in operations {
                     index += 1;
-                    obey(&machine, index, wish).await;
+                    apply(&machine, index, operation).await;
                 }
                 let update = machine.next(HostId(1), view.edition()).await;
                 assert!(serde_json::to_vec(&update).unwrap().len() < 1_000, "{update:?}");
@@ -352,40 +328,58 @@ mod tests {
 
     /// The first published port brings all hosts into one network.
     #[test]
-    fn who_comes_to_a_network_with_many_others_is_not_told_of_each() {
+    fn view_updates_are_batched_when_many_hosts_join_a_network() {
         types::seed(67);
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        runtime.unwrap().block_on(LocalSet::new().run_until(async {
-            let machine = StateMachine::new(LogStore::open_on(InMemoryBackend::new()).unwrap()).unwrap();
+        testing::run_paused(async {
+            let machine =
+                StateMachine::new(LogStore::open_on(InMemoryBackend::new()).unwrap()).unwrap();
             for number in 1..=HOSTS {
-                obey(&machine, number.into(), RaftOperation::Change(Change::Admit(member(number)))).await;
+                apply(
+                    &machine,
+                    number.into(),
+                    RaftOperation::Change(Change::Admit(testing::member(
+                        number,
+                        crate::Role::Worker,
+                    ))),
+                )
+                .await;
             }
-            let (octets, updates) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+            let (bytes, updates) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
             let listen = |host| {
-                let (machine, octets, updates) = (machine.clone(), Rc::clone(&octets), Rc::clone(&updates));
+                let (machine, bytes, updates) =
+                    (machine.clone(), Rc::clone(&bytes), Rc::clone(&updates));
                 spawn_local(async move {
                     let mut view = View::default();
-                    while view.present.iter().flat_map(NetworkPeers::values).all(|near| near.len() < usize::from(HOSTS) - 1) {
+                    while view
+                        .present
+                        .iter()
+                        .flat_map(NetworkPeers::values)
+                        .all(|peers| peers.len() < usize::from(HOSTS) - 1)
+                    {
                         let update = machine.next(host, view.edition()).await;
-                        octets.set(octets.get() + serde_json::to_vec(&update).unwrap().len());
+                        bytes.set(bytes.get() + serde_json::to_vec(&update).unwrap().len());
                         updates.set(updates.get() + 1);
                         sleep(view.take(update)).await;
                     }
                 })
             };
-            let listeners: Vec<_> = (1..=HOSTS).map(|number| listen(HostId(number.into()))).collect();
+            let listeners: Vec<_> =
+                (1..=HOSTS).map(|number| listen(HostId(number.into()))).collect();
             for number in 1..=HOSTS {
                 sleep(Duration::from_millis(Random.gen_range(0..10))).await;
-                obey(&machine, u64::from(HOSTS + number), attend(HostId(number.into()))).await;
+                apply(&machine, u64::from(HOSTS + number), join_network(HostId(number.into())))
+                    .await;
             }
             for listener in listeners {
                 listener.await.unwrap();
             }
             let whole = serde_json::to_vec(&machine.view()).unwrap().len();
-            let (octets, updates) = (octets.get() / usize::from(HOSTS), updates.get() / usize::from(HOSTS));
-            println!("figure: {HOSTS} hosts come to a network: each hears {updates} times, {octets} B; all there is are {whole} B");
-            assert!(octets < 2 * whole, "{octets} of {whole}");
-        }));
+            let (bytes, updates) =
+                (bytes.get() / usize::from(HOSTS), updates.get() / usize::from(HOSTS));
+            println!(
+                "figure: {HOSTS} hosts join a network: each gets {updates} updates, {bytes} B; a full view has {whole} B"
+            );
+            assert!(bytes < 2 * whole, "{bytes} of {whole}");
+        });
     }
 }

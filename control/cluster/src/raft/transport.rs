@@ -24,16 +24,11 @@ use crate::HostId;
 use crate::rpc::client::RpcClient;
 use crate::rpc::transport::RpcError;
 
-/// Paths of what managers tell each other.
 pub(super) const APPEND: &str = "/v1/managers/append";
-
 pub(super) const VOTE: &str = "/v1/managers/vote";
-
 pub(super) const PRE_VOTE: &str = "/v1/managers/pre-vote";
-
 pub(super) const SNAPSHOT: &str = "/v1/managers/snapshot";
 
-/// A Raft snapshot as it is sent to another manager.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotMessage {
     pub(super) vote: Vote,
@@ -48,35 +43,33 @@ pub(crate) type TlsClientFactory = Rc<dyn Fn(HostId) -> Option<Arc<ClientConfig>
 /// new one.
 pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
 
-/// Creates Raft connections to other managers.
 #[derive(Clone)]
 pub(crate) struct RaftTransport {
     pub(crate) client: TlsClientFactory,
-    pub(crate) places: HostAddresses,
+    pub(crate) addresses: HostAddresses,
 }
 
-/// The Raft connection to one manager.
 pub(crate) struct RaftConnection {
     to: HostId,
-    places: HostAddresses,
-    /// There is none if its address makes no sense.
-    line: Option<RpcClient>,
+    addresses: HostAddresses,
+    /// `None` if the manager's address cannot be parsed.
+    client: Option<RpcClient>,
     /// The index up to which it has acknowledged entries.
     acknowledged: Option<u64>,
 }
 
 impl RaftTransport {
-    /// Sends a pre-vote by a new connection. A manager that does not know the request refuses.
+    /// Sends a pre-vote on a new connection. A manager that does not know the request refuses.
     pub(crate) async fn pre_vote(
         self,
         to: HostId,
         address: SocketAddr,
-        poll: PreVote,
+        request: PreVote,
     ) -> Option<bool> {
-        let address = self.places.borrow().get(&to).copied().unwrap_or(address);
-        match RpcClient::new(address, (self.client)(to)?).ask(PRE_VOTE, &poll).await {
+        let address = self.addresses.borrow().get(&to).copied().unwrap_or(address);
+        match RpcClient::new(address, (self.client)(to)?).call(PRE_VOTE, &request).await {
             Ok(agrees) => agrees,
-            Err(error) => (!error.is_passing()).then_some(false),
+            Err(error) => (!error.is_transient()).then_some(false),
         }
     }
 }
@@ -85,36 +78,36 @@ impl RaftNetworkFactory<RaftTypes> for RaftTransport {
     type Network = RaftConnection;
 
     async fn new_client(&mut self, to: HostId, node: &BasicNode) -> RaftConnection {
-        let way = node.addr.parse().ok().zip((self.client)(to));
-        let line = way.map(|(address, client)| RpcClient::new(address, client));
-        RaftConnection { to, places: Rc::clone(&self.places), line, acknowledged: None }
+        let target = node.addr.parse().ok().zip((self.client)(to));
+        let client = target.map(|(address, client)| RpcClient::new(address, client));
+        RaftConnection { to, addresses: Rc::clone(&self.addresses), client, acknowledged: None }
     }
 }
 
 impl RaftConnection {
-    /// After a failure, whatever it is, the other manager is left alone for a moment.
-    async fn ask<T: DeserializeOwned>(
+    /// Every failure is reported as `Unreachable`, which makes openraft back off.
+    async fn call<T: DeserializeOwned>(
         &mut self,
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, Unreachable> {
-        let nowhere = || RpcError::Elsewhere(None);
-        let line = self.line.as_mut().ok_or_else(|| Unreachable::new(&nowhere()))?;
-        let place = self.places.borrow().get(&self.to).copied();
-        place.into_iter().for_each(|place| line.turn(place));
-        line.ask(path, body).await.map_err(|failure| Unreachable::new(&failure))
+        let no_address = || RpcError::Elsewhere(None);
+        let client = self.client.as_mut().ok_or_else(|| Unreachable::new(&no_address()))?;
+        let address = self.addresses.borrow().get(&self.to).copied();
+        address.into_iter().for_each(|address| client.set_address(address));
+        client.call(path, body).await.map_err(|failure| Unreachable::new(&failure))
     }
 }
 
-pub(super) type Failed = RPCError<HostId, BasicNode, RaftError<HostId>>;
+pub(super) type RaftRpcError = RPCError<HostId, BasicNode, RaftError<HostId>>;
 
 impl RaftNetwork<RaftTypes> for RaftConnection {
     async fn append_entries(
         &mut self,
         entries: AppendEntriesRequest<RaftTypes>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<HostId>, Failed> {
-        let response = self.ask(APPEND, &entries).await?;
+    ) -> Result<AppendEntriesResponse<HostId>, RaftRpcError> {
+        let response = self.call(APPEND, &entries).await?;
         let previous = entries.prev_log_id.map(|id| id.index);
         match response {
             AppendEntriesResponse::Success => {
@@ -135,10 +128,10 @@ impl RaftNetwork<RaftTypes> for RaftConnection {
 
     async fn vote(
         &mut self,
-        wish: VoteRequest<HostId>,
+        request: VoteRequest<HostId>,
         _: RPCOption,
-    ) -> Result<VoteResponse<HostId>, Failed> {
-        Ok(self.ask(VOTE, &wish).await?)
+    ) -> Result<VoteResponse<HostId>, RaftRpcError> {
+        Ok(self.call(VOTE, &request).await?)
     }
 
     async fn full_snapshot(
@@ -150,7 +143,7 @@ impl RaftNetwork<RaftTypes> for RaftConnection {
     ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
         let state = serde_json::from_slice(&snapshot).map_err(|error| Unreachable::new(&error))?;
         let sent = SnapshotMessage { vote, meta, state };
-        let installed = timeout(option.hard_ttl(), self.ask(SNAPSHOT, &sent)).await;
-        Ok(installed.map_err(|late| Unreachable::new(&late))??)
+        let installed = timeout(option.hard_ttl(), self.call(SNAPSHOT, &sent)).await;
+        Ok(installed.map_err(|elapsed| Unreachable::new(&elapsed))??)
     }
 }

@@ -26,11 +26,11 @@ openraft::declare_raft_types!(
 
 /// An entry of the log.
 pub type Entry = openraft::Entry<RaftTypes>;
-/// Where an entry is in the log, and who led when it came there.
+/// The index of a log entry, and the term and leader that wrote it.
 pub type LogId = openraft::LogId<HostId>;
-/// Whom a manager follows.
+/// A manager's current vote.
 pub type Vote = openraft::Vote<HostId>;
-/// Why something could not be kept. It ends this manager's part.
+/// A storage failure, which stops Raft on this manager.
 pub type StorageError = openraft::StorageError<HostId>;
 
 /// How long a follower has to store entries and respond.
@@ -40,8 +40,8 @@ pub(super) const VOTE_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// For so long after a heartbeat, a follower votes for no other manager.
 pub(super) const LEADER_LEASE: Duration = Duration::from_secs(2);
 
-/// How managers take turns. A snapshot is made after so many `entries`, and an eighth of them kept for those who are a
-/// little behind.
+/// The Raft configuration. A snapshot is taken every `entries` entries, and an eighth of that number
+/// stays in the log for followers that lag slightly.
 pub fn config(entries: u64) -> Config {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
@@ -60,11 +60,11 @@ pub fn config(entries: u64) -> Config {
     }
 }
 
-/// Tokio, with random numbers that [can be repeated](seed).
+/// Tokio, with [seedable](seed) random numbers.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Runtime;
 
-/// The random numbers of this thread.
+/// This thread's random number generator.
 #[derive(Debug)]
 pub struct Random;
 
@@ -72,7 +72,7 @@ thread_local! {
     static RANDOM: RefCell<SmallRng> = RefCell::new(SmallRng::from_entropy());
 }
 
-/// Begins a sequence of random numbers on this thread, by which a simulation repeats itself.
+/// Seeds this thread's generator, so that a simulation is reproducible.
 pub fn seed(seed: u64) {
     RANDOM.set(SmallRng::seed_from_u64(seed));
 }
@@ -95,7 +95,7 @@ impl RngCore for Random {
     }
 }
 
-/// The same for `foca`.
+/// The version of the trait that `foca` uses.
 impl rand_core::TryRng for Random {
     type Error = Infallible;
 

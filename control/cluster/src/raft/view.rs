@@ -15,73 +15,73 @@ use crate::state::network_members::{MembershipEpochs, NetworkPeers};
 /// How much longer a host waits before its next poll, for each peer in its largest network.
 const POLL_DELAY_PER_PEER: Duration = Duration::from_millis(1);
 
-/// Which view it is.
+/// The version of a view.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
-    /// Higher than that of every earlier one, whichever manager says it.
+    /// The view's revision, which rises with each change and is the same on all managers.
     pub general: u64,
-    /// The same for a host's neighbours.
+    /// The revision of the host's network peers.
     pub neighbours: u64,
-    /// Whether who asks has all of it as it was said, and needs to hear only what changes.
+    /// Whether the requester has the complete view of this revision, and can take an incremental update.
     #[serde(default)]
     pub is_whole: bool,
 }
 
 impl Revision {
-    /// Whether nothing of it is older than in another one, and something is newer. Managers may be behind others.
+    /// Whether no part is older than in `other`, and one is newer. A manager may lag behind the others.
     pub(super) fn is_after(self, other: Self) -> bool {
         let is_newer = self.general > other.general || self.neighbours > other.neighbours;
         is_newer && self.general >= other.general && self.neighbours >= other.neighbours
     }
 }
 
-/// What every host knows of the cluster.
+/// A host's view of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// Higher than that of every earlier one, whichever manager says it.
+    /// Rises with each change, and is the same on all managers.
     pub revision: u64,
-    /// The manager who led when it came to this.
+    /// The leader as of this revision.
     pub leader: Option<HostId>,
-    /// All hosts.
+    /// All members.
     pub members: BTreeMap<HostId, Member>,
-    /// Those who decide: the managers, but for one that is about to become one, or no longer is.
+    /// The Raft voters. They differ from the managers during a promotion or demotion.
     pub deciding: BTreeSet<HostId>,
-    /// Those who have to keep what was decided: they may be about to decide, too.
+    /// The Raft voters and learners, all of which must keep their logs.
     pub keeping: BTreeSet<HostId>,
     /// All networks.
     pub networks: Vec<NetworkDefinition>,
-    /// Networks with services that all hosts answer for.
+    /// The networks that have a service with a published port.
     #[serde(default)]
     pub publishing: BTreeSet<String>,
-    /// The keys by which hosts seal datagrams.
+    /// The gossip keys.
     #[serde(default)]
     pub ring: GossipKeyring,
-    /// The others in the networks of the host that is told this, if that is known.
+    /// The other hosts in each of the receiving host's networks, if known.
     #[serde(default)]
     pub present: Option<NetworkPeers>,
-    /// Counts changes of them.
+    /// The revision of `present`.
     #[serde(default)]
     pub presence: u64,
-    /// Which stays there it is for them.
+    /// The membership epochs of the hosts in `present`.
     #[serde(default)]
     pub stays: MembershipEpochs,
-    /// Whether it is as a manager has said it to this process.
+    /// Whether this process received the view from a manager, instead of loading it from disk.
     #[serde(skip)]
     pub is_whole: bool,
-    /// Something that an older version does not know.
+    /// A field that the previous version lacks, for the mixed-version test.
     #[cfg(feature = "next")]
     #[serde(default)]
     pub more: Vec<u64>,
 }
 
 impl View {
-    /// Which one it is.
+    /// The version of this view.
     pub fn edition(&self) -> Revision {
         Revision { general: self.revision, neighbours: self.presence, is_whole: self.is_whole }
     }
 
-    /// Takes up what is new. Answers for how long nothing more is to be asked: where many hosts come to a network, each is
-    /// told of several at once.
+    /// Applies an update. Returns the delay before the next poll, which batches updates while many
+    /// hosts join a network.
     pub fn take(&mut self, update: Update) -> Duration {
         match update {
             Update::View(view) => {
@@ -105,8 +105,7 @@ impl View {
         }
     }
 
-    /// What somebody is told of it who has another one.
-    pub(super) fn since(mut self, before: &Self) -> Update {
+    pub(super) fn changes_since(mut self, before: &Self) -> Update {
         let hosts = before.members.keys().filter(|host| !self.members.contains_key(host));
         let hosts = hosts.copied().collect();
         self.members.retain(|host, member| before.members.get(host) != Some(member));
@@ -120,34 +119,34 @@ impl View {
         }
     }
 
-    /// Whether a host shares a network with this one, or may do so.
+    /// Whether a host shares a network with this one. True if that is not known yet.
     pub fn is_near(&self, host: HostId) -> bool {
-        let near = |present: &NetworkPeers| present.values().any(|hosts| hosts.contains(&host));
-        self.present.as_ref().is_none_or(near)
+        let has_host = |present: &NetworkPeers| present.values().any(|hosts| hosts.contains(&host));
+        self.present.as_ref().is_none_or(has_host)
     }
 }
 
-/// What a host does not know yet.
+/// An update of a host's view.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Update {
-    /// All of it.
+    /// The full view.
     View(Box<View>),
-    /// All but the members and networks that are as they were.
+    /// The view without its unchanged members and networks.
     Changes {
-        /// With those that are new, or others.
+        /// The view, with only the new or changed members and networks.
         view: Box<View>,
-        /// Members that are gone.
+        /// The removed members.
         hosts: BTreeSet<HostId>,
-        /// Networks that are gone, or others.
+        /// The removed or changed networks.
         networks: BTreeSet<String>,
     },
-    /// Who its neighbours are. The rest is as it was.
+    /// Only the host's network peers have changed.
     Neighbours {
-        /// The others in each of its networks.
+        /// The other hosts in each of its networks.
         present: NetworkPeers,
-        /// Counts changes of them.
+        /// The revision of `present`.
         presence: u64,
-        /// Which stays there it is for them.
+        /// The membership epochs of the hosts in `present`.
         #[serde(default)]
         stays: MembershipEpochs,
     },

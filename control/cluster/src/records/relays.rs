@@ -14,9 +14,9 @@ use crate::state::network_members::NetworkPeers;
 
 /// A network with more other hosts than this uses relays.
 pub(crate) const RELAY_THRESHOLD: usize = 200;
-/// Ways that part at each step.
+/// The out-degree of the de Bruijn graph.
 const DEGREE: u64 = 4;
-/// 2⁶⁴ by the golden ratio: by its multiples, numbers that follow each other lie evenly on the ring.
+/// 2⁶⁴ divided by the golden ratio. Its multiples spread consecutive host IDs evenly on the ring.
 const STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Whether a host is asked for its own records or for all that it has.
@@ -30,39 +30,41 @@ pub(crate) enum RecordScope {
 /// What is requested from a host, by VNI.
 pub(crate) type Subscriptions = BTreeMap<u32, RecordScope>;
 
-/// Whom a host asks for what, but for the dead. Where there are more than `many` others, they are relays.
+/// The live hosts to sync from, with the subscriptions for each. Networks with more than
+/// `relay_threshold` other hosts use relays.
 pub(crate) fn sources(
     own: HostId,
     present: &NetworkPeers,
     dead: &BTreeSet<HostId>,
-    many: usize,
+    relay_threshold: usize,
 ) -> BTreeMap<HostId, Subscriptions> {
     let mut sources = BTreeMap::<_, Subscriptions>::new();
     for (&vni, others) in present {
         let alive = others - dead;
-        let (asked, whose) = if others.len() > many {
+        let (hosts, scope) = if others.len() > relay_threshold {
             (relays(own, &alive), RecordScope::All)
         } else {
             (alive, RecordScope::Own)
         };
-        for host in asked {
-            sources.entry(host).or_default().insert(vni, whose);
+        for host in hosts {
+            sources.entry(host).or_default().insert(vni, scope);
         }
     }
     sources
 }
 
-/// Those to whom the ways lead, and both who are next to this one: so everybody is asked by two at least.
+/// A host's de Bruijn successors and its two ring neighbours, so that at least two hosts pull from each one.
 fn relays(own: HostId, others: &BTreeSet<HostId>) -> BTreeSet<HostId> {
-    let ring: BTreeMap<_, _> = others.iter().map(|host| (place(*host), *host)).collect();
-    let next = |place| ring.range(place..).chain(&ring).next().map(|(_, host)| *host);
-    let own = place(own);
+    let ring: BTreeMap<_, _> = others.iter().map(|host| (ring_position(*host), *host)).collect();
+    let next =
+        |ring_position| ring.range(ring_position..).chain(&ring).next().map(|(_, host)| *host);
+    let own = ring_position(own);
     let before = ring.range(..own).next_back().or_else(|| ring.last_key_value());
-    let points = (0..DEGREE).map(|way| own / DEGREE + way * (u64::MAX / DEGREE));
+    let points = (0..DEGREE).map(|edge| own / DEGREE + edge * (u64::MAX / DEGREE));
     points.chain([own]).filter_map(next).chain(before.map(|(_, host)| *host)).collect()
 }
 
-fn place(host: HostId) -> u64 {
+fn ring_position(host: HostId) -> u64 {
     host.0.wrapping_mul(STRIDE)
 }
 
@@ -72,62 +74,67 @@ mod tests {
 
     use super::*;
 
-    /// How many steps it takes until all have heard what one has said, and how many ask the same one at most.
+    /// Returns the hops until all hosts have a record of `first`, and the most subscribers of any host.
     fn spread(hosts: &BTreeSet<HostId>, first: HostId) -> (usize, usize) {
-        let mut asked = BTreeMap::<HostId, usize>::new();
-        let asks: BTreeMap<_, _> = hosts
+        let mut subscribers = BTreeMap::<HostId, usize>::new();
+        let relays_by_host: BTreeMap<_, _> = hosts
             .iter()
             .map(|&own| {
                 let others = hosts.iter().copied().filter(|host| *host != own).collect();
                 let relays = relays(own, &others);
                 assert!(!relays.contains(&own) && relays.len() <= 6);
-                relays.iter().for_each(|relay| *asked.entry(*relay).or_default() += 1);
+                relays.iter().for_each(|relay| *subscribers.entry(*relay).or_default() += 1);
                 (own, relays)
             })
             .collect();
-        assert!(hosts.len() == 2 || asked.len() == hosts.len() && asked.values().all(|n| *n > 1));
-        let mut know = BTreeSet::from([first]);
+        assert!(
+            hosts.len() == 2
+                || subscribers.len() == hosts.len() && subscribers.values().all(|n| *n > 1)
+        );
+        let mut reached = BTreeSet::from([first]);
         for steps in 0.. {
-            if know == *hosts {
-                return (steps, asked.values().copied().max().unwrap_or_default());
+            if reached == *hosts {
+                return (steps, subscribers.values().copied().max().unwrap_or_default());
             }
             let new: Vec<_> =
-                asks.iter().filter(|(_, relays)| !relays.is_disjoint(&know)).collect();
-            let before = know.len();
-            know.extend(new.into_iter().map(|(host, _)| *host));
-            assert!(know.len() > before, "{first} is not heard by all");
+                relays_by_host.iter().filter(|(_, relays)| !relays.is_disjoint(&reached)).collect();
+            let before = reached.len();
+            reached.extend(new.into_iter().map(|(host, _)| *host));
+            assert!(reached.len() > before, "{first} does not reach all hosts");
         }
-        unreachable!("there are as many steps as it takes")
+        unreachable!("the range is unbounded")
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Whoever is there: nobody is cut off.
         #[test]
-        fn all_hear_of_each_other(
+        fn relay_graph_connects_all_hosts(
             hosts in prop::collection::btree_set((1..5_000_u64).prop_map(HostId), 2..400),
         ) {
             spread(&hosts, *hosts.first().unwrap());
         }
     }
 
-    /// Also where every third has left.
+    /// The second case has lost every third host.
     #[test]
-    fn a_thousand_hear_within_a_few_steps() {
+    fn records_reach_a_thousand_hosts_within_seven_hops() {
         let all = (1..=1_000).map(HostId);
         let left = all.clone().filter(|host| host.0 % 3 > 0);
         for hosts in [all.collect(), left.collect::<BTreeSet<_>>()] {
             for first in [1, 67, 1_000].map(HostId) {
-                let (steps, most) = spread(&hosts, first);
-                println!("{steps} steps, at most {most} ask one");
-                assert!(steps <= 7 && most <= 12, "{steps} steps, {most} ask one");
+                let (steps, max_subscribers) = spread(&hosts, first);
+                println!("{steps} steps, at most {max_subscribers} subscribe to one host");
+                assert!(
+                    steps <= 7 && max_subscribers <= 12,
+                    "{steps} steps, {max_subscribers} subscribe to one host"
+                );
             }
         }
     }
 
     #[test]
-    fn few_are_asked_for_their_own() {
+    fn small_networks_sync_directly_and_large_ones_use_relays() {
         let others = |numbers: std::ops::Range<u64>| numbers.map(HostId).collect::<BTreeSet<_>>();
         let present = NetworkPeers::from([(5, others(2..4)), (6, others(3..90))]);
         let sources = sources(HostId(1), &present, &others(3..4), 20);
@@ -136,7 +143,7 @@ mod tests {
         assert!(
             sources
                 .values()
-                .all(|wanted| wanted.get(&6).is_none_or(|whose| *whose == RecordScope::All))
+                .all(|wanted| wanted.get(&6).is_none_or(|scope| *scope == RecordScope::All))
         );
     }
 }

@@ -44,10 +44,10 @@ const MAX_ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(600);
 /// The TCP keepalive time of a sync connection, whose requests may wait for minutes.
 pub(crate) const SYNC_KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// A request for changes in some networks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SyncRequest {
-    /// Since this edition of the other host's library. Otherwise, besides what is there.
+    /// The version of the other host's store that the requester is up to date with. Without it, the
+    /// versions in `networks` are compared.
     pub(crate) known: Option<SetVersion>,
     pub(crate) networks: BTreeMap<u32, NetworkQuery>,
     /// How long to wait for a change. Earlier releases ignore it, and wait for [`ANTI_ENTROPY_INTERVAL`].
@@ -55,56 +55,53 @@ pub(crate) struct SyncRequest {
     wait: Option<Duration>,
 }
 
-/// The part of a sync request for one network.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct NetworkQuery {
-    whose: RecordScope,
-    /// Which editions of sheets are there.
-    sheets: BTreeMap<HostId, SetVersion>,
+    #[serde(rename = "whose")]
+    scope: RecordScope,
+    /// The requester's version of each host's record set.
+    #[serde(rename = "sheets")]
+    sets: BTreeMap<HostId, SetVersion>,
 }
 
-/// The changes that the requesting host lacks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SyncResponse {
-    /// Up to which edition of the library, if nothing was left out.
-    pub(crate) edition: Option<SetVersion>,
-    /// In the order of their sources.
-    pub(crate) sheets: Vec<SetDelta>,
+    /// The store version that the response covers; `None` if it is incomplete.
+    #[serde(rename = "edition")]
+    pub(crate) version: Option<SetVersion>,
+    /// Sorted by source.
+    #[serde(rename = "sheets")]
+    pub(crate) sets: Vec<SetDelta>,
 }
 
 /// All record sets on a host: its own, and those of other hosts in its networks.
 #[derive(Debug)]
 pub(crate) struct ReplicaStore {
     trust: ClusterTrust,
-    shelves: RefCell<StoreState>,
-    /// What was last read of each host.
-    read: RefCell<BTreeMap<HostId, DecodedRecords>>,
-    /// Wakes those who wait for what this host says.
-    own_news: Notify,
-    /// Wakes those who wait for what any host says.
-    all_news: Notify,
+    state: RefCell<StoreState>,
+    decoded: RefCell<BTreeMap<HostId, DecodedRecords>>,
+    own_changed: Notify,
+    any_changed: Notify,
 }
 
-/// The record sets, with the signer and the store's version.
 #[derive(Debug)]
 struct StoreState {
-    pen: RecordSigner,
-    /// The last one of anything here.
-    edition: SetVersion,
-    sheets: BTreeMap<Source, StoredSet>,
-    /// What is on this host's own.
+    signer: RecordSigner,
+    /// The store's version, which rises with any change.
+    version: SetVersion,
+    sets: BTreeMap<Source, StoredSet>,
+    /// The local records that are in this host's signed sets.
     written: Records,
-    around: SyncScope,
-    /// Those that were too much to take up.
-    cut: BTreeSet<Source>,
+    scope: SyncScope,
+    /// The sets that were rejected for exceeding the size limit.
+    oversized: BTreeSet<Source>,
 }
 
-/// A host's record sets by network, and the records decoded from them.
 #[derive(Debug, Default)]
 struct DecodedRecords {
-    sheets: BTreeMap<u32, RecordSet>,
+    sets: BTreeMap<u32, RecordSet>,
     records: Records,
-    /// Whether others are missing.
+    /// Whether the sets of some networks have not arrived yet.
     is_partial: bool,
 }
 
@@ -112,173 +109,169 @@ struct DecodedRecords {
 #[derive(Debug)]
 struct SyncScope {
     own: HostId,
-    /// What this host has said last.
-    said: Rc<LocalRecords>,
-    /// Who is in its networks, as far as managers have said it.
+    local: Rc<LocalRecords>,
+    /// The other hosts in each network, once the managers have reported them.
     present: Option<NetworkPeers>,
     stays: MembershipEpochs,
-    /// Whose sheets are not passed on: who has just begun could not tell that they count no more.
+    /// Dead hosts, whose sets are not relayed: a host that has just started could not tell that they are stale.
     dead: BTreeSet<HostId>,
 }
 
-/// A record set in the store.
 #[derive(Debug)]
 struct StoredSet {
-    sheet: RecordSet,
-    /// At most so many octets of memory are taken by it.
+    set: RecordSet,
+    /// An upper bound of its memory, in bytes.
     size: usize,
-    /// The number of its host's stay.
-    stay: u64,
-    /// Which editions were the last ones, each since an edition of the library.
-    editions: VecDeque<(u64, SetVersion)>,
-    /// Whether its host is in that network, and has been since it wrote this.
-    counts: bool,
-    /// When it came here, or began or ceased to count.
-    heard: Instant,
+    /// The membership epoch in which its host wrote it.
+    epoch: u64,
+    /// Its recent versions, newest first, each with the store version at which it arrived.
+    history: VecDeque<(u64, SetVersion)>,
+    /// Whether its host is in the network, and has been since it wrote the set.
+    is_active: bool,
+    /// When it arrived, or last became active or inactive.
+    updated_at: Instant,
 }
 
 impl ReplicaStore {
-    /// With nothing in it. `start` is higher than that of every earlier one.
+    /// An empty store. `start` is the boot epoch.
     pub(crate) fn new(
         own: HostId,
         trust: impl Into<ClusterTrust>,
-        pen: RecordSigner,
+        signer: RecordSigner,
         start: u64,
     ) -> Self {
-        let (said, present, stays, dead) = Default::default();
-        let (edition, around) =
-            (SetVersion { start, number: 0 }, SyncScope { own, said, present, stays, dead });
-        let (sheets, written, cut, read, own_news, all_news) = Default::default();
-        let shelves = RefCell::new(StoreState { pen, edition, sheets, written, around, cut });
-        Self { trust: trust.into(), shelves, read, own_news, all_news }
+        let (local, present, stays, dead) = Default::default();
+        let (version, scope) =
+            (SetVersion { start, number: 0 }, SyncScope { own, local, present, stays, dead });
+        let (sets, written, oversized, decoded, own_changed, any_changed) = Default::default();
+        let state = RefCell::new(StoreState { signer, version, sets, written, scope, oversized });
+        Self { trust: trust.into(), state, decoded, own_changed, any_changed }
     }
 
-    /// Says this of this host from now on. Answers whose records count otherwise now, since its networks are others.
+    /// Publishes the local records. Returns the hosts whose active sets have changed with this host's networks.
     pub(crate) fn publish(&self, own: impl Into<Rc<LocalRecords>>) -> BTreeSet<HostId> {
-        let mut shelves = self.shelves.borrow_mut();
-        let before = std::mem::replace(&mut shelves.around.said, own.into());
-        let is_same = before.networks == shelves.around.said.networks;
-        let others = if is_same { BTreeSet::new() } else { shelves.arrange() };
-        drop(shelves);
+        let mut state = self.state.borrow_mut();
+        let before = std::mem::replace(&mut state.scope.local, own.into());
+        let is_same = before.networks == state.scope.local.networks;
+        let others = if is_same { BTreeSet::new() } else { state.update_active_sets() };
+        drop(state);
         if !is_same {
             self.wake();
         }
-        self.write();
+        self.sign_local_sets();
         others
     }
 
-    /// Seals by another certificate from now on.
-    pub(crate) fn seal_by(&self, pen: RecordSigner) {
-        self.shelves.borrow_mut().pen = pen;
-        self.write();
+    pub(crate) fn set_signer(&self, signer: RecordSigner) {
+        self.state.borrow_mut().signer = signer;
+        self.sign_local_sets();
     }
 
-    /// Takes up who is in this host's networks. Answers whose records count otherwise now.
-    pub(crate) fn follow(
+    /// Sets the other hosts in this host's networks. Returns the hosts whose active sets have changed.
+    pub(crate) fn set_peers(
         &self,
         present: Option<NetworkPeers>,
         stays: MembershipEpochs,
     ) -> BTreeSet<HostId> {
-        let mut shelves = self.shelves.borrow_mut();
-        if (&shelves.around.present, &shelves.around.stays) == (&present, &stays) {
+        let mut state = self.state.borrow_mut();
+        if (&state.scope.present, &state.scope.stays) == (&present, &stays) {
             return BTreeSet::new();
         }
-        (shelves.around.present, shelves.around.stays) = (present, stays);
-        let mut others = shelves.arrange();
-        drop(shelves);
-        // They may have left where they are awaited.
+        (state.scope.present, state.scope.stays) = (present, stays);
+        let mut others = state.update_active_sets();
+        drop(state);
+        // A host may have left a network whose records are still awaited.
         others.extend(
-            self.read.borrow().iter().filter(|(_, read)| read.is_partial).map(|(host, _)| host),
+            self.decoded.borrow().iter().filter(|(_, it)| it.is_partial).map(|(host, _)| host),
         );
         self.wake();
-        self.write();
+        self.sign_local_sets();
         others
     }
 
-    /// Takes up whether another host is dead.
-    pub(crate) fn mourn(&self, host: HostId, is_dead: bool) {
-        let StoreState { around, sheets, edition, .. } = &mut *self.shelves.borrow_mut();
+    pub(crate) fn set_dead(&self, host: HostId, is_dead: bool) {
+        let StoreState { scope, sets, version, .. } = &mut *self.state.borrow_mut();
         if is_dead {
-            around.dead.insert(host);
-        } else if around.dead.remove(&host) {
-            edition.number += 1;
-            // Some have not been told of them meanwhile.
-            for (_, filed) in sheets.range_mut(all_of(host)) {
-                filed.editions = [(edition.number, filed.sheet.edition)].into();
+            scope.dead.insert(host);
+        } else if scope.dead.remove(&host) {
+            version.number += 1;
+            // Requesters were not sent these sets while their host was dead.
+            for (_, stored) in sets.range_mut(sources_of(host)) {
+                stored.history = [(version.number, stored.set.version)].into();
             }
-            self.all_news.notify_waiters();
+            self.any_changed.notify_waiters();
         }
     }
 
-    /// All that a host says, as far as it counts. Only what has changed since the last time is read.
-    pub(crate) fn said(&self, host: HostId) -> RemoteRecords {
-        let (shelves, mut read) = (self.shelves.borrow(), self.read.borrow_mut());
-        let DecodedRecords { sheets: before, mut records, .. } =
-            read.remove(&host).unwrap_or_default();
-        let sheets = shelves.of(host).filter(|(_, filed)| filed.counts);
-        let sheets: BTreeMap<_, _> =
-            sheets.map(|(source, filed)| (source.vni, filed.sheet.clone())).collect();
+    /// The records in a host's active sets. Only those that changed since the last call are decoded.
+    pub(crate) fn records_of(&self, host: HostId) -> RemoteRecords {
+        let (state, mut decoded) = (self.state.borrow(), self.decoded.borrow_mut());
+        let DecodedRecords { sets: before, mut records, .. } =
+            decoded.remove(&host).unwrap_or_default();
+        let sets = state.of(host).filter(|(_, stored)| stored.is_active);
+        let sets: BTreeMap<_, _> =
+            sets.map(|(source, stored)| (source.vni, stored.set.clone())).collect();
         let none = RecordSet::default();
-        for &vni in before.keys().chain(sheets.keys()).collect::<BTreeSet<_>>() {
-            let [old, new] = [&before, &sheets].map(|sheets| sheets.get(&vni).unwrap_or(&none));
-            new.changes(old, |key, text| records.read((key, vni), text));
+        for &vni in before.keys().chain(sets.keys()).collect::<BTreeSet<_>>() {
+            let [old, new] = [&before, &sets].map(|sets| sets.get(&vni).unwrap_or(&none));
+            new.changes(old, |key, text| records.read(key, vni, text));
         }
         let is_awaited =
-            |source| shelves.around.is_near(source) && !shelves.sheets.contains_key(&source);
-        let networks = shelves.around.said.networks.iter().copied();
+            |source| state.scope.shares_network(source) && !state.sets.contains_key(&source);
+        let networks = state.scope.local.networks.iter().copied();
         let awaited: BTreeSet<_> =
             networks.filter(|&vni| is_awaited(Source { host, vni })).collect();
         let is_partial = !awaited.is_empty();
-        if is_partial || !sheets.is_empty() {
-            read.insert(host, DecodedRecords { sheets, records: records.clone(), is_partial });
+        if is_partial || !sets.is_empty() {
+            decoded.insert(host, DecodedRecords { sets, records: records.clone(), is_partial });
         }
-        let is_cut = shelves.cut.range(all_of(host)).next().is_some();
+        let is_cut = state.oversized.range(sources_of(host)).next().is_some();
         RemoteRecords { records, awaited, is_cut, hold: None }
     }
 
-    /// Answers a question as soon as there is something to say; `None` if there is nothing for a while.
-    pub(crate) async fn answer(
+    /// Responds as soon as the requester lacks something; `None` on timeout.
+    pub(crate) async fn long_poll(
         &self,
-        asker: HostId,
-        question: &SyncRequest,
+        requester: HostId,
+        request: &SyncRequest,
     ) -> Option<SyncResponse> {
-        let news = if question.is_for_all() { &self.all_news } else { &self.own_news };
+        let changed = if request.is_for_all() { &self.any_changed } else { &self.own_changed };
         let find = async {
             loop {
-                // It hears of all that comes from here on.
-                let news = news.notified();
-                if let Some(answer) = self.find(asker, question) {
-                    return answer;
+                // Created before the check, so that no notification is missed.
+                let changed = changed.notified();
+                if let Some(response) = self.respond(requester, request) {
+                    return response;
                 }
-                news.await;
+                changed.await;
             }
         };
-        timeout(question.wait(), find).await.ok()
+        timeout(request.wait(), find).await.ok()
     }
 
     /// The number of other hosts in this host's largest network.
     fn peer_count(&self) -> usize {
-        let shelves = self.shelves.borrow();
-        let networks = shelves.around.present.iter().flat_map(|present| present.values());
+        let state = self.state.borrow();
+        let networks = state.scope.present.iter().flat_map(|present| present.values());
         networks.map(BTreeSet::len).max().unwrap_or_default()
     }
 
-    /// Answers a question if there is something to say.
-    pub(crate) fn find(&self, asker: HostId, question: &SyncRequest) -> Option<SyncResponse> {
-        self.shelves.borrow().answer(asker, question)
+    /// The response to a request, if the requester lacks something.
+    pub(crate) fn respond(&self, requester: HostId, request: &SyncRequest) -> Option<SyncResponse> {
+        self.state.borrow().build_response(requester, request)
     }
 
-    /// Takes up a part of a sheet. Answers whether its host says something else now.
-    pub(crate) fn take(&self, part: SetDelta) -> Result<bool, RecordSetError> {
-        let is_new = self.shelves.borrow_mut().take(&self.trust, part)?;
+    /// Applies an update of a set. Returns whether the set has changed.
+    pub(crate) fn take(&self, delta: SetDelta) -> Result<bool, RecordSetError> {
+        let is_new = self.state.borrow_mut().take(&self.trust, delta)?;
         if is_new {
-            self.all_news.notify_waiters();
+            self.any_changed.notify_waiters();
         }
         Ok(is_new)
     }
 
-    fn write(&self) {
-        match self.shelves.borrow_mut().write() {
+    fn sign_local_sets(&self) {
+        match self.state.borrow_mut().sign_local_sets() {
             Ok(true) => self.wake(),
             Ok(false) => {}
             Err(error) => {
@@ -288,8 +281,8 @@ impl ReplicaStore {
     }
 
     fn wake(&self) {
-        self.own_news.notify_waiters();
-        self.all_news.notify_waiters();
+        self.own_changed.notify_waiters();
+        self.any_changed.notify_waiters();
     }
 }
 
@@ -299,98 +292,96 @@ impl SyncRequest {
     }
 
     fn is_for_all(&self) -> bool {
-        self.networks.values().any(|asked| asked.whose == RecordScope::All)
+        self.networks.values().any(|query| query.scope == RecordScope::All)
     }
 }
 
 impl SyncScope {
-    /// Whether a sheet is of a host in a network with this one, and of its present stay there.
-    fn counts(&self, source: Source, stay: u64) -> bool {
-        self.is_near(source) && stay >= self.stays.of(source.host, source.vni)
+    /// Whether a set's host shares the network with this one, and wrote it in its current membership epoch.
+    fn is_current(&self, source: Source, epoch: u64) -> bool {
+        self.shares_network(source) && epoch >= self.stays.of(source.host, source.vni)
     }
 
-    /// Whether a host is in a network with this one, or may be.
-    fn is_near(&self, Source { host, vni }: Source) -> bool {
+    /// Whether a host shares a network with this one, or may do so.
+    fn shares_network(&self, Source { host, vni }: Source) -> bool {
         let is_there = |present: &NetworkPeers| match present.get(&vni) {
             Some(others) => others.contains(&host),
-            // Managers have yet to say who is there: somebody who is near.
+            // The managers have not listed this network yet, so any network peer may be in it.
             None => present.values().any(|others| others.contains(&host)),
         };
         let is_there = host == self.own || self.present.as_ref().is_none_or(is_there);
-        self.said.networks.contains(&vni) && is_there
+        self.local.networks.contains(&vni) && is_there
     }
 
-    /// Whether a host may hear what is said in a network.
-    fn may_hear(&self, host: HostId, vni: u32) -> bool {
+    fn may_receive(&self, host: HostId, vni: u32) -> bool {
         let others =
             |present: &NetworkPeers| present.get(&vni).is_some_and(|hosts| hosts.contains(&host));
         self.present.as_ref().is_none_or(others)
     }
 }
 
-/// Wherever a host may say something.
-fn all_of(host: HostId) -> std::ops::RangeInclusive<Source> {
+fn sources_of(host: HostId) -> std::ops::RangeInclusive<Source> {
     Source { host, vni: 0 }..=Source { host, vni: u32::MAX }
 }
 
 impl StoreState {
     fn of(&self, host: HostId) -> impl Iterator<Item = (&Source, &StoredSet)> {
-        self.sheets.range(all_of(host))
+        self.sets.range(sources_of(host))
     }
 
-    /// Finds which sheets count by now. Answers whose of others do that did not, or the other way round.
-    fn arrange(&mut self) -> BTreeSet<HostId> {
-        let next = self.edition.number + 1;
+    /// Recomputes which sets are active. Returns the other hosts for which that has changed.
+    fn update_active_sets(&mut self) -> BTreeSet<HostId> {
+        let next = self.version.number + 1;
         let mut hosts = BTreeSet::new();
-        self.sheets.retain(|source, filed| {
-            let counts = self.around.counts(*source, filed.stay);
-            if counts != std::mem::replace(&mut filed.counts, counts) {
+        self.sets.retain(|source, stored| {
+            let is_active = self.scope.is_current(*source, stored.epoch);
+            if is_active != std::mem::replace(&mut stored.is_active, is_active) {
                 hosts.insert(source.host);
-                filed.heard = Instant::now();
-                // Nobody has been told of it while it did not count.
-                filed.editions = [(next, filed.sheet.edition)].into();
+                stored.updated_at = Instant::now();
+                // The set was not relayed while it was inactive.
+                stored.history = [(next, stored.set.version)].into();
             }
-            counts || filed.heard.elapsed() < INACTIVE_SET_TTL
+            is_active || stored.updated_at.elapsed() < INACTIVE_SET_TTL
         });
-        self.cut.retain(|source| self.around.is_near(*source));
+        self.oversized.retain(|source| self.scope.shares_network(*source));
         if !hosts.is_empty() {
-            self.edition.number = next;
+            self.version.number = next;
         }
-        hosts.remove(&self.around.own);
+        hosts.remove(&self.scope.own);
         hosts
     }
 
-    /// Has a sheet of this host for each of its networks, and for those that it has just left. Answers whether something
-    /// in them is new.
-    fn write(&mut self) -> Result<bool, RecordSetError> {
-        let (host, none) = (self.around.own, RecordSet::default());
-        let next = SetVersion { number: self.edition.number + 1, ..self.edition };
-        let mut sheets = Vec::new();
-        for (vni, items) in self.unwritten()? {
+    /// Signs a set for each of this host's networks, and for those that it has just left. Returns
+    /// whether any has changed.
+    fn sign_local_sets(&mut self) -> Result<bool, RecordSetError> {
+        let (host, none) = (self.scope.own, RecordSet::default());
+        let next = SetVersion { number: self.version.number + 1, ..self.version };
+        let mut sets = Vec::new();
+        for (vni, items) in self.pending_changes()? {
             let source = Source { host, vni };
-            let sheet = self.sheets.get(&source).map_or(&none, |filed| &filed.sheet);
-            let sheet = sheet.next(source, next, items, (&self.pen, self.around.stays.own))?;
-            sheets.extend(sheet.map(|sheet| (source, sheet)));
+            let set = self.sets.get(&source).map_or(&none, |stored| &stored.set);
+            let set = set.next(source, next, items, &self.signer, self.scope.stays.own)?;
+            sets.extend(set.map(|set| (source, set)));
         }
-        self.written = self.around.said.records.clone();
-        for (source, sheet) in sheets {
-            self.edition = next;
-            self.file(source, sheet);
+        self.written = self.scope.local.records.clone();
+        for (source, set) in sets {
+            self.version = next;
+            self.insert_set(source, set);
         }
-        Ok(self.edition == next)
+        Ok(self.version == next)
     }
 
-    /// What is not on each of these sheets yet, if only that it is nothing.
-    fn unwritten(&self) -> Result<BTreeMap<u32, Items>, RecordSetError> {
-        let LocalRecords { records, networks } = &*self.around.said;
-        let there: BTreeSet<_> = self.of(self.around.own).map(|(source, _)| source.vni).collect();
+    /// The changes that each local set lacks. Every set has an entry, which may be empty.
+    fn pending_changes(&self) -> Result<BTreeMap<u32, Items>, RecordSetError> {
+        let LocalRecords { records, networks } = &*self.scope.local;
+        let existing: BTreeSet<_> = self.of(self.scope.own).map(|(source, _)| source.vni).collect();
         let mut all: BTreeMap<_, _> =
-            networks.union(&there).map(|vni| (*vni, Items::new())).collect();
+            networks.union(&existing).map(|vni| (*vni, Items::new())).collect();
         let changes = records.changes(&self.written);
-        // On a new sheet there is nothing yet of what was said before.
-        let is_new = !networks.is_subset(&there);
+        // A new set also needs the records that were published earlier.
+        let is_new = !networks.is_subset(&existing);
         let first =
-            records.iter().take_while(|_| is_new).filter(|item| !there.contains(&item.vni()));
+            records.iter().take_while(|_| is_new).filter(|item| !existing.contains(&item.vni()));
         for (item, is_there) in changes.chain(first.map(|item| (item, true))) {
             if let Some(items) = all.get_mut(&item.vni()) {
                 items.insert(item.key(), is_there.then(|| to_raw_value(item)).transpose()?);
@@ -399,97 +390,107 @@ impl StoreState {
         Ok(all)
     }
 
-    /// Has another edition of a sheet, which is new in this one of the library.
-    fn file(&mut self, source: Source, sheet: RecordSet) {
-        let (size, stay, heard) = (sheet.size(), sheet.stay(), Instant::now());
-        let counts = self.around.counts(source, stay);
-        // Nobody has been told of it while it did not count.
-        let editions =
-            self.sheets.remove(&source).filter(|filed| filed.counts).map(|filed| filed.editions);
-        let mut editions = editions.unwrap_or_default();
-        editions.truncate(VERSION_HISTORY - 1);
-        editions.push_front((self.edition.number, sheet.edition));
-        self.sheets.insert(source, StoredSet { sheet, size, stay, editions, counts, heard });
+    /// Stores a new version of a set, at the store's current version.
+    fn insert_set(&mut self, source: Source, set: RecordSet) {
+        let (size, epoch, updated_at) = (set.size(), set.epoch(), Instant::now());
+        let is_active = self.scope.is_current(source, epoch);
+        // The set was not relayed while it was inactive.
+        let history = self
+            .sets
+            .remove(&source)
+            .filter(|stored| stored.is_active)
+            .map(|stored| stored.history);
+        let mut history = history.unwrap_or_default();
+        history.truncate(VERSION_HISTORY - 1);
+        history.push_front((self.version.number, set.version));
+        self.sets.insert(source, StoredSet { set, size, epoch, history, is_active, updated_at });
     }
 
-    /// What somebody does not know.
-    fn answer(&self, asker: HostId, question: &SyncRequest) -> Option<SyncResponse> {
-        let own = self.around.own;
-        let known = question.known.filter(|known| known.start == self.edition.start);
-        let may_hear = |vni: &u32| self.around.may_hear(asker, *vni);
-        let hears_all = question.networks.keys().all(may_hear);
-        let mut answer =
-            SyncResponse { edition: hears_all.then_some(self.edition), sheets: Vec::new() };
-        let all = if question.is_for_all() {
-            self.sheets.range(..)
+    /// The updates that a requester lacks, up to one page.
+    fn build_response(&self, requester: HostId, request: &SyncRequest) -> Option<SyncResponse> {
+        let own = self.scope.own;
+        let known = request.known.filter(|known| known.start == self.version.start);
+        let may_receive = |vni: &u32| self.scope.may_receive(requester, *vni);
+        let may_receive_all = request.networks.keys().all(may_receive);
+        let mut response =
+            SyncResponse { version: may_receive_all.then_some(self.version), sets: Vec::new() };
+        let all = if request.is_for_all() {
+            self.sets.range(..)
         } else {
-            self.sheets.range(all_of(own))
+            self.sets.range(sources_of(own))
         };
-        let mut octets = 0;
-        for (source, filed) in all {
-            let Some(asked) = question.networks.get(&source.vni) else { continue };
-            let is_asked = match asked.whose {
+        let mut bytes = 0;
+        for (source, stored) in all {
+            let Some(query) = request.networks.get(&source.vni) else { continue };
+            let is_requested = match query.scope {
                 _ if source.host == own => true,
                 RecordScope::Own => false,
                 RecordScope::All => {
-                    source.host != asker && filed.counts && !self.around.dead.contains(&source.host)
+                    source.host != requester
+                        && stored.is_active
+                        && !self.scope.dead.contains(&source.host)
                 }
             };
-            let has = match known {
-                Some(known) => filed.at(known.number),
-                None => asked.sheets.get(&source.host).copied(),
+            let known_version = match known {
+                Some(known) => stored.version_at(known.number),
+                None => query.sets.get(&source.host).copied(),
             };
-            if !is_asked || has >= Some(filed.sheet.edition) || !may_hear(&source.vni) {
+            if !is_requested
+                || known_version >= Some(stored.set.version)
+                || !may_receive(&source.vni)
+            {
                 continue;
             }
-            if octets > PAGE_BYTES {
-                answer.edition = None;
+            if bytes > PAGE_BYTES {
+                response.version = None;
                 break;
             }
-            let part = filed.sheet.part(*source, has);
-            octets += part.size();
-            answer.sheets.push(part);
+            let delta = stored.set.delta(*source, known_version);
+            bytes += delta.size();
+            response.sets.push(delta);
         }
-        (!answer.sheets.is_empty()).then_some(answer)
+        (!response.sets.is_empty()).then_some(response)
     }
 
-    /// Takes up a part of a sheet. Answers whether its host says something else now.
-    fn take(&mut self, trust: &ClusterTrust, part: SetDelta) -> Result<bool, RecordSetError> {
-        let (source, none) = (part.source, RecordSet::default());
-        let known = self.sheets.get(&source).map_or(&none, |filed| &filed.sheet);
-        let is_here = self.around.said.networks.contains(&source.vni);
-        if source.host == self.around.own || !is_here || known.edition >= part.edition {
+    /// Verifies and applies an update of a set. Returns whether the set has changed.
+    fn take(&mut self, trust: &ClusterTrust, delta: SetDelta) -> Result<bool, RecordSetError> {
+        let (source, none) = (delta.source, RecordSet::default());
+        let known = self.sets.get(&source).map_or(&none, |stored| &stored.set);
+        let is_subscribed = self.scope.local.networks.contains(&source.vni);
+        if source.host == self.scope.own || !is_subscribed || known.version >= delta.version {
             return Ok(false);
         }
-        let sheet = known.with(part, trust, since_epoch())?;
-        let counts = self.around.counts(source, sheet.stay());
-        if !counts {
-            self.sheets.retain(|_, filed| filed.counts || filed.heard.elapsed() < INACTIVE_SET_TTL);
+        let set = known.with(delta, trust, since_epoch())?;
+        let is_active = self.scope.is_current(source, set.epoch());
+        if !is_active {
+            self.sets.retain(|_, stored| {
+                stored.is_active || stored.updated_at.elapsed() < INACTIVE_SET_TTL
+            });
         }
-        let size = |(other, filed): (&Source, &StoredSet)| {
-            if *other == source { 0 } else { filed.size }
+        let size = |(other, stored): (&Source, &StoredSet)| {
+            if *other == source { 0 } else { stored.size }
         };
-        let others: usize = if counts {
+        let others: usize = if is_active {
             self.of(source.host).map(size).sum()
         } else {
-            // All that does not count has as much room as one host.
-            self.sheets.iter().filter(|(_, filed)| !filed.counts).map(size).sum()
+            // All inactive sets together get the limit of one host.
+            self.sets.iter().filter(|(_, stored)| !stored.is_active).map(size).sum()
         };
-        if others + sheet.size() > MAX_BYTES_PER_HOST {
-            self.cut.extend(counts.then_some(source));
-            return Err(RecordSetError::Long);
+        if others + set.size() > MAX_BYTES_PER_HOST {
+            self.oversized.extend(is_active.then_some(source));
+            return Err(RecordSetError::TooLarge);
         }
-        self.cut.remove(&source);
-        self.edition.number += 1;
-        self.file(source, sheet);
+        self.oversized.remove(&source);
+        self.version.number += 1;
+        self.insert_set(source, set);
         Ok(true)
     }
 }
 
 impl StoredSet {
-    /// Which edition of it was there in one of the library, as far as that is remembered.
-    fn at(&self, number: u64) -> Option<SetVersion> {
-        self.editions.iter().find(|(since, _)| *since <= number).map(|(_, edition)| *edition)
+    /// The set's version as of a store version, if the history reaches back that far.
+    fn version_at(&self, number: u64) -> Option<SetVersion> {
+        self.history.iter().find(|(since, _)| *since <= number).map(|(_, version)| *version)
     }
 }
 

@@ -21,18 +21,17 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::limits::MAX_RESPONSE_BYTES;
-use super::transport::{CONNECT_TIMEOUT, ErrorResponse, KEEPALIVE, RpcError, keep_alive};
+use super::transport::{CONNECT_TIMEOUT, ErrorResponse, RpcError, keep_alive};
 use crate::pki::verifiers::Rejection;
 
 /// The RPC client for one host. It connects on demand and keeps the connection.
 pub(crate) struct RpcClient {
     to: SocketAddr,
     tls: Arc<ClientConfig>,
-    open: Option<SendRequest<Full<Bytes>>>,
+    connection: Option<SendRequest<Full<Bytes>>>,
     /// Whether that connection has not been used yet.
     is_fresh: bool,
     keepalive: Option<Duration>,
-    /// The timeout of the TCP handshake alone.
     handshake_timeout: Duration,
 }
 
@@ -41,21 +40,15 @@ impl RpcClient {
         Self {
             to,
             tls,
-            open: None,
+            connection: None,
             is_fresh: false,
             keepalive: None,
             handshake_timeout: CONNECT_TIMEOUT,
         }
     }
 
-    /// Gives up after this time if the TCP handshake is not complete.
-    pub(crate) fn within(self, handshake_timeout: Duration) -> Self {
+    pub(crate) fn with_handshake_timeout(self, handshake_timeout: Duration) -> Self {
         Self { handshake_timeout, ..self }
-    }
-
-    /// Notices within seconds that nobody is there any more, also while it waits for an answer.
-    pub(crate) fn alert(self) -> Self {
-        self.keepalive(KEEPALIVE)
     }
 
     /// Sends TCP keepalives after this much silence, and fails after twice as much.
@@ -63,27 +56,27 @@ impl RpcClient {
         Self { keepalive: Some(silence), ..self }
     }
 
-    /// Leads to another address from now on, if the host is there by now.
-    pub(crate) fn turn(&mut self, to: SocketAddr) {
+    /// Changes the host's address, and closes the connection to the old one.
+    pub(crate) fn set_address(&mut self, to: SocketAddr) {
         if self.to != to {
-            (self.to, self.open) = (to, None);
+            (self.to, self.connection) = (to, None);
         }
     }
 
     /// Ends the connection. The next request opens another.
     pub(crate) fn close(&mut self) {
-        self.open = None;
+        self.connection = None;
     }
 
     /// Connects now, so that the caller knows whether the next request was sent.
     pub(crate) async fn open(&mut self) -> Result<(), RpcError> {
-        (self.open, self.is_fresh) = (Some(self.connect_in_time().await?), true);
+        (self.connection, self.is_fresh) = (Some(self.connect_in_time().await?), true);
         Ok(())
     }
 
-    /// Asks for something and waits for the answer, however long that takes. If this is given up before its end, so is
-    /// the connection.
-    pub(crate) async fn ask<T: DeserializeOwned>(
+    /// Sends a request and waits for the response, without a timeout. Cancelling the future closes the
+    /// connection.
+    pub(crate) async fn call<T: DeserializeOwned>(
         &mut self,
         path: &str,
         body: &impl Serialize,
@@ -92,17 +85,19 @@ impl RpcClient {
         let body = Full::new(Bytes::from(serde_json::to_vec(body)?));
         let request = Request::post(path).header(HOST, "heddle").body(body);
         let request = request.map_err(|error| RpcError::Refused(error.to_string()))?;
-        let is_usable = |open: &SendRequest<_>| open.is_ready() || is_fresh && !open.is_closed();
-        let mut open = match self.open.take().filter(is_usable) {
-            Some(open) => open,
+        let is_usable = |connection: &SendRequest<_>| {
+            connection.is_ready() || is_fresh && !connection.is_closed()
+        };
+        let mut connection = match self.connection.take().filter(is_usable) {
+            Some(connection) => connection,
             None => self.connect_in_time().await?,
         };
         let broken = |error| RpcError::Broken(self.to, error);
-        let response = open.send_request(request).await.map_err(broken)?;
+        let response = connection.send_request(request).await.map_err(broken)?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| RpcError::Refused(error.to_string()))?.to_bytes();
-        self.open = Some(open);
+        self.connection = Some(connection);
         if status.is_success() {
             return Ok(serde_json::from_slice(&body)?);
         }
@@ -136,9 +131,9 @@ impl RpcClient {
             None => unreachable(error),
         })?);
         let broken = |error| RpcError::Broken(self.to, error);
-        let (open, connection) = handshake(stream).await.map_err(broken)?;
-        // It ends with what sends by it.
+        let (sender, connection) = handshake(stream).await.map_err(broken)?;
+        // The task ends when the sender is dropped.
         spawn_local(connection);
-        Ok(open)
+        Ok(sender)
     }
 }

@@ -18,73 +18,72 @@ use crate::rpc::transport::{CONNECT_TIMEOUT, RpcError};
 /// How long a request to the managers may take, including retries.
 pub(crate) const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The delay before the next manager is tried.
 pub(crate) const FAILOVER_DELAY: Duration = Duration::from_millis(300);
 
 /// The TCP handshake timeout of a request's first attempts, so that a leader that is cut off delays it
 /// little beyond the election.
 const FIRST_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Asks one manager after the other, until one answers. Meanwhile it may become known where they are.
-pub(crate) async fn ask_any<T: DeserializeOwned>(
+/// Tries the managers in turn until one responds. The list of managers may change meanwhile.
+pub(crate) async fn call_any<T: DeserializeOwned>(
     client: &Arc<ClientConfig>,
     managers: &watch::Receiver<Vec<SocketAddr>>,
     path: &str,
     body: &impl Serialize,
 ) -> Result<T, RpcError> {
-    let begun = Instant::now();
-    Ok(try_each(managers, async |to| connect(to, client, begun).ask(path, body).await).await?.0)
+    let started = Instant::now();
+    Ok(try_each(managers, async |to| connect(to, client, started).call(path, body).await).await?.0)
 }
 
-/// The same for a change, whose error says if it may still be applied. Also returns the address of
-/// the manager that has answered.
-pub(crate) async fn ask_to_change<T: DeserializeOwned>(
+/// [`call_any`] for a change. Its error says whether the change may still be applied. Also returns the
+/// address of the manager that responded.
+pub(crate) async fn call_mutating<T: DeserializeOwned>(
     client: &Arc<ClientConfig>,
     managers: &watch::Receiver<Vec<SocketAddr>>,
     path: &str,
     body: &impl Serialize,
 ) -> Result<(T, SocketAddr), RpcError> {
-    let (begun, may_have_arrived) = (Instant::now(), Cell::new(false));
-    let ask = async |to| {
-        let mut client = connect(to, client, begun);
+    let (started, may_have_arrived) = (Instant::now(), Cell::new(false));
+    let attempt = async |to| {
+        let mut client = connect(to, client, started);
         client.open().await?;
         // The request may time out here.
         let before = may_have_arrived.replace(true);
-        let answer = client.ask(path, body).await;
-        may_have_arrived.set(before || answer.as_ref().is_err_and(RpcError::may_have_arrived));
-        answer
+        let response = client.call(path, body).await;
+        may_have_arrived.set(before || response.as_ref().is_err_and(RpcError::may_have_arrived));
+        response
     };
-    try_each(managers, ask).await.map_err(|error| {
-        match error.is_passing() && may_have_arrived.get() {
+    try_each(managers, attempt).await.map_err(|error| {
+        match error.is_transient() && may_have_arrived.get() {
             true => RpcError::Uncertain(Box::new(error)),
             false => error,
         }
     })
 }
 
-fn connect(to: SocketAddr, client: &Arc<ClientConfig>, begun: Instant) -> RpcClient {
-    let is_early = begun.elapsed() < CONNECT_TIMEOUT;
+fn connect(to: SocketAddr, client: &Arc<ClientConfig>, started: Instant) -> RpcClient {
+    let is_early = started.elapsed() < CONNECT_TIMEOUT;
     let handshake = if is_early { FIRST_HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT };
-    RpcClient::new(to, Arc::clone(client)).within(handshake)
+    RpcClient::new(to, Arc::clone(client)).with_handshake_timeout(handshake)
 }
 
-/// The same, whatever the way to a manager is.
+/// The failover loop, independent of the transport.
 pub(crate) async fn try_each<T>(
     managers: &watch::Receiver<Vec<SocketAddr>>,
-    ask: impl AsyncFn(SocketAddr) -> Result<T, RpcError>,
+    attempt: impl AsyncFn(SocketAddr) -> Result<T, RpcError>,
 ) -> Result<(T, SocketAddr), RpcError> {
     let mut last = RpcError::Elsewhere(None);
-    let mut turns = 0..;
+    let mut attempts = 0..;
     let mut next = || {
         let managers = managers.borrow();
-        managers.get(turns.next()? % managers.len().max(1)).copied()
+        managers.get(attempts.next()? % managers.len().max(1)).copied()
     };
     let work = async {
         let (mut to, mut unusable) = (next()?, BTreeSet::new());
         loop {
-            match ask(to).await {
+            match attempt(to).await {
                 Err(RpcError::Elsewhere(Some(leader))) if leader != to => to = leader,
-                Err(failure) if failure.is_passing() => {
+                Err(failure) if failure.is_transient() => {
                     // A seed without a port stands for two addresses, of which one is closed.
                     let is_closed = matches!(failure, RpcError::Unreachable(..));
                     if is_closed || failure.is_rejection() {
@@ -103,7 +102,7 @@ pub(crate) async fn try_each<T>(
                     to = next()?;
                     sleep(FAILOVER_DELAY).await;
                 }
-                answer => return Some(answer.map(|answer| (answer, to))),
+                response => return Some(response.map(|response| (response, to))),
             }
         }
     };

@@ -31,10 +31,9 @@ pub(crate) const ROTATE_CA_PATH: &str = "/v1/ca/rotate";
 /// Returns a `Usage` for each cluster-wide resource.
 pub(crate) const USAGE_PATH: &str = "/v1/usage";
 
-/// Returns the replicated state as a `Backup`.
 pub(crate) const BACKUP_PATH: &str = "/v1/backup";
 
-/// What any member says of itself: takes a `StatusRequest` and returns a `Status`.
+/// A member's own status: takes a `StatusRequest` and returns a `Status`.
 pub(crate) const STATUS_PATH: &str = "/v1/status";
 
 /// Returns the `View` that a member has, for a recovery.

@@ -17,52 +17,49 @@ use crate::HostId;
 const BUCKETS: usize = 32;
 /// The sustained interval between connections in one bucket.
 pub(crate) const EMISSION_INTERVAL: Duration = Duration::from_millis(100);
-/// Connections that pass it at once.
 pub(crate) const BURST: u32 = 64;
 
-/// The rate limiter, with all its buckets.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
-    /// When each one has come to rest.
-    rest: [Instant; BUCKETS],
-    /// Where members last came from, which need not be where they listen. They are not held up there.
+    /// The theoretical arrival time of each bucket.
+    arrival_times: [Instant; BUCKETS],
+    /// The last source address of each member, which may differ from its listen address. These are exempt.
     members: BTreeMap<HostId, IpAddr>,
 }
 
 impl ConnectionLimiter {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { rest: [now; BUCKETS], members: BTreeMap::new() }
+        Self { arrival_times: [now; BUCKETS], members: BTreeMap::new() }
     }
 
-    /// Whether somebody may connect now.
     pub(crate) fn admit(&mut self, from: IpAddr, now: Instant) -> bool {
         if self.members.values().any(|at| *at == from) {
             return true;
         }
-        let rests = self.of(from);
-        let next = now.max(*rests) + EMISSION_INTERVAL;
+        let arrival_time = self.bucket(from);
+        let next = now.max(*arrival_time) + EMISSION_INTERVAL;
         let is_admitted = next <= now + BURST * EMISSION_INTERVAL;
         if is_admitted {
-            *rests = next;
+            *arrival_time = next;
         }
         is_admitted
     }
 
-    /// Notes that one who was admitted has turned out to be a member, who does not count.
-    pub(crate) fn pardon(&mut self, host: HostId, from: IpAddr) {
+    /// Exempts an address and refunds its connection, once that has authenticated as a member.
+    pub(crate) fn exempt(&mut self, host: HostId, from: IpAddr) {
         if self.members.insert(host, from) != Some(from) {
-            let rests = self.of(from);
-            *rests = rests.checked_sub(EMISSION_INTERVAL).unwrap_or(*rests);
+            let arrival_time = self.bucket(from);
+            *arrival_time = arrival_time.checked_sub(EMISSION_INTERVAL).unwrap_or(*arrival_time);
         }
     }
 
-    /// Whoever has one address of IPv6 may have all of its link.
-    fn of(&mut self, from: IpAddr) -> &mut Instant {
+    /// The bucket of an address. IPv6 addresses count by /64, since one client may own a whole prefix.
+    fn bucket(&mut self, from: IpAddr) -> &mut Instant {
         let hash = match from.to_canonical() {
             IpAddr::V4(from) => fnv1a(from.octets().into_iter()),
             IpAddr::V6(from) => fnv1a(from.octets().into_iter().take(8)),
         };
-        &mut self.rest[usize::from(hash.to_le_bytes()[0]) % BUCKETS]
+        &mut self.arrival_times[usize::from(hash.to_le_bytes()[0]) % BUCKETS]
     }
 }
 
@@ -71,16 +68,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_keeps_no_member_out_who_has_been_here() {
-        let [member, stranger] = ["2001:db8::1", "2001:db8::2"].map(|text| text.parse().unwrap());
+    fn known_member_is_exempt_from_the_connection_rate_limit() {
+        let [member, flooder] = ["2001:db8::1", "2001:db8::2"].map(|text| text.parse().unwrap());
         let now = Instant::now();
-        let mut turnstiles = ConnectionLimiter::new(now);
-        assert!(turnstiles.admit(member, now));
-        turnstiles.pardon(HostId(1), member);
-        let admitted = (0..1_000).filter(|_| turnstiles.admit(stranger, now)).count();
+        let mut limiter = ConnectionLimiter::new(now);
+        assert!(limiter.admit(member, now));
+        limiter.exempt(HostId(1), member);
+        let admitted = (0..1_000).filter(|_| limiter.admit(flooder, now)).count();
         assert_eq!(admitted, BURST as usize);
-        assert!(
-            turnstiles.admit(member, now) && turnstiles.admit(stranger, now + EMISSION_INTERVAL)
-        );
+        assert!(limiter.admit(member, now) && limiter.admit(flooder, now + EMISSION_INTERVAL));
     }
 }

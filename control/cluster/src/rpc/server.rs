@@ -35,7 +35,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum concurrent connections of non-members and unfinished handshakes.
 pub(crate) const MAX_UNAUTHENTICATED: usize = 128;
 
-/// Maximum concurrent connections of one member.
 const MAX_CONNECTIONS_PER_MEMBER: usize = 32;
 
 /// The request size limits: of a non-member; of a worker, which may list all its record sets; and
@@ -48,19 +47,15 @@ const REJECT_BACKOFF: (u64, Duration) = (32, Duration::from_millis(2));
 /// The delay after an `accept` error, which is likely to recur.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Who asks.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
     /// The host, or why its certificate is not a member's.
     pub(crate) peer: Result<Authenticated, String>,
-    /// The source address of the connection.
     pub(crate) address: IpAddr,
-    /// What was shown.
     pub(crate) certificate: CertificateDer<'static>,
 }
 
 impl Caller {
-    /// Its number and role, if it is authenticated.
     pub(crate) fn claims(&self) -> Option<HostClaims> {
         self.peer.as_ref().ok().map(|peer| peer.claims)
     }
@@ -68,7 +63,6 @@ impl Caller {
 
 /// Authenticates callers and serves their requests.
 pub(crate) trait RpcHandler: 'static {
-    /// What callers are authenticated by.
     fn trust(&self) -> &ClusterTrust;
 
     /// Completes when all callers have to authenticate again.
@@ -77,8 +71,7 @@ pub(crate) trait RpcHandler: 'static {
     /// Whether a member is at an address.
     fn expects(&self, from: IpAddr) -> bool;
 
-    /// Answers a request.
-    async fn answer(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError>;
+    async fn handle(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError>;
 }
 
 /// The server's connections, oldest first, each with the handle that aborts it.
@@ -86,13 +79,13 @@ pub(crate) trait RpcHandler: 'static {
 struct OpenConnections(RefCell<BTreeMap<Option<HostId>, BTreeMap<u64, AbortHandle>>>);
 
 impl OpenConnections {
-    /// Has one more of a member, or of a stranger. The oldest one ends if there are too many.
+    /// Registers a member's or an unauthenticated connection, and aborts the oldest if there are too many.
     fn add(&self, host: Option<HostId>, number: u64, task: AbortHandle) {
         let mut all = self.0.borrow_mut();
         let open = all.entry(host).or_default();
         open.insert(number, task);
-        let most = if host.is_some() { MAX_CONNECTIONS_PER_MEMBER } else { MAX_UNAUTHENTICATED };
-        if open.len() > most
+        let limit = if host.is_some() { MAX_CONNECTIONS_PER_MEMBER } else { MAX_UNAUTHENTICATED };
+        if open.len() > limit
             && let Some((_, oldest)) = open.pop_first()
         {
             oldest.abort();
@@ -110,15 +103,15 @@ impl OpenConnections {
     }
 }
 
-/// Lets others ask, until it is dropped.
+/// Accepts and serves connections until it is dropped.
 pub(crate) async fn serve(
     listener: TcpListener,
     tls: Arc<ServerConfig>,
-    desk: Rc<impl RpcHandler>,
+    handler: Rc<impl RpcHandler>,
 ) {
     let open = Rc::new(OpenConnections::default());
     let mut tasks = tokio::task::JoinSet::new();
-    let turnstiles = Rc::new(RefCell::new(ConnectionLimiter::new(Instant::now())));
+    let limiter = Rc::new(RefCell::new(ConnectionLimiter::new(Instant::now())));
     for number in 0.. {
         let (stream, from) = loop {
             tokio::select! {
@@ -129,32 +122,32 @@ pub(crate) async fn serve(
                 }
             }
         };
-        let is_counted = !desk.expects(from);
-        if is_counted && !turnstiles.borrow_mut().admit(from, Instant::now()) {
+        let is_rate_limited = !handler.expects(from);
+        if is_rate_limited && !limiter.borrow_mut().admit(from, Instant::now()) {
             drop(stream);
             if number % REJECT_BACKOFF.0 == 0 {
                 sleep(REJECT_BACKOFF.1).await;
             }
             continue;
         }
-        let counted = is_counted.then(|| Rc::clone(&turnstiles));
-        let (tls, desk, all) = (Arc::clone(&tls), Rc::clone(&desk), Rc::clone(&open));
+        let charged_limiter = is_rate_limited.then(|| Rc::clone(&limiter));
+        let (tls, handler, all) = (Arc::clone(&tls), Rc::clone(&handler), Rc::clone(&open));
         let task = tasks.spawn_local(async move {
             let mut host = None;
             if let Ok(Ok((stream, caller))) =
-                timeout(CONNECT_TIMEOUT, accept_tls(stream, tls, &*desk)).await
+                timeout(CONNECT_TIMEOUT, accept_tls(stream, tls, &*handler)).await
             {
                 host = caller.claims().map(|claims| claims.host);
                 if let Some(member) = host {
-                    counted.inspect(|turnstiles| turnstiles.borrow_mut().pardon(member, from));
+                    charged_limiter.inspect(|limiter| limiter.borrow_mut().exempt(member, from));
                     let task = all.remove(None, number);
                     task.into_iter().for_each(|task| all.add(host, number, task));
                     tokio::select! {
-                        () = desk.revoked() => {}
-                        () = serve_http(stream, caller, Rc::clone(&desk)) => {}
+                        () = handler.revoked() => {}
+                        () = serve_http(stream, caller, Rc::clone(&handler)) => {}
                     }
                 } else {
-                    let _ = timeout(REQUEST_TIMEOUT, serve_http(stream, caller, desk)).await;
+                    let _ = timeout(REQUEST_TIMEOUT, serve_http(stream, caller, handler)).await;
                 }
             }
             all.remove(host, number);
@@ -168,24 +161,24 @@ type Stream = tokio_rustls::server::TlsStream<TcpStream>;
 async fn accept_tls(
     stream: TcpStream,
     tls: Arc<ServerConfig>,
-    desk: &impl RpcHandler,
+    handler: &impl RpcHandler,
 ) -> io::Result<(Stream, Caller)> {
     stream.set_nodelay(true)?;
     let address = stream.peer_addr()?.ip().to_canonical();
     let stream = TlsAcceptor::from(tls).accept(stream).await?;
-    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
-    let (own, others) = shown.ok_or(io::ErrorKind::PermissionDenied)?;
-    let peer = desk.trust().authenticate(own, others, since_epoch());
+    let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
+    let (own, others) = presented.ok_or(io::ErrorKind::PermissionDenied)?;
+    let peer = handler.trust().authenticate(own, others, since_epoch());
     let peer = peer.map_err(|error| error.explain("the requesting host"));
     let certificate = own.clone().into_owned();
     Ok((stream, Caller { peer, address, certificate }))
 }
 
-async fn serve_http(stream: Stream, caller: Caller, desk: Rc<impl RpcHandler>) {
-    let service = service_fn(|request| respond(request, &caller, &*desk));
+async fn serve_http(stream: Stream, caller: Caller, handler: Rc<impl RpcHandler>) {
+    let service = service_fn(|request| respond(request, &caller, &*handler));
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
-    // A stranger asks once.
+    // An unauthenticated client gets one request per connection.
     http.keep_alive(caller.peer.is_ok());
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%error, "cluster connection closed with an error");
@@ -195,29 +188,29 @@ async fn serve_http(stream: Stream, caller: Caller, desk: Rc<impl RpcHandler>) {
 async fn respond(
     request: Request<Incoming>,
     caller: &Caller,
-    desk: &impl RpcHandler,
+    handler: &impl RpcHandler,
 ) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
     let (head, body) = request.into_parts();
-    let [of_stranger, of_worker, of_manager] = MAX_REQUEST_BYTES;
-    let most = caller.claims().map_or(of_stranger, |pass| match pass.role {
+    let [of_non_member, of_worker, of_manager] = MAX_REQUEST_BYTES;
+    let limit = caller.claims().map_or(of_non_member, |claims| match claims.role {
         Role::Worker => of_worker,
         Role::Manager => of_manager,
     });
-    let body = timeout(REQUEST_TIMEOUT, Limited::new(body, most).collect()).await;
-    let answer = match body {
-        Ok(Ok(body)) => desk.answer(caller, head.uri.path(), &body.to_bytes()).await,
+    let body = timeout(REQUEST_TIMEOUT, Limited::new(body, limit).collect()).await;
+    let result = match body {
+        Ok(Ok(body)) => handler.handle(caller, head.uri.path(), &body.to_bytes()).await,
         Ok(Err(error)) => Err(RpcError::Refused(error.to_string())),
         Err(_) => Err(RpcError::Refused("timed out reading the request".to_owned())),
     };
-    let (status, body) = match answer {
-        Ok(answer) => (StatusCode::OK, answer),
+    let (status, body) = match result {
+        Ok(result) => (StatusCode::OK, result),
         Err(failure) => {
-            let no = match failure {
+            let response = match failure {
                 RpcError::Elsewhere(leader) => ErrorResponse::Elsewhere(leader),
                 RpcError::Dismissed => ErrorResponse::Dismissed,
                 failure => ErrorResponse::Refused(failure.to_string()),
             };
-            (StatusCode::CONFLICT, serde_json::to_vec(&no).unwrap_or_default())
+            (StatusCode::CONFLICT, serde_json::to_vec(&response).unwrap_or_default())
         }
     };
     Response::builder().status(status).body(Full::new(Bytes::from(body)))

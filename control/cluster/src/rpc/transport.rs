@@ -11,14 +11,13 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::net::TcpStream;
 
-/// The protocol in a connection (RFC 7301).
+/// The ALPN name (RFC 7301).
 pub(crate) const PROTOCOL: &[u8] = b"heddle-cluster/1";
 /// The timeout for connecting, including the TLS handshake.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a member's connection may be idle.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a connection may be silent until it is tried, and then until it ends.
-pub(super) const KEEPALIVE: Duration = Duration::from_secs(3);
+/// The idle time before TCP keepalives start, and from then until the connection fails.
+pub(crate) const KEEPALIVE: Duration = Duration::from_secs(3);
 
 /// The end of the message of an error after which a change may still be committed.
 pub(crate) const MAY_STILL_APPLY: &str = "the request may still be applied";
@@ -29,7 +28,7 @@ pub enum RpcError {
     /// No connection could be made.
     #[error("cannot connect to {0}: {1}")]
     Unreachable(SocketAddr, io::Error),
-    /// It can't let anybody join.
+    /// The host is a worker, and cannot admit others.
     #[error("{0} is a worker of its cluster: specify a manager")]
     Worker(SocketAddr),
     /// Its certificate is not valid here.
@@ -38,22 +37,22 @@ pub enum RpcError {
     /// A change was sent, and its outcome is unknown.
     #[error("{0}; {MAY_STILL_APPLY}")]
     Uncertain(Box<Self>),
-    /// It said nothing in time.
+    /// The connection attempt timed out.
     #[error("connection to {0} timed out")]
     Silent(SocketAddr),
-    /// The connection ended too early.
+    /// The connection closed before the response was complete.
     #[error("connection to {0} lost: {1}")]
     Broken(SocketAddr, hyper::Error),
-    /// It does not lead the managers: somebody else does, if there is anybody.
+    /// The host is not the leader. This has the leader's address, if it is known.
     #[error("{}", elsewhere(*.0))]
     Elsewhere(Option<SocketAddr>),
     /// This host does not belong to the cluster any more.
     #[error("this host was removed from the cluster")]
     Dismissed,
-    /// It won't.
+    /// The host refused the request, for this reason.
     #[error("{0}")]
     Refused(String),
-    /// It speaks another language.
+    /// A message could not be parsed.
     #[error("invalid message, possibly from another version of heddle: {0}")]
     Nonsense(#[from] serde_json::Error),
 }
@@ -69,8 +68,8 @@ impl RpcError {
         matches!(self, Self::Broken(..) | Self::Elsewhere(_))
     }
 
-    /// Whether another manager, or the same one later, may do it.
-    pub(crate) fn is_passing(&self) -> bool {
+    /// Whether a retry, later or with another manager, may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(
             self,
             Self::Unreachable(..)
@@ -90,7 +89,6 @@ fn elsewhere(leader: Option<SocketAddr>) -> String {
     }
 }
 
-/// The body of an error response.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ErrorResponse {
     Refused(String),
@@ -98,7 +96,7 @@ pub(crate) enum ErrorResponse {
     Dismissed,
 }
 
-/// Who has lost its address, or its power, can't even end a connection.
+/// Enables TCP keepalive: a host that has lost its address or power cannot close its connections.
 pub(super) fn keep_alive(stream: &TcpStream, silence: Duration) -> io::Result<()> {
     set_socket_keepalive(stream, true)?;
     set_tcp_keepidle(stream, silence)?;

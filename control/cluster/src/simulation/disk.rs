@@ -11,10 +11,10 @@ use redb::StorageBackend;
 
 use crate::raft::types::Random;
 
-/// What is written in one piece or not at all.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
-/// A disk that becomes full has room for fewer writes than that.
-const LAST: u32 = 12;
+/// A disk that is filling up accepts fewer than this many more writes.
+const MAX_WRITES_UNTIL_FULL: u32 = 12;
 
 /// A disk with one large file, which a database writes in place, and a directory with small ones.
 #[derive(Debug, Clone, Default)]
@@ -22,21 +22,19 @@ pub(super) struct Disk(Arc<Mutex<Content>>);
 
 #[derive(Debug, Default)]
 struct Content {
-    /// The large file as programs see it.
-    now: Vec<u8>,
-    /// As it is without power.
+    /// The large file, including unsynced writes.
+    current: Vec<u8>,
+    /// The large file as it would survive a power loss.
     synced: Vec<u8>,
-    /// What makes the one of the other.
     unsynced: Vec<Change>,
-    small: Names,
-    /// How the directory was before each change that was not synced.
-    before: Vec<Names>,
-    /// How many writes there is room for, if that is not enough.
-    room: Option<u32>,
+    small_files: SmallFiles,
+    /// The directory before each unsynced change.
+    before: Vec<SmallFiles>,
+    /// The number of writes until the disk is full, if it is filling up.
+    writes_left: Option<u32>,
 }
 
-/// Small files, by their names.
-type Names = BTreeMap<String, String>;
+type SmallFiles = BTreeMap<String, String>;
 
 #[derive(Debug)]
 enum Change {
@@ -45,7 +43,7 @@ enum Change {
 }
 
 impl Change {
-    fn make(&self, file: &mut Vec<u8>) {
+    fn apply(&self, file: &mut Vec<u8>) {
         match self {
             Self::Length(length) => file.resize(*length, 0),
             Self::Bytes(offset, bytes) => {
@@ -58,8 +56,8 @@ impl Change {
 }
 
 impl Disk {
-    /// The same disk after its power went: of what was not synced, any part may be there. Who still has the old one
-    /// writes nowhere.
+    /// The disk after a power loss, with a random part of the unsynced writes. Writes to the old handle
+    /// have no effect on it.
     pub(super) fn lose_power(&self) -> Self {
         let mut content = self.content();
         let mut left = std::mem::take(&mut content.synced);
@@ -68,67 +66,75 @@ impl Disk {
                 Change::Bytes(offset, bytes) => {
                     for (sector, bytes) in (0..).zip(bytes.chunks(SECTOR)) {
                         if Random.r#gen() {
-                            Change::Bytes(offset + sector * SECTOR, bytes.to_vec()).make(&mut left);
+                            Change::Bytes(offset + sector * SECTOR, bytes.to_vec())
+                                .apply(&mut left);
                         }
                     }
                 }
-                length if Random.r#gen() => length.make(&mut left),
+                length if Random.r#gen() => length.apply(&mut left),
                 Change::Length(_) => {}
             }
         }
-        // Names change in order.
+        // Directory changes persist in order.
         let before = content.before.len();
-        let small = match Random.gen_range(0..=before) {
-            last if last == before => content.small.clone(),
+        let small_files = match Random.gen_range(0..=before) {
+            last if last == before => content.small_files.clone(),
             earlier => content.before.swap_remove(earlier),
         };
-        let (now, room) = (left.clone(), content.room);
-        let content = Content { now, synced: left, small, room, ..Content::default() };
+        let (current, writes_left) = (left.clone(), content.writes_left);
+        let content =
+            Content { current, synced: left, small_files, writes_left, ..Content::default() };
         Self(Arc::new(Mutex::new(content)))
     }
 
-    /// The same disk after its host's programs were killed: all that they have written is there.
-    pub(super) fn lose_programs(&self) -> Self {
+    pub(super) fn kill_processes(&self) -> Self {
         let content = self.content();
-        let (now, small, room) = (content.now.clone(), content.small.clone(), content.room);
-        let synced = now.clone();
-        Self(Arc::new(Mutex::new(Content { now, synced, small, room, ..Content::default() })))
+        let (current, small_files, writes_left) =
+            (content.current.clone(), content.small_files.clone(), content.writes_left);
+        let synced = current.clone();
+        Self(Arc::new(Mutex::new(Content {
+            current,
+            synced,
+            small_files,
+            writes_left,
+            ..Content::default()
+        })))
     }
 
-    /// Has no room after some more writes, or has some again.
+    /// Makes the disk full after a few more writes, or frees its space.
     pub(super) fn fill(&self, is_full: bool) {
-        self.content().room = is_full.then(|| Random.gen_range(0..LAST));
+        self.content().writes_left = is_full.then(|| Random.gen_range(0..MAX_WRITES_UNTIL_FULL));
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.content().room == Some(0)
+        self.content().writes_left == Some(0)
     }
 
     fn content(&self) -> MutexGuard<'_, Content> {
         self.0.lock().unwrap()
     }
 
-    /// To be written to, if there is room.
-    fn room(&self) -> Result<MutexGuard<'_, Content>, Error> {
+    /// Locks the content for a write, unless the disk is full.
+    fn lock_for_write(&self) -> Result<MutexGuard<'_, Content>, Error> {
         let mut content = self.content();
-        if let Some(room) = &mut content.room {
-            *room = room.checked_sub(1).ok_or(ErrorKind::StorageFull)?;
+        if let Some(writes_left) = &mut content.writes_left {
+            *writes_left = writes_left.checked_sub(1).ok_or(ErrorKind::StorageFull)?;
         }
         Ok(content)
     }
 
     fn change(&self, change: Change) -> Result<(), Error> {
-        let mut content = self.room()?;
-        change.make(&mut content.now);
+        let mut content = self.lock_for_write()?;
+        change.apply(&mut content.current);
         content.unsynced.push(change);
         Ok(())
     }
 
-    fn edit<T>(&self, change: impl FnOnce(&mut Names) -> T) -> T {
+    fn edit<T>(&self, change: impl FnOnce(&mut SmallFiles) -> T) -> T {
         let mut content = self.content();
-        let before = content.small.clone();
+        let before = content.small_files.clone();
         content.before.push(before);
-        change(&mut content.small)
+        change(&mut content.small_files)
     }
 }
 
@@ -138,12 +144,12 @@ fn index(offset: u64) -> usize {
 
 impl StorageBackend for Disk {
     fn len(&self) -> Result<u64, Error> {
-        Ok(self.content().now.len() as u64)
+        Ok(self.content().current.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), Error> {
         let (content, offset) = (self.content(), index(offset));
-        let found = content.now.get(offset..offset + out.len());
+        let found = content.current.get(offset..offset + out.len());
         out.copy_from_slice(found.ok_or_else(|| Error::from(ErrorKind::UnexpectedEof))?);
         Ok(())
     }
@@ -154,7 +160,7 @@ impl StorageBackend for Disk {
 
     fn sync_data(&self) -> Result<(), Error> {
         let Content { synced, unsynced, .. } = &mut *self.content();
-        unsynced.drain(..).for_each(|change| change.make(synced));
+        unsynced.drain(..).for_each(|change| change.apply(synced));
         Ok(())
     }
 
@@ -165,30 +171,31 @@ impl StorageBackend for Disk {
 
 impl Directory for Disk {
     fn read(&self, name: &str) -> Result<Vec<u8>, Error> {
-        let found = self.content().small.get(name).cloned();
+        let found = self.content().small_files.get(name).cloned();
         found.map(String::into_bytes).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
     fn create(&self, name: &str, text: &str) -> Result<(), Error> {
-        let room = self.room().map(drop);
-        // A part of it is there in any case.
-        let written = if room.is_ok() { text.len() } else { Random.gen_range(0..=text.len()) };
+        let writes_left = self.lock_for_write().map(drop);
+        // On a full disk, a part of the file is still written.
+        let written =
+            if writes_left.is_ok() { text.len() } else { Random.gen_range(0..=text.len()) };
         let file = (name.to_owned(), text[..written].to_owned());
-        let before = self.edit(|names| names.insert(file.0, file.1));
+        let before = self.edit(|files| files.insert(file.0, file.1));
         assert_eq!(before, None, "{name} is there already");
-        room
+        writes_left
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
-        self.edit(|names| {
-            let file = names.remove(from).ok_or(ErrorKind::NotFound)?;
-            names.insert(to.to_owned(), file);
+        self.edit(|files| {
+            let file = files.remove(from).ok_or(ErrorKind::NotFound)?;
+            files.insert(to.to_owned(), file);
             Ok(())
         })
     }
 
     fn remove(&self, name: &str) -> Result<(), Error> {
-        self.edit(|names| names.remove(name)).map(drop).ok_or_else(|| ErrorKind::NotFound.into())
+        self.edit(|files| files.remove(name)).map(drop).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
     fn sync(&self) -> Result<(), Error> {

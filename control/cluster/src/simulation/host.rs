@@ -34,45 +34,42 @@ use crate::rpc::failover::try_each;
 use crate::rpc::transport::RpcError;
 use crate::state::{RaftOperation, Reply, Request};
 
-/// From one look after what is missing to the next.
+/// The interval between refills of the local pool.
 const TICK: Duration = Duration::from_secs(1);
-/// For how long programs run, and a host has no power, at most.
-const LIFE: u64 = 12_000;
-const DOWN: u64 = 2_000;
-/// Maximum requests to the managers for one container.
+const MAX_UPTIME_MS: u64 = 12_000;
+const MAX_DOWNTIME_MS: u64 = 2_000;
 const MAX_REQUESTS_PER_CONTAINER: usize = 8;
 
-/// What a host is, whether or not its programs run.
+/// The state of a host that outlives its daemon.
 #[derive(Clone)]
 pub(super) struct Host {
     pub(super) id: HostId,
     pub(super) world: Rc<World>,
-    pub(super) referee: Rc<InvariantChecker>,
+    pub(super) checker: Rc<InvariantChecker>,
     pub(super) calls: Rc<Calls>,
-    /// What it knows of the cluster, which is on its disk as well.
-    pub(super) known: Rc<RefCell<Known>>,
+    /// Its view of the networks, which is also on its disk.
+    pub(super) known: Rc<RefCell<KnownNetworks>>,
 }
 
-/// Networks of the cluster, by their names.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct KnownNetworks {
     revision: u64,
     networks: BTreeMap<String, NetworkDefinition>,
 }
 
 impl Host {
-    /// Has its programs run until nothing goes wrong any more, from one start to the next.
-    pub(super) async fn live(self) {
+    /// Runs the daemon, and kills and restarts it until the fault period ends.
+    pub(super) async fn run_with_faults(self) {
         loop {
             let daemon = spawn_local(self.clone().run());
-            let life = Duration::from_millis(Random.gen_range(0..LIFE));
-            let left = FAULT_PERIOD.checked_sub(self.world.age() + life);
+            let uptime = Duration::from_millis(Random.gen_range(0..MAX_UPTIME_MS));
+            let left = FAULT_PERIOD.checked_sub(self.world.elapsed() + uptime);
             if left.is_none() {
                 return daemon.await.unwrap();
             }
-            sleep(life).await;
+            sleep(uptime).await;
             if Random.r#gen() {
-                // Its last write is not done.
+                // The crash interrupts a write.
                 self.world.fill(self.id);
                 sleep(Duration::from_millis(Random.gen_range(0..500))).await;
             }
@@ -80,18 +77,18 @@ impl Host {
             daemon.abort();
             let ended = daemon.await;
             assert!(ended.is_err_and(|error| error.is_cancelled()), "{} has failed", self.id);
-            sleep(Duration::from_millis(Random.gen_range(0..DOWN))).await;
+            sleep(Duration::from_millis(Random.gen_range(0..MAX_DOWNTIME_MS))).await;
         }
     }
 
-    /// One start, until it can't write any more, or everything has come to an end.
+    /// Runs the daemon until it has converged, and restarts it after a failed write.
     async fn run(self) {
         loop {
             while self.world.disk(self.id).is_full() {
                 sleep(TICK).await;
             }
             let disk = self.world.disk(self.id);
-            let book = Rc::new(GrantStore::open(disk.clone()).expect("what was synced is there"));
+            let grants = Rc::new(GrantStore::open(disk.clone()).expect("what was synced is there"));
             let store = match Store::open_on(disk.clone()) {
                 Ok(store) => store,
                 Err(error) => {
@@ -99,28 +96,27 @@ impl Host {
                     continue;
                 }
             };
-            let (asks, asked) = unbounded_channel();
-            let daemon = Daemon::new(self.clone(), store, (book.watch(), asks));
-            let way = Wire::new(self.clone());
-            let supply = AllocClient::new(way, (book, Rc::default()), asked);
+            let (asks, receiver) = unbounded_channel();
+            let daemon = Daemon::new(self.clone(), store, grants.watch(), asks);
+            let transport = SimulatedAllocTransport::new(self.clone());
+            let client = AllocClient::new(transport, grants, Rc::default(), receiver);
             tokio::select! {
                 biased;
-                () = supply.run(self.id) => unreachable!("somebody may ask"),
-                is_over = daemon.live() => if is_over { return },
+                () = client.run(self.id) => unreachable!("the daemon holds a sender"),
+                is_over = daemon.run_with_faults() => if is_over { return },
             }
         }
     }
 }
 
-/// The running programs, as far as addresses and ports go.
+/// The daemon's part in allocating addresses and ports.
 struct Daemon {
     host: Host,
     store: RefCell<Store>,
     held: watch::Receiver<HeldGrants>,
     asks: UnboundedSender<(AllocRequest, GrantSender)>,
     ipam: RefCell<Ipam>,
-    returned: RefCell<PendingReleases>,
-    /// Whether it can't write any more, and has to begin anew.
+    releases: RefCell<PendingReleases>,
     has_failed: Cell<bool>,
 }
 
@@ -128,29 +124,30 @@ impl Daemon {
     fn new(
         host: Host,
         store: Store,
-        (held, asks): (watch::Receiver<HeldGrants>, UnboundedSender<(AllocRequest, GrantSender)>),
+        held: watch::Receiver<HeldGrants>,
+        asks: UnboundedSender<(AllocRequest, GrantSender)>,
     ) -> Self {
         let leases = store.load().expect("what was synced is there").leases;
-        host.referee.start(host.id, held.clone(), &leases);
-        let mut ipam = Ipam::restore(ipam::QUARANTINE, leases, host.world.age());
+        host.checker.start(host.id, held.clone(), &leases);
+        let mut ipam = Ipam::restore(ipam::QUARANTINE, leases, host.world.elapsed());
         for network in host.known.borrow().networks.values() {
             ipam.set_network(&settings(network));
         }
         let (store, ipam) = (RefCell::new(store), RefCell::new(ipam));
-        let (returned, has_failed) = Default::default();
-        Self { host, store, held, asks, ipam, returned, has_failed }
+        let (releases, has_failed) = Default::default();
+        Self { host, store, held, asks, ipam, releases, has_failed }
     }
 
-    /// Answers whether that was all.
-    async fn live(self) -> bool {
-        tokio::join!(self.serve(), self.attend());
+    /// Returns true once it has converged with the managers, and false after a failed write.
+    async fn run_with_faults(self) -> bool {
+        tokio::join!(self.run_workload(), self.maintain_pool());
         let Host { id, world, .. } = &self.host;
-        let mut is_heard = false;
+        let mut is_settled = false;
         while !self.has_failed.get() {
-            // Whoever is answered here has heard everything before.
-            is_heard =
-                is_heard || self.ask(AllocRequest::Attend { networks: [].into() }).await.is_ok();
-            if is_heard && world.given_to(*id) == Some(sorted(self.held.borrow().clone())) {
+            // Operations are applied in order, so a reply to this one settles all earlier ones.
+            is_settled = is_settled
+                || self.request_grant(AllocRequest::Attend { networks: [].into() }).await.is_ok();
+            if is_settled && world.grants_of(*id) == Some(sorted(self.held.borrow().clone())) {
                 return true;
             }
             sleep(TICK).await;
@@ -159,11 +156,10 @@ impl Daemon {
     }
 
     fn is_over(&self) -> bool {
-        self.has_failed.get() || self.host.world.age() >= FAULT_PERIOD
+        self.has_failed.get() || self.host.world.elapsed() >= FAULT_PERIOD
     }
 
-    /// Does what people want.
-    async fn serve(&self) {
+    async fn run_workload(&self) {
         while !self.is_over() {
             let network = NETWORKS.choose(&mut Random).unwrap().to_string();
             let (protocol, service) = (6, "web".to_owned());
@@ -175,7 +171,12 @@ impl Daemon {
                         Some(vec![if network == "db" { small } else { SubnetRequest::V4 }]);
                     let (vni, settings) = (None, String::new());
                     let _ = self
-                        .ask(AllocRequest::CreateNetwork { name: network, subnets, vni, settings })
+                        .request_grant(AllocRequest::CreateNetwork {
+                            name: network,
+                            subnets,
+                            vni,
+                            settings,
+                        })
                         .await;
                 }
                 1 => self.remove(network).await,
@@ -187,19 +188,17 @@ impl Daemon {
                 10..=16 => self.stop(),
                 17 => {
                     let port = Random.r#gen::<bool>().then(|| Random.gen_range(8_000..8_003));
+                    let network = "web".to_owned();
                     let _ = self
-                        .ask(AllocRequest::Publish {
-                            protocol,
-                            port,
-                            service,
-                            network: "web".to_owned(),
-                        })
+                        .request_grant(AllocRequest::Publish { protocol, port, service, network })
                         .await;
                 }
                 _ => {
                     let port = self.held.borrow().ports.choose(&mut Random).map(|own| own.port);
                     if let Some(port) = port {
-                        let _ = self.ask(AllocRequest::Unpublish { protocol, port, service }).await;
+                        let _ = self
+                            .request_grant(AllocRequest::Unpublish { protocol, port, service })
+                            .await;
                     }
                 }
             }
@@ -207,30 +206,28 @@ impl Daemon {
         }
     }
 
-    /// Sees to it that there is what containers need, and not much more.
-    async fn attend(&self) {
+    async fn maintain_pool(&self) {
         while !self.is_over() {
-            let wishes = self.wishes().into_iter();
-            let answers: Vec<_> = wishes.map(|ask| (self.wait(), self.send(ask))).collect();
+            let operations = self.rebalance().into_iter();
+            let answers: Vec<_> = operations.map(|op| (self.wait(), self.send(op))).collect();
             for (waiting, answer) in answers {
-                let _ = self.hear(waiting, answer).await;
+                let _ = self.await_grant(waiting, answer).await;
             }
             if let Some(view) = self.host.world.view_for(self.host.id).await {
-                self.follow(view);
+                self.apply_view(view);
             }
             sleep(TICK).await;
         }
     }
 
-    /// Has the networks that the cluster has.
-    fn follow(&self, view: View) {
+    fn apply_view(&self, view: View) {
         let mut known = self.host.known.borrow_mut();
         if view.revision <= known.revision {
             return;
         }
         let networks = view.networks.into_iter().map(|network| (network.name.clone(), network));
-        let new = Known { revision: view.revision, networks: networks.collect() };
-        // One of the same name may have come in its place, with another number alone.
+        let new = KnownNetworks { revision: view.revision, networks: networks.collect() };
+        // A network may have been recreated with the same name and subnets, and only another VNI.
         let is_gone = |old: &&NetworkDefinition| {
             new.networks.get(&old.name).is_none_or(|new| new.subnets != old.subnets)
         };
@@ -240,12 +237,13 @@ impl Daemon {
         let is_used =
             |name: &&String| ipam.leases_of(name).any(|(_, lease)| lease.rests_until.is_none());
         if let Some(name) = gone.iter().find(is_used) {
-            // A manager who is behind may be between the two, and the daemon keeps a network that is in use.
+            // A lagging manager may be between removal and recreation, and the daemon keeps a network
+            // that is in use.
             let is_there = |manager: Manager| {
                 manager.machine().view().networks.iter().any(|one| one.name == *name)
             };
             assert!(
-                self.host.world.agreed().is_none_or(is_there),
+                self.host.world.converged_manager().is_none_or(is_there),
                 "{} has containers in {name}, which is gone",
                 self.host.id
             );
@@ -259,98 +257,97 @@ impl Daemon {
         self.write(&records);
     }
 
-    /// As in the daemon.
-    fn wishes(&self) -> Vec<AllocRequest> {
+    /// The requests that rebalance the local pool, as in the daemon.
+    fn rebalance(&self) -> Vec<AllocRequest> {
         self.choose();
-        let (ipam, mut returned) = (self.ipam.borrow(), self.returned.borrow_mut());
+        let (ipam, mut releases) = (self.ipam.borrow(), self.releases.borrow_mut());
         let mut own: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
-        for slice in returned.left_of(self.held.borrow().slices.clone()) {
-            own.entry(slice.network.clone()).or_default().push(slice);
+        for block in releases.left_of(self.held.borrow().slices.clone()) {
+            own.entry(block.network.clone()).or_default().push(block);
         }
         let (mut asks, mut idle) = (Vec::new(), Vec::new());
         for (name, own) in own {
             if ipam.leases_of(&name).any(|(_, lease)| lease.rests_until.is_none()) {
                 let (missing, more) =
-                    local_pool::rebalance(&ipam, &name, &own, self.host.world.age());
+                    local_pool::rebalance(&ipam, &name, &own, self.host.world.elapsed());
                 asks.extend(missing);
                 idle.extend(more);
             } else {
                 idle.extend(own);
             }
         }
-        idle.retain(|_| !returned.is_awaited());
+        idle.retain(|_| !releases.is_awaited());
         let now = Instant::now().into_std();
-        asks.extend(idle.into_iter().map(|slice| returned.put(slice, now)));
+        asks.extend(idle.into_iter().map(|block| releases.put(block, now)));
         asks
     }
 
     fn choose(&self) {
         let held = self.held.borrow();
-        let choice = self.returned.borrow_mut().choice(&held.slices, Instant::now().into_std());
+        let choice = self.releases.borrow_mut().choice(&held.slices, Instant::now().into_std());
         self.ipam.borrow_mut().choose_from(choice);
     }
 
-    /// Starts a container, perhaps with an address that it names.
-    async fn start(&self, network: &str, named: Option<IpAddr>) {
-        let wanted: Vec<_> = named.into_iter().collect();
+    async fn start(&self, network: &str, requested: Option<IpAddr>) {
+        let wanted: Vec<_> = requested.into_iter().collect();
         for _ in 0..MAX_REQUESTS_PER_CONTAINER {
             self.choose();
             let Some(definition) = self.host.known.borrow().networks.get(network).cloned() else {
                 return;
             };
-            let own = self.returned.borrow().left_of(self.held.borrow().slices.clone());
-            let now = self.host.world.age();
-            let how = (&wanted[..], named.is_none());
-            let missing = local_pool::missing(&self.ipam.borrow(), (&definition, &own), how, now);
-            let Some(ask) = missing else {
+            let own = self.releases.borrow().left_of(self.held.borrow().slices.clone());
+            let now = self.host.world.elapsed();
+            let demand = (&wanted[..], requested.is_none());
+            let missing =
+                local_pool::missing(&self.ipam.borrow(), (&definition, &own), demand, now);
+            let Some(op) = missing else {
                 let owner = format!("{network}-{}", Random.r#gen::<u32>());
                 let mut next = self.ipam.borrow().clone();
-                let given = match named {
+                let given = match requested {
                     Some(address) => next.claim(network, address, &owner, now),
                     None => next.allocate(network, Family::V4, &owner, now),
                 };
                 if let Ok((_, record)) = given {
-                    self.go_on(next, record);
+                    self.commit(next, record);
                 }
                 return;
             };
-            if self.ask(ask).await.is_err() {
+            if self.request_grant(op).await.is_err() {
                 return;
             }
         }
     }
 
-    /// Does without a network, unless there are containers, and has managers do so.
+    /// Releases a network's blocks and requests its removal, unless it has local containers.
     async fn remove(&self, name: String) {
         if self.ipam.borrow().leases_of(&name).any(|(_, lease)| lease.rests_until.is_none()) {
             return;
         }
-        let own = self.returned.borrow().left_of(self.held.borrow().slices.clone());
-        for slice in own.into_iter().filter(|slice| slice.network == name) {
-            let ask = self.returned.borrow_mut().put(slice, Instant::now().into_std());
-            let _ = self.ask(ask).await;
+        let own = self.releases.borrow().left_of(self.held.borrow().slices.clone());
+        for block in own.into_iter().filter(|block| block.network == name) {
+            let op = self.releases.borrow_mut().put(block, Instant::now().into_std());
+            let _ = self.request_grant(op).await;
         }
-        let _ = self.ask(AllocRequest::RemoveNetwork { name }).await;
+        let _ = self.request_grant(AllocRequest::RemoveNetwork { name }).await;
     }
 
-    /// Stops any container.
     fn stop(&self) {
         let mut next = self.ipam.borrow().clone();
         let held: Vec<_> =
             next.leases().filter(|(.., lease)| lease.rests_until.is_none()).collect();
         let Some((network, address, lease)) = held.choose(&mut Random) else { return };
         let (network, owner) = (network.to_string(), lease.owner.clone());
-        let record = next.release(&network, *address, &owner, self.host.world.age()).unwrap();
-        self.go_on(next, record);
+        let record = next.release(&network, *address, &owner, self.host.world.elapsed()).unwrap();
+        self.commit(next, record);
     }
 
-    /// A container has an address, or no longer does, as soon as that is on the disk.
-    fn go_on(&self, next: Ipam, record: Record) {
-        let Host { id, referee, known, .. } = &self.host;
-        referee.begin(*id, &record);
+    /// Commits a lease or release, which takes effect once it is on disk.
+    fn commit(&self, next: Ipam, record: Record) {
+        let Host { id, checker, known, .. } = &self.host;
+        checker.begin(*id, &record);
         if self.write(std::slice::from_ref(&record)) {
             self.ipam.replace(next);
-            referee.end(*id, known.borrow().networks[&record.network].vni);
+            checker.end(*id, known.borrow().networks[&record.network].vni);
         }
     }
 
@@ -360,35 +357,35 @@ impl Daemon {
         is_written
     }
 
-    fn send(&self, ask: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
-        let (answered, answer) = oneshot::channel();
-        self.asks.send((ask, answered)).unwrap();
+    fn send(&self, op: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
+        let (reply_to, answer) = oneshot::channel();
+        self.asks.send((op, reply_to)).unwrap();
         answer
     }
 
     fn wait(&self) -> PendingGrant {
-        self.returned.borrow().wait(Instant::now().into_std())
+        self.releases.borrow().wait(Instant::now().into_std())
     }
 
-    async fn ask(&self, ask: AllocRequest) -> Result<(), GrantError> {
-        self.hear(self.wait(), self.send(ask)).await
+    async fn request_grant(&self, op: AllocRequest) -> Result<(), GrantError> {
+        self.await_grant(self.wait(), self.send(op)).await
     }
 
-    async fn hear(
+    async fn await_grant(
         &self,
         waiting: PendingGrant,
         answer: oneshot::Receiver<Result<Grant, GrantError>>,
     ) -> Result<(), GrantError> {
         let grant = answer.await.unwrap()?;
-        self.host.referee.check();
+        self.host.checker.check();
         if let Grant::Addresses { network, first, last } = grant {
-            self.returned.borrow_mut().take(&AddressBlock { network, first, last }, &waiting);
+            self.releases.borrow_mut().take(&AddressBlock { network, first, last }, &waiting);
         }
         Ok(())
     }
 }
 
-/// The same, whenever it was given.
+/// Sorts grants, so that they compare equal in any order.
 pub(super) fn sorted(mut held: HeldGrants) -> HeldGrants {
     held.slices.sort_unstable();
     held.ports.sort_unstable();
@@ -400,32 +397,31 @@ fn settings(NetworkDefinition { name, vni, subnets, .. }: &NetworkDefinition) ->
     config::Network::from_json(body).unwrap()
 }
 
-/// A host's way to managers.
-struct Wire {
+struct SimulatedAllocTransport {
     host: Host,
-    /// Where it thinks that they are.
+    /// The managers' addresses, in random order.
     managers: watch::Receiver<Vec<SocketAddr>>,
 }
 
-impl Wire {
+impl SimulatedAllocTransport {
     fn new(host: Host) -> Self {
         let mut managers: Vec<_> = (1..=MANAGERS).map(|id| member(id).address).collect();
         managers.shuffle(&mut Random);
         Self { host, managers: watch::Sender::new(managers).subscribe() }
     }
 
-    /// Has one of them put a request into the log, and answers its place there.
-    async fn ask(&self, at: SocketAddr, request: &Request) -> Result<(u64, Reply), RpcError> {
+    /// Submits a request to one manager, and returns its log index with the reply.
+    async fn submit_to(&self, at: SocketAddr, request: &Request) -> Result<(u64, Reply), RpcError> {
         let to = (1..=MANAGERS).find(|id| member(*id).address == at).map(HostId).unwrap();
-        let Host { id, world, referee, .. } = &self.host;
-        let newest = referee.newest.get();
+        let Host { id, world, checker, .. } = &self.host;
+        let newest = checker.newest.get();
         let submitted = world.submit((*id, to), RaftOperation::Serve(request.clone()));
         match timeout(REPLY_TIMEOUT, submitted).await {
-            Ok(Ok(Ok((place, reply)))) => {
-                assert!(place > newest, "{place} is older than {newest}");
-                referee.newest.set(place.max(referee.newest.get()));
-                referee.history.borrow_mut().heard.push((world.age(), *id, place));
-                Ok((place, reply))
+            Ok(Ok(Ok((index, reply)))) => {
+                assert!(index > newest, "{index} is older than {newest}");
+                checker.newest.set(index.max(checker.newest.get()));
+                checker.history.borrow_mut().replies.push((world.elapsed(), *id, index));
+                Ok((index, reply))
             }
             Ok(Ok(Err(leader))) => Err(RpcError::Elsewhere(leader.map(|id| member(id.0).address))),
             _ => Err(RpcError::Silent(at)),
@@ -433,12 +429,12 @@ impl Wire {
     }
 }
 
-impl AllocTransport for Wire {
+impl AllocTransport for SimulatedAllocTransport {
     async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
         self.host.calls.begin(request);
-        let asked = try_each(&self.managers, async |at| self.ask(at, request).await);
-        let ((place, reply), _) = asked.await?;
-        self.host.calls.end(request, place, &reply);
+        let receiver = try_each(&self.managers, async |at| self.submit_to(at, request).await);
+        let ((index, reply), _) = receiver.await?;
+        self.host.calls.end(request, index, &reply);
         Ok(reply)
     }
 }

@@ -14,96 +14,92 @@ use super::world::World;
 use crate::HostId;
 use crate::ipam_client::grants::{AddressBlock, HeldGrants};
 
-/// What a history comes to.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct History {
-    /// When, who, and the place in the log.
-    pub(super) heard: Vec<(Duration, HostId, u64)>,
-    /// How many containers were started.
+    /// Each reply's time, host and log index.
+    pub(super) replies: Vec<(Duration, HostId, u64)>,
     pub(super) containers: usize,
 }
 
-/// A network's name, and an address in it.
 type NetworkAddress = (String, IpAddr);
 
-/// Tracks the owner of each address and port.
 pub(super) struct InvariantChecker {
     world: Rc<World>,
-    /// What managers have given each host, as it knows it, or did before it was killed.
+    /// Each host's grants as it knows them, or knew them before it was killed.
     held: RefCell<BTreeMap<HostId, watch::Receiver<HeldGrants>>>,
-    /// Who has started containers, each with an owner's name.
+    /// The host and name of the container at each address.
     containers: RefCell<BTreeMap<NetworkAddress, (HostId, String)>>,
-    /// What a host is writing. Whether it is there after another start, nobody knows.
-    unsure: RefCell<BTreeMap<HostId, Record>>,
-    /// Until when hosts had addresses in networks, by their numbers.
-    rested: RefCell<BTreeMap<(HostId, u32, IpAddr), Duration>>,
-    /// The last place in the log of which anybody has heard.
+    /// The record that each host is writing. It may or may not survive a restart.
+    in_flight: RefCell<BTreeMap<HostId, Record>>,
+    /// When a host released an address, by host, VNI and address.
+    released_at: RefCell<BTreeMap<(HostId, u32, IpAddr), Duration>>,
+    /// The highest log index in any reply.
     pub(super) newest: Cell<u64>,
     pub(super) history: RefCell<History>,
 }
 
 impl InvariantChecker {
     pub(super) fn new(world: Rc<World>) -> Self {
-        let (held, containers, unsure, rested, newest, history) = Default::default();
-        Self { world, held, containers, unsure, rested, newest, history }
+        let (held, containers, in_flight, released_at, newest, history) = Default::default();
+        Self { world, held, containers, in_flight, released_at, newest, history }
     }
 
-    /// A host starts anew, and has what is on its disk: all containers that it said were there.
+    /// Checks that a restarted host has every container that it had committed.
     pub(super) fn start(&self, id: HostId, held: watch::Receiver<HeldGrants>, leases: &[Record]) {
         self.held.borrow_mut().insert(id, held);
         let mut containers = self.containers.borrow_mut();
-        let unsure = self.unsure.borrow_mut().remove(&id);
-        let unsure = unsure.map(|record| (record.network, record.address));
+        let in_flight = self.in_flight.borrow_mut().remove(&id);
+        let in_flight = in_flight.map(|record| (record.network, record.address));
         let mut before: BTreeMap<_, _> =
             containers.extract_if(.., |_, (host, _)| *host == id).collect();
         for Record { network, address, lease } in leases {
             let lease = lease.as_ref().filter(|lease| lease.rests_until.is_none());
             let Some(lease) = lease else { continue };
-            let (place, container) = ((network.clone(), *address), (id, lease.owner.clone()));
-            let known = before.remove(&place);
-            assert!(known.as_ref() == Some(&container) || unsure.as_ref() == Some(&place));
-            assert_eq!(containers.insert(place, container), None);
+            let (key, container) = ((network.clone(), *address), (id, lease.owner.clone()));
+            let known = before.remove(&key);
+            assert!(known.as_ref() == Some(&container) || in_flight.as_ref() == Some(&key));
+            assert_eq!(containers.insert(key, container), None);
         }
-        assert!(before.keys().all(|place| Some(place) == unsure.as_ref()), "{before:?} are gone");
+        assert!(before.keys().all(|key| Some(key) == in_flight.as_ref()), "{before:?} are gone");
         drop(containers);
         self.check();
     }
 
-    /// A host is about to write this.
     pub(super) fn begin(&self, id: HostId, record: &Record) {
-        self.unsure.borrow_mut().insert(id, record.clone());
+        self.in_flight.borrow_mut().insert(id, record.clone());
     }
 
-    /// It has written it. The network has a number.
+    /// Notes that the write is complete. `vni` is that of the record's network.
     pub(super) fn end(&self, id: HostId, vni: u32) {
-        let (now, record) = (self.world.age(), self.unsure.borrow_mut().remove(&id).unwrap());
+        let (now, record) =
+            (self.world.elapsed(), self.in_flight.borrow_mut().remove(&id).unwrap());
         let Record { network, address, lease } = record;
         let lease = lease.unwrap();
-        let (place, container) = ((network, address), (id, lease.owner));
-        let mut rested = self.rested.borrow_mut();
+        let (key, container) = ((network, address), (id, lease.owner));
+        let mut released_at = self.released_at.borrow_mut();
         if lease.rests_until.is_some() {
-            assert_eq!(self.containers.borrow_mut().remove(&place), Some(container));
-            rested.insert((id, vni, address), now);
+            assert_eq!(self.containers.borrow_mut().remove(&key), Some(container));
+            released_at.insert((id, vni, address), now);
             return;
         }
-        let until = rested.remove(&(id, vni, address));
+        let until = released_at.remove(&(id, vni, address));
         assert!(
             until.is_none_or(|until| now - until >= QUARANTINE),
             "{address} was used at {until:?}"
         );
-        assert_eq!(self.containers.borrow_mut().insert(place, container), None);
+        assert_eq!(self.containers.borrow_mut().insert(key, container), None);
         self.history.borrow_mut().containers += 1;
         self.check();
     }
 
-    /// No slice and no port is with two hosts, and containers have their own hosts' addresses.
+    /// Checks that no block or port has two holders, and that each container's address belongs to its host.
     pub(super) fn check(&self) {
         let held = self.held.borrow();
         let held: Vec<_> = held.iter().map(|(id, held)| (*id, held.borrow())).collect();
-        let slices = held.iter().flat_map(|(id, held)| held.slices.iter().map(|one| (one, *id)));
-        let mut slices: Vec<_> = slices.collect();
-        slices.sort_unstable();
-        for both in slices.windows(2) {
+        let blocks = held.iter().flat_map(|(id, held)| held.slices.iter().map(|one| (one, *id)));
+        let mut blocks: Vec<_> = blocks.collect();
+        blocks.sort_unstable();
+        for both in blocks.windows(2) {
             let [(one, _), (next, _)] = both else { unreachable!() };
             assert!(one.network != next.network || one.last < next.first, "{both:?}");
         }
@@ -112,17 +108,16 @@ impl InvariantChecker {
         ports.sort_unstable();
         assert!(ports.windows(2).all(|both| both[0].0 != both[1].0), "{ports:?}");
         for ((network, address), (id, owner)) in &*self.containers.borrow() {
-            let is_there =
-                |slice: &AddressBlock| slice.network == *network && slice.contains(*address);
+            let has_address =
+                |block: &AddressBlock| block.network == *network && block.contains(*address);
             let own = held.iter().find(|(host, _)| host == id).map(|(_, held)| &held.slices);
             assert!(
-                own.is_some_and(|own| own.iter().any(is_there)),
+                own.is_some_and(|own| own.iter().any(has_address)),
                 "{address} of {owner} on {id}"
             );
         }
     }
 
-    /// What a host has.
     pub(super) fn held_by(&self, id: HostId) -> HeldGrants {
         self.held.borrow()[&id].borrow().clone()
     }

@@ -16,33 +16,31 @@ use crate::HostId;
 use crate::ipam::allocator::{AllocError, AllocRequest, Grant};
 use crate::state::{Reply, Request};
 
-/// A request of a host, however often it was sent.
+/// One request of a host, including its retries.
 #[derive(Debug, Clone)]
 pub(super) struct Call {
     pub(super) host: HostId,
-    /// A random number of the host's start, and one that counts its requests since then.
+    /// The session's random number, and the request's sequence number.
     key: (u64, u64),
     pub(super) asks: Vec<AllocRequest>,
     pub(super) begin: Duration,
-    /// When the host heard the answer; or when it heard what it had, after another start.
+    /// When the host got the reply, or the list of its grants after a restart.
     pub(super) end: Duration,
-    /// Whether nobody had set a clock by then.
+    /// Whether no clock had been stepped by then.
     pub(super) are_clocks_right: bool,
-    heard: Heard,
+    outcome: Outcome,
 }
 
 #[derive(Debug, Clone)]
-enum Heard {
-    /// Nothing yet.
-    Nothing,
-    /// The answer to each ask, and its place in the log. The first time that the request came there was earlier, if it came
-    /// several times.
+enum Outcome {
+    Pending,
+    /// The log index and the result of each operation. A retried request may have been applied at an
+    /// earlier index.
     Answers(u64, Vec<Result<Grant, AllocError>>),
-    /// What the host had after another start. The request was done before that, or never.
+    /// The host's grants after a restart. The request was applied before that, or never.
     Review(Vec<Grant>),
 }
 
-/// All calls of a history.
 pub(super) struct Calls {
     world: Rc<World>,
     all: RefCell<Vec<Call>>,
@@ -54,24 +52,24 @@ impl Calls {
         Self { world, all: RefCell::default(), last: Cell::default() }
     }
 
-    /// The time. No two events have the same.
+    /// The current time, made unique for each event.
     fn now(&self) -> Duration {
-        self.last.set(self.world.age().max(self.last.get() + Duration::from_nanos(1)));
+        self.last.set(self.world.elapsed().max(self.last.get() + Duration::from_nanos(1)));
         self.last.get()
     }
 
-    /// A host asks, perhaps again.
+    /// Records the start of a call, unless it is a retry.
     pub(super) fn begin(&self, Request { host, session, serial, asks }: &Request) {
         let (host, key, asks, begin) = (*host, (session.start, *serial), asks.clone(), self.now());
         let mut all = self.all.borrow_mut();
         if !all.iter().any(|call| (call.host, call.key) == (host, key)) {
-            let (end, are_clocks_right, heard) = (Duration::MAX, false, Heard::Nothing);
-            all.push(Call { host, key, asks, begin, end, are_clocks_right, heard });
+            let (end, are_clocks_right, outcome) = (Duration::MAX, false, Outcome::Pending);
+            all.push(Call { host, key, asks, begin, end, are_clocks_right, outcome });
         }
     }
 
-    /// A host hears an answer, which has a place in the log.
-    pub(super) fn end(&self, request: &Request, place: u64, reply: &Reply) {
+    /// Records a reply, with its log index.
+    pub(super) fn end(&self, request: &Request, index: u64, reply: &Reply) {
         let Reply::Done { serial, answers } = reply else { return };
         let (end, are_clocks_right) = (self.now(), self.world.clocks.borrow().is_empty());
         let key = (request.session.start, *serial);
@@ -81,20 +79,20 @@ impl Calls {
         });
         let mut all = self.all.borrow_mut();
         let open = all.iter_mut().filter(|call| call.host == request.host);
-        for call in open.filter(|call| matches!(call.heard, Heard::Nothing)) {
-            call.heard = match review {
-                _ if call.key == key => Heard::Answers(place, answers.clone()),
-                Some(held) => Heard::Review(held.clone()),
+        for call in open.filter(|call| matches!(call.outcome, Outcome::Pending)) {
+            call.outcome = match review {
+                _ if call.key == key => Outcome::Answers(index, answers.clone()),
+                Some(held) => Outcome::Review(held.clone()),
                 None => panic!("{call:?} is open, and {request:?} is answered"),
             };
             (call.end, call.are_clocks_right) = (end, are_clocks_right);
         }
     }
 
-    /// Fails unless there is an order.
+    /// Panics unless the calls are linearizable.
     pub(super) fn check(&self) {
         let calls = self.all.take();
-        if let Err(stuck) = order(&calls) {
+        if let Err(stuck) = linearize(&calls) {
             panic!(
                 "no order of calls explains all answers, and in the best one {stuck:#?} comes next"
             );
@@ -102,43 +100,41 @@ impl Calls {
     }
 }
 
-/// A search for an order.
 struct Search<'a> {
     calls: &'a [Call],
-    /// In which order they are tried.
     tried: Vec<usize>,
-    /// What was done where nothing led further, and what it had come to.
-    vain: HashSet<(Vec<bool>, Model)>,
-    /// How many calls the longest order had, and those that might have come next.
+    /// The memoized dead ends: the applied calls, and the resulting model.
+    dead_ends: HashSet<(Vec<bool>, Model)>,
+    /// The length of the longest order so far, and its candidates for the next call.
     longest: (usize, Vec<usize>),
 }
 
-/// Finds an order; or says which calls might have come next where the longest one ends.
-fn order(calls: &[Call]) -> Result<(), Vec<Call>> {
+/// Finds a linearization, or returns the candidates at the end of the longest partial one.
+fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
     let mut tried: Vec<_> = (0..calls.len()).collect();
-    // What nobody has heard of is done only if nothing else explains what others hear.
-    tried.sort_by_key(|&call| match calls[call].heard {
-        Heard::Answers(place, _) => place,
+    // A call without a reply is applied only if nothing else explains the other replies.
+    tried.sort_by_key(|&call| match calls[call].outcome {
+        Outcome::Answers(index, _) => index,
         _ => u64::MAX,
     });
-    let mut search = Search { calls, tried, vain: HashSet::new(), longest: (0, Vec::new()) };
-    if search.go_on(&mut vec![false; calls.len()], &Model::default(), Duration::ZERO) {
+    let mut search = Search { calls, tried, dead_ends: HashSet::new(), longest: (0, Vec::new()) };
+    if search.extend(&mut vec![false; calls.len()], &Model::default(), Duration::ZERO) {
         return Ok(());
     }
     Err(search.longest.1.iter().map(|&call| calls[call].clone()).collect())
 }
 
 impl Search<'_> {
-    /// Whether there is an order of all that is not done yet. What is done began no later than `latest`.
-    fn go_on(&mut self, done: &mut Vec<bool>, model: &Model, latest: Duration) -> bool {
+    /// Whether the remaining calls can be linearized. No applied call began after `latest`.
+    fn extend(&mut self, done: &mut Vec<bool>, model: &Model, latest: Duration) -> bool {
         let calls = self.calls;
         let left = || (0..calls.len()).filter(|&call| !done[call]);
-        let is_answered = |call: &usize| matches!(calls[*call].heard, Heard::Answers(..));
-        // The first answer that nobody has heard too early: whoever began later comes later.
+        let is_answered = |call: &usize| matches!(calls[*call].outcome, Outcome::Answers(..));
+        // The earliest remaining reply. Any call that began after it must come later.
         let Some(first) = left().filter(is_answered).map(|call| calls[call].end).min() else {
             return true;
         };
-        if !self.vain.is_empty() && self.vain.contains(&(done.clone(), model.clone())) {
+        if !self.dead_ends.is_empty() && self.dead_ends.contains(&(done.clone(), model.clone())) {
             return false;
         }
         let is_next =
@@ -150,37 +146,38 @@ impl Search<'_> {
         }
         for call in next {
             let mut next = model.clone();
-            // It does not matter when nothing came of it.
-            let counts = calls[call].is_right(&mut next) && (is_answered(&call) || next != *model);
-            if counts {
+            // An unanswered call without an effect need not be placed.
+            let is_candidate =
+                calls[call].matches_model(&mut next) && (is_answered(&call) || next != *model);
+            if is_candidate {
                 done[call] = true;
-                if self.go_on(done, &next, latest.max(calls[call].begin)) {
+                if self.extend(done, &next, latest.max(calls[call].begin)) {
                     return true;
                 }
                 done[call] = false;
             }
         }
-        self.vain.insert((done.clone(), model.clone()));
+        self.dead_ends.insert((done.clone(), model.clone()));
         false
     }
 }
 
 impl Call {
-    /// Whether the model gives the same answers. It has done what was asked for.
-    fn is_right(&self, model: &mut Model) -> bool {
-        match &self.heard {
-            Heard::Answers(_, answers) => {
-                let mut asked = self.asks.iter().zip(answers);
-                asked.all(|(ask, answer)| match answer {
-                    Ok(grant) => model.grant(self, ask, grant),
-                    Err(refusal) => model.refuse(self, ask, refusal),
+    /// Applies the call to the model, and returns whether the model allows its results.
+    fn matches_model(&self, model: &mut Model) -> bool {
+        match &self.outcome {
+            Outcome::Answers(_, answers) => {
+                let mut results = self.asks.iter().zip(answers);
+                results.all(|(op, answer)| match answer {
+                    Ok(grant) => model.grant(self, op, grant),
+                    Err(refusal) => model.refuse(self, op, refusal),
                 })
             }
-            Heard::Review(then) => {
-                self.asks.iter().for_each(|ask| model.presume(self, ask, then));
+            Outcome::Review(later) => {
+                self.asks.iter().for_each(|op| model.presume(self, op, later));
                 true
             }
-            Heard::Nothing => false,
+            Outcome::Pending => false,
         }
     }
 }
@@ -189,14 +186,14 @@ impl Call {
 mod tests {
     use super::*;
 
-    fn call(host: u64, (begin, end): (u64, u64), ask: AllocRequest, heard: Heard) -> Call {
+    fn call(host: u64, (begin, end): (u64, u64), op: AllocRequest, outcome: Outcome) -> Call {
         let [begin, end] = [begin, end].map(Duration::from_secs);
-        let (host, asks, are_clocks_right) = (HostId(host), vec![ask], true);
-        Call { host, key: (host.0, begin.as_secs()), asks, begin, end, are_clocks_right, heard }
+        let (host, asks, are_clocks_right) = (HostId(host), vec![op], true);
+        Call { host, key: (host.0, begin.as_secs()), asks, begin, end, are_clocks_right, outcome }
     }
 
-    fn answer(answer: Result<Grant, AllocError>) -> Heard {
-        Heard::Answers(0, vec![answer])
+    fn answer(answer: Result<Grant, AllocError>) -> Outcome {
+        Outcome::Answers(0, vec![answer])
     }
 
     fn publish() -> AllocRequest {
@@ -208,40 +205,43 @@ mod tests {
         AllocRequest::Unpublish { protocol: 6, port: 80, service: "web".to_owned() }
     }
 
-    fn given() -> Heard {
+    fn granted() -> Outcome {
         answer(Ok(super::super::published(80)))
     }
 
-    fn taken(by: u64) -> Heard {
+    fn taken(by: u64) -> Outcome {
         let (service, host) = ("web".to_owned(), HostId(by));
         answer(Err(AllocError::PortTaken { port: 80, service, host }))
     }
 
     #[test]
-    fn nobody_has_what_another_one_has() {
-        let first = call(1, (0, 2), publish(), given());
-        assert!(order(&[first.clone(), call(2, (1, 3), publish(), taken(1))]).is_ok());
-        let second = call(2, (4, 5), publish(), given());
-        assert!(order(&[first.clone(), second.clone()]).is_err());
-        let back = |time| call(1, time, unpublish(), answer(Ok(Grant::Done)));
-        assert!(order(&[first.clone(), second.clone(), back((3, 9))]).is_ok());
-        // That is too late.
-        assert!(order(&[first, second, back((6, 9))]).is_err());
+    fn port_granted_to_two_hosts_is_not_linearizable() {
+        let first = call(1, (0, 2), publish(), granted());
+        assert!(linearize(&[first.clone(), call(2, (1, 3), publish(), taken(1))]).is_ok());
+        let second = call(2, (4, 5), publish(), granted());
+        assert!(linearize(&[first.clone(), second.clone()]).is_err());
+        let release = |time| call(1, time, unpublish(), answer(Ok(Grant::Done)));
+        assert!(linearize(&[first.clone(), second.clone(), release((3, 9))]).is_ok());
+        // The release starts after the second grant has ended.
+        assert!(linearize(&[first, second, release((6, 9))]).is_err());
     }
 
     #[test]
-    fn what_nobody_has_heard_of_may_have_been_done() {
-        let lost = |time, ask, held| call(1, time, ask, Heard::Review(held));
-        let other = |time, heard| call(2, time, publish(), heard);
+    fn request_without_a_reply_may_or_may_not_have_been_applied() {
+        let lost = |time, op, held| call(1, time, op, Outcome::Review(held));
+        let other = |time, outcome| call(2, time, publish(), outcome);
         let held = vec![super::super::published(80)];
-        assert!(order(&[lost((0, 5), publish(), held), other((1, 2), taken(1))]).is_ok());
-        assert!(order(&[lost((0, 5), publish(), Vec::new()), other((1, 2), given())]).is_ok());
-        assert!(order(&[other((1, 2), taken(1))]).is_err());
-        let begun = [call(1, (0, 1), publish(), given()), lost((2, 5), unpublish(), Vec::new())];
-        let then = |second| [other((3, 4), taken(1)), other(second, given())];
-        assert!(order(&[begun.clone(), then((6, 7))].concat()).is_ok());
-        // After another start it is not done any more.
-        let late = [other((6, 7), taken(1)), other((8, 9), given())];
-        assert!(order(&[begun, late].concat()).is_err());
+        assert!(linearize(&[lost((0, 5), publish(), held), other((1, 2), taken(1))]).is_ok());
+        assert!(
+            linearize(&[lost((0, 5), publish(), Vec::new()), other((1, 2), granted())]).is_ok()
+        );
+        assert!(linearize(&[other((1, 2), taken(1))]).is_err());
+        let started =
+            [call(1, (0, 1), publish(), granted()), lost((2, 5), unpublish(), Vec::new())];
+        let later = |second| [other((3, 4), taken(1)), other(second, granted())];
+        assert!(linearize(&[started.clone(), later((6, 7))].concat()).is_ok());
+        // A request cannot take effect after the restart.
+        let late = [other((6, 7), taken(1)), other((8, 9), granted())];
+        assert!(linearize(&[started, late].concat()).is_err());
     }
 }

@@ -12,12 +12,10 @@ use super::published;
 use crate::HostId;
 use crate::ipam::allocator::{AllocError, AllocRequest, Grant, NetworkDefinition, SubnetRequest};
 
-/// How long a released address is not reused.
 const QUARANTINE: Duration = Duration::from_secs(60);
-/// Has gateways, and the first and the last address of each subnet.
-const NOBODY: HostId = HostId(0);
+/// The pseudo-host that holds gateways, and the first and last address of each subnet.
+const RESERVED_OWNER: HostId = HostId(0);
 
-/// Who has what.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct Model {
     networks: BTreeMap<String, Network>,
@@ -26,34 +24,35 @@ pub(super) struct Model {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Network {
-    /// Its number and its subnets; `None` if nobody has heard of them.
+    /// Its VNI and subnets; `None` if the reply to its creation was lost.
     definition: Option<(u32, Vec<IpNet>)>,
-    /// By their first addresses.
-    slices: BTreeMap<IpAddr, Slice>,
+    /// Keyed by their first address.
+    blocks: BTreeMap<IpAddr, Block>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Slice {
+struct Block {
     last: IpAddr,
     host: HostId,
-    /// Since when it may have been resting, if it is given back.
-    rests: Option<Duration>,
+    /// The earliest start of its quarantine, if it was released.
+    released_at: Option<Duration>,
 }
 
 impl Model {
-    /// Whether a host may get this; if so, it has it.
-    pub(super) fn grant(&mut self, call: &Call, ask: &AllocRequest, grant: &Grant) -> bool {
+    /// Applies a grant, and returns whether it is allowed.
+    pub(super) fn grant(&mut self, call: &Call, op: &AllocRequest, grant: &Grant) -> bool {
         let host = call.host;
-        match (ask, grant) {
+        match (op, grant) {
             (AllocRequest::Review, Grant::All(all)) => {
                 let own = self.held_by(host);
                 own.len() == all.len() && all.iter().all(|grant| own.contains(grant))
             }
             (AllocRequest::Attend { .. }, Grant::Done) => true,
-            (AllocRequest::CreateNetwork { name, subnets, .. }, Grant::Network(made)) => {
-                let is_right = made.name == *name && self.is_apart(subnets.as_deref(), made);
-                let network = Network::new(made.vni, &made.subnets);
-                self.networks.insert(name.clone(), network).is_none() && is_right
+            (AllocRequest::CreateNetwork { name, subnets, .. }, Grant::Network(created)) => {
+                let is_valid =
+                    created.name == *name && self.is_disjoint(subnets.as_deref(), created);
+                let network = Network::new(created.vni, &created.subnets);
+                self.networks.insert(name.clone(), network).is_none() && is_valid
             }
             (AllocRequest::RemoveNetwork { name }, Grant::Done) => {
                 self.networks.remove(name).is_some_and(|network| network.hosts().is_empty())
@@ -70,15 +69,15 @@ impl Model {
                 Grant::Addresses { network: of, first, last },
             ) => {
                 let found = self.networks.get_mut(network).filter(|_| network == of);
-                // It may be the host's, or have been, with others beside it.
+                // The address may be in a larger block that the host holds or has just released.
                 found.is_some_and(|found| {
-                    let same = found.slices.get(first);
+                    let same = found.blocks.get(first);
                     let is_own = same.is_some_and(|same| same.last == *last && same.host == host);
                     if is_own {
-                        found.slices.remove(first);
+                        found.blocks.remove(first);
                     }
-                    let is_right = (first..=last).contains(&address) && (is_own || first == last);
-                    is_right && found.take((*first, *last), call)
+                    let is_valid = (first..=last).contains(&address) && (is_own || first == last);
+                    is_valid && found.take((*first, *last), call)
                 })
             }
             (AllocRequest::Return { network, first }, Grant::Done) => {
@@ -100,10 +99,10 @@ impl Model {
         }
     }
 
-    /// Whether this is why a host may not get something.
-    pub(super) fn refuse(&self, call: &Call, ask: &AllocRequest, refusal: &AllocError) -> bool {
+    /// Whether this error is a valid result of the operation.
+    pub(super) fn refuse(&self, call: &Call, op: &AllocRequest, refusal: &AllocError) -> bool {
         let found = |name: &String| self.networks.get(name);
-        match (ask, refusal) {
+        match (op, refusal) {
             (AllocRequest::CreateNetwork { name, .. }, AllocError::Exists(_)) => {
                 found(name).is_some()
             }
@@ -121,11 +120,11 @@ impl Model {
                 taken == all && found(network).is_some_and(|network| network.may_have_taken(*all))
             }
             (AllocRequest::Claim { network, address }, AllocError::Taken { host, .. }) => {
-                let slice = found(network).map(|network| network.slice_of(*address));
-                slice.is_some_and(|slice| match slice {
-                    Some((first, slice)) => {
-                        let is_part = slice.is_held() && first != slice.last;
-                        slice.host == *host && (*host != call.host || is_part)
+                let block = found(network).map(|network| network.block_of(*address));
+                block.is_some_and(|block| match block {
+                    Some((first, block)) => {
+                        let is_part = block.is_held() && first != block.last;
+                        block.host == *host && (*host != call.host || is_part)
                     }
                     None => found(network).is_some_and(|network| network.definition.is_none()),
                 })
@@ -141,11 +140,12 @@ impl Model {
         }
     }
 
-    /// Does what a host had asked for that had `then` later: whatever it did not have before has come of it.
-    pub(super) fn presume(&mut self, call: &Call, ask: &AllocRequest, then: &[Grant]) {
+    /// Applies an operation whose reply was lost, by inferring its result from the grants that the host
+    /// had `later`.
+    pub(super) fn presume(&mut self, call: &Call, op: &AllocRequest, later: &[Grant]) {
         let own = self.held_by(call.host);
-        let mut new = then.iter().filter(|grant| !own.contains(grant));
-        let grant = match ask {
+        let mut new = later.iter().filter(|grant| !own.contains(grant));
+        let grant = match op {
             AllocRequest::CreateNetwork { name, .. } => {
                 self.networks.entry(name.clone()).or_default();
                 return;
@@ -155,7 +155,7 @@ impl Model {
                     Grant::Addresses { network: of, first, .. } if of == network => Some((grant, *first)),
                     _ => None,
                 });
-                // What the same request has claimed has rather come of that.
+                // A block that the same request has claimed more likely results from that claim.
                 let claim = |address| AllocRequest::Claim { network: network.clone(), address };
                 leased.min_by_key(|(_, first)| call.asks.contains(&claim(*first))).map(|(grant, _)| grant)
             }
@@ -171,42 +171,42 @@ impl Model {
             _ => Some(&Grant::Done),
         };
         let mut next = self.clone();
-        if grant.is_some_and(|grant| next.grant(call, ask, grant)) {
+        if grant.is_some_and(|grant| next.grant(call, op, grant)) {
             *self = next;
         }
     }
 
     fn held_by(&self, host: HostId) -> Vec<Grant> {
-        let slices = self.networks.iter().flat_map(|(name, network)| {
-            let own = network.slices.iter().filter(|(_, one)| one.host == host && one.is_held());
-            own.map(|(first, Slice { last, .. })| Grant::Addresses {
+        let blocks = self.networks.iter().flat_map(|(name, network)| {
+            let own = network.blocks.iter().filter(|(_, one)| one.host == host && one.is_held());
+            own.map(|(first, Block { last, .. })| Grant::Addresses {
                 network: name.clone(),
                 first: *first,
                 last: *last,
             })
         });
         let ports = self.ports.iter().filter(|(_, (holder, _))| *holder == host);
-        slices.chain(ports.map(|(port, _)| published(*port))).collect()
+        blocks.chain(ports.map(|(port, _)| published(*port))).collect()
     }
 
-    /// Whether a new network has what is wanted, and nothing that another one has.
-    fn is_apart(&self, wanted: Option<&[SubnetRequest]>, made: &NetworkDefinition) -> bool {
+    /// Whether a new network has the requested subnets, and shares no VNI or chosen subnet with another.
+    fn is_disjoint(&self, wanted: Option<&[SubnetRequest]>, created: &NetworkDefinition) -> bool {
         let others = || self.networks.values().filter_map(|other| other.definition.as_ref());
         let overlaps = |one: &IpNet, other: &IpNet| one.contains(other) || other.contains(one);
-        let is_right = |(wanted, subnet): (&SubnetRequest, &IpNet)| match wanted {
+        let is_valid = |(wanted, subnet): (&SubnetRequest, &IpNet)| match wanted {
             SubnetRequest::Given { prefix, .. } => prefix == subnet,
             _ => !others().flat_map(|(_, subnets)| subnets).any(|other| overlaps(subnet, other)),
         };
         let wanted = wanted.unwrap_or(&[SubnetRequest::V4]);
-        wanted.len() == made.subnets.len()
-            && wanted.iter().zip(&made.subnets).all(is_right)
-            && others().all(|(vni, _)| *vni != made.vni)
+        wanted.len() == created.subnets.len()
+            && wanted.iter().zip(&created.subnets).all(is_valid)
+            && others().all(|(vni, _)| *vni != created.vni)
     }
 }
 
-impl Slice {
+impl Block {
     fn is_held(&self) -> bool {
-        self.rests.is_none()
+        self.released_at.is_none()
     }
 }
 
@@ -215,14 +215,16 @@ impl Network {
         let kept = subnets.iter().flat_map(|subnet| {
             [Some(subnet.network()), subnet.hosts().next(), Some(subnet.broadcast())]
         });
-        let slice = |address| (address, Slice { last: address, host: NOBODY, rests: None });
-        let slices = kept.flatten().map(slice).collect();
-        Self { definition: Some((vni, subnets.to_vec())), slices }
+        let block =
+            |address| (address, Block { last: address, host: RESERVED_OWNER, released_at: None });
+        let blocks = kept.flatten().map(block).collect();
+        Self { definition: Some((vni, subnets.to_vec())), blocks }
     }
 
     fn hosts(&self) -> BTreeSet<HostId> {
-        let held = self.slices.values().filter(|slice| slice.is_held() && slice.host != NOBODY);
-        held.map(|slice| slice.host).collect()
+        let held =
+            self.blocks.values().filter(|block| block.is_held() && block.host != RESERVED_OWNER);
+        held.map(|block| block.host).collect()
     }
 
     fn may_contain(&self, address: IpAddr) -> bool {
@@ -230,40 +232,40 @@ impl Network {
         known.is_none_or(|(_, subnets)| subnets.iter().any(|subnet| subnet.contains(&address)))
     }
 
-    fn slice_of(&self, address: IpAddr) -> Option<(IpAddr, &Slice)> {
-        let (first, slice) = self.slices.range(..=address).next_back()?;
-        (slice.last >= address).then_some((*first, slice))
+    fn block_of(&self, address: IpAddr) -> Option<(IpAddr, &Block)> {
+        let (first, block) = self.blocks.range(..=address).next_back()?;
+        (block.last >= address).then_some((*first, block))
     }
 
-    /// Whether a host may get these: nobody has one of them, or had it a moment ago. If so, it has them.
+    /// Allocates a range, and returns whether it was neither held nor quarantined.
     fn take(&mut self, (first, last): (IpAddr, IpAddr), call: &Call) -> bool {
         let mut is_free = self.may_contain(first) && self.may_contain(last);
-        self.slices.retain(|start, slice| {
-            let is_apart = slice.last < first || *start > last;
-            let has_rested = slice.rests.is_some_and(|since| {
+        self.blocks.retain(|start, block| {
+            let is_disjoint = block.last < first || *start > last;
+            let is_out_of_quarantine = block.released_at.is_some_and(|since| {
                 !call.are_clocks_right || call.end.saturating_sub(since) >= QUARANTINE
             });
-            is_free &= is_apart || has_rested;
-            is_apart
+            is_free &= is_disjoint || is_out_of_quarantine;
+            is_disjoint
         });
-        self.slices.insert(first, Slice { last, host: call.host, rests: None });
+        self.blocks.insert(first, Block { last, host: call.host, released_at: None });
         is_free
     }
 
     fn release(&mut self, first: IpAddr, call: &Call) -> bool {
-        let own = |slice: &&mut Slice| slice.host == call.host && slice.is_held();
-        let slice = self.slices.get_mut(&first).filter(own);
-        slice.map(|slice| slice.rests = Some(call.begin)).is_some()
+        let own = |block: &&mut Block| block.host == call.host && block.is_held();
+        let block = self.blocks.get_mut(&first).filter(own);
+        block.map(|block| block.released_at = Some(call.begin)).is_some()
     }
 
-    /// Whether so many addresses may be all that there are, and none be left.
+    /// Whether all `all` addresses of the network may be taken.
     fn may_have_taken(&self, all: u128) -> bool {
         let number = |address: IpAddr| match address {
             IpAddr::V4(address) => Ipv4Addr::to_bits(address),
             IpAddr::V6(_) => unreachable!("no network here has IPv6"),
         };
-        let size = |(first, slice): (&IpAddr, &Slice)| number(slice.last) - number(*first) + 1;
-        let taken: u32 = self.slices.iter().map(size).sum();
+        let size = |(first, block): (&IpAddr, &Block)| number(block.last) - number(*first) + 1;
+        let taken: u32 = self.blocks.iter().map(size).sum();
         self.definition.is_none() || u128::from(taken) == all
     }
 }

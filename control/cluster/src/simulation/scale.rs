@@ -14,20 +14,19 @@ use super::super::state::{Command, RaftOperation, Reply, Request, Session, State
 use super::{SeedReporter, seeds};
 use crate::ipam::allocator::{AllocRequest, Grant, Pool, Settings};
 use crate::raft::types::{self, Random};
+use crate::testing::create_network;
 
 const HOSTS: u64 = 1_000;
 const NETWORKS: u64 = 200;
-/// Networks that a host is on.
-const EACH: u64 = 5;
+const NETWORKS_PER_HOST: u64 = 5;
 const ADDRESSES: usize = 100_000;
 
 #[derive(Default)]
 struct ScaleSimulation {
     state: State,
     time: Duration,
-    /// All that there have been.
     requests: Vec<Request>,
-    /// Who has each address, as hosts have heard.
+    /// The holder of each address, according to the replies.
     holders: HashMap<IpAddr, HostId>,
 }
 
@@ -36,11 +35,11 @@ impl ScaleSimulation {
         self.state.apply(Command { time: self.time, wish: RaftOperation::Serve(request) })
     }
 
-    /// What a host is given, whatever else happens meanwhile.
-    fn ask(&mut self, host: HostId, ask: AllocRequest) -> Grant {
+    /// Applies an operation amid random restarts, clock steps and replays, and returns its grant.
+    fn allocate(&mut self, host: HostId, op: AllocRequest) -> Grant {
         let serial = self.requests.len() as u64;
         let session = Session { generation: serial / 1_000, start: 0 };
-        let request = Request { host, session, serial, asks: vec![ask] };
+        let request = Request { host, session, serial, asks: vec![op] };
         self.requests.push(request.clone());
         let reply = self.apply(request.clone());
         match Random.gen_range(0..1_000) {
@@ -59,45 +58,44 @@ impl ScaleSimulation {
 }
 
 #[test]
-fn a_thousand_hosts_are_given_no_address_twice() {
+fn no_address_is_allocated_twice_among_a_thousand_hosts() {
     for seed in seeds(1) {
-        let _named = SeedReporter(seed);
+        let _reporter = SeedReporter(seed);
         types::seed(seed);
-        let mut throng = ScaleSimulation::default();
+        let mut simulation = ScaleSimulation::default();
         let pools = vec![Pool { base: "10.0.0.0/8".parse().unwrap(), length: 21 }];
-        throng.state.allocations.configure(Settings { pools, ..Settings::default() });
+        simulation.state.allocations.configure(Settings { pools, ..Settings::default() });
         for number in 0..NETWORKS {
-            let (name, settings) = (format!("net-{number}"), String::new());
-            throng.ask(
-                HostId(1),
-                AllocRequest::CreateNetwork { name, subnets: None, vni: None, settings },
-            );
+            simulation.allocate(HostId(1), create_network(&format!("net-{number}")));
         }
-        let mut slices = Vec::new();
-        while throng.holders.len() < ADDRESSES {
+        let mut blocks = Vec::new();
+        while simulation.holders.len() < ADDRESSES {
             let host = HostId(Random.gen_range(1..=HOSTS));
-            let network = format!("net-{}", (host.0 + 40 * Random.gen_range(0..EACH)) % NETWORKS);
-            let grant = throng.ask(host, AllocRequest::Lease { network, v6: false });
+            let network = format!(
+                "net-{}",
+                (host.0 + 40 * Random.gen_range(0..NETWORKS_PER_HOST)) % NETWORKS
+            );
+            let grant = simulation.allocate(host, AllocRequest::Lease { network, v6: false });
             let Grant::Addresses { network, first: IpAddr::V4(first), last: IpAddr::V4(last) } =
                 grant
             else {
                 panic!("{grant:?}")
             };
             for address in Ipv4AddrRange::new(first, last) {
-                assert_eq!(throng.holders.insert(address.into(), host), None, "{address}");
+                assert_eq!(simulation.holders.insert(address.into(), host), None, "{address}");
             }
-            slices.push((host, network, first, last));
+            blocks.push((host, network, first, last));
             if Random.gen_range(0..2) == 0 {
                 let (host, network, first, last) =
-                    slices.swap_remove(Random.gen_range(0..slices.len()));
+                    blocks.swap_remove(Random.gen_range(0..blocks.len()));
                 Ipv4AddrRange::new(first, last)
-                    .for_each(|one| _ = throng.holders.remove(&one.into()));
-                throng.ask(host, AllocRequest::Return { network, first: first.into() });
+                    .for_each(|one| _ = simulation.holders.remove(&one.into()));
+                simulation.allocate(host, AllocRequest::Return { network, first: first.into() });
             }
         }
         println!(
             "figure: {HOSTS} hosts have {ADDRESSES} addresses after {} requests",
-            throng.requests.len()
+            simulation.requests.len()
         );
     }
 }

@@ -29,25 +29,23 @@ use crate::raft::view::View;
 use crate::state::{Command, RaftOperation, Reply};
 use crate::{HostId, Role};
 
-/// A snapshot after so many entries.
-const ENTRIES: u64 = 24;
+const SNAPSHOT_INTERVAL: u64 = 24;
 
-/// What there is.
 pub(super) struct World {
-    begun: Instant,
+    started: Instant,
     disks: RefCell<BTreeMap<HostId, Disk>>,
     running: RefCell<BTreeMap<HostId, Running>>,
-    /// Those without power.
+    /// The hosts without power.
     down: RefCell<BTreeSet<HostId>>,
-    /// What hosts that may be managers know of the cluster.
+    /// The view of each host that may be a manager.
     known: RefCell<BTreeMap<HostId, View>>,
-    /// From whom to whom nothing comes.
+    /// The blocked paths, as sender and receiver.
     cuts: RefCell<BTreeSet<(HostId, HostId)>>,
-    /// Of a thousand messages, how many are lost.
+    /// The message loss, per thousand.
     pub(super) loss: Cell<u32>,
-    /// Of a thousand messages between managers, how many come once more, up to seconds later.
-    pub(super) repeats: Cell<u32>,
-    /// What managers take for the time.
+    /// The share of Raft messages that are duplicated up to seconds later, per thousand.
+    pub(super) duplicates: Cell<u32>,
+    /// The clock offset of each manager.
     pub(super) clocks: RefCell<BTreeMap<HostId, Duration>>,
 }
 
@@ -56,46 +54,59 @@ struct Running {
     task: JoinHandle<()>,
 }
 
-/// Nobody heard it, or nobody heard the answer.
 #[derive(Debug, Error)]
-#[error("lost on the way")]
+#[error("message lost")]
 pub(super) struct Lost;
 
-/// Its place in the log and what came of it, or who leads, if anybody is known to.
+/// The log index and reply, or else the leader if one is known.
 type Submitted = Result<(u64, Reply), Option<HostId>>;
 
 impl World {
-    /// Nobody runs yet.
     pub(super) fn new() -> Self {
-        let (disks, running, down, known, cuts, loss, repeats, clocks) = Default::default();
-        Self { begun: Instant::now(), disks, running, down, known, cuts, loss, repeats, clocks }
+        let (disks, running, down, known, cuts, loss, duplicates, clocks) = Default::default();
+        Self {
+            started: Instant::now(),
+            disks,
+            running,
+            down,
+            known,
+            cuts,
+            loss,
+            duplicates,
+            clocks,
+        }
     }
 
-    /// How long it has been going on.
-    pub(super) fn age(&self) -> Duration {
-        self.begun.elapsed()
+    pub(super) fn elapsed(&self) -> Duration {
+        self.started.elapsed()
     }
 
-    /// Starts a manager on its disk, if there is room.
+    /// Starts a manager on its disk, unless the disk is full.
     pub(super) async fn start(self: &Rc<Self>, id: HostId) {
         let disk = self.disk(id);
-        let (told, started) = tokio::sync::oneshot::channel();
-        let wires = SimulatedTransport { from: id, world: Rc::clone(self) };
+        let (sender, started) = tokio::sync::oneshot::channel();
+        let transport = SimulatedTransport { from: id, world: Rc::clone(self) };
         let world = Rc::clone(self);
-        let pre_vote = move |to, _, poll| {
+        let pre_vote = move |to, _, request| {
             let world = Rc::clone(&world);
-            async move { world.call((id, to), async |one| one.would_vote(poll).await).await.ok()? }
+            async move {
+                world
+                    .call((id, to), async |manager| manager.would_vote(request).await)
+                    .await
+                    .ok()?
+            }
         };
-        // All that it does ends with its own set of tasks.
+        // The manager has its own `LocalSet`, so that aborting it ends all its tasks.
         let work = async move {
             let opened = async {
-                Manager::start(id, LogStore::open_on(disk.clone())?, wires, ENTRIES).await
+                Manager::start(id, LogStore::open_on(disk.clone())?, transport, SNAPSHOT_INTERVAL)
+                    .await
             };
             match opened.await {
                 Ok(manager) => {
-                    let _ = told.send(manager.clone());
-                    spawn_local(manager.clone().keep_leader(pre_vote));
-                    manager.tend().await;
+                    let _ = sender.send(manager.clone());
+                    spawn_local(manager.clone().run_timers(pre_vote));
+                    manager.reconcile_voters().await;
                 }
                 Err(error) => assert!(disk.is_full(), "what was synced is there: {error}"),
             }
@@ -108,7 +119,6 @@ impl World {
         }
     }
 
-    /// Takes the power from a host, in the middle of whatever it does.
     pub(super) fn crash(&self, id: HostId) {
         self.down.borrow_mut().insert(id);
         if let Some(running) = self.running.borrow_mut().remove(&id) {
@@ -117,35 +127,35 @@ impl World {
         }
     }
 
-    /// Ends the programs of a host that is no manager, whoever runs them, or takes its power.
+    /// Kills a worker's processes or cuts its power, as far as its disk is concerned. The caller aborts
+    /// its tasks.
     pub(super) fn kill(&self, id: HostId) {
         let loses_power = Random.r#gen();
         let next = |disk: &mut Disk| {
-            *disk = if loses_power { disk.lose_power() } else { disk.lose_programs() };
+            *disk = if loses_power { disk.lose_power() } else { disk.kill_processes() };
             disk.fill(false);
         };
         self.disks.borrow_mut().entry(id).and_modify(next);
     }
 
-    /// Has a host's disk be full soon.
+    /// Makes a host's disk fill up after a few writes.
     pub(super) fn fill(&self, id: HostId) {
         _ = self.disks.borrow().get(&id).map(|disk| disk.fill(true));
     }
 
-    /// The disk of a host, which may be new.
     pub(super) fn disk(&self, id: HostId) -> Disk {
         self.disks.borrow_mut().entry(id).or_default().clone()
     }
 
-    /// Gives all hosts power, and room on their disks.
+    /// Restores power and disk space on all hosts.
     pub(super) fn restore(&self) {
         self.down.borrow_mut().clear();
         self.disks.borrow().values().for_each(|disk| disk.fill(false));
     }
 
-    /// Has a host be a manager if it is to be one, as its membership does: it asks some manager how it is, and forgets
-    /// what managers keep when nobody counts on it any more.
-    pub(super) async fn attend(self: &Rc<Self>, id: HostId) {
+    /// Starts or stops Raft as a real node does: it fetches a view from some manager, and deletes its
+    /// log once it has left the Raft membership.
+    pub(super) async fn reconcile_role(self: &Rc<Self>, id: HostId) {
         if self.down.borrow().contains(&id) {
             return;
         }
@@ -159,7 +169,7 @@ impl World {
         let known = self.known.borrow().get(&id).cloned().unwrap_or_default();
         let is_manager = known.members.get(&id).is_some_and(|own| own.role == Role::Manager);
         let is_wanted = is_manager || known.keeping.contains(&id);
-        // One that could not write does nothing any more, and begins again with what it has written.
+        // A manager whose write has failed stops, and restarts from its disk.
         if let Some(failure) = self.manager(id).and_then(|manager| manager.failure()) {
             assert!(matches!(failure, Fatal::StorageError(_)), "{id}: {failure}");
             let failed = self.running.borrow_mut().remove(&id);
@@ -170,8 +180,8 @@ impl World {
         }
         let is_running = self.running.borrow().contains_key(&id);
         if is_wanted && !is_running {
-            let has_journal = self.disks.borrow().contains_key(&id);
-            assert!(has_journal || !known.deciding.contains(&id), "{id} has lost its journal");
+            let has_log = self.disks.borrow().contains_key(&id);
+            assert!(has_log || !known.deciding.contains(&id), "{id} has lost its Raft log");
             self.start(id).await;
         } else if !is_wanted && is_running && known.revision > 0 {
             let stopped = self.running.borrow_mut().remove(&id);
@@ -180,37 +190,38 @@ impl World {
         }
     }
 
-    /// What a host hears of the cluster from some manager.
+    /// Fetches a view from a random manager.
     pub(super) async fn view_for(&self, id: HostId) -> Option<View> {
         let managers: Vec<_> = self.running.borrow().keys().copied().collect();
-        let asked = *managers.choose(&mut Random)?;
-        self.call((id, asked), async |manager| manager.machine().view()).await.ok()
+        let target = *managers.choose(&mut Random)?;
+        self.call((id, target), async |manager| manager.machine().view()).await.ok()
     }
 
     pub(super) fn manager(&self, id: HostId) -> Option<Manager> {
         self.running.borrow().get(&id).map(|running| running.manager.clone())
     }
 
-    /// Those who decide, if they know the same, and are those who are to.
-    pub(super) fn agreed(&self) -> Option<Manager> {
+    /// A manager, if the voters equal the managers and all have the same state.
+    pub(super) fn converged_manager(&self) -> Option<Manager> {
         let running = self.running.borrow();
         let all = running.values().map(|running| &running.manager);
         let newest = all.max_by_key(|manager| manager.machine().view().revision)?;
         let View { members, deciding, .. } = newest.machine().view();
         let managers = members.iter().filter(|(_, member)| member.role == Role::Manager);
         let is_same = |id: &HostId| {
-            running
-                .get(id)
-                .is_some_and(|one| *one.manager.machine().state() == *newest.machine().state())
+            running.get(id).is_some_and(|manager| {
+                *manager.manager.machine().state() == *newest.machine().state()
+            })
         };
-        let are_right = managers.map(|(id, _)| id).eq(&deciding) && deciding.iter().all(is_same);
-        are_right.then(|| newest.clone())
+        let has_converged =
+            managers.map(|(id, _)| id).eq(&deciding) && deciding.iter().all(is_same);
+        has_converged.then(|| newest.clone())
     }
 
-    /// What a host has been given, if managers agree.
-    pub(super) fn given_to(&self, id: HostId) -> Option<HeldGrants> {
+    /// A host's grants, if the managers have converged.
+    pub(super) fn grants_of(&self, id: HostId) -> Option<HeldGrants> {
         let mut held = HeldGrants::default();
-        held.put(&Grant::All(self.agreed()?.machine().state().allocations.held_by(id)));
+        held.put(&Grant::All(self.converged_manager()?.machine().state().allocations.held_by(id)));
         Some(sorted(held))
     }
 
@@ -218,14 +229,13 @@ impl World {
         *self.cuts.borrow_mut() = cuts.into_iter().collect();
     }
 
-    /// Brings something from one to the other, after a while, or never.
+    /// Delivers a message after a random delay, or loses it.
     async fn carry(&self, from: HostId, to: HostId) -> Result<(), Lost> {
         sleep(Duration::from_micros(Random.gen_range(100..20_000))).await;
         let is_lost = Random.gen_range(0..1_000) < self.loss.get();
         if is_lost || self.cuts.borrow().contains(&(from, to)) { Err(Lost) } else { Ok(()) }
     }
 
-    /// Has a manager do something for somebody, who hears what came of it.
     async fn call<T>(
         &self,
         (from, to): (HostId, HostId),
@@ -237,14 +247,13 @@ impl World {
         Ok(answer)
     }
 
-    /// Has a manager put something into the log.
     pub(super) async fn submit(
         &self,
         link: (HostId, HostId),
-        wish: RaftOperation,
+        operation: RaftOperation,
     ) -> Result<Submitted, Lost> {
         let start = self.clocks.borrow().get(&link.1).copied().unwrap_or_default();
-        let command = Command { time: start + self.begun.elapsed(), wish };
+        let command = Command { time: start + self.started.elapsed(), wish: operation };
         let written = self.call(link, async |manager| manager.raft.client_write(command).await);
         Ok(match written.await? {
             Ok(done) => Ok((done.log_id.index, done.data)),
@@ -253,13 +262,11 @@ impl World {
     }
 }
 
-/// Creates a manager's simulated Raft connections.
 pub(super) struct SimulatedTransport {
     from: HostId,
     world: Rc<World>,
 }
 
-/// The simulated Raft connection to one manager.
 pub(super) struct SimulatedConnection {
     link: (HostId, HostId),
     world: Rc<World>,
@@ -274,12 +281,12 @@ impl RaftNetworkFactory<RaftTypes> for SimulatedTransport {
 }
 
 impl SimulatedConnection {
-    /// Has the other manager do something, perhaps once more later on. Nobody hears what comes of that.
+    /// Sends a request, and possibly a delayed duplicate whose response is discarded.
     async fn send<T>(
         &self,
         work: impl AsyncFnOnce(Manager) -> T + Clone + 'static,
     ) -> Result<T, Lost> {
-        if Random.gen_range(0..1_000) < self.world.repeats.get() {
+        if Random.gen_range(0..1_000) < self.world.duplicates.get() {
             let (world, link, work) = (Rc::clone(&self.world), self.link, work.clone());
             spawn_local(async move {
                 sleep(Duration::from_millis(Random.gen_range(0..3_000))).await;
@@ -290,24 +297,24 @@ impl SimulatedConnection {
     }
 }
 
-type Failed = RPCError<HostId, BasicNode, RaftError<HostId>>;
+type RaftRpcError = RPCError<HostId, BasicNode, RaftError<HostId>>;
 
 impl RaftNetwork<RaftTypes> for SimulatedConnection {
     async fn append_entries(
         &mut self,
         entries: AppendEntriesRequest<RaftTypes>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<HostId>, Failed> {
-        let answer = self.send(async move |one| one.raft.append_entries(entries).await);
+    ) -> Result<AppendEntriesResponse<HostId>, RaftRpcError> {
+        let answer = self.send(async move |manager| manager.raft.append_entries(entries).await);
         received(answer.await).map_err(failed)
     }
 
     async fn vote(
         &mut self,
-        wish: VoteRequest<HostId>,
+        request: VoteRequest<HostId>,
         _: RPCOption,
-    ) -> Result<VoteResponse<HostId>, Failed> {
-        let answer = self.send(async move |one| one.raft.vote(wish).await);
+    ) -> Result<VoteResponse<HostId>, RaftRpcError> {
+        let answer = self.send(async move |manager| manager.raft.vote(request).await);
         received(answer.await).map_err(failed)
     }
 
@@ -318,18 +325,19 @@ impl RaftNetwork<RaftTypes> for SimulatedConnection {
         _: impl Future<Output = ReplicationClosed> + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
-        let install = async |one: Manager| one.raft.install_full_snapshot(vote, snapshot).await;
+        let install =
+            async |manager: Manager| manager.raft.install_full_snapshot(vote, snapshot).await;
         let answer = self.world.call(self.link, install).await;
         let answer = answer.map_err(|lost| StreamingError::Unreachable(Unreachable::new(&lost)))?;
         answer.map_err(|_| StreamingError::Unreachable(Unreachable::new(&Lost)))
     }
 }
 
-/// Who fails says nothing.
+/// A failed manager sends no response.
 fn received<T>(answer: Result<Result<T, RaftError<HostId>>, Lost>) -> Result<T, Lost> {
     answer?.map_err(|_| Lost)
 }
 
-fn failed(lost: Lost) -> Failed {
+fn failed(lost: Lost) -> RaftRpcError {
     RPCError::Unreachable(Unreachable::new(&lost))
 }

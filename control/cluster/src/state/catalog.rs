@@ -101,7 +101,6 @@ pub enum CatalogEntry {
     Network(String, u64),
 }
 
-/// The managers' copy of the catalog.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Catalog {
     services: BTreeMap<String, ServiceDefinition>,
@@ -139,7 +138,7 @@ impl CatalogChange {
         }
     }
 
-    /// Whether it may go into the managers' log.
+    /// Whether the change is within the limits for a log entry.
     pub(crate) fn is_bounded(&self) -> bool {
         match self {
             Self::PutService {
@@ -207,8 +206,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Replaces all entries in a recovery, and gives the services their ports, whoever had them. Returns the highest
-    /// revision.
+    /// Replaces all entries in a recovery, and gives the services their ports, overriding any other
+    /// holder. Returns the highest revision.
     pub(super) fn restore(
         &mut self,
         entries: impl Iterator<Item = CatalogEntry>,

@@ -21,27 +21,26 @@ use serde::{Deserialize, Serialize};
 use zerocopy::network_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// How long a key is the primary one.
 const LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 /// How long a view may take to reach every host: a manager may be gone and the connection to it may
 /// hang.
 const PROPAGATION_TIME: Duration = Duration::from_secs(120);
 /// How long the previous key still decrypts, for hosts that cannot reach a manager.
 const OLD_KEY_RETENTION: Duration = Duration::from_secs(3_600);
-/// The form of sealed datagrams.
 const VERSION: u8 = 1;
 
 /// The gossip keys, as committed by the managers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipKeyring {
-    /// The older one first.
+    /// Oldest first.
     keys: Vec<Key>,
-    /// The number of the one that seals.
+    /// The number of the key that encrypts.
     primary: u32,
-    /// When the ring was turned last.
-    turned: Duration,
-    /// Whether there is to be another key before its time.
-    is_wanted: bool,
+    /// When a key was last added or promoted.
+    #[serde(rename = "turned")]
+    rotated_at: Duration,
+    #[serde(rename = "is_wanted")]
+    is_rotation_requested: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,55 +49,52 @@ struct Key {
     secret: SecretString,
 }
 
-/// What is to be done with the ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// There is to be another key, by which nobody seals yet.
+    /// Adds the next key, for decryption only.
     Add,
-    /// Everybody has it: it becomes the primary one.
+    /// Makes the next key the primary one, now that all hosts have it.
     Promote,
-    /// Nobody seals by the last one any more.
+    /// Removes the previous key, now that no host encrypts with it.
     Retire,
 }
 
 impl GossipKeyring {
-    /// Wants another key as soon as that is possible.
-    pub(crate) fn want(&mut self) {
-        self.is_wanted = true;
+    pub(crate) fn request_rotation(&mut self) {
+        self.is_rotation_requested = true;
     }
 
-    /// Whether it is time to [turn](Self::turn) it. `now` is the managers' time.
+    /// Whether a step of the [rotation](Self::rotate) is due. `now` is the cluster time.
     pub(crate) fn is_due(&self, now: Duration) -> bool {
         self.next(now).is_some()
     }
 
-    /// Takes the step for which it is time. The secret is for a new key, if there is to be one. Answers whether anything
-    /// has changed.
-    pub(crate) fn turn(&mut self, secret: SecretString, now: Duration) -> bool {
+    /// Takes the step that is due, with `secret` for a new key. Returns whether the keyring has changed.
+    pub(crate) fn rotate(&mut self, secret: SecretString, now: Duration) -> bool {
         let newest = self.keys.last().map_or(0, |key| key.number);
         match self.next(now) {
             None => return false,
             Some(Step::Add) => {
                 self.keys.retain(|key| key.number == self.primary);
                 self.keys.push(Key { number: newest.wrapping_add(1), secret });
-                (self.is_wanted, self.turned) = (false, now);
-                // The first one is for hosts that have none.
+                (self.is_rotation_requested, self.rotated_at) = (false, now);
+                // The very first key becomes primary at once.
                 if let [only] = &*self.keys {
                     self.primary = only.number;
                 }
             }
-            Some(Step::Promote) => (self.primary, self.turned) = (newest, now),
+            Some(Step::Promote) => (self.primary, self.rotated_at) = (newest, now),
             Some(Step::Retire) => self.keys.retain(|key| key.number == self.primary),
         }
         true
     }
 
     fn next(&self, now: Duration) -> Option<Step> {
-        let age = now.saturating_sub(self.turned);
+        let age = now.saturating_sub(self.rotated_at);
         let Some(newest) = self.keys.last() else { return Some(Step::Add) };
         let (step, after) = match newest.number == self.primary {
             false => (Step::Promote, PROPAGATION_TIME),
-            true if self.is_wanted => (Step::Add, PROPAGATION_TIME),
+            true if self.is_rotation_requested => (Step::Add, PROPAGATION_TIME),
             true if self.keys.len() > 1 => (Step::Retire, OLD_KEY_RETENTION),
             true => (Step::Add, LIFETIME),
         };
@@ -106,7 +102,6 @@ impl GossipKeyring {
     }
 }
 
-/// The header of an encrypted datagram.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct DatagramHeader {
@@ -118,7 +113,6 @@ struct DatagramHeader {
 /// The header bytes that are associated data. The nonce is authenticated anyway.
 const AAD_BYTES: usize = size_of::<DatagramHeader>() - NONCE_LEN;
 
-/// A host's gossip keys, ready to encrypt and decrypt.
 #[derive(Debug, Default)]
 pub(crate) struct GossipCipher {
     primary: u32,
@@ -126,42 +120,43 @@ pub(crate) struct GossipCipher {
 }
 
 impl GossipCipher {
-    pub(crate) fn new(ring: &GossipKeyring) -> Self {
-        let keys = ring.keys.iter().filter_map(|key| {
+    pub(crate) fn new(keyring: &GossipKeyring) -> Self {
+        let keys = keyring.keys.iter().filter_map(|key| {
             let secret = key.secret.octets::<32>()?;
             Some((key.number, RandomizedNonceKey::new(&AES_256_GCM, &*secret).ok()?))
         });
-        Self { primary: ring.primary, keys: keys.collect() }
+        Self { primary: keyring.primary, keys: keys.collect() }
     }
 
     pub(crate) fn can_seal(&self) -> bool {
         self.key(self.primary).is_some()
     }
 
-    /// Seals a message; `None` without a key.
+    /// Encrypts a message; `None` without a key.
     pub(crate) fn seal(&self, message: &[u8]) -> Option<Vec<u8>> {
-        let mut head =
+        let mut header =
             DatagramHeader { version: VERSION, key: self.primary.into(), nonce: [0; NONCE_LEN] };
-        let mut datagram = [head.as_bytes(), message].concat();
+        let mut datagram = [header.as_bytes(), message].concat();
         let sealed = &mut datagram[size_of::<DatagramHeader>()..];
         let key = self.key(self.primary)?;
-        let seal = key.seal_in_place_separate_tag(Aad::from(&head.as_bytes()[..AAD_BYTES]), sealed);
+        let seal =
+            key.seal_in_place_separate_tag(Aad::from(&header.as_bytes()[..AAD_BYTES]), sealed);
         let (nonce, tag) = seal.ok()?;
-        head.nonce = *nonce.as_ref();
-        datagram[..size_of::<DatagramHeader>()].copy_from_slice(head.as_bytes());
+        header.nonce = *nonce.as_ref();
+        datagram[..size_of::<DatagramHeader>()].copy_from_slice(header.as_bytes());
         datagram.extend_from_slice(tag.as_ref());
         Some(datagram)
     }
 
-    /// Opens a datagram in its place; `None` if no key of the ring has sealed it.
+    /// Decrypts a datagram in place; `None` if it fails authentication.
     pub(crate) fn open<'a>(&self, datagram: &'a mut [u8]) -> Option<&'a [u8]> {
-        let (head, sealed) = DatagramHeader::mut_from_prefix(datagram).ok()?;
-        if head.version != VERSION {
+        let (header, sealed) = DatagramHeader::mut_from_prefix(datagram).ok()?;
+        if header.version != VERSION {
             return None;
         }
-        let key = self.key(head.key.get())?;
-        let nonce = Nonce::assume_unique_for_key(head.nonce);
-        let opened = key.open_in_place(nonce, Aad::from(&head.as_bytes()[..AAD_BYTES]), sealed);
+        let key = self.key(header.key.get())?;
+        let nonce = Nonce::assume_unique_for_key(header.nonce);
+        let opened = key.open_in_place(nonce, Aad::from(&header.as_bytes()[..AAD_BYTES]), sealed);
         opened.ok().map(|message| &*message)
     }
 
@@ -176,39 +171,39 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// What the ring comes to in a time, with what each host has that hears of it so much later.
-    fn turn(
-        ring: &mut GossipKeyring,
+    /// Rotates the keyring for a time, and returns each of its states with its start time.
+    fn rotate(
+        keyring: &mut GossipKeyring,
         from: Duration,
         time: Duration,
     ) -> Vec<(Duration, GossipKeyring)> {
-        let mut history = vec![(from, ring.clone())];
+        let mut history = vec![(from, keyring.clone())];
         let mut now = from;
         while now < from + time {
             now += Duration::from_secs(1);
-            if ring.is_due(now) {
-                assert!(ring.turn(SecretString::random::<32>(), now));
-                history.push((now, ring.clone()));
+            if keyring.is_due(now) {
+                assert!(keyring.rotate(SecretString::random::<32>(), now));
+                history.push((now, keyring.clone()));
             }
         }
         history
     }
 
     #[test]
-    fn hosts_understand_each_other_while_the_ring_turns() {
-        let mut ring = GossipKeyring::default();
+    fn hosts_decrypt_each_others_gossip_during_key_rotation() {
+        let mut keyring = GossipKeyring::default();
         let now = 100 * MINUTE;
-        ring.turn(SecretString::random::<32>(), now);
-        let first = ring.primary;
-        let mut history = turn(&mut ring, now, 30 * 60 * MINUTE);
-        assert_eq!(ring.primary, first + 2, "one in twelve hours");
-        ring.want();
-        ring.want();
-        history.extend(turn(&mut ring, now + 30 * 60 * MINUTE, 10 * MINUTE));
-        assert_eq!(ring.primary, first + 3, "one when it is wanted");
-        assert!(history.iter().all(|(_, ring)| ring.keys.len() <= 2));
+        keyring.rotate(SecretString::random::<32>(), now);
+        let first = keyring.primary;
+        let mut history = rotate(&mut keyring, now, 30 * 60 * MINUTE);
+        assert_eq!(keyring.primary, first + 2, "one in twelve hours");
+        keyring.request_rotation();
+        keyring.request_rotation();
+        history.extend(rotate(&mut keyring, now + 30 * 60 * MINUTE, 10 * MINUTE));
+        assert_eq!(keyring.primary, first + 3, "one when it is wanted");
+        assert!(history.iter().all(|(_, keyring)| keyring.keys.len() <= 2));
         for (number, (at, newer)) in history.iter().enumerate() {
-            // One that has not heard of it for as long as it may take.
+            // A host whose view lags by the full propagation time.
             let known = history[..number].iter().rfind(|(then, _)| *then + PROPAGATION_TIME <= *at);
             let Some((_, older)) = known else { continue };
             let (newer, older) = (GossipCipher::new(newer), GossipCipher::new(older));
@@ -220,31 +215,31 @@ mod tests {
     }
 
     #[test]
-    fn a_leaked_key_is_of_no_use_after_a_while() {
-        let mut ring = GossipKeyring::default();
-        ring.turn(SecretString::random::<32>(), MINUTE);
-        let leaked = GossipCipher::new(&ring);
-        ring.want();
-        turn(&mut ring, MINUTE, OLD_KEY_RETENTION + 2 * PROPAGATION_TIME);
+    fn leaked_key_is_rejected_after_rotation_and_retention() {
+        let mut keyring = GossipKeyring::default();
+        keyring.rotate(SecretString::random::<32>(), MINUTE);
+        let leaked = GossipCipher::new(&keyring);
+        keyring.request_rotation();
+        rotate(&mut keyring, MINUTE, OLD_KEY_RETENTION + 2 * PROPAGATION_TIME);
         let mut forged = leaked.seal(b"hello").unwrap();
-        assert_eq!(GossipCipher::new(&ring).open(&mut forged), None);
-        assert!(!format!("{ring:?}").contains(&ring.keys[0].secret.0));
+        assert_eq!(GossipCipher::new(&keyring).open(&mut forged), None);
+        assert!(!format!("{keyring:?}").contains(&keyring.keys[0].secret.0));
     }
 
     #[test]
-    fn what_was_changed_on_the_way_is_not_opened() {
-        let mut ring = GossipKeyring::default();
-        assert_eq!(GossipCipher::new(&ring).seal(b"hello"), None);
-        ring.turn(SecretString::random::<32>(), MINUTE);
-        let seals = GossipCipher::new(&ring);
-        let sealed = seals.seal(b"hello").unwrap();
-        assert_ne!(seals.seal(b"hello").unwrap(), sealed);
-        for place in 0..sealed.len() {
+    fn modified_or_truncated_datagram_fails_authentication() {
+        let mut keyring = GossipKeyring::default();
+        assert_eq!(GossipCipher::new(&keyring).seal(b"hello"), None);
+        keyring.rotate(SecretString::random::<32>(), MINUTE);
+        let cipher = GossipCipher::new(&keyring);
+        let sealed = cipher.seal(b"hello").unwrap();
+        assert_ne!(cipher.seal(b"hello").unwrap(), sealed);
+        for offset in 0..sealed.len() {
             let mut changed = sealed.clone();
-            changed[place] ^= 1;
-            assert_eq!(seals.open(&mut changed), None, "{place}");
-            assert_eq!(seals.open(&mut sealed.clone()[..place]), None, "{place}");
+            changed[offset] ^= 1;
+            assert_eq!(cipher.open(&mut changed), None, "{offset}");
+            assert_eq!(cipher.open(&mut sealed.clone()[..offset]), None, "{offset}");
         }
-        assert_eq!(seals.open(&mut sealed.clone()), Some(&b"hello"[..]));
+        assert_eq!(cipher.open(&mut sealed.clone()), Some(&b"hello"[..]));
     }
 }

@@ -16,31 +16,30 @@ use crate::ipam::allocator::Pool;
 use crate::pki::certificate::Authority;
 use crate::{HostId, Role};
 
-/// A host, as all others know it.
+/// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// What it is called; no other host has the same name.
+    /// The host's name, which is unique in the cluster.
     pub name: String,
-    /// What it does.
+    /// The host's role.
     pub role: Role,
-    /// Where it talks with other hosts about the cluster.
+    /// Its advertised address for cluster traffic.
     pub address: SocketAddr,
-    /// Its addresses on the underlay, at most one of each IP version. The first takes packets of overlays.
+    /// Its underlay addresses, at most one per IP version. The first is the tunnel endpoint.
     pub underlay: Vec<IpAddr>,
-    /// That of the certificate by which it agrees on keys.
+    /// The fingerprint of its identity certificate, which the key exchange pins.
     pub fingerprint: Fingerprint,
-    /// The [version](super::version) of the cluster's language that it speaks.
+    /// Its cluster [protocol version](super::version).
     #[serde(default = "default_version")]
     pub version: u32,
 }
 
-/// That of hosts which don't say it.
 pub(crate) fn default_version() -> u32 {
     1
 }
 
 impl Member {
-    /// As others take it for a peer, with the keys of `[[peer]]`.
+    /// The member as a peer, with the keys of `[[peer]]`.
     pub fn as_peer(&self) -> Value {
         let Self { name, underlay, fingerprint, .. } = self;
         json!({ "name": name, "address": underlay, "fingerprint": fingerprint })
@@ -54,10 +53,10 @@ pub struct MemberTable {
     secrets: BTreeMap<Role, SecretString>,
     members: BTreeMap<HostId, Member>,
     last: HostId,
-    /// The version that all hosts speak. It never goes back.
+    /// The protocol version that all hosts support. It never decreases.
     #[serde(default = "default_version")]
     version: u32,
-    /// That of the last recovery.
+    /// The epoch of the last recovery.
     #[serde(default)]
     pub(crate) epoch: Epoch,
     /// Whether workers of the version before may join: the cluster was founded with `version`, and
@@ -66,29 +65,30 @@ pub struct MemberTable {
     admits_older_workers: bool,
 }
 
-/// What managers change about who belongs to the cluster.
+/// A change of the membership or of the cluster's settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Begins, with a first manager. Since protocol version 2 it also rotates the CA: in an existing
-    /// cluster with another authority, it replaces that and the secrets, and ignores the member.
+    /// Initializes the cluster with its first manager. Since protocol version 2 it also rotates the CA:
+    /// in an existing cluster with another CA, it replaces that and the secrets, and ignores the
+    /// member.
     Found {
-        /// Who issues certificates.
+        /// The cluster's CA.
         authority: Authority,
         /// The first manager.
         member: Member,
-        /// By which others get their roles.
+        /// The join secret of each role.
         secrets: BTreeMap<Role, SecretString>,
     },
-    /// Takes a host in, or takes up what has changed about it: it is known by its fingerprint.
+    /// Adds a host, or updates the member with the same fingerprint.
     Admit(Member),
-    /// Takes up what a host says that it is by now: where, and which version. Its name, role and fingerprint stay.
+    /// Updates a host's addresses and version, as it reports them. Its name, role and fingerprint stay.
     Update {
         /// The host.
         host: HostId,
-        /// What it says.
+        /// The reported entry.
         member: Member,
     },
-    /// Lets nobody in any more by what was the secret of a role, but by this one.
+    /// Replaces the join secret of a role.
     Rotate {
         /// The role.
         role: Role,
@@ -102,19 +102,19 @@ pub enum Change {
         /// Its new role.
         role: Role,
     },
-    /// Takes a host out, with all that it had.
+    /// Removes a host and releases its allocations.
     Dismiss(HostId),
-    /// Has new networks get their subnets from these pools.
+    /// Sets the address pools for the subnets of new networks.
     Configure(Vec<Pool>),
 }
 
 /// Why a change of membership or settings is refused.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum MembershipError {
-    /// It has its authority.
+    /// The cluster already has a CA.
     #[error("the cluster is already initialized")]
     Founded,
-    /// Another host is called so.
+    /// Another member has the name.
     #[error(
         "host {host} of the cluster is already named `{name}`: rename this host, or remove that one"
     )]
@@ -124,7 +124,7 @@ pub enum MembershipError {
         /// The other host.
         host: HostId,
     },
-    /// Another host is there.
+    /// Another member has the underlay address.
     #[error(
         "host {host} of the cluster already has the address {address}: remove that host if it is \
          permanently gone"
@@ -135,45 +135,45 @@ pub enum MembershipError {
         /// The other host.
         host: HostId,
     },
-    /// Managers may have agreed on things that it does not understand.
+    /// The host's protocol version is incompatible with the cluster's.
     #[error(
         "the cluster uses protocol version {cluster} and this host version {host}: a host must use \
          the cluster's version or the next one"
     )]
     Version {
-        /// What all others speak.
+        /// The cluster's protocol version.
         cluster: u32,
-        /// What this one does.
+        /// The host's protocol version.
         host: u32,
     },
-    /// There is none.
+    /// No member has this ID.
     #[error("the cluster has no host {0}")]
     NoHost(HostId),
-    /// No subnet can be had from a pool.
+    /// The pool contains no subnet of its prefix length.
     #[error("invalid pool: there are no subnets /{} in {}", .0.length, .0.base)]
     NoPool(Pool),
-    /// Without it, nobody decides.
+    /// The change would leave the cluster without a manager.
     #[error("host {0} is the only manager: promote another host first")]
     LastManager(HostId),
 }
 
 impl MemberTable {
-    /// All hosts.
+    /// All members.
     pub fn members(&self) -> &BTreeMap<HostId, Member> {
         &self.members
     }
 
-    /// Who issues certificates, once the cluster is founded.
+    /// The CA, once the cluster is initialized.
     pub fn authority(&self) -> Option<&Authority> {
         self.authority.as_ref()
     }
 
-    /// By which hosts get a role.
+    /// The join secret of a role.
     pub fn secret(&self, role: Role) -> Option<&SecretString> {
         self.secrets.get(&role)
     }
 
-    /// The role that somebody gets who knows a secret.
+    /// The role that a join secret grants.
     pub fn role_for(&self, secret: &SecretString) -> Option<Role> {
         let is_same = |known: &SecretString| {
             verify_slices_are_equal(known.0.as_bytes(), secret.0.as_bytes()).is_ok()
@@ -181,32 +181,32 @@ impl MemberTable {
         self.secrets.iter().find(|(_, known)| is_same(known)).map(|(role, _)| *role)
     }
 
-    /// The host that is known by a fingerprint.
+    /// The member with this identity fingerprint.
     pub fn known_by(&self, fingerprint: Fingerprint) -> Option<HostId> {
         let mut members = self.members.iter();
         members.find(|(_, member)| member.fingerprint == fingerprint).map(|(host, _)| *host)
     }
 
-    /// Whether a host was a member, and is none any more.
+    /// Whether a host was a member and has been removed.
     pub fn was_dismissed(&self, host: HostId) -> bool {
         host <= self.last && !self.members.contains_key(&host)
     }
 
-    /// The first host that does not speak a version yet.
+    /// The first member whose protocol version is below `version`.
     pub fn lacks(&self, version: u32) -> Option<&Member> {
         self.members.values().find(|member| member.version < version)
     }
 
-    /// Where the hosts are.
+    /// The underlay addresses of all members.
     pub fn underlay(&self) -> impl Iterator<Item = IpAddr> {
         self.members.values().flat_map(|member| member.underlay.iter().copied())
     }
 
-    /// Makes a change; answers the host that it is about, or the first one.
+    /// Applies a change. Returns the host that it concerns, or else the first member.
     ///
     /// # Errors
     ///
-    /// [`MembershipError`]; then nothing has changed.
+    /// [`MembershipError`], after which nothing has changed.
     pub fn apply(&mut self, change: Change) -> Result<HostId, MembershipError> {
         match change {
             Change::Found { authority, secrets, .. } if self.may_rotate_to(&authority) => {
@@ -235,7 +235,7 @@ impl MemberTable {
             },
             Change::Appoint { host, role } => {
                 if role != Role::Manager {
-                    self.spare_last_manager(host)?;
+                    self.protect_last_manager(host)?;
                 }
                 let known = self.members.get(&host).ok_or(MembershipError::NoHost(host))?;
                 let member = Member { role, ..known.clone() };
@@ -244,9 +244,9 @@ impl MemberTable {
                 Ok(host)
             }
             Change::Dismiss(host) => {
-                self.spare_last_manager(host)?;
+                self.protect_last_manager(host)?;
                 self.members.remove(&host).ok_or(MembershipError::NoHost(host))?;
-                self.follow_versions();
+                self.update_cluster_version();
                 Ok(host)
             }
         }
@@ -256,14 +256,13 @@ impl MemberTable {
         self.version >= CA_ROTATION && self.authority.as_ref().is_some_and(|old| old != new)
     }
 
-    /// Replaces all members, in a recovery.
     pub(super) fn restore(&mut self, members: BTreeMap<HostId, Member>) {
         self.last = members.keys().copied().fold(self.last, HostId::max);
         self.members = members;
-        self.follow_versions();
+        self.update_cluster_version();
     }
 
-    /// A manager stays one, whatever it is admitted as.
+    /// A manager that joins again with a worker's token stays a manager.
     fn admit(&mut self, mut member: Member) -> Result<HostId, MembershipError> {
         let known = self.known_by(member.fingerprint);
         let role = known.and_then(|host| Some(self.members.get(&host)?.role));
@@ -271,7 +270,7 @@ impl MemberTable {
         self.put(known.unwrap_or(HostId(self.last.0 + 1)), member)
     }
 
-    /// Has a host as it is by now, if it can be beside the others.
+    /// Inserts or replaces a member, unless its version, name or address conflicts with the others.
     fn put(&mut self, own: HostId, member: Member) -> Result<HostId, MembershipError> {
         self.check_version(&member)?;
         for (&host, other) in self.members.iter().filter(|(host, _)| **host != own) {
@@ -285,7 +284,7 @@ impl MemberTable {
         }
         self.last = self.last.max(own);
         self.members.insert(own, member);
-        self.follow_versions();
+        self.update_cluster_version();
         Ok(own)
     }
 
@@ -296,20 +295,20 @@ impl MemberTable {
 
     fn check_version(&self, member: &Member) -> Result<(), MembershipError> {
         let may_be_older = self.admits_older_workers && member.role == Role::Worker;
-        let understood = self.version.saturating_sub(may_be_older.into())..=self.version + 1;
-        if self.members.is_empty() || understood.contains(&member.version) {
+        let supported = self.version.saturating_sub(may_be_older.into())..=self.version + 1;
+        if self.members.is_empty() || supported.contains(&member.version) {
             return Ok(());
         }
         Err(MembershipError::Version { cluster: self.version, host: member.version })
     }
 
-    fn follow_versions(&mut self) {
+    fn update_cluster_version(&mut self) {
         let all = self.members.values().map(|member| member.version).min();
         self.admits_older_workers &= all <= Some(self.version);
         self.version = self.version.max(all.unwrap_or_default());
     }
 
-    fn spare_last_manager(&self, host: HostId) -> Result<(), MembershipError> {
+    fn protect_last_manager(&self, host: HostId) -> Result<(), MembershipError> {
         let managers = self.members.iter().filter(|(_, member)| member.role == Role::Manager);
         let is_last = managers.map(|(host, _)| *host).eq([host]);
         if is_last { Err(MembershipError::LastManager(host)) } else { Ok(()) }
@@ -319,86 +318,75 @@ impl MemberTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn member(number: u8, role: Role) -> Member {
-        let address = IpAddr::from([192, 0, 2, number]);
-        Member {
-            name: format!("host-{number}"),
-            role,
-            address: SocketAddr::new(address, 7946),
-            underlay: vec![address],
-            fingerprint: Fingerprint([number; 32]),
-            version: 1,
-        }
-    }
+    use crate::testing::member;
 
     #[test]
-    fn the_ca_is_replaced_only_when_all_managers_would_do_so() {
-        let (mut roster, authority) = (founded(), Authority::new().unwrap());
+    fn ca_rotation_requires_protocol_version_2() {
+        let (mut table, authority) = (initialized(), Authority::new().unwrap());
         let (own, secrets) = (member(1, Role::Manager), BTreeMap::new());
         let rotation = Change::Found { authority: authority.clone(), member: own.clone(), secrets };
-        assert_eq!(roster.apply(rotation.clone()), Err(MembershipError::Founded));
+        assert_eq!(table.apply(rotation.clone()), Err(MembershipError::Founded));
         let upgraded = Member { version: CA_ROTATION, ..own };
-        roster.apply(Change::Update { host: HostId(1), member: upgraded }).unwrap();
-        roster.apply(rotation).unwrap();
-        assert_eq!((roster.authority(), roster.members().len()), (Some(&authority), 1));
+        table.apply(Change::Update { host: HostId(1), member: upgraded }).unwrap();
+        table.apply(rotation).unwrap();
+        assert_eq!((table.authority(), table.members().len()), (Some(&authority), 1));
     }
 
-    fn founded() -> MemberTable {
-        let mut roster = MemberTable::default();
+    fn initialized() -> MemberTable {
+        let mut table = MemberTable::default();
         let (authority, member) = (Authority::new().unwrap(), member(1, Role::Manager));
         let found = Change::Found { authority, member, secrets: BTreeMap::new() };
-        assert_eq!(roster.apply(found.clone()), Ok(HostId(1)));
-        assert_eq!(roster.apply(found), Err(MembershipError::Founded));
-        roster
+        assert_eq!(table.apply(found.clone()), Ok(HostId(1)));
+        assert_eq!(table.apply(found), Err(MembershipError::Founded));
+        table
     }
 
     #[test]
-    fn a_host_keeps_its_number_and_nobody_gets_it_again() {
-        let mut roster = founded();
+    fn host_ids_are_stable_and_never_reused() {
+        let mut table = initialized();
         let second = member(2, Role::Worker);
-        assert_eq!(roster.apply(Change::Admit(second.clone())), Ok(HostId(2)));
+        assert_eq!(table.apply(Change::Admit(second.clone())), Ok(HostId(2)));
         let moved = Member { name: "moved".to_owned(), ..second.clone() };
-        assert_eq!(roster.apply(Change::Admit(moved)), Ok(HostId(2)));
-        assert_eq!(roster.members()[&HostId(2)].name, "moved");
-        assert_eq!(roster.apply(Change::Dismiss(HostId(2))), Ok(HostId(2)));
+        assert_eq!(table.apply(Change::Admit(moved)), Ok(HostId(2)));
+        assert_eq!(table.members()[&HostId(2)].name, "moved");
+        assert_eq!(table.apply(Change::Dismiss(HostId(2))), Ok(HostId(2)));
         assert_eq!(
-            roster.apply(Change::Dismiss(HostId(2))),
+            table.apply(Change::Dismiss(HostId(2))),
             Err(MembershipError::NoHost(HostId(2)))
         );
-        assert_eq!(roster.apply(Change::Admit(second)), Ok(HostId(3)));
+        assert_eq!(table.apply(Change::Admit(second)), Ok(HostId(3)));
     }
 
     #[test]
-    fn a_host_says_what_it_is_by_now() {
-        let mut roster = founded();
-        roster.apply(Change::Admit(member(2, Role::Worker))).unwrap();
+    fn host_can_update_only_its_addresses_and_version() {
+        let mut table = initialized();
+        table.apply(Change::Admit(member(2, Role::Worker))).unwrap();
         let update = |host, member| Change::Update { host: HostId(host), member };
-        // Who it is, and what it does, are not its to say.
-        let said = Member { version: 2, ..member(3, Role::Manager) };
-        assert_eq!(roster.apply(update(2, said.clone())), Ok(HostId(2)));
-        let Member { address, underlay, version, .. } = said.clone();
+        // A host cannot change its own name, fingerprint or role.
+        let reported = Member { version: 2, ..member(3, Role::Manager) };
+        assert_eq!(table.apply(update(2, reported.clone())), Ok(HostId(2)));
+        let Member { address, underlay, version, .. } = reported.clone();
         let wanted = Member { address, underlay, version, ..member(2, Role::Worker) };
-        assert_eq!(roster.members()[&HostId(2)], wanted);
-        let taken = roster.apply(update(2, member(1, Role::Worker)));
+        assert_eq!(table.members()[&HostId(2)], wanted);
+        let taken = table.apply(update(2, member(1, Role::Worker)));
         assert!(
             matches!(taken, Err(MembershipError::AddressTaken { host: HostId(1), .. })),
             "{taken:?}"
         );
-        assert_eq!(roster.members()[&HostId(2)], wanted);
-        roster.apply(Change::Dismiss(HostId(2))).unwrap();
-        assert_eq!(roster.apply(update(2, said)), Err(MembershipError::NoHost(HostId(2))));
+        assert_eq!(table.members()[&HostId(2)], wanted);
+        table.apply(Change::Dismiss(HostId(2))).unwrap();
+        assert_eq!(table.apply(update(2, reported)), Err(MembershipError::NoHost(HostId(2))));
     }
 
     #[test]
-    fn two_hosts_share_neither_name_nor_address() {
-        let mut roster = founded();
-        let named = Member { name: "host-1".to_owned(), ..member(2, Role::Worker) };
+    fn duplicate_name_or_address_is_refused() {
+        let mut table = initialized();
+        let same_name = Member { name: "host-1".to_owned(), ..member(2, Role::Worker) };
         let taken = MembershipError::NameTaken { name: "host-1".to_owned(), host: HostId(1) };
-        assert_eq!(roster.apply(Change::Admit(named)), Err(taken));
-        let there =
+        assert_eq!(table.apply(Change::Admit(same_name)), Err(taken));
+        let same_address =
             Member { underlay: member(1, Role::Worker).underlay, ..member(2, Role::Worker) };
-        let refused = roster.apply(Change::Admit(there));
+        let refused = table.apply(Change::Admit(same_address));
         assert!(
             matches!(refused, Err(MembershipError::AddressTaken { host: HostId(1), .. })),
             "{refused:?}"
@@ -406,57 +394,57 @@ mod tests {
     }
 
     #[test]
-    fn nothing_new_is_said_before_all_understand_it() {
-        let mut roster = founded();
-        let speaks = |number, version| Member { version, ..member(number, Role::Worker) };
-        roster.apply(Change::Admit(speaks(2, 2))).unwrap();
-        assert_eq!(roster.lacks(2).map(|member| &*member.name), Some("host-1"));
-        // One that goes back to what all others speak may do so, until all have gone on.
-        roster.apply(Change::Admit(speaks(2, 1))).unwrap();
-        roster.apply(Change::Admit(speaks(2, 2))).unwrap();
-        roster.apply(Change::Admit(speaks(1, 2))).unwrap();
-        assert!(roster.lacks(2).is_none() && roster.lacks(3).is_some());
+    fn cluster_version_rises_only_when_all_members_have_upgraded() {
+        let mut table = initialized();
+        let with_version = |number, version| Member { version, ..member(number, Role::Worker) };
+        table.apply(Change::Admit(with_version(2, 2))).unwrap();
+        assert_eq!(table.lacks(2).map(|member| &*member.name), Some("host-1"));
+        // A host may downgrade until all members have upgraded.
+        table.apply(Change::Admit(with_version(2, 1))).unwrap();
+        table.apply(Change::Admit(with_version(2, 2))).unwrap();
+        table.apply(Change::Admit(with_version(1, 2))).unwrap();
+        assert!(table.lacks(2).is_none() && table.lacks(3).is_some());
         let old = Err(MembershipError::Version { cluster: 2, host: 1 });
-        assert_eq!(roster.apply(Change::Admit(speaks(2, 1))), old);
-        assert_eq!(roster.apply(Change::Admit(speaks(3, 1))), old);
+        assert_eq!(table.apply(Change::Admit(with_version(2, 1))), old);
+        assert_eq!(table.apply(Change::Admit(with_version(3, 1))), old);
         let new = Err(MembershipError::Version { cluster: 2, host: 4 });
-        assert_eq!(roster.apply(Change::Admit(speaks(3, 4))), new);
-        let mut roster = founded();
-        roster.apply(Change::Admit(speaks(2, 2))).unwrap();
-        roster.apply(Change::Appoint { host: HostId(2), role: Role::Manager }).unwrap();
-        roster.apply(Change::Dismiss(HostId(1))).unwrap();
-        assert_eq!(roster.apply(Change::Admit(speaks(3, 1))), old);
+        assert_eq!(table.apply(Change::Admit(with_version(3, 4))), new);
+        let mut table = initialized();
+        table.apply(Change::Admit(with_version(2, 2))).unwrap();
+        table.apply(Change::Appoint { host: HostId(2), role: Role::Manager }).unwrap();
+        table.apply(Change::Dismiss(HostId(1))).unwrap();
+        assert_eq!(table.apply(Change::Admit(with_version(3, 1))), old);
     }
 
     #[test]
     fn a_new_cluster_admits_older_workers_until_it_uses_its_version() {
-        let speaks = |number, role, version| Member { version, ..member(number, role) };
+        let with_version = |number, role, version| Member { version, ..member(number, role) };
         let (authority, secrets) = (Authority::new().unwrap(), BTreeMap::new());
-        let mut roster = MemberTable::default();
-        let member = speaks(1, Role::Manager, 2);
-        roster.apply(Change::Found { authority, member, secrets }).unwrap();
+        let mut table = MemberTable::default();
+        let member = with_version(1, Role::Manager, 2);
+        table.apply(Change::Found { authority, member, secrets }).unwrap();
         let old = Err(MembershipError::Version { cluster: 2, host: 1 });
-        assert_eq!(roster.apply(Change::Admit(speaks(2, Role::Manager, 1))), old);
-        roster.note_command(1);
-        let host = roster.apply(Change::Admit(speaks(2, Role::Worker, 1))).unwrap();
-        assert_eq!(roster.apply(Change::Appoint { host, role: Role::Manager }), old);
-        roster.apply(Change::Dismiss(host)).unwrap();
-        roster.note_command(2);
-        assert_eq!(roster.apply(Change::Admit(speaks(3, Role::Worker, 1))), old);
+        assert_eq!(table.apply(Change::Admit(with_version(2, Role::Manager, 1))), old);
+        table.note_command(1);
+        let host = table.apply(Change::Admit(with_version(2, Role::Worker, 1))).unwrap();
+        assert_eq!(table.apply(Change::Appoint { host, role: Role::Manager }), old);
+        table.apply(Change::Dismiss(host)).unwrap();
+        table.note_command(2);
+        assert_eq!(table.apply(Change::Admit(with_version(3, Role::Worker, 1))), old);
     }
 
     #[test]
-    fn somebody_always_decides() {
-        let mut roster = founded();
+    fn last_manager_cannot_be_demoted_or_removed() {
+        let mut table = initialized();
         let demote = |host| Change::Appoint { host, role: Role::Worker };
         let last = Err(MembershipError::LastManager(HostId(1)));
-        assert_eq!(roster.apply(demote(HostId(1))), last);
-        assert_eq!(roster.apply(Change::Dismiss(HostId(1))), last);
-        roster.apply(Change::Admit(member(2, Role::Worker))).unwrap();
-        assert_eq!(roster.apply(Change::Dismiss(HostId(1))), last);
+        assert_eq!(table.apply(demote(HostId(1))), last);
+        assert_eq!(table.apply(Change::Dismiss(HostId(1))), last);
+        table.apply(Change::Admit(member(2, Role::Worker))).unwrap();
+        assert_eq!(table.apply(Change::Dismiss(HostId(1))), last);
         let promote = Change::Appoint { host: HostId(2), role: Role::Manager };
-        assert_eq!(roster.apply(promote), Ok(HostId(2)));
-        assert_eq!(roster.apply(demote(HostId(1))), Ok(HostId(1)));
-        assert_eq!(roster.apply(Change::Dismiss(HostId(1))), Ok(HostId(1)));
+        assert_eq!(table.apply(promote), Ok(HostId(2)));
+        assert_eq!(table.apply(demote(HostId(1))), Ok(HostId(1)));
+        assert_eq!(table.apply(Change::Dismiss(HostId(1))), Ok(HostId(1)));
     }
 }

@@ -18,9 +18,9 @@ pub type NetworkPeers = BTreeMap<u32, BTreeSet<HostId>>;
 /// the host joined the network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipEpochs {
-    /// The last number of the host that knows this; zero if it has never left a network.
+    /// The receiving host's latest number; zero if it has never left a network.
     pub own: u64,
-    /// With which numbers others came to its networks, unless that is zero.
+    /// The numbers with which other hosts joined its networks, by VNI. Zeros are omitted.
     pub others: BTreeMap<u32, BTreeMap<HostId, u64>>,
 }
 
@@ -28,36 +28,34 @@ pub struct MembershipEpochs {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkMembers {
     hosts: BTreeMap<HostId, HostNetworks>,
-    /// When somebody last came to a network or left it.
+    /// The change count at which a host last joined or left each network.
     changed: BTreeMap<u32, u64>,
-    /// Counts changes.
     count: u64,
 }
 
-/// One host's networks, and when they last changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct HostNetworks {
     networks: BTreeSet<u32>,
     since: u64,
-    /// When it last left one.
+    /// The change count at which the host last left a network.
     #[serde(default)]
     left: u64,
-    /// What that was when it came to each of them, unless it was zero.
+    /// The value of `left` when the host joined each network. Zeros are omitted.
     #[serde(default)]
     stays: BTreeMap<u32, u64>,
 }
 
 impl MembershipEpochs {
-    /// The lowest number with which a host's sheet counts in a network.
+    /// The lowest membership epoch with which a host's record set is valid in a network.
     pub fn of(&self, host: HostId, vni: u32) -> u64 {
         self.others.get(&vni).and_then(|hosts| hosts.get(&host)).copied().unwrap_or_default()
     }
 }
 
 impl NetworkMembers {
-    /// A host is in these networks from now on, and in no others.
+    /// Sets the networks that a host is in.
     pub fn attend(&mut self, host: HostId, networks: BTreeSet<u32>) {
-        if self.hosts.get(&host).is_some_and(|place| place.networks == networks) {
+        if self.hosts.get(&host).is_some_and(|entry| entry.networks == networks) {
             return;
         }
         self.count += 1;
@@ -69,7 +67,7 @@ impl NetworkMembers {
         let others: Vec<_> = before.symmetric_difference(&networks).copied().collect();
         self.hosts.insert(host, HostNetworks { networks, since: self.count, left, stays });
         for network in others {
-            if self.hosts.values().any(|place| place.networks.contains(&network)) {
+            if self.hosts.values().any(|entry| entry.networks.contains(&network)) {
                 self.changed.insert(network, self.count);
             } else {
                 self.changed.remove(&network);
@@ -77,7 +75,7 @@ impl NetworkMembers {
         }
     }
 
-    /// A host is gone.
+    /// Removes a host from all networks.
     pub fn forget(&mut self, host: HostId) {
         self.attend(host, BTreeSet::new());
         self.hosts.remove(&host);
@@ -89,37 +87,37 @@ impl NetworkMembers {
         hosts.for_each(|host| self.hosts.entry(host).or_default().since = count);
     }
 
-    /// Counts all changes.
+    /// The total number of changes.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The last change that makes a difference to a host.
+    /// The count at the last change in any of a host's networks.
     pub fn revision(&self, host: HostId) -> u64 {
         let Some(HostNetworks { networks, since, .. }) = self.hosts.get(&host) else { return 0 };
         let changed = networks.iter().filter_map(|network| self.changed.get(network));
         changed.copied().max().unwrap_or_default().max(*since)
     }
 
-    /// The others in each of a host's networks.
+    /// The other hosts in each of a host's networks.
     pub fn around(&self, host: HostId) -> NetworkPeers {
         let Some(own) = self.hosts.get(&host) else { return NetworkPeers::new() };
         let mut present: NetworkPeers =
             own.networks.iter().map(|vni| (*vni, BTreeSet::new())).collect();
-        for (other, place) in self.hosts.iter().filter(|(other, _)| **other != host) {
-            for vni in place.networks.intersection(&own.networks) {
+        for (other, entry) in self.hosts.iter().filter(|(other, _)| **other != host) {
+            for vni in entry.networks.intersection(&own.networks) {
                 present.entry(*vni).or_default().insert(*other);
             }
         }
         present
     }
 
-    /// Which stays there it is for all of them.
+    /// The membership epochs of a host and of its network peers.
     pub fn stays(&self, host: HostId) -> MembershipEpochs {
         let Some(own) = self.hosts.get(&host) else { return MembershipEpochs::default() };
         let mut stays = MembershipEpochs { own: own.left, ..MembershipEpochs::default() };
-        for (other, place) in self.hosts.iter().filter(|(other, _)| **other != host) {
-            for (vni, stay) in place.stays.iter().filter(|(vni, _)| own.networks.contains(vni)) {
+        for (other, entry) in self.hosts.iter().filter(|(other, _)| **other != host) {
+            for (vni, stay) in entry.stays.iter().filter(|(vni, _)| own.networks.contains(vni)) {
                 stays.others.entry(*vni).or_default().insert(*other, *stay);
             }
         }
@@ -132,21 +130,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_told_of_its_own_networks_alone() {
+    fn host_is_notified_only_of_changes_in_its_own_networks() {
         let mut presence = NetworkMembers::default();
         let mut attend = |host, networks: &[u32]| {
             let hosts = [1, 2, 3].map(HostId);
             let before = hosts.map(|host| presence.revision(host));
             presence.attend(HostId(host), networks.iter().copied().collect());
-            let near = hosts.map(|host| {
-                let near: BTreeSet<_> = presence.around(host).into_values().flatten().collect();
-                near.iter().map(|h| h.0).collect()
+            let peers = hosts.map(|host| {
+                let peers: BTreeSet<_> = presence.around(host).into_values().flatten().collect();
+                peers.iter().map(|h| h.0).collect()
             });
-            let is_told: Vec<_> = (1..)
+            let notified: Vec<_> = (1..)
                 .zip(hosts)
                 .filter(|(n, host)| presence.revision(*host) > before[n - 1])
                 .collect();
-            (near, is_told.iter().map(|(_, host)| host.0).collect::<Vec<_>>())
+            (peers, notified.iter().map(|(_, host)| host.0).collect::<Vec<_>>())
         };
         let none = Vec::<u64>::new;
         assert_eq!(attend(1, &[5000, 6000]), ([none(), none(), none()], vec![1]));

@@ -25,7 +25,6 @@ const INDEX_BITS: u32 = 20;
 pub(crate) struct Epoch(pub(crate) u32);
 
 impl Epoch {
-    /// The epoch of a recovery at a time.
     pub(crate) fn next(self, now: Duration) -> Self {
         Self(self.0.saturating_add(1).max(u32::try_from(now.as_secs()).unwrap_or_default()))
     }
@@ -36,10 +35,8 @@ impl Epoch {
     }
 }
 
-/// What a host uses of the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Holdings {
-    /// The VNIs of its networks.
     pub(crate) networks: BTreeSet<u32>,
     pub(crate) grants: HeldGrants,
 }
@@ -47,10 +44,10 @@ pub(crate) struct Holdings {
 impl State {
     /// Takes the members, networks, catalog and gossip keys of a view, if that is newer.
     pub(crate) fn catch_up_with(&mut self, view: &View) {
-        if view.revision <= self.told {
+        if view.revision <= self.view_revision {
             return;
         }
-        (self.ring, self.told) = (view.ring.clone(), view.revision);
+        (self.ring, self.view_revision) = (view.ring.clone(), view.revision);
         let known = self.roster.members().keys().copied();
         for host in known.filter(|host| !view.members.contains_key(host)).collect::<Vec<_>>() {
             self.release(host, self.clock.now);
@@ -103,30 +100,18 @@ impl State {
                 self.last.remove(&host);
             }
         }
-        self.told = epoch.first_index();
-        self.presence.restart_at(self.told, self.roster.members().keys().copied());
+        self.view_revision = epoch.first_index();
+        self.presence.restart_at(self.view_revision, self.roster.members().keys().copied());
         Ok(host)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use config::Fingerprint;
-
     use super::*;
     use crate::ipam::allocator::{AllocRequest, Grant, SubnetRequest};
     use crate::node::maintenance::Backup;
-
-    fn member(number: u8, role: Role) -> Member {
-        Member {
-            name: format!("host-{number}"),
-            role,
-            address: ([192, 0, 2, number], 7946).into(),
-            underlay: vec![[192, 0, 2, number].into()],
-            fingerprint: Fingerprint([number; 32]),
-            version: 1,
-        }
-    }
+    use crate::testing::member;
 
     fn grant(state: &mut State, host: u64, request: AllocRequest) -> Grant {
         state.allocations.apply(HostId(host), request, &[], Duration::ZERO).unwrap()
@@ -143,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_hosts_got_after_a_backup_stays_theirs() {
+    fn recovery_keeps_grants_made_after_the_backup() {
         let mut state = State::default();
         for number in 1..=3 {
             state.roster.apply(Change::Admit(member(number, Role::Manager))).unwrap();
@@ -168,7 +153,8 @@ mod tests {
         let holdings = [(HostId(2), Holdings { networks: [4097].into(), grants })].into();
         let same_name = Member { name: "host-2".to_owned(), ..member(4, Role::Manager) };
         assert!(recovered.clone().begin_epoch(Epoch(7), same_name, &holdings).is_err());
-        let successor = Member { fingerprint: Fingerprint([4; 32]), ..member(1, Role::Manager) };
+        let successor =
+            Member { fingerprint: config::Fingerprint([4; 32]), ..member(1, Role::Manager) };
         assert_eq!(recovered.begin_epoch(Epoch(7), successor, &holdings), Ok(HostId(4)));
 
         let roles = recovered.roster.members().iter().map(|(host, member)| (host.0, member.role));

@@ -18,26 +18,28 @@ use super::catalog::{CATALOG_VERSION, CatalogChange};
 use super::members::Change;
 use crate::ipam::allocator::AllocRequest;
 
-/// The version that this heddle speaks. The one before is understood.
+/// This build's protocol version. It interoperates with the previous one.
 pub const VERSION: u32 = if cfg!(feature = "next") { 3 } else { 2 };
 
 /// The version since which [`Change::Found`] replaces the CA of an existing cluster.
 pub(crate) const CA_ROTATION: u32 = 2;
 
-/// Since which version there has been such a command. What is new gets a higher one than all before.
-pub(crate) fn since(wish: &RaftOperation) -> u32 {
-    match wish {
-        RaftOperation::Serve(request) => request.asks.iter().map(since_ask).max().unwrap_or(1),
-        RaftOperation::Change(change) => since_change(change),
+/// The protocol version that introduced a command. A new command gets a higher one than all before.
+pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
+    match operation {
+        RaftOperation::Serve(request) => {
+            request.asks.iter().map(operation_version).max().unwrap_or(1)
+        }
+        RaftOperation::Change(change) => change_version(change),
         RaftOperation::Turn { .. } => 1,
         #[cfg(feature = "next")]
         RaftOperation::Renew(_) => 3,
     }
 }
 
-fn since_ask(ask: &AllocRequest) -> u32 {
-    match ask {
-        _ if CatalogChange::of(ask).is_some() => CATALOG_VERSION,
+fn operation_version(op: &AllocRequest) -> u32 {
+    match op {
+        _ if CatalogChange::of(op).is_some() => CATALOG_VERSION,
         AllocRequest::Review
         | AllocRequest::Attend { .. }
         | AllocRequest::CreateNetwork { .. }
@@ -50,7 +52,7 @@ fn since_ask(ask: &AllocRequest) -> u32 {
     }
 }
 
-fn since_change(change: &Change) -> u32 {
+fn change_version(change: &Change) -> u32 {
     match change {
         // An empty cluster lacks no version, so this holds back only a CA rotation.
         Change::Found { .. } => CA_ROTATION,
@@ -83,56 +85,55 @@ mod tests {
     use crate::state::{Reply, Request, State};
     use crate::{HostId, Role};
 
-    /// What version 1 sends and keeps, by what it is, some examples each.
-    const FIRST: &str = include_str!("version/1.json");
+    const VERSION_1_EXAMPLES: &str = include_str!("version/1.json");
 
-    /// Whether there is everything in `new` that is in `old`.
-    fn has(new: &Value, old: &Value) -> bool {
+    fn contains(new: &Value, old: &Value) -> bool {
         match (new, old) {
             (Value::Object(new), Value::Object(old)) => {
-                old.iter().all(|(key, old)| new.get(key).is_some_and(|new| has(new, old)))
+                old.iter().all(|(key, old)| new.get(key).is_some_and(|new| contains(new, old)))
             }
             (Value::Array(new), Value::Array(old)) => {
-                new.len() == old.len() && new.iter().zip(old).all(|(new, old)| has(new, old))
+                new.len() == old.len() && new.iter().zip(old).all(|(new, old)| contains(new, old))
             }
             _ => new == old,
         }
     }
 
-    /// Reads what the older version writes, and writes what that one reads.
-    fn keeps<T: Serialize + DeserializeOwned>(
+    /// Checks that the old version's examples parse, and that re-encoding them loses nothing.
+    fn check_round_trip<T: Serialize + DeserializeOwned>(
         examples: &mut BTreeMap<String, Vec<Value>>,
-        what: &str,
+        name: &str,
     ) {
-        for old in examples.remove(what).unwrap_or_else(|| panic!("no {what}")) {
+        for old in examples.remove(name).unwrap_or_else(|| panic!("no {name}")) {
             let read: T = serde_json::from_str(&old.to_string())
-                .unwrap_or_else(|error| panic!("{what}: {error} in {old}"));
+                .unwrap_or_else(|error| panic!("{name}: {error} in {old}"));
             let new = serde_json::to_value(read).unwrap();
-            assert!(has(&new, &old), "{what}: {old} has become {new}");
+            assert!(contains(&new, &old), "{name}: {old} has become {new}");
         }
     }
 
     #[test]
-    fn hosts_of_two_versions_understand_each_other() {
-        let mut all: BTreeMap<String, Vec<Value>> = serde_json::from_str(FIRST).unwrap();
+    fn version_1_messages_and_stored_data_round_trip() {
+        let mut all: BTreeMap<String, Vec<Value>> =
+            serde_json::from_str(VERSION_1_EXAMPLES).unwrap();
         let all = &mut all;
-        keeps::<JoinRequest>(all, "introduction");
-        keeps::<Admission>(all, "admission");
-        keeps::<Member>(all, "member");
-        keeps::<Revision>(all, "revision");
-        keeps::<Option<Update>>(all, "update");
-        keeps::<Request>(all, "request");
-        keeps::<Reply>(all, "reply");
-        keeps::<Role>(all, "role");
-        keeps::<HostId>(all, "host");
-        keeps::<Vec<Usage>>(all, "usage");
-        keeps::<SyncRequest>(all, "question");
-        keeps::<Option<SyncResponse>>(all, "answer");
-        keeps::<Entry>(all, "entry");
-        keeps::<Snapshot>(all, "snapshot");
-        keeps::<State>(all, "state");
-        keeps::<NodeCredentials>(all, "card");
-        keeps::<HeldGrants>(all, "held");
+        check_round_trip::<JoinRequest>(all, "introduction");
+        check_round_trip::<Admission>(all, "admission");
+        check_round_trip::<Member>(all, "member");
+        check_round_trip::<Revision>(all, "revision");
+        check_round_trip::<Option<Update>>(all, "update");
+        check_round_trip::<Request>(all, "request");
+        check_round_trip::<Reply>(all, "reply");
+        check_round_trip::<Role>(all, "role");
+        check_round_trip::<HostId>(all, "host");
+        check_round_trip::<Vec<Usage>>(all, "usage");
+        check_round_trip::<SyncRequest>(all, "question");
+        check_round_trip::<Option<SyncResponse>>(all, "answer");
+        check_round_trip::<Entry>(all, "entry");
+        check_round_trip::<Snapshot>(all, "snapshot");
+        check_round_trip::<State>(all, "state");
+        check_round_trip::<NodeCredentials>(all, "card");
+        check_round_trip::<HeldGrants>(all, "held");
         assert!(all.is_empty(), "{:?}", all.keys());
     }
 }

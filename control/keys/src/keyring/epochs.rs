@@ -16,10 +16,8 @@ use crate::{Command, Direction, OutboundStatus, PeerId, Sa};
 pub(crate) const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The grace period is also limited to the peer's SA lifetime divided by this.
 const GRACE_DIVISOR: u32 = 8;
-/// Maximum inbound epochs per peer, current and recently retired.
 const MAX_INBOUND_EPOCHS: usize = 16;
 
-/// All SAs with a peer.
 #[derive(Debug)]
 pub(crate) struct Epochs {
     peer: PeerId,
@@ -28,35 +26,35 @@ pub(crate) struct Epochs {
     outbound: Option<Outbound>,
 }
 
-/// The same for another process that goes on with them. No secrets.
+/// [`Epochs`] as passed on in a hot restart. It has no secrets.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Saved {
     inbound: Vec<Inbound>,
     outbound: Option<Outbound>,
 }
 
-/// The SAs of one epoch by which this host receives.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Inbound {
-    /// The connection in which they were made.
-    link: ConnectionId,
-    /// By the peer's workers.
+    #[serde(rename = "link")]
+    conn: ConnectionId,
+    /// Indexed by the peer's worker.
     spis: Vec<Spi>,
-    /// When they are removed.
-    until: Duration,
-    /// How long they are kept once the peer no longer sends by them.
+    #[serde(rename = "until")]
+    expires_at: Duration,
+    /// How long they are kept after the peer has stopped using them.
     grace: Duration,
 }
 
-/// The SAs of one epoch by which this host sends.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Outbound {
-    /// By this host's workers.
+    /// Indexed by this host's worker.
     spis: Vec<Spi>,
     cipher: Cipher,
     in_udp: bool,
-    since: Duration,
-    until: Duration,
+    #[serde(rename = "since")]
+    installed_at: Duration,
+    #[serde(rename = "until")]
+    expires_at: Duration,
 }
 
 impl Epochs {
@@ -64,47 +62,48 @@ impl Epochs {
         Self { peer, inbound: Vec::new(), outbound: None }
     }
 
-    /// Those that another process has had, of which the indices are given back by [`expire`](Self::expire).
+    /// Restores a previous process's SAs and reserves their SPIs, until [`expire`](Self::expire) frees them.
     pub(crate) fn restored(peer: PeerId, saved: Saved, cx: &mut Context<'_>) -> Self {
         let Saved { inbound, outbound } = saved;
-        inbound.iter().flat_map(|epoch| &epoch.spis).for_each(|spi| cx.keep_spi(*spi));
+        inbound.iter().flat_map(|epoch| &epoch.spis).for_each(|spi| cx.reserve_spi(*spi));
         Self { peer, inbound, outbound }
     }
 
-    /// What another process needs to go on with them.
     pub(crate) fn save(&self) -> Saved {
         Saved { inbound: self.inbound.clone(), outbound: self.outbound.clone() }
     }
 
-    /// Makes inbound SAs for the peer's workers, of which it begins to send by them within `exchange`.
-    pub(crate) fn receive_by(
+    /// Creates an inbound SA for each of the peer's workers. The peer starts to use them within
+    /// `exchange_timeout`.
+    pub(crate) fn install_inbound(
         &mut self,
-        link: ConnectionId,
-        (secret, sender): (&Secret, Role),
+        conn: ConnectionId,
+        secret: &Secret,
+        sender: Role,
         theirs: SaParameters,
-        exchange: Duration,
+        exchange_timeout: Duration,
         cx: &mut Context<'_>,
     ) -> Vec<Command> {
         let cipher = theirs.cipher;
         let sa = |worker| {
-            let spi = cx.take_spi();
+            let spi = cx.allocate_spi();
             let material = secret.material(sender, worker, spi, cipher);
             Sa { worker, spi, cipher, material, in_udp: theirs.udp_encap }
         };
         let sas: Vec<Sa> = theirs.workers().map(sa).collect();
         let spis = sas.iter().map(|sa| sa.spi).collect();
         let grace = MAX_GRACE_PERIOD.min(theirs.lifetime() / GRACE_DIVISOR);
-        let until = cx.now + exchange + theirs.lifetime() + grace;
-        self.inbound.push(Inbound { link, spis, until, grace });
+        let expires_at = cx.now + exchange_timeout + theirs.lifetime() + grace;
+        self.inbound.push(Inbound { conn, spis, expires_at, grace });
         sas.into_iter().map(Command::InstallInbound).collect()
     }
 
-    /// Makes outbound SAs for this host's workers, by which they send from now on. The secret goes with
-    /// this: no key is made twice.
-    pub(crate) fn send_by(
+    /// Creates an outbound SA for each local worker. It consumes the secret, so that no key is derived twice.
+    pub(crate) fn install_outbound(
         &mut self,
         spis: Vec<Spi>,
-        (secret, sender): (Secret, Role),
+        secret: Secret,
+        sender: Role,
         ours: SaParameters,
         cx: &Context<'_>,
     ) -> Vec<Command> {
@@ -114,112 +113,103 @@ impl Epochs {
             Command::InstallOutbound(Sa { worker, spi, cipher, material, in_udp: ours.udp_encap })
         };
         let commands = ours.workers().zip(&spis).map(sa).collect();
-        let (since, until) = (cx.now, cx.now + ours.lifetime());
-        self.outbound = Some(Outbound { spis, cipher, in_udp: ours.udp_encap, since, until });
+        let (installed_at, expires_at) = (cx.now, cx.now + ours.lifetime());
+        self.outbound =
+            Some(Outbound { spis, cipher, in_udp: ours.udp_encap, installed_at, expires_at });
         commands
     }
 
-    /// Whether this host sends ESP that is not in UDP.
-    pub(crate) fn sends_bare(&self) -> bool {
+    pub(crate) fn sends_plain_esp(&self) -> bool {
         self.outbound.as_ref().is_some_and(|outbound| !outbound.in_udp)
     }
 
-    /// What this host sends by: the SA of its first worker.
-    pub(crate) fn sending(&self) -> Option<Spi> {
+    /// The SPI of the first worker's outbound SA.
+    pub(crate) fn outbound_spi(&self) -> Option<Spi> {
         self.outbound.as_ref().and_then(|outbound| outbound.spis.first().copied())
     }
 
-    /// Since when this host sends by what it sends by.
-    pub(crate) fn since(&self) -> Option<Duration> {
-        self.outbound.as_ref().map(|outbound| outbound.since)
+    pub(crate) fn installed_at(&self) -> Option<Duration> {
+        self.outbound.as_ref().map(|outbound| outbound.installed_at)
     }
 
-    /// Whether this host sends by an SA.
-    pub(crate) fn sends_by(&self, spi: Spi) -> bool {
+    pub(crate) fn has_outbound_spi(&self, spi: Spi) -> bool {
         self.outbound.as_ref().is_some_and(|outbound| outbound.spis.contains(&spi))
     }
 
-    /// What the peer's workers send by once they know of the epoch of this connection.
-    pub(crate) fn offered(&self, link: ConnectionId) -> Vec<Spi> {
-        let epoch = self.inbound.iter().find(|epoch| epoch.link == link);
+    /// The inbound SPIs that a connection has negotiated.
+    pub(crate) fn inbound_spis(&self, conn: ConnectionId) -> Vec<Spi> {
+        let epoch = self.inbound.iter().find(|epoch| epoch.conn == conn);
         epoch.map_or(Vec::new(), |epoch| epoch.spis.clone())
     }
 
-    /// Whether there are too many for one more.
-    pub(crate) fn are_too_many(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.inbound.len() >= MAX_INBOUND_EPOCHS
     }
 
-    /// The peer sends by this SA, or by none, and later by those of the connection in which it says so.
-    /// Others are kept for what is on its way.
-    pub(crate) fn retire(&mut self, link: ConnectionId, sending: Option<Spi>, now: Duration) {
+    /// Starts the grace period of all inbound epochs except that of this connection and the one with
+    /// `sending`, the SPI that the peer reports using.
+    pub(crate) fn retire(&mut self, conn: ConnectionId, sending: Option<Spi>, now: Duration) {
         for epoch in &mut self.inbound {
             let used = sending.is_some_and(|spi| epoch.spis.contains(&spi));
-            if !used && epoch.link != link {
-                epoch.until = epoch.until.min(now + epoch.grace);
+            if !used && epoch.conn != conn {
+                epoch.expires_at = epoch.expires_at.min(now + epoch.grace);
             }
         }
     }
 
-    /// Removes the inbound SAs of a connection, of which the peer was not told.
-    pub(crate) fn withdraw(&mut self, link: ConnectionId, cx: &mut Context<'_>) {
-        let epochs = self.inbound.iter_mut().filter(|epoch| epoch.link == link);
-        epochs.for_each(|epoch| epoch.until = cx.now);
+    /// Removes a connection's inbound SAs, which were never announced to the peer.
+    pub(crate) fn withdraw(&mut self, conn: ConnectionId, cx: &mut Context<'_>) {
+        let epochs = self.inbound.iter_mut().filter(|epoch| epoch.conn == conn);
+        epochs.for_each(|epoch| epoch.expires_at = cx.now);
         self.expire(cx);
     }
 
-    /// Removes what has come to its end.
     pub(crate) fn expire(&mut self, cx: &mut Context<'_>) {
         let mut commands = Vec::new();
         self.inbound.retain(|epoch| {
-            let goes_on = epoch.until > cx.now;
-            if !goes_on {
+            let is_valid = epoch.expires_at > cx.now;
+            if !is_valid {
                 epoch.spis.iter().for_each(|spi| cx.free_spi(*spi));
                 commands.extend(removals(Direction::Inbound, &epoch.spis));
             }
-            goes_on
+            is_valid
         });
         if !commands.is_empty() {
-            cx.act(Action::Apply { peer: self.peer, commands, link: None });
+            cx.push_action(Action::Apply { peer: self.peer, commands, conn: None });
         }
-        if self.outbound.as_ref().is_some_and(|outbound| outbound.until <= cx.now) {
-            self.stop(cx);
+        if self.outbound.as_ref().is_some_and(|outbound| outbound.expires_at <= cx.now) {
+            self.remove_outbound(cx);
         }
     }
 
-    /// Sends by nothing any more.
-    pub(crate) fn stop(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn remove_outbound(&mut self, cx: &mut Context<'_>) {
         if let Some(outbound) = self.outbound.take() {
             let commands = removals(Direction::Outbound, &outbound.spis).collect();
-            cx.act(Action::Apply { peer: self.peer, commands, link: None });
+            cx.push_action(Action::Apply { peer: self.peer, commands, conn: None });
         }
     }
 
-    /// Removes everything.
     pub(crate) fn clear(&mut self, cx: &mut Context<'_>) {
-        self.inbound.iter_mut().for_each(|epoch| epoch.until = cx.now);
+        self.inbound.iter_mut().for_each(|epoch| epoch.expires_at = cx.now);
         self.expire(cx);
-        self.stop(cx);
+        self.remove_outbound(cx);
     }
 
-    /// When the next SAs come to their end.
-    pub(crate) fn due(&self) -> Option<Duration> {
-        let inbound = self.inbound.iter().map(|epoch| epoch.until);
-        inbound.chain(self.outbound.iter().map(|outbound| outbound.until)).min()
+    pub(crate) fn next_timeout(&self) -> Option<Duration> {
+        let inbound = self.inbound.iter().map(|epoch| epoch.expires_at);
+        inbound.chain(self.outbound.iter().map(|outbound| outbound.expires_at)).min()
     }
 
-    /// How many SAs this host receives by.
-    pub(crate) fn inbound(&self) -> usize {
+    pub(crate) fn inbound_count(&self) -> usize {
         self.inbound.iter().map(|epoch| epoch.spis.len()).sum()
     }
 
-    /// What this host sends by.
-    pub(crate) fn outbound(&self, now: Duration) -> Option<OutboundStatus> {
+    pub(crate) fn outbound_status(&self, now: Duration) -> Option<OutboundStatus> {
         self.outbound.as_ref().map(|outbound| OutboundStatus {
             spis: outbound.spis.clone(),
             cipher: outbound.cipher,
-            age: now.saturating_sub(outbound.since),
-            left: outbound.until.saturating_sub(now),
+            age: now.saturating_sub(outbound.installed_at),
+            left: outbound.expires_at.saturating_sub(now),
         })
     }
 }

@@ -28,26 +28,24 @@ const UDP_FALLBACK_DELAY: Duration = Duration::from_secs(2);
 /// other at once.
 const MAX_UNLOGGED_FAILURES: u32 = 3;
 
-/// A peer, its SAs and its current key exchange.
 #[derive(Debug)]
 pub(crate) struct PeerState {
     peer: Peer,
     epochs: Epochs,
     exchange: Option<Exchange>,
-    /// When the next exchange begins, if there is none.
+    /// When the next exchange starts, if none is running.
     renewal: Duration,
-    /// In a row.
+    /// The number of consecutive failed exchanges.
     failures: u32,
     /// How many of the last failures were all refusals, or all other errors. Each such run is logged once.
     similar_failures: u32,
-    /// Whether people know that the present keys come to their end.
-    alarmed: bool,
-    /// Whether packets are to be in UDP, since nothing has come back otherwise.
+    is_expiry_logged: bool,
+    /// Whether to use ESP in UDP, because plain ESP got no replies.
     needs_udp: bool,
     failure: Option<KeyExchangeError>,
 }
 
-/// The same for another process that goes on with it.
+/// [`PeerState`] as passed on in a hot restart.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Saved {
     epochs: epochs::Saved,
@@ -55,41 +53,40 @@ pub(crate) struct Saved {
     needs_udp: bool,
 }
 
-/// A connection in which an epoch is taken up.
 #[derive(Debug)]
 struct Exchange {
-    link: ConnectionId,
+    conn: ConnectionId,
     phase: Phase,
-    /// What the peer is told of this host's SAs.
+    /// The parameters of this host's outbound SAs.
     ours: SaParameters,
-    until: Duration,
+    expires_at: Duration,
 }
 
-/// What comes next, and the secret for as long as there are keys to be made from it.
+/// The phase of a key exchange. It holds the secret until all keys are derived.
 #[derive(Debug)]
 enum Phase {
-    /// Initiator: the connection is being made.
+    /// Initiator: waiting for the TLS handshake.
     Connecting,
-    /// Initiator: `Accept` is to come.
+    /// Initiator: waiting for `Accept`.
     Proposed(Secret),
-    /// Initiator: the inbound SAs are to be in force, and then `Installed` is said.
+    /// Initiator: waiting for the data plane to install the inbound SAs, to send `Installed`.
     Preparing(Secret),
-    /// Initiator: `Installed` is to come.
+    /// Initiator: waiting for `Installed`.
     Offered(Secret),
-    /// Initiator: the outbound SAs are to be in force, and then `Sending` is said.
+    /// Initiator: waiting for the data plane to install the outbound SAs, to send `Sending`.
     Switching,
-    /// Responder: `Propose` is to come.
-    Greeted(Secret),
-    /// Responder: `Installed` is to come.
+    /// Responder: waiting for `Propose`.
+    Authenticated(Secret),
+    /// Responder: waiting for `Installed`.
     Accepted(Secret, SaParameters),
-    /// Responder: all SAs are to be in force, and then `Installed` is said.
+    /// Responder: waiting for the data plane to install all SAs, to send `Installed`.
     Completing,
-    /// Responder: `Sending` is to come.
+    /// Responder: waiting for `Sending`.
     Completed,
 }
 
 impl PeerState {
-    /// Nothing yet; the first try is at `start`.
+    /// A peer without SAs. The first exchange begins at `start`.
     pub(crate) fn new(peer: Peer, start: Duration) -> Self {
         let epochs = Epochs::new(peer.id);
         Self {
@@ -99,22 +96,21 @@ impl PeerState {
             renewal: start,
             failures: 0,
             similar_failures: 0,
-            alarmed: false,
+            is_expiry_logged: false,
             needs_udp: false,
             failure: None,
         }
     }
 
-    /// What another process has had with this peer.
     pub(crate) fn restored(peer: Peer, saved: Saved, cx: &mut Context<'_>) -> Self {
         let Saved { epochs, renewal, needs_udp } = saved;
         let epochs = Epochs::restored(peer.id, epochs, cx);
         Self { epochs, needs_udp, ..Self::new(peer, renewal) }
     }
 
-    /// Ends what is under way, so that another process can go on.
+    /// Aborts a running exchange and returns the state for a hot restart.
     pub(crate) fn save(&mut self, cx: &mut Context<'_>) -> Saved {
-        self.leave(cx);
+        self.close_exchange(cx);
         Saved { epochs: self.epochs.save(), renewal: self.renewal, needs_udp: self.needs_udp }
     }
 
@@ -122,184 +118,212 @@ impl PeerState {
         &self.peer
     }
 
-    /// Whether the last exchange came to nothing.
     pub(crate) fn has_failed(&self) -> bool {
         self.failures > 0
     }
 
-    /// When there is something to do.
-    pub(crate) fn due(&self) -> Duration {
-        let next = self.exchange.as_ref().map_or(self.renewal, |exchange| exchange.until);
-        self.epochs.due().map_or(next, |due| due.min(next))
+    pub(crate) fn next_timeout(&self) -> Duration {
+        let next = self.exchange.as_ref().map_or(self.renewal, |exchange| exchange.expires_at);
+        self.epochs.next_timeout().map_or(next, |due| due.min(next))
     }
 
-    /// The peer has this address from now on.
-    pub(crate) fn move_to(&mut self, address: IpAddr, cx: &mut Context<'_>) {
+    pub(crate) fn change_address(&mut self, address: IpAddr, cx: &mut Context<'_>) {
         self.peer.address = address;
-        self.leave(cx);
+        self.close_exchange(cx);
     }
 
-    /// Begins the next exchange when the policy says so, but not before `start`, at which it begins if
-    /// other keys are wanted.
-    pub(crate) fn reconsider(&mut self, start: Duration, others: bool, cx: &mut Context<'_>) {
-        let since = self.epochs.since().filter(|_| !others);
-        let wanted = since.map_or(start, |since| start.max(since + cx.policy().time));
+    /// Advances the next exchange to the time that the policy requires, but not before `start`. With
+    /// changed SA parameters it begins at `start`.
+    pub(crate) fn reschedule(
+        &mut self,
+        start: Duration,
+        parameters_changed: bool,
+        cx: &mut Context<'_>,
+    ) {
+        let installed_at = self.epochs.installed_at().filter(|_| !parameters_changed);
+        let wanted =
+            installed_at.map_or(start, |installed_at| start.max(installed_at + cx.policy().time));
         self.renewal = self.renewal.min(wanted);
     }
 
-    /// Ends everything, since no encrypted network is shared any more.
-    pub(crate) fn end(&mut self, cx: &mut Context<'_>) {
-        self.leave(cx);
+    /// Closes the exchange and removes all SAs, because the hosts no longer share an encrypted network.
+    pub(crate) fn remove_all(&mut self, cx: &mut Context<'_>) {
+        self.close_exchange(cx);
         self.epochs.clear(cx);
     }
 
-    pub(crate) fn accepted(&mut self, link: ConnectionId, secret: Secret, cx: &mut Context<'_>) {
-        if self.prevails(cx) || self.epochs.are_too_many() {
-            return cx.close(link);
+    pub(crate) fn accepted(&mut self, conn: ConnectionId, secret: Secret, cx: &mut Context<'_>) {
+        if self.wins_collision(cx) || self.epochs.is_full() {
+            return cx.close(conn);
         }
-        self.leave(cx);
-        self.exchange = Some(self.exchange(link, Phase::Greeted(secret), cx));
+        self.close_exchange(cx);
+        self.exchange = Some(self.new_exchange(conn, Phase::Authenticated(secret), cx));
     }
 
-    pub(crate) fn connected(&mut self, link: ConnectionId, secret: Secret, cx: &mut Context<'_>) {
-        let exchange = self.exchange.as_mut().filter(|exchange| exchange.goes_on(link, cx.now));
+    pub(crate) fn connected(&mut self, conn: ConnectionId, secret: Secret, cx: &mut Context<'_>) {
+        let exchange =
+            self.exchange.as_mut().filter(|exchange| exchange.is_active_on(conn, cx.now));
         if let Some(exchange) = exchange {
             exchange.phase = Phase::Proposed(secret);
-            cx.act(Action::Send { link, message: Message::Propose(exchange.ours) });
+            cx.push_action(Action::Send { conn, message: Message::Propose(exchange.ours) });
         }
     }
 
-    pub(crate) fn received(&mut self, link: ConnectionId, message: Message, cx: &mut Context<'_>) {
-        // It is put back with its next phase.
-        let exchange = self.exchange.take_if(|exchange| exchange.goes_on(link, cx.now));
-        let Some(Exchange { phase, mut ours, until, .. }) = exchange else { return };
+    pub(crate) fn received(&mut self, conn: ConnectionId, message: Message, cx: &mut Context<'_>) {
+        // The exchange is stored again with its next phase.
+        let exchange = self.exchange.take_if(|exchange| exchange.is_active_on(conn, cx.now));
+        let Some(Exchange { phase, mut ours, expires_at, .. }) = exchange else { return };
         let phase = match (phase, message) {
-            (Phase::Greeted(secret), Message::Propose(theirs)) => {
-                let message = Message::Accept { terms: ours, sending: self.epochs.sending() };
-                cx.act(Action::Send { link, message });
+            (Phase::Authenticated(secret), Message::Propose(theirs)) => {
+                let message = Message::Accept { params: ours, sending: self.epochs.outbound_spi() };
+                cx.push_action(Action::Send { conn, message });
                 ours.udp_encap |= theirs.udp_encap;
                 Phase::Accepted(secret, theirs)
             }
-            (Phase::Proposed(secret), Message::Accept { terms, sending }) => {
-                self.epochs.retire(link, sending, cx.now);
-                ours.udp_encap |= terms.udp_encap;
-                let keys = (&secret, Role::Responder);
-                let commands = self.epochs.receive_by(link, keys, terms, EXCHANGE_TIMEOUT, cx);
-                cx.act(Action::Apply { peer: self.peer.id, commands, link: Some(link) });
+            (Phase::Proposed(secret), Message::Accept { params, sending }) => {
+                self.epochs.retire(conn, sending, cx.now);
+                ours.udp_encap |= params.udp_encap;
+                let commands = self.epochs.install_inbound(
+                    conn,
+                    &secret,
+                    Role::Responder,
+                    params,
+                    EXCHANGE_TIMEOUT,
+                    cx,
+                );
+                cx.push_action(Action::Apply { peer: self.peer.id, commands, conn: Some(conn) });
                 Phase::Preparing(secret)
             }
             (Phase::Accepted(secret, theirs), Message::Installed { spis, sending })
-                if ours.fits(&spis) =>
+                if ours.has_spi_per_worker(&spis) =>
             {
-                self.epochs.retire(link, sending, cx.now);
-                let keys = (&secret, Role::Initiator);
-                let mut commands = self.epochs.receive_by(link, keys, theirs, EXCHANGE_TIMEOUT, cx);
-                let keys = (secret, Role::Responder);
-                commands.extend(self.epochs.send_by(spis, keys, ours, cx));
-                self.succeed(commands, link, cx);
+                self.epochs.retire(conn, sending, cx.now);
+                let mut commands = self.epochs.install_inbound(
+                    conn,
+                    &secret,
+                    Role::Initiator,
+                    theirs,
+                    EXCHANGE_TIMEOUT,
+                    cx,
+                );
+                commands.extend(self.epochs.install_outbound(
+                    spis,
+                    secret,
+                    Role::Responder,
+                    ours,
+                    cx,
+                ));
+                self.succeed(commands, conn, cx);
                 Phase::Completing
             }
-            (Phase::Offered(secret), Message::Installed { spis, sending }) if ours.fits(&spis) => {
-                self.epochs.retire(link, sending, cx.now);
-                let keys = (secret, Role::Initiator);
-                let commands = self.epochs.send_by(spis, keys, ours, cx);
-                self.succeed(commands, link, cx);
+            (Phase::Offered(secret), Message::Installed { spis, sending })
+                if ours.has_spi_per_worker(&spis) =>
+            {
+                self.epochs.retire(conn, sending, cx.now);
+                let commands =
+                    self.epochs.install_outbound(spis, secret, Role::Initiator, ours, cx);
+                self.succeed(commands, conn, cx);
                 Phase::Switching
             }
             (Phase::Completed, Message::Sending(spi)) => {
-                self.epochs.retire(link, Some(spi), cx.now);
-                return cx.close(link);
+                self.epochs.retire(conn, Some(spi), cx.now);
+                return cx.close(conn);
             }
             (phase, _) => {
-                self.exchange = Some(Exchange { link, phase, ours, until });
+                self.exchange = Some(Exchange { conn, phase, ours, expires_at });
                 return self.fail(KeyExchangeError::Confused, cx);
             }
         };
-        self.exchange = Some(Exchange { link, phase, ours, until });
+        self.exchange = Some(Exchange { conn, phase, ours, expires_at });
     }
 
-    /// The data plane has done what it was told in this exchange.
-    pub(crate) fn applied(&mut self, link: ConnectionId, cx: &mut Context<'_>) {
-        let exchange = self.exchange.take_if(|exchange| exchange.goes_on(link, cx.now));
+    /// Continues the exchange after the data plane has applied its commands.
+    pub(crate) fn applied(&mut self, conn: ConnectionId, cx: &mut Context<'_>) {
+        let exchange = self.exchange.take_if(|exchange| exchange.is_active_on(conn, cx.now));
         let Some(mut exchange) = exchange else { return };
-        let sending = self.epochs.sending();
-        let installed = Message::Installed { spis: self.epochs.offered(link), sending };
+        let sending = self.epochs.outbound_spi();
+        let installed = Message::Installed { spis: self.epochs.inbound_spis(conn), sending };
         let (phase, message) = match (exchange.phase, sending) {
             (Phase::Preparing(secret), _) => (Phase::Offered(secret), installed),
             (Phase::Completing, _) => (Phase::Completed, installed),
             (Phase::Switching, Some(spi)) => {
-                cx.act(Action::Send { link, message: Message::Sending(spi) });
-                return cx.close(link);
+                cx.push_action(Action::Send { conn, message: Message::Sending(spi) });
+                return cx.close(conn);
             }
-            // It has come to its end meanwhile.
-            (_, _) => return cx.close(link),
+            // The outbound SAs have expired in the meantime.
+            (_, _) => return cx.close(conn),
         };
-        cx.act(Action::Send { link, message });
+        cx.push_action(Action::Send { conn, message });
         exchange.phase = phase;
         self.exchange = Some(exchange);
     }
 
     pub(crate) fn closed(
         &mut self,
-        link: ConnectionId,
+        conn: ConnectionId,
         failure: KeyExchangeError,
         cx: &mut Context<'_>,
     ) {
-        if self.exchange.as_ref().is_some_and(|exchange| exchange.goes_on(link, cx.now)) {
+        if self.exchange.as_ref().is_some_and(|exchange| exchange.is_active_on(conn, cx.now)) {
             self.fail(failure, cx);
         }
     }
 
-    pub(crate) fn used(&mut self, usage: Usage, cx: &mut Context<'_>) {
-        if !self.epochs.sends_by(usage.spi) {
+    pub(crate) fn report_usage(&mut self, usage: Usage, cx: &mut Context<'_>) {
+        if !self.epochs.has_outbound_spi(usage.spi) {
             return;
         }
         let policy = cx.policy();
-        let since = self.epochs.since().unwrap_or_default();
-        // Some networks let nothing but TCP and UDP through, and don't say so.
+        let installed_at = self.epochs.installed_at().unwrap_or_default();
+        // Some networks silently drop everything but TCP and UDP.
         let is_silent = usage.packets >= UDP_FALLBACK_PACKETS && usage.received == 0;
-        let may_change = policy.udp_encap.is_none() && !self.needs_udp && self.epochs.sends_bare();
-        if is_silent && may_change && since + UDP_FALLBACK_DELAY <= cx.now {
+        let may_fall_back =
+            policy.udp_encap.is_none() && !self.needs_udp && self.epochs.sends_plain_esp();
+        if is_silent && may_fall_back && installed_at + UDP_FALLBACK_DELAY <= cx.now {
             self.needs_udp = true;
-            cx.act(Action::Detour(self.peer));
-            self.renew(cx);
+            cx.push_action(Action::LogUdpFallback(self.peer));
+            self.rekey_now(cx);
         }
-        let has_carried = |halves: u64| {
-            let most = |limit: u64| limit.saturating_mul(halves) / 2;
-            usage.packets >= most(policy.packets) || usage.bytes >= most(policy.bytes)
+        let has_reached_halves = |halves: u64| {
+            let threshold = |limit: u64| limit.saturating_mul(halves) / 2;
+            usage.packets >= threshold(policy.packets) || usage.bytes >= threshold(policy.bytes)
         };
         if self.failures == 0 {
-            if has_carried(2) {
-                self.renewal = self.renewal.min(cx.now.max(since + MIN_REKEY_INTERVAL));
+            if has_reached_halves(2) {
+                self.renewal = self.renewal.min(cx.now.max(installed_at + MIN_REKEY_INTERVAL));
             }
-        } else if has_carried(4) {
-            self.epochs.stop(cx);
-        } else if has_carried(3) {
-            self.alarm(cx);
+        } else if has_reached_halves(4) {
+            self.epochs.remove_outbound(cx);
+        } else if has_reached_halves(3) {
+            self.warn_of_expiry(cx);
         }
     }
 
-    /// Tells people once that the present keys come to their end.
-    fn alarm(&mut self, cx: &mut Context<'_>) {
-        if !std::mem::replace(&mut self.alarmed, true) {
-            cx.act(Action::Alarm(self.peer));
+    fn warn_of_expiry(&mut self, cx: &mut Context<'_>) {
+        if !std::mem::replace(&mut self.is_expiry_logged, true) {
+            cx.push_action(Action::LogExpiry(self.peer));
         }
     }
 
-    pub(crate) fn renew(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn rekey_now(&mut self, cx: &mut Context<'_>) {
         self.renewal = self.renewal.min(cx.now);
     }
 
-    /// Does what is due.
-    pub(crate) fn tend(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn handle_timeout(&mut self, cx: &mut Context<'_>) {
         self.epochs.expire(cx);
-        // Whoever can't renew them tries often enough to be here in time.
-        if self.epochs.since().is_some_and(|since| since + cx.policy().time * 3 / 2 <= cx.now) {
-            self.alarm(cx);
+        // If rekeying fails, the retries run this check often enough.
+        if self
+            .epochs
+            .installed_at()
+            .is_some_and(|installed_at| installed_at + cx.policy().time * 3 / 2 <= cx.now)
+        {
+            self.warn_of_expiry(cx);
         }
         match &self.exchange {
-            Some(exchange) if exchange.until <= cx.now => self.fail(KeyExchangeError::Silent, cx),
-            None if self.renewal <= cx.now => self.begin(cx),
+            Some(exchange) if exchange.expires_at <= cx.now => {
+                self.fail(KeyExchangeError::Silent, cx)
+            }
+            None if self.renewal <= cx.now => self.start_exchange(cx),
             _ => {}
         }
     }
@@ -307,102 +331,101 @@ impl PeerState {
     pub(crate) fn status(&self, now: Duration) -> Status {
         Status {
             peer: self.peer.id,
-            sending: self.epochs.outbound(now),
-            inbound: self.epochs.inbound(),
+            sending: self.epochs.outbound_status(now),
+            inbound: self.epochs.inbound_count(),
             renewal: self.exchange.is_none().then(|| self.renewal.saturating_sub(now)),
             failure: self.failure.clone(),
         }
     }
 
-    /// An exchange that has just begun.
-    fn exchange(&self, link: ConnectionId, phase: Phase, cx: &Context<'_>) -> Exchange {
+    fn new_exchange(&self, conn: ConnectionId, phase: Phase, cx: &Context<'_>) -> Exchange {
         let policy = cx.policy();
         let mut ours = SaParameters::new(policy.cipher, cx.host().workers, 2 * policy.time);
         ours.udp_encap = policy.udp_encap.unwrap_or(self.needs_udp);
-        Exchange { link, phase, ours, until: cx.now + EXCHANGE_TIMEOUT }
+        Exchange { conn, phase, ours, expires_at: cx.now + EXCHANGE_TIMEOUT }
     }
 
-    /// Begins an exchange.
-    fn begin(&mut self, cx: &mut Context<'_>) {
+    fn start_exchange(&mut self, cx: &mut Context<'_>) {
         if !cx.online() {
-            self.put_off(KeyExchangeError::Offline, cx);
-        } else if self.epochs.are_too_many() {
-            self.put_off(KeyExchangeError::Crowded, cx);
+            self.back_off(KeyExchangeError::Offline, cx);
+        } else if self.epochs.is_full() {
+            self.back_off(KeyExchangeError::Crowded, cx);
         } else {
-            let link = cx.connect(self.peer);
-            self.exchange = Some(self.exchange(link, Phase::Connecting, cx));
+            let conn = cx.connect(self.peer);
+            self.exchange = Some(self.new_exchange(conn, Phase::Connecting, cx));
         }
     }
 
-    /// Whether an exchange that this host has begun goes on when the peer begins one too: if the peer
-    /// knows of it, or is about to, since its connection is there. The peer decides by the same rule.
-    fn prevails(&self, cx: &Context<'_>) -> bool {
+    /// Whether this host's exchange wins when the peer starts one too. It must already be connected, so
+    /// that the peer sees it and decides by the same rule.
+    fn wins_collision(&self, cx: &Context<'_>) -> bool {
         let phase = self.exchange.as_ref().map(|exchange| &exchange.phase);
-        let known = phase
-            .is_some_and(|phase| !phase.is_responders() && !matches!(phase, Phase::Connecting));
-        known && cx.host().fingerprint.0 < self.peer.fingerprint.0
+        let is_connected =
+            phase.is_some_and(|phase| !phase.is_responder() && !matches!(phase, Phase::Connecting));
+        is_connected && cx.host().fingerprint.0 < self.peer.fingerprint.0
     }
 
-    /// This host sends by new keys, once the data plane has done what it is told.
-    fn succeed(&mut self, commands: Vec<Command>, link: ConnectionId, cx: &mut Context<'_>) {
-        cx.act(Action::Apply { peer: self.peer.id, commands, link: Some(link) });
+    /// Installs the new outbound SAs and schedules the next rekeying.
+    fn succeed(&mut self, commands: Vec<Command>, conn: ConnectionId, cx: &mut Context<'_>) {
+        cx.push_action(Action::Apply { peer: self.peer.id, commands, conn: Some(conn) });
         if self.failures > MAX_UNLOGGED_FAILURES {
-            cx.act(Action::Relieve(self.peer));
+            cx.push_action(Action::LogRecovery(self.peer));
         }
-        (self.failures, self.failure, self.alarmed) = (0, None, false);
-        self.renewal = cx.now + cx.spread(cx.policy().time, 0.1);
+        (self.failures, self.failure, self.is_expiry_logged) = (0, None, false);
+        self.renewal = cx.now + cx.jitter(cx.policy().time, 0.1);
     }
 
-    /// Ends the exchange, done or not.
-    fn leave(&mut self, cx: &mut Context<'_>) -> Option<Phase> {
-        let Exchange { link, phase, .. } = self.exchange.take()?;
-        cx.close(link);
+    /// Closes the running exchange, complete or not, and returns its phase.
+    fn close_exchange(&mut self, cx: &mut Context<'_>) -> Option<Phase> {
+        let Exchange { conn, phase, .. } = self.exchange.take()?;
+        cx.close(conn);
         if matches!(phase, Phase::Preparing(_) | Phase::Completing) {
-            self.epochs.withdraw(link, cx);
+            self.epochs.withdraw(conn, cx);
         }
         Some(phase)
     }
 
-    /// Ends the exchange before its time. Who began it tries again, unless he sends by new keys already.
+    /// Aborts the exchange. The initiator retries, unless it already sends with the new SAs.
     fn fail(&mut self, failure: KeyExchangeError, cx: &mut Context<'_>) {
-        match self.leave(cx) {
+        match self.close_exchange(cx) {
             None | Some(Phase::Switching) => {}
-            Some(phase) if phase.is_responders() => {
-                let soon = cx.now + cx.spread(INITIAL_BACKOFF, 0.5);
-                self.renewal = self.renewal.max(soon);
+            Some(phase) if phase.is_responder() => {
+                let earliest_retry = cx.now + cx.jitter(INITIAL_BACKOFF, 0.5);
+                self.renewal = self.renewal.max(earliest_retry);
             }
-            Some(_) => self.put_off(failure, cx),
+            Some(_) => self.back_off(failure, cx),
         }
     }
 
-    fn put_off(&mut self, failure: KeyExchangeError, cx: &mut Context<'_>) {
-        let patience = INITIAL_BACKOFF * (1 << self.failures.min(16));
-        self.renewal = cx.now + cx.spread(patience.min(MAX_BACKOFF), 0.5);
+    fn back_off(&mut self, failure: KeyExchangeError, cx: &mut Context<'_>) {
+        let backoff = INITIAL_BACKOFF * (1 << self.failures.min(16));
+        self.renewal = cx.now + cx.jitter(backoff.min(MAX_BACKOFF), 0.5);
         self.failures = self.failures.saturating_add(1);
         let is_refusal = |failure: &KeyExchangeError| *failure == KeyExchangeError::Refused;
         let is_similar = self.failure.as_ref().map(is_refusal) == Some(is_refusal(&failure));
         self.similar_failures =
             if is_similar { self.similar_failures.saturating_add(1) } else { 1 };
         if self.similar_failures == MAX_UNLOGGED_FAILURES + 1 {
-            cx.act(Action::Warn { peer: self.peer, failure: failure.clone() });
+            cx.push_action(Action::LogFailure { peer: self.peer, failure: failure.clone() });
         }
         self.failure = Some(failure);
     }
 }
 
 impl Exchange {
-    /// Whether this is what a connection is for, and its time is not over: what a host hears when it
-    /// wakes may be days old.
-    fn goes_on(&self, link: ConnectionId, now: Duration) -> bool {
-        self.link == link && now < self.until
+    /// Whether the exchange uses this connection and has not timed out. After a suspend, buffered
+    /// messages may be days old.
+    fn is_active_on(&self, conn: ConnectionId, now: Duration) -> bool {
+        self.conn == conn && now < self.expires_at
     }
 }
 
 impl Phase {
-    /// Whether the peer has begun the exchange.
-    fn is_responders(&self) -> bool {
+    fn is_responder(&self) -> bool {
         match self {
-            Self::Greeted(_) | Self::Accepted(..) | Self::Completing | Self::Completed => true,
+            Self::Authenticated(_) | Self::Accepted(..) | Self::Completing | Self::Completed => {
+                true
+            }
             Self::Connecting
             | Self::Proposed(_)
             | Self::Preparing(_)

@@ -20,19 +20,18 @@ use super::*;
 const PEER: PeerId = PeerId { port: PortId(7), generation: PortGeneration::FIRST };
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A keyring with one peer that is wished, played by the test.
-struct Rig {
-    ring: Keyring,
+struct Fixture {
+    keyring: Keyring,
     now: Duration,
 }
 
-/// Lower fingerprints prevail.
+/// The lower fingerprint wins a collision.
 fn peer(fingerprint: u8) -> Peer {
     let address = [192, 0, 2, fingerprint].into();
     Peer { id: PEER, address, fingerprint: Fingerprint([fingerprint; 32]) }
 }
 
-fn wish(peers: &[Peer]) -> KeyingSpec {
+fn spec(peers: &[Peer]) -> KeyingSpec {
     let address = Some([192, 0, 2, 100].into());
     KeyingSpec { address, peers: peers.to_vec(), ..KeyingSpec::default() }
 }
@@ -45,11 +44,11 @@ fn spi(number: u32) -> Spi {
     Spi::new(number).unwrap()
 }
 
-fn terms() -> SaParameters {
+fn params() -> SaParameters {
     SaParameters::new(Cipher::Aes256Gcm, 3, 24 * HOUR)
 }
 
-impl Rig {
+impl Fixture {
     /// With the fingerprint 5 and two workers; SPIs count from 1,000.
     fn new(peers: &[Peer]) -> Self {
         let mut number = 999;
@@ -58,52 +57,51 @@ impl Rig {
             number
         });
         let host = Host { fingerprint: Fingerprint([5; 32]), workers: 2 };
-        let mut rig = Self { ring: Keyring::new(host, random), now: HOUR };
-        rig.ring.follow(&wish(peers), rig.now);
-        rig
+        let mut test = Self { keyring: Keyring::new(host, random), now: HOUR };
+        test.keyring.configure(&spec(peers), test.now);
+        test
     }
 
-    /// All that is to be done now.
+    /// Fires the due timers and returns all pending actions.
     fn actions(&mut self) -> Vec<Action> {
-        self.ring.tend(self.now);
-        std::iter::from_fn(|| self.ring.action()).collect()
+        self.keyring.handle_timeout(self.now);
+        std::iter::from_fn(|| self.keyring.next_action()).collect()
     }
 
-    /// Lets time pass until the next connection is to be made.
-    fn connects(&mut self) -> ConnectionId {
+    fn next_connection(&mut self) -> ConnectionId {
         loop {
-            if let Some(Action::Connect { link, .. }) = self.actions().pop() {
-                return link;
+            if let Some(Action::Connect { conn, .. }) = self.actions().pop() {
+                return conn;
             }
-            self.now = self.ring.due().unwrap();
+            self.now = self.keyring.next_timeout().unwrap();
         }
     }
 
-    fn hear(&mut self, link: ConnectionId, message: Message) -> Vec<Action> {
-        self.ring.received(link, message, self.now);
+    fn receive(&mut self, conn: ConnectionId, message: Message) -> Vec<Action> {
+        self.keyring.received(conn, message, self.now);
         self.actions()
     }
 
-    fn apply(&mut self, link: ConnectionId) -> Vec<Action> {
-        self.ring.applied(link, self.now);
+    fn apply(&mut self, conn: ConnectionId) -> Vec<Action> {
+        self.keyring.applied(conn, self.now);
         self.actions()
     }
 
-    /// Takes up an epoch as initiator; the peer's SPIs count from `first`.
+    /// Completes an exchange as the initiator. The peer's SPIs count from `first`.
     fn exchange(&mut self, first: u32) -> Vec<Command> {
-        let link = self.connects();
-        self.ring.connected(link, secret(1), self.now);
+        let conn = self.next_connection();
+        self.keyring.connected(conn, secret(1), self.now);
         let mut done = self.actions();
-        done.extend(self.hear(link, Message::Accept { terms: terms(), sending: None }));
-        done.extend(self.apply(link));
+        done.extend(self.receive(conn, Message::Accept { params: params(), sending: None }));
+        done.extend(self.apply(conn));
         let (spis, sending) = (vec![spi(first), spi(first + 1)], Some(spi(first + 99)));
-        done.extend(self.hear(link, Message::Installed { spis, sending }));
-        done.extend(self.apply(link));
+        done.extend(self.receive(conn, Message::Installed { spis, sending }));
+        done.extend(self.apply(conn));
         commands(done)
     }
 
     fn status(&self) -> Status {
-        self.ring.status(self.now).remove(0)
+        self.keyring.status(self.now).remove(0)
     }
 }
 
@@ -115,9 +113,10 @@ fn commands(actions: Vec<Action>) -> Vec<Command> {
     commands.flatten().collect()
 }
 
-/// What is to be done, in short.
-fn told(actions: &[Action]) -> Vec<String> {
-    let sa = |way, sa: &Sa| format!("{way} {} {} {}", sa.worker, sa.spi.to_u32(), sa.cipher);
+/// One line of text for each action or data plane command.
+fn describe(actions: &[Action]) -> Vec<String> {
+    let sa =
+        |direction, sa: &Sa| format!("{direction} {} {} {}", sa.worker, sa.spi.to_u32(), sa.cipher);
     let command = |command: &Command| match command {
         Command::InstallInbound(inbound) => sa("in", inbound),
         Command::InstallOutbound(outbound) => sa("out", outbound),
@@ -134,49 +133,52 @@ fn told(actions: &[Action]) -> Vec<String> {
                 lines.push(String::from_utf8(message.encode()).unwrap().trim_end().to_owned());
             }
             Action::Apply { commands, .. } => lines.extend(commands.iter().map(command)),
-            Action::Warn { .. } => lines.push("warn".to_owned()),
-            Action::Alarm(_) => lines.push("alarm".to_owned()),
-            Action::Detour(_) => lines.push("detour".to_owned()),
-            Action::Relieve(_) => lines.push("relieve".to_owned()),
+            Action::LogFailure { .. } => lines.push("warn".to_owned()),
+            Action::LogExpiry(_) => lines.push("alarm".to_owned()),
+            Action::LogUdpFallback(_) => lines.push("udp fallback".to_owned()),
+            Action::LogRecovery(_) => lines.push("recovered".to_owned()),
         }
     }
     lines
 }
 
 #[test]
-fn the_initiator_receives_before_it_says_so_and_sends_last() {
-    let mut rig = Rig::new(&[peer(9)]);
-    let link = rig.connects();
-    rig.ring.connected(link, secret(1), rig.now);
-    let terms_of = |cipher, workers| {
+fn initiator_installs_inbound_sas_first_and_outbound_sas_last() {
+    let mut test = Fixture::new(&[peer(9)]);
+    let conn = test.next_connection();
+    test.keyring.connected(conn, secret(1), test.now);
+    let parameters_json = |cipher, workers| {
         format!(
             r#"{{"cipher":"{cipher}","workers":{workers},"lifetime_ms":86400000,"udp_encap":false}}"#
         )
     };
-    let propose = format!(r#"{{"propose":{}}}"#, terms_of("aes-128-gcm", 2));
-    assert_eq!(told(&rig.actions()), [propose]);
-    let accept = Message::Accept { terms: terms(), sending: None };
+    let propose = format!(r#"{{"propose":{}}}"#, parameters_json("aes-128-gcm", 2));
+    assert_eq!(describe(&test.actions()), [propose]);
+    let accept = Message::Accept { params: params(), sending: None };
     let inbound = ["in 0 1000 aes-256-gcm", "in 1 1001 aes-256-gcm", "in 2 1002 aes-256-gcm"];
-    assert_eq!(told(&rig.hear(link, accept)), inbound);
+    assert_eq!(describe(&test.receive(conn, accept)), inbound);
     let installed = r#"{"installed":{"spis":[1000,1001,1002],"sending":null}}"#;
-    assert_eq!(told(&rig.apply(link)), [installed]);
+    assert_eq!(describe(&test.apply(conn)), [installed]);
     let theirs = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: Some(spi(1000)) };
-    assert_eq!(told(&rig.hear(link, theirs)), ["out 0 2000 aes-128-gcm", "out 1 2001 aes-128-gcm"]);
-    assert_eq!(told(&rig.apply(link)), [r#"{"sending":2000}"#, "close"]);
+    assert_eq!(
+        describe(&test.receive(conn, theirs)),
+        ["out 0 2000 aes-128-gcm", "out 1 2001 aes-128-gcm"]
+    );
+    assert_eq!(describe(&test.apply(conn)), [r#"{"sending":2000}"#, "close"]);
 }
 
 #[test]
-fn the_responder_does_both_before_it_answers() {
-    let mut rig = Rig::new(&[]);
-    let link = rig.ring.link();
-    rig.ring.accepted(link, Fingerprint([9; 32]), secret(1), rig.now);
-    assert_eq!(told(&rig.actions()), ["close"], "nobody is wished");
-    rig.ring.follow(&wish(&[peer(9)]), rig.now);
-    let link = rig.ring.link();
-    rig.ring.accepted(link, Fingerprint([9; 32]), secret(1), rig.now);
-    assert!(rig.actions().is_empty(), "it does not connect as well");
+fn responder_installs_both_directions_before_replying() {
+    let mut test = Fixture::new(&[]);
+    let conn = test.keyring.next_connection_id();
+    test.keyring.accepted(conn, Fingerprint([9; 32]), secret(1), test.now);
+    assert_eq!(describe(&test.actions()), ["close"], "the peer is not configured");
+    test.keyring.configure(&spec(&[peer(9)]), test.now);
+    let conn = test.keyring.next_connection_id();
+    test.keyring.accepted(conn, Fingerprint([9; 32]), secret(1), test.now);
+    assert!(test.actions().is_empty(), "it does not connect as well");
     let accept = r#"{"accept":{"terms":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false},"sending":null}}"#;
-    assert_eq!(told(&rig.hear(link, Message::Propose(terms()))), [accept]);
+    assert_eq!(describe(&test.receive(conn, Message::Propose(params()))), [accept]);
     let theirs = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: None };
     let all = [
         "in 0 1000 aes-256-gcm",
@@ -185,17 +187,16 @@ fn the_responder_does_both_before_it_answers() {
         "out 0 2000 aes-128-gcm",
         "out 1 2001 aes-128-gcm",
     ];
-    assert_eq!(told(&rig.hear(link, theirs)), all);
+    assert_eq!(describe(&test.receive(conn, theirs)), all);
     let installed = r#"{"installed":{"spis":[1000,1001,1002],"sending":2000}}"#;
-    assert_eq!(told(&rig.apply(link)), [installed]);
-    assert_eq!(told(&rig.hear(link, Message::Sending(spi(1000)))), ["close"]);
+    assert_eq!(describe(&test.apply(conn)), [installed]);
+    assert_eq!(describe(&test.receive(conn, Message::Sending(spi(1000)))), ["close"]);
 }
 
-/// What one host seals with, the other one opens with.
 #[test]
-fn both_hosts_have_the_same_keys() {
-    let mut rig = Rig::new(&[peer(9)]);
-    for command in rig.exchange(2000) {
+fn both_hosts_derive_the_same_keys() {
+    let mut test = Fixture::new(&[peer(9)]);
+    for command in test.exchange(2000) {
         let (sa, sender) = match &command {
             Command::InstallInbound(sa) => (sa, Role::Responder),
             Command::InstallOutbound(sa) => (sa, Role::Initiator),
@@ -207,44 +208,44 @@ fn both_hosts_have_the_same_keys() {
 }
 
 #[test]
-fn keys_are_renewed_by_time_and_the_old_ones_go_after_a_while() {
-    let mut rig = Rig::new(&[peer(9)]);
-    rig.exchange(2000);
-    let begun = rig.now;
-    let link = rig.connects();
-    let age = rig.now - begun;
+fn sas_are_rekeyed_by_time_and_old_ones_removed_after_the_grace_period() {
+    let mut test = Fixture::new(&[peer(9)]);
+    test.exchange(2000);
+    let started = test.now;
+    let conn = test.next_connection();
+    let age = test.now - started;
     assert!((12 * HOUR * 9 / 10..=12 * HOUR).contains(&age), "{age:?}");
-    rig.ring.connected(link, secret(2), rig.now);
-    rig.actions();
-    // The peer goes on by what it has, and so it is kept.
-    rig.hear(link, Message::Accept { terms: terms(), sending: Some(spi(1001)) });
-    let said = told(&rig.apply(link));
-    assert_eq!(said, [r#"{"installed":{"spis":[1004,1005,1006],"sending":2000}}"#]);
-    assert_eq!(rig.status().inbound, 6);
+    test.keyring.connected(conn, secret(2), test.now);
+    test.actions();
+    // The peer still uses the old SAs, so they are kept.
+    test.receive(conn, Message::Accept { params: params(), sending: Some(spi(1001)) });
+    let sent = describe(&test.apply(conn));
+    assert_eq!(sent, [r#"{"installed":{"spis":[1004,1005,1006],"sending":2000}}"#]);
+    assert_eq!(test.status().inbound, 6);
     let (spis, sending) = (vec![spi(3000), spi(3001)], Some(spi(1004)));
-    rig.hear(link, Message::Installed { spis, sending });
-    rig.apply(link);
-    assert_eq!(rig.status().inbound, 6);
-    rig.now += MAX_GRACE_PERIOD;
+    test.receive(conn, Message::Installed { spis, sending });
+    test.apply(conn);
+    assert_eq!(test.status().inbound, 6);
+    test.now += MAX_GRACE_PERIOD;
     let gone = ["remove Inbound 0 1000", "remove Inbound 1 1001", "remove Inbound 2 1002"];
-    assert_eq!(told(&rig.actions()), gone);
+    assert_eq!(describe(&test.actions()), gone);
 }
 
-/// Without an answer SAs go on for a day, and both directions have an end.
+/// Without rekeying, the SAs of both directions expire after a day.
 #[test]
-fn keys_that_are_not_renewed_end() {
-    let mut rig = Rig::new(&[peer(9)]);
-    rig.exchange(2000);
-    let begun = rig.now;
+fn sas_expire_when_rekeying_keeps_failing() {
+    let mut test = Fixture::new(&[peer(9)]);
+    test.exchange(2000);
+    let started = test.now;
     let (mut outbound, mut inbound, mut tries, mut alarms) = (None, None, 0, Vec::new());
     while inbound.is_none() {
-        rig.now = rig.ring.due().unwrap();
-        for line in told(&rig.actions()) {
+        test.now = test.keyring.next_timeout().unwrap();
+        for line in describe(&test.actions()) {
             match line.as_str() {
                 "connect" => tries += 1,
-                "alarm" => alarms.push((rig.now - begun).as_secs() / 60),
-                "remove Outbound 0 2000" => outbound = Some(rig.now - begun),
-                "remove Inbound 0 1000" => inbound = Some(rig.now - begun),
+                "alarm" => alarms.push((test.now - started).as_secs() / 60),
+                "remove Outbound 0 2000" => outbound = Some(test.now - started),
+                "remove Inbound 0 1000" => inbound = Some(test.now - started),
                 _ => {}
             }
         }
@@ -260,153 +261,155 @@ fn keys_that_are_not_renewed_end() {
 }
 
 #[test]
-fn a_peer_that_shares_no_network_any_more_leaves_nothing() {
-    let mut rig = Rig::new(&[peer(9)]);
-    rig.exchange(2000);
+fn removing_a_peer_removes_its_sas_and_state() {
+    let mut test = Fixture::new(&[peer(9)]);
+    test.exchange(2000);
     let renewed = Peer { fingerprint: Fingerprint([8; 32]), ..peer(9) };
-    for wished in [&[renewed][..], &[]] {
-        rig.now += Duration::from_secs(1);
-        rig.ring.follow(&wish(wished), rig.now);
-        let told = told(&rig.actions());
-        let removed = told.iter().filter(|line| line.starts_with("remove")).count();
-        assert_eq!(removed, if wished.is_empty() { 0 } else { 5 }, "{told:?}");
-        assert_eq!(told.iter().any(|line| line == "connect"), !wished.is_empty());
+    for peers in [&[renewed][..], &[]] {
+        test.now += Duration::from_secs(1);
+        test.keyring.configure(&spec(peers), test.now);
+        let describe = describe(&test.actions());
+        let removed = describe.iter().filter(|line| line.starts_with("remove")).count();
+        assert_eq!(removed, if peers.is_empty() { 0 } else { 5 }, "{describe:?}");
+        assert_eq!(describe.iter().any(|line| line == "connect"), !peers.is_empty());
     }
-    assert_eq!((rig.ring.due(), rig.ring.status(rig.now)), (None, vec![]));
-    assert!(rig.ring.shared.spis.is_empty() && rig.ring.names.is_empty());
+    assert_eq!((test.keyring.next_timeout(), test.keyring.status(test.now)), (None, vec![]));
+    assert!(test.keyring.shared.spis.is_empty() && test.keyring.by_fingerprint.is_empty());
 }
 
 #[test]
-fn spis_are_never_reserved_nor_in_use() {
+fn spi_allocation_skips_reserved_and_used_values() {
     let numbers = [0, 1, 255, 256, 256, 300, 257, 257, 258, 259];
     let mut numbers = numbers.into_iter();
     let random = Box::new(move || numbers.next().unwrap_or(0));
     let host = Host { fingerprint: Fingerprint([5; 32]), workers: 2 };
-    let mut rig = Rig { ring: Keyring::new(host, random), now: HOUR };
-    rig.ring.follow(&KeyingSpec { taken: vec![spi(300)], ..wish(&[peer(9)]) }, rig.now);
-    let link = rig.connects();
-    rig.ring.connected(link, secret(1), rig.now);
-    rig.actions();
-    let inbound = told(&rig.hear(link, Message::Accept { terms: terms(), sending: None }));
+    let mut test = Fixture { keyring: Keyring::new(host, random), now: HOUR };
+    test.keyring.configure(&KeyingSpec { taken: vec![spi(300)], ..spec(&[peer(9)]) }, test.now);
+    let conn = test.next_connection();
+    test.keyring.connected(conn, secret(1), test.now);
+    test.actions();
+    let inbound =
+        describe(&test.receive(conn, Message::Accept { params: params(), sending: None }));
     let expected = ["in 0 256 aes-256-gcm", "in 1 257 aes-256-gcm", "in 2 258 aes-256-gcm"];
     assert_eq!(inbound, expected);
 }
 
 #[test]
-fn of_two_exchanges_at_once_that_of_the_lower_fingerprint_goes_on() {
-    for (fingerprint, ours_goes_on) in [(9, true), (1, false)] {
-        let mut rig = Rig::new(&[peer(fingerprint)]);
-        let ours = rig.connects();
-        rig.ring.connected(ours, secret(1), rig.now);
-        rig.actions();
-        let theirs = rig.ring.link();
+fn lower_fingerprint_wins_simultaneous_exchanges() {
+    for (fingerprint, ours_wins) in [(9, true), (1, false)] {
+        let mut test = Fixture::new(&[peer(fingerprint)]);
+        let ours = test.next_connection();
+        test.keyring.connected(ours, secret(1), test.now);
+        test.actions();
+        let theirs = test.keyring.next_connection_id();
         let from = Fingerprint([fingerprint; 32]);
-        rig.ring.accepted(theirs, from, secret(2), rig.now);
-        let closed = if ours_goes_on { theirs } else { ours };
-        assert!(matches!(rig.actions()[..], [Action::Close(link)] if link == closed));
-        let answered = !rig.hear(theirs, Message::Propose(terms())).is_empty();
-        assert_eq!(answered, !ours_goes_on);
+        test.keyring.accepted(theirs, from, secret(2), test.now);
+        let closed = if ours_wins { theirs } else { ours };
+        assert!(matches!(test.actions()[..], [Action::Close(conn)] if conn == closed));
+        let answered = !test.receive(theirs, Message::Propose(params())).is_empty();
+        assert_eq!(answered, !ours_wins);
     }
 }
 
-/// One that is known, and connects again and again.
+/// The peer is authenticated, and reconnects repeatedly.
 #[test]
-fn a_peer_cannot_make_memory_grow() {
-    let mut rig = Rig::new(&[peer(1)]);
+fn inbound_sas_per_peer_are_bounded() {
+    let mut test = Fixture::new(&[peer(1)]);
     for number in 0..257 {
-        let link = rig.ring.link();
-        rig.ring.accepted(link, Fingerprint([1; 32]), secret(0), rig.now);
-        rig.hear(link, Message::Propose(terms()));
+        let conn = test.keyring.next_connection_id();
+        test.keyring.accepted(conn, Fingerprint([1; 32]), secret(0), test.now);
+        test.receive(conn, Message::Propose(params()));
         let spis = vec![spi(2000 + number), spi(3000 + number)];
-        rig.hear(link, Message::Installed { spis, sending: None });
-        rig.apply(link);
+        test.receive(conn, Message::Installed { spis, sending: None });
+        test.apply(conn);
     }
-    assert_eq!(rig.status().inbound, 3 * 16);
-    rig.now += MAX_GRACE_PERIOD;
-    rig.actions();
-    assert_eq!(rig.status().inbound, 3, "the last one");
+    assert_eq!(test.status().inbound, 3 * 16);
+    test.now += MAX_GRACE_PERIOD;
+    test.actions();
+    assert_eq!(test.status().inbound, 3, "only the last epoch remains");
 }
 
 #[test]
-fn what_makes_no_sense_ends_the_exchange() {
-    let few = Message::Installed { spis: vec![spi(2000)], sending: None };
-    for message in [Message::Propose(terms()), Message::Sending(spi(2000)), few] {
-        let mut rig = Rig::new(&[peer(9)]);
-        let link = rig.connects();
-        rig.ring.connected(link, secret(1), rig.now);
-        rig.actions();
-        assert_eq!(told(&rig.hear(link, message)), ["close"]);
-        assert_eq!(rig.status().failure, Some(KeyExchangeError::Confused));
+fn unexpected_message_aborts_the_exchange() {
+    let too_few_spis = Message::Installed { spis: vec![spi(2000)], sending: None };
+    for message in [Message::Propose(params()), Message::Sending(spi(2000)), too_few_spis] {
+        let mut test = Fixture::new(&[peer(9)]);
+        let conn = test.next_connection();
+        test.keyring.connected(conn, secret(1), test.now);
+        test.actions();
+        assert_eq!(describe(&test.receive(conn, message)), ["close"]);
+        assert_eq!(test.status().failure, Some(KeyExchangeError::Confused));
     }
 }
 
-/// Messages of the right form in any order.
-fn anything() -> impl Strategy<Value = Message> {
+fn any_message() -> impl Strategy<Value = Message> {
     let any_spi = || (256..2000u32).prop_map(spi);
     let sending = || prop::option::of(any_spi());
-    let terms = (1..=255u8, any::<u64>()).prop_map(|(workers, ms)| {
+    let params = (1..=255u8, any::<u64>()).prop_map(|(workers, ms)| {
         SaParameters::new(Cipher::Aes128Gcm, workers, Duration::from_millis(ms))
     });
     let spis = prop::collection::vec(any_spi(), 1..4);
     prop_oneof![
-        terms.clone().prop_map(Message::Propose),
-        (terms, sending()).prop_map(|(terms, sending)| Message::Accept { terms, sending }),
+        params.clone().prop_map(Message::Propose),
+        (params, sending()).prop_map(|(params, sending)| Message::Accept { params, sending }),
         (spis, sending()).prop_map(|(spis, sending)| Message::Installed { spis, sending }),
         any_spi().prop_map(Message::Sending),
     ]
 }
 
 proptest! {
-    /// Whatever a peer says whose certificate is known, it is an answer or the end, and leaves nothing.
+    /// Arbitrary messages from an authenticated peer keep the SAs bounded, and leak no state.
     #[test]
-    fn a_hostile_peer_does_no_harm(
-        says in prop::collection::vec((any::<bool>(), anything()), 0..99),
+    fn arbitrary_peer_messages_keep_sas_bounded_and_leak_no_state(
+        messages in prop::collection::vec((any::<bool>(), any_message()), 0..99),
     ) {
-        let mut rig = Rig::new(&[peer(1)]);
-        let mut link = rig.connects();
-        rig.ring.connected(link, secret(0), rig.now);
-        for (anew, message) in says {
-            if anew {
-                link = rig.ring.link();
-                rig.ring.accepted(link, Fingerprint([1; 32]), secret(0), rig.now);
+        let mut test = Fixture::new(&[peer(1)]);
+        let mut conn = test.next_connection();
+        test.keyring.connected(conn, secret(0), test.now);
+        for (reconnects, message) in messages {
+            if reconnects {
+                conn = test.keyring.next_connection_id();
+                test.keyring.accepted(conn, Fingerprint([1; 32]), secret(0), test.now);
             }
-            rig.hear(link, message);
-            rig.apply(link);
-            prop_assert!(rig.status().inbound <= 16 * 255);
+            test.receive(conn, message);
+            test.apply(conn);
+            prop_assert!(test.status().inbound <= 16 * 255);
         }
-        rig.ring.follow(&wish(&[]), rig.now);
-        prop_assert!(rig.ring.shared.spis.is_empty() && rig.ring.shared.peers.is_empty());
+        test.keyring.configure(&spec(&[]), test.now);
+        prop_assert!(test.keyring.shared.spis.is_empty() && test.keyring.shared.connections.is_empty());
     }
 }
 
-/// What a host that was asleep finds in its sockets is too old to be acted on.
+/// After a suspend, the messages in a host's sockets are stale.
 #[test]
-fn a_late_answer_is_none() {
-    let mut rig = Rig::new(&[peer(9)]);
-    let link = rig.connects();
-    rig.ring.connected(link, secret(1), rig.now);
-    rig.actions();
-    rig.now += 48 * HOUR;
-    rig.ring.received(link, Message::Accept { terms: terms(), sending: None }, rig.now);
-    assert!(rig.ring.action().is_none());
-    assert_eq!(told(&rig.actions()), ["close"]);
-    assert!(rig.ring.due().unwrap() - rig.now < Duration::from_secs(1), "it tries again at once");
+fn reply_after_the_exchange_timeout_is_ignored() {
+    let mut test = Fixture::new(&[peer(9)]);
+    let conn = test.next_connection();
+    test.keyring.connected(conn, secret(1), test.now);
+    test.actions();
+    test.now += 48 * HOUR;
+    test.keyring.received(conn, Message::Accept { params: params(), sending: None }, test.now);
+    assert!(test.keyring.next_action().is_none());
+    assert_eq!(describe(&test.actions()), ["close"]);
+    assert!(
+        test.keyring.next_timeout().unwrap() - test.now < Duration::from_secs(1),
+        "it tries again at once"
+    );
 }
 
 #[test]
-fn a_host_without_an_address_waits_for_one() {
-    let mut rig = Rig::new(&[]);
-    rig.ring.follow(&KeyingSpec { address: None, ..wish(&[peer(9)]) }, rig.now);
-    assert!(rig.actions().is_empty());
-    assert_eq!(rig.status().failure, Some(KeyExchangeError::Offline));
-    rig.ring.follow(&wish(&[peer(9)]), rig.now);
-    rig.now += Duration::from_millis(10);
-    assert_eq!(told(&rig.actions()), ["connect"]);
+fn exchange_waits_for_an_underlay_address() {
+    let mut test = Fixture::new(&[]);
+    test.keyring.configure(&KeyingSpec { address: None, ..spec(&[peer(9)]) }, test.now);
+    assert!(test.actions().is_empty());
+    assert_eq!(test.status().failure, Some(KeyExchangeError::Offline));
+    test.keyring.configure(&spec(&[peer(9)]), test.now);
+    test.now += Duration::from_millis(10);
+    assert_eq!(describe(&test.actions()), ["connect"]);
 }
 
-/// Many at once have their turns; there is no burst of handshakes.
 #[test]
-fn many_peers_begin_one_after_the_other() {
+fn handshakes_with_many_new_peers_are_paced() {
     let peer = |number: u16| {
         let [high, low] = number.to_be_bytes();
         let mut fingerprint = [0; 32];
@@ -416,12 +419,12 @@ fn many_peers_begin_one_after_the_other() {
         Peer { id, address, fingerprint: Fingerprint(fingerprint) }
     };
     let peers: Vec<Peer> = (0..1009).map(peer).collect();
-    let mut rig = Rig::new(&peers);
+    let mut test = Fixture::new(&peers);
     let mut connected = 0;
     while connected < peers.len() {
-        let now = rig.actions().len();
+        let now = test.actions().len();
         assert!(now <= 1, "{now} at once");
         connected += now;
-        rig.now = rig.ring.due().unwrap();
+        test.now = test.keyring.next_timeout().unwrap();
     }
 }

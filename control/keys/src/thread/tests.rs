@@ -13,13 +13,13 @@ use tokio::time::Instant;
 use super::super::{Direction, Sa};
 use super::*;
 
-/// Long enough for a machine that does something else.
+/// Long enough for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(30);
 const PEER: PeerId = PeerId { port: PortId(7), generation: PortGeneration::FIRST };
 const WORKERS: [u8; 2] = [2, 3];
 
-/// A host: its thread, and what its data plane has been told.
-struct Site {
+/// A host's key exchange thread, and the SAs that it has installed.
+struct TestHost {
     identity: Identity,
     workers: u8,
     address: IpAddr,
@@ -29,19 +29,19 @@ struct Site {
     outbound: BTreeMap<u8, (Spi, Vec<u8>)>,
 }
 
-/// Two hosts, and every key that either has sent by.
-struct Lab {
-    sites: [Site; 2],
+/// Two hosts, and every outbound key that either has installed.
+struct HostPair {
+    hosts: [TestHost; 2],
     used: HashSet<Vec<u8>>,
 }
 
-/// An address that no other test and no other run of the tests has.
+/// A loopback address that is unique to this test and process.
 fn address(test: u8, host: u8) -> IpAddr {
     let run = u8::try_from(std::process::id() % 250).unwrap();
     IpAddr::from([127, 1 + run, test, host])
 }
 
-impl Site {
+impl TestHost {
     fn new(identity: Identity, workers: u8, address: IpAddr) -> Self {
         let (thread, batches) = Thread::start(&identity, workers, Saved::default()).unwrap();
         let (inbound, outbound) = Default::default();
@@ -53,21 +53,20 @@ impl Site {
     }
 
     fn follow(&self, peer: Peer, time: Duration) {
-        self.follow_by(peer, KeyPolicy { time, ..KeyPolicy::default() });
+        self.configure(peer, KeyPolicy { time, ..KeyPolicy::default() });
     }
 
-    /// Wants keys of another kind, for which it does not wait.
+    /// Changes the cipher, which triggers immediate rekeying.
     fn change_cipher(&self, peer: Peer) {
-        self.follow_by(peer, KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() });
+        self.configure(peer, KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() });
     }
 
-    fn follow_by(&self, peer: Peer, policy: KeyPolicy) {
+    fn configure(&self, peer: Peer, policy: KeyPolicy) {
         let (address, hosts, peers) = (Some(self.address), vec![peer.address], vec![peer]);
         self.thread.follow(KeyingSpec { address, hosts, peers, policy, ..KeyingSpec::default() });
     }
 
-    /// Waits until the peer can't be agreed with for this reason.
-    async fn failure(&self, expected: KeyExchangeError) {
+    async fn wait_for_failure(&self, expected: KeyExchangeError) {
         let mut found = None;
         let wait = async {
             while found != Some(expected.clone()) {
@@ -80,35 +79,35 @@ impl Site {
     }
 }
 
-impl Lab {
-    /// Two hosts that know each other and want new keys so often.
+impl HostPair {
+    /// Two peers with `time` as their rekeying interval.
     fn new(test: u8, time: Duration) -> Self {
-        let site = |host: u8, workers| {
+        let node = |host: u8, workers| {
             let directory = tempfile::tempdir().unwrap();
             let identity = Identity::open(directory.path()).unwrap();
-            Site::new(identity, workers, address(test, host))
+            TestHost::new(identity, workers, address(test, host))
         };
-        let lab = Self { sites: [site(1, WORKERS[0]), site(2, WORKERS[1])], used: HashSet::new() };
-        lab.follow(time);
-        lab
+        let pair = Self { hosts: [node(1, WORKERS[0]), node(2, WORKERS[1])], used: HashSet::new() };
+        pair.follow(time);
+        pair
     }
 
     fn follow(&self, time: Duration) {
-        let [one, other] = &self.sites;
+        let [one, other] = &self.hosts;
         one.follow(other.peer(), time);
         other.follow(one.peer(), time);
     }
 
-    /// Does what both hosts are told, until something is true.
-    async fn work(&mut self, done: impl Fn(&Self) -> bool) {
+    /// Applies both hosts' commands until `done` holds.
+    async fn run_until(&mut self, done: impl Fn(&Self) -> bool) {
         let work = async {
             while !done(self) {
-                let [one, other] = &mut self.sites;
+                let [one, other] = &mut self.hosts;
                 let (host, batch) = tokio::select! {
                     batch = one.batches.recv() => (0, batch),
                     batch = other.batches.recv() => (1, batch),
                 };
-                let batch = batch.expect("the thread goes on");
+                let batch = batch.expect("the thread is running");
                 batch.commands.iter().for_each(|command| self.command(host, command));
                 batch.published();
             }
@@ -117,33 +116,33 @@ impl Lab {
     }
 
     fn command(&mut self, host: usize, command: &Command) {
-        let [one, other] = &mut self.sites;
-        let (own, theirs) = if host == 0 { (one, other) } else { (other, one) };
+        let [one, other] = &mut self.hosts;
+        let (local, remote) = if host == 0 { (one, other) } else { (other, one) };
         let bytes = |sa: &Sa| [sa.material.key(), &sa.material.salt()].concat();
         match command {
             Command::InstallInbound(sa) => {
-                assert_eq!(own.inbound.insert(sa.spi, bytes(sa)), None);
+                assert_eq!(local.inbound.insert(sa.spi, bytes(sa)), None);
             }
             Command::InstallOutbound(sa) => {
                 let material = bytes(sa);
-                assert_eq!(theirs.inbound.get(&sa.spi), Some(&material), "it is received by");
-                assert!(self.used.insert(material.clone()), "a key came again");
-                own.outbound.insert(sa.worker.0, (sa.spi, material));
+                assert_eq!(remote.inbound.get(&sa.spi), Some(&material), "no matching inbound SA");
+                assert!(self.used.insert(material.clone()), "a key was reused");
+                local.outbound.insert(sa.worker.0, (sa.spi, material));
             }
             Command::Remove { direction: Direction::Inbound, spi, .. } => {
-                let removed = own.inbound.remove(spi);
-                let mut sends = theirs.outbound.values().map(|(_, material)| Some(material));
-                assert!(sends.all(|used| used != removed.as_ref()), "it is still sent by");
+                let removed = local.inbound.remove(spi);
+                let mut sends = remote.outbound.values().map(|(_, material)| Some(material));
+                assert!(sends.all(|used| used != removed.as_ref()), "the peer still uses the SA");
             }
             Command::Remove { direction: Direction::Outbound, worker, .. } => {
-                own.outbound.remove(&worker.0);
+                local.outbound.remove(&worker.0);
             }
         }
     }
 
-    /// Whether both hosts send with all workers by what the other one receives.
-    fn agree(&self) -> bool {
-        let [one, other] = &self.sites;
+    /// Whether every worker has an outbound SA, and its peer has the matching inbound SA.
+    fn sas_match(&self) -> bool {
+        let [one, other] = &self.hosts;
         [(one, other), (other, one)].iter().all(|(from, to)| {
             let mut sent = from.outbound.values();
             from.outbound.len() == usize::from(from.workers)
@@ -151,12 +150,11 @@ impl Lab {
         })
     }
 
-    /// The host's process ends, and another one begins.
     fn restart(&mut self, host: usize, time: Duration) {
-        let Site { identity, workers, address, .. } = &self.sites[host];
+        let TestHost { identity, workers, address, .. } = &self.hosts[host];
         let (identity, workers, address) = (identity.clone(), *workers, *address);
-        // The port is free once the old thread is gone.
-        self.sites[host] = Site::new(identity, workers, address);
+        // The new thread binds the port once the old one has exited.
+        self.hosts[host] = TestHost::new(identity, workers, address);
         self.follow(time);
     }
 }
@@ -164,114 +162,117 @@ impl Lab {
 #[tokio::test]
 async fn two_hosts_rotate_their_keys_and_survive_restarts() {
     let time = Duration::from_millis(300);
-    let mut lab = Lab::new(1, time);
-    lab.work(Lab::agree).await;
-    let epochs = |lab: &Lab| lab.used.len() / usize::from(WORKERS[0] + WORKERS[1]);
-    lab.work(|lab| lab.agree() && epochs(lab) >= 7).await;
+    let mut pair = HostPair::new(1, time);
+    pair.run_until(HostPair::sas_match).await;
+    let epochs = |pair: &HostPair| pair.used.len() / usize::from(WORKERS[0] + WORKERS[1]);
+    pair.run_until(|pair| pair.sas_match() && epochs(pair) >= 7).await;
     for host in [0, 1] {
-        let before = epochs(&lab);
-        lab.restart(host, time);
-        assert!(!lab.agree());
-        lab.work(|lab| lab.agree() && epochs(lab) >= before + 3).await;
+        let before = epochs(&pair);
+        pair.restart(host, time);
+        assert!(!pair.sas_match());
+        pair.run_until(|pair| pair.sas_match() && epochs(pair) >= before + 3).await;
     }
-    let inbound = lab.sites[0].inbound.len();
+    let inbound = pair.hosts[0].inbound.len();
     assert!(inbound <= 5 * usize::from(WORKERS[1]), "{inbound} inbound SAs are left");
 }
 
-/// With keys that last for hours: nobody waits for a timer.
+/// The SAs last for hours, so no timer is involved.
 #[tokio::test]
-async fn keys_come_on_demand_and_go_with_it() {
-    let mut lab = Lab::new(2, Duration::from_secs(3600));
-    lab.work(Lab::agree).await;
-    let status = lab.sites[0].thread.status();
+async fn sas_are_negotiated_and_removed_when_the_spec_changes() {
+    let mut pair = HostPair::new(2, Duration::from_secs(3600));
+    pair.run_until(HostPair::sas_match).await;
+    let status = pair.hosts[0].thread.status();
     let sending = status[0].sending.as_ref().unwrap();
-    assert_eq!(sending.spis[0], lab.sites[0].outbound[&0].0);
+    assert_eq!(sending.spis[0], pair.hosts[0].outbound[&0].0);
     assert_eq!((status[0].peer, status[0].failure.clone()), (PEER, None));
-    lab.sites[1].change_cipher(lab.sites[0].peer());
-    let before = lab.used.len();
-    lab.work(|lab| lab.agree() && lab.used.len() >= before + 5).await;
-    lab.sites.iter().for_each(|site| site.thread.follow(KeyingSpec::default()));
-    let left =
-        |lab: &Lab| lab.sites.iter().any(|s| !s.inbound.is_empty() || !s.outbound.is_empty());
-    // What one host no longer sends by, the other one may remove before it.
-    lab.sites.iter_mut().for_each(|site| site.outbound.clear());
-    lab.work(|lab| !left(lab)).await;
+    pair.hosts[1].change_cipher(pair.hosts[0].peer());
+    let before = pair.used.len();
+    pair.run_until(|pair| pair.sas_match() && pair.used.len() >= before + 5).await;
+    pair.hosts.iter().for_each(|node| node.thread.follow(KeyingSpec::default()));
+    let has_sas = |pair: &HostPair| {
+        pair.hosts.iter().any(|s| !s.inbound.is_empty() || !s.outbound.is_empty())
+    };
+    // A host may remove an inbound SA before its peer removes the outbound one.
+    pair.hosts.iter_mut().for_each(|node| node.outbound.clear());
+    pair.run_until(|pair| !has_sas(pair)).await;
 }
 
 #[tokio::test]
-async fn a_wrong_fingerprint_is_named_on_both_hosts() {
-    let lab = Lab::new(3, Duration::from_secs(3600));
-    let [one, other] = &lab.sites;
+async fn wrong_fingerprint_is_reported_on_both_hosts() {
+    let pair = HostPair::new(3, Duration::from_secs(3600));
+    let [one, other] = &pair.hosts;
     let wrong = Peer { fingerprint: Fingerprint([7; 32]), ..other.peer() };
     one.follow(wrong, Duration::from_secs(3600));
-    one.failure(KeyExchangeError::Stranger(other.identity.fingerprint())).await;
-    other.failure(KeyExchangeError::Refused).await;
+    one.wait_for_failure(KeyExchangeError::Stranger(other.identity.fingerprint())).await;
+    other.wait_for_failure(KeyExchangeError::Refused).await;
     assert_eq!(one.thread.status()[0].sending, None);
     one.follow(other.peer(), Duration::from_secs(3600));
-    let mut lab = lab;
-    lab.work(Lab::agree).await;
+    let mut pair = pair;
+    pair.run_until(HostPair::sas_match).await;
 }
 
 #[tokio::test]
-async fn nobody_at_the_address_is_told() {
-    let lab = Lab::new(4, Duration::from_secs(3600));
-    let [one, other] = &lab.sites;
+async fn closed_port_is_reported_as_unreachable() {
+    let pair = HostPair::new(4, Duration::from_secs(3600));
+    let [one, other] = &pair.hosts;
     one.follow(Peer { address: address(4, 3), ..other.peer() }, Duration::from_secs(3600));
-    one.failure(KeyExchangeError::Unreachable(ErrorKind::ConnectionRefused)).await;
+    one.wait_for_failure(KeyExchangeError::Unreachable(ErrorKind::ConnectionRefused)).await;
 }
 
 #[tokio::test]
 async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
-    let lab = Lab::new(67, Duration::from_secs(3600));
-    let [one, other] = &lab.sites;
+    let pair = HostPair::new(67, Duration::from_secs(3600));
+    let [one, other] = &pair.hosts;
     other.follow(Peer { address: address(67, 3), ..one.peer() }, Duration::from_secs(3600));
-    one.failure(KeyExchangeError::Refused).await;
+    one.wait_for_failure(KeyExchangeError::Refused).await;
 }
 
 #[tokio::test]
 async fn a_connection_that_breaks_during_the_handshake_is_not_a_refusal() {
-    let lab = Lab::new(6, Duration::from_secs(3600));
-    let [one, other] = &lab.sites;
+    let pair = HostPair::new(6, Duration::from_secs(3600));
+    let [one, other] = &pair.hosts;
     let listener = listener(SocketAddr::new(address(6, 3), KEY_EXCHANGE_PORT)).unwrap();
     one.follow(Peer { address: address(6, 3), ..other.peer() }, Duration::from_secs(3600));
     drop(listener.accept().await.unwrap());
-    one.failure(KeyExchangeError::Broken).await;
+    one.wait_for_failure(KeyExchangeError::Broken).await;
 }
 
-/// The time after which the other host ends a connection on which nothing is said.
-async fn let_go(mut stream: TcpStream) -> Duration {
-    let begun = Instant::now();
-    match timeout(DEADLINE, stream.read_to_end(&mut Vec::new())).await.expect("it ends") {
+async fn time_until_closed(mut stream: TcpStream) -> Duration {
+    let started = Instant::now();
+    match timeout(DEADLINE, stream.read_to_end(&mut Vec::new()))
+        .await
+        .expect("the connection is closed")
+    {
         Ok(length) if length <= tls::REFUSAL_ALERT.len() => {}
         Err(error) if error.kind() == ErrorKind::ConnectionReset => {}
         other => panic!("{other:?}"),
     }
-    begun.elapsed()
+    started.elapsed()
 }
 
 #[tokio::test]
-async fn strangers_who_only_connect_cost_little() {
-    let mut lab = Lab::new(5, Duration::from_secs(3600));
-    lab.work(Lab::agree).await;
-    let to = SocketAddr::new(lab.sites[0].address, KEY_EXCHANGE_PORT);
-    // From where no peer is: turned away at once, however many.
+async fn idle_unauthenticated_connections_are_limited_and_time_out() {
+    let mut pair = HostPair::new(5, Duration::from_secs(3600));
+    pair.run_until(HostPair::sas_match).await;
+    let to = SocketAddr::new(pair.hosts[0].address, KEY_EXCHANGE_PORT);
+    // Connections from an unknown address are all closed at once.
     for _ in 0..257 {
         let stream = dial(Some(address(5, 99)), to).await.expect("the port is open");
-        assert!(let_go(stream).await < HANDSHAKE_TIMEOUT / 2);
+        assert!(time_until_closed(stream).await < HANDSHAKE_TIMEOUT / 2);
     }
-    // From a peer's address: a few are waited for, and not for long.
-    let begun = Instant::now();
+    // From a peer's address, only a few are kept, until the handshake timeout.
+    let started = Instant::now();
     let mut streams = Vec::new();
     for _ in 0..67 {
-        streams.push(dial(Some(lab.sites[1].address), to).await.expect("the port is open"));
+        streams.push(dial(Some(pair.hosts[1].address), to).await.expect("the port is open"));
     }
     let mut waited = 0;
     for stream in streams {
-        waited += usize::from(let_go(stream).await > HANDSHAKE_TIMEOUT / 2);
+        waited += usize::from(time_until_closed(stream).await > HANDSHAKE_TIMEOUT / 2);
     }
-    assert!((1..=MAX_HANDSHAKES_PER_ADDRESS).contains(&waited), "{waited} were waited for");
-    assert!(begun.elapsed() < 2 * HANDSHAKE_TIMEOUT);
-    lab.sites[1].change_cipher(lab.sites[0].peer());
-    let before = lab.used.len();
-    lab.work(|lab| lab.agree() && lab.used.len() >= before + 5).await;
+    assert!((1..=MAX_HANDSHAKES_PER_ADDRESS).contains(&waited), "{waited} were kept open");
+    assert!(started.elapsed() < 2 * HANDSHAKE_TIMEOUT);
+    pair.hosts[1].change_cipher(pair.hosts[0].peer());
+    let before = pair.used.len();
+    pair.run_until(|pair| pair.sas_match() && pair.used.len() >= before + 5).await;
 }

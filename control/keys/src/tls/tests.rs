@@ -7,10 +7,9 @@ use rustls::{ClientConnection, HandshakeKind, NamedGroup, ServerConnection, Sign
 
 use super::*;
 
-/// A host that takes connections of those who are known to it.
 struct Host {
     identity: Identity,
-    known: Arc<PinnedFingerprints>,
+    pinned: Arc<PinnedFingerprints>,
     tls: Tls,
 }
 
@@ -21,20 +20,20 @@ impl Host {
     }
 
     fn with(identity: Identity) -> Self {
-        let known = Arc::new(PinnedFingerprints::default());
-        let tls = Tls::new(&identity, Arc::clone(&known)).unwrap();
-        Self { identity, known, tls }
+        let pinned = Arc::new(PinnedFingerprints::default());
+        let tls = Tls::new(&identity, Arc::clone(&pinned)).unwrap();
+        Self { identity, pinned, tls }
     }
 
-    /// Two hosts that know each other.
+    /// Two hosts that have pinned each other's fingerprint.
     fn pair() -> (Self, Self) {
         let (one, other) = (Self::new(), Self::new());
-        one.known.replace([other.identity.fingerprint()]);
-        other.known.replace([one.identity.fingerprint()]);
+        one.pinned.replace([other.identity.fingerprint()]);
+        other.pinned.replace([one.identity.fingerprint()]);
         (one, other)
     }
 
-    /// Somebody who has copied this host's certificate, but not its key.
+    /// A host that has this host's certificate, but not its key.
     fn impostor(&self) -> Self {
         let own = Self::new().identity;
         let (certificate, key) = (self.identity.certified.cert.clone(), &own.certified.key);
@@ -44,51 +43,56 @@ impl Host {
     }
 }
 
-type Ends = (ClientConnection, ServerConnection);
+type ConnectionPair = (ClientConnection, ServerConnection);
 
 fn name() -> ServerName<'static> {
     ServerName::from(std::net::IpAddr::from([192, 0, 2, 12]))
 }
 
-/// Connects to a server that is to be `expected`. What each side says of a failure.
-fn connect(client: &Host, server: &Host, expected: &Host) -> Result<Ends, Box<[Option<Error>; 2]>> {
+/// Runs a handshake in which the client expects the certificate of `expected`. The error has the
+/// client's and the server's result.
+fn connect(
+    client: &Host,
+    server: &Host,
+    expected: &Host,
+) -> Result<ConnectionPair, Box<[Option<Error>; 2]>> {
     let config = client.tls.client(expected.identity.fingerprint()).unwrap();
-    talk(config, server.tls.server())
+    handshake(config, server.tls.server())
 }
 
-fn talk(
+fn handshake(
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
-) -> Result<Ends, Box<[Option<Error>; 2]>> {
+) -> Result<ConnectionPair, Box<[Option<Error>; 2]>> {
     let mut client = ClientConnection::new(client, name()).unwrap();
     let mut server = ServerConnection::new(server).unwrap();
     let mut errors = [None, None];
     while client.wants_write() || server.wants_write() {
-        let mut wire = Vec::new();
-        client.write_tls(&mut wire).unwrap();
-        read(&mut server, &wire, &mut errors[1]);
-        wire.clear();
-        server.write_tls(&mut wire).unwrap();
-        read(&mut client, &wire, &mut errors[0]);
+        let mut records = Vec::new();
+        client.write_tls(&mut records).unwrap();
+        read(&mut server, &records, &mut errors[1]);
+        records.clear();
+        server.write_tls(&mut records).unwrap();
+        read(&mut client, &records, &mut errors[0]);
     }
     if errors == [None, None] { Ok((client, server)) } else { Err(Box::new(errors)) }
 }
 
-fn read<TlsEndpoint>(
-    connection: &mut ConnectionCommon<TlsEndpoint>,
-    mut wire: &[u8],
+fn read<Side>(
+    connection: &mut ConnectionCommon<Side>,
+    mut records: &[u8],
     error: &mut Option<Error>,
 ) where
-    TlsEndpoint: rustls::SideData,
+    Side: rustls::SideData,
 {
-    while !wire.is_empty() && error.is_none() {
-        connection.read_tls(&mut wire).unwrap();
+    while !records.is_empty() && error.is_none() {
+        connection.read_tls(&mut records).unwrap();
         *error = connection.process_new_packets().err();
     }
 }
 
 #[test]
-fn both_hosts_have_the_same_secret_and_each_connection_another_one() {
+fn exporter_secret_is_shared_and_unique_per_connection() {
     let (one, other) = Host::pair();
     let mut seen = HashSet::new();
     for (from, to) in [(&one, &other), (&one, &other), (&other, &one)] {
@@ -105,33 +109,33 @@ fn both_hosts_have_the_same_secret_and_each_connection_another_one() {
 }
 
 #[test]
-fn another_host_at_the_address_is_named() {
+fn unexpected_server_is_reported_with_its_fingerprint() {
     let (one, other) = Host::pair();
-    let stranger = Host::new();
-    stranger.known.replace([one.identity.fingerprint()]);
-    let [error, alert] = *connect(&one, &stranger, &other).map(drop).unwrap_err();
+    let unexpected = Host::new();
+    unexpected.pinned.replace([one.identity.fingerprint()]);
+    let [error, alert] = *connect(&one, &unexpected, &other).map(drop).unwrap_err();
     assert_eq!(
         failure(&error.unwrap()),
-        KeyExchangeError::Stranger(stranger.identity.fingerprint())
+        KeyExchangeError::Stranger(unexpected.identity.fingerprint())
     );
     assert_eq!(failure(&alert.unwrap()), KeyExchangeError::Refused);
 }
 
-/// Also one that was known a moment ago.
+/// The certificate was pinned until just before.
 #[test]
-fn strangers_are_refused_and_told_so() {
+fn unpinned_client_is_refused_with_an_alert() {
     let (one, other) = Host::pair();
-    other.known.replace([]);
+    other.pinned.replace([]);
     let [alert, error] = *connect(&one, &other, &other).map(drop).unwrap_err();
     assert_eq!(failure(&alert.unwrap()), KeyExchangeError::Refused);
     assert_eq!(failure(&error.unwrap()), KeyExchangeError::Stranger(one.identity.fingerprint()));
 }
 
 #[test]
-fn a_certificate_is_nothing_without_its_key() {
+fn certificate_without_its_private_key_is_rejected() {
     let (one, other) = Host::pair();
     let impostor = other.impostor();
-    impostor.known.replace([one.identity.fingerprint()]);
+    impostor.pinned.replace([one.identity.fingerprint()]);
     let [error, _] = *connect(&one, &impostor, &other).map(drop).unwrap_err();
     let bad = Error::InvalidCertificate(CertificateError::BadSignature);
     assert_eq!(error, Some(bad.clone()));
@@ -139,11 +143,10 @@ fn a_certificate_is_nothing_without_its_key() {
     assert_eq!(error, Some(bad));
 }
 
-/// What somebody shows who has no certificate.
 #[derive(Debug)]
-struct Nothing;
+struct NoCertificate;
 
-impl ResolvesClientCert for Nothing {
+impl ResolvesClientCert for NoCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         None
     }
@@ -154,21 +157,21 @@ impl ResolvesClientCert for Nothing {
 }
 
 #[test]
-fn who_shows_no_certificate_is_refused() {
+fn client_without_a_certificate_is_refused() {
     let (one, other) = Host::pair();
-    one.known.replace([other.identity.fingerprint()]);
+    one.pinned.replace([other.identity.fingerprint()]);
     let mut client = one.tls.client(other.identity.fingerprint()).unwrap();
-    Arc::make_mut(&mut client).client_auth_cert_resolver = Arc::new(Nothing);
-    let [_, error] = *talk(client, other.tls.server()).map(drop).unwrap_err();
+    Arc::make_mut(&mut client).client_auth_cert_resolver = Arc::new(NoCertificate);
+    let [_, error] = *handshake(client, other.tls.server()).map(drop).unwrap_err();
     assert_eq!(error, Some(Error::NoCertificatesPresented));
 }
 
 #[test]
-fn a_connection_for_something_else_has_no_secret() {
+fn no_secret_is_exported_without_the_alpn_name() {
     let (one, other) = Host::pair();
     let mut client = one.tls.client(other.identity.fingerprint()).unwrap();
     Arc::make_mut(&mut client).alpn_protocols = Vec::new();
-    let (client, server) = talk(client, other.tls.server()).unwrap();
+    let (client, server) = handshake(client, other.tls.server()).unwrap();
     assert_eq!(secret(&client).map(drop), Err(Error::NoApplicationProtocol));
     assert_eq!(secret(&server).map(drop), Err(Error::NoApplicationProtocol));
 }

@@ -25,7 +25,7 @@ pub(super) const MAX_PUBLISHED_PORTS: usize = 1 << 16;
 const MAX_NETWORKS_PER_HOST: usize = 2 * MAX_NETWORKS;
 
 impl AllocRequest {
-    /// Whether it may go into the managers' log, whatever they will answer.
+    /// Whether the operation is within the limits for a log entry, whatever its result.
     pub fn is_bounded(&self) -> bool {
         let reserved = |subnet: &SubnetRequest| match subnet {
             SubnetRequest::Given { kept, .. } => kept.len(),
@@ -43,7 +43,7 @@ impl AllocRequest {
                     && subnets.len() <= MAX_SUBNETS
                     && subnets.iter().map(reserved).sum::<usize>() <= MAX_RESERVED
                     && settings.len() <= MAX_SETTINGS_BYTES
-                    && settings.bytes().all(|octet| octet >= b' ')
+                    && settings.bytes().all(|byte| byte >= b' ')
             }
             Self::Publish { service, network, .. } => is_name(service) && is_name(network),
             Self::RemoveNetwork { name }
@@ -54,20 +54,20 @@ impl AllocRequest {
         }
     }
 
-    /// Whether it, or its answer, may have many thousands of octets.
+    /// Whether the operation or its result may take many kilobytes.
     pub fn is_long(&self) -> bool {
         matches!(self, Self::Review | Self::Attend { .. } | Self::CreateNetwork { .. })
     }
 }
 
 impl Allocations {
-    /// Whether the cluster can keep what this would add.
-    pub(super) fn has_room_for(&mut self, ask: &AllocRequest, now: Duration) -> bool {
-        match ask {
+    /// Whether the cluster's limits allow what this operation would add.
+    pub(super) fn has_room_for(&mut self, op: &AllocRequest, now: Duration) -> bool {
+        match op {
             AllocRequest::CreateNetwork { settings, .. } => {
-                let told: usize = self.networks.values().map(|one| one.settings.len()).sum();
+                let total: usize = self.networks.values().map(|one| one.settings.len()).sum();
                 self.networks.len() < MAX_NETWORKS
-                    && told + settings.len() <= MAX_TOTAL_SETTINGS_BYTES
+                    && total + settings.len() <= MAX_TOTAL_SETTINGS_BYTES
                     && self.has_room_for_block(now)
             }
             AllocRequest::Lease { .. } | AllocRequest::Claim { .. } => self.has_room_for_block(now),
@@ -101,15 +101,19 @@ mod tests {
     use crate::ipam::allocator::{AllocError, Grant, address};
     use crate::rpc::limits::MAX_RESPONSE_BYTES;
 
-    fn apply(all: &mut Allocations, ask: AllocRequest, seconds: u64) -> Result<Grant, AllocError> {
-        assert!(ask.is_bounded());
-        all.apply(HostId(1), ask, &[], Duration::from_secs(seconds))
+    fn apply(
+        allocations: &mut Allocations,
+        op: AllocRequest,
+        seconds: u64,
+    ) -> Result<Grant, AllocError> {
+        assert!(op.is_bounded());
+        allocations.apply(HostId(1), op, &[], Duration::from_secs(seconds))
     }
 
-    /// Asks for more and more, until it is too much. Answers how much was given.
-    fn fill(all: &mut Allocations, ask: impl Fn(u32) -> AllocRequest) -> usize {
-        let refusal = |number| Some((number, apply(all, ask(number), 0).err()?));
-        let (given, refusal) = (0..1 << 20).find_map(refusal).expect("it comes to an end");
+    /// Repeats an operation until it exceeds a limit, and returns how many succeeded.
+    fn fill(allocations: &mut Allocations, op: impl Fn(u32) -> AllocRequest) -> usize {
+        let refusal = |number| Some((number, apply(allocations, op(number), 0).err()?));
+        let (given, refusal) = (0..1 << 20).find_map(refusal).expect("a limit is reached");
         assert_eq!(refusal, AllocError::TooMuch);
         given as usize
     }
@@ -121,34 +125,41 @@ mod tests {
     }
 
     #[test]
-    fn all_that_a_member_can_ask_for_can_be_told_to_every_host() {
-        let mut all = Allocations::default();
+    fn view_at_the_allocation_limits_fits_an_rpc_response() {
+        let mut allocations = Allocations::default();
         let name = |number| format!("{number:063}");
         let networks =
-            fill(&mut all, |number| create(name(number), "\"".repeat(MAX_SETTINGS_BYTES)));
+            fill(&mut allocations, |number| create(name(number), "\"".repeat(MAX_SETTINGS_BYTES)));
         assert_eq!(networks, MAX_TOTAL_SETTINGS_BYTES / MAX_SETTINGS_BYTES);
-        let ports = fill(&mut all, |number| {
+        let ports = fill(&mut allocations, |number| {
             let [_, protocol, high, low] = number.to_be_bytes();
             let port = Some(u16::from_be_bytes([high, low]));
             AllocRequest::Publish { protocol, port, service: name(number), network: name(number) }
         });
         assert_eq!(ports, MAX_PUBLISHED_PORTS);
-        let told = serde_json::to_vec(&(all.networks().collect::<Vec<_>>(), all.publishing()));
-        // The rest is for more subnets, and for the hosts.
-        assert!(told.unwrap().len() < MAX_RESPONSE_BYTES * 2 / 3);
+        let total = serde_json::to_vec(&(
+            allocations.networks().collect::<Vec<_>>(),
+            allocations.publishing(),
+        ));
+        // The remainder is for more subnets and for the member list.
+        assert!(total.unwrap().len() < MAX_RESPONSE_BYTES * 2 / 3);
     }
 
     #[test]
-    fn addresses_that_have_rested_make_room() {
-        let mut all = Allocations::default();
-        apply(&mut all, create("web".to_owned(), String::new()), 0).unwrap();
+    fn blocks_count_against_the_limit_until_their_quarantine_ends() {
+        let mut allocations = Allocations::default();
+        apply(&mut allocations, create("web".to_owned(), String::new()), 0).unwrap();
         let own = |number| address((0xfd << 120) + 2 + u128::from(number));
         let claim =
             |number| AllocRequest::Claim { network: "web".to_owned(), address: own(number) };
-        assert_eq!(fill(&mut all, claim), MAX_BLOCKS - 2, "but for the subnet's and the gateway's");
-        apply(&mut all, AllocRequest::Return { network: "web".to_owned(), first: own(67) }, 0)
-            .unwrap();
-        assert_eq!(apply(&mut all, claim(u32::MAX), 59), Err(AllocError::TooMuch));
-        apply(&mut all, claim(u32::MAX), 60).unwrap();
+        assert_eq!(fill(&mut allocations, claim), MAX_BLOCKS - 2, "two are reserved");
+        apply(
+            &mut allocations,
+            AllocRequest::Return { network: "web".to_owned(), first: own(67) },
+            0,
+        )
+        .unwrap();
+        assert_eq!(apply(&mut allocations, claim(u32::MAX), 59), Err(AllocError::TooMuch));
+        apply(&mut allocations, claim(u32::MAX), 60).unwrap();
     }
 }

@@ -17,18 +17,18 @@ use crate::HostId;
 /// A subnet requested for a new network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SubnetRequest {
-    /// Any one of IPv4.
+    /// Any IPv4 subnet from the pools.
     V4,
-    /// Any one of IPv6.
+    /// Any IPv6 subnet from the pools.
     V6,
-    /// This one. Other networks may have the same: they are apart.
+    /// A specific subnet. It may overlap those of other networks, which are isolated from it.
     Given {
         /// The subnet.
         prefix: IpNet,
-        /// Where addresses come from that nobody has asked for; the whole subnet, if nothing is said.
+        /// The range for automatic assignment; by default the whole subnet.
         range: Option<IpNet>,
-        /// What endpoints never get: the gateway, and what is reserved. The first address after the subnet's own, if
-        /// nothing is said.
+        /// The gateway and the reserved addresses, which endpoints never get. If empty, the first host
+        /// address is reserved.
         kept: Vec<IpAddr>,
     },
 }
@@ -36,22 +36,22 @@ pub enum SubnetRequest {
 /// One allocation operation that a host requests from the managers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AllocRequest {
-    /// Says what it has, but for networks, which are everybody's: after a start it gives back what it does not know of.
+    /// Lists the host's grants, so that after a restart it can release those that it does not use.
     Review,
-    /// Says which overlay networks the host is in: others there get to know it.
+    /// Reports the overlay networks that the host is in, which makes it a peer of their other hosts.
     Attend {
-        /// Their numbers on the wire.
+        /// The networks' VNIs.
         networks: BTreeSet<u32>,
     },
-    /// Makes a network.
+    /// Creates a network.
     CreateNetwork {
         /// Its name.
         name: String,
-        /// Its subnets; one of each IP version that there are pools of, if nothing is said.
+        /// Its subnets; by default one for each IP version that has a pool.
         subnets: Option<Vec<SubnetRequest>>,
-        /// Its VXLAN identifier, or any one.
+        /// Its VNI, or `None` to assign one.
         vni: Option<u32>,
-        /// What else its hosts have to know, in their terms.
+        /// Its other settings, which the allocator passes on to hosts unchanged.
         settings: String,
     },
     /// Removes a network in which no host has addresses.
@@ -59,39 +59,39 @@ pub enum AllocRequest {
         /// Its name.
         name: String,
     },
-    /// Takes a slice of a network's addresses.
+    /// Leases a block of a network's addresses.
     Lease {
         /// The network's name.
         network: String,
-        /// Whether they are to be of IPv6.
+        /// Whether to lease IPv6 addresses instead of IPv4.
         v6: bool,
     },
-    /// Takes one address: this one.
+    /// Claims a specific address.
     Claim {
         /// The network's name.
         network: String,
         /// The address.
         address: IpAddr,
     },
-    /// Gives a slice or an address back.
+    /// Releases a block or a single address.
     Return {
         /// The network's name.
         network: String,
-        /// The slice's first address.
+        /// The block's first address.
         first: IpAddr,
     },
     /// Publishes a port on all hosts.
     Publish {
         /// The transport protocol's number.
         protocol: u8,
-        /// The port, or any one.
+        /// The port, or `None` to assign one.
         port: Option<u16>,
         /// The service's name.
         service: String,
         /// Its network's name.
         network: String,
     },
-    /// Gives a published port up.
+    /// Releases a published port.
     Unpublish {
         /// The transport protocol's number.
         protocol: u8,
@@ -102,20 +102,20 @@ pub enum AllocRequest {
     },
 }
 
-/// What a host has got.
+/// The result of a successful allocation operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
-    /// What the host has.
+    /// All of the host's address blocks and ports.
     All(Vec<Grant>),
     /// A network.
     Network(NetworkDefinition),
-    /// The addresses from the first to the last, which are one if it has asked for one.
+    /// An inclusive range of addresses, which may be a single one.
     Addresses {
         /// The network's name.
         network: String,
-        /// The first one.
+        /// The first address.
         first: IpAddr,
-        /// The last one.
+        /// The last address.
         last: IpAddr,
     },
     /// A published port.
@@ -130,7 +130,7 @@ pub enum Grant {
         #[serde(default)]
         network: String,
     },
-    /// What it has given up is not its own any more.
+    /// The operation succeeded and granted nothing.
     Done,
 }
 
@@ -143,20 +143,20 @@ pub struct NetworkDefinition {
     pub vni: u32,
     /// Its subnets.
     pub subnets: Vec<IpNet>,
-    /// What else its hosts have to know, in their terms.
+    /// Its other settings, which the allocator passes on to hosts unchanged.
     pub settings: String,
 }
 
 /// Why the managers refused an allocation.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum AllocError {
-    /// There is one of that name.
+    /// A network with this name exists.
     #[error("network `{0}` already exists in the cluster")]
     Exists(String),
-    /// There is none of that name.
+    /// No network has this name.
     #[error("the cluster has no network `{0}`")]
     NoNetwork(String),
-    /// Hosts have addresses of it.
+    /// Hosts still hold addresses in the network.
     #[error("network `{network}` still has endpoints or services on these hosts: {}", list(hosts))]
     InUse {
         /// The network's name.
@@ -164,15 +164,15 @@ pub enum AllocError {
         /// The hosts.
         hosts: Vec<HostId>,
     },
-    /// Another network has the VXLAN identifier, or had it a moment ago.
+    /// Another network has the VNI, or it is in quarantine.
     #[error("VNI {vni} is in use by network `{network}`, or was recently released by it")]
     VniTaken {
-        /// The identifier.
+        /// The requested VNI.
         vni: u32,
         /// The network's name.
         network: String,
     },
-    /// No VXLAN identifier is left, or it is none.
+    /// No VNI is free, or the requested one is out of range.
     #[error("no VNI is available: the requested one is out of range, or all are in use")]
     NoVni,
     /// All subnets of the pools are taken.
@@ -199,12 +199,12 @@ pub enum AllocError {
         network: String,
         /// The subnet, or the range in it.
         subnet: String,
-        /// How many addresses can't be had.
+        /// The number of allocated or quarantined addresses.
         taken: u128,
-        /// How many there are.
+        /// The total number of addresses.
         all: u128,
     },
-    /// Another host has it, or had it a moment ago.
+    /// Another host holds the address, or it is in quarantine.
     #[error("{address} in the network `{network}` is {}, or was until recently", owner(*host))]
     Taken {
         /// The network's name.
@@ -224,17 +224,17 @@ pub enum AllocError {
         /// The host that has published it.
         host: HostId,
     },
-    /// All ports that can be chosen are taken.
+    /// All ports of the dynamic range are taken.
     #[error("no port from {} to {} is free for publishing", DYNAMIC_PORTS.0, DYNAMIC_PORTS.1)]
     NoPort,
-    /// More than managers keep, or every host can be told.
+    /// The operation exceeds a limit on the replicated state.
     #[error(
         "a cluster has at most {MAX_NETWORKS} networks, each with {MAX_SUBNETS} subnets, \
          {MAX_RESERVED} reserved addresses and {MAX_SETTINGS_BYTES} bytes of settings ({MAX_TOTAL_SETTINGS_BYTES} in \
          total), {MAX_BLOCKS} address blocks, and {MAX_PUBLISHED_PORTS} published ports"
     )]
     TooMuch,
-    /// It is not the host's own.
+    /// The host does not hold what it releases.
     #[error("the address block or port to be released is not allocated to this host")]
     NotHeld,
 }

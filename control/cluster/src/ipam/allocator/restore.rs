@@ -9,7 +9,7 @@ use crate::HostId;
 use crate::ipam_client::grants::{AddressBlock, HeldGrants, PortGrant};
 
 impl Allocations {
-    /// Has exactly these networks. Those that exist already keep their address blocks.
+    /// Replaces the networks. Those that exist already keep their address blocks.
     pub(crate) fn restore_networks(&mut self, wanted: &[NetworkDefinition], now: Duration) {
         let mut before = std::mem::take(&mut self.networks);
         for (name, network) in &before {
@@ -30,7 +30,7 @@ impl Allocations {
         }
     }
 
-    /// Gives a host exactly these grants, whoever had them.
+    /// Gives a host exactly these grants, overriding any other holder.
     pub(crate) fn restore_grants(&mut self, host: HostId, grants: &HeldGrants, now: Duration) {
         self.forget(host, now);
         for AddressBlock { network, first, last } in &grants.slices {

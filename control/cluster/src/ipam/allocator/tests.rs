@@ -10,18 +10,22 @@ const UNDERLAY: [IpAddr; 1] = [IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 1, 12))
 fn apply(
     all: &mut Allocations,
     host: u64,
-    ask: AllocRequest,
+    op: AllocRequest,
     now: Duration,
 ) -> Result<Grant, AllocError> {
     let before = all.networks.clone();
-    let answer = all.apply(HostId(host), ask, &UNDERLAY, now);
-    assert!(answer.is_ok() || all.networks.keys().eq(before.keys()));
-    answer
+    let result = all.apply(HostId(host), op, &UNDERLAY, now);
+    assert!(result.is_ok() || all.networks.keys().eq(before.keys()));
+    result
 }
 
 fn create(name: &str, subnets: Vec<SubnetRequest>, vni: Option<u32>) -> AllocRequest {
     let subnets = (!subnets.is_empty()).then_some(subnets);
     AllocRequest::CreateNetwork { name: name.to_owned(), subnets, vni, settings: String::new() }
+}
+
+fn publish_in(protocol: u8, port: Option<u16>, service: &str, network: &str) -> AllocRequest {
+    AllocRequest::Publish { protocol, port, service: service.into(), network: network.into() }
 }
 
 fn given(prefix: &str) -> SubnetRequest {
@@ -30,13 +34,15 @@ fn given(prefix: &str) -> SubnetRequest {
 
 fn network(all: &mut Allocations, name: &str, subnets: Vec<SubnetRequest>) -> (u32, Vec<String>) {
     match apply(all, 1, create(name, subnets, None), NOW).unwrap() {
-        Grant::Network(made) => (made.vni, made.subnets.iter().map(ToString::to_string).collect()),
+        Grant::Network(created) => {
+            (created.vni, created.subnets.iter().map(ToString::to_string).collect())
+        }
         other => panic!("{other:?}"),
     }
 }
 
-fn slice(answer: Result<Grant, AllocError>) -> (IpAddr, IpAddr) {
-    match answer.unwrap() {
+fn block(result: Result<Grant, AllocError>) -> (IpAddr, IpAddr) {
+    match result.unwrap() {
         Grant::Addresses { first, last, .. } => (first, last),
         other => panic!("{other:?}"),
     }
@@ -47,12 +53,12 @@ fn lease(all: &mut Allocations, host: u64, now: Duration) -> Result<Grant, Alloc
 }
 
 #[test]
-fn networks_have_subnets_and_numbers_of_their_own() {
+fn networks_get_distinct_subnets_and_vnis() {
     let mut all = Allocations::default();
     assert_eq!(network(&mut all, "web", Vec::new()), (4096, vec!["10.0.0.0/24".to_owned()]));
     let both = vec![given("10.0.2.0/23"), given("fd00:9::/64")];
     assert_eq!(network(&mut all, "db", both).0, 4097);
-    // The second one is where a host is, and the next two are somebody's.
+    // The second subnet contains an underlay address, and the next two belong to `db`.
     assert_eq!(network(&mut all, "cache", Vec::new()).1, ["10.0.4.0/24"]);
     let exists = apply(&mut all, 2, create("web", Vec::new(), None), NOW).unwrap_err();
     assert_eq!(exists, AllocError::Exists("web".to_owned()));
@@ -94,7 +100,7 @@ fn pools_are_used_up_to_their_last_subnet() {
 }
 
 #[test]
-fn hosts_take_slices_until_the_subnet_is_empty_and_what_is_returned_rests() {
+fn blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
     let mut all = Allocations::default();
     network(&mut all, "web", vec![given("10.0.9.0/24")]);
     let mut count = 0;
@@ -106,51 +112,48 @@ fn hosts_take_slices_until_the_subnet_is_empty_and_what_is_returned_rests() {
     };
     let held = (1..=7).flat_map(|host| all.held_by(HostId(host)));
     let held: u128 =
-        held.map(|grant| slice(Ok(grant))).map(|(a, b)| number(b) - number(a) + 1).sum();
-    assert_eq!(held, 253, "all but the network's, the gateway's and the last one");
+        held.map(|grant| block(Ok(grant))).map(|(a, b)| number(b) - number(a) + 1).sum();
+    assert_eq!(held, 253, "all but the network, gateway and broadcast addresses");
     assert_eq!(
         refused.to_string(),
         "no address is left in 10.0.9.0 to 10.0.9.255 of the network `web`: 256 of 256 are \
          allocated or were recently released"
     );
-    let back = slice(Ok(all.held_by(HostId(3)).remove(0)));
-    let give = AllocRequest::Return { network: "web".to_owned(), first: back.0 };
-    assert_eq!(apply(&mut all, 4, give.clone(), NOW), Err(AllocError::NotHeld));
-    assert_eq!(apply(&mut all, 3, give, NOW), Ok(Grant::Done));
-    let rest = all.settings().rest;
-    assert!(lease(&mut all, 4, NOW + rest - Duration::from_secs(1)).is_err());
-    // Of what is little, everybody gets little.
-    assert_eq!(slice(lease(&mut all, 4, NOW + rest)), (back.0, back.0));
-    let in_use = apply(&mut all, 1, AllocRequest::RemoveNetwork { name: "web".to_owned() }, NOW)
-        .unwrap_err();
+    let released = block(Ok(all.held_by(HostId(3)).remove(0)));
+    let release = AllocRequest::Return { network: "web".to_owned(), first: released.0 };
+    assert_eq!(apply(&mut all, 4, release.clone(), NOW), Err(AllocError::NotHeld));
+    assert_eq!(apply(&mut all, 3, release, NOW), Ok(Grant::Done));
+    let quarantine = all.settings().rest;
+    assert!(lease(&mut all, 4, NOW + quarantine - Duration::from_secs(1)).is_err());
+    // Blocks are small when few addresses are free.
+    assert_eq!(block(lease(&mut all, 4, NOW + quarantine)), (released.0, released.0));
+    let remove = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
+    let in_use = apply(&mut all, 1, remove(), NOW).unwrap_err();
     assert!(
         in_use
             .to_string()
             .ends_with("`web` still has endpoints or services on these hosts: 1, 2, 3, 4, 5, 6, 7"),
         "{in_use}"
     );
-    (1..=7).for_each(|host| all.forget(HostId(host), NOW + rest));
+    (1..=7).for_each(|host| all.forget(HostId(host), NOW + quarantine));
     assert!((1..=7).all(|host| all.held_by(HostId(host)).is_empty()));
-    assert_eq!(
-        apply(&mut all, 1, AllocRequest::RemoveNetwork { name: "web".to_owned() }, NOW),
-        Ok(Grant::Done)
-    );
+    assert_eq!(apply(&mut all, 1, remove(), NOW), Ok(Grant::Done));
 }
 
 #[test]
-fn an_address_that_is_asked_for_is_nobody_elses() {
+fn claimed_or_reserved_address_is_refused_to_other_hosts() {
     let mut all = Allocations::default();
     network(&mut all, "web", vec![given("10.0.9.0/24"), given("fd00:9::/64")]);
     let mut claim = |host, address: &str| {
-        let ask =
+        let op =
             AllocRequest::Claim { network: "web".to_owned(), address: address.parse().unwrap() };
-        apply(&mut all, host, ask, NOW)
-            .map(|grant| slice(Ok(grant)).0.to_string())
+        apply(&mut all, host, op, NOW)
+            .map(|grant| block(Ok(grant)).0.to_string())
             .map_err(|e| e.to_string())
     };
     for address in ["10.0.9.77", "fd00:9::77"] {
         assert_eq!(claim(1, address), Ok(address.to_owned()));
-        assert_eq!(claim(1, address), Ok(address.to_owned()), "it is the same again");
+        assert_eq!(claim(1, address), Ok(address.to_owned()), "a claim is idempotent");
         assert!(claim(2, address).unwrap_err().contains("is allocated to host 1,"));
     }
     for kept in ["10.0.9.0", "10.0.9.1", "10.0.9.255", "fd00:9::", "fd00:9::1"] {
@@ -163,42 +166,28 @@ fn an_address_that_is_asked_for_is_nobody_elses() {
 }
 
 #[test]
-fn a_port_is_published_once() {
+fn published_port_belongs_to_one_service() {
     let mut all = Allocations::default();
-    let publish = |port, service: &str| AllocRequest::Publish {
-        protocol: protocol::TCP,
-        port,
-        service: service.to_owned(),
-        network: format!("{service}-net"),
-    };
-    let port = |answer| match answer {
+    let publish =
+        |port, service: &str| publish_in(protocol::TCP, port, service, &format!("{service}-net"));
+    let port = |result| match result {
         Ok(Grant::Port { port, .. }) => port,
         other => panic!("{other:?}"),
     };
     assert_eq!(port(apply(&mut all, 1, publish(Some(8080), "web"), NOW)), 8080);
     assert_eq!(port(apply(&mut all, 1, publish(None, "web"), NOW)), 30_000);
     assert!(all.publishing().into_iter().eq(["web-net"]));
-    let moved = AllocRequest::Publish {
-        protocol: protocol::TCP,
-        port: Some(8080),
-        service: "web".to_owned(),
-        network: "other".to_owned(),
-    };
+    let moved = publish_in(protocol::TCP, Some(8080), "web", "other");
     assert_eq!(port(apply(&mut all, 1, moved, NOW)), 8080);
     assert!(all.publishing().into_iter().eq(["other", "web-net"]));
     assert_eq!(port(apply(&mut all, 2, publish(None, "db"), NOW)), 30_001);
     let taken = apply(&mut all, 2, publish(Some(8080), "db"), NOW).unwrap_err();
     assert_eq!(taken.to_string(), "port 8080 is already published for the service `web` of host 1");
-    let udp = AllocRequest::Publish {
-        protocol: protocol::UDP,
-        port: Some(8080),
-        service: "db".to_owned(),
-        network: "db-net".to_owned(),
-    };
+    let udp = publish_in(protocol::UDP, Some(8080), "db", "db-net");
     assert_eq!(port(apply(&mut all, 2, udp, NOW)), 8080);
-    let give =
+    let release =
         AllocRequest::Unpublish { protocol: protocol::TCP, port: 8080, service: "web".to_owned() };
-    assert_eq!(apply(&mut all, 1, give, NOW), Ok(Grant::Done));
+    assert_eq!(apply(&mut all, 1, release, NOW), Ok(Grant::Done));
     assert_eq!(port(apply(&mut all, 2, publish(Some(8080), "db"), NOW)), 8080);
     (30_002..=32_767).for_each(|_| _ = port(apply(&mut all, 1, publish(None, "web"), NOW)));
     assert_eq!(apply(&mut all, 1, publish(None, "web"), NOW), Err(AllocError::NoPort));

@@ -4,7 +4,7 @@ use config::service::protocol_name;
 use dataplane::wire::protocol::{SCTP, TCP, UDP};
 use serde::{Deserialize, Serialize};
 
-use super::{Allocations, DYNAMIC_PORTS, FIRST_VNI, LAST_VNI, Pool, number, range};
+use super::{Allocations, DYNAMIC_PORTS, FIRST_VNI, LAST_VNI, Pool, number, port_key, range};
 
 /// The utilization of one cluster-wide resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -19,14 +19,14 @@ pub struct Usage {
 }
 
 impl Allocations {
-    /// Of subnets in the pools, of identifiers and ports that can be chosen, and of addresses in networks.
+    /// The utilization of the pools, the VNIs, the dynamic ports and each network's subnets.
     pub fn usage(&self) -> Vec<Usage> {
         let subnets = || self.networks.values().flat_map(|network| &network.subnets);
         let pools = self.settings.pools.iter().map(|pool| {
             let taken = subnets().filter(|subnet| pool.base.contains(&subnet.prefix));
             let Pool { base, length } = pool;
-            let more = u32::from(length.saturating_sub(base.prefix_len()));
-            let all = 1_u64.checked_shl(more).unwrap_or(u64::MAX);
+            let subnet_bits = u32::from(length.saturating_sub(base.prefix_len()));
+            let all = 1_u64.checked_shl(subnet_bits).unwrap_or(u64::MAX);
             usage(format!("subnets /{length} of {base}"), taken.count() as u128, all.into())
         });
         let networks = self.networks.iter().flat_map(|(name, network)| {
@@ -40,8 +40,8 @@ impl Allocations {
         let taken = self.vnis.taken((FIRST_VNI, LAST_VNI));
         let vnis = usage("VXLAN identifiers".to_owned(), taken, LAST_VNI - FIRST_VNI + 1);
         let ports = [TCP, UDP, SCTP].map(|protocol| {
-            let [first, last] = [DYNAMIC_PORTS.0, DYNAMIC_PORTS.1]
-                .map(|port| u128::from(protocol) << 16 | u128::from(port));
+            let [first, last] =
+                [DYNAMIC_PORTS.0, DYNAMIC_PORTS.1].map(|port| port_key(protocol, port));
             let of = format!(
                 "published {} ports from {} to {}",
                 protocol_name(protocol),

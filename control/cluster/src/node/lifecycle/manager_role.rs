@@ -28,21 +28,21 @@ use crate::{HostId, Role};
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(3);
 
 impl LocalNode {
-    /// Runs Raft if this host is a manager, or if the others still count on it as one.
-    pub(super) async fn follow_role(&mut self) -> Result<(), Error> {
-        let is_wanted =
-            self.is_manager() || self.card.view.keeping.contains(&self.card.admission.host);
-        let Some(manager) = self.office.manager() else {
-            if is_wanted {
-                self.manage().await?;
-            } else if self.card.lost_revision.is_some() {
-                self.resign().await;
+    /// Runs Raft if this host is a manager, or is still in the Raft membership.
+    pub(super) async fn reconcile_role(&mut self) -> Result<(), Error> {
+        let needs_raft =
+            self.is_manager() || self.credentials.view.keeping.contains(&self.host_id());
+        let Some(manager) = self.handler.manager() else {
+            if needs_raft {
+                self.start_raft().await?;
+            } else if self.credentials.lost_revision.is_some() {
+                self.delete_raft_log().await;
             }
             return Ok(());
         };
-        if !is_wanted {
-            self.resign().await;
-        } else if let Some(revision) = self.office.rollback.lost_revision() {
+        if !needs_raft {
+            self.delete_raft_log().await;
+        } else if let Some(revision) = self.handler.rollback.lost_revision() {
             self.stop_raft().await;
             return Err(self.note_rollback(revision));
         } else if let Some(failure) = manager.failure() {
@@ -52,41 +52,41 @@ impl LocalNode {
         Ok(())
     }
 
-    /// Follows a recovery that another host has made. A manager of the old epoch becomes a worker.
-    pub(super) async fn follow_epoch(&mut self) {
-        let (epoch, host) = (self.prober.trust.epoch(), self.card.admission.host);
-        if epoch > self.card.epoch {
+    /// Adopts the epoch of another host's recovery. A manager of the old epoch becomes a worker.
+    pub(super) async fn reconcile_epoch(&mut self) {
+        let (epoch, host) = (self.prober.trust.epoch(), self.host_id());
+        if epoch > self.credentials.epoch {
             tracing::warn!(
                 epoch = epoch.0,
                 was_manager = self.is_manager(),
                 "the cluster was recovered; this host follows the new epoch as a worker"
             );
-            self.resign().await;
-            (self.card.epoch, self.is_news) = (epoch, true);
+            self.delete_raft_log().await;
+            (self.credentials.epoch, self.is_dirty) = (epoch, true);
             // A view of the new epoch may have come first.
-            if self.card.view.revision < epoch.first_index() {
-                let view = &mut self.card.view;
+            if self.credentials.view.revision < epoch.first_index() {
+                let view = &mut self.credentials.view;
                 view.members.entry(host).and_modify(|own| own.role = Role::Worker);
                 view.deciding.remove(&host);
                 view.keeping.remove(&host);
             }
-            self.contact.managers.send_replace(self.managers());
-            self.follow_managers();
+            self.session.managers.send_replace(self.managers());
+            self.restart_view_polling();
             self.review_grants();
         }
-        if let Some(manager) = self.office.local.announced.take()
-            && self.card.view.revision < epoch.first_index()
+        if let Some(manager) = self.handler.local.announced.take()
+            && self.credentials.view.revision < epoch.first_index()
         {
             self.announced = Some(manager);
-            self.contact.managers.send_replace(self.managers());
-            self.follow_managers();
+            self.session.managers.send_replace(self.managers());
+            self.restart_view_polling();
         }
     }
 
     /// The state after the last entry of this host's Raft log.
     pub(crate) async fn logged_state(&self) -> Result<State, MaintenanceError> {
         let path = self.directory.join(FILE_NAME);
-        let log = match self.office.manager() {
+        let log = match self.handler.manager() {
             Some(manager) => manager.machine().log().clone(),
             None if path.exists() => LogStore::open(&path)?,
             None => return Err(MaintenanceError::NoLog),
@@ -94,47 +94,47 @@ impl LocalNode {
         Ok(replay(&log).await?)
     }
 
-    /// Begins to do a manager's part.
-    pub(super) async fn manage(&mut self) -> Result<Manager, Error> {
-        let host = self.card.admission.host;
+    pub(super) async fn start_raft(&mut self) -> Result<Manager, Error> {
+        let host = self.host_id();
         let log = self.open_log().await?;
-        let Prober { side, trust, .. } = self.prober.clone();
+        let Prober { tls, trust, .. } = self.prober.clone();
         let client = move |host| {
-            side.client(Arc::new(CaVerifier { trust: trust.clone(), host: Some(host) })).ok()
+            tls.client(Arc::new(CaVerifier { trust: trust.clone(), host: Some(host) })).ok()
         };
-        let wires = RaftTransport { client: Rc::new(client), places: self.office.places() };
-        let manager = Manager::start(host, log, wires.clone(), SNAPSHOT_INTERVAL).await?;
+        let transport =
+            RaftTransport { client: Rc::new(client), addresses: self.handler.addresses() };
+        let manager = Manager::start(host, log, transport.clone(), SNAPSHOT_INTERVAL).await?;
         // A recovery writes the log before the credentials.
-        self.card.epoch = self.card.epoch.max(manager.machine().state().roster.epoch);
-        self.prober.trust.note_epoch(self.card.epoch);
-        self.office.appoint(manager.clone(), self.card.epoch);
-        let pre_vote = move |to, address, poll| wires.clone().pre_vote(to, address, poll);
-        self.managing.spawn_local(manager.clone().keep_leader(pre_vote));
-        self.managing.spawn_local(manager.clone().tend());
-        self.managing.spawn_local(manager.clone().turn_keys());
-        if self.card.epoch > Epoch::default() {
-            self.managing.spawn_local(announce(manager.clone(), self.prober.clone(), host));
+        self.credentials.epoch = self.credentials.epoch.max(manager.machine().state().roster.epoch);
+        self.prober.trust.note_epoch(self.credentials.epoch);
+        self.handler.set_manager(manager.clone(), self.credentials.epoch);
+        let pre_vote = move |to, address, request| transport.clone().pre_vote(to, address, request);
+        self.manager_tasks.spawn_local(manager.clone().run_timers(pre_vote));
+        self.manager_tasks.spawn_local(manager.clone().reconcile_voters());
+        self.manager_tasks.spawn_local(manager.clone().rotate_gossip_keys_when_due());
+        if self.credentials.epoch > Epoch::default() {
+            self.manager_tasks.spawn_local(announce(manager.clone(), self.prober.clone(), host));
         }
         Ok(manager)
     }
 
     /// Opens the Raft log, unless it was rolled back.
     async fn open_log(&mut self) -> Result<LogStore, Error> {
-        let (host, view) = (self.card.admission.host, &self.card.view);
-        let mut decides = view.deciding.contains(&host);
-        if let Some(lost) = self.card.lost_revision {
+        let (host, view) = (self.host_id(), &self.credentials.view);
+        let mut is_voter = view.deciding.contains(&host);
+        if let Some(lost) = self.credentials.lost_revision {
             let has_other_voters = view.deciding.iter().any(|voter| *voter != host);
             if !(view.is_whole && view.revision >= lost && has_other_voters) {
                 return Err(self.note_rollback(lost));
             }
             tracing::warn!("discarding the rolled-back Raft log: another manager has a newer one");
-            self.resign().await;
-            decides = false;
+            self.delete_raft_log().await;
+            is_voter = false;
         }
-        let log = Manager::open_log(&self.directory, decides)?;
+        let log = Manager::open_log(&self.directory, is_voter)?;
         if log.is_sole_voter(host) {
-            let newest = newest_revision(&self.prober, self.others()).await;
-            let newest = newest.max(self.card.view.revision);
+            let newest = newest_revision(&self.prober, self.other_addresses()).await;
+            let newest = newest.max(self.credentials.view.revision);
             if newest > log.last_index() {
                 return Err(self.note_rollback(newest));
             }
@@ -144,30 +144,29 @@ impl LocalNode {
 
     /// Keeps Raft from starting, also after a restart, when the members may be unreachable.
     fn note_rollback(&mut self, revision: u64) -> Error {
-        self.is_news |= self.card.lost_revision.replace(revision) != Some(revision);
+        self.is_dirty |= self.credentials.lost_revision.replace(revision) != Some(revision);
         RpcError::Refused(rollback::EXPLANATION.to_owned()).into()
     }
 
-    /// Is no manager any more.
-    pub(super) async fn resign(&mut self) {
+    pub(super) async fn delete_raft_log(&mut self) {
         self.stop_raft().await;
         Manager::forget(&self.directory);
-        self.is_news |= self.card.lost_revision.take().is_some();
+        self.is_dirty |= self.credentials.lost_revision.take().is_some();
     }
 
     pub(super) async fn stop_raft(&mut self) {
-        self.managing.shutdown().await;
-        if let Some(manager) = self.office.dismiss() {
+        self.manager_tasks.shutdown().await;
+        if let Some(manager) = self.handler.take_manager() {
             // An error means that Raft has ended already.
             let _ = manager.raft.shutdown().await;
             // Long polls keep the log's file locked.
-            self.office.revoke();
+            self.handler.revoke();
         }
     }
 }
 
-/// Contacts each member until it has a view of this manager's epoch. It may be following a stale
-/// manager, be one itself, or not know this host's address.
+/// Contacts each member until it has a view of this manager's epoch. The member may be following a
+/// stale manager, be one itself, or not know this host's address.
 async fn announce(manager: Manager, prober: Prober, own: HostId) {
     let mut followers = BTreeSet::from([own]);
     loop {

@@ -6,7 +6,6 @@ use tokio::sync::oneshot;
 
 use super::{ClusterEvent, Error, EventLoop, NodeInfo, QueuedRequest, Thread};
 use crate::Liveness;
-use crate::ipam_client::grants::HeldGrants;
 use crate::node::admin_client::AdminClient;
 use crate::node::duplicate;
 use crate::node::health::Health;
@@ -14,15 +13,15 @@ use crate::node::lifecycle::LocalNode;
 use crate::node::maintenance::{Backup, MaintenanceError, Recovered, Rotated};
 use crate::node::recovery::StagedEpoch;
 
-type Done<T> = oneshot::Sender<Result<T, MaintenanceError>>;
-type Outcome<T> = oneshot::Receiver<Result<T, MaintenanceError>>;
+type ResultSender<T> = oneshot::Sender<Result<T, MaintenanceError>>;
+type ResultReceiver<T> = oneshot::Receiver<Result<T, MaintenanceError>>;
 
 #[derive(Debug)]
 pub(super) enum Maintenance {
     Health(oneshot::Sender<Health>),
-    Backup(Done<Backup>),
-    RotateCa(Done<Rotated>),
-    Recover(NodeInfo, Vec<Seed>, Option<Backup>, Done<Recovered>),
+    Backup(ResultSender<Backup>),
+    RotateCa(ResultSender<Rotated>),
+    Recover(NodeInfo, Vec<Seed>, Option<Backup>, ResultSender<Recovered>),
 }
 
 impl Thread {
@@ -31,13 +30,13 @@ impl Thread {
         self.maintain(Maintenance::Health)
     }
 
-    /// Gets the replicated state from the leader. Only a manager may.
-    pub fn backup(&self) -> Outcome<Backup> {
+    /// Gets the replicated state from the leader. This host must be a manager.
+    pub fn backup(&self) -> ResultReceiver<Backup> {
         self.maintain(Maintenance::Backup)
     }
 
-    /// Replaces the cluster's CA and join tokens. Only a manager may.
-    pub fn rotate_ca(&self) -> Outcome<Rotated> {
+    /// Replaces the cluster's CA and join tokens. This host must be a manager.
+    pub fn rotate_ca(&self) -> ResultReceiver<Rotated> {
         self.maintain(Maintenance::RotateCa)
     }
 
@@ -48,7 +47,7 @@ impl Thread {
         own: NodeInfo,
         seeds: Vec<Seed>,
         backup: Option<Backup>,
-    ) -> Outcome<Recovered> {
+    ) -> ResultReceiver<Recovered> {
         self.maintain(|done| Maintenance::Recover(own, seeds, backup, done))
     }
 
@@ -66,7 +65,9 @@ impl EventLoop {
     pub(super) async fn maintain(&mut self, request: Maintenance) {
         match request {
             Maintenance::Health(done) => match self.member.as_ref().map(LocalNode::health) {
-                Some(health) => _ = self.errands.spawn_local(async { _ = done.send(health.await) }),
+                Some(health) => {
+                    _ = self.admin_tasks.spawn_local(async { _ = done.send(health.await) })
+                }
                 None => {
                     let problem = self.original.map(duplicate::explanation);
                     let _ = done.send(Health { problem, ..Health::default() });
@@ -83,12 +84,12 @@ impl EventLoop {
     /// Runs a request to the managers as a task of its own.
     fn delegate<T: 'static>(
         &mut self,
-        done: Done<T>,
+        done: ResultSender<T>,
         work: impl AsyncFnOnce(AdminClient) -> Result<T, MaintenanceError> + 'static,
     ) {
-        match self.member.as_ref().map(LocalNode::envoy) {
+        match self.member.as_ref().map(LocalNode::admin_client) {
             Some(client) => {
-                _ = self.errands.spawn_local(async { _ = done.send(work(client).await) })
+                _ = self.admin_tasks.spawn_local(async { _ = done.send(work(client).await) })
             }
             None => _ = done.send(Err(Error::Alone.into())),
         }
@@ -105,35 +106,38 @@ impl EventLoop {
             (None, Some(member)) => member.logged_state().await?,
             (None, None) => return Err(MaintenanceError::NoLog),
         };
-        if self.member.is_none() {
-            // Of a membership that ended while this host had no power.
-            let emptied = self.papers.1.change(|held| *held = HeldGrants::default());
-            emptied.map_err(|error| Error::System(self.files.1.clone(), error))?;
-        }
+        self.clear_stale_grants()?;
         let membership = self.member.as_ref().map(LocalNode::membership);
-        let staged = StagedEpoch::prepare(state, own.clone(), membership, &self.files).await?;
-        // A new failure detector declares no host dead that it has never heard.
+        let staged = StagedEpoch::prepare(
+            state,
+            own.clone(),
+            membership,
+            &self.resources.identity,
+            &self.resources.directory,
+        )
+        .await?;
+        // A new failure detector never declares a host dead that has not answered it once.
         for host in staged.unreachable.keys() {
-            self.tell(ClusterEvent::Liveness(*host, Liveness::Dead));
+            self.emit(ClusterEvent::Liveness(*host, Liveness::Dead));
         }
         let before = match self.member.take() {
             Some(member) => Some(member.stop().await),
             None => None,
         };
-        let (card, outcome) = match staged.commit(&self.files.1) {
-            Ok((card, recovered)) => {
+        let (credentials, outcome) = match staged.commit(&self.resources.directory) {
+            Ok((credentials, recovered)) => {
                 tracing::warn!(
                     epoch = recovered.epoch,
                     "recovered the cluster as its only manager"
                 );
-                (Some(card), Ok(recovered))
+                (Some(credentials), Ok(recovered))
             }
             Err(error) => (before, Err(error.into())),
         };
-        card.into_iter().for_each(|card| self.resume(card));
+        credentials.into_iter().for_each(|credentials| self.resume(credentials));
         self.introduce(own, seeds).await;
         if let Some(member) = &mut self.member {
-            member.tend().await;
+            member.reconcile().await;
         }
         self.repeat_view();
         outcome

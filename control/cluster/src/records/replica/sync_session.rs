@@ -29,156 +29,151 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest: the measured processing time includes any stall of this process.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Carries sync requests to another host.
 pub(crate) trait SyncTransport {
-    /// What it answers, if it does.
-    async fn question(&mut self, question: &SyncRequest) -> Option<Option<SyncResponse>>;
+    /// `None` if the request fails, and `Some(None)` if the long poll times out.
+    async fn sync_request(&mut self, request: &SyncRequest) -> Option<Option<SyncResponse>>;
 }
 
 impl SyncTransport for RpcClient {
-    async fn question(&mut self, question: &SyncRequest) -> Option<Option<SyncResponse>> {
-        timeout(question.wait() + MANAGER_TIMEOUT, self.ask(RECORDS_PATH, question))
-            .await
-            .ok()?
-            .ok()
+    async fn sync_request(&mut self, request: &SyncRequest) -> Option<Option<SyncResponse>> {
+        timeout(request.wait() + MANAGER_TIMEOUT, self.call(RECORDS_PATH, request)).await.ok()?.ok()
     }
 }
 
-/// The progress of sync with one host.
 #[derive(Debug, Default)]
 pub(super) struct SyncSession {
-    /// What it knows all about, if nothing was interrupted or left out since.
+    /// The peer's store version that this host has in full; `None` after an interruption or a partial response.
     pub(super) known: Option<SetVersion>,
-    /// What did not fit to what was known, and editions that did not fit as a whole.
-    pub(super) doubts: BTreeMap<Source, Option<SetVersion>>,
-    /// How long it took to take up the last answer.
-    spent: Duration,
+    /// The sets whose update was rejected, with the version if a complete set was rejected.
+    pub(super) rejected: BTreeMap<Source, Option<SetVersion>>,
+    processing_time: Duration,
 }
 
 impl SyncSession {
-    /// What to ask another host for. What is in doubt is asked for as a whole, or not until there is something newer.
-    pub(super) fn question(
+    /// Builds the next request. A set with a rejected delta is requested in full; after a rejected
+    /// complete set, only a newer one is.
+    pub(super) fn sync_request(
         &self,
-        library: &ReplicaStore,
+        replica: &ReplicaStore,
         host: HostId,
         networks: &Subscriptions,
     ) -> SyncRequest {
-        let ask = |(vni, whose): (&u32, &RecordScope)| {
-            (*vni, NetworkQuery { whose: *whose, sheets: BTreeMap::new() })
+        let query = |(vni, scope): (&u32, &RecordScope)| {
+            (*vni, NetworkQuery { scope: *scope, sets: BTreeMap::new() })
         };
-        let mut networks: BTreeMap<_, _> = networks.iter().map(ask).collect();
+        let mut networks: BTreeMap<_, _> = networks.iter().map(query).collect();
         if self.known.is_none() {
-            let shelves = library.shelves.borrow();
-            let there =
-                shelves.sheets.iter().map(|(source, filed)| (source, Some(filed.sheet.edition)));
-            for (source, edition) in
-                there.chain(self.doubts.iter().map(|(source, edition)| (source, *edition)))
+            let state = replica.state.borrow();
+            let stored_versions =
+                state.sets.iter().map(|(source, stored)| (source, Some(stored.set.version)));
+            for (source, version) in stored_versions
+                .chain(self.rejected.iter().map(|(source, version)| (source, *version)))
             {
-                let Some(asked) = networks.get_mut(&source.vni) else { continue };
-                match edition {
-                    Some(edition) if asked.whose == RecordScope::All || source.host == host => {
-                        asked.sheets.insert(source.host, edition);
+                let Some(query) = networks.get_mut(&source.vni) else { continue };
+                match version {
+                    Some(version) if query.scope == RecordScope::All || source.host == host => {
+                        query.sets.insert(source.host, version);
                     }
-                    _ => _ = asked.sheets.remove(&source.host),
+                    _ => _ = query.sets.remove(&source.host),
                 }
             }
         }
         SyncRequest { known: self.known, networks, wait: None }
     }
 
-    /// Takes up what the other host has answered. Who says something else is told at once, since nobody may wait for the rest.
+    /// Applies a response, and calls `on_change` at once for each host whose records have changed.
     pub(super) async fn take(
         &mut self,
-        library: &ReplicaStore,
-        answer: SyncResponse,
-        mut tell: impl FnMut(HostId),
+        replica: &ReplicaStore,
+        response: SyncResponse,
+        mut on_change: impl FnMut(HostId),
     ) {
         let mut last = None;
-        let octets: usize = answer.sheets.iter().map(SetDelta::size).sum();
-        let reading = PARSE_TIME_PER_BYTE * u32::try_from(octets).unwrap_or(u32::MAX);
-        (self.known, self.spent) = (answer.edition, reading);
-        for part in answer.sheets {
-            let SetDelta { source, edition, is_whole, .. } = part;
+        let bytes: usize = response.sets.iter().map(SetDelta::size).sum();
+        let parse_time = PARSE_TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
+        (self.known, self.processing_time) = (response.version, parse_time);
+        for delta in response.sets {
+            let SetDelta { source, version, is_whole, .. } = delta;
             if last.replace(source) >= Some(source) {
                 break;
             }
-            let begun = Instant::now();
-            self.doubts.remove(&source);
-            match library.take(part) {
-                Ok(true) => tell(source.host),
+            let started = Instant::now();
+            self.rejected.remove(&source);
+            match replica.take(delta) {
+                Ok(true) => on_change(source.host),
                 Ok(false) => {}
                 Err(error) => {
                     tracing::debug!(?source, %error, "record set update rejected");
                     self.known = None;
-                    self.doubts.insert(source, is_whole.then_some(edition));
-                    // Of any other, nobody knows whose it is.
-                    if matches!(error, RecordSetError::Long) {
-                        tell(source.host);
+                    self.rejected.insert(source, is_whole.then_some(version));
+                    // After any other error, the set's origin is not authenticated.
+                    if matches!(error, RecordSetError::TooLarge) {
+                        on_change(source.host);
                     }
                 }
             }
-            self.spent += begun.elapsed();
+            self.processing_time += started.elapsed();
             yield_now().await;
         }
     }
 }
 
-/// Asks a host for what is wanted of it, and tells what becomes known by that. It is asked for more when that counts here,
-/// so that nobody has this host remember more and more.
+/// Long-polls a host for the subscribed records, and passes changes to `on_records`. The next request
+/// waits until they are applied, so that a peer cannot make memory grow.
 pub(crate) async fn sync_from(
     host: HostId,
-    mut way: impl SyncTransport,
-    library: &ReplicaStore,
-    mut wanted: watch::Receiver<Subscriptions>,
-    mut tell: impl FnMut(HostId, RemoteRecords),
+    mut transport: impl SyncTransport,
+    replica: &ReplicaStore,
+    mut subscriptions: watch::Receiver<Subscriptions>,
+    mut on_records: impl FnMut(HostId, RemoteRecords),
 ) {
-    let (mut talk, mut compared) = (SyncSession::default(), Instant::now());
-    let mut interval = anti_entropy_interval(library.peer_count());
+    let (mut session, mut last_comparison) = (SyncSession::default(), Instant::now());
+    let mut interval = anti_entropy_interval(replica.peer_count());
     loop {
         // A set that was rejected is requested again by the next comparison.
-        if !talk.doubts.is_empty() {
+        if !session.rejected.is_empty() {
             interval = ANTI_ENTROPY_INTERVAL;
         }
-        if compared.elapsed() >= interval {
-            (talk, compared) = (SyncSession::default(), Instant::now());
-            interval = anti_entropy_interval(library.peer_count());
+        if last_comparison.elapsed() >= interval {
+            (session, last_comparison) = (SyncSession::default(), Instant::now());
+            interval = anti_entropy_interval(replica.peer_count());
         }
-        if wanted.has_changed().unwrap_or_default() {
-            talk.known = None;
+        if subscriptions.has_changed().unwrap_or_default() {
+            session.known = None;
         }
-        let networks = wanted.borrow_and_update().clone();
-        let wait = Some(interval.saturating_sub(compared.elapsed()));
-        let question = SyncRequest { wait, ..talk.question(library, host, &networks) };
-        let answer = tokio::select! {
-            // So that a simulation repeats itself.
+        let networks = subscriptions.borrow_and_update().clone();
+        let wait = Some(interval.saturating_sub(last_comparison.elapsed()));
+        let request = SyncRequest { wait, ..session.sync_request(replica, host, &networks) };
+        let response = tokio::select! {
+            // Keeps simulations reproducible.
             biased;
-            answer = way.question(&question) => answer,
-            _ = wanted.changed() => {
-                talk.known = None;
+            response = transport.sync_request(&request) => response,
+            _ = subscriptions.changed() => {
+                session.known = None;
                 continue;
             }
         };
-        let Some(answer) = answer else {
-            talk.known = None;
+        let Some(response) = response else {
+            session.known = None;
             sleep(FAILOVER_DELAY).await;
             continue;
         };
-        let Some(answer) = answer else {
+        let Some(response) = response else {
             sleep(MIN_POLL_INTERVAL).await;
             continue;
         };
         let mut holds = Vec::new();
-        let tell = |host| {
-            let (hold, counts) = oneshot::channel();
-            tell(host, RemoteRecords { hold: Some(hold), ..library.said(host) });
-            holds.push(counts);
+        let on_change = |host| {
+            let (hold, applied) = oneshot::channel();
+            on_records(host, RemoteRecords { hold: Some(hold), ..replica.records_of(host) });
+            holds.push(applied);
         };
-        talk.take(library, answer, tell).await;
-        for counts in holds {
-            // It is never sent anything.
-            let _ = counts.await;
+        session.take(replica, response, on_change).await;
+        for applied in holds {
+            // The sender is only ever dropped.
+            let _ = applied.await;
         }
-        sleep(pause_after(talk.spent)).await;
+        sleep(pause_after(session.processing_time)).await;
     }
 }
 

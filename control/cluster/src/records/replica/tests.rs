@@ -15,6 +15,7 @@ use crate::pki::certificate::Authority;
 use crate::records::relays::Subscriptions;
 use crate::records::{EndpointRecord, Item};
 use crate::state::network_members::NetworkMembers;
+use crate::testing::run_paused as run;
 
 const FIRST: HostId = HostId(1);
 const RELAY: HostId = HostId(2);
@@ -23,12 +24,12 @@ const VNI: u32 = 5000;
 
 static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| Authority::new().unwrap());
 
-/// Of a host that is in networks 0 and 2, and in that of most tests.
-fn library(host: HostId) -> ReplicaStore {
-    let (authority, pen) = signer_for(&AUTHORITY, host).unwrap();
-    let library = ReplicaStore::new(host, authority, pen, 1);
-    library.publish(own([]));
-    library
+/// The store of a host in networks 0, 2 and `VNI`.
+fn new_store(host: HostId) -> ReplicaStore {
+    let (authority, signer) = signer_for(&AUTHORITY, host).unwrap();
+    let store = ReplicaStore::new(host, authority, signer, 1);
+    store.publish(local_records([]));
+    store
 }
 
 fn record(vni: u32, name: impl ToString, at: u8) -> EndpointRecord {
@@ -37,103 +38,94 @@ fn record(vni: u32, name: impl ToString, at: u8) -> EndpointRecord {
     EndpointRecord { vni, name, aliases, addresses, mac: format!("02:42:0a:00:00:{at:02x}") }
 }
 
-fn own(records: impl IntoIterator<Item = EndpointRecord>) -> LocalRecords {
+fn local_records(records: impl IntoIterator<Item = EndpointRecord>) -> LocalRecords {
     let networks = [0, 2, VNI].into();
     LocalRecords { records: records.into_iter().collect(), networks }
 }
 
-/// The first host's endpoints as a library has them, by network and name.
-fn heard(library: &ReplicaStore) -> Vec<EndpointRecord> {
-    let mut all: Vec<_> = library.said(FIRST).records.endpoints().cloned().collect();
+/// The first host's endpoints in a store, sorted by network and name.
+fn endpoints_of_first(replica: &ReplicaStore) -> Vec<EndpointRecord> {
+    let mut all: Vec<_> = replica.records_of(FIRST).records.endpoints().cloned().collect();
     all.sort_by_key(|record| record.vni);
     all
 }
 
-/// These hosts are in each of the networks.
 fn present(hosts: &[HostId]) -> Option<NetworkPeers> {
     Some([0, 2, VNI].map(|vni| (vni, hosts.iter().copied().collect())).into())
 }
 
-/// In virtual time.
-fn run<T>(test: impl Future<Output = T>) -> T {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_time().start_paused(true).build().unwrap().block_on(test)
-}
-
-/// What a host asks another one by now, and is answered.
-fn answered(
-    asker: &ReplicaStore,
+/// Passes one request and its response through JSON.
+fn round_trip(
+    requester: &ReplicaStore,
     other: &ReplicaStore,
-    whose: RecordScope,
-    talk: &SyncSession,
+    scope: RecordScope,
+    session: &SyncSession,
 ) -> Option<SyncResponse> {
-    let [asking, asked] = [asker, other].map(|library| library.shelves.borrow().around.own);
-    let question = talk.question(asker, asked, &[0, 2, VNI].map(|vni| (vni, whose)).into());
-    let question = serde_json::to_string(&question).unwrap();
-    let answer = other.find(asking, &serde_json::from_str(&question).unwrap())?;
-    Some(serde_json::from_str(&serde_json::to_string(&answer).unwrap()).unwrap())
+    let [from, to] = [requester, other].map(|replica| replica.state.borrow().scope.own);
+    let request = session.sync_request(requester, to, &[0, 2, VNI].map(|vni| (vni, scope)).into());
+    let request = serde_json::to_string(&request).unwrap();
+    let response = other.respond(from, &serde_json::from_str(&request).unwrap())?;
+    Some(serde_json::from_str(&serde_json::to_string(&response).unwrap()).unwrap())
 }
 
-/// The way to a library in the same place.
-struct Near {
-    own: HostId,
+struct LocalTransport {
+    host: HostId,
     to: Rc<ReplicaStore>,
 }
 
-impl SyncTransport for Near {
-    async fn question(&mut self, question: &SyncRequest) -> Option<Option<SyncResponse>> {
-        Some(self.to.answer(self.own, question).await)
+impl SyncTransport for LocalTransport {
+    async fn sync_request(&mut self, request: &SyncRequest) -> Option<Option<SyncResponse>> {
+        Some(self.to.long_poll(self.host, request).await)
     }
 }
 
-/// Has a host ask another one until that has nothing more to say.
-async fn ask(
-    asker: &ReplicaStore,
+/// Syncs until the other host has nothing more to send.
+async fn sync(
+    requester: &ReplicaStore,
     other: &ReplicaStore,
-    whose: RecordScope,
-    talk: &mut SyncSession,
+    scope: RecordScope,
+    session: &mut SyncSession,
 ) {
     for times in 0.. {
-        let Some(answer) = answered(asker, other, whose, talk) else { return };
-        assert!(times < 5, "{answer:?} once more");
-        talk.take(asker, answer, drop).await;
+        let Some(response) = round_trip(requester, other, scope, session) else { return };
+        assert!(times < 5, "{response:?} once more");
+        session.take(requester, response, drop).await;
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Whenever somebody has asked, he knows all that there is; also from somebody between them, and whatever he has
-    /// forgotten.
+    /// It holds through a relay too, and after interrupted sessions.
     #[test]
-    fn answers_add_up(
+    fn incremental_sync_converges_on_the_published_records(
         steps in prop::collection::vec(((0..3_u32, 0..9_u8), any::<Option<u8>>(), 0..6_u8), 1..60),
     ) {
         run(async {
-            let [first, relay, last] = [FIRST, RELAY, LAST].map(library);
-            let mut there = BTreeMap::new();
+            let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
+            let mut published = BTreeMap::new();
             let (mut near, mut far) = (SyncSession::default(), SyncSession::default());
             for ((vni, name), at, asks) in steps {
                 match at {
-                    Some(at) => _ = there.insert((vni, name), record(vni, name, at)),
-                    None => _ = there.remove(&(vni, name)),
+                    Some(at) => _ = published.insert((vni, name), record(vni, name, at)),
+                    None => _ = published.remove(&(vni, name)),
                 }
-                first.publish(own(there.values().cloned()));
+                first.publish(local_records(published.values().cloned()));
                 if asks > 2 {
                     continue;
                 }
-                let mut wanted: Vec<_> = there.values().cloned().collect();
+                let mut wanted: Vec<_> = published.values().cloned().collect();
                 wanted.retain(|record| record.vni != 1);
-                for (asker, other, whose, talk) in [
+                for (requester, other, scope, session) in [
                     (&relay, &first, RecordScope::Own, &mut near),
                     (&last, &relay, RecordScope::All, &mut far),
                 ] {
                     if asks == 1 {
-                        talk.known = None;
+                        session.known = None;
                     }
-                    ask(asker, other, whose, talk).await;
-                    prop_assert!(talk.doubts.is_empty());
-                    prop_assert_eq!(&heard(asker), &wanted);
+                    sync(requester, other, scope, session).await;
+                    prop_assert!(session.rejected.is_empty());
+                    prop_assert_eq!(&endpoints_of_first(requester), &wanted);
                 }
             }
             Ok(())
@@ -141,26 +133,26 @@ proptest! {
     }
 }
 
-/// Also while those that are gone are forgotten.
+/// This includes the pruning of tombstones.
 #[test]
-fn a_change_costs_the_same_however_much_a_host_says() {
+fn cost_of_a_change_is_independent_of_the_number_of_records() {
     let cost = |count: usize| {
         run(async {
-            let [first, other] = [FIRST, LAST].map(library);
-            let mut own = own((0..count).map(|number| record(VNI, number, 1)));
-            let mut talk = SyncSession::default();
+            let [first, other] = [FIRST, LAST].map(new_store);
+            let mut local_records = local_records((0..count).map(|number| record(VNI, number, 1)));
+            let mut session = SyncSession::default();
             let mut change = async |item: Item, is_there| {
                 let before = allocations();
                 if is_there {
-                    own.records.put(item)
+                    local_records.records.put(item)
                 } else {
-                    own.records.remove(&item)
+                    local_records.records.remove(&item)
                 }
-                first.publish(own.clone());
-                ask(&other, &first, RecordScope::Own, &mut talk).await;
-                let said = other.said(FIRST);
+                first.publish(local_records.clone());
+                sync(&other, &first, RecordScope::Own, &mut session).await;
+                let remote = other.records_of(FIRST);
                 let cost = allocations() - before;
-                assert!(talk.doubts.is_empty() && said.records == own.records);
+                assert!(session.rejected.is_empty() && remote.records == local_records.records);
                 cost
             };
             let mut costs = Vec::new();
@@ -168,7 +160,7 @@ fn a_change_costs_the_same_however_much_a_host_says() {
                 let item = Item::Endpoint(record(VNI, format!("{number}-new"), 2));
                 costs.extend([change(item.clone(), true).await, change(item, false).await]);
             }
-            // The first one brings all.
+            // The first change transfers the whole set.
             costs.iter().skip(1).sum::<u64>() / 400
         })
     };
@@ -179,250 +171,260 @@ fn a_change_costs_the_same_however_much_a_host_says() {
     assert!(few > 0 && many < 2 * few, "{many} and {few}");
 }
 
-fn reword(part: &mut SetDelta, before: &str, after: &str) {
-    let text = serde_json::to_string(part).unwrap();
+fn tamper(delta: &mut SetDelta, before: &str, after: &str) {
+    let text = serde_json::to_string(delta).unwrap();
     assert!(text.contains(before), "{text}");
-    *part = serde_json::from_str(&text.replace(before, after)).unwrap();
+    *delta = serde_json::from_str(&text.replace(before, after)).unwrap();
 }
 
 #[test]
-fn nobody_changes_what_another_one_says() {
+fn relay_cannot_tamper_with_or_replay_a_record_set() {
     run(async {
-        let [first, relay, last] = [FIRST, RELAY, LAST].map(library);
-        first.publish(own([record(VNI, "a", 1), record(VNI, "b", 2)]));
-        ask(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
-        let answer = answered(&last, &relay, RecordScope::All, &SyncSession::default()).unwrap();
-        let is_it = |part: &&SetDelta| part.source == Source { host: FIRST, vni: VNI };
-        let part = answer.sheets.iter().find(is_it).unwrap();
+        let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
+        first.publish(local_records([record(VNI, "a", 1), record(VNI, "b", 2)]));
+        sync(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        let response =
+            round_trip(&last, &relay, RecordScope::All, &SyncSession::default()).unwrap();
+        let is_target = |delta: &&SetDelta| delta.source == Source { host: FIRST, vni: VNI };
+        let delta = response.sets.iter().find(is_target).unwrap();
         let changes: [fn(&mut SetDelta); 5] = [
-            |part| part.edition.number = 1_000,
-            |part| reword(part, r#""endpoint/a":"#, r#""endpoint/c":"#),
-            |part| reword(part, "02:42:0a:00:00:01", "02:42:0a:00:00:03"),
-            |part| part.source.vni = 2,
-            |part| part.source.host = HostId(4),
+            |delta| delta.version.number = 1_000,
+            |delta| tamper(delta, r#""endpoint/a":"#, r#""endpoint/c":"#),
+            |delta| tamper(delta, "02:42:0a:00:00:01", "02:42:0a:00:00:03"),
+            |delta| delta.source.vni = 2,
+            |delta| delta.source.host = HostId(4),
         ];
         for change in changes {
-            let mut part = part.clone();
-            change(&mut part);
-            last.take(part).unwrap_err();
-            assert_eq!(heard(&last), []);
+            let mut delta = delta.clone();
+            change(&mut delta);
+            last.take(delta).unwrap_err();
+            assert_eq!(endpoints_of_first(&last), []);
         }
-        assert!(last.take(part.clone()).unwrap());
-        assert_eq!(heard(&last).len(), 2);
-        first.publish(own([]));
-        ask(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
-        ask(&last, &relay, RecordScope::All, &mut SyncSession::default()).await;
-        assert!(!last.take(part.clone()).unwrap(), "what is old does not come back");
-        assert_eq!(heard(&last), []);
+        assert!(last.take(delta.clone()).unwrap());
+        assert_eq!(endpoints_of_first(&last).len(), 2);
+        first.publish(local_records([]));
+        sync(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        sync(&last, &relay, RecordScope::All, &mut SyncSession::default()).await;
+        assert!(!last.take(delta.clone()).unwrap(), "a superseded version is ignored");
+        assert_eq!(endpoints_of_first(&last), []);
     });
 }
 
-/// Somebody who passes on what does not fit has no part in what others are heard of.
 #[test]
-fn what_does_not_fit_is_left_alone() {
+fn corrupted_set_is_rejected_and_fetched_again() {
     run(async {
-        let [first, relay, last] = [FIRST, RELAY, LAST].map(library);
-        first.publish(own([record(0, "a", 1), record(VNI, "b", 2)]));
-        ask(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
-        let mut talk = SyncSession::default();
+        let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
+        first.publish(local_records([record(0, "a", 1), record(VNI, "b", 2)]));
+        sync(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        let mut session = SyncSession::default();
         for _ in 0..3 {
-            let Some(mut answer) = answered(&last, &relay, RecordScope::All, &talk) else { break };
-            let is_it = |part: &&mut SetDelta| part.source == Source { host: FIRST, vni: 0 };
-            answer
-                .sheets
+            let Some(mut response) = round_trip(&last, &relay, RecordScope::All, &session) else {
+                break;
+            };
+            let is_target = |delta: &&mut SetDelta| delta.source == Source { host: FIRST, vni: 0 };
+            response
+                .sets
                 .iter_mut()
-                .find(is_it)
+                .find(is_target)
                 .into_iter()
-                .for_each(|part| part.edition.number += 1);
-            talk.take(&last, answer, drop).await;
+                .for_each(|delta| delta.version.number += 1);
+            session.take(&last, response, drop).await;
         }
-        assert_eq!(heard(&last), [record(VNI, "b", 2)]);
-        ask(&last, &relay, RecordScope::All, &mut SyncSession::default()).await;
-        assert_eq!(heard(&last).len(), 2);
+        assert_eq!(endpoints_of_first(&last), [record(VNI, "b", 2)]);
+        sync(&last, &relay, RecordScope::All, &mut SyncSession::default()).await;
+        assert_eq!(endpoints_of_first(&last).len(), 2);
     });
 }
 
-/// What comes before managers have said that its host is there counts as soon as they do.
+/// A set that arrives before the managers list its host becomes active once they do.
 #[test]
-fn only_those_count_who_are_in_a_network() {
+fn records_are_active_only_while_their_host_is_in_the_network() {
     run(async {
-        let [first, other] = [FIRST, LAST].map(library);
-        first.publish(own([record(VNI, "a", 1)]));
-        other.follow(present(&[]), MembershipEpochs::default());
-        ask(&other, &first, RecordScope::Own, &mut SyncSession::default()).await;
-        assert_eq!(heard(&other), []);
-        assert_eq!(other.follow(present(&[FIRST]), MembershipEpochs::default()), [FIRST].into());
-        assert_eq!(heard(&other).len(), 1);
-        assert_eq!(other.follow(present(&[RELAY]), MembershipEpochs::default()), [FIRST].into());
-        assert_eq!(heard(&other), []);
+        let [first, other] = [FIRST, LAST].map(new_store);
+        first.publish(local_records([record(VNI, "a", 1)]));
+        other.set_peers(present(&[]), MembershipEpochs::default());
+        sync(&other, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        assert_eq!(endpoints_of_first(&other), []);
+        assert_eq!(other.set_peers(present(&[FIRST]), MembershipEpochs::default()), [FIRST].into());
+        assert_eq!(endpoints_of_first(&other).len(), 1);
+        assert_eq!(other.set_peers(present(&[RELAY]), MembershipEpochs::default()), [FIRST].into());
+        assert_eq!(endpoints_of_first(&other), []);
     });
 }
 
-/// Also where a relay has missed that it was away.
+/// The relay has missed that the host left.
 #[test]
-fn what_a_host_had_before_it_left_does_not_come_back_with_it() {
+fn old_records_do_not_return_when_a_host_rejoins_a_network() {
     run(async {
-        let [first, relay, last] = [FIRST, RELAY, LAST].map(library);
+        let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
         let mut presence = NetworkMembers::default();
-        let follow = |presence: &NetworkMembers, host, library: &ReplicaStore| {
-            library.follow(Some(presence.around(host)), presence.stays(host));
+        let follow = |presence: &NetworkMembers, host, replica: &ReplicaStore| {
+            replica.set_peers(Some(presence.around(host)), presence.stays(host));
         };
         let pass_on = async || {
-            ask(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
-            ask(&last, &relay, RecordScope::All, &mut SyncSession::default()).await;
+            sync(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
+            sync(&last, &relay, RecordScope::All, &mut SyncSession::default()).await;
         };
-        [FIRST, RELAY, LAST].into_iter().for_each(|host| presence.attend(host, own([]).networks));
-        first.publish(own([record(0, "stays", 1), record(VNI, "a", 2)]));
+        [FIRST, RELAY, LAST]
+            .into_iter()
+            .for_each(|host| presence.attend(host, local_records([]).networks));
+        first.publish(local_records([record(0, "stays", 1), record(VNI, "a", 2)]));
         pass_on().await;
-        first.publish(own([record(0, "stays", 1), record(VNI, "a", 2), record(VNI, "b", 3)]));
-        ask(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
-        for networks in [[0, 2].into(), own([]).networks] {
+        first.publish(local_records([
+            record(0, "stays", 1),
+            record(VNI, "a", 2),
+            record(VNI, "b", 3),
+        ]));
+        sync(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        for networks in [[0, 2].into(), local_records([]).networks] {
             presence.attend(FIRST, networks);
             follow(&presence, LAST, &last);
-            ask(&last, &relay, RecordScope::All, &mut SyncSession::default()).await;
-            assert_eq!(heard(&last), [record(0, "stays", 1)]);
+            sync(&last, &relay, RecordScope::All, &mut SyncSession::default()).await;
+            assert_eq!(endpoints_of_first(&last), [record(0, "stays", 1)]);
         }
         let now = [record(0, "stays", 1), record(VNI, "c", 4)];
-        first.publish(own(now.clone()));
+        first.publish(local_records(now.clone()));
         follow(&presence, FIRST, &first);
         pass_on().await;
-        assert_eq!(heard(&last), now);
+        assert_eq!(endpoints_of_first(&last), now);
     });
 }
 
 #[test]
-fn a_host_is_awaited_in_its_networks_until_it_is_heard_there_or_leaves() {
+fn network_is_awaited_until_its_set_arrives_or_the_host_leaves() {
     run(async {
-        let [first, other] = [FIRST, LAST].map(library);
-        other.follow(present(&[FIRST]), MembershipEpochs::default());
-        let mut answer =
-            answered(&other, &first, RecordScope::Own, &SyncSession::default()).unwrap();
-        answer.sheets.pop();
+        let [first, other] = [FIRST, LAST].map(new_store);
+        other.set_peers(present(&[FIRST]), MembershipEpochs::default());
+        let mut response =
+            round_trip(&other, &first, RecordScope::Own, &SyncSession::default()).unwrap();
+        response.sets.pop();
         let mut awaited = Vec::new();
         SyncSession::default()
-            .take(&other, answer, |host| awaited.push(other.said(host).awaited))
+            .take(&other, response, |host| awaited.push(other.records_of(host).awaited))
             .await;
         assert_eq!(awaited, [[2, VNI].into(), [VNI].into()]);
         let mut fewer = present(&[FIRST]).unwrap();
         fewer.insert(VNI, [].into());
-        assert_eq!(other.follow(Some(fewer), MembershipEpochs::default()), [FIRST].into());
-        assert_eq!(other.said(FIRST).awaited, [].into());
+        assert_eq!(other.set_peers(Some(fewer), MembershipEpochs::default()), [FIRST].into());
+        assert_eq!(other.records_of(FIRST).awaited, [].into());
     });
 }
 
 #[test]
-fn what_a_dead_host_has_said_is_not_passed_on_until_it_is_back() {
+fn dead_hosts_records_are_not_relayed_until_it_returns() {
     run(async {
-        let [first, relay, last] = [FIRST, RELAY, LAST].map(library);
-        first.publish(own([record(VNI, "a", 1)]));
-        ask(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
-        let mut talk = SyncSession::default();
+        let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
+        first.publish(local_records([record(VNI, "a", 1)]));
+        sync(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        let mut session = SyncSession::default();
         for (is_dead, count) in [(true, 0), (false, 1)] {
-            relay.mourn(FIRST, is_dead);
-            ask(&last, &relay, RecordScope::All, &mut talk).await;
-            assert_eq!(heard(&last).len(), count);
+            relay.set_dead(FIRST, is_dead);
+            sync(&last, &relay, RecordScope::All, &mut session).await;
+            assert_eq!(endpoints_of_first(&last).len(), count);
         }
     });
 }
 
 #[test]
-fn only_those_hear_who_are_in_a_network() {
+fn records_are_sent_only_to_hosts_in_the_network() {
     run(async {
-        let [first, other] = [FIRST, LAST].map(library);
-        first.publish(own([record(VNI, "a", 1)]));
-        let mut talk = SyncSession::default();
+        let [first, other] = [FIRST, LAST].map(new_store);
+        first.publish(local_records([record(VNI, "a", 1)]));
+        let mut session = SyncSession::default();
         for (hosts, count) in [(&[RELAY][..], 0), (&[LAST, RELAY], 1)] {
-            first.follow(present(hosts), MembershipEpochs::default());
-            ask(&other, &first, RecordScope::Own, &mut talk).await;
-            assert_eq!(heard(&other).len(), count);
+            first.set_peers(present(hosts), MembershipEpochs::default());
+            sync(&other, &first, RecordScope::Own, &mut session).await;
+            assert_eq!(endpoints_of_first(&other).len(), count);
         }
     });
 }
 
 #[test]
-fn who_has_said_nothing_else_for_long_is_heard() {
+fn unchanged_records_still_sync_after_a_long_idle_period() {
     run(async {
-        let [first, before, after] = [FIRST, RELAY, LAST].map(library);
-        first.publish(own([record(VNI, "a", 1), record(VNI, "b", 2)]));
-        ask(&before, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        let [first, before, after] = [FIRST, RELAY, LAST].map(new_store);
+        first.publish(local_records([record(VNI, "a", 1), record(VNI, "b", 2)]));
+        sync(&before, &first, RecordScope::Own, &mut SyncSession::default()).await;
         advance(2 * INACTIVE_SET_TTL).await;
-        first.follow(present(&[RELAY, LAST]), MembershipEpochs::default());
-        ask(&after, &first, RecordScope::Own, &mut SyncSession::default()).await;
-        assert_eq!(heard(&after).len(), 2);
-        first.publish(own([record(VNI, "b", 2)]));
-        let mut talk = SyncSession::default();
-        ask(&before, &first, RecordScope::Own, &mut talk).await;
-        assert_eq!(heard(&before), [record(VNI, "b", 2)]);
-        assert!(talk.doubts.is_empty());
+        first.set_peers(present(&[RELAY, LAST]), MembershipEpochs::default());
+        sync(&after, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        assert_eq!(endpoints_of_first(&after).len(), 2);
+        first.publish(local_records([record(VNI, "b", 2)]));
+        let mut session = SyncSession::default();
+        sync(&before, &first, RecordScope::Own, &mut session).await;
+        assert_eq!(endpoints_of_first(&before), [record(VNI, "b", 2)]);
+        assert!(session.rejected.is_empty());
     });
 }
 
 #[test]
-fn who_comes_back_to_a_network_is_heard() {
+fn records_sync_after_a_host_rejoins_a_network() {
     run(async {
-        let [first, other] = [FIRST, LAST].map(library);
-        first.publish(own([record(VNI, "a", 1)]));
-        first.publish(own([]));
-        ask(&other, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        let [first, other] = [FIRST, LAST].map(new_store);
+        first.publish(local_records([record(VNI, "a", 1)]));
+        first.publish(local_records([]));
+        sync(&other, &first, RecordScope::Own, &mut SyncSession::default()).await;
         let elsewhere = || LocalRecords { networks: [2].into(), ..LocalRecords::default() };
         first.publish(elsewhere());
         advance(2 * INACTIVE_SET_TTL).await;
         first.publish(LocalRecords::default());
         let before = Source { host: FIRST, vni: VNI };
-        assert!(!first.shelves.borrow().sheets.contains_key(&before));
-        first.publish(own([record(VNI, "b", 2)]));
-        let mut talk = SyncSession::default();
-        ask(&other, &first, RecordScope::Own, &mut talk).await;
-        assert_eq!(heard(&other), [record(VNI, "b", 2)]);
-        assert!(talk.doubts.is_empty());
+        assert!(!first.state.borrow().sets.contains_key(&before));
+        first.publish(local_records([record(VNI, "b", 2)]));
+        let mut session = SyncSession::default();
+        sync(&other, &first, RecordScope::Own, &mut session).await;
+        assert_eq!(endpoints_of_first(&other), [record(VNI, "b", 2)]);
+        assert!(session.rejected.is_empty());
     });
 }
 
-/// Whatever else is done meanwhile.
+/// The subscription changes while a response is being applied.
 #[test]
-fn who_wants_to_hear_of_another_network_does_at_once() {
-    let heard = run(async {
-        let [first, other] = [FIRST, LAST].map(|host| Rc::new(library(host)));
-        first.publish(own([record(0, "a", 1), record(VNI, "b", 2)]));
+fn new_subscription_takes_effect_immediately() {
+    let received = run(async {
+        let [first, other] = [FIRST, LAST].map(|host| Rc::new(new_store(host)));
+        first.publish(local_records([record(0, "a", 1), record(VNI, "b", 2)]));
         let (wants, wanted) = watch::channel(Subscriptions::from([(0, RecordScope::Own)]));
-        let (told, mut heard) = unbounded_channel();
-        let way = Near { own: LAST, to: first };
-        let tell = |_, said| _ = told.send(said);
-        let listening = sync_from(FIRST, way, &other, wanted, tell);
-        let hearing = async {
-            let first: RemoteRecords = heard.recv().await.unwrap();
-            // While the news are taken up.
+        let (events, mut received) = unbounded_channel();
+        let transport = LocalTransport { host: LAST, to: first };
+        let on_records = |_, remote| _ = events.send(remote);
+        let syncing = sync_from(FIRST, transport, &other, wanted, on_records);
+        let receiver = async {
+            let first: RemoteRecords = received.recv().await.unwrap();
+            // The first response has not been released yet.
             wants.send_replace([(0, RecordScope::Own), (VNI, RecordScope::Own)].into());
             drop(first);
-            heard.recv().await.unwrap().records.iter().count()
+            received.recv().await.unwrap().records.iter().count()
         };
         tokio::select! {
-            () = listening => unreachable!("it listens on and on"),
-            heard = tokio::time::timeout(ANTI_ENTROPY_INTERVAL / 2, hearing) => heard,
+            () = syncing => unreachable!("sync never ends"),
+            received = tokio::time::timeout(ANTI_ENTROPY_INTERVAL / 2, receiver) => received,
         }
     });
-    assert_eq!(heard, Ok(2));
+    assert_eq!(received, Ok(2));
 }
 
-/// What one host says is bounded, however it is divided. Commas count for what may lie between them.
+/// The limit is per host, over all its networks. Each comma counts as a JSON value.
 #[test]
-fn nobody_is_listened_to_without_end() {
+fn records_per_host_are_limited_in_size() {
     run(async {
-        let [first, other] = [FIRST, LAST].map(library);
+        let [first, other] = [FIRST, LAST].map(new_store);
         let long = |name: &str| format!("{name}{}", ",".repeat(MAX_BYTES_PER_HOST / 180));
-        for (names, heard) in [
+        for (names, received) in [
             (&[(2, "a")][..], (1, false)),
             (&[(2, "a"), (VNI, "b")], (2, false)),
             (&[(0, "c"), (2, "a"), (VNI, "b")], (2, true)),
             (&[(0, "c"), (VNI, "b")], (2, false)),
         ] {
-            first.publish(own(names.iter().map(|(vni, name)| record(*vni, long(name), 1))));
-            // What had no room is asked for with the next review at the latest.
+            first.publish(local_records(
+                names.iter().map(|(vni, name)| record(*vni, long(name), 1)),
+            ));
+            // A set that exceeded the limit is requested again by the next full comparison.
             for _ in 0..2 {
-                ask(&other, &first, RecordScope::Own, &mut SyncSession::default()).await;
+                sync(&other, &first, RecordScope::Own, &mut SyncSession::default()).await;
             }
-            let said = other.said(FIRST);
-            assert_eq!((said.records.iter().count(), said.is_cut), heard, "{names:?}");
+            let remote = other.records_of(FIRST);
+            assert_eq!((remote.records.iter().count(), remote.is_cut), received, "{names:?}");
         }
     });
 }

@@ -1,12 +1,10 @@
-use config::Fingerprint;
-
 use super::*;
-use crate::Role;
 use crate::ipam::allocator::Grant;
 use crate::raft::view::View;
 use crate::state::members::{Change, Member};
-use crate::state::version::since;
+use crate::state::version::required_version;
 use crate::state::{Command, RaftOperation, Reply, Request, Session, State};
+use crate::{Role, testing};
 
 const MANAGER: HostId = HostId(1);
 const WORKER: HostId = HostId(2);
@@ -21,30 +19,22 @@ impl Cluster {
     fn new() -> Self {
         let mut cluster = Self { state: State::default(), serial: 0 };
         for (number, role) in [(1, Role::Manager), (2, Role::Worker)] {
-            cluster.apply(RaftOperation::Change(Change::Admit(Member {
-                name: format!("host-{number}"),
-                role,
-                address: ([192, 0, 2, number], 7946).into(),
-                underlay: vec![[192, 0, 2, number].into()],
-                fingerprint: Fingerprint([number; 32]),
-                version: CATALOG_VERSION,
-            })));
+            let member = Member { version: CATALOG_VERSION, ..testing::member(number, role) };
+            cluster.apply(RaftOperation::Change(Change::Admit(member)));
         }
-        let (name, settings) = ("web".to_owned(), "{}".to_owned());
-        let create = AllocRequest::CreateNetwork { name, subnets: None, vni: None, settings };
-        cluster.ask(MANAGER, create).unwrap();
+        cluster.allocate(MANAGER, testing::create_network("web")).unwrap();
         cluster
     }
 
-    fn apply(&mut self, wish: RaftOperation) -> Reply {
-        self.state.apply(Command { time: Duration::from_secs(7), wish })
+    fn apply(&mut self, operation: RaftOperation) -> Reply {
+        self.state.apply(Command { time: Duration::from_secs(7), wish: operation })
     }
 
-    fn ask(&mut self, host: HostId, ask: AllocRequest) -> Result<Grant, AllocError> {
-        assert!(ask.is_bounded());
+    fn allocate(&mut self, host: HostId, op: AllocRequest) -> Result<Grant, AllocError> {
+        assert!(op.is_bounded());
         self.serial += 1;
         let session = Session { generation: 1, start: 0 };
-        let request = Request { host, session, serial: self.serial, asks: vec![ask] };
+        let request = Request { host, session, serial: self.serial, asks: vec![op] };
         match self.apply(RaftOperation::Serve(request)) {
             Reply::Done { mut answers, .. } => answers.remove(0),
             other => panic!("{other:?}"),
@@ -78,28 +68,32 @@ fn publish(service: &str, port: u16) -> AllocRequest {
 #[test]
 fn a_service_and_its_port_outlive_the_host_that_created_them() {
     let mut cluster = Cluster::new();
-    cluster.ask(WORKER, publish("front", 8080)).unwrap();
-    cluster.ask(WORKER, put("front", &[8080], None)).unwrap();
+    cluster.allocate(WORKER, publish("front", 8080)).unwrap();
+    cluster.allocate(WORKER, put("front", &[8080], None)).unwrap();
     cluster.apply(RaftOperation::Change(Change::Dismiss(WORKER)));
-    let taken = cluster.ask(MANAGER, publish("other", 8080));
+    let taken = cluster.allocate(MANAGER, publish("other", 8080));
     assert!(matches!(taken, Err(AllocError::PortTaken { .. })), "{taken:?}");
     let remove = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
-    assert!(matches!(cluster.ask(MANAGER, remove()), Err(AllocError::InUse { .. })));
+    assert!(matches!(cluster.allocate(MANAGER, remove()), Err(AllocError::InUse { .. })));
 
     let (name, expected) = ("front".to_owned(), cluster.revision());
-    cluster.ask(MANAGER, CatalogChange::RemoveService { name, expected }.to_request()).unwrap();
+    cluster
+        .allocate(MANAGER, CatalogChange::RemoveService { name, expected }.to_request())
+        .unwrap();
     assert!(cluster.entries().is_empty() && cluster.state.allocations.publishing().is_empty());
-    cluster.ask(MANAGER, remove()).unwrap();
+    cluster.allocate(MANAGER, remove()).unwrap();
 }
 
 #[test]
 fn a_recovery_keeps_the_services_that_changed_after_the_backup() {
     let mut cluster = Cluster::new();
-    cluster.ask(MANAGER, put("old", &[8080, 8081], None)).unwrap();
+    cluster.allocate(MANAGER, put("old", &[8080, 8081], None)).unwrap();
     let backup = cluster.state.clone();
     let (name, expected) = ("old".to_owned(), cluster.revision());
-    cluster.ask(MANAGER, CatalogChange::RemoveService { name, expected }.to_request()).unwrap();
-    cluster.ask(WORKER, put("new", &[9090], None)).unwrap();
+    cluster
+        .allocate(MANAGER, CatalogChange::RemoveService { name, expected }.to_request())
+        .unwrap();
+    cluster.allocate(WORKER, put("new", &[9090], None)).unwrap();
     let (networks, revision) = (cluster.state.definitions(), cluster.revision());
     let members = cluster.state.roster.members().clone();
     let view = View { revision: 67, members, networks, ..View::default() };
@@ -107,26 +101,26 @@ fn a_recovery_keeps_the_services_that_changed_after_the_backup() {
     cluster.state = backup;
     cluster.state.catch_up_with(&view);
     assert_eq!(cluster.state.definitions(), view.networks);
-    let taken = cluster.ask(WORKER, publish("other", 9090));
+    let taken = cluster.allocate(WORKER, publish("other", 9090));
     assert!(matches!(taken, Err(AllocError::PortTaken { .. })), "{taken:?}");
-    cluster.ask(WORKER, publish("other", 8081)).unwrap();
-    cluster.ask(MANAGER, put("new", &[9090], Some(revision))).unwrap();
+    cluster.allocate(WORKER, publish("other", 8081)).unwrap();
+    cluster.allocate(MANAGER, put("new", &[9090], Some(revision))).unwrap();
     assert!(cluster.revision() > revision);
 }
 
 #[test]
 fn a_refused_change_has_no_effect() {
     let mut cluster = Cluster::new();
-    cluster.ask(WORKER, publish("other", 9090)).unwrap();
-    cluster.ask(MANAGER, put("front", &[8080], None)).unwrap();
+    cluster.allocate(WORKER, publish("other", 9090)).unwrap();
+    cluster.allocate(MANAGER, put("front", &[8080], None)).unwrap();
     let (first, before) = (cluster.revision(), cluster.state.allocations.clone());
-    assert_eq!(cluster.ask(WORKER, put("front", &[], None)), Err(AllocError::NotHeld));
-    assert!(cluster.ask(WORKER, put("front", &[8081, 9090], Some(first))).is_err());
+    assert_eq!(cluster.allocate(WORKER, put("front", &[], None)), Err(AllocError::NotHeld));
+    assert!(cluster.allocate(WORKER, put("front", &[8081, 9090], Some(first))).is_err());
     assert_eq!((cluster.revision(), &cluster.state.allocations), (first, &before));
 
-    cluster.ask(WORKER, put("front", &[8081], Some(first))).unwrap();
-    assert_eq!(cluster.ask(MANAGER, put("front", &[], Some(first))), Err(AllocError::NotHeld));
-    cluster.ask(WORKER, publish("other", 8080)).unwrap();
+    cluster.allocate(WORKER, put("front", &[8081], Some(first))).unwrap();
+    assert_eq!(cluster.allocate(MANAGER, put("front", &[], Some(first))), Err(AllocError::NotHeld));
+    cluster.allocate(WORKER, publish("other", 8080)).unwrap();
 }
 
 #[test]
@@ -134,9 +128,9 @@ fn only_a_manager_binds_a_member_to_a_node() {
     let mut cluster = Cluster::new();
     let node = SwarmObject::new("swarm".to_owned(), "node".to_owned());
     let bind = |host| CatalogChange::BindNode { host, node: node.clone() }.to_request();
-    assert!(cluster.ask(WORKER, bind(WORKER)).is_err());
-    assert!(cluster.ask(MANAGER, bind(HostId(67))).is_err());
-    cluster.ask(MANAGER, bind(WORKER)).unwrap();
+    assert!(cluster.allocate(WORKER, bind(WORKER)).is_err());
+    assert!(cluster.allocate(MANAGER, bind(HostId(67))).is_err());
+    cluster.allocate(MANAGER, bind(WORKER)).unwrap();
     assert_eq!(cluster.entries(), [CatalogEntry::Node(WORKER, node.clone())]);
     cluster.apply(RaftOperation::Change(Change::Dismiss(WORKER)));
     assert_eq!(cluster.entries(), []);
@@ -146,7 +140,7 @@ fn only_a_manager_binds_a_member_to_a_node() {
 fn a_change_needs_protocol_2() {
     let session = Session { generation: 1, start: 0 };
     let request = Request { host: WORKER, session, serial: 1, asks: vec![put("a", &[], None)] };
-    assert_eq!(since(&RaftOperation::Serve(request)), 2);
+    assert_eq!(required_version(&RaftOperation::Serve(request)), 2);
 }
 
 #[test]
@@ -157,7 +151,7 @@ fn the_catalog_fits_into_its_share_of_a_view() {
         let service = ServiceDefinition { name, network, body, ..ServiceDefinition::default() };
         CatalogChange::PutService { service, expected: None }.to_request()
     };
-    let refusal = (0..257).find_map(|number| cluster.ask(WORKER, put(number)).err());
+    let refusal = (0..257).find_map(|number| cluster.allocate(WORKER, put(number)).err());
     assert_eq!(refusal, Some(AllocError::TooMuch));
     assert!(encode(&cluster.state.definitions()).len() <= MAX_TOTAL_BYTES);
 }

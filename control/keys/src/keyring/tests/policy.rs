@@ -3,64 +3,70 @@
 use super::*;
 
 #[test]
-fn keys_are_renewed_by_packets_and_bytes_and_have_an_end() {
+fn volume_limits_trigger_rekeying_and_then_remove_the_sas() {
     let policy = KeyPolicy::default();
-    let used = |packets, bytes| Usage { peer: PEER, spi: spi(2001), packets, bytes, received: 1 };
-    for (much, most) in [
-        (used(policy.packets, 0), used(2 * policy.packets, 0)),
-        (used(0, policy.bytes), used(0, 2 * policy.bytes)),
+    let usage = |packets, bytes| Usage { peer: PEER, spi: spi(2001), packets, bytes, received: 1 };
+    for (soft_limit, hard_limit) in [
+        (usage(policy.packets, 0), usage(2 * policy.packets, 0)),
+        (usage(0, policy.bytes), usage(0, 2 * policy.bytes)),
     ] {
-        let mut rig = Rig::new(&[peer(9)]);
-        rig.exchange(2000);
-        rig.now += Duration::from_secs(4);
-        rig.ring.used(used(much.packets.saturating_sub(1), much.bytes.saturating_sub(1)), rig.now);
-        rig.ring.used(Usage { spi: spi(2002), ..most }, rig.now);
-        assert!(rig.actions().is_empty(), "one less, or by an SA of earlier days");
-        rig.ring.used(much, rig.now);
-        let [Action::Connect { link, .. }] = rig.actions()[..] else { panic!("no exchange") };
-        rig.ring.closed(link, KeyExchangeError::Broken, rig.now);
-        rig.ring.used(much, rig.now);
-        assert_eq!(told(&rig.actions()), ["close"], "the next try has time");
-        let part = |of: u64| of / 4 * 3;
-        rig.ring.used(used(part(most.packets), part(most.bytes)), rig.now);
-        assert_eq!(told(&rig.actions()), ["alarm"]);
-        rig.ring.used(most, rig.now);
-        assert_eq!(told(&rig.actions()), ["remove Outbound 0 2000", "remove Outbound 1 2001"]);
+        let mut test = Fixture::new(&[peer(9)]);
+        test.exchange(2000);
+        test.now += Duration::from_secs(4);
+        test.keyring.report_usage(
+            usage(soft_limit.packets.saturating_sub(1), soft_limit.bytes.saturating_sub(1)),
+            test.now,
+        );
+        test.keyring.report_usage(Usage { spi: spi(2002), ..hard_limit }, test.now);
+        assert!(test.actions().is_empty(), "below the limit, or an old SA");
+        test.keyring.report_usage(soft_limit, test.now);
+        let [Action::Connect { conn, .. }] = test.actions()[..] else { panic!("no exchange") };
+        test.keyring.closed(conn, KeyExchangeError::Broken, test.now);
+        test.keyring.report_usage(soft_limit, test.now);
+        assert_eq!(describe(&test.actions()), ["close"], "the retry waits for its backoff");
+        let three_quarters = |limit: u64| limit / 4 * 3;
+        test.keyring.report_usage(
+            usage(three_quarters(hard_limit.packets), three_quarters(hard_limit.bytes)),
+            test.now,
+        );
+        assert_eq!(describe(&test.actions()), ["alarm"]);
+        test.keyring.report_usage(hard_limit, test.now);
+        assert_eq!(describe(&test.actions()), ["remove Outbound 0 2000", "remove Outbound 1 2001"]);
         assert_eq!(
-            (rig.status().sending, rig.status().failure),
+            (test.status().sending, test.status().failure),
             (None, Some(KeyExchangeError::Broken))
         );
     }
 }
 
-/// Old SAs are kept for a while, and there is an end to their number.
+/// Only a few old epochs can be kept for their grace period.
 #[test]
-fn keys_that_are_used_up_at_once_are_not_renewed_all_the_time() {
-    let mut rig = Rig::new(&[peer(9)]);
-    rig.exchange(2000);
+fn rekeying_by_volume_is_rate_limited() {
+    let mut test = Fixture::new(&[peer(9)]);
+    test.exchange(2000);
     let (packets, bytes, received) = (u64::MAX, u64::MAX, 1);
-    let used = Usage { peer: PEER, spi: spi(2001), packets, bytes, received };
-    rig.ring.used(used, rig.now);
-    assert!(rig.actions().is_empty(), "they go on until there are others");
-    rig.now += Duration::from_secs(4);
-    assert_eq!(told(&rig.actions()), ["connect"]);
+    let usage = Usage { peer: PEER, spi: spi(2001), packets, bytes, received };
+    test.keyring.report_usage(usage, test.now);
+    assert!(test.actions().is_empty(), "the SAs stay in use");
+    test.now += Duration::from_secs(4);
+    assert_eq!(describe(&test.actions()), ["connect"]);
 }
 
 #[test]
-fn packets_are_in_udp_if_either_host_wants_that() {
+fn udp_encapsulation_is_used_if_either_host_requests_it() {
     for (ours, theirs) in [(None, false), (Some(true), false), (Some(false), true)] {
-        let mut rig = Rig::new(&[]);
+        let mut test = Fixture::new(&[]);
         let policy = KeyPolicy { udp_encap: ours, ..KeyPolicy::default() };
-        rig.ring.follow(&KeyingSpec { policy, ..wish(&[peer(9)]) }, rig.now);
-        let link = rig.connects();
-        rig.ring.connected(link, secret(1), rig.now);
-        rig.actions();
-        let mut terms = terms();
-        terms.udp_encap = theirs;
-        rig.hear(link, Message::Accept { terms, sending: None });
-        rig.apply(link);
-        let theirs_too = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: None };
-        let sas = commands(rig.hear(link, theirs_too));
+        test.keyring.configure(&KeyingSpec { policy, ..spec(&[peer(9)]) }, test.now);
+        let conn = test.next_connection();
+        test.keyring.connected(conn, secret(1), test.now);
+        test.actions();
+        let mut params = params();
+        params.udp_encap = theirs;
+        test.receive(conn, Message::Accept { params, sending: None });
+        test.apply(conn);
+        let installed = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: None };
+        let sas = commands(test.receive(conn, installed));
         let in_udp =
             |command: &Command| matches!(command, Command::InstallOutbound(sa) if sa.in_udp);
         assert_eq!((sas.len(), sas.iter().all(in_udp)), (2, ours == Some(true) || theirs));
@@ -68,53 +74,57 @@ fn packets_are_in_udp_if_either_host_wants_that() {
 }
 
 #[test]
-fn esp_of_which_nothing_comes_back_goes_over_to_udp() {
+fn unanswered_plain_esp_falls_back_to_udp() {
     let silence = Usage { peer: PEER, spi: spi(2001), packets: 16, bytes: 67, received: 0 };
-    for (udp_encap, received, goes_over) in
+    for (udp_encap, received, falls_back) in
         [(None, 0, true), (None, 1, false), (Some(false), 0, false)]
     {
-        let mut rig = Rig::new(&[peer(9)]);
+        let mut test = Fixture::new(&[peer(9)]);
         let policy = KeyPolicy { udp_encap, ..KeyPolicy::default() };
-        rig.ring.follow(&KeyingSpec { policy, ..wish(&[peer(9)]) }, rig.now);
-        rig.now += Duration::from_millis(10);
-        rig.exchange(2000);
-        let used = Usage { received, ..silence };
-        rig.ring.used(used, rig.now);
-        assert!(rig.actions().is_empty(), "an answer takes time");
-        rig.now += Duration::from_secs(2);
-        rig.ring.used(used, rig.now);
-        let actions = rig.actions();
-        assert_eq!(told(&actions), if goes_over { vec!["detour", "connect"] } else { vec![] });
-        if let Some(Action::Connect { link, .. }) = actions.last() {
-            rig.ring.connected(*link, secret(2), rig.now);
-            assert!(told(&rig.actions())[0].ends_with(r#""udp_encap":true}}"#));
+        test.keyring.configure(&KeyingSpec { policy, ..spec(&[peer(9)]) }, test.now);
+        test.now += Duration::from_millis(10);
+        test.exchange(2000);
+        let usage = Usage { received, ..silence };
+        test.keyring.report_usage(usage, test.now);
+        assert!(test.actions().is_empty(), "an answer takes time");
+        test.now += Duration::from_secs(2);
+        test.keyring.report_usage(usage, test.now);
+        let actions = test.actions();
+        assert_eq!(
+            describe(&actions),
+            if falls_back { vec!["udp fallback", "connect"] } else { vec![] }
+        );
+        if let Some(Action::Connect { conn, .. }) = actions.last() {
+            test.keyring.connected(*conn, secret(2), test.now);
+            assert!(describe(&test.actions())[0].ends_with(r#""udp_encap":true}}"#));
         }
     }
 }
 
 #[test]
-fn another_cipher_is_agreed_on_at_once() {
-    let mut rig = Rig::new(&[peer(9)]);
-    rig.exchange(2000);
+fn cipher_change_triggers_immediate_rekeying() {
+    let mut test = Fixture::new(&[peer(9)]);
+    test.exchange(2000);
     let policy = KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() };
-    rig.ring.follow(&KeyingSpec { policy, ..wish(&[peer(9)]) }, rig.now);
-    rig.now += Duration::from_millis(10);
-    assert_eq!(told(&rig.actions()), ["connect"]);
+    test.keyring.configure(&KeyingSpec { policy, ..spec(&[peer(9)]) }, test.now);
+    test.now += Duration::from_millis(10);
+    assert_eq!(describe(&test.actions()), ["connect"]);
 }
 
 #[test]
 fn a_lasting_fault_is_logged_even_after_refusals() {
-    let mut rig = Rig::new(&[peer(9)]);
+    let mut test = Fixture::new(&[peer(9)]);
     let (refused, broken) = (KeyExchangeError::Refused, KeyExchangeError::Broken);
     for (failure, count, warnings) in [(&refused, 7, 1), (&broken, 3, 0), (&broken, 7, 1)] {
         let mut actions = Vec::new();
         for _ in 0..count {
-            let link = rig.connects();
-            rig.ring.closed(link, failure.clone(), rig.now);
-            actions.extend(rig.actions());
+            let conn = test.next_connection();
+            test.keyring.closed(conn, failure.clone(), test.now);
+            actions.extend(test.actions());
         }
-        actions
-            .retain(|it| matches!(it, Action::Warn { failure: logged, .. } if logged == failure));
+        actions.retain(
+            |it| matches!(it, Action::LogFailure { failure: logged, .. } if logged == failure),
+        );
         assert_eq!(actions.len(), warnings, "{failure}");
     }
 }

@@ -6,46 +6,41 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// So that epochs come and go within minutes. The grace period is an eighth of twice as much.
-const TIME: Duration = Duration::from_secs(20);
-/// How long control and workers may take for a command.
-const SLOWEST_PLANE: u64 = 300;
-/// How long a packet is on its way.
-const FLIGHT: Duration = Duration::from_millis(50);
-/// From one packet of a worker to the next.
-const PACKETS: Duration = Duration::from_millis(100);
-/// How many workers each host has.
+/// Short, so that epochs change within minutes. The grace period is a quarter of it.
+const REKEY_INTERVAL: Duration = Duration::from_secs(20);
+/// The longest time for the control thread and the workers to apply a command.
+const MAX_APPLY_DELAY_MS: u64 = 300;
+const PACKET_LATENCY: Duration = Duration::from_millis(50);
+const PACKET_INTERVAL: Duration = Duration::from_millis(100);
 const WORKERS: [u8; 2] = [2, 3];
 
-/// Something bad, or time.
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    Pass {
+    Advance {
         ms: u64,
     },
-    /// Both hosts want new keys at once, or one.
     Renew {
         both: bool,
         host: usize,
     },
-    /// All connections break, and the hosts are told or not.
+    /// All connections break, with or without a reset.
     Cut {
         silently: bool,
     },
-    /// A host loses all that it knows. The other one is told, or not.
+    /// A host loses all its state, with or without resetting its connections.
     Restart {
         host: usize,
         silently: bool,
     },
-    /// From now on messages take up to that long, each connection's in their order.
+    /// Sets the maximum latency. Each connection stays in order.
     Slow {
         ms: u64,
     },
-    /// For a while there are no new connections.
+    /// New connections fail for this long.
     Down {
         ms: u64,
     },
-    /// A host stops, and goes on later.
+    /// A host is suspended for this long.
     Sleep {
         host: usize,
         seconds: u64,
@@ -56,26 +51,26 @@ struct World {
     now: Duration,
     random: u64,
     hosts: [Node; 2],
-    wires: Vec<Wire>,
-    slowest: u64,
+    connections: Vec<Connection>,
+    max_latency_ms: u64,
     down_until: Duration,
-    /// Each key and salt that there ever was, by a number.
+    /// Assigns a number to each distinct key and salt.
     materials: HashMap<Vec<u8>, usize>,
-    /// In which life a host began to receive by an SA.
-    made: HashMap<(usize, Spi, usize), u32>,
+    /// The boot count at which a host installed each inbound SA.
+    installed_in_boot: HashMap<(usize, Spi, usize), u32>,
     nonces: HashSet<(usize, u64)>,
     packets: VecDeque<Packet>,
     next_packets: Duration,
 }
 
 struct Node {
-    ring: Keyring,
-    life: u32,
+    keyring: Keyring,
+    boot: u32,
     asleep_until: Duration,
     inbound: HashMap<Spi, usize>,
     /// By worker.
     outbound: HashMap<u8, Outbound>,
-    /// What control has not done yet.
+    /// Commands that the data plane has not applied yet, with their due time.
     commands: VecDeque<(Duration, Vec<Command>, Option<ConnectionId>)>,
 }
 
@@ -92,16 +87,15 @@ struct Packet {
     material: usize,
 }
 
-/// A connection: each host's number of it, and what is on its way to each.
-struct Wire {
-    /// Nothing that is said from now on arrives.
+/// A connection: each host's ID for it, and the events in flight to each host.
+struct Connection {
     cut: bool,
     secret: u64,
     ends: [Option<ConnectionId>; 2],
-    to: [VecDeque<(Duration, News)>; 2],
+    to: [VecDeque<(Duration, ConnectionEvent)>; 2],
 }
 
-enum News {
+enum ConnectionEvent {
     Connected,
     Accepted,
     Message(Message),
@@ -109,19 +103,19 @@ enum News {
 }
 
 impl Node {
-    fn new(host: usize, life: u32, now: Duration) -> Self {
-        let own = [Fingerprint([1; 32]), Fingerprint([9; 32])];
-        let mut state = (u64::from(life) << 8 | host as u64) + 1;
-        // From few numbers, so that hosts choose the same ones, and the same ones again.
+    fn new(host: usize, boot: u32, now: Duration) -> Self {
+        let fingerprints = [Fingerprint([1; 32]), Fingerprint([9; 32])];
+        let mut state = (u64::from(boot) << 8 | host as u64) + 1;
+        // Few distinct values, so that SPIs collide between hosts and over time.
         let random =
             Box::new(move || 4_300_000 * u32::try_from(xorshift(&mut state) % 997).unwrap());
-        let mut ring =
-            Keyring::new(Host { fingerprint: own[host], workers: WORKERS[host] }, random);
-        let peer = Peer { fingerprint: own[1 - host], ..peer(9) };
-        let policy = KeyPolicy { time: TIME, ..KeyPolicy::default() };
-        ring.follow(&KeyingSpec { policy, ..wish(&[peer]) }, now);
+        let mut keyring =
+            Keyring::new(Host { fingerprint: fingerprints[host], workers: WORKERS[host] }, random);
+        let peer = Peer { fingerprint: fingerprints[1 - host], ..peer(9) };
+        let policy = KeyPolicy { time: REKEY_INTERVAL, ..KeyPolicy::default() };
+        keyring.configure(&KeyingSpec { policy, ..spec(&[peer]) }, now);
         let (inbound, outbound, commands) = Default::default();
-        Self { ring, life, asleep_until: Duration::ZERO, inbound, outbound, commands }
+        Self { keyring, boot, asleep_until: Duration::ZERO, inbound, outbound, commands }
     }
 }
 
@@ -132,45 +126,47 @@ impl World {
             now,
             random: seed | 1,
             hosts: [Node::new(0, 0, now), Node::new(1, 0, now)],
-            wires: Vec::new(),
-            slowest: 10,
+            connections: Vec::new(),
+            max_latency_ms: 10,
             down_until: Duration::ZERO,
             materials: HashMap::new(),
-            made: HashMap::new(),
+            installed_in_boot: HashMap::new(),
             nonces: HashSet::new(),
             packets: VecDeque::new(),
             next_packets: now,
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn inject(&mut self, event: Event) {
         match event {
-            Event::Pass { ms } => self.pass(Duration::from_millis(ms)),
+            Event::Advance { ms } => self.advance(Duration::from_millis(ms)),
             Event::Renew { both, host } => {
                 (0..2).filter(|&h| both || h == host).for_each(|h| {
-                    self.hosts[h].ring.renew(PEER, self.now);
+                    self.hosts[h].keyring.rekey_now(PEER, self.now);
                 });
             }
             Event::Cut { silently } => {
-                for wire in &mut self.wires {
-                    wire.cut = true;
-                    wire.to.iter_mut().for_each(VecDeque::clear);
+                for tcp in &mut self.connections {
+                    tcp.cut = true;
+                    tcp.to.iter_mut().for_each(VecDeque::clear);
                     if !silently {
-                        wire.to.iter_mut().for_each(|to| to.push_back((self.now, News::Closed)));
+                        tcp.to
+                            .iter_mut()
+                            .for_each(|to| to.push_back((self.now, ConnectionEvent::Closed)));
                     }
                 }
             }
             Event::Restart { host, silently } => {
-                for wire in &mut self.wires {
-                    wire.to[host].clear();
-                    if wire.ends[host].take().is_some() && !silently {
-                        wire.to[1 - host].push_back((self.now, News::Closed));
+                for tcp in &mut self.connections {
+                    tcp.to[host].clear();
+                    if tcp.ends[host].take().is_some() && !silently {
+                        tcp.to[1 - host].push_back((self.now, ConnectionEvent::Closed));
                     }
                 }
-                let life = self.hosts[host].life + 1;
-                self.hosts[host] = Node::new(host, life, self.now);
+                let boot = self.hosts[host].boot + 1;
+                self.hosts[host] = Node::new(host, boot, self.now);
             }
-            Event::Slow { ms } => self.slowest = ms,
+            Event::Slow { ms } => self.max_latency_ms = ms,
             Event::Down { ms } => self.down_until = self.now + Duration::from_millis(ms),
             Event::Sleep { host, seconds } => {
                 self.hosts[host].asleep_until = self.now + Duration::from_secs(seconds);
@@ -178,8 +174,7 @@ impl World {
         }
     }
 
-    /// Lets time pass from one thing that happens to the next.
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
             self.run();
@@ -199,8 +194,8 @@ impl World {
         }
         for (index, host) in self.hosts.iter().enumerate() {
             let commands = host.commands.front().map(|(at, ..)| *at);
-            let news = self.wires.iter().filter_map(|wire| Some(wire.to[index].front()?.0));
-            let due = host.ring.due().into_iter().chain(commands).chain(news).min();
+            let event = self.connections.iter().filter_map(|tcp| Some(tcp.to[index].front()?.0));
+            let due = host.keyring.next_timeout().into_iter().chain(commands).chain(event).min();
             next = next.min(due.unwrap_or(next).max(host.asleep_until));
         }
         next.min(self.packets.front().map_or(next, |packet| packet.arrives))
@@ -211,102 +206,108 @@ impl World {
             if self.hosts[host].asleep_until > self.now {
                 continue;
             }
-            for wire in 0..self.wires.len() {
-                while let Some(news) = due(&mut self.wires[wire].to[host], self.now) {
-                    self.hear(host, wire, news);
-                    self.act(host);
+            for tcp in 0..self.connections.len() {
+                while let Some(event) = pop_due(&mut self.connections[tcp].to[host], self.now) {
+                    self.deliver(host, tcp, event);
+                    self.execute_actions(host);
                 }
             }
-            self.obey(host);
-            self.hosts[host].ring.tend(self.now);
-            self.act(host);
+            self.apply_commands(host);
+            self.hosts[host].keyring.handle_timeout(self.now);
+            self.execute_actions(host);
         }
-        self.wires.retain(|wire| wire.ends != [None; 2] || wire.to.iter().any(|to| !to.is_empty()));
+        self.connections
+            .retain(|tcp| tcp.ends != [None; 2] || tcp.to.iter().any(|to| !to.is_empty()));
         self.receive();
         if self.next_packets <= self.now {
-            self.next_packets = self.now + PACKETS;
+            self.next_packets = self.now + PACKET_INTERVAL;
             (0..2).for_each(|host| self.send(host));
         }
     }
 
-    fn hear(&mut self, host: usize, wire: usize, news: News) {
-        let (now, ring, wire) = (self.now, &mut self.hosts[host].ring, &mut self.wires[wire]);
-        let mut octets = [0; 32];
-        octets[..8].copy_from_slice(&wire.secret.to_be_bytes());
-        let secret = Secret(Zeroizing::new(octets));
-        if let News::Accepted = news {
-            let link = ring.link();
-            wire.ends[host] = Some(link);
+    fn deliver(&mut self, host: usize, tcp: usize, event: ConnectionEvent) {
+        let (now, keyring, tcp) =
+            (self.now, &mut self.hosts[host].keyring, &mut self.connections[tcp]);
+        let mut bytes = [0; 32];
+        bytes[..8].copy_from_slice(&tcp.secret.to_be_bytes());
+        let secret = Secret(Zeroizing::new(bytes));
+        if let ConnectionEvent::Accepted = event {
+            let conn = keyring.next_connection_id();
+            tcp.ends[host] = Some(conn);
             let from = Fingerprint([if host == 0 { 9 } else { 1 }; 32]);
-            return ring.accepted(link, from, secret, now);
+            return keyring.accepted(conn, from, secret, now);
         }
-        let Some(link) = wire.ends[host] else { return };
-        match news {
-            News::Connected => ring.connected(link, secret, now),
-            News::Message(message) => ring.received(link, message, now),
-            News::Closed => {
-                wire.ends[host] = None;
-                ring.closed(link, KeyExchangeError::Broken, now);
+        let Some(conn) = tcp.ends[host] else { return };
+        match event {
+            ConnectionEvent::Connected => keyring.connected(conn, secret, now),
+            ConnectionEvent::Message(message) => keyring.received(conn, message, now),
+            ConnectionEvent::Closed => {
+                tcp.ends[host] = None;
+                keyring.closed(conn, KeyExchangeError::Broken, now);
             }
-            News::Accepted => {}
+            ConnectionEvent::Accepted => {}
         }
     }
 
-    fn act(&mut self, host: usize) {
-        while let Some(action) = self.hosts[host].ring.action() {
+    fn execute_actions(&mut self, host: usize) {
+        while let Some(action) = self.hosts[host].keyring.next_action() {
             match action {
-                Action::Connect { link, .. } => self.connect(host, link),
-                Action::Send { link, message } => self.say(host, link, News::Message(message)),
-                Action::Close(link) => {
-                    self.say(host, link, News::Closed);
-                    let ends = self.wires.iter_mut().map(|wire| &mut wire.ends[host]);
-                    ends.filter(|end| **end == Some(link)).for_each(|end| *end = None);
+                Action::Connect { conn, .. } => self.connect(host, conn),
+                Action::Send { conn, message } => {
+                    self.transmit(host, conn, ConnectionEvent::Message(message))
                 }
-                Action::Apply { commands, link, .. } => {
+                Action::Close(conn) => {
+                    self.transmit(host, conn, ConnectionEvent::Closed);
+                    let ends = self.connections.iter_mut().map(|tcp| &mut tcp.ends[host]);
+                    ends.filter(|end| **end == Some(conn)).for_each(|end| *end = None);
+                }
+                Action::Apply { commands, conn, .. } => {
                     let last = self.hosts[host].commands.back().map_or(self.now, |(at, ..)| *at);
-                    let at = last.max(self.now + self.delay(SLOWEST_PLANE));
-                    self.hosts[host].commands.push_back((at, commands, link));
+                    let at = last.max(self.now + self.delay(MAX_APPLY_DELAY_MS));
+                    self.hosts[host].commands.push_back((at, commands, conn));
                 }
-                Action::Warn { .. } | Action::Alarm(_) | Action::Detour(_) | Action::Relieve(_) => {
-                }
+                Action::LogFailure { .. }
+                | Action::LogExpiry(_)
+                | Action::LogUdpFallback(_)
+                | Action::LogRecovery(_) => {}
             }
         }
     }
 
-    /// The initiator has done its part of the handshake before the responder knows.
-    fn connect(&mut self, host: usize, link: ConnectionId) {
+    /// The initiator completes the handshake before the responder does.
+    fn connect(&mut self, host: usize, conn: ConnectionId) {
         let (mut ends, mut to) = ([None; 2], [VecDeque::new(), VecDeque::new()]);
-        ends[host] = Some(link);
-        let answered = self.now + self.delay(self.slowest);
+        ends[host] = Some(conn);
+        let answered = self.now + self.delay(self.max_latency_ms);
         if self.down_until > self.now {
-            to[host].push_back((answered, News::Closed));
+            to[host].push_back((answered, ConnectionEvent::Closed));
         } else if self.hosts[1 - host].asleep_until <= self.now {
-            to[host].push_back((answered, News::Connected));
-            to[1 - host].push_back((answered + self.delay(self.slowest), News::Accepted));
+            to[host].push_back((answered, ConnectionEvent::Connected));
+            to[1 - host]
+                .push_back((answered + self.delay(self.max_latency_ms), ConnectionEvent::Accepted));
         }
         let secret = xorshift(&mut self.random);
-        self.wires.push(Wire { cut: false, secret, ends, to });
+        self.connections.push(Connection { cut: false, secret, ends, to });
     }
 
-    fn say(&mut self, host: usize, link: ConnectionId, news: News) {
-        let at = self.now + self.delay(self.slowest);
-        let wire = self.wires.iter_mut().find(|wire| wire.ends[host] == Some(link));
-        if let Some(wire) = wire.filter(|wire| !wire.cut) {
-            let last = wire.to[1 - host].back().map_or(at, |(at, _)| *at);
-            wire.to[1 - host].push_back((last.max(at), news));
+    fn transmit(&mut self, host: usize, conn: ConnectionId, event: ConnectionEvent) {
+        let at = self.now + self.delay(self.max_latency_ms);
+        let tcp = self.connections.iter_mut().find(|tcp| tcp.ends[host] == Some(conn));
+        if let Some(tcp) = tcp.filter(|tcp| !tcp.cut) {
+            let last = tcp.to[1 - host].back().map_or(at, |(at, _)| *at);
+            tcp.to[1 - host].push_back((last.max(at), event));
         }
     }
 
-    /// Does what the keyring has asked for.
-    fn obey(&mut self, host: usize) {
-        while let Some((_, commands, link)) =
+    fn apply_commands(&mut self, host: usize) {
+        while let Some((_, commands, conn)) =
             self.hosts[host].commands.pop_front_if(|(at, ..)| *at <= self.now)
         {
             commands.into_iter().for_each(|command| self.command(host, command));
-            if let Some(link) = link {
-                self.hosts[host].ring.applied(link, self.now);
+            if let Some(conn) = conn {
+                self.hosts[host].keyring.applied(conn, self.now);
             }
-            self.act(host);
+            self.execute_actions(host);
         }
     }
 
@@ -314,7 +315,7 @@ impl World {
         match command {
             Command::InstallInbound(sa) => {
                 let material = self.material(&sa);
-                self.made.insert((host, sa.spi, material), self.hosts[host].life);
+                self.installed_in_boot.insert((host, sa.spi, material), self.hosts[host].boot);
                 let before = self.hosts[host].inbound.insert(sa.spi, material);
                 assert_eq!(before, None, "an SPI that is in use");
             }
@@ -339,45 +340,48 @@ impl World {
         *self.materials.entry(bytes).or_insert(number)
     }
 
-    /// Sends a packet by each worker, under a nonce that never was.
+    /// Sends a packet from each worker, and checks that no nonce repeats.
     fn send(&mut self, host: usize) {
-        // One that wakes has a moment to notice how late it is.
+        // A host that resumes has a second to notice that its SAs have expired.
         let awake = self.hosts[host].asleep_until + Duration::from_secs(1) <= self.now;
         for outbound in self.hosts[host].outbound.values_mut().filter(|_| awake) {
             outbound.sequence_number += 1;
             let Outbound { spi, material, sequence_number } = *outbound;
-            assert!(self.nonces.insert((material, sequence_number)), "a nonce came again");
-            let (arrives, to) = (self.now + FLIGHT, 1 - host);
+            assert!(self.nonces.insert((material, sequence_number)), "a nonce was reused");
+            let (arrives, to) = (self.now + PACKET_LATENCY, 1 - host);
             self.packets.push_back(Packet { arrives, to, spi, material });
         }
     }
 
-    /// Every packet has its SA, unless its receiver has forgotten everything or is asleep.
+    /// Checks that each packet finds its SA, unless the receiver has restarted or is suspended.
     fn receive(&mut self) {
         while let Some(packet) = self.packets.pop_front_if(|packet| packet.arrives <= self.now) {
             let Packet { to, spi, material, .. } = packet;
             let host = &self.hosts[to];
-            let life = self.made.get(&(to, spi, material)).expect("it was received by before");
-            if *life == host.life && host.asleep_until + Duration::from_secs(1) <= self.now {
+            let boot = self
+                .installed_in_boot
+                .get(&(to, spi, material))
+                .expect("the inbound SA was installed");
+            if *boot == host.boot && host.asleep_until + Duration::from_secs(1) <= self.now {
                 assert_eq!(host.inbound.get(&spi), Some(&material), "host {to} has removed {spi}");
             }
         }
     }
 
-    fn delay(&mut self, most_ms: u64) -> Duration {
-        Duration::from_micros(xorshift(&mut self.random) % (most_ms * 1000))
+    fn delay(&mut self, max_ms: u64) -> Duration {
+        Duration::from_micros(xorshift(&mut self.random) % (max_ms * 1000))
     }
 
-    /// Whether each host sends with all workers, and only by what the other one receives.
-    fn agree(&self) -> Result<(), String> {
+    /// Checks that every worker has an outbound SA, and that the peer has the matching inbound SA.
+    fn check_sas_match(&self) -> Result<(), String> {
         for (index, host) in self.hosts.iter().enumerate() {
             let other = &self.hosts[1 - index];
             if host.outbound.len() != usize::from(WORKERS[index]) {
-                return Err(format!("host {index} sends by {} SAs", host.outbound.len()));
+                return Err(format!("host {index} sends with {} SAs", host.outbound.len()));
             }
             for outbound in host.outbound.values() {
                 if other.inbound.get(&outbound.spi) != Some(&outbound.material) {
-                    return Err(format!("host {index} sends by {}", outbound.spi));
+                    return Err(format!("host {index} sends with {}", outbound.spi));
                 }
             }
         }
@@ -385,7 +389,7 @@ impl World {
     }
 }
 
-fn due<T>(queue: &mut VecDeque<(Duration, T)>, now: Duration) -> Option<T> {
+fn pop_due<T>(queue: &mut VecDeque<(Duration, T)>, now: Duration) -> Option<T> {
     queue.pop_front_if(|(at, _)| *at <= now).map(|(_, item)| item)
 }
 
@@ -399,15 +403,15 @@ fn xorshift(state: &mut u64) -> u64 {
 fn event() -> impl Strategy<Value = Event> {
     let host = || 0..2usize;
     prop_oneof![
-        6 => (1..3000u64).prop_map(|ms| Event::Pass { ms }),
-        2 => (10_000..30_000u64).prop_map(|ms| Event::Pass { ms }),
+        6 => (1..3000u64).prop_map(|ms| Event::Advance { ms }),
+        2 => (10_000..30_000u64).prop_map(|ms| Event::Advance { ms }),
         2 => (any::<bool>(), host()).prop_map(|(both, host)| Event::Renew { both, host }),
         2 => prop_oneof![1..50u64, 1000..6000u64].prop_map(|ms| Event::Slow { ms }),
-        6 => trouble(),
+        6 => fault(),
     ]
 }
 
-fn trouble() -> impl Strategy<Value = Event> {
+fn fault() -> impl Strategy<Value = Event> {
     let host = || 0..2usize;
     prop_oneof![
         any::<bool>().prop_map(|silently| Event::Cut { silently }),
@@ -417,16 +421,16 @@ fn trouble() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// Trouble while an epoch is taken up, and no new connection for a while.
+/// A fault during a key exchange, followed by a period in which connections fail.
 fn interruption() -> impl Strategy<Value = Vec<Event>> {
-    (any::<bool>(), 0..2usize, 1..1000u64, trouble(), 1..60_000u64).prop_map(
-        |(both, host, ms, trouble, down)| {
+    (any::<bool>(), 0..2usize, 1..1000u64, fault(), 1..60_000u64).prop_map(
+        |(both, host, ms, fault, down)| {
             vec![
                 Event::Renew { both, host },
-                Event::Pass { ms },
+                Event::Advance { ms },
                 Event::Down { ms: down },
-                trouble,
-                Event::Pass { ms: down },
+                fault,
+                Event::Advance { ms: down },
             ]
         },
     )
@@ -440,56 +444,55 @@ fn history() -> impl Strategy<Value = Vec<Event>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Whatever has happened, a while later each host sends by what the other one receives. On the way
-    /// there no packet comes without its SA, but after a restart, and no nonce comes again.
+    /// Until then no nonce repeats, and no packet arrives without its SA except after a restart.
     #[test]
-    fn two_hosts_always_come_to_the_same_keys(
+    fn hosts_converge_on_matching_sas_after_any_faults(
         seed: u64,
         events in history(),
     ) {
         let mut world = World::new(seed);
-        events.into_iter().for_each(|event| world.happen(event));
+        events.into_iter().for_each(|event| world.inject(event));
         let awake = world.hosts.iter().map(|host| host.asleep_until).max().unwrap_or_default();
-        // Sleep takes no time where nothing happens meanwhile, but the other host sends.
-        world.pass(awake.saturating_sub(world.now));
-        world.slowest = 10;
+        // Waits until both hosts have resumed. The other host keeps sending.
+        world.advance(awake.saturating_sub(world.now));
+        world.max_latency_ms = 10;
         world.down_until = Duration::ZERO;
-        world.pass(Duration::from_secs(60));
-        prop_assert_eq!(world.agree(), Ok(()));
-        // And they go on, with no more than they need.
-        world.pass(5 * TIME);
-        prop_assert_eq!(world.agree(), Ok(()));
+        world.advance(Duration::from_secs(60));
+        prop_assert_eq!(world.check_sas_match(), Ok(()));
+        // Rekeying continues, and old SAs do not accumulate.
+        world.advance(5 * REKEY_INTERVAL);
+        prop_assert_eq!(world.check_sas_match(), Ok(()));
         while world.hosts.iter().any(|host| !host.commands.is_empty()) {
-            world.pass(Duration::from_millis(1));
+            world.advance(Duration::from_millis(1));
         }
         for (index, host) in world.hosts.iter().enumerate() {
-            let most = 3 * usize::from(WORKERS[1 - index]);
-            prop_assert!(host.inbound.len() <= most, "{} inbound SAs", host.inbound.len());
-            prop_assert_eq!(host.inbound.len(), host.ring.status(world.now)[0].inbound);
+            let limit = 3 * usize::from(WORKERS[1 - index]);
+            prop_assert!(host.inbound.len() <= limit, "{} inbound SAs", host.inbound.len());
+            prop_assert_eq!(host.inbound.len(), host.keyring.status(world.now)[0].inbound);
         }
     }
 }
 
 #[test]
-fn a_peer_that_slept_for_days_recovers_by_itself() {
+fn peer_suspended_for_days_rekeys_on_resume() {
     let mut world = World::new(67);
-    world.pass(Duration::from_secs(5));
-    assert_eq!(world.agree(), Ok(()));
-    world.happen(Event::Sleep { host: 1, seconds: 3 * 86_400 });
-    world.pass(Duration::from_secs(3 * 86_400));
-    assert!(world.agree().is_err(), "the other host has stopped long ago");
-    world.pass(Duration::from_secs(1));
-    assert_eq!(world.agree(), Ok(()));
+    world.advance(Duration::from_secs(5));
+    assert_eq!(world.check_sas_match(), Ok(()));
+    world.inject(Event::Sleep { host: 1, seconds: 3 * 86_400 });
+    world.advance(Duration::from_secs(3 * 86_400));
+    assert!(world.check_sas_match().is_err(), "the other host's SAs have expired");
+    world.advance(Duration::from_secs(1));
+    assert_eq!(world.check_sas_match(), Ok(()));
 }
 
-/// As soon as the new connection stands: no timer of the other host is waited for.
+/// The exchange does not wait for any timer of the other host.
 #[test]
-fn after_a_restart_there_are_keys_at_once() {
+fn restarted_host_negotiates_sas_immediately() {
     for host in [0, 1] {
         let mut world = World::new(257);
-        world.pass(Duration::from_secs(5));
-        world.happen(Event::Restart { host, silently: true });
-        world.pass(Duration::from_millis(6 * 10 + 3 * SLOWEST_PLANE));
-        assert_eq!(world.agree(), Ok(()));
+        world.advance(Duration::from_secs(5));
+        world.inject(Event::Restart { host, silently: true });
+        world.advance(Duration::from_millis(6 * 10 + 3 * MAX_APPLY_DELAY_MS));
+        assert_eq!(world.check_sas_match(), Ok(()));
     }
 }

@@ -15,7 +15,7 @@ use crate::rpc::rate_limit::{BURST, EMISSION_INTERVAL};
 use crate::rpc::server::MAX_UNAUTHENTICATED;
 use crate::rpc::transport::PROTOCOL;
 
-/// From one of many addresses.
+/// Connects from the loopback address with this last byte.
 fn connect(from: u8, to: SocketAddr) -> TcpStream {
     let socket = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
     bind(&socket, &SocketAddr::from(([127, 0, 68, from], 0))).unwrap();
@@ -24,17 +24,17 @@ fn connect(from: u8, to: SocketAddr) -> TcpStream {
 }
 
 #[test]
-fn who_floods_a_manager_with_handshakes_gets_few_and_keeps_nobody_out() {
+fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
     let [first, second] = [1, 2].map(Host::start);
-    first.found(17);
-    let to = first.own(17).address;
+    first.init(17);
+    let to = first.node_info(17).address;
     let directory = tempfile::tempdir().unwrap();
-    let side = TlsEndpoint::new(
+    let tls = TlsEndpoint::new(
         Identity::open(directory.path()).unwrap().certified.as_ref().clone(),
         PROTOCOL,
     );
     let mut client =
-        ClientConnection::new(side.client(Arc::new(AcceptAnyClient)).unwrap(), to.ip().into())
+        ClientConnection::new(tls.client(Arc::new(AcceptAnyClient)).unwrap(), to.ip().into())
             .unwrap();
     let mut hello = Vec::new();
     client.write_tls(&mut hello).unwrap();
@@ -43,7 +43,7 @@ fn who_floods_a_manager_with_handshakes_gets_few_and_keeps_nobody_out() {
         // The type of a handshake's records (RFC 8446, 5.1).
         stream.write_all(&hello).is_ok() && stream.read_exact(&mut kind).is_ok() && kind == [22]
     };
-    let (begun, has_joined) = (Instant::now(), AtomicBool::new(false));
+    let (started, has_joined) = (Instant::now(), AtomicBool::new(false));
     let count = |tries: &mut dyn Iterator<Item = u32>| {
         u32::try_from(tries.filter(|_| is_answered()).count()).unwrap()
     };
@@ -55,7 +55,7 @@ fn who_floods_a_manager_with_handshakes_gets_few_and_keeps_nobody_out() {
         has_joined.store(true, Ordering::Relaxed);
         flood.join().unwrap()
     });
-    let (answered, took) = (before + meanwhile, begun.elapsed());
+    let (answered, took) = (before + meanwhile, started.elapsed());
     assert!(
         answered >= BURST && (answered - BURST) * EMISSION_INTERVAL <= took,
         "{answered} in {took:?}"
@@ -63,33 +63,33 @@ fn who_floods_a_manager_with_handshakes_gets_few_and_keeps_nobody_out() {
 }
 
 #[test]
-fn strangers_get_little_room_and_keep_nobody_out() {
+fn unauthenticated_connections_are_bounded_and_do_not_block_joins() {
     let [mut first, second] = [1, 2].map(Host::start);
-    first.found(16);
-    let to = first.own(16).address;
+    first.init(16);
+    let to = first.node_info(16).address;
     let datagrams = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    // Half of them talk nonsense, the others begin the longest record of a handshake and never end it.
-    let stranger = |number: usize| {
+    // Half of the clients send garbage, and the others start a maximum-size handshake record and stall.
+    let start_client = |number: usize| {
         let mut stream = connect(u8::try_from(number % 200).unwrap(), to);
-        let said = [&[0x43; 257][..], &[0x16, 3, 1, 0x40, 0, 1]][number % 2];
-        stream.write_all(said).unwrap();
+        let payload = [&[0x43; 257][..], &[0x16, 3, 1, 0x40, 0, 1]][number % 2];
+        stream.write_all(payload).unwrap();
         stream.set_nonblocking(true).unwrap();
         for length in 0..67 {
             datagrams.send_to(&[0x43; 1_500][..length * 22], to).unwrap();
         }
         stream
     };
-    let streams: Vec<_> = (0..4 * MAX_UNAUTHENTICATED + 1).map(stranger).collect();
+    let streams: Vec<_> = (0..4 * MAX_UNAUTHENTICATED + 1).map(start_client).collect();
     second.join(16, first.token(Role::Worker), &first).unwrap();
-    // The manager has met all of them before the one who has joined.
+    // The manager accepted all of them before the joining host's connection.
     let is_kept = |mut stream: &TcpStream| {
         let end = stream.read_to_end(&mut Vec::new());
         end.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     };
     let kept = streams.iter().filter(|stream| is_kept(stream)).count();
     assert!(kept <= MAX_UNAUTHENTICATED, "{kept} connections");
-    first.waits("datagrams are counted", |host| host.refused > 0);
-    first.waits("the other one answers", |host| {
+    first.wait_until("datagrams are counted", |host| host.refused > 0);
+    first.wait_until("the other one answers", |host| {
         host.liveness.get(&HostId(2)) == Some(&Liveness::Alive)
     });
 }

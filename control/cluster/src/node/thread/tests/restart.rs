@@ -11,14 +11,14 @@ use crate::raft::state_machine::StateMachine;
 #[test]
 fn a_manager_resumes_its_committed_state_but_not_its_leadership() {
     let mut manager = Host::start(1);
-    manager.found(31);
+    manager.init(31);
     let path = manager.directory.path().join(FILE_NAME);
     let copy = manager.directory.path().join("copy");
-    manager.waits("a snapshot", |_| {
+    manager.wait_until("a snapshot", |_| {
         std::fs::copy(&path, &copy).unwrap();
         LogStore::open(&copy).is_ok_and(|log| log.snapshot().is_some())
     });
-    manager.ask(create("web")).unwrap();
+    manager.allocate(create("web")).unwrap();
     drop(manager.thread);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -28,9 +28,13 @@ fn a_manager_resumes_its_committed_state_but_not_its_leadership() {
         StorageHelper::new(&mut log, &mut machine).get_initial_state().await.unwrap();
         assert_eq!(machine.view().networks.len(), 1);
 
-        let led = log.read_vote().await.unwrap().unwrap();
+        let leader_vote = log.read_vote().await.unwrap().unwrap();
         log.resign(HostId(1)).unwrap();
         let vote = log.read_vote().await.unwrap().unwrap();
-        assert!(led.is_committed() && !vote.is_committed() && vote.leader_id == led.leader_id);
+        assert!(
+            leader_vote.is_committed()
+                && !vote.is_committed()
+                && vote.leader_id == leader_vote.leader_id
+        );
     });
 }
