@@ -21,6 +21,7 @@
 //! Hosts of two versions interoperate during an upgrade; see [`state::version`].
 #![forbid(unsafe_code)]
 
+mod epoch;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod gossip;

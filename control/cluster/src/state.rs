@@ -1,12 +1,12 @@
 //! The managers' replicated state and the Raft commands that change it. Every manager applies the
 //! same commands in the same order; there is no I/O here.
 
-pub mod catalog;
 pub mod gossip_keys;
 pub mod members;
 pub mod network_members;
 pub(crate) mod recovery;
 pub mod version;
+pub mod view;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use super::{HostId, Role};
 use crate::ipam::allocator::{
     AllocError, AllocRequest, Allocations, Grant, NetworkDefinition, Settings,
 };
+pub use crate::ipam::catalog;
 use catalog::{Catalog, CatalogChange};
 use gossip_keys::GossipKeyring;
 use members::{Change, MemberTable};

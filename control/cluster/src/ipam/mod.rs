@@ -2,4 +2,6 @@
 //! ports.
 
 pub mod allocator;
+pub mod catalog;
+pub(crate) mod grants;
 pub mod ranges;

@@ -17,12 +17,12 @@ use super::lifecycle::certified;
 use super::rpc_handler::Admission;
 use super::status::{PROBE_TIMEOUT, Prober};
 use super::thread::Error;
+use crate::epoch::Epoch;
 use crate::pki::certificate::der;
 use crate::pki::trust::ClusterTrust;
 use crate::raft::view::View;
 use crate::rpc::transport::PROTOCOL;
 use crate::state::members::Member;
-use crate::state::recovery::Epoch;
 use crate::{HostId, Role};
 
 const FILE_NAME: &str = "cluster.json";
@@ -84,7 +84,7 @@ impl NodeCredentials {
         let tls = TlsEndpoint::new(certified(&self.admission, identity)?, PROTOCOL);
         let trust = ClusterTrust::from(der(&self.admission.authority)?);
         trust.note_epoch(self.epoch);
-        trust.set_members(&self.view);
+        trust.set_members(self.view.identities());
         Ok(Prober { tls, trust, timeout: PROBE_TIMEOUT })
     }
 

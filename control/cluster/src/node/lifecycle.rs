@@ -32,6 +32,7 @@ use super::rpc_handler::{Admission, ClusterRpcHandler, JoinRequest};
 use super::session::{ManagerSession, NodeInfoReporter};
 use super::status::{LocalStatus, Prober};
 use super::thread::{Error, NodeInfo};
+use crate::epoch::Epoch;
 use crate::gossip::{self, Liveness};
 use crate::ipam::allocator::AllocRequest;
 use crate::ipam_client::client::{AllocClient, GrantSender, RpcAllocTransport};
@@ -51,7 +52,6 @@ use crate::rpc::server::serve;
 use crate::rpc::transport::PROTOCOL;
 use crate::state::members::{Change, Member};
 use crate::state::network_members::NetworkPeers;
-use crate::state::recovery::Epoch;
 use crate::state::version::VERSION;
 use crate::{HostId, Role};
 
@@ -240,7 +240,7 @@ impl LocalNode {
         self.handler.set_members(view.members.iter().map(|(host, m)| (*host, m.address)).collect());
         let others = self.replica.set_peers(view.present.clone(), view.stays.clone());
         send_records(&self.replica, others, &self.event_sender);
-        self.prober.trust.set_members(&view);
+        self.prober.trust.set_members(view.identities());
         self.handler.local.view.replace(view.clone());
         self.announced.take_if(|_| view.revision >= self.prober.trust.epoch().first_index());
         self.credentials.view = view;

@@ -18,6 +18,7 @@ use super::maintenance::{MaintenanceError, Recovered};
 use super::rpc_handler::Admission;
 use super::status::{LocalStatus, Prober, Status, StatusRequest};
 use super::thread::{Error, NodeInfo};
+use crate::epoch::Epoch;
 use crate::pki::certificate::HostClaims;
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::FILE_NAME;
@@ -26,7 +27,7 @@ use crate::raft::view::View;
 use crate::rpc::paths::{HOLDINGS_PATH, KNOWN_VIEW_PATH};
 use crate::state::State;
 use crate::state::members::Member;
-use crate::state::recovery::{Epoch, Holdings};
+use crate::state::recovery::Holdings;
 use crate::state::version::VERSION;
 use crate::{HostId, Role};
 

@@ -21,6 +21,7 @@ use super::duplicate;
 use super::maintenance::Backup;
 use super::rollback::RollbackDetector;
 use super::status::{LocalStatus, Prober, Status, StatusRequest};
+use crate::epoch::Epoch;
 use crate::pki::certificate::{self, Authority, HostClaims, der, epoch_of, issued};
 use crate::pki::trust::{Authenticated, ClusterTrust};
 use crate::raft::manager::Manager;
@@ -35,7 +36,6 @@ use crate::rpc::paths::{
 use crate::rpc::server::{Caller, RpcHandler};
 use crate::rpc::transport::RpcError;
 use crate::state::members::{Change, Member, default_version};
-use crate::state::recovery::Epoch;
 use crate::state::{RaftOperation, Reply, Request};
 use crate::{HostId, Role};
 

@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
-use crate::state::recovery::Epoch;
+use crate::epoch::Epoch;
 use crate::{HostId, Role};
 
 /// The validity period of a host certificate.

@@ -17,8 +17,7 @@ use webpki::EndEntityCert;
 
 use super::certificate::{Error, HostClaims, der, epoch_of};
 use crate::Role;
-use crate::raft::view::View;
-use crate::state::recovery::Epoch;
+use crate::epoch::Epoch;
 
 /// This host's trust anchors. Clones share them.
 #[derive(Debug, Clone)]
@@ -84,13 +83,8 @@ impl ClusterTrust {
         Ok(self.authenticate(&der(chain)?, identity.as_slice(), now)?.claims)
     }
 
-    /// Accepts the members of a view by their identities.
-    pub(crate) fn set_members(&self, view: &View) {
-        let members = view.members.iter().map(|(&host, member)| {
-            // A demoted manager takes part in Raft until the others have removed it.
-            let role = if view.keeping.contains(&host) { Role::Manager } else { member.role };
-            (member.fingerprint.0, HostClaims { host, role })
-        });
+    /// Accepts these members, by the fingerprints of their identities.
+    pub(crate) fn set_members(&self, members: impl Iterator<Item = ([u8; 32], HostClaims)>) {
         self.anchors().members = members.collect();
     }
 
@@ -147,6 +141,7 @@ mod tests {
     use crate::HostId;
     use crate::pki::certificate::{Authority, LIFETIME};
     use crate::state::members::Member;
+    use crate::state::view::View;
 
     const NOW: Duration = Duration::from_secs(1_800_000_000);
     const WORKER: HostClaims = HostClaims { host: HostId(67), role: Role::Worker };
@@ -162,7 +157,9 @@ mod tests {
         let member =
             Member { fingerprint: fingerprint(worker), ..crate::testing::member(67, Role::Worker) };
         let trust = ClusterTrust::from(der(&authority.certificate).unwrap());
-        trust.set_members(&View { members: [(WORKER.host, member)].into(), ..View::default() });
+        trust.set_members(
+            View { members: [(WORKER.host, member)].into(), ..View::default() }.identities(),
+        );
         trust
     }
 

@@ -9,4 +9,5 @@ pub(crate) mod restart;
 pub mod state_machine;
 pub(crate) mod transport;
 pub mod types;
-pub mod view;
+
+pub use crate::state::view;

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use super::recovery::Epoch;
 use super::version::CA_ROTATION;
+use crate::epoch::Epoch;
 use crate::ipam::allocator::Pool;
 use crate::pki::certificate::Authority;
 use crate::{HostId, Role};

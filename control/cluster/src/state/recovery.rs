@@ -4,7 +4,6 @@
 //! newest view for members, networks and services, and each host's own list for its addresses and ports.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use base::secret_string::SecretString;
 use serde::{Deserialize, Serialize};
@@ -12,28 +11,10 @@ use serde::{Deserialize, Serialize};
 use super::State;
 use super::catalog::CatalogEntry;
 use super::members::{Change, Member, MembershipError};
-use crate::ipam_client::grants::HeldGrants;
-use crate::raft::view::View;
+use crate::epoch::Epoch;
+use crate::ipam::grants::HeldGrants;
+use crate::state::view::View;
 use crate::{HostId, Role};
-
-/// Log indices for each second between two recoveries, as a power of two.
-const INDEX_BITS: u32 = 20;
-
-/// The period between two recoveries. A cluster begins with 0. A later epoch is the time of its
-/// recovery in seconds since 1970, so the later of two independent recoveries prevails.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Epoch(pub(crate) u32);
-
-impl Epoch {
-    pub(crate) fn next(self, now: Duration) -> Self {
-        Self(self.0.saturating_add(1).max(u32::try_from(now.as_secs()).unwrap_or_default()))
-    }
-
-    /// Where its log begins. Revisions of views are log indices, and so rise across epochs.
-    pub(crate) fn first_index(self) -> u64 {
-        u64::from(self.0) << INDEX_BITS
-    }
-}
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Holdings {
@@ -108,6 +89,8 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::ipam::allocator::{AllocRequest, Grant, SubnetRequest};
     use crate::node::maintenance::Backup;

@@ -74,14 +74,14 @@ mod tests {
     use serde_json::Value;
 
     use crate::ipam::allocator::Usage;
-    use crate::ipam_client::grants::HeldGrants;
+    use crate::ipam::grants::HeldGrants;
     use crate::node::credentials::NodeCredentials;
     use crate::node::rpc_handler::{Admission, JoinRequest};
     use crate::raft::log_store::Snapshot;
     use crate::raft::types::Entry;
-    use crate::raft::view::{Revision, Update};
     use crate::records::replica::{SyncRequest, SyncResponse};
     use crate::state::members::Member;
+    use crate::state::view::{Revision, Update};
     use crate::state::{Reply, Request, State};
     use crate::{HostId, Role};
 

@@ -1,10 +1,10 @@
-//! The allocations behind changes of the [catalog](crate::state::catalog).
+//! The allocations behind changes of the [catalog](crate::ipam::catalog).
 
 use std::time::Duration;
 
 use super::limits::{MAX_PUBLISHED_PORTS, MAX_SETTINGS_BYTES, MAX_TOTAL_SETTINGS_BYTES};
 use super::{AllocError, Allocations, Publisher, RESERVED_OWNER, port_key};
-use crate::state::catalog::ServiceDefinition;
+use crate::ipam::catalog::ServiceDefinition;
 
 impl Allocations {
     /// Releases the ports of `old`, and gives those of `new` to the cluster. After an error nothing

@@ -6,7 +6,7 @@ use std::time::Duration;
 use config::is_name;
 
 use super::{AllocRequest, Allocations, SubnetRequest};
-use crate::state::catalog::CatalogChange;
+use crate::ipam::catalog::CatalogChange;
 
 /// Maximum networks per cluster, and subnets and reserved addresses per network.
 pub(super) const MAX_NETWORKS: usize = 4096;

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 
 use super::{Allocations, Network, NetworkDefinition, Publisher, Subnet, number, port_key};
 use crate::HostId;
-use crate::ipam_client::grants::{AddressBlock, HeldGrants, PortGrant};
+use crate::ipam::grants::{AddressBlock, HeldGrants, PortGrant};
 
 impl Allocations {
     /// Replaces the networks. Those that exist already keep their address blocks.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::LocalNode;
+use crate::epoch::Epoch;
 use crate::node::maintenance::MaintenanceError;
 use crate::node::rollback::{self, newest_revision};
 use crate::node::status::{Prober, StatusRequest};
@@ -21,7 +22,6 @@ use crate::raft::restart::replay;
 use crate::raft::transport::RaftTransport;
 use crate::rpc::transport::RpcError;
 use crate::state::State;
-use crate::state::recovery::Epoch;
 use crate::{HostId, Role};
 
 /// The interval between announcements of an epoch to the members that have not followed it.

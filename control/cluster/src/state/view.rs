@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::HostId;
 use crate::ipam::allocator::NetworkDefinition;
+use crate::pki::certificate::HostClaims;
 use crate::state::gossip_keys::GossipKeyring;
 use crate::state::members::Member;
 use crate::state::network_members::{MembershipEpochs, NetworkPeers};
+use crate::{HostId, Role};
 
 /// How much longer a host waits before its next poll, for each peer in its largest network.
 const POLL_DELAY_PER_PEER: Duration = Duration::from_millis(1);
@@ -29,7 +30,7 @@ pub struct Revision {
 
 impl Revision {
     /// Whether no part is older than in `other`, and one is newer. A manager may lag behind the others.
-    pub(super) fn is_after(self, other: Self) -> bool {
+    pub(crate) fn is_after(self, other: Self) -> bool {
         let is_newer = self.general > other.general || self.neighbours > other.neighbours;
         is_newer && self.general >= other.general && self.neighbours >= other.neighbours
     }
@@ -75,6 +76,15 @@ pub struct View {
 }
 
 impl View {
+    /// The fingerprint and the claims of each member, for the trust anchors.
+    pub(crate) fn identities(&self) -> impl Iterator<Item = ([u8; 32], HostClaims)> {
+        self.members.iter().map(|(&host, member)| {
+            // A demoted manager takes part in Raft until the others have removed it.
+            let role = if self.keeping.contains(&host) { Role::Manager } else { member.role };
+            (member.fingerprint.0, HostClaims { host, role })
+        })
+    }
+
     /// The version of this view.
     pub fn edition(&self) -> Revision {
         Revision { general: self.revision, neighbours: self.presence, is_whole: self.is_whole }
@@ -105,7 +115,7 @@ impl View {
         }
     }
 
-    pub(super) fn changes_since(mut self, before: &Self) -> Update {
+    pub(crate) fn changes_since(mut self, before: &Self) -> Update {
         let hosts = before.members.keys().filter(|host| !self.members.contains_key(host));
         let hosts = hosts.copied().collect();
         self.members.retain(|host, member| before.members.get(host) != Some(member));

@@ -174,7 +174,7 @@ impl CatalogEntry {
 
 impl Catalog {
     /// Applies a change, whose result gets `revision`. After an error nothing has changed.
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &mut self,
         change: CatalogChange,
         revision: u64,
@@ -208,7 +208,7 @@ impl Catalog {
 
     /// Replaces all entries in a recovery, and gives the services their ports, overriding any other
     /// holder. Returns the highest revision.
-    pub(super) fn restore(
+    pub(crate) fn restore(
         &mut self,
         entries: impl Iterator<Item = CatalogEntry>,
         allocations: &mut Allocations,
@@ -241,15 +241,15 @@ impl Catalog {
         services.chain(nodes).chain(networks).map(|entry| entry.to_envelope())
     }
 
-    pub(super) fn has_services_in(&self, network: &str) -> bool {
+    pub(crate) fn has_services_in(&self, network: &str) -> bool {
         self.services.values().any(|service| service.network == network)
     }
 
-    pub(super) fn forget_host(&mut self, host: HostId) {
+    pub(crate) fn forget_host(&mut self, host: HostId) {
         self.nodes.remove(&host);
     }
 
-    pub(super) fn forget_network(&mut self, name: &str) {
+    pub(crate) fn forget_network(&mut self, name: &str) {
         self.networks.remove(name);
     }
 

@@ -1,8 +1,8 @@
 use super::*;
 use crate::ipam::allocator::Grant;
-use crate::raft::view::View;
 use crate::state::members::{Change, Member};
 use crate::state::version::required_version;
+use crate::state::view::View;
 use crate::state::{Command, RaftOperation, Reply, Request, Session, State};
 use crate::{Role, testing};
 

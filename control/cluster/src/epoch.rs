@@ -1,0 +1,24 @@
+//! The epochs of a cluster, which recoveries separate.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// Log indices for each second between two recoveries, as a power of two.
+const INDEX_BITS: u32 = 20;
+
+/// The period between two recoveries. A cluster begins with 0. A later epoch is the time of its
+/// recovery in seconds since 1970, so the later of two independent recoveries prevails.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Epoch(pub(crate) u32);
+
+impl Epoch {
+    pub(crate) fn next(self, now: Duration) -> Self {
+        Self(self.0.saturating_add(1).max(u32::try_from(now.as_secs()).unwrap_or_default()))
+    }
+
+    /// Where its log begins. Revisions of views are log indices, and so rise across epochs.
+    pub(crate) fn first_index(self) -> u64 {
+        u64::from(self.0) << INDEX_BITS
+    }
+}
