@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 

@@ -4,7 +4,7 @@ use std::fs::{self};
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use tempfile::TempDir;
 
 use crate::{KillOnDrop, TIMEOUT, heddle, wait_until, within, write_script};

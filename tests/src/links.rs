@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::ops::Sub;
 
-use dataplane::device::ethtool;
-use dataplane::device::netlink::Netlink;
+use netdev::ethtool;
+use netdev::netlink::Netlink;
 use perf::lab::host::Container;
 
 use crate::{DEVICE, Namespace, container_mac, host_device};

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSoc
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use dataplane::device::netlink::{self, Netlink};
-use dataplane::device::netns::Netns;
+use netdev::netlink::{self, Netlink};
+use netdev::netns::Netns;
 use perf::lab::Cancel;
 use perf::lab::host::Container;
 use perf::lab::traffic::{RoundTrips, ping};

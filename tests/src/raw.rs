@@ -5,8 +5,6 @@ use std::thread;
 use std::time::Instant;
 
 use dataplane::counters::PortCounters;
-use dataplane::device::netlink::Netlink;
-use dataplane::device::netns::Netns;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::memory::{Arena, Geometry, Packet, Pool};
 use dataplane::offload::Offload;
@@ -16,6 +14,8 @@ use dataplane::port::{Port, ReceiveStatus};
 use dataplane::time::Nanos;
 use dataplane::wire::vnet::Header;
 use etherparse::{IpHeaders, PacketBuilder, PacketBuilderStep};
+use netdev::netlink::Netlink;
+use netdev::netns::Netns;
 use zerocopy::IntoBytes;
 
 use crate::TIMEOUT;

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use aya::maps::loaded_maps;
 use aya::programs::loaded_programs;
-use dataplane::device::netlink::Netlink;
-use dataplane::device::netns::Netns;
-use dataplane::device::xdp;
+use netdev::netlink::Netlink;
+use netdev::netns::Netns;
+use netdev::xdp;
 
 use crate::Testbed;
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, JoinHandle};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 
 use crate::{Namespace, TIMEOUT, wait_until};
 

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use dataplane::device::netlink::Netlink;
 use hostnet::firewall::{disabled_ipv4_forwarding, shell_word};
+use netdev::netlink::Netlink;
 
 use crate::{Check, Daemon, Device, Setup};
 

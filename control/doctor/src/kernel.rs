@@ -5,13 +5,13 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use dataplane::device::netlink::Netlink;
-use dataplane::device::netlink::conntrack::Conntrack;
-use dataplane::device::netlink::nftables::{
+use dataplane::port::tap;
+use netdev::netlink::Netlink;
+use netdev::netlink::conntrack::Conntrack;
+use netdev::netlink::nftables::{
     Action, Chain, ChainKind, Hook, Match, Nftables, Rule, Table, state,
 };
-use dataplane::device::{netns, xdp};
-use dataplane::port::tap;
+use netdev::{netns, xdp};
 use rustix::net::{AddressFamily, SocketType};
 use rustix::thread::CapabilitySet;
 

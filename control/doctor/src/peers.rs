@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 
 use config::Seed;
-use dataplane::device::netlink::Netlink;
+use netdev::netlink::Netlink;
 use protocols::path_probe::{Outcome, Path, PathResult};
 
 use crate::{Check, Daemon, Peer, Setup, concurrently, probes};

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-use dataplane::device::icmp::{self, Message, Probe};
 use dataplane::ids::PortId;
 use dataplane::wire::greeting::Greeting;
 use dataplane::wire::vxlan;
+use netdev::icmp::{self, Message, Probe};
 use protocols::path_probe::{Outcome, Path, PathResult, Probes, TICK};
 use rustix::io::Errno;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};

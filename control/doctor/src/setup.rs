@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use config::{Config, Firewall, Io, OUTSIDE, Outside, Seed, Transport};
-use dataplane::device::netlink::{self, Netlink};
-use dataplane::device::netns::Netns;
 use hostnet::routes::{self, Candidate, Conflict};
 use ipnet::IpNet;
 use model::{Desired, Inventory, Model, PlanError, Underlay};
+use netdev::netlink::{self, Netlink};
+use netdev::netns::Netns;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
 
-use dataplane::device::netlink::{self, Link, Netlink};
 use dataplane::ids::MacAddr;
 use dataplane::wire::ipv6::link_local;
 use ipnet::IpNet;
+use netdev::netlink::{self, Link, Netlink};
 
 use crate::ruleset::prefix;
 use crate::{NetworkDevice, forwarding};

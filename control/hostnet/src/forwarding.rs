@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::{fs, io};
 
-use dataplane::device::netlink::nftables::{Attributes, Expression, Nftables};
+use netdev::netlink::nftables::{Attributes, Expression, Nftables};
 
 /// The sysctls of the calling thread's network namespace.
 const ROOT: &str = "/proc/sys/net";

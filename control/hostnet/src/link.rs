@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use dataplane::device::netlink::address::Prefix;
-use dataplane::device::netlink::{Error, Netlink};
 use ipnet::IpNet;
+use netdev::netlink::address::Prefix;
+use netdev::netlink::{Error, Netlink};
 
 use crate::Setup;
 

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use dataplane::device::netlink::{self, Netlink};
 use ipnet::IpNet;
+use netdev::netlink::{self, Netlink};
 use thiserror::Error;
 
 /// A subnet that is a candidate for a host route.

@@ -5,10 +5,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use config::GatewayMode;
-use dataplane::device::netlink::conntrack::Entry;
-use dataplane::device::netlink::nftables::status;
 use dataplane::wire::protocol;
 use ipnet::IpNet;
+use netdev::netlink::conntrack::Entry;
+use netdev::netlink::nftables::status;
 
 use crate::{Forward, Networks, Setup};
 

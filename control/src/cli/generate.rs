@@ -18,11 +18,11 @@ use ::perf::lab::Cancel;
 use ::perf::pipeline::measure;
 use clap::{Args, ValueEnum};
 use config::units::{BitRate, Interval, PacketRate};
-use dataplane::device::netlink::Netlink;
-use dataplane::device::netns::Netns;
-use dataplane::device::xdp::{MOUNT_POINT, Pins};
 use dataplane::ids::{MacAddr, Vni};
 use dataplane::wire::vlan::{Marking, Tag, Vid};
+use netdev::netlink::Netlink;
+use netdev::netns::Netns;
+use netdev::xdp::{MOUNT_POINT, Pins};
 
 use super::lab::cancel_on_signals;
 use super::perf::Output;

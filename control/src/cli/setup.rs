@@ -9,8 +9,8 @@ use std::{fs, io};
 
 use base::files::write_private;
 use config::{Config, Host, Outside};
-use dataplane::device::netlink::{self, Netlink};
 use ipnet::IpNet;
+use netdev::netlink::{self, Netlink};
 use plugins::docker::NodeSetup;
 use tokio::time::timeout;
 

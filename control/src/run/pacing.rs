@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::device::netlink::paths::{Monitor, RouteEvents};
+use netdev::netlink::paths::{Monitor, RouteEvents};
 use switch::Switch;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;

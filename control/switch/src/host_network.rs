@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use config::{OUTSIDE, Outside};
-use dataplane::device::netlink::Netlink;
 use hostnet::routes::{self, Candidate, Conflict};
 use hostnet::{Host, Networks, Setup};
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
 use model::{Change, Endpoint, Model};
+use netdev::netlink::Netlink;
 
 use crate::adjacency::PeerPaths;
 use crate::host_routes::HostRoutes;

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use config::Transport;
-use dataplane::device::netlink;
 use dataplane::ids::PortId;
 use model::{Model, Peer, Underlay};
+use netdev::netlink;
 use protocols::nexthop::{FibMonitor, NextHopError, PeerRoute};
 
 use crate::adjacency::{PeerPaths, Rerouted};

@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use dataplane::device::netlink::{self, Netlink};
 use dataplane::ids::Mtu;
 use model::Link;
+use netdev::netlink::{self, Netlink};
 
 /// Queries the underlay's device. A missing device or a failed query gives [`Link::unseen`], and
 /// the port waits for the device.

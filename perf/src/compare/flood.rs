@@ -8,9 +8,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::thread;
 use std::time::Duration;
 
-use dataplane::device::netlink;
 use dataplane::ids::MacAddr;
 use dataplane::wire::{ethernet, ipv4, protocol};
+use netdev::netlink;
 
 use super::Comparison;
 use super::table::{Reading, Table};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dataplane::device::xdp::Pins;
+use netdev::xdp::Pins;
 use thiserror::Error;
 
 use super::devices::{self, DeviceError, DeviceRef, OpenDevices, SendBackend};
@@ -86,9 +86,9 @@ impl Bench {
 #[cfg(test)]
 mod tests {
 
-    use dataplane::device::xdp::MOUNT_POINT;
     use dataplane::ids::MacAddr;
     use ipnet::IpNet;
+    use netdev::xdp::MOUNT_POINT;
 
     use super::*;
     use crate::generator::{AddressRange, Amount, Stream, StreamSpec};

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use dataplane::device::netlink::{self, Netlink};
-use dataplane::device::netns::{self, Netns};
-use dataplane::device::xdp::Pins;
 use dataplane::ids::PortId;
 use dataplane::memory::{Arena, ArenaError, Geometry, Ledger};
 use dataplane::port::af_packet::socket::{self, SocketError};
 use dataplane::port::af_xdp::{self, AfXdp, Claim, ClaimError, Peer, Queue, Settings, Umem};
 use dataplane::port::{Port, af_packet};
+use netdev::netlink::{self, Netlink};
+use netdev::netns::{self, Netns};
+use netdev::xdp::Pins;
 use thiserror::Error;
 
 use super::tester::TesterIo;

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use dataplane::device::netlink::{self, Netlink};
 use ipnet::IpNet;
+use netdev::netlink::{self, Netlink};
 
 use super::Error;
 use super::host::{Container, Lab};
@@ -163,7 +163,7 @@ mod tests {
     use std::time::{Duration, Instant};
     use std::{fs, thread};
 
-    use dataplane::device::netns::Netns;
+    use netdev::netns::Netns;
 
     use super::*;
     use crate::cancel::Cancel;

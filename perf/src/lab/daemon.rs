@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs, io, thread};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Error;

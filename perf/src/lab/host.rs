@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::{self, Link, Netlink};
-use dataplane::device::netns::{self, Netns};
-use dataplane::device::xdp;
+use netdev::netlink::{self, Link, Netlink};
+use netdev::netns::{self, Netns};
+use netdev::xdp;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Error;

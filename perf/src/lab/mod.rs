@@ -42,9 +42,9 @@ use std::str::FromStr;
 use std::time::Duration;
 use std::{io, thread};
 
-use dataplane::device::{ethtool, netlink, netns, xdp};
 use dataplane::memory::ArenaError;
 use dataplane::port::af_packet::socket::SocketError;
+use netdev::{ethtool, netlink, netns, xdp};
 use thiserror::Error;
 
 pub use crate::cancel::Cancel;

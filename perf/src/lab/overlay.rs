@@ -10,9 +10,9 @@ mod plan;
 
 use std::path::{Path, PathBuf};
 
-use dataplane::device::netlink;
-use dataplane::device::netns::Netns;
 use dataplane::ids::Vni;
+use netdev::netlink;
+use netdev::netns::Netns;
 
 use super::bridge::{Member, index_of};
 use super::host::{Container, Lab};

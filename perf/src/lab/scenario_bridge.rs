@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use dataplane::device::netlink;
+use netdev::netlink;
 
 use super::bridge::{self, Member};
 use super::checks::{Checks, FAMILIES, Sample, failed, streams_text};

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use dataplane::device::netlink;
+use netdev::netlink;
 
 use super::bridge::{self, Member};
 use super::checks::{Checks, FAMILIES, streams_text};

@@ -7,9 +7,9 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Instant;
 
-use dataplane::device::ethtool;
-use dataplane::device::netlink;
 use ipnet::IpNet;
+use netdev::ethtool;
+use netdev::netlink;
 
 use super::Error;
 use super::bridge::{self, Member, index_of};

@@ -3,8 +3,8 @@
 
 use std::net::IpAddr;
 
-use dataplane::device::netlink;
 use dataplane::ids::{MacAddr, Vni};
+use netdev::netlink;
 
 use super::Error;
 use super::bridge::{self, BRIDGE, Member, index_of};

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::path::Path;
 
-use dataplane::device::ethtool;
-use dataplane::device::netlink::{self, Link, Netlink};
-use dataplane::device::netns::Netns;
+use netdev::ethtool;
+use netdev::netlink::{self, Link, Netlink};
+use netdev::netns::Netns;
 use perf::lab::host::Container;
 use perf::lab::switch::Switch;
 use perf::lab::traffic::{Pair, RoundTrips};

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use serde_json::Value;
 use tests::{
     DEVICE, Engine, Family, Namespace, Plan, TIMEOUT, Testbed, eventually, overlay_hosts,

@@ -1,7 +1,7 @@
 //! The command line against a running heddle: objects at run time, `show` and `stop`.
 
 use api::show::ports::State;
-use dataplane::device::netlink::Netlink;
+use netdev::netlink::Netlink;
 use tests::{DEVICE, Exit, Family, Namespace, Plan, TIMEOUT, Testbed, wait_until};
 
 #[test]

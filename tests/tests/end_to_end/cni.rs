@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::{fs, thread};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use perf::lab::host::Container;
 use perf::lab::traffic::Pair;
 use perf::lab::traffic::tcp::Direction;

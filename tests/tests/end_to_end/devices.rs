@@ -6,13 +6,13 @@ use std::thread;
 use std::time::Duration;
 
 use api::show::ports::State;
-use dataplane::device::ethtool::{self, Queues};
-use dataplane::device::netlink::{self, Link, Netlink};
-use dataplane::device::netns::Netns;
 use dataplane::ids::PortId;
 use dataplane::memory::{Arena, Geometry, Ledger, Pool};
 use dataplane::port::Port;
 use dataplane::port::af_xdp::{AfXdp, Peer, Queue, Settings};
+use netdev::ethtool::{self, Queues};
+use netdev::netlink::{self, Link, Netlink};
+use netdev::netns::Netns;
 use perf::lab::process::cpu_time;
 use tests::{
     DEVICE, Exit, Family, Kind, Namespace, Plan, Repeater, Testbed, add_port_veth, eventually,

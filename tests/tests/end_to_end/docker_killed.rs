@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::Netlink;
+use netdev::netlink::Netlink;
 use serde_json::Value;
 use tests::{Engine, KillPoint, Overlay, TIMEOUT, Testbed, overlay_hosts};
 

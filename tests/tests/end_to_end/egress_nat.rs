@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use dataplane::device::netlink::Netlink;
-use dataplane::device::netns::Netns;
+use netdev::netlink::Netlink;
+use netdev::netns::Netns;
 use perf::lab::Cancel;
 use perf::lab::host::{Container, Lab};
 use perf::lab::switch::Switch;

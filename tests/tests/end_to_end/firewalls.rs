@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use perf::lab::host::Container;
 use tests::{
     Engine, Exit, Firewalld, Namespace, Plan, TIMEOUT, Testbed, echo, eventually, overlay_hosts,

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-use dataplane::device::netns::RUN_DIR;
-use dataplane::device::xdp::{MOUNT_POINT, OURS};
+use netdev::netns::RUN_DIR;
+use netdev::xdp::{MOUNT_POINT, OURS};
 use perf::lab::process::Identity;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use perf::lab::host::Container;
 use tests::echo::{bulk_echo, connect, serve};
 use tests::{

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use serde_json::Value;
 use tests::{Exit, Family, Namespace, Plan, TIMEOUT, Testbed, eventually, wait_until};
 

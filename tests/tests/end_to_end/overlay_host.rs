@@ -3,7 +3,7 @@
 use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use perf::lab::overlay::Encryption;
 use perf::lab::underlay::DEVICE;
 use tests::echo::{bulk_echo, connect, read_greeting, round_trip, serve, udp_greeting};

@@ -3,9 +3,9 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
-use dataplane::device::netlink::Netlink;
 use dataplane::offload::Offload;
 use etherparse::PacketBuilder;
+use netdev::netlink::Netlink;
 use perf::lab::host::Container;
 use perf::lab::traffic::Pair;
 use tests::raw::{CUSTOMER, Raw, SERVICE, Tag, tagged};

@@ -7,9 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::Netlink;
-use dataplane::device::netns::Netns;
-use dataplane::device::xdp::{MOUNT_POINT, Pins, Program};
+use netdev::netlink::Netlink;
+use netdev::netns::Netns;
+use netdev::xdp::{MOUNT_POINT, Pins, Program};
 use perf::lab::overlay::{Encryption, HostKind, Plan, Settings};
 use perf::lab::underlay::{DEVICE, Underlay};
 use serde_json::Value;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use dataplane::device::netlink::Netlink;
+use netdev::netlink::Netlink;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction, Watch};
 use perf::lab::traffic::{self, Pair};
 use tests::{

@@ -6,7 +6,7 @@
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::Netlink;
+use netdev::netlink::Netlink;
 use perf::lab::host::{Container, Lab};
 use perf::lab::switch::Switch;
 use perf::lab::traffic::Pair;

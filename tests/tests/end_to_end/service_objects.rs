@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use serde_json::{Value, json};
 use tests::{Exit, Family, Namespace, Plan, Repeater, TIMEOUT, Testbed, eventually, wait_until};
 

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use dataplane::device::netlink::Netlink;
 use dataplane::offload::Offload;
 use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, PacketBuilder};
+use netdev::netlink::Netlink;
 use perf::lab::host::Container;
 use perf::lab::traffic::Pair;
 use perf::lab::traffic::tcp::Direction;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::Duration;
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use tests::echo::connect;
 use tests::{Lan, Machine, Testbed, within};
 

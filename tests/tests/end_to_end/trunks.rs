@@ -1,10 +1,10 @@
 //! VLAN trunks on every kind of port. Known frames are sent from the wire and from trunk endpoints, directly and
 //! through a Linux bridge, which carries tags out of band.
 
-use dataplane::device::ethtool;
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::checksum;
 use etherparse::{PacketBuilder, SlicedPacket, TransportSlice};
+use netdev::ethtool;
 use perf::lab::host::Container;
 use perf::lab::ovs::Ovs;
 use perf::lab::traffic::Pair;

@@ -4,8 +4,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
-use dataplane::device::netlink::Netlink;
 use dataplane::ids::Vni;
+use netdev::netlink::Netlink;
 use perf::lab::overlay::{HostKind, Plan, VNI};
 use perf::lab::traffic::Pair;
 use perf::lab::underlay;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use perf::lab::overlay::{self, Encryption};
 use perf::lab::traffic::Pair;
 use perf::lab::traffic::listen::Listener;

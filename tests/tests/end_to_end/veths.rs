@@ -1,8 +1,8 @@
 //! Veths: recovery of one that was only partly configured, and VLAN offload with AF_XDP.
 
-use dataplane::device::ethtool::{self, TAG_INSERTION};
-use dataplane::device::netlink::Netlink;
-use dataplane::device::netns::Netns;
+use netdev::ethtool::{self, TAG_INSERTION};
+use netdev::netlink::Netlink;
+use netdev::netns::Netns;
 use tests::{DEVICE, Exit, Family, Kind, Plan, Testbed};
 
 #[test]

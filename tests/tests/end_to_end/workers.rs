@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-use dataplane::device::netlink::Netlink;
 use dataplane::port::tap::device;
+use netdev::netlink::Netlink;
 use perf::lab::Cancel;
 use perf::lab::host::Container;
 use perf::lab::traffic::udp;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dataplane::counters::{Counter, PortCounters};
-use dataplane::device::xdp;
 use dataplane::drops::Reason;
+use netdev::xdp;
 use pipelines::context::state::{Balancing, Learning};
 use serde::{Deserialize, Serialize};
 use switch::Switch;

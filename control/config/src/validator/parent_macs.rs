@@ -1,7 +1,7 @@
 //! Validation of the MAC addresses on a parent that uses AF_XDP. The XDP program redirects only
 //! frames for known MAC addresses and leaves the rest to the host.
 
-use dataplane::device::xdp::MAX_MACS;
+use netdev::xdp::MAX_MACS;
 
 use super::problems;
 use crate::device::Io;

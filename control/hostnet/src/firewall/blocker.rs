@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use dataplane::device::netlink::nftables::Hook;
 use dataplane::wire::protocol;
+use netdev::netlink::nftables::Hook;
 
 use super::names::{iptables_device, nft_device, nft_word, shell_word};
 use super::packet::{Connection, Original, Packet, Version};

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use dataplane::device::netlink::nftables::Hook;
+use netdev::netlink::nftables::Hook;
 
 use super::blocker::{Blocker, Outcome};
 use super::packet::{Connection, Packet};

@@ -25,7 +25,7 @@ mod watcher;
 use std::io;
 use std::path::PathBuf;
 
-use dataplane::device::netlink;
+use netdev::netlink;
 
 pub use access::Access;
 pub use blocker::{Blocker, Outcome};

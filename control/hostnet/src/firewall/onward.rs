@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::IpAddr;
 
-use dataplane::device::netlink::Netlink;
+use netdev::netlink::Netlink;
 
 use super::Error;
 use super::blocker::Outcome;

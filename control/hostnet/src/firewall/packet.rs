@@ -3,9 +3,9 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
-use dataplane::device::netlink::Netlink;
 use dataplane::wire::{ethernet, protocol};
 use ipnet::IpNet;
+use netdev::netlink::Netlink;
 use rustix::net::{AddressFamily, SocketType, netdevice, socket};
 
 /// A packet as the forward or input hook sees it. Rules that test a field which is `None` may or

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use dataplane::device::netlink::nftables::Hook;
+use netdev::netlink::nftables::Hook;
 
 use super::iptables::Allow;
 use super::names::is_plain;

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use dataplane::device::netlink::nftables::Hook;
+use netdev::netlink::nftables::Hook;
 
 use super::Error;
 use super::blocker::{Blocker, Outcome};

@@ -1,6 +1,6 @@
 //! A packet as one base chain sees it: before or after conntrack, routing and NAT.
 
-use dataplane::device::netlink::nftables::Hook;
+use netdev::netlink::nftables::Hook;
 
 use super::packet::{Connection, Field, LOCAL, Original, Packet};
 

@@ -6,9 +6,9 @@ use std::process::{self, Command};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::nftables::Nftables;
-use dataplane::device::netns::Netns;
 use dataplane::wire::protocol;
+use netdev::netlink::nftables::Nftables;
+use netdev::netns::Netns;
 
 use super::watcher::Reconciler;
 use super::*;

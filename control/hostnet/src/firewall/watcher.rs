@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::nftables::Nftables;
+use netdev::netlink::nftables::Nftables;
 
 use super::access::Access;
 use super::iptables::Allow;

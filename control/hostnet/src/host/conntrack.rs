@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use dataplane::device::netlink::conntrack::{Conntrack, Entry};
 use ipnet::IpNet;
+use netdev::netlink::conntrack::{Conntrack, Entry};
 
 use super::Host;
 use crate::{Setup, stale};

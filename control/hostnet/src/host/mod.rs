@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use config::{Firewall, Outside};
-use dataplane::device::netlink::Netlink;
-use dataplane::device::netlink::nftables::Nftables;
-use dataplane::device::netlink::paths::{Monitor, RouteEvents};
 use dataplane::ids::MacAddr;
 use dataplane::wire::protocol::TCP;
 use ipnet::IpNet;
+use netdev::netlink::Netlink;
+use netdev::netlink::nftables::Nftables;
+use netdev::netlink::paths::{Monitor, RouteEvents};
 
 use crate::devices::{Devices, Error};
 use crate::firewall::{Access, MappedPort, Watcher};

@@ -1,7 +1,7 @@
 //! Keeps heddle's nftables tables installed, and IP forwarding on while it is needed.
 
 use config::Firewall;
-use dataplane::device::netlink::{self, nftables::Nftables};
+use netdev::netlink::{self, nftables::Nftables};
 
 use super::{Error, Host, IP_VERSIONS};
 use crate::forwarding;

@@ -1,7 +1,7 @@
 //! The table that keeps the host from routing between its links, for the IP versions whose forwarding heddle enabled.
 
 use config::nft_identifier;
-use dataplane::device::netlink::nftables::{
+use netdev::netlink::nftables::{
     Action, Chain, ChainKind, Hook, Key, Match, Rule, Set, Table, state, status,
 };
 

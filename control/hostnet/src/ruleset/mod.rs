@@ -8,12 +8,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use config::{GatewayMode, nft_identifier};
-use dataplane::device::netlink::address::Prefix;
-use dataplane::device::netlink::nftables::{
-    Action, Chain, ChainKind, Hook, Key, Match, Rule, Set, Table, state, status,
-};
 use dataplane::wire::protocol::{ICMP, ICMPV6, TCP, UDP};
 use ipnet::IpNet;
+use netdev::netlink::address::Prefix;
+use netdev::netlink::nftables::{
+    Action, Chain, ChainKind, Hook, Key, Match, Rule, Set, Table, state, status,
+};
 
 use crate::{Forward, NetworkDevice, Networks, Setup};
 pub(crate) use guard::{guard, guard_name};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use dataplane::device::netlink::nftables::{Action, Key, Match, Rule, Set, status};
 use dataplane::wire::protocol::{TCP, UDP};
+use netdev::netlink::nftables::{Action, Key, Match, Rule, Set, status};
 
 use super::{DEVICES, ESTABLISHED, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, prefix};
 use crate::{Forward, Networks, Setup};

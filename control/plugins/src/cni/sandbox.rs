@@ -1,8 +1,8 @@
 //! A container's network namespace and its device there.
 
-use dataplane::device::netlink::{self, Link, Netlink};
-use dataplane::device::netns::{self, Netns};
 use ipnet::IpNet;
+use netdev::netlink::{self, Link, Netlink};
+use netdev::netns::{self, Netns};
 
 use super::error::{CniError, Code};
 use super::ipam::Route;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use client::objects::{Keys, Network};
-use dataplane::device::netlink::Netlink;
+use netdev::netlink::Netlink;
 use serde_json::{Value, json};
 use thiserror::Error;
 

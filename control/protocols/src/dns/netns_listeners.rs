@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use base::privileges::PrivilegedHelper;
-use dataplane::device::netns::{self, Identity, Netns, identity_of};
 use dataplane::ids::SegmentId;
 use model::{Change, Endpoint};
+use netdev::netns::{self, Identity, Netns, identity_of};
 
 use super::netns_sockets::{NetnsSockets, OpenError};
 use super::zone::Zones;

@@ -10,9 +10,9 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Once;
 
-use dataplane::device::netns::{self, Netns};
-use dataplane::device::sk_lookup::Redirect;
 use mio::net::{TcpListener, UdpSocket};
+use netdev::netns::{self, Netns};
+use netdev::sk_lookup::Redirect;
 use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use dataplane::device::netlink::address::Prefix;
-use dataplane::device::netlink::neighbor::{Maintainer, Neighbor, Resolution};
-use dataplane::device::netlink::paths::RouteEvents;
-use dataplane::device::netlink::route::{Entry, NextHop, NextHopState};
-use dataplane::device::netlink::{Error, Netlink};
+use netdev::netlink::address::Prefix;
+use netdev::netlink::neighbor::{Maintainer, Neighbor, Resolution};
+use netdev::netlink::paths::RouteEvents;
+use netdev::netlink::route::{Entry, NextHop, NextHopState};
+use netdev::netlink::{Error, Netlink};
 use pipelines::tables::prefixes::{NextHops, Prefixes};
 use thiserror::Error as ThisError;
 

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::paths::Monitor;
-use dataplane::device::netlink::{Error, Netlink};
 use dataplane::ids::PortId;
+use netdev::netlink::paths::Monitor;
+use netdev::netlink::{Error, Netlink};
 
 use super::external::FibMirror;
 use super::{ExternalRoutes, NextHopResolver, PeerRoute};

@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 
-use dataplane::device::netlink::neighbor::Resolution;
-use dataplane::device::netlink::route::{NoRoute, Route};
-use dataplane::device::netlink::{Error, Link, Netlink};
+use netdev::netlink::neighbor::Resolution;
+use netdev::netlink::route::{NoRoute, Route};
+use netdev::netlink::{Error, Link, Netlink};
 
 /// A namespace's routes and neighbours. Errors are those of [`Netlink`].
 #[expect(clippy::missing_errors_doc, reason = "documented on the trait")]

@@ -21,11 +21,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use dataplane::device::netlink::Error;
-use dataplane::device::netlink::address::Prefix;
-use dataplane::device::netlink::neighbor::Resolution;
-use dataplane::device::netlink::paths::RouteEvents;
 use dataplane::ids::{MacAddr, PortId};
+use netdev::netlink::Error;
+use netdev::netlink::address::Prefix;
+use netdev::netlink::neighbor::Resolution;
+use netdev::netlink::paths::RouteEvents;
 
 pub use external::{ExternalRoutes, FallbackReason};
 pub use fib_monitor::FibMonitor;

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use dataplane::device::netlink::neighbor::Resolution;
-use dataplane::device::netlink::route::{NextHop, NextHopState, NoRoute, Route};
-use dataplane::device::netlink::{Error, Link};
 use dataplane::ids::MacAddr;
+use netdev::netlink::neighbor::Resolution;
+use netdev::netlink::route::{NextHop, NextHopState, NoRoute, Route};
+use netdev::netlink::{Error, Link};
 use thiserror::Error as ThisError;
 
 use super::{Device, NextHopResolver, Peer};

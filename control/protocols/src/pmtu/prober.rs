@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::time::Instant;
 
-use dataplane::device::icmp::{MAX_PACKET_LEN, OpenError, SendError, Socket};
 use dataplane::ids::PortId;
+use netdev::icmp::{MAX_PACKET_LEN, OpenError, SendError, Socket};
 use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;

@@ -6,8 +6,8 @@ use std::mem::replace;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use dataplane::device::icmp::{self, Message, Quote, Quoted};
 use dataplane::ids::PortId;
+use netdev::icmp::{self, Message, Quote, Quoted};
 
 use super::search::{Limits, QuotedPacket, Search};
 use super::status::{Ignored, Status};

@@ -19,7 +19,7 @@
 
 use std::time::{Duration, Instant};
 
-use dataplane::device::icmp::MIN_SIZE;
+use netdev::icmp::MIN_SIZE;
 
 use super::in_flight::{Probe, ProbesInFlight};
 use super::sizes;

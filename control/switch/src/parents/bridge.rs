@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use dataplane::device::netlink::{self, Link, Netlink};
 use dataplane::ids::{MacAddr, Mtu};
 use model::{Desired, Model, Network, PlanError};
+use netdev::netlink::{self, Link, Netlink};
 
 #[derive(Debug)]
 pub(super) struct Bridges {

@@ -5,8 +5,8 @@ use std::error::Error;
 use std::fs;
 use std::path::PathBuf;
 
-use dataplane::device::ipvlan;
-use dataplane::device::netlink::Netlink;
+use netdev::ipvlan;
+use netdev::netlink::Netlink;
 
 /// One instance's filters of one kind, with settings of type `T` for each parent.
 #[derive(Debug)]

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use config::ParentKind;
-use dataplane::device::ipvlan::{self, Station};
-use dataplane::device::netlink::{self, Link, Netlink};
 use dataplane::wire::ipv6::link_local;
 use ipnet::IpNet;
 use model::{Model, Network};
+use netdev::ipvlan::{self, Station};
+use netdev::netlink::{self, Link, Netlink};
 use pipelines::tables::trunk::Tagging;
 
 use super::filters::Filters;

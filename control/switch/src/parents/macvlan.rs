@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use config::ParentKind;
-use dataplane::device::macvlan;
-use dataplane::device::netlink::{self, Netlink};
 use dataplane::ids::MacAddr;
 use model::{Model, Network};
+use netdev::macvlan;
+use netdev::netlink::{self, Netlink};
 
 use super::filters::Filters;
 use crate::plane::{Port, Ports};

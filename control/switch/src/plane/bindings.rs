@@ -7,9 +7,9 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dataplane::device::netns::Identity;
 use dataplane::port::Port;
 use dataplane::port::af_xdp::{AfXdp, Meter, Queue};
+use netdev::netns::Identity;
 
 /// AF_XDP sockets that are open, or closed while the kernel still holds their frames.
 #[derive(Default)]

@@ -15,10 +15,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use base::hash::fnv1a;
-use dataplane::device::xdp::{MOUNT_POINT, Pins};
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::{Nanos, Tick};
 use model::Change;
+use netdev::xdp::{MOUNT_POINT, Pins};
 use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_2, OWNER_LINES};
 
 use super::handoff::NOT_RECEIVED;

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use config::{Io, overlay_mtu};
-use dataplane::device::xdp::{self, MAX_MACS};
 use dataplane::ids::Mtu;
 use dataplane::wire::protocol;
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
 use model::{Endpoint, Model, Network, Underlay, Uplink};
+use netdev::xdp::{self, MAX_MACS};
 
 use super::device::DeviceConfig;
 use super::engine_device::EngineDevice;

@@ -7,14 +7,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use config::{OUTSIDE, Outside};
-use dataplane::device::ethtool;
-use dataplane::device::netlink::{self, Link, NO_QUEUE, Netlink};
-use dataplane::device::netns::{self, Netns};
 use dataplane::ids::{MacAddr, Mtu};
 use dataplane::port::tap::device::TapError;
 use dataplane::wire::ipv6;
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
+use netdev::ethtool;
+use netdev::netlink::{self, Link, NO_QUEUE, Netlink};
+use netdev::netns::{self, Netns};
 use thiserror::Error;
 
 use super::io_backend::IoBackendError;

@@ -7,8 +7,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use dataplane::device::netlink::{self, conntrack::Conntrack};
 use dataplane::wire::protocol::{TCP, UDP};
+use netdev::netlink::{self, conntrack::Conntrack};
 use pipelines::packet::address::Socket;
 use pipelines::tables::Tables;
 use pipelines::tables::conntrack::snat::{SNAT_PORTS, SnatAddress, SnatLookup};

@@ -6,9 +6,9 @@
 use std::path::{Path, PathBuf};
 
 use config::Io;
-use dataplane::device::netlink::{Link, Netlink};
-use dataplane::device::netns::{Identity, Netns};
 use dataplane::port::tap::device;
+use netdev::netlink::{Link, Netlink};
+use netdev::netns::{Identity, Netns};
 
 use super::device::{DeviceConfig, DeviceError, connect, delete_links, find_previous, prepare};
 use super::frame_match::FrameMatch;

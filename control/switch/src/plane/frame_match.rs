@@ -6,8 +6,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use config::{FIRST_FOREIGN_SPI, Io, Transport};
-use dataplane::device::xdp::{self, PortRange, Rule, SpiPrefix};
 use dataplane::ids::{MacAddr, Vni};
+use netdev::xdp::{self, PortRange, Rule, SpiPrefix};
 use thiserror::Error;
 
 use super::io_backend::IoBackendError;

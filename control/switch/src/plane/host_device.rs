@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use config::{Io, Transport};
-use dataplane::device::netlink::LinkEvents;
-use dataplane::device::netns::{Identity, Netns, identity_of};
 use dataplane::ids::Mtu;
+use netdev::netlink::LinkEvents;
+use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{DeviceError, connect};
 use super::frame_match::{FrameMatch, MacSet, Tunnels};

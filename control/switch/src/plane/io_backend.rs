@@ -15,8 +15,8 @@ mod xdp_backend;
 use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 
-use dataplane::device::netlink::{Link, netdev};
-use dataplane::device::netns::Netns;
+use ::netdev::netlink::{Link, netdev};
+use ::netdev::netns::Netns;
 use dataplane::engine::Placement;
 use dataplane::ids::PortId;
 use dataplane::port::af_packet::Queue;

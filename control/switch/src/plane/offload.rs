@@ -9,13 +9,13 @@ pub(super) mod vxlan;
 use std::cell::{Ref, RefCell, RefMut};
 use std::sync::Arc;
 
-use dataplane::device::netlink::{Link, Netlink};
 use dataplane::flows::{self, Hook, Programs};
 use dataplane::memory::{Arena, Geometry};
 use dataplane::port::tap::device as tap_device;
 use dataplane::time::Nanos;
 use dataplane::worker::WorkerError;
 use model::Model;
+use netdev::netlink::{Link, Netlink};
 use pipelines::context::state::WorkerState;
 use pipelines::offload::{self, Devices, Installer, Prober, Sweeper};
 use pipelines::tables::Tables;
@@ -52,9 +52,9 @@ pub(super) enum AttachError {
     #[error(transparent)]
     Namespace(#[from] PortResourcesError),
     #[error(transparent)]
-    Netns(#[from] dataplane::device::netns::Error),
+    Netns(#[from] netdev::netns::Error),
     #[error(transparent)]
-    Netlink(#[from] dataplane::device::netlink::Error),
+    Netlink(#[from] netdev::netlink::Error),
     #[error(transparent)]
     Tap(#[from] tap_device::TapError),
     #[error(transparent)]

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use base::hash::fnv1a;
 use config::Offload;
-use dataplane::device::netlink::Netlink;
-use dataplane::device::xdp::{MOUNT_POINT, Pins};
 use dataplane::flows::Programs;
+use netdev::netlink::Netlink;
+use netdev::xdp::{MOUNT_POINT, Pins};
 
 use super::offload::parent;
 use super::private_netns::pin_directory;

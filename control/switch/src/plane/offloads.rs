@@ -1,8 +1,8 @@
 //! Receive offloads that hide information from AF_XDP: VLAN stripping, which takes the tag out of
 //! the frame, and LRO and hardware GRO, which merge frames without reporting the segment size.
 
-use dataplane::device::ethtool::{self, MERGING, TAG_INSERTION, TAG_STRIPPING};
-use dataplane::device::netlink::{Link, Netlink};
+use netdev::ethtool::{self, MERGING, TAG_INSERTION, TAG_STRIPPING};
+use netdev::netlink::{Link, Netlink};
 
 use super::io_backend::IoBackendError;
 

@@ -10,13 +10,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::Link;
-use dataplane::device::netns::Identity;
-use dataplane::device::xdp::{self, InheritedPins};
 use dataplane::ids::PortId;
 use dataplane::port::memory::FarEnd;
 use dataplane::port::tap::device as tap_device;
 use model::{Endpoint, Underlay, Uplink};
+use netdev::netlink::Link;
+use netdev::netns::Identity;
+use netdev::xdp::{self, InheritedPins};
 
 use super::io_backend::IoBackend;
 use super::mirror::MirrorTarget;

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use dataplane::device::netns::{self, Identity};
-use dataplane::device::xdp::InheritedPins;
 use dataplane::worker::WorkerError;
+use netdev::netns::{self, Identity};
+use netdev::xdp::InheritedPins;
 use thiserror::Error;
 
 use super::device::DeviceError;

@@ -4,12 +4,12 @@ use std::fmt;
 use std::ops::Deref;
 use std::path::PathBuf;
 
-use dataplane::device::netns::{self, Identity, Netns};
 use dataplane::engine::Placement;
 use dataplane::ids::WorkerId;
 use dataplane::offload::Capabilities;
 use dataplane::port::memory::Memory;
 use model::device_location::DeviceLocation;
+use netdev::netns::{self, Identity, Netns};
 
 use super::device::DeviceError;
 use super::engine_device::EngineDevice;

@@ -1,7 +1,7 @@
 //! Predicts the I/O backends of the host's own devices, without changing them.
 
-use dataplane::device::netlink::Netlink;
 use model::{Model, Underlay};
+use netdev::netlink::Netlink;
 
 use super::derive_spec::{endpoint_spec, parent_spec, transport, underlay_spec};
 use super::host_device::HostDevice;

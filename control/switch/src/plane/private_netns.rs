@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use dataplane::device::netlink::{self, LinkEvents, Monitor, Netlink};
-use dataplane::device::netns::{self, Netns};
-use dataplane::device::xdp::{self, MOUNT_POINT, OURS, Pins};
 use dataplane::memory::Ledger;
 use dataplane::port::af_xdp::{self, Umem};
+use netdev::netlink::{self, LinkEvents, Monitor, Netlink};
+use netdev::netns::{self, Netns};
+use netdev::xdp::{self, MOUNT_POINT, OURS, Pins};
 use thiserror::Error;
 
 use super::bindings::Bindings;

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::host_listeners::{self, Listener};
-use dataplane::sockopt;
 use dataplane::wire::protocol;
 use hostnet::{Forward, Publication};
+use netdev::sockopt;
 use rustix::io::Errno;
 use rustix::net::sockopt::{set_ip_freebind, set_ipv6_v6only, set_socket_reuseaddr};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with};

@@ -8,11 +8,11 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 
-use dataplane::device::netlink::{Link, Netlink};
-use dataplane::device::netns::{Identity, Netns, identity_of};
 use dataplane::engine::Placement;
 use dataplane::port::tap::{Tap, device};
 use model::device_location::DeviceLocation;
+use netdev::netlink::{Link, Netlink};
+use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{
     DeviceConfig, DeviceError, change, configure, delete_links, find_previous, link,

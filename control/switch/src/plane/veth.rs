@@ -9,12 +9,12 @@ use std::path::PathBuf;
 
 use base::hash::fnv1a;
 use config::Io;
-use dataplane::device::ethtool;
-use dataplane::device::netlink::Link;
-use dataplane::device::netns::{Identity, Netns, identity_of};
 use dataplane::ids::Mtu;
 use dataplane::port::uso;
 use model::device_location::DeviceLocation;
+use netdev::ethtool;
+use netdev::netlink::Link;
+use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{self, DeviceConfig, DeviceError, connect, find_previous, link, prepare};
 use super::frame_match::FrameMatch;

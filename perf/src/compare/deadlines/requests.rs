@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 
 use crate::lab::Error;
 

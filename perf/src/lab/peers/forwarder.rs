@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
-use dataplane::device::netlink;
-use dataplane::device::xdp::{MOUNT_POINT, Pins};
 use dataplane::forwarder::Forwarder;
+use netdev::netlink;
+use netdev::xdp::{MOUNT_POINT, Pins};
 
 use super::bridge::configure;
 use super::{Connection, Subject, Testbed, Worker};

@@ -15,7 +15,7 @@ mod tester;
 use std::net::IpAddr;
 use std::path::Path;
 
-use dataplane::device::netlink;
+use netdev::netlink;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::lab::host::{Container, Lab};

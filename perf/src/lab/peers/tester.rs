@@ -1,6 +1,6 @@
 //! Attaches the packet generator to the devices of two containers.
 
-use dataplane::device::xdp::{MOUNT_POINT, Pins};
+use netdev::xdp::{MOUNT_POINT, Pins};
 
 use super::{Testbed, Worker};
 use crate::generator::{

@@ -3,7 +3,7 @@
 use std::fs;
 use std::ops::Sub;
 
-use dataplane::device::netns::{self, Netns};
+use netdev::netns::{self, Netns};
 use serde::Serialize;
 
 /// Counters of a namespace, from `/proc/net/snmp` (RFC 4022 and RFC 4113 by name).

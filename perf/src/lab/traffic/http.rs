@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 
 use super::{Error, set_poll_timeouts, socket_error};
 #[doc(hidden)]

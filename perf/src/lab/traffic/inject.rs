@@ -2,11 +2,11 @@
 
 use std::os::fd::AsFd;
 
-use dataplane::device::netlink::Netlink;
-use dataplane::device::netns::Netns;
 use dataplane::offload::Offload;
 use dataplane::port::af_packet::socket::{self, Options, Socket};
 use dataplane::wire::vnet::Header;
+use netdev::netlink::Netlink;
+use netdev::netns::Netns;
 use zerocopy::IntoBytes;
 
 use super::super::Error;

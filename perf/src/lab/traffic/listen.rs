@@ -2,7 +2,7 @@
 
 use std::os::fd::OwnedFd;
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, eth, recv, socket_with};

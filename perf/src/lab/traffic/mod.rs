@@ -20,7 +20,7 @@ use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use dataplane::device::netns::{self, Netns};
+use netdev::netns::{self, Netns};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use serde::Serialize;
 use thiserror::Error;

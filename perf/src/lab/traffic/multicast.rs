@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 use std::time::{Duration, Instant};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 
 use super::{Error, is_timeout, socket_error};
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use perf::lab::overlay::{HostKind, Plan};
 use perf::lab::underlay::Underlay;
 use tests::{Exit, Namespace, overlay_hosts, wait_until, within};

@@ -9,10 +9,10 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use dataplane::device::netns::Netns;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use netdev::netns::Netns;
 use protocols::dns::framed;
 use serde_json::json;
 use tests::{Testbed, wait_until};

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 
-use dataplane::device::sk_lookup::Redirect;
+use netdev::sk_lookup::Redirect;
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
 use tests::{Exit, Family, Namespace, Plan, Testbed, eventually};
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use dataplane::device::netlink::conntrack::Conntrack;
+use netdev::netlink::conntrack::Conntrack;
 use tests::{DEVICE, Family};
 
 use super::setup::{HostSetup, Publication, address, gateway};

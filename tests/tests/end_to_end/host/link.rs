@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use dataplane::device::netlink::Netlink;
+use netdev::netlink::Netlink;
 use tests::{DEVICE, Plan, TIMEOUT, eventually};
 
 use super::probe::Source::Address;

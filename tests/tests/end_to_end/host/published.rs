@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::Netlink;
+use netdev::netlink::Netlink;
 use perf::lab::process::Identity;
 use serde_json::json;
 use tests::Family::{V4, V6};

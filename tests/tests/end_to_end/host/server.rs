@@ -6,7 +6,7 @@ use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
 use tests::Namespace;
 

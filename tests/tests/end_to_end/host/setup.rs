@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::ops::RangeInclusive;
 
-use dataplane::device::netns::Netns;
 use ipnet::IpNet;
+use netdev::netns::Netns;
 use perf::lab::host::Container;
 use serde_json::{Value, json};
 use tests::{DEVICE, Family, Kind, Namespace, Plan, TIMEOUT, Testbed, echo};

@@ -6,13 +6,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use dataplane::device::netlink::Netlink;
-use dataplane::device::xdp::{Pins, Program};
 use dataplane::memory::Ledger;
 use dataplane::port::Port;
 use dataplane::port::af_packet::{self, socket};
 use dataplane::port::af_xdp::{AfXdp, Meter, Peer, Queue, Settings, Umem};
 use dataplane::port::tap::{self, device};
+use netdev::netlink::Netlink;
+use netdev::xdp::{Pins, Program};
 use rustix::net::SendFlags;
 use tests::hostile::TestSwitch;
 

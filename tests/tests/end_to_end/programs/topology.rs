@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use api::show::{drops, flows};
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use perf::lab::host::Container;
 use perf::lab::overlay::{Encryption, HostKind, Kind, Plan};
 use perf::lab::underlay::Underlay;

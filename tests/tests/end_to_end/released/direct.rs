@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use perf::lab::overlay::{HostKind, Plan};
 use perf::lab::underlay::{DEVICE, Underlay};
 use pipelines::tables::conntrack::snat::SNAT_PORTS;

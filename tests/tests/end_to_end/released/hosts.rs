@@ -9,7 +9,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use perf::lab::host::Container;
 use perf::lab::switch::Switch;
 use serde::Deserialize;

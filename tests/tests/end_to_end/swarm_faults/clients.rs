@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use tests::{Namespace, within};
 
 use super::swarm::{HOSTS, address};

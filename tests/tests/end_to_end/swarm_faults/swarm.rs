@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use dataplane::device::netns::Netns;
+use netdev::netns::Netns;
 use perf::lab::host::Container;
 use tempfile::TempDir;
 use tests::{Machine, Namespace, Testbed, concurrently};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use dataplane::device::netlink::nftables::Hook;
 use dataplane::wire::protocol;
 use ipnet::IpNet;
+use netdev::netlink::nftables::Hook;
 
 use super::super::packet::{self, Field, Version, octets};
 use super::super::program::{Program, ProgramError};

@@ -5,7 +5,7 @@ mod nft;
 mod sets;
 mod xtables;
 
-use dataplane::device::netlink::nftables::Nftables;
+use netdev::netlink::nftables::Nftables;
 
 use super::Error;
 use super::ruleset::Ruleset;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use dataplane::device::netlink::Error;
-use dataplane::device::netlink::nftables::{Attributes, Hook, ListedChain, ListedRule, Nftables};
+use netdev::netlink::Error;
+use netdev::netlink::nftables::{Attributes, Hook, ListedChain, ListedRule, Nftables};
 
 use super::super::packet::{Field, Version};
 use super::super::ruleset::{Action, Backend, Chain, Condition, Rule, Table};

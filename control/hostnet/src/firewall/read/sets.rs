@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use dataplane::device::netlink::nftables::{Attributes, ChainId};
+use netdev::netlink::nftables::{Attributes, ChainId};
 use rustix::net::netlink::NETFILTER;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 

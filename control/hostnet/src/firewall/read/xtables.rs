@@ -1,7 +1,7 @@
 //! Decodes the iptables extensions in rules of iptables-nft. Their data are the structs of
 //! `linux/netfilter/xt_*.h`, in host byte order.
 
-use dataplane::device::netlink::nftables::Attributes;
+use netdev::netlink::nftables::Attributes;
 
 use super::super::packet::{Field, LOCAL, TCP_FLAGS, UNICAST};
 use super::super::ruleset::{Action, Condition, Rule};

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, process, thread};
 
-use dataplane::device::netlink::Netlink;
-use dataplane::device::netns::Netns;
+use netdev::netlink::Netlink;
+use netdev::netns::Netns;
 
 use super::super::{ExternalRoutes, FallbackReason, FibMonitor};
 use super::*;

@@ -6,11 +6,11 @@ mod random;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use dataplane::device::netlink::neighbor::Resolution;
-use dataplane::device::netlink::paths::{Changes, RouteEvents};
-use dataplane::device::netlink::route::{NextHop, NextHopState, NoRoute, Route};
-use dataplane::device::netlink::{Error, Link};
 use dataplane::ids::{MacAddr, PortId};
+use netdev::netlink::neighbor::Resolution;
+use netdev::netlink::paths::{Changes, RouteEvents};
+use netdev::netlink::route::{NextHop, NextHopState, NoRoute, Route};
+use netdev::netlink::{Error, Link};
 
 use super::{Hop, Kernel, NextHopError, NextHopResolver, PeerRoute, address_range};
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use dataplane::device::netlink::Netlink;
+use netdev::netlink::Netlink;
 use perf::lab::Cancel;
 use perf::lab::host::{Container, Lab};
 use rustix::net::sockopt::{

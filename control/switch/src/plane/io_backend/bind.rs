@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netlink::Link;
 use dataplane::port::af_xdp::{self, AfXdp, Binding, Mode, Peer};
+use netdev::netlink::Link;
 
 use super::spread::Sockets;
 use super::{IoBackendError, OpenRequest};

@@ -1,9 +1,9 @@
 //! Errors from opening a device's I/O backend.
 
-use dataplane::device::{ethtool, netlink, netns, xdp};
 use dataplane::port::af_packet::socket;
 use dataplane::port::{af_xdp, udp};
 use dataplane::worker::WorkerError;
+use netdev::{ethtool, netlink, netns, xdp};
 use rustix::io::Errno;
 use thiserror::Error;
 

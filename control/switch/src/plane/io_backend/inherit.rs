@@ -4,13 +4,13 @@
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use dataplane::device::ethtool::Queues;
 use dataplane::port::af_packet::socket::{Frames, Socket};
 use dataplane::port::af_xdp::{AfXdp, Mode};
 use dataplane::port::udp;
 use dataplane::port::{Port, af_packet};
-use dataplane::sockopt;
 use dataplane::wire::esp::UDP_PORT;
+use netdev::ethtool::Queues;
+use netdev::sockopt;
 
 use super::bind::settings;
 use super::program::Attached;

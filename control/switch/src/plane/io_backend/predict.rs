@@ -1,7 +1,7 @@
 //! The decision of [`open`](super::open), as far as it is known without attaching a program or
 //! binding a socket, either of which can reset the link.
 
-use dataplane::device::netlink::{Link, netdev};
+use ::netdev::netlink::{Link, netdev};
 
 use super::xdp_backend::usable_stack;
 use super::{BackendKind, BackendReason, IoBackendError, choose};

@@ -3,8 +3,8 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 
-use dataplane::device::netlink::Link;
-use dataplane::device::xdp::{self, Program, Rule};
+use netdev::netlink::Link;
+use netdev::xdp::{self, Program, Rule};
 
 use super::{IoBackendError, OpenRequest};
 use crate::plane::offloads::DisabledOffloads;

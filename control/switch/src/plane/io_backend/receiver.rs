@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use dataplane::device::ethtool::{self, Queues};
-use dataplane::device::netlink::Link;
-use dataplane::device::netns::Netns;
-use dataplane::device::xdp::Rule;
 use dataplane::port::af_xdp::{AfXdp, Binding};
 use dataplane::wire::vlan::Vid;
+use netdev::ethtool::{self, Queues};
+use netdev::netlink::Link;
+use netdev::netns::Netns;
+use netdev::xdp::Rule;
 
 use super::program::Attached;
 use super::{BackendReason, IoBackend, IoBackendError};

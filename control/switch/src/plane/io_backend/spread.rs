@@ -3,13 +3,13 @@
 //! Queues are assigned round-robin. A worker serves all of its queues as one port, and transmits on
 //! the first. A worker without a queue hands its packets to one that has a queue.
 
-use dataplane::device::ethtool::Queues;
 use dataplane::engine::Placement;
 use dataplane::ids::WorkerId;
 use dataplane::port::af_xdp::AfXdp;
 use dataplane::port::bundle::Bundle;
 use dataplane::port::shared::Shared;
 use dataplane::port::{Port, af_packet, udp};
+use netdev::ethtool::Queues;
 
 use super::{BackendReason, IoBackend, OpenRequest, Opened};
 

@@ -4,8 +4,8 @@
 //! in the members' drivers, and on a bridge or a VLAN device it runs after the lower device has
 //! merged frames. So sockets are bound to the lower devices, where that covers all traffic.
 
-use dataplane::device::netlink::Link;
 use dataplane::wire::vlan::Vid;
+use netdev::netlink::Link;
 use thiserror::Error;
 
 /// The devices on which a device's frames arrive.

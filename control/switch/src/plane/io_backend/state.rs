@@ -4,10 +4,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use dataplane::device::netlink::{Link, Netlink};
-use dataplane::device::netns::Netns;
-use dataplane::device::xdp::{self, Program};
 use dataplane::port::af_xdp::{self, Meter};
+use netdev::netlink::{Link, Netlink};
+use netdev::netns::Netns;
+use netdev::xdp::{self, Program};
 
 use super::IoBackendError;
 use super::receiver::Receiver;

@@ -1,12 +1,12 @@
 //! Opens a port with AF_XDP: an XDP program on each device that receives its frames, and a socket
 //! on each receive queue.
 
-use dataplane::device::ethtool::{MERGING, Queues, TAG_STRIPPING};
-use dataplane::device::netlink::{Link, Netlink};
-use dataplane::device::sysfs;
-use dataplane::device::xdp::{self, InheritedPins};
 use dataplane::port::af_packet::socket::Frames;
 use dataplane::port::af_xdp::{AfXdp, Binding, Mode};
+use netdev::ethtool::{MERGING, Queues, TAG_STRIPPING};
+use netdev::netlink::{Link, Netlink};
+use netdev::sysfs;
+use netdev::xdp::{self, InheritedPins};
 
 use super::bind::Binder;
 use super::program::{Attached, activate};

@@ -3,10 +3,10 @@
 
 use std::fs;
 
-use dataplane::device::netlink::{Link, Netlink};
 use dataplane::flows::DeviceId;
 use dataplane::ids::PortId;
-use dataplane::sockopt;
+use netdev::netlink::{Link, Netlink};
+use netdev::sockopt;
 
 use super::{AttachError, OffloadContext};
 use crate::plane::OffloadPrograms;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use config::{OUTSIDE, Outside};
 use dataplane::counters::PortCounters;
-use dataplane::device::netlink::Netlink;
 use dataplane::flows::{DeviceId, Hook};
 use dataplane::port::tap::device as tap_device;
+use netdev::netlink::Netlink;
 use pipelines::offload;
 
 use super::{AttachError, OffloadContext, attach_to_veth, parent, vxlan};

@@ -1,8 +1,8 @@
 //! The transit veth between heddle's namespace and the host's. tc cannot redirect into another
 //! namespace except through a veth, so offloaded packets to and from the host take this one.
 
-use dataplane::device::netlink::{Link, Netlink};
 use dataplane::flows::{Hook, Programs};
+use netdev::netlink::{Link, Netlink};
 
 use super::AttachError;
 use crate::plane::PortResources;

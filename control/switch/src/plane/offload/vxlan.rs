@@ -9,12 +9,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use dataplane::counters::PortCounters;
-use dataplane::device::netlink::{Link, Netlink};
-use dataplane::device::netns::Netns;
 use dataplane::drops;
 use dataplane::flows::{DeviceId, Hook, Programs};
 use dataplane::port::tap::device as tap;
 use model::{Endpoint, Model};
+use netdev::netlink::{Link, Netlink};
+use netdev::netns::Netns;
 
 use super::AttachError;
 use crate::plane::PortResources;

@@ -2,9 +2,9 @@
 
 use std::os::fd::AsFd;
 
-use dataplane::device::netlink::{Link, Netlink};
-use dataplane::device::netns::Identity;
 use dataplane::port::tap::device as tap_device;
+use netdev::netlink::{Link, Netlink};
+use netdev::netns::Identity;
 
 use super::Device;
 use crate::plane::Plane;

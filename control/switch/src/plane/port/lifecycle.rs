@@ -2,8 +2,8 @@
 
 use std::fmt::Display;
 
-use dataplane::device::xdp::InheritedPins;
 use dataplane::worker::WorkerError;
+use netdev::xdp::InheritedPins;
 
 use super::device_check::DeviceCheck;
 use super::queues::hold_previous_program;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use dataplane::device::netlink::Link;
-use dataplane::device::netns::Netns;
-use dataplane::device::xdp::InheritedPins;
 use dataplane::engine::Placement;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
+use netdev::netlink::Link;
+use netdev::netns::Netns;
+use netdev::xdp::InheritedPins;
 
 use super::Port;
 use crate::plane::frame_match::FrameMatch;

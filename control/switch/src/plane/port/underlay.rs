@@ -7,10 +7,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netns::Netns;
 use dataplane::port::udp;
 use dataplane::wire::esp::UDP_PORT;
 use dataplane::worker::WorkerError;
+use netdev::netns::Netns;
 
 use super::{Device, Port, PortQueues, RETRY_INTERVAL};
 use crate::plane::frame_match::FrameMatch;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
 use base::privileges::confine_to_firewall;
-use dataplane::device::netlink::conntrack::Conntrack;
+use netdev::netlink::conntrack::Conntrack;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// The length of the lookup queue. Further clients wait.
