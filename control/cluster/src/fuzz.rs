@@ -54,11 +54,11 @@ pub fn hear(mut script: &[u8]) {
     let mut keyring = GossipKeyring::default();
     keyring.rotate(SecretString::random::<32>(), now);
     let cipher = GossipCipher::new(&keyring);
-    while let Some((&[time, high, low], rest)) = script.split_first_chunk() {
+    while let Some((&[delay, high, low], rest)) = script.split_first_chunk() {
         let length = usize::from(u16::from_be_bytes([high, low])).min(rest.len());
         let (message, rest) = rest.split_at(length);
         script = rest;
-        now += Duration::from_millis(10) * u32::from(time);
+        now += Duration::from_millis(10) * u32::from(delay);
         assert_eq!(cipher.open(&mut message.to_vec()), None, "the input is not authenticated");
         let _ = detector.receive(message, now);
         detector.handle_timeout(now);
@@ -94,26 +94,26 @@ pub fn serve(script: &str) {
             state.apply(Command { time, wish: RaftOperation::Change(change) });
         }
         if let Ok(SyncResponse { sets, .. }) = serde_json::from_str(line) {
-            let is_taken = |set| matches!(replica.take(set), Ok(true));
-            assert!(!sets.into_iter().any(is_taken), "the input is not authenticated");
+            let is_accepted = |set| matches!(replica.take(set), Ok(true));
+            assert!(!sets.into_iter().any(is_accepted), "the input is not authenticated");
         }
         if let Ok(request) = serde_json::from_str(line) {
             let response = replica.respond(HostId(2), &request);
             assert!(response.is_none_or(|response| !response.sets.is_empty()));
         }
-        read(line).map(|request: JoinRequest| state.roster.role_for(&request.secret));
-        read::<Admission>(line).as_ref().map(Admission::issued);
-        read(line).map(|update| View::default().take(update));
-        read(line).as_ref().map(validate_member);
-        read::<Revision>(line);
-        read::<Reply>(line);
-        read::<ErrorResponse>(line);
-        read::<Vec<Usage>>(line);
-        read::<AppendEntriesResponse<HostId>>(line);
-        read::<VoteResponse<HostId>>(line);
-        read::<SnapshotResponse<HostId>>(line);
+        parse(line).map(|request: JoinRequest| state.roster.role_for(&request.secret));
+        parse::<Admission>(line).as_ref().map(Admission::issued);
+        parse(line).map(|update| View::default().take(update));
+        parse(line).as_ref().map(validate_member);
+        parse::<Revision>(line);
+        parse::<Reply>(line);
+        parse::<ErrorResponse>(line);
+        parse::<Vec<Usage>>(line);
+        parse::<AppendEntriesResponse<HostId>>(line);
+        parse::<VoteResponse<HostId>>(line);
+        parse::<SnapshotResponse<HostId>>(line);
         // A member can sign any record of its own.
-        if let Some((item, text)) = read::<Item>(line).zip(read::<Box<RawValue>>(line)) {
+        if let Some((item, text)) = parse::<Item>(line).zip(parse::<Box<RawValue>>(line)) {
             let mut records = Records::default();
             records.read(&item.key(), item.vni(), Some(&text));
             assert_eq!(records.changes(&Records::default()).count(), 1);
@@ -121,17 +121,17 @@ pub fn serve(script: &str) {
                 let _ = config::Service::from_other(service.body);
             }
         }
-        read::<AppendEntriesRequest<RaftTypes>>(line);
-        read::<VoteRequest<HostId>>(line);
-        read::<SnapshotMessage>(line);
+        parse::<AppendEntriesRequest<RaftTypes>>(line);
+        parse::<VoteRequest<HostId>>(line);
+        parse::<SnapshotMessage>(line);
     }
     let text = serde_json::to_string(&state).expect("it is written to the disk");
-    let again: State = serde_json::from_str(&text).expect("it is read from there");
-    assert_eq!(again, state);
+    let parsed: State = serde_json::from_str(&text).expect("it is read from there");
+    assert_eq!(parsed, state);
 }
 
 /// Parses a line as a message, and checks that the message can be encoded and parsed again.
-fn read<T: Serialize + DeserializeOwned>(line: &str) -> Option<T> {
+fn parse<T: Serialize + DeserializeOwned>(line: &str) -> Option<T> {
     let message: T = serde_json::from_str(line).ok()?;
     let text = serde_json::to_string(&message).expect("it can be written");
     Some(serde_json::from_str(&text).expect("it is read again"))

@@ -42,6 +42,7 @@ mod testing;
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use gossip::Liveness;
@@ -64,7 +65,7 @@ pub use node::thread::{AdminCommand, AdminReply, ClusterEvent, Error, NodeInfo, 
     Default,
     Serialize,
     Deserialize,
-    schemars::JsonSchema,
+    JsonSchema,
 )]
 pub struct HostId(pub u64);
 
@@ -76,17 +77,7 @@ impl fmt::Display for HostId {
 
 /// The role of a host in the cluster.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Serialize,
-    Deserialize,
-    schemars::JsonSchema,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Role {

@@ -28,9 +28,9 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use tokio::sync::{oneshot, watch};
 
-const DATA: &str = "data/";
-const ENDPOINT: &str = "endpoint/";
-const FAILING: &str = "failing/";
+const DATA_KEY: &str = "data/";
+const ENDPOINT_KEY: &str = "endpoint/";
+const FAILING_KEY: &str = "failing/";
 
 /// An endpoint in an overlay network, as published by its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,12 +133,12 @@ impl Item {
     /// The key, which is unique among a host's records in one network.
     pub(crate) fn key(&self) -> String {
         match self {
-            Self::Endpoint(EndpointRecord { name, .. }) => format!("{ENDPOINT}{name}"),
+            Self::Endpoint(EndpointRecord { name, .. }) => format!("{ENDPOINT_KEY}{name}"),
             Self::Service(service) => format!("service/{}", service.name()),
             Self::Failing(FailingBackend { service, backend, .. }) => {
-                format!("{FAILING}{service}/{backend}")
+                format!("{FAILING_KEY}{service}/{backend}")
             }
-            Self::Data(DataRecord { table, key, .. }) => format!("{DATA}{table}/{key}"),
+            Self::Data(DataRecord { table, key, .. }) => format!("{DATA_KEY}{table}/{key}"),
         }
     }
 
@@ -165,8 +165,8 @@ impl Records {
 
     /// Copies the records of these networks from `others`.
     pub fn keep(&mut self, others: &Self, networks: &BTreeSet<u32>) {
-        let within = others.0.iter().take_while(|_| !networks.is_empty());
-        for (key, item) in within.filter(|((_, vni), _)| networks.contains(vni)) {
+        let entries = others.0.iter().take_while(|_| !networks.is_empty());
+        for (key, item) in entries.filter(|((_, vni), _)| networks.contains(vni)) {
             self.0.insert(key.clone(), Arc::clone(item));
         }
     }
@@ -198,12 +198,13 @@ impl Records {
 
     /// The failing backends of one service.
     pub fn failing_of(&self, service: &str) -> impl Iterator<Item = &FailingBackend> {
-        self.failing_from(&format!("{service}/")).take_while(move |one| one.service == service)
+        self.failing_from(&format!("{service}/"))
+            .take_while(move |backend| backend.service == service)
     }
 
     /// The plugin data in the tables of one name, by key.
     pub fn data<'a>(&'a self, table: &'a str) -> impl Iterator<Item = &'a DataRecord> {
-        self.0.from(&(format!("{DATA}{table}/"), 0)).map_while(move |(_, item)| match &**item {
+        self.0.from(&(format!("{DATA_KEY}{table}/"), 0)).map_while(move |(_, item)| match &**item {
             Item::Data(record) if record.table == table => Some(record),
             _ => None,
         })
@@ -228,7 +229,7 @@ impl Records {
         &'a self,
         name: &str,
     ) -> impl Iterator<Item = &'a EndpointRecord> + use<'a> {
-        self.0.from(&(format!("{ENDPOINT}{name}"), 0)).map_while(|(_, item)| match &**item {
+        self.0.from(&(format!("{ENDPOINT_KEY}{name}"), 0)).map_while(|(_, item)| match &**item {
             Item::Endpoint(record) => Some(record),
             _ => None,
         })
@@ -236,9 +237,9 @@ impl Records {
 
     fn failing_from<'a>(
         &'a self,
-        rest: &str,
+        prefix: &str,
     ) -> impl Iterator<Item = &'a FailingBackend> + use<'a> {
-        self.0.from(&(format!("{FAILING}{rest}"), 0)).map_while(|(_, item)| match &**item {
+        self.0.from(&(format!("{FAILING_KEY}{prefix}"), 0)).map_while(|(_, item)| match &**item {
             Item::Failing(failing) => Some(failing),
             _ => None,
         })
@@ -262,8 +263,8 @@ impl FromIterator<EndpointRecord> for Records {
 pub(crate) struct LocalRecordsWatch(watch::Sender<Option<Rc<LocalRecords>>>);
 
 impl LocalRecordsWatch {
-    pub(crate) fn put(&self, own: LocalRecords) {
-        self.0.send_replace(Some(Rc::new(own)));
+    pub(crate) fn put(&self, records: LocalRecords) {
+        self.0.send_replace(Some(Rc::new(records)));
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Rc<LocalRecords>>> {
@@ -272,14 +273,14 @@ impl LocalRecordsWatch {
 
     /// Waits until this host has published a set of networks that differs from `known`, and returns it.
     pub(crate) async fn changed_networks(&self, known: Option<&BTreeSet<u32>>) -> BTreeSet<u32> {
-        let mut own = self.subscribe();
+        let mut updates = self.subscribe();
         loop {
-            let networks = own.borrow_and_update().as_ref().map(|own| own.networks.clone());
+            let networks = updates.borrow_and_update().as_ref().map(|local| local.networks.clone());
             if let Some(networks) = networks.filter(|networks| Some(networks) != known) {
                 return networks;
             }
             // `self` holds the sender, so this cannot fail.
-            let _ = own.changed().await;
+            let _ = updates.changed().await;
         }
     }
 }

@@ -139,10 +139,10 @@ impl Request {
     /// How many of the first operations fit into one request, which may have only one
     /// [long](AllocRequest::is_long) operation.
     pub(crate) fn batch_length<'a>(asks: impl Iterator<Item = &'a AllocRequest>) -> usize {
-        let mut long = 0;
+        let mut long_count = 0;
         let fits = |op: &&AllocRequest| {
-            long += usize::from(op.is_long());
-            long <= 1
+            long_count += usize::from(op.is_long());
+            long_count <= 1
         };
         asks.take(MAX_OPERATIONS_PER_REQUEST).take_while(fits).count()
     }
@@ -183,9 +183,10 @@ impl State {
 
     /// The networks and the entries of the catalog, sorted by name.
     pub(crate) fn definitions(&self) -> Vec<NetworkDefinition> {
-        let mut all: Vec<_> = self.catalog.envelopes().chain(self.allocations.networks()).collect();
-        all.sort_by(|one, other| one.name.cmp(&other.name));
-        all
+        let mut definitions: Vec<_> =
+            self.catalog.envelopes().chain(self.allocations.networks()).collect();
+        definitions.sort_by(|a, b| a.name.cmp(&b.name));
+        definitions
     }
 
     /// The gossip keys.
@@ -284,8 +285,8 @@ impl State {
                 Err(AllocError::InUse { network: name.clone(), hosts: vec![HostId::default()] })
             }
             AllocRequest::RemoveNetwork { name } => {
-                let removed = self.allocations.apply(host, op.clone(), underlay, now);
-                removed.inspect(|_| self.catalog.forget_network(name))
+                let result = self.allocations.apply(host, op.clone(), underlay, now);
+                result.inspect(|_| self.catalog.forget_network(name))
             }
             _ => self.allocations.apply(host, op, underlay, now),
         }
@@ -346,16 +347,16 @@ mod tests {
     #[test]
     fn duplicate_and_stale_requests_are_not_applied() {
         let mut state = State::default();
-        let (one, other, next) = ((1, 67), (1, 257), (2, 257));
-        let first = state.apply(request(one, 1));
-        assert_eq!(state.apply(request(one, 1)), first);
-        let second = state.apply(request(one, 2));
-        assert_ne!(second, first);
-        for late in [request(one, 1), request(other, 2), request(other, 3)] {
+        let (session, rival_session, next_session) = ((1, 67), (1, 257), (2, 257));
+        let reply = state.apply(request(session, 1));
+        assert_eq!(state.apply(request(session, 1)), reply);
+        let second = state.apply(request(session, 2));
+        assert_ne!(second, reply);
+        for late in [request(session, 1), request(rival_session, 2), request(rival_session, 3)] {
             assert_eq!(state.apply(late), Reply::Late { generation: 1 });
         }
-        assert!(matches!(state.apply(request(next, 1)), Reply::Done { serial: 1, .. }));
-        assert_eq!(state.apply(request(one, 3)), Reply::Late { generation: 2 });
+        assert!(matches!(state.apply(request(next_session, 1)), Reply::Done { serial: 1, .. }));
+        assert_eq!(state.apply(request(session, 3)), Reply::Late { generation: 2 });
         assert_eq!(state.allocations.held_by(HostId(1)).len(), 3);
     }
 
@@ -378,11 +379,11 @@ mod tests {
         let mut state: State = serde_json::from_value(stored).unwrap();
         let rotate = |state: &mut State, minutes: u64| {
             let time = Duration::from_secs(60 * minutes);
-            let (before, is_due) = (state.revision(), state.is_key_rotation_due(time));
+            let (old_revision, is_due) = (state.revision(), state.is_key_rotation_due(time));
             let operation =
                 RaftOperation::Turn { secret: SecretString::random::<32>(), is_wished: false };
             assert_eq!(state.apply(Command { time, wish: operation }), Reply::Nothing);
-            assert_eq!(state.revision() > before, is_due);
+            assert_eq!(state.revision() > old_revision, is_due);
             is_due
         };
         assert_eq!([1, 2, 700].map(|minutes| rotate(&mut state, minutes)), [true, false, false]);

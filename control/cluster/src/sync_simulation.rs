@@ -133,7 +133,7 @@ struct Daemon {
 }
 
 struct SimulatedTransport {
-    own: HostId,
+    local: HostId,
     to: HostId,
     world: Rc<World>,
     /// The previous response, for replays.
@@ -152,7 +152,7 @@ impl SyncTransport for SimulatedTransport {
         };
         let response = tokio::select! {
             biased;
-            response = replica.long_poll(self.own, request) => response,
+            response = replica.long_poll(self.local, request) => response,
             () = end.notified() => return None,
         };
         self.world.sent.set(self.world.sent.get() + encoded_len(request) + encoded_len(&response));
@@ -187,7 +187,7 @@ impl SimulatedTransport {
 
     fn is_connected(&self) -> bool {
         let partitioned = self.world.partitioned.borrow();
-        partitioned.contains(&self.own) == partitioned.contains(&self.to)
+        partitioned.contains(&self.local) == partitioned.contains(&self.to)
     }
 }
 
@@ -210,31 +210,21 @@ fn record((vni, name): &(u32, String), number: u32) -> EndpointRecord {
 impl World {
     fn new(size: Size) -> Self {
         let hosts = || (1..=size.hosts).map(HostId);
-        let (
-            daemons,
-            presence,
-            known,
-            seen_removed,
-            violations,
-            partitioned,
-            networks_changed_at,
-            delays,
-            sent,
-        ) = Default::default();
+
         Self {
             authority: Authority::new().unwrap(),
-            daemons,
+            daemons: RefCell::default(),
             endpoints: RefCell::new(hosts().map(|host| (host, Endpoints::new())).collect()),
             networks: RefCell::new(hosts().map(|host| (host, some_networks(size))).collect()),
-            presence,
-            known,
-            seen_removed,
+            presence: RefCell::default(),
+            known: RefCell::default(),
+            seen_removed: RefCell::default(),
             owners: RefCell::default(),
-            violations,
-            partitioned,
-            networks_changed_at,
-            delays,
-            sent,
+            violations: RefCell::default(),
+            partitioned: RefCell::default(),
+            networks_changed_at: RefCell::default(),
+            delays: RefCell::default(),
+            sent: Cell::new(0),
             faults_per_thousand: Cell::new(FAULTS_PER_THOUSAND),
             starts: Cell::new(0),
             size,
@@ -245,7 +235,7 @@ impl World {
         if let Some(daemon) = self.daemons.borrow_mut().remove(&host) {
             daemon.end.notify_waiters();
         }
-        self.known.borrow_mut().retain(|(own, _), _| *own != host);
+        self.known.borrow_mut().retain(|(local, _), _| *local != host);
         let (authority, signer) = signer_for(&self.authority, host).unwrap();
         self.starts.set(self.starts.get() + 1);
         let replica = Rc::new(ReplicaStore::new(host, authority, signer, self.starts.get()));
@@ -276,8 +266,8 @@ impl World {
             .extend(endpoints[&host].keys().map(|(_, name)| (name.clone(), host)));
         let records = endpoints[&host].iter().map(|(key, (number, _))| record(key, *number));
         let networks = self.networks.borrow()[&host].clone();
-        let own = LocalRecords { records: records.collect(), networks };
-        self.daemons.borrow()[&host].local_records.put(own);
+        let records = LocalRecords { records: records.collect(), networks };
+        self.daemons.borrow()[&host].local_records.put(records);
     }
 
     /// Reports a host's networks to the managers, which notify its peers after random delays.
@@ -301,49 +291,56 @@ impl World {
         let present = self.presence.borrow().around(host);
         let mut daemons = self.daemons.borrow_mut();
         let Some(Daemon { replica, sync_tasks, .. }) = daemons.get_mut(&host) else { return };
-        let others = replica.set_peers(Some(present.clone()), self.presence.borrow().stays(host));
+        let changed_hosts =
+            replica.set_peers(Some(present.clone()), self.presence.borrow().stays(host));
         let sources =
             sources(host, &present, &BTreeSet::new(), self.size.relay_threshold).into_iter();
-        let sources = sources.map(|(host, wanted)| (host, (SocketAddr::from(([0; 4], 0)), wanted)));
+        let sources = sources.map(|(host, scopes)| (host, (SocketAddr::from(([0; 4], 0)), scopes)));
         let connect = |to, _| {
-            Ok::<_, ()>(SimulatedTransport { own: host, to, world: Rc::clone(self), last: None })
+            Ok::<_, ()>(SimulatedTransport { local: host, to, world: Rc::clone(self), last: None })
         };
         sync_tasks.set_sources(sources.collect(), connect).unwrap();
         let remote: Vec<_> =
-            others.into_iter().map(|other| (other, replica.records_of(other))).collect();
+            changed_hosts.into_iter().map(|other| (other, replica.records_of(other))).collect();
         drop(daemons);
         remote.into_iter().for_each(|(other, remote)| self.apply_records(host, other, remote));
     }
 
-    fn apply_records(&self, own: HostId, to: HostId, RemoteRecords { records, .. }: RemoteRecords) {
-        let mut known = self.known.borrow_mut();
-        let before = known.entry((own, to)).or_default();
+    fn apply_records(
+        &self,
+        local: HostId,
+        to: HostId,
+        RemoteRecords { records, .. }: RemoteRecords,
+    ) {
+        let mut replicas = self.known.borrow_mut();
+        let old_records = replicas.entry((local, to)).or_default();
         let actual = &self.endpoints.borrow()[&to];
         let networks_changed_at = self.networks_changed_at.borrow();
         let is_new =
-            |since| ![own, to].iter().any(|host| networks_changed_at.get(host) > Some(since));
+            |since| ![local, to].iter().any(|host| networks_changed_at.get(host) > Some(since));
         let since = |record: &EndpointRecord| {
             let key = (record.vni, record.name.clone());
             let (number, since) = actual.get(&key)?;
             (self::record(&key, *number) == *record).then_some(since)
         };
         let mut seen_removed = self.seen_removed.borrow_mut();
-        let seen_removed = seen_removed.entry(own).or_default();
+        let seen_removed = seen_removed.entry(local).or_default();
         let removal_key = |record: &EndpointRecord| (to, record.name.clone(), record.mac.clone());
-        for record in added_endpoints(&records, before) {
+        for record in added_endpoints(&records, old_records) {
             if seen_removed.contains(&removal_key(record))
                 || self.owners.borrow().get(&record.name) != Some(&to)
             {
-                self.violations.borrow_mut().push((own, record.clone()));
+                self.violations.borrow_mut().push((local, record.clone()));
             }
             let delay = since(record).filter(|since| is_new(*since)).map(Instant::elapsed);
             self.delays.borrow_mut().extend(delay);
         }
-        let networks = &self.networks.borrow()[&own];
+        let networks = &self.networks.borrow()[&local];
         let is_gone =
             |record: &&EndpointRecord| since(record).is_none() && networks.contains(&record.vni);
-        seen_removed.extend(added_endpoints(before, &records).filter(is_gone).map(removal_key));
-        *before = records;
+        seen_removed
+            .extend(added_endpoints(old_records, &records).filter(is_gone).map(removal_key));
+        *old_records = records;
     }
 
     async fn run_changes(self: &Rc<Self>, time: Duration) {
@@ -362,19 +359,20 @@ impl World {
     fn change(self: &Rc<Self>, size: Size) {
         let host = HostId(Random.gen_range(1..=size.hosts));
         let mut endpoints = self.endpoints.borrow_mut();
-        let own = endpoints.get_mut(&host).unwrap();
+        let host_endpoints = endpoints.get_mut(&host).unwrap();
         let networks: Vec<_> = self.networks.borrow()[&host].iter().copied().collect();
-        let any =
-            (!own.is_empty()).then(|| own.keys().nth(Random.gen_range(0..own.len())).cloned());
-        match (Random.gen_range(0..3), any.flatten()) {
-            (0, Some(key)) => _ = own.remove(&key),
+        let random_key = (!host_endpoints.is_empty())
+            .then(|| host_endpoints.keys().nth(Random.gen_range(0..host_endpoints.len())).cloned());
+        match (Random.gen_range(0..3), random_key.flatten()) {
+            (0, Some(key)) => _ = host_endpoints.remove(&key),
             (1, Some(key)) => {
-                let (number, _) = own[&key];
-                own.insert(key, (number + 1, Instant::now()));
+                let (number, _) = host_endpoints[&key];
+                host_endpoints.insert(key, (number + 1, Instant::now()));
             }
             _ => {
                 let vni = networks[Random.gen_range(0..networks.len())];
-                own.insert((vni, format!("web-{}", Random.r#gen::<u32>())), (1, Instant::now()));
+                host_endpoints
+                    .insert((vni, format!("web-{}", Random.r#gen::<u32>())), (1, Instant::now()));
             }
         }
         drop(endpoints);
@@ -404,16 +402,16 @@ impl World {
     /// Checks that each host has exactly the records of its networks.
     fn check(&self) {
         assert_eq!(*self.violations.borrow(), []);
-        let (known, endpoints, networks) =
+        let (replicas, endpoints, networks) =
             (self.known.borrow(), self.endpoints.borrow(), self.networks.borrow());
-        for &own in networks.keys() {
-            for &to in networks.keys().filter(|to| **to != own) {
+        for &local in networks.keys() {
+            for &to in networks.keys().filter(|to| **to != local) {
                 let actual =
-                    endpoints[&to].iter().filter(|((vni, _), _)| networks[&own].contains(vni));
+                    endpoints[&to].iter().filter(|((vni, _), _)| networks[&local].contains(vni));
                 let actual: Records =
                     actual.map(|(key, (number, _))| record(key, *number)).collect();
-                let known = known.get(&(own, to)).cloned().unwrap_or_default();
-                assert_eq!(known, actual, "{own} of {to}");
+                let replicas = replicas.get(&(local, to)).cloned().unwrap_or_default();
+                assert_eq!(replicas, actual, "{local} of {to}");
             }
         }
     }
@@ -484,8 +482,8 @@ fn simulate(seed: u64, size: Size) -> (Duration, usize) {
 #[test]
 fn hosts_converge_on_the_records_of_their_networks() {
     for (size, seeds) in [(SMALL, seeds(6)), (RELAYED, seeds(2))] {
-        let all: Vec<_> = seeds.clone().map(|seed| simulate(seed, size)).collect();
-        let (slowest, sent) = all.iter().copied().max().unwrap();
+        let results: Vec<_> = seeds.clone().map(|seed| simulate(seed, size)).collect();
+        let (slowest, sent) = results.iter().copied().max().unwrap();
         println!(
             "figure: {} hosts: 99 % of changes arrive within {slowest:.0?}; a host sends {sent} B/s",
             size.hosts
@@ -493,7 +491,7 @@ fn hosts_converge_on_the_records_of_their_networks() {
         assert!(slowest < Duration::from_secs(1), "{slowest:?}");
         if size.hosts == SMALL.hosts {
             // Signatures are random and vary in length, so only the delays are compared.
-            assert_eq!(all[0].0, simulate(seeds.start, size).0, "a seed is reproducible");
+            assert_eq!(results[0].0, simulate(seeds.start, size).0, "a seed is reproducible");
         }
     }
 }

@@ -8,19 +8,16 @@ use crate::merge_patch::merge;
 /// Applies a patch whose `backends` is a table keyed by endpoint or address. A value is a merge
 /// patch for that backend, or null to remove it. A missing backend is added, unless its patch only
 /// sets `state`. A list is left in `patch`, and replaces all backends.
-///
-/// # Errors
-///
-/// The name of a missing backend that the patch removes or sets the state of.
+/// The error is the name of a missing backend that the patch removes or sets the state of.
 pub(crate) fn patch(body: &mut Value, patch: &mut Value) -> Result<(), String> {
     let Some(changes @ Value::Object(_)) = patch.get_mut("backends") else { return Ok(()) };
     let Value::Object(changes) = changes.take() else { return Ok(()) };
     let mut backends = body["backends"].as_array().cloned().unwrap_or_default();
     for (name, change) in changes {
         let target = BackendTarget::named(&name);
-        let found =
+        let position =
             backends.iter().position(|backend| backend_target(backend).as_ref() == Some(&target));
-        match (found, change) {
+        match (position, change) {
             (Some(index), Value::Null) => _ = backends.remove(index),
             (None, Value::Null) => return Err(name),
             (None, change) if only_sets_state(&change) => return Err(name),
@@ -58,7 +55,7 @@ mod tests {
     fn patch_table_adds_changes_and_removes_single_backends() {
         let service =
             json!({ "backends": [{ "endpoint": "a", "weight": 2 }, { "address": "::1" }] });
-        let changed = |changes: Value| {
+        let apply = |changes: Value| {
             let (mut body, mut changes) = (service.clone(), json!({ "backends": changes }));
             patch(&mut body, &mut changes).map(|()| changes["backends"].clone())
         };
@@ -74,10 +71,10 @@ mod tests {
             (json!([b]), json!([b])),
         ];
         for (changes, expected) in cases {
-            assert_eq!(changed(changes).unwrap(), expected);
+            assert_eq!(apply(changes).unwrap(), expected);
         }
         for change in [json!(null), json!({ "state": "draining" })] {
-            assert_eq!(changed(json!({ "c": change })).unwrap_err(), "c");
+            assert_eq!(apply(json!({ "c": change })).unwrap_err(), "c");
         }
     }
 }

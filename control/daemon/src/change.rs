@@ -18,22 +18,18 @@ use crate::{Daemon, Error, Kind, backends, kind};
 impl Daemon {
     /// An applied object with its defaults, allocations and origin. Remotes of the configuration
     /// file may share a name, and the first of them is returned.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub fn inspect(&self, kind: Kind, name: &str) -> Result<Value, Error> {
         let (model, shared) = (self.local.model(), self.cluster.shared());
         let applied = kind.inspect(model, name);
-        let found = match kind {
+        let json = match kind {
             Kind::Remote => {
                 let stored = self.local.objects().get(&(kind, name.to_owned()));
                 let stored = stored.and_then(|object| kind::remote(model, object.body()));
                 let is_in_file = |remote: &&Arc<Remote>| {
                     remote.origin == Origin::File && remote.spec.name.as_deref() == Some(name)
                 };
-                let found = stored.or_else(|| model.remotes.values().find(is_in_file));
-                found.map(|remote| kind::remote_json(remote))
+                let remote = stored.or_else(|| model.remotes.values().find(is_in_file));
+                remote.map(|remote| kind::remote_json(remote))
             }
             Kind::Endpoint => applied.map(|mut json| {
                 let port = self.switch().ports.port(model.endpoints[name].id);
@@ -46,7 +42,7 @@ impl Daemon {
             Kind::Network => applied.or_else(|| shared.inspect_network(name)),
             Kind::Peer => applied,
         };
-        found.ok_or_else(|| Error::NotFound { kind, name: name.to_owned() })
+        json.ok_or_else(|| Error::NotFound { kind, name: name.to_owned() })
     }
 
     /// The body of a run-time object after `patch`; `None` if the API cannot change the object.
@@ -57,10 +53,7 @@ impl Daemon {
     }
 
     /// Creates and stores an object. Returns its name.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`]. Except after [`Error::Switch`], nothing was created.
+    /// Except after [`Error::Switch`], an error means that nothing was created.
     pub fn create(&mut self, kind: Kind, mut body: Value) -> Result<String, Error> {
         kind.check(&body)?;
         self.cluster.join_network(&mut self.local, &body)?;
@@ -86,10 +79,7 @@ impl Daemon {
 
     /// Applies a merge patch (RFC 7396), in which `null` resets a key to its default. A service's
     /// `backends` may also be a table of patches for single backends.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`]. Except after [`Error::Switch`], nothing was changed.
+    /// Except after [`Error::Switch`], an error means that nothing was changed.
     pub fn update(&mut self, kind: Kind, name: &str, mut patch: Value) -> Result<(), Error> {
         if kind == Kind::Network && self.cluster.shared().owns_network(self.local.model(), name) {
             return Err(Error::SharedNetwork(name.to_owned()));
@@ -117,10 +107,7 @@ impl Daemon {
     }
 
     /// Removes a run-time object. Its addresses are quarantined before they are reused.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`]. Except after [`Error::Switch`], nothing was removed.
+    /// Except after [`Error::Switch`], an error means that nothing was removed.
     pub fn remove(&mut self, kind: Kind, name: &str) -> Result<(), Error> {
         self.editable_body(kind, name)?;
         let mut users = kind.users(self.local.model(), name);
@@ -141,11 +128,7 @@ impl Daemon {
     }
 
     /// Removes a cluster network from this host. Returns the address blocks to release, or `None`
-    /// for a local network.
-    ///
-    /// # Errors
-    ///
-    /// As for [`remove`](Self::remove): the network may be in use.
+    /// for a local network. Like [`remove`](Self::remove), it fails if the network is in use.
     pub fn give_up(&mut self, name: &str) -> Result<Option<Vec<AddressBlock>>, Error> {
         if !self.cluster.shared().check_network_removal(self.local.model(), name)? {
             return Ok(None);

@@ -258,9 +258,9 @@ impl ClusterSync {
 
     pub(crate) fn report_node_info(&self, local: &LocalState) {
         if !self.shared.view.members.is_empty()
-            && let Some(own) = node_info(local)
+            && let Some(info) = node_info(local)
         {
-            self.thread.introduce(own, local.config().cluster.join.clone());
+            self.thread.introduce(info, local.config().cluster.join.clone());
         }
     }
 
@@ -331,15 +331,15 @@ impl ClusterSync {
     /// not synchronised yet, the previous records stay.
     fn store_records(&mut self, host: HostId, mut records: Records, awaited: &BTreeSet<u32>) {
         let Self { remote_records, pending_endpoints, services, probes, .. } = self;
-        let before = remote_records.remove(&host).unwrap_or_default();
-        records.keep(&before, awaited);
+        let old_records = remote_records.remove(&host).unwrap_or_default();
+        records.keep(&old_records, awaited);
         remote_records.extend((!records.is_empty()).then(|| (host, records.clone())));
         let mut health_changed = false;
-        for (item, is_present) in records.changes(&before) {
+        for (item, is_present) in records.changes(&old_records) {
             match item {
                 Item::Endpoint(record) => {
                     pending_endpoints.insert((host, record.name.clone()));
-                    if before.endpoints_called(&record.name).next().is_none() {
+                    if old_records.endpoints_called(&record.name).next().is_none() {
                         probes.start(host, record);
                     }
                 }

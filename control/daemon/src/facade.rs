@@ -55,19 +55,13 @@ impl Daemon {
     }
 
     /// Releases addresses whose quarantine has ended, and deletes the records of removed devices.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Store`]. After a restart, the addresses are then quarantined again.
+    /// If the store fails, the addresses are quarantined again after a restart.
     pub fn expire(&mut self) -> Result<(), Error> {
         self.local.expire()
     }
 
     /// Reconciles the switch with the host's devices, including the underlay's address and MTU.
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError`] when a worker is gone or stuck.
+    /// It fails when a worker is gone or stuck.
     pub fn look_after(&mut self) -> Result<(), SwitchError> {
         self.local.reconcile_devices(&mut self.cluster)
     }
@@ -92,11 +86,7 @@ impl Daemon {
         self.local.keys_mut().take_sa_batches()
     }
 
-    /// Installs and removes negotiated SAs in the switch.
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError`] when a worker is gone or stuck.
+    /// Installs and removes negotiated SAs in the switch. It fails when a worker is gone or stuck.
     pub fn agree(&mut self, batches: Vec<Batch>) -> Result<(), SwitchError> {
         self.switch_mut().agree(batches)
     }
@@ -122,10 +112,7 @@ impl Daemon {
 impl Daemon {
     /// Exports the state for a new process, except the listening sockets, and returns it with the SA
     /// ends whose counters are sent last. Exclusive resources are closed until [`stay`](Self::stay).
-    ///
-    /// # Errors
-    ///
-    /// [`enum@hot_restart::Error`]. The caller must then call `stay` as well.
+    /// The caller must call `stay` after an error as well.
     pub fn bequeath(
         &mut self,
         sa_batches: &mut UnboundedReceiver<Batch>,
@@ -135,20 +122,12 @@ impl Daemon {
     }
 
     /// Rolls back a hot restart in the old process.
-    ///
-    /// # Errors
-    ///
-    /// The key exchange and cluster errors of [`start`](Self::start).
     pub fn stay(&mut self) -> Result<(), Error> {
         self.state_transfer().roll_back()
     }
 
     /// Completes a hot restart after the old process has exited: acquires its exclusive resources
-    /// and removes stale devices.
-    ///
-    /// # Errors
-    ///
-    /// The first failure. The other steps are still done.
+    /// and removes stale devices. Every step is attempted, and the first failure is returned.
     pub fn settle_in(&mut self) -> Result<(), Error> {
         self.state_transfer().finish()
     }
@@ -237,10 +216,7 @@ impl Daemon {
     }
 
     /// Applies the local health check results, and publishes them to other hosts.
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError`] when a worker is gone or stuck.
+    /// It fails when a worker is gone or stuck.
     pub fn examine(&mut self) -> Result<(), SwitchError> {
         self.cluster.apply_local_health(&mut self.local)
     }
@@ -262,10 +238,6 @@ impl Daemon {
     }
 
     /// Replaces this host's announcements. Tasks without an endpoint on this host are ignored.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Store`].
     pub fn announce_tasks(&mut self, tasks: Vec<SwarmTask>) -> Result<(), Error> {
         self.cluster.announce_tasks(&mut self.local, tasks)
     }
@@ -276,10 +248,7 @@ impl Daemon {
     }
 
     /// The change that applies `patch` to a network of the cluster; `None` for any other network.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::SharedNetwork`] if the patch changes a fixed key, or why this host could not apply it.
+    /// A patch that changes a fixed key fails with [`Error::SharedNetwork`].
     pub fn network_update(
         &self,
         name: &str,
@@ -331,19 +300,12 @@ impl Daemon {
     }
 
     /// The body of a service of the cluster after `patch`; `None` for any other service.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NoBackend`], [`Error::Invalid`], [`Error::Renamed`].
     pub fn patch_defined_service(&self, name: &str, patch: &Value) -> Result<Option<Value>, Error> {
         self.cluster.shared().patch_defined_service(self.local.model(), name, patch)
     }
 
     /// The change that gives a service of the cluster a new body, if its revision is still `expected`.
-    ///
-    /// # Errors
-    ///
-    /// The reason that this host could not apply the updated service.
+    /// It fails if this host could not apply the updated service.
     pub fn service_update(
         &mut self,
         body: Value,
@@ -359,10 +321,6 @@ impl Daemon {
 
     /// Sets the address behind NAT that the swarm advertises for this host. It is the default of
     /// `underlay.advertise`.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be stored or applied.
     pub fn set_swarm_address(&mut self, address: Option<IpAddr>) -> io::Result<()> {
         self.cluster.set_swarm_address(&mut self.local, address)
     }

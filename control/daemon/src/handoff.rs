@@ -86,10 +86,10 @@ struct HandoffServices {
 }
 
 impl HandoffRecords {
-    pub(crate) fn new(host: HostId, all: &Records) -> Self {
+    pub(crate) fn new(host: HostId, items: &Records) -> Self {
         let (records, services, data, remotes, is_dead) = Default::default();
         let mut exported = Self { host, records, services, data, remotes, is_dead };
-        for item in all.iter().cloned() {
+        for item in items.iter().cloned() {
             match item {
                 Item::Endpoint(record) => exported.records.push(record),
                 Item::Service(service) => exported.services.own.push(service),
@@ -128,10 +128,11 @@ impl FixedSettings {
 impl HandoffState {
     /// The concatenated key material of all SAs.
     pub(crate) fn secrets(&self) -> Zeroizing<Vec<u8>> {
-        let all = || self.associations.iter().filter_map(|sa| sa.material.as_ref());
+        let materials = || self.associations.iter().filter_map(|sa| sa.material.as_ref());
         // Allocate once: a reallocation would leave an unwiped copy of the keys.
-        let mut bytes = Vec::with_capacity(all().map(|material| material.bytes().len()).sum());
-        all().for_each(|material| bytes.extend_from_slice(material.bytes()));
+        let mut bytes =
+            Vec::with_capacity(materials().map(|material| material.bytes().len()).sum());
+        materials().for_each(|material| bytes.extend_from_slice(material.bytes()));
         Zeroizing::new(bytes)
     }
 

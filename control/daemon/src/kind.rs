@@ -246,9 +246,9 @@ fn network_json(model: &Model, network: &Network) -> Value {
 
 fn remotes_of<'m>(model: &'m Model, network: &Network) -> impl Iterator<Item = &'m Arc<Remote>> {
     let segment = network.id;
-    let first = (segment, MacAddr([0; 6]));
-    let from = model.remotes.from(&first);
-    from.take_while(move |((other, _), _)| *other == segment).map(|(_, remote)| remote)
+    let start_key = (segment, MacAddr([0; 6]));
+    let remotes = model.remotes.from(&start_key);
+    remotes.take_while(move |((other, _), _)| *other == segment).map(|(_, remote)| remote)
 }
 
 impl fmt::Display for Kind {

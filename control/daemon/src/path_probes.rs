@@ -37,9 +37,9 @@ impl PathProbes {
         if continues {
             return None;
         }
-        let Self { probes, received: before } = std::mem::take(self);
-        let before = |peer| before.get(&peer).copied().unwrap_or_default();
-        Some(probes.results(|peer| received(switch, peer).saturating_sub(before(peer))))
+        let Self { probes, received: baseline } = std::mem::take(self);
+        let baseline = |peer| baseline.get(&peer).copied().unwrap_or_default();
+        Some(probes.results(|peer| received(switch, peer).saturating_sub(baseline(peer))))
     }
 
     /// Records a peer's reply for its endpoint `mac`.

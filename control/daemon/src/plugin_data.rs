@@ -65,10 +65,6 @@ impl Daemon {
     }
 
     /// A table, with the records of this host and of all live hosts in the network.
-    ///
-    /// # Errors
-    ///
-    /// [`DataError::Name`], [`DataError::NoNetwork`].
     pub fn table(&self, network: &str, table: &str) -> Result<Table, DataError> {
         check_name(table)?;
         check_network(&self.local, network)?;

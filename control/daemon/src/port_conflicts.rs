@@ -18,13 +18,13 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
     let Stored::Service(body) = object else { return Ok(()) };
     let Ok(service) = config::Service::from_json(body.clone()) else { return Ok(()) };
     let services = &model.services;
-    let before = services.get(&service.name).map_or(&[][..], |old| &old.ports);
+    let old_ports = services.get(&service.name).map_or(&[][..], |old| &old.ports);
     let is_new = |port: &&Listener| {
         port.published.is_some_and(|published| published.port.is_some() && !published.is_swarm)
-            && !before.contains(port)
+            && !old_ports.contains(port)
     };
-    let new: Vec<_> = service.ports.iter().filter(is_new).collect();
-    if new.is_empty() {
+    let new_ports: Vec<_> = service.ports.iter().filter(is_new).collect();
+    if new_ports.is_empty() {
         return Ok(());
     }
     let is_own_socket = |socket: &host_listeners::Listener| {
@@ -32,7 +32,7 @@ pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
     };
     let conflicts = host_listeners::listeners().into_iter().filter(|socket| {
         let is_blocked = |port: &&Listener| covers(port, socket) || is_dual_stack(port, socket);
-        new.iter().any(is_blocked) && !is_own_socket(socket)
+        new_ports.iter().any(is_blocked) && !is_own_socket(socket)
     });
     let occupied = conflicts.take(MAX_OWNER_SEARCHES).find_map(|socket| {
         Some(Error::Occupied { program: socket.owner()?, port: socket.address.port() })

@@ -154,11 +154,11 @@ impl LocalState {
         let static_sas = StaticSa::load(&config, self.switch.cores().len())?;
         let (list, is_skipped) =
             (objects.values().cloned().collect(), |object: &_| self.is_unplaced(object));
-        let full = self.plan_with(cluster, &config, &routings, list, is_skipped)?;
-        let changes = full.plan.changes.clone();
+        let full_plan = self.plan_with(cluster, &config, &routings, list, is_skipped)?;
+        let changes = full_plan.plan.changes.clone();
         let old_static_sas = std::mem::replace(&mut self.switch.manual, static_sas);
         self.switch.host_network.settings = config.outside.clone();
-        if let Err(error) = self.commit(cluster, full.plan, &[]) {
+        if let Err(error) = self.commit(cluster, full_plan.plan, &[]) {
             self.switch.host_network.settings = self.config.outside.clone();
             self.switch.manual = old_static_sas;
             return Err(error);
@@ -167,7 +167,7 @@ impl LocalState {
         let result = self.switch.leave_shared_link(true).and_then(|()| self.switch.secure());
         self.exit_on_error(result)?;
         (self.config, self.routings, self.objects) = (config, routings, objects);
-        (self.validator, self.skipped) = (full.validator, full.skipped);
+        (self.validator, self.skipped) = (full_plan.validator, full_plan.skipped);
         Ok((changes, self.skipped.clone()))
     }
 

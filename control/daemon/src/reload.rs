@@ -9,11 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Daemon, Error};
 
-/// Reloads the configuration file, and notifies systemd before and after.
-///
-/// # Errors
-///
-/// [`enum@Error`]. An invalid file changes nothing.
+/// Reloads the configuration file, and notifies systemd before and after. An invalid file
+/// changes nothing.
 pub fn reload(daemon: &mut Daemon) -> Result<Reloaded, Error> {
     if let Ok(now) = NotifyState::monotonic_usec_now() {
         tell_systemd(&[NotifyState::Reloading, now]);
@@ -42,11 +39,7 @@ pub struct Reloaded {
 }
 
 impl Daemon {
-    /// Reloads the configuration file.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`]. An invalid file changes nothing.
+    /// Reloads the configuration file. An invalid file changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
         let (config, routings) = Config::load_with_routing(&self.path)?;
         let Self { local, cluster, .. } = self;

@@ -21,11 +21,8 @@ use crate::{Daemon, Error};
 
 impl Daemon {
     /// Starts the switch from the configuration file at `path` and the stored state.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`] if the file is invalid, its objects cannot be allocated, the state cannot be
-    /// read, or the data plane cannot start.
+    /// It fails if the file is invalid, its objects cannot be allocated, the state cannot be read,
+    /// or the data plane cannot start.
     pub fn start(path: &Path) -> Result<Self, Error> {
         let mut daemon =
             Self::start_from(path, HandoffState::default(), &[], &mut FdList::default())?;
@@ -36,10 +33,6 @@ impl Daemon {
 
     /// Starts from an old process's state, with the workers paused. Returns the ends of the
     /// inherited SAs in their order; none encrypts before it gets the old sequence number.
-    ///
-    /// # Errors
-    ///
-    /// As for [`start`](Self::start).
     pub fn succeed(
         path: &Path,
         mut state: HandoffState,

@@ -61,12 +61,12 @@ impl TestDaemon {
     /// All applied objects.
     fn objects(&self) -> Vec<Value> {
         let model = self.daemon.switch().inventory.model();
-        let of = |kind, name: &String| self.daemon.inspect(kind, name).unwrap();
-        let networks = model.networks.keys().map(|name| of(Kind::Network, name));
-        let endpoints = model.endpoints.keys().map(|name| of(Kind::Endpoint, name));
-        let peers = model.peers.keys().map(|name| of(Kind::Peer, name));
+        let inspect = |kind, name: &String| self.daemon.inspect(kind, name).unwrap();
+        let networks = model.networks.keys().map(|name| inspect(Kind::Network, name));
+        let endpoints = model.endpoints.keys().map(|name| inspect(Kind::Endpoint, name));
+        let peers = model.peers.keys().map(|name| inspect(Kind::Peer, name));
         let remotes = model.remotes.values().map(|remote| kind::remote_json(remote));
-        let services = model.services.keys().map(|name| of(Kind::Service, name));
+        let services = model.services.keys().map(|name| inspect(Kind::Service, name));
         networks.chain(endpoints).chain(peers).chain(remotes).chain(services).collect()
     }
 
@@ -85,140 +85,147 @@ fn endpoint(name: &str) -> Value {
 
 #[test]
 fn created_objects_and_quarantine_survive_a_crash() {
-    let mut world = TestDaemon::new(WEB);
+    let mut node = TestDaemon::new(WEB);
     let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
-    world.daemon.create(Kind::Network, network).unwrap();
-    let on_db = json!({ "name": "x", "network": "db", "kind": "memory" });
-    assert_eq!(world.daemon.create(Kind::Endpoint, on_db).unwrap(), "x");
-    world.daemon.create(Kind::Endpoint, endpoint("gone")).unwrap();
-    let quarantined = world.endpoint("gone")["address"][0].clone();
-    world.daemon.remove(Kind::Endpoint, "gone").unwrap();
+    node.daemon.create(Kind::Network, network).unwrap();
+    let body = json!({ "name": "x", "network": "db", "kind": "memory" });
+    assert_eq!(node.daemon.create(Kind::Endpoint, body).unwrap(), "x");
+    node.daemon.create(Kind::Endpoint, endpoint("gone")).unwrap();
+    let quarantined = node.endpoint("gone")["address"][0].clone();
+    node.daemon.remove(Kind::Endpoint, "gone").unwrap();
 
-    let mut next = world.after_crash(WEB).unwrap();
-    assert_eq!(next.objects(), world.objects());
-    assert_eq!(next.endpoint("x")["origin"], "api");
-    assert_eq!(next.endpoint("x")["address"], json!(["10.1.0.2/24"]));
-    next.daemon.create(Kind::Endpoint, endpoint("new")).unwrap();
-    assert_ne!(next.endpoint("new")["address"][0], quarantined, "a quarantined address was reused");
+    let mut restarted = node.after_crash(WEB).unwrap();
+    assert_eq!(restarted.objects(), node.objects());
+    assert_eq!(restarted.endpoint("x")["origin"], "api");
+    assert_eq!(restarted.endpoint("x")["address"], json!(["10.1.0.2/24"]));
+    restarted.daemon.create(Kind::Endpoint, endpoint("new")).unwrap();
+    assert_ne!(
+        restarted.endpoint("new")["address"][0],
+        quarantined,
+        "a quarantined address was reused"
+    );
 }
 
 #[test]
 fn vlan_networks_are_created_changed_and_removed_at_run_time() {
     // A device that no machine has.
     let parent = "heddle-none0";
-    let mut world = TestDaemon::new(WEB);
+    let mut node = TestDaemon::new(WEB);
     let vlan = json!({ "name": "ten", "driver": "vlan", "parent": parent, "vlan": 10 });
-    world.daemon.create(Kind::Network, vlan).unwrap();
+    node.daemon.create(Kind::Network, vlan).unwrap();
     let trunk = json!({ "name": "all", "driver": "vlan", "parent": parent, "trunk": [10, 20], "native": 1 });
-    world.daemon.create(Kind::Network, trunk).unwrap();
-    let behind = json!({ "name": "vm", "network": "all", "kind": "memory" });
-    world.daemon.create(Kind::Endpoint, behind).unwrap();
-    let again = json!({ "name": "again", "driver": "vlan", "parent": parent, "vlan": 10 });
-    let refused = world.daemon.create(Kind::Network, again).unwrap_err().to_string();
-    assert!(refused.contains("not used by network `ten`"), "{refused}");
+    node.daemon.create(Kind::Network, trunk).unwrap();
+    let endpoint = json!({ "name": "vm", "network": "all", "kind": "memory" });
+    node.daemon.create(Kind::Endpoint, endpoint).unwrap();
+    let duplicate = json!({ "name": "again", "driver": "vlan", "parent": parent, "vlan": 10 });
+    let error = node.daemon.create(Kind::Network, duplicate).unwrap_err().to_string();
+    assert!(error.contains("not used by network `ten`"), "{error}");
 
-    world.daemon.update(Kind::Network, "ten", json!({ "vlan": 11 })).unwrap();
-    let by = |io: &str| json!({ "native": null, "io": io });
-    let refused = world.daemon.update(Kind::Network, "all", by("af_xdp")).unwrap_err().to_string();
-    assert!(refused.contains("any MAC address may appear on this network"), "{refused}");
-    world.daemon.update(Kind::Network, "all", by("af_packet")).unwrap();
-    let all = world.daemon.inspect(Kind::Network, "all").unwrap();
+    node.daemon.update(Kind::Network, "ten", json!({ "vlan": 11 })).unwrap();
+    let io_patch = |io: &str| json!({ "native": null, "io": io });
+    let error =
+        node.daemon.update(Kind::Network, "all", io_patch("af_xdp")).unwrap_err().to_string();
+    assert!(error.contains("any MAC address may appear on this network"), "{error}");
+    node.daemon.update(Kind::Network, "all", io_patch("af_packet")).unwrap();
+    let json = node.daemon.inspect(Kind::Network, "all").unwrap();
     assert_eq!(
-        (&all["trunk"], &all["native"], &all["io"]),
+        (&json["trunk"], &json["native"], &json["io"]),
         (&json!([10, 20]), &json!(null), &json!("af_packet"))
     );
-    let model = world.daemon.switch().inventory.model();
+    let model = node.daemon.switch().inventory.model();
     let uplink = &model.uplinks[parent];
     let vlans: Vec<bool> =
         [0, 1, 10, 11, 20].map(|vid| uplink.trunk.segment(vid) == SegmentId::NONE).to_vec();
     assert_eq!(vlans, [true, true, false, false, false]);
-    assert_eq!(world.after_crash(WEB).unwrap().objects(), world.objects());
+    assert_eq!(node.after_crash(WEB).unwrap().objects(), node.objects());
 
-    world.daemon.remove(Kind::Endpoint, "vm").unwrap();
-    world.daemon.remove(Kind::Network, "all").unwrap();
-    world.daemon.remove(Kind::Network, "ten").unwrap();
-    assert!(world.daemon.switch().inventory.model().uplinks.is_empty());
+    node.daemon.remove(Kind::Endpoint, "vm").unwrap();
+    node.daemon.remove(Kind::Network, "all").unwrap();
+    node.daemon.remove(Kind::Network, "ten").unwrap();
+    assert!(node.daemon.switch().inventory.model().uplinks.is_empty());
 }
 
 #[test]
 fn file_objects_are_read_only_and_override_api_objects() {
-    let mut world = TestDaemon::new(&format!("{WEB}{}", port("a")));
-    let daemon = &mut world.daemon;
+    let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
+    let daemon = &mut node.daemon;
     let patch = json!({ "mtu": 9000 });
-    let refused = daemon.update(Kind::Network, "web", patch).unwrap_err();
-    assert!(matches!(refused, Error::OwnedByFile { kind: Kind::Network, .. }));
-    let refused = daemon.remove(Kind::Endpoint, "a").unwrap_err();
-    assert!(matches!(refused, Error::OwnedByFile { kind: Kind::Endpoint, .. }));
-    let refused = daemon.create(Kind::Endpoint, endpoint("a")).unwrap_err();
-    assert!(matches!(refused, Error::Exists { origin: Origin::File, .. }));
+    let error = daemon.update(Kind::Network, "web", patch).unwrap_err();
+    assert!(matches!(error, Error::OwnedByFile { kind: Kind::Network, .. }));
+    let error = daemon.remove(Kind::Endpoint, "a").unwrap_err();
+    assert!(matches!(error, Error::OwnedByFile { kind: Kind::Endpoint, .. }));
+    let error = daemon.create(Kind::Endpoint, endpoint("a")).unwrap_err();
+    assert!(matches!(error, Error::Exists { origin: Origin::File, .. }));
 
-    world.daemon.create(Kind::Endpoint, endpoint("b")).unwrap();
-    world.configure(&format!("{WEB}{}{}", port("a"), port("b")));
-    let reloaded = world.daemon.reload().unwrap();
+    node.daemon.create(Kind::Endpoint, endpoint("b")).unwrap();
+    node.configure(&format!("{WEB}{}{}", port("a"), port("b")));
+    let reloaded = node.daemon.reload().unwrap();
     assert_eq!(reloaded.left_out.len(), 1, "{reloaded:?}");
-    assert_eq!(world.endpoint("b")["origin"], "file");
-    world.configure(WEB);
-    assert_eq!(world.daemon.reload().unwrap().removed, 1);
-    assert_eq!(world.endpoint("b")["origin"], "api");
-    assert!(world.daemon.inspect(Kind::Endpoint, "a").is_err());
+    assert_eq!(node.endpoint("b")["origin"], "file");
+    node.configure(WEB);
+    assert_eq!(node.daemon.reload().unwrap().removed, 1);
+    assert_eq!(node.endpoint("b")["origin"], "api");
+    assert!(node.daemon.inspect(Kind::Endpoint, "a").is_err());
 }
 
 #[test]
 fn refused_request_changes_neither_model_nor_store() {
-    let mut world = TestDaemon::new(WEB);
+    let mut node = TestDaemon::new(WEB);
     let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
-    world.daemon.create(Kind::Network, network).unwrap();
-    let fixed = json!({ "name": "x", "network": "db", "kind": "memory", "address": "10.1.0.9" });
-    world.daemon.create(Kind::Endpoint, fixed).unwrap();
-    let before = world.objects();
+    node.daemon.create(Kind::Network, network).unwrap();
+    let static_body =
+        json!({ "name": "x", "network": "db", "kind": "memory", "address": "10.1.0.9" });
+    node.daemon.create(Kind::Endpoint, static_body).unwrap();
+    let objects = node.objects();
 
-    let daemon = &mut world.daemon;
-    let in_use = daemon.remove(Kind::Network, "db").unwrap_err();
-    assert!(matches!(in_use, Error::InUse { users, .. } if users == ["x"]));
-    let elsewhere = json!({ "subnets": ["10.2.0.0/24"] });
-    let clash = daemon.update(Kind::Network, "db", elsewhere).unwrap_err();
-    assert!(matches!(clash, Error::Clash { name, .. } if name == "x"));
-    let renamed = daemon.update(Kind::Endpoint, "x", json!({ "name": "y" })).unwrap_err();
-    assert!(matches!(renamed, Error::Renamed { .. }));
-    let invalid = daemon.create(Kind::Endpoint, json!({ "colour": "red" })).unwrap_err();
-    assert!(matches!(invalid, Error::Invalid { problems, .. } if problems.len() > 2));
-    let taken = json!({ "name": "y", "network": "db", "kind": "memory", "address": "10.1.0.9" });
-    assert!(daemon.create(Kind::Endpoint, taken).is_err());
-    let unknown = daemon.update(Kind::Endpoint, "nobody", json!({})).unwrap_err();
-    assert!(matches!(unknown, Error::NotFound { .. }));
+    let daemon = &mut node.daemon;
+    let error = daemon.remove(Kind::Network, "db").unwrap_err();
+    assert!(matches!(error, Error::InUse { users, .. } if users == ["x"]));
+    let patch = json!({ "subnets": ["10.2.0.0/24"] });
+    let error = daemon.update(Kind::Network, "db", patch).unwrap_err();
+    assert!(matches!(error, Error::Clash { name, .. } if name == "x"));
+    let error = daemon.update(Kind::Endpoint, "x", json!({ "name": "y" })).unwrap_err();
+    assert!(matches!(error, Error::Renamed { .. }));
+    let error = daemon.create(Kind::Endpoint, json!({ "colour": "red" })).unwrap_err();
+    assert!(matches!(error, Error::Invalid { problems, .. } if problems.len() > 2));
+    let duplicate =
+        json!({ "name": "y", "network": "db", "kind": "memory", "address": "10.1.0.9" });
+    assert!(daemon.create(Kind::Endpoint, duplicate).is_err());
+    let error = daemon.update(Kind::Endpoint, "nobody", json!({})).unwrap_err();
+    assert!(matches!(error, Error::NotFound { .. }));
 
-    assert_eq!(world.objects(), before);
-    assert_eq!(world.after_crash(WEB).unwrap().objects(), before);
+    assert_eq!(node.objects(), objects);
+    assert_eq!(node.after_crash(WEB).unwrap().objects(), objects);
 }
 
 #[test]
 fn reload_rejects_invalid_file_and_reports_keys_that_need_restart() {
-    let mut world = TestDaemon::new(&format!("{WEB}{}", port("a")));
-    let before = world.objects();
-    world.configure("[[network]]\nnane = \"web\"\n");
-    let Err(Error::Config(report)) = world.daemon.reload() else {
+    let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
+    let objects = node.objects();
+    node.configure("[[network]]\nnane = \"web\"\n");
+    let Err(Error::Config(report)) = node.daemon.reload() else {
         panic!("the invalid file was applied")
     };
     assert!(report.to_string().contains("did you mean `name`?"), "{report}");
-    assert_eq!(world.objects(), before);
+    assert_eq!(node.objects(), objects);
 
-    world.configure(&format!("{WEB}{}{}", port("a"), port("b")).replace("64MiB", "65MiB"));
-    let reloaded = world.daemon.reload().unwrap();
+    node.configure(&format!("{WEB}{}{}", port("a"), port("b")).replace("64MiB", "65MiB"));
+    let reloaded = node.daemon.reload().unwrap();
     assert_eq!((reloaded.added, reloaded.changed, reloaded.removed), (1, 0, 0));
     assert_eq!(reloaded.needs_restart, [""; 0]);
-    let path = world.directory.path().join("heddle.toml");
+    let path = node.directory.path().join("heddle.toml");
     let text = fs::read_to_string(&path).unwrap().replace("64MiB", "65MiB");
     fs::write(&path, text).unwrap();
-    assert_eq!(world.daemon.reload().unwrap().needs_restart, ["host.memory"]);
+    assert_eq!(node.daemon.reload().unwrap().needs_restart, ["host.memory"]);
 }
 
 #[test]
 fn reload_reports_missing_devices_and_unresolved_names() {
-    let mut world = TestDaemon::new(WEB);
-    let late = "kind = \"device\"\ndevice = \"nobodys\"\nacl = [\"deny any to web-22\"]\n";
-    world.configure(&format!("{WEB}[[port]]\nnetwork = \"web\"\nname = \"late\"\n{late}"));
-    let waiting = world.daemon.reload().unwrap().waiting;
-    assert!(world.endpoint("late")["waiting"].as_str().unwrap().contains("`nobodys`"));
+    let mut node = TestDaemon::new(WEB);
+    let port_keys = "kind = \"device\"\ndevice = \"nobodys\"\nacl = [\"deny any to web-22\"]\n";
+    node.configure(&format!("{WEB}[[port]]\nnetwork = \"web\"\nname = \"late\"\n{port_keys}"));
+    let waiting = node.daemon.reload().unwrap().waiting;
+    assert!(node.endpoint("late")["waiting"].as_str().unwrap().contains("`nobodys`"));
     assert!(
         matches!(&waiting[..], [device, name] if device.contains("`nobodys`") && name.contains("`web-22`")),
         "{waiting:?}"
@@ -227,62 +234,63 @@ fn reload_reports_missing_devices_and_unresolved_names() {
 
 #[test]
 fn static_address_in_file_wins_over_stored_leases() {
-    let mut world = TestDaemon::new(WEB);
-    world.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();
-    let address = world.endpoint("x")["address"][0].as_str().unwrap().to_owned();
+    let mut node = TestDaemon::new(WEB);
+    node.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();
+    let address = node.endpoint("x")["address"][0].as_str().unwrap().to_owned();
     // While heddle is down, the file is changed to use the address.
     let conflicting = format!("{WEB}{}address = \"{address}\"\n", port("a"));
-    let next = world.after_crash(&conflicting).unwrap();
-    assert_eq!(next.endpoint("a")["address"], json!([address]));
-    assert_ne!(next.endpoint("x")["address"], json!([address]));
+    let restarted = node.after_crash(&conflicting).unwrap();
+    assert_eq!(restarted.endpoint("a")["address"], json!([address]));
+    assert_ne!(restarted.endpoint("x")["address"], json!([address]));
     // A quarantined address does not block the file either.
-    world.daemon.remove(Kind::Endpoint, "x").unwrap();
-    let next = world.after_crash(&conflicting).unwrap();
-    assert_eq!(next.endpoint("a")["address"], json!([address]));
+    node.daemon.remove(Kind::Endpoint, "x").unwrap();
+    let restarted = node.after_crash(&conflicting).unwrap();
+    assert_eq!(restarted.endpoint("a")["address"], json!([address]));
 }
 
 #[test]
 fn endpoint_without_free_address_is_skipped_and_blocks_no_changes() {
     let web = |prefix: u8| WEB.replace("/24", &format!("/{prefix}"));
-    let mut world = TestDaemon::new(&web(30));
-    world.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();
+    let mut node = TestDaemon::new(&web(30));
+    node.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();
     let file = format!("{}{}address = \"10.0.9.2\"\n", web(30), port("a"));
-    let mut next = world.after_crash(&file).unwrap();
-    assert!(next.daemon.inspect(Kind::Endpoint, "x").is_err(), "two have one address");
+    let mut restarted = node.after_crash(&file).unwrap();
+    assert!(restarted.daemon.inspect(Kind::Endpoint, "x").is_err(), "two have one address");
 
     let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
-    next.daemon.create(Kind::Network, network).unwrap();
-    let left_out = next.daemon.reload().unwrap().left_out;
-    assert!(matches!(&left_out[..], [why] if why.contains("`x`") && why.contains("address")));
-    let again = next.daemon.update(Kind::Endpoint, "x", json!({ "aliases": ["y"] })).unwrap_err();
-    assert!(matches!(again, Error::Plan(_)), "{again}");
+    restarted.daemon.create(Kind::Network, network).unwrap();
+    let left_out = restarted.daemon.reload().unwrap().left_out;
+    assert!(matches!(&left_out[..], [line] if line.contains("`x`") && line.contains("address")));
+    let error =
+        restarted.daemon.update(Kind::Endpoint, "x", json!({ "aliases": ["y"] })).unwrap_err();
+    assert!(matches!(error, Error::Plan(_)), "{error}");
 
-    next.configure(&format!("{}{}address = \"10.0.9.2\"\n", web(28), port("a")));
-    assert!(next.daemon.reload().unwrap().left_out.is_empty());
-    assert_eq!(next.endpoint("x")["origin"], "api");
+    restarted.configure(&format!("{}{}address = \"10.0.9.2\"\n", web(28), port("a")));
+    assert!(restarted.daemon.reload().unwrap().left_out.is_empty());
+    assert_eq!(restarted.endpoint("x")["origin"], "api");
 }
 
 #[test]
 fn device_stays_in_store_until_it_is_removed_and_not_recreated() {
-    let mut world = TestDaemon::new(WEB);
+    let mut node = TestDaemon::new(WEB);
     let tap = json!({ "name": "t", "network": "web", "kind": "tap", "netns": "heddle-nowhere" });
-    let stored_devices = |world: &TestDaemon| world.stored_state().sites.len();
-    world.daemon.create(Kind::Endpoint, tap.clone()).unwrap();
-    assert_eq!(stored_devices(&world), 1);
-    world.daemon.remove(Kind::Endpoint, "t").unwrap();
-    world.daemon.create(Kind::Endpoint, tap).unwrap();
-    world.daemon.expire().unwrap();
-    assert_eq!(stored_devices(&world), 1, "the device was recreated before it expired");
-    world.daemon.remove(Kind::Endpoint, "t").unwrap();
-    world.daemon.expire().unwrap();
-    assert_eq!(stored_devices(&world), 0);
+    let stored_devices = |node: &TestDaemon| node.stored_state().sites.len();
+    node.daemon.create(Kind::Endpoint, tap.clone()).unwrap();
+    assert_eq!(stored_devices(&node), 1);
+    node.daemon.remove(Kind::Endpoint, "t").unwrap();
+    node.daemon.create(Kind::Endpoint, tap).unwrap();
+    node.daemon.expire().unwrap();
+    assert_eq!(stored_devices(&node), 1, "the device was recreated before it expired");
+    node.daemon.remove(Kind::Endpoint, "t").unwrap();
+    node.daemon.expire().unwrap();
+    assert_eq!(stored_devices(&node), 0);
 }
 
 #[test]
 fn second_daemon_on_one_state_directory_is_refused() {
-    let world = TestDaemon::new(WEB);
-    let second = Daemon::start(&world.directory.path().join("heddle.toml"));
-    assert!(matches!(second.err(), Some(Error::Store(store::Error::InUse { .. }))));
+    let node = TestDaemon::new(WEB);
+    let result = Daemon::start(&node.directory.path().join("heddle.toml"));
+    assert!(matches!(result.err(), Some(Error::Store(store::Error::InUse { .. }))));
 }
 
 /// An underlay that waits for its device, and a network over it.
@@ -291,126 +299,127 @@ const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
 
 #[test]
 fn peer_in_encrypted_network_cannot_lose_its_fingerprint() {
-    let mut world = TestDaemon::new(&format!("{FAR}encrypted = true\n"));
+    let mut node = TestDaemon::new(&format!("{FAR}encrypted = true\n"));
     for (name, number) in [("b", 12), ("c", 13)] {
         let fingerprint = format!("sha256:{}", number.to_string().repeat(32));
         let address = format!("192.0.2.{number}");
         let peer = json!({ "name": name, "address": address, "fingerprint": fingerprint });
-        world.daemon.create(Kind::Peer, peer).unwrap();
+        node.daemon.create(Kind::Peer, peer).unwrap();
     }
     let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
-    world.daemon.create(Kind::Remote, remote).unwrap();
-    let forget = || json!({ "fingerprint": null });
-    let refused = world.daemon.update(Kind::Peer, "b", forget()).unwrap_err();
-    assert!(matches!(&refused, Error::Clash { .. }), "{refused}");
-    world.daemon.update(Kind::Peer, "c", forget()).unwrap();
-    world.daemon.update(Kind::Peer, "b", json!({ "address": "192.0.2.99" })).unwrap();
+    node.daemon.create(Kind::Remote, remote).unwrap();
+    let patch = || json!({ "fingerprint": null });
+    let error = node.daemon.update(Kind::Peer, "b", patch()).unwrap_err();
+    assert!(matches!(&error, Error::Clash { .. }), "{error}");
+    node.daemon.update(Kind::Peer, "c", patch()).unwrap();
+    node.daemon.update(Kind::Peer, "b", json!({ "address": "192.0.2.99" })).unwrap();
 }
 
 #[test]
 fn peers_and_remotes_are_created_updated_and_removed() {
-    let mut world = TestDaemon::new(FAR);
+    let mut node = TestDaemon::new(FAR);
     for (name, address) in [("b", "192.0.2.12"), ("c", "192.0.2.13")] {
-        world.daemon.create(Kind::Peer, json!({ "name": name, "address": address })).unwrap();
+        node.daemon.create(Kind::Peer, json!({ "name": name, "address": address })).unwrap();
     }
     let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
-    world.daemon.create(Kind::Remote, remote.clone()).unwrap();
+    node.daemon.create(Kind::Remote, remote.clone()).unwrap();
     let nameless = json!({ "network": "far", "peer": "b", "address": "10.9.0.8" });
-    let refused = world.daemon.create(Kind::Remote, nameless).unwrap_err();
-    assert!(matches!(refused, Error::Invalid { .. }), "{refused}");
-    assert!(matches!(world.daemon.create(Kind::Remote, remote), Err(Error::Exists { .. })));
-    let twice = json!({ "name": "s", "network": "far", "peer": "c", "address": "10.9.0.7" });
-    assert!(matches!(world.daemon.create(Kind::Remote, twice), Err(Error::Clash { .. })));
+    let error = node.daemon.create(Kind::Remote, nameless).unwrap_err();
+    assert!(matches!(error, Error::Invalid { .. }), "{error}");
+    assert!(matches!(node.daemon.create(Kind::Remote, remote), Err(Error::Exists { .. })));
+    let duplicate = json!({ "name": "s", "network": "far", "peer": "c", "address": "10.9.0.7" });
+    assert!(matches!(node.daemon.create(Kind::Remote, duplicate), Err(Error::Clash { .. })));
 
-    world.daemon.update(Kind::Remote, "r", json!({ "peer": "c" })).unwrap();
-    let inspected = world.daemon.inspect(Kind::Remote, "r").unwrap();
+    node.daemon.update(Kind::Remote, "r", json!({ "peer": "c" })).unwrap();
+    let inspected = node.daemon.inspect(Kind::Remote, "r").unwrap();
     assert_eq!((&inspected["peer"], &inspected["mac"]), (&json!("c"), &json!("02:42:0a:09:00:07")));
     assert_eq!(inspected["address"], json!(["10.9.0.7/24"]));
-    let peer = |world: &TestDaemon, name| world.daemon.inspect(Kind::Peer, name).unwrap();
-    assert_eq!(peer(&world, "b")["networks"], json!([]));
-    assert_eq!(peer(&world, "c")["networks"], json!(["far"]));
-    let in_use = world.daemon.remove(Kind::Peer, "c").unwrap_err();
-    assert!(matches!(in_use, Error::InUse { users, .. } if users == ["`r` on `c`"]));
-    world.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.99" })).unwrap();
-    assert_eq!(peer(&world, "c")["address"], "192.0.2.99");
-    let conflict =
-        world.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
-    assert!(matches!(conflict, Error::Clash { .. }), "{conflict}");
+    let peer = |node: &TestDaemon, name| node.daemon.inspect(Kind::Peer, name).unwrap();
+    assert_eq!(peer(&node, "b")["networks"], json!([]));
+    assert_eq!(peer(&node, "c")["networks"], json!(["far"]));
+    let error = node.daemon.remove(Kind::Peer, "c").unwrap_err();
+    assert!(matches!(error, Error::InUse { users, .. } if users == ["`r` on `c`"]));
+    node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.99" })).unwrap();
+    assert_eq!(peer(&node, "c")["address"], "192.0.2.99");
+    let error =
+        node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
+    assert!(matches!(error, Error::Clash { .. }), "{error}");
 
-    let mut next = world.after_crash(FAR).unwrap();
-    assert_eq!(next.objects(), world.objects());
-    next.daemon.remove(Kind::Remote, "r").unwrap();
-    next.daemon.remove(Kind::Peer, "c").unwrap();
-    assert!(matches!(next.daemon.remove(Kind::Peer, "c"), Err(Error::NotFound { .. })));
+    let mut restarted = node.after_crash(FAR).unwrap();
+    assert_eq!(restarted.objects(), node.objects());
+    restarted.daemon.remove(Kind::Remote, "r").unwrap();
+    restarted.daemon.remove(Kind::Peer, "c").unwrap();
+    assert!(matches!(restarted.daemon.remove(Kind::Peer, "c"), Err(Error::NotFound { .. })));
 }
 
 #[test]
 fn service_keeps_its_vip_across_update_reload_and_crash() {
-    let mut world = TestDaemon::new(&format!("{WEB}{}", port("a")));
+    let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let ports = json!([{ "target": 80 }]);
     let service = json!({ "name": "s", "network": "web", "ports": ports });
-    world.daemon.create(Kind::Service, service.clone()).unwrap();
-    let inspected = |world: &TestDaemon| world.daemon.inspect(Kind::Service, "s").unwrap();
-    let vip = inspected(&world)["vip"].clone();
+    node.daemon.create(Kind::Service, service.clone()).unwrap();
+    let inspected = |node: &TestDaemon| node.daemon.inspect(Kind::Service, "s").unwrap();
+    let vip = inspected(&node)["vip"].clone();
     assert_eq!(vip, json!(["10.0.9.3"]), "the one after that of `a`");
     let backends = json!({ "backends": [{ "endpoint": "a", "weight": 2, "state": "draining" }] });
-    world.daemon.update(Kind::Service, "s", backends.clone()).unwrap();
-    world.daemon.reload().unwrap();
-    let mut next = world.after_crash(&format!("{WEB}{}", port("a"))).unwrap();
+    node.daemon.update(Kind::Service, "s", backends.clone()).unwrap();
+    node.daemon.reload().unwrap();
+    let mut restarted = node.after_crash(&format!("{WEB}{}", port("a"))).unwrap();
     assert_eq!(
-        (&inspected(&next)["vip"], &inspected(&next)["backends"]),
+        (&inspected(&restarted)["vip"], &inspected(&restarted)["backends"]),
         (&vip, &backends["backends"])
     );
 
     let conflicting = json!({ "name": "x", "network": "web", "kind": "memory", "address": vip[0] });
-    let refused = next.daemon.create(Kind::Endpoint, conflicting.clone()).unwrap_err().to_string();
-    assert!(refused.contains("belongs to `service s`"), "{refused}");
-    let in_use = next.daemon.remove(Kind::Network, "web").unwrap_err();
-    assert!(matches!(in_use, Error::OwnedByFile { .. }));
-    next.daemon.remove(Kind::Service, "s").unwrap();
-    let refused = next.daemon.create(Kind::Endpoint, conflicting).unwrap_err().to_string();
-    assert!(refused.contains("is quarantined"), "{refused}");
+    let error =
+        restarted.daemon.create(Kind::Endpoint, conflicting.clone()).unwrap_err().to_string();
+    assert!(error.contains("belongs to `service s`"), "{error}");
+    let error = restarted.daemon.remove(Kind::Network, "web").unwrap_err();
+    assert!(matches!(error, Error::OwnedByFile { .. }));
+    restarted.daemon.remove(Kind::Service, "s").unwrap();
+    let error = restarted.daemon.create(Kind::Endpoint, conflicting).unwrap_err().to_string();
+    assert!(error.contains("is quarantined"), "{error}");
 
     // The file's service overrides the stored one.
-    next.daemon.create(Kind::Service, service).unwrap();
+    restarted.daemon.create(Kind::Service, service).unwrap();
     let file = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 81 }]\n";
-    next.configure(&format!("{WEB}{file}"));
-    let left_out = next.daemon.reload().unwrap().left_out;
-    assert!(matches!(&left_out[..], [why] if why.contains("the service `s`")), "{left_out:?}");
-    assert_eq!(inspected(&next)["origin"], "file");
+    restarted.configure(&format!("{WEB}{file}"));
+    let left_out = restarted.daemon.reload().unwrap().left_out;
+    assert!(matches!(&left_out[..], [line] if line.contains("the service `s`")), "{left_out:?}");
+    assert_eq!(inspected(&restarted)["origin"], "file");
 }
 
 #[test]
 fn failing_backends_are_removed_from_the_tables() {
-    let mut world = TestDaemon::new(&format!("{WEB}{}{}", port("a"), port("b")));
+    let mut node = TestDaemon::new(&format!("{WEB}{}{}", port("a"), port("b")));
     let service = json!({
         "name": "s", "network": "web", "ports": [{ "target": 80 }], "health": { "check": "tcp" },
         "backends": [{ "endpoint": "a" }, { "endpoint": "b", "weight": 2 }],
     });
-    world.daemon.create(Kind::Service, service).unwrap();
-    let weights = |world: &TestDaemon| {
-        let tables = world.daemon.switch().plane.tables();
+    node.daemon.create(Kind::Service, service).unwrap();
+    let weights = |node: &TestDaemon| {
+        let tables = node.daemon.switch().plane.tables();
         let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
         let (_, service) = services.all().next().unwrap();
         service.backends().iter().map(|backend| backend.weight).collect::<Vec<_>>()
     };
-    let report_health = |world: &mut TestDaemon, is_up: bool| {
+    let report_health = |node: &mut TestDaemon, is_up: bool| {
         let result = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
-        let switch = world.daemon.switch_mut();
+        let switch = node.daemon.switch_mut();
         switch.tell("s", &BackendTarget::Endpoint("a".to_owned()), result);
         switch.examine().unwrap();
     };
-    assert_eq!(weights(&world), [1, 2]);
-    report_health(&mut world, false);
-    assert_eq!(weights(&world), [2]);
-    world.daemon.update(Kind::Service, "s", json!({ "drain": "5s" })).unwrap();
-    world.daemon.create(Kind::Endpoint, endpoint("c")).unwrap();
-    assert_eq!(weights(&world), [2], "it still fails");
-    report_health(&mut world, true);
-    assert_eq!(weights(&world), [1, 2]);
-    report_health(&mut world, false);
-    world.daemon.update(Kind::Service, "s", json!({ "health": null })).unwrap();
-    assert_eq!(weights(&world), [1, 2], "the health check was removed");
+    assert_eq!(weights(&node), [1, 2]);
+    report_health(&mut node, false);
+    assert_eq!(weights(&node), [2]);
+    node.daemon.update(Kind::Service, "s", json!({ "drain": "5s" })).unwrap();
+    node.daemon.create(Kind::Endpoint, endpoint("c")).unwrap();
+    assert_eq!(weights(&node), [2], "it still fails");
+    report_health(&mut node, true);
+    assert_eq!(weights(&node), [1, 2]);
+    report_health(&mut node, false);
+    node.daemon.update(Kind::Service, "s", json!({ "health": null })).unwrap();
+    assert_eq!(weights(&node), [1, 2], "the health check was removed");
 }
 
 #[derive(Debug, Clone)]
@@ -493,11 +502,11 @@ proptest! {
 
     #[test]
     fn crash_after_any_request_sequence_loses_nothing(steps in prop::collection::vec(step(), 1..17)) {
-        let mut world = TestDaemon::new(FAR);
+        let mut node = TestDaemon::new(FAR);
         for step in &steps {
-            apply_step(&mut world.daemon, step);
+            apply_step(&mut node.daemon, step);
         }
-        let next = world.after_crash(FAR).unwrap();
-        prop_assert_eq!(next.objects(), world.objects());
+        let restarted = node.after_crash(FAR).unwrap();
+        prop_assert_eq!(restarted.objects(), node.objects());
     }
 }

@@ -72,25 +72,22 @@ pub struct Identity {
 impl Identity {
     /// Loads the identity from the state directory, or creates it. Only the process that has the
     /// directory's [store](model::store) open may call this.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`]. A damaged or exposed file is never replaced, because peers have pinned its fingerprint.
+    /// A damaged or exposed file is never replaced, because peers have pinned its fingerprint.
     pub fn open(directory: &Path) -> Result<Self, Error> {
         let path = directory.join(FILE_NAME);
-        let failed = |source| Error::File { path: path.clone(), source };
+        let file_error = |source| Error::File { path: path.clone(), source };
         match fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                write_private(directory, FILE_NAME, &generate()?).map_err(failed)?;
+                write_private(directory, FILE_NAME, &generate()?).map_err(file_error)?;
             }
-            found => {
-                let mode = found.map_err(failed)?.permissions().mode() & 0o777;
+            metadata => {
+                let mode = metadata.map_err(file_error)?.permissions().mode() & 0o777;
                 if mode & 0o077 != 0 {
                     return Err(Error::Exposed { path, mode });
                 }
             }
         }
-        let text = Zeroizing::new(fs::read(&path).map_err(failed)?);
+        let text = Zeroizing::new(fs::read(&path).map_err(file_error)?);
         Self::parse(&text).map_err(|detail| Error::Damaged { path, detail })
     }
 
@@ -142,13 +139,13 @@ mod tests {
     fn identity_is_created_once_with_mode_0600() {
         let directory = tempfile::tempdir().unwrap();
         let created = Identity::open(directory.path()).unwrap();
-        let again = Identity::open(directory.path()).unwrap();
-        assert_eq!(created.fingerprint(), again.fingerprint());
+        let reopened = Identity::open(directory.path()).unwrap();
+        assert_eq!(created.fingerprint(), reopened.fingerprint());
         let path = directory.path().join(FILE_NAME);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
-        let other = tempfile::tempdir().unwrap();
-        assert_ne!(Identity::open(other.path()).unwrap().fingerprint(), created.fingerprint());
+        let other_dir = tempfile::tempdir().unwrap();
+        assert_ne!(Identity::open(other_dir.path()).unwrap().fingerprint(), created.fingerprint());
     }
 
     /// `openssl x509 -fingerprint -sha256` prints the same digits.
@@ -159,8 +156,8 @@ mod tests {
         let text = fs::read(directory.path().join(FILE_NAME)).unwrap();
         let der = CertificateDer::from_pem_slice(&text).unwrap();
         assert_eq!(identity.fingerprint(), fingerprint(&der));
-        let known = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-        assert_eq!(fingerprint(b"abc").to_string(), known);
+        let expected = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        assert_eq!(fingerprint(b"abc").to_string(), expected);
     }
 
     #[test]
@@ -170,19 +167,19 @@ mod tests {
         Identity::open(directory.path()).unwrap();
         let text = fs::read_to_string(&path).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        let refused = Identity::open(directory.path());
-        assert!(matches!(refused, Err(Error::Exposed { mode: 0o640, .. })), "{refused:?}");
+        let result = Identity::open(directory.path());
+        assert!(matches!(result, Err(Error::Exposed { mode: 0o640, .. })), "{result:?}");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        let other = tempfile::tempdir().unwrap();
-        Identity::open(other.path()).unwrap();
-        let other_pem = fs::read_to_string(other.path().join(FILE_NAME)).unwrap();
+        let other_dir = tempfile::tempdir().unwrap();
+        Identity::open(other_dir.path()).unwrap();
+        let other_pem = fs::read_to_string(other_dir.path().join(FILE_NAME)).unwrap();
         let key = text.find("-----BEGIN PRIVATE").unwrap();
         let other_key = &other_pem[other_pem.find("-----BEGIN PRIVATE").unwrap()..];
         let mixed = [&text[..key], other_key].concat();
         for damaged in ["", &text[..key], &text[key..], &text[..text.len() - 60], &mixed] {
             fs::write(&path, damaged).unwrap();
-            let refused = Identity::open(directory.path());
-            assert!(matches!(refused, Err(Error::Damaged { .. })), "{refused:?}");
+            let result = Identity::open(directory.path());
+            assert!(matches!(result, Err(Error::Damaged { .. })), "{result:?}");
             assert_eq!(fs::read_to_string(&path).unwrap(), damaged);
         }
     }

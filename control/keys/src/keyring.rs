@@ -148,28 +148,28 @@ impl Keyring {
     pub(crate) fn configure(&mut self, spec: &KeyingSpec, now: Duration) {
         self.shared.foreign_spis = spec.taken.iter().copied().collect();
         let was_online = std::mem::replace(&mut self.shared.online, spec.address.is_some());
-        let before = std::mem::replace(&mut self.shared.policy, spec.policy);
+        let old_policy = std::mem::replace(&mut self.shared.policy, spec.policy);
         let policy = spec.policy;
         let parameters_changed =
-            (before.cipher, before.udp_encap) != (policy.cipher, policy.udp_encap);
+            (old_policy.cipher, old_policy.udp_encap) != (policy.cipher, policy.udp_encap);
         let desired: BTreeMap<PeerId, &Peer> = spec.peers.iter().map(|p| (p.id, p)).collect();
         let is_retained = |state: &PeerState| {
             let peer = desired.get(&state.peer().id);
             peer.is_some_and(|peer| peer.fingerprint == state.peer().fingerprint)
         };
-        let gone = self.peers.iter().filter(|(_, state)| !is_retained(state));
-        let gone: Vec<PeerId> = gone.map(|(id, _)| *id).collect();
-        gone.into_iter().for_each(|id| self.remove(id, now));
-        let needs_review = before != policy || was_online != self.shared.online;
+        let removed = self.peers.iter().filter(|(_, state)| !is_retained(state));
+        let removed: Vec<PeerId> = removed.map(|(id, _)| *id).collect();
+        removed.into_iter().for_each(|id| self.remove(id, now));
+        let needs_review = old_policy != policy || was_online != self.shared.online;
         for (id, peer) in desired {
             match self.peers.get(&id).map(|state| state.peer().address) {
                 None => self.insert(*peer, now),
                 Some(address) => {
-                    let moved = address != peer.address;
-                    if moved {
+                    let has_moved = address != peer.address;
+                    if has_moved {
                         self.step(id, now, |state, cx| state.change_address(peer.address, cx));
                     }
-                    if moved || needs_review {
+                    if has_moved || needs_review {
                         let start = self.reserve_start(now);
                         self.step(id, now, |state, cx| {
                             state.reschedule(start, parameters_changed, cx)
@@ -274,9 +274,9 @@ impl Keyring {
     }
 
     fn reserve_start(&mut self, now: Duration) -> Duration {
-        let at = self.next_start.max(now);
-        self.next_start = at + HANDSHAKE_SPACING;
-        at
+        let start = self.next_start.max(now);
+        self.next_start = start + HANDSHAKE_SPACING;
+        start
     }
 
     fn remove(&mut self, id: PeerId, now: Duration) {
@@ -308,12 +308,12 @@ impl Keyring {
         work: impl FnOnce(&mut PeerState, &mut Context<'_>),
     ) {
         let Some(state) = self.peers.get_mut(&id) else { return };
-        let before = state.next_timeout();
+        let old_timeout = state.next_timeout();
         work(state, &mut Context { now, shared: &mut self.shared });
-        let after = state.next_timeout();
-        if before != after {
-            self.timers.remove(&(before, id));
-            self.timers.insert((after, id));
+        let new_timeout = state.next_timeout();
+        if old_timeout != new_timeout {
+            self.timers.remove(&(old_timeout, id));
+            self.timers.insert((new_timeout, id));
         }
     }
 }

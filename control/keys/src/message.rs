@@ -120,11 +120,11 @@ mod tests {
     fn out_of_range_values_are_rejected() {
         let propose = r#"{"propose":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":1000,"udp_encap":true}}"#;
         assert!(Message::decode(propose).is_some());
-        let long = Message::decode(&propose.replace("1000", "18446744073709551615"));
-        let Some(Message::Propose(params)) = long else { panic!("{long:?}") };
+        let message = Message::decode(&propose.replace("1000", "18446744073709551615"));
+        let Some(Message::Propose(params)) = message else { panic!("{message:?}") };
         assert_eq!(params.lifetime(), MAX_SA_LIFETIME);
-        for (found, with) in [("2", "0"), ("2", "256"), ("128", "64"), ("propose", "accept")] {
-            let line = propose.replacen(found, with, 1);
+        for (from, to) in [("2", "0"), ("2", "256"), ("128", "64"), ("propose", "accept")] {
+            let line = propose.replacen(from, to, 1);
             assert_eq!(Message::decode(&line), None, "{line}");
         }
         assert_eq!(Message::decode(r#"{"sending":255}"#), None, "a reserved SPI");

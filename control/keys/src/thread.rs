@@ -93,10 +93,7 @@ impl Thread {
     /// [spec](Thread::follow), and sends data plane commands on the returned channel. `workers` is this
     /// host's number of workers, from 1 to 255. `saved` is the result of a previous thread's
     /// [`save`](Thread::save).
-    ///
-    /// # Errors
-    ///
-    /// [`StartError`]. A port that is in use is not an error: the thread logs a warning and retries.
+    /// A port that is in use is not an error: the thread logs a warning and retries.
     pub fn start(
         identity: &Identity,
         workers: u8,
@@ -221,7 +218,7 @@ impl Exchanges {
 
     fn handle_request(&mut self, request: Request) {
         match request {
-            Request::Configure(spec) => self.follow(&spec),
+            Request::Configure(spec) => self.configure(&spec),
             Request::ReportUsage(usage) => {
                 usage.into_iter().for_each(|usage| self.keyring.report_usage(usage, now()))
             }
@@ -237,7 +234,7 @@ impl Exchanges {
         }
     }
 
-    fn follow(&mut self, spec: &KeyingSpec) {
+    fn configure(&mut self, spec: &KeyingSpec) {
         if (self.address, self.port) != (spec.address, spec.port) {
             (self.address, self.port) = (spec.address, spec.port);
             (self.listener, self.is_bind_error_logged) = (None, false);
@@ -355,8 +352,8 @@ impl Exchanges {
             return;
         }
         // Other clients at the peer's address must not be able to lock the peer out.
-        let open = self.handshakes.iter().filter(|(_, address)| **address == from);
-        let (count, oldest) = (open.clone().count(), open.map(|(conn, _)| *conn).next());
+        let pending = self.handshakes.iter().filter(|(_, address)| **address == from);
+        let (count, oldest) = (pending.clone().count(), pending.map(|(conn, _)| *conn).next());
         if let Some(oldest) = oldest.filter(|_| count >= MAX_HANDSHAKES_PER_ADDRESS) {
             self.handshakes.remove(&oldest);
             self.connections.remove(&oldest);
@@ -391,11 +388,11 @@ async fn run_connection(
         // No message is sent before the handshake completes, so the channel was closed.
         _ = messages.recv() => return,
     };
-    let ended = match stream {
+    let result = match stream {
         Ok(stream) => relay_messages(conn, stream, messages, &events).await,
         Err(failure) => Err(failure),
     };
-    if let Err(failure) = ended {
+    if let Err(failure) = result {
         let _ = events.send(Event::Closed { conn, failure });
     }
 }

@@ -84,10 +84,7 @@ impl Tls {
 }
 
 /// Exports the shared secret of a completed handshake.
-///
-/// # Errors
-///
-/// If ALPN selected another protocol, or the handshake is not complete.
+/// It fails if ALPN selected another protocol, or the handshake is not complete.
 pub(crate) fn secret<Role>(connection: &ConnectionCommon<Role>) -> Result<Secret, Error> {
     if connection.alpn_protocol() != Some(PROTOCOL) {
         return Err(Error::NoApplicationProtocol);

@@ -93,19 +93,20 @@ pub(super) struct Update {
 }
 
 /// The message types, as in `foca`.
-const PING: u8 = 0;
-const ACK: u8 = 1;
-const PING_REQ: u8 = 2;
-const INDIRECT_PING: u8 = 3;
-const INDIRECT_ACK: u8 = 4;
-const FORWARDED_ACK: u8 = 5;
-const GOSSIP: u8 = 6;
+type MessageKind = u8;
+const PING: MessageKind = 0;
+const ACK: MessageKind = 1;
+const PING_REQ: MessageKind = 2;
+const INDIRECT_PING: MessageKind = 3;
+const INDIRECT_ACK: MessageKind = 4;
+const FORWARDED_ACK: MessageKind = 5;
+const GOSSIP: MessageKind = 6;
 /// Only announces the sender's identity.
-const HELLO: u8 = 7;
+const HELLO: MessageKind = 7;
 
-const ALIVE: u8 = 0;
-const SUSPECT: u8 = 1;
-const DOWN: u8 = 2;
+const STATE_ALIVE: u8 = 0;
+const STATE_SUSPECT: u8 = 1;
+const STATE_DOWN: u8 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(super) enum CodecError {
@@ -120,9 +121,9 @@ pub(super) enum CodecError {
 impl MemberState {
     pub(super) fn new(state: State, incarnation: u16) -> Self {
         let state = match state {
-            State::Alive => ALIVE,
-            State::Suspect => SUSPECT,
-            State::Down => DOWN,
+            State::Alive => STATE_ALIVE,
+            State::Suspect => STATE_SUSPECT,
+            State::Down => STATE_DOWN,
         };
         Self { state, incarnation: incarnation.into() }
     }
@@ -130,14 +131,14 @@ impl MemberState {
     /// Whether a host with this incarnation number has yet to refute the state. A dead host cannot
     /// refute: it takes a new boot epoch.
     pub(super) fn is_unrefuted(self, incarnation: u16) -> bool {
-        self.state == DOWN || self.incarnation.get() >= incarnation
+        self.state == STATE_DOWN || self.incarnation.get() >= incarnation
     }
 
     pub(super) fn to_member(self, id: GossipId) -> Result<Member<GossipId>, CodecError> {
         let state = match self.state {
-            ALIVE => State::Alive,
-            SUSPECT => State::Suspect,
-            DOWN => State::Down,
+            STATE_ALIVE => State::Alive,
+            STATE_SUSPECT => State::Suspect,
+            STATE_DOWN => State::Down,
             other => return Err(CodecError::State(other)),
         };
         Ok(Member::new(id, self.incarnation.get(), state))
@@ -172,15 +173,15 @@ impl MessageHeader {
 }
 
 pub(super) fn parse(message: &[u8]) -> Result<(&MessageHeader, &[Update]), CodecError> {
-    let bad = || CodecError::Length(message.len());
-    let (header, rest) = MessageHeader::ref_from_prefix(message).map_err(|_| bad())?;
+    let length_error = || CodecError::Length(message.len());
+    let (header, rest) = MessageHeader::ref_from_prefix(message).map_err(|_| length_error())?;
     if rest.is_empty() {
         return Ok((header, &[]));
     }
-    let (count, updates) = U16::ref_from_prefix(rest).map_err(|_| bad())?;
-    let updates = <[Update]>::ref_from_bytes(updates).map_err(|_| bad())?;
+    let (count, updates) = U16::ref_from_prefix(rest).map_err(|_| length_error())?;
+    let updates = <[Update]>::ref_from_bytes(updates).map_err(|_| length_error())?;
     let is_valid = updates.len() == usize::from(count.get()) && header.kind != HELLO;
-    is_valid.then_some((header, updates)).ok_or_else(bad)
+    is_valid.then_some((header, updates)).ok_or_else(length_error)
 }
 
 /// Rebuilds a message with only the wanted updates.
@@ -190,12 +191,11 @@ pub(super) fn filter_updates(
     is_wanted: impl Fn(&Update) -> bool,
 ) -> Vec<u8> {
     let mut message = header.as_bytes().to_vec();
-    let wanted = updates.iter().filter(|update| is_wanted(update));
-    let wanted: Vec<_> = wanted.copied().collect();
-    if !wanted.is_empty() {
-        let count = u16::try_from(wanted.len()).expect("the original count was a u16");
+    let kept_updates: Vec<_> = updates.iter().copied().filter(is_wanted).collect();
+    if !kept_updates.is_empty() {
+        let count = u16::try_from(kept_updates.len()).expect("the original count was a u16");
         message.extend_from_slice(&count.to_be_bytes());
-        message.extend_from_slice(wanted.as_bytes());
+        message.extend_from_slice(kept_updates.as_bytes());
     }
     message
 }
@@ -212,7 +212,7 @@ impl Codec<GossipId> for GossipCodec {
         buffer: impl BufMut,
     ) -> Result<(), CodecError> {
         let Header { src, src_incarnation, dst, ref message } = *header;
-        let (kind, probe, other) = match *message {
+        let (kind, probe, relayed) = match *message {
             Message::Ping(probe) => (PING, probe, dst),
             Message::Ack(probe) => (ACK, probe, dst),
             Message::PingReq { target, probe_number } => (PING_REQ, probe_number, target),
@@ -223,11 +223,11 @@ impl Codec<GossipId> for GossipCodec {
             // The other types are unused, because the managers decide membership.
             _ => (HELLO, 0, dst),
         };
-        put(
+        encode(
             &MessageHeader {
                 kind,
                 probe,
-                other,
+                other: relayed,
                 ..MessageHeader::hello(src, src_incarnation, dst)
             },
             buffer,
@@ -236,7 +236,7 @@ impl Codec<GossipId> for GossipCodec {
 
     fn decode_header(&mut self, buffer: impl Buf) -> Result<Header<GossipId>, CodecError> {
         let MessageHeader { from, incarnation, to, kind, probe: probe_number, other, .. } =
-            take(buffer)?;
+            decode(buffer)?;
         let message = match kind {
             PING => Message::Ping(probe_number),
             ACK => Message::Ack(probe_number),
@@ -257,16 +257,16 @@ impl Codec<GossipId> for GossipCodec {
         buffer: impl BufMut,
     ) -> Result<(), CodecError> {
         let state = MemberState::new(member.state(), member.incarnation());
-        put(&Update { id: *member.id(), state }, buffer)
+        encode(&Update { id: *member.id(), state }, buffer)
     }
 
     fn decode_member(&mut self, buffer: impl Buf) -> Result<Member<GossipId>, CodecError> {
-        let Update { id, state } = take(buffer)?;
+        let Update { id, state } = decode(buffer)?;
         state.to_member(id)
     }
 }
 
-fn put(part: &(impl IntoBytes + Immutable), mut buffer: impl BufMut) -> Result<(), CodecError> {
+fn encode(part: &(impl IntoBytes + Immutable), mut buffer: impl BufMut) -> Result<(), CodecError> {
     let (bytes, room) = (part.as_bytes(), buffer.remaining_mut());
     if room < bytes.len() {
         return Err(CodecError::Length(room));
@@ -275,8 +275,8 @@ fn put(part: &(impl IntoBytes + Immutable), mut buffer: impl BufMut) -> Result<(
     Ok(())
 }
 
-fn take<T: FromBytes + IntoBytes>(mut buffer: impl Buf) -> Result<T, CodecError> {
+fn decode<T: FromBytes + IntoBytes>(mut buffer: impl Buf) -> Result<T, CodecError> {
     let (mut part, length) = (T::new_zeroed(), buffer.remaining());
-    let read = buffer.try_copy_to_slice(part.as_mut_bytes());
-    read.map(|()| part).map_err(|_| CodecError::Length(length))
+    let result = buffer.try_copy_to_slice(part.as_mut_bytes());
+    result.map(|()| part).map_err(|_| CodecError::Length(length))
 }

@@ -170,16 +170,16 @@ impl Runtime<GossipId> for Effects {
 impl Detector {
     /// A detector without members. `boot_epoch` should exceed that of the last start; if it does not,
     /// other hosts correct it.
-    pub(crate) fn new(own: HostId, boot_epoch: u64, now: Duration) -> Self {
+    pub(crate) fn new(host: HostId, boot_epoch: u64, now: Duration) -> Self {
         Self {
             // Zero stands for an unknown boot epoch.
-            foca: Foca::new(GossipId::new(own, boot_epoch.max(1)), config(), Random, GossipCodec),
+            foca: Foca::new(GossipId::new(host, boot_epoch.max(1)), config(), Random, GossipCodec),
             effects: Effects { now, ..Effects::default() },
             hosts: BTreeMap::new(),
             changes: Vec::new(),
             stalled: Duration::ZERO,
             next_hello: now,
-            last_hello_to: own,
+            last_hello_to: host,
             sequence: 0,
             acked: None,
             is_stable: false,
@@ -193,8 +193,8 @@ impl Detector {
         let removed: Vec<_> = removed.map(|(_, host)| Member::down(host.id)).collect();
         // Removed hosts are no longer probed. That is not gossiped, because the managers announce removals.
         let _ = self.foca.apply_many(removed.into_iter(), false, &mut self.effects);
-        let own = self.foca.identity().host();
-        for &host in hosts.iter().filter(|&&host| host != own) {
+        let local_host = self.foca.identity().host();
+        for &host in hosts.iter().filter(|&&host| host != local_host) {
             self.hosts.entry(host).or_insert_with(|| {
                 let (liveness, has_returned) = (Liveness::Suspect, false);
                 self.changes.push(Change { host, liveness, has_returned });
@@ -221,13 +221,13 @@ impl Detector {
     ) -> Result<(), MessageRejection> {
         self.advance_clock(now);
         let (header, updates) = message::parse(message).map_err(|_| MessageRejection::Malformed)?;
-        let own = *self.foca.identity();
+        let local = *self.foca.identity();
         let sender =
             self.hosts.get_mut(&header.from.host()).ok_or(MessageRejection::UnknownSender)?;
-        if header.to.host() != own.host() {
+        if header.to.host() != local.host() {
             return Err(MessageRejection::Malformed);
         }
-        if header.to != own || sender.id.win_addr_conflict(&header.from) {
+        if header.to != local || sender.id.win_addr_conflict(&header.from) {
             self.reply_with_hello(header.from, header.to);
         } else {
             sender.check_replay(header)?;
@@ -237,7 +237,7 @@ impl Detector {
                 self.effects.paths.start(origin, self.effects.now);
             }
             let is_dead = sender.liveness == Liveness::Dead && sender.id == header.from;
-            let state = header.state.to_member(own).map_err(|_| MessageRejection::Malformed)?;
+            let state = header.state.to_member(local).map_err(|_| MessageRejection::Malformed)?;
             let is_suspected = state.state() != State::Alive;
             // Older suspicions are already refuted, and need no further gossip.
             let incarnation = self.effects.incarnation;
@@ -246,11 +246,11 @@ impl Detector {
             }
             if !is_dead {
                 let message = message::filter_updates(header, updates, |Update { id, state }| {
-                    let is_own = *id == own && state.is_unrefuted(incarnation);
+                    let is_own = *id == local && state.is_unrefuted(incarnation);
                     is_own || self.hosts.contains_key(&id.host())
                 });
-                let handled = self.foca.handle_data(&message, &mut self.effects);
-                handled.map_err(|_| MessageRejection::Malformed)?;
+                let result = self.foca.handle_data(&message, &mut self.effects);
+                result.map_err(|_| MessageRejection::Malformed)?;
                 self.acked = header.is_ack().then_some(header.from).or(self.acked);
             }
             if is_dead || is_suspected {
@@ -270,8 +270,8 @@ impl Detector {
             _ => true,
         };
         let due = match self.effects.timers.iter().find(|(_, timer)| has_effect(timer)) {
-            Some(((first, _), _)) if self.is_stable => *first,
-            Some(((first, _), _)) => self.next_hello.min(*first),
+            Some(((deadline, _), _)) if self.is_stable => *deadline,
+            Some(((deadline, _), _)) => self.next_hello.min(*deadline),
             None => self.next_hello,
         };
         // A timer that was deliberately deferred does not count as a stall.
@@ -302,8 +302,8 @@ impl Detector {
     }
 
     pub(crate) fn take_outgoing(&mut self) -> Vec<(HostId, Vec<u8>)> {
-        let mut sent = mem::take(&mut self.effects.sent);
-        sent.retain_mut(|(host, message)| {
+        let mut messages = mem::take(&mut self.effects.sent);
+        messages.retain_mut(|(host, message)| {
             // Another host may request an indirect probe of a host that is not a known member.
             let Some(host) = self.hosts.get(host) else { return false };
             let Ok((header, _)) = MessageHeader::mut_from_prefix(message) else { return false };
@@ -314,7 +314,7 @@ impl Detector {
             }
             true
         });
-        sent
+        messages
     }
 
     pub(crate) fn changes(&mut self) -> Vec<Change> {
@@ -330,14 +330,14 @@ impl Detector {
 
     /// Refutes another host's claim that this host is suspect or dead.
     fn refute(&mut self, state: Member<GossipId>) {
-        let next = match state.state() {
+        let incarnation = match state.state() {
             State::Alive => return,
             State::Suspect => state.incarnation().saturating_add(1),
             // This host returns with the next boot epoch.
             State::Down => 0,
         };
         let _ = self.foca.apply_many(iter::once(state), false, &mut self.effects);
-        self.effects.incarnation = next;
+        self.effects.incarnation = incarnation;
     }
 
     /// Sends a hello to a host that has another boot epoch of this one, suspects it, or is itself
@@ -346,16 +346,16 @@ impl Detector {
         self.is_stable = false;
         // This host's boot epoch is too low, because the clock was set back.
         if to.win_addr_conflict(self.foca.identity())
-            && let Some(next) = to.renew()
+            && let Some(new_id) = to.renew()
         {
-            let _ = self.foca.change_identity(next, &mut self.effects);
+            let _ = self.foca.change_identity(new_id, &mut self.effects);
         }
-        let own = *self.foca.identity();
-        if let Some(other) = self.hosts.get_mut(&from.host())
-            && !mem::replace(&mut other.has_hello_reply, true)
+        let local_id = *self.foca.identity();
+        if let Some(sender) = self.hosts.get_mut(&from.host())
+            && !mem::replace(&mut sender.has_hello_reply, true)
         {
-            let is_superseded = other.id.win_addr_conflict(&from);
-            self.effects.send_hello(own, if is_superseded { other.id } else { from });
+            let is_superseded = sender.id.win_addr_conflict(&from);
+            self.effects.send_hello(local_id, if is_superseded { sender.id } else { from });
         }
     }
 
@@ -408,28 +408,29 @@ impl Detector {
     /// Sends hellos to suspect hosts, and to a share of the dead and silent ones. A hello carries the
     /// receiver's state, which the receiver then refutes.
     fn send_hellos(&mut self) {
-        let own = *self.foca.identity();
+        let local_id = *self.foca.identity();
         self.hosts.values_mut().for_each(|host| host.has_hello_reply = false);
         // Only the host that raised a suspicion sends the hello, not all that learned of it.
-        let suspected = self.effects.timers.values().filter_map(|timer| match timer {
+        let suspects = self.effects.timers.values().filter_map(|timer| match timer {
             Timer::ChangeSuspectToDown { member_id, .. } => Some(member_id.host()),
             _ => None,
         });
-        for host in suspected.collect::<BTreeSet<_>>() {
+        for host in suspects.collect::<BTreeSet<_>>() {
             if let Some(host) =
                 self.hosts.get(&host).filter(|host| host.liveness == Liveness::Suspect)
             {
-                self.effects.send_hello(own, host.id);
+                self.effects.send_hello(local_id, host.id);
             }
         }
         let is_absent = |host: &&Host| host.id.start == 0 || host.liveness == Liveness::Dead;
-        let absent = self.hosts.values().filter(is_absent).count();
+        let absent_count = self.hosts.values().filter(is_absent).count();
         let last = self.last_hello_to;
         let (before, after) = (self.hosts.range(..=last), self.hosts.range(last..));
-        let next = after.skip_while(|(host, _)| **host == last).chain(before);
-        let next = next.map(|(_, host)| host).filter(is_absent).take(absent.div_ceil(HELLO_ROUNDS));
-        for host in next {
-            self.effects.send_hello(own, host.id);
+        let queue = after.skip_while(|(host, _)| **host == last).chain(before);
+        let queue =
+            queue.map(|(_, host)| host).filter(is_absent).take(absent_count.div_ceil(HELLO_ROUNDS));
+        for host in queue {
+            self.effects.send_hello(local_id, host.id);
             self.last_hello_to = host.id.host();
         }
     }
@@ -437,13 +438,13 @@ impl Detector {
 
 impl Effects {
     fn expired(&mut self) -> Option<Timer<GossipId>> {
-        let first = self.timers.first_entry()?;
-        (first.key().0 <= self.now).then(|| first.remove())
+        let entry = self.timers.first_entry()?;
+        (entry.key().0 <= self.now).then(|| entry.remove())
     }
 
-    fn send_hello(&mut self, own: GossipId, other: GossipId) {
-        let header = MessageHeader::hello(own, self.incarnation, other);
-        self.sent.push((other.host(), header.as_bytes().to_vec()));
+    fn send_hello(&mut self, from: GossipId, to: GossipId) {
+        let header = MessageHeader::hello(from, self.incarnation, to);
+        self.sent.push((to.host(), header.as_bytes().to_vec()));
     }
 }
 
@@ -460,11 +461,11 @@ impl Host {
 
     /// Sets the liveness, and returns the change if there is one.
     fn set_liveness(&mut self, liveness: Liveness, has_restarted: bool) -> Option<Change> {
-        let before = mem::replace(&mut self.liveness, liveness);
+        let previous = mem::replace(&mut self.liveness, liveness);
         let has_returned =
-            liveness != Liveness::Dead && (has_restarted || before == Liveness::Dead);
+            liveness != Liveness::Dead && (has_restarted || previous == Liveness::Dead);
         let change = Change { host: self.id.host(), liveness, has_returned };
-        (before != liveness || has_returned).then_some(change)
+        (previous != liveness || has_returned).then_some(change)
     }
 }
 

@@ -47,22 +47,22 @@ enum Event {
 
 impl World {
     /// A cluster of hosts that all consider each other alive.
-    fn new(number: u64, loss: u32) -> Self {
+    fn new(host_count: u64, loss: u32) -> Self {
         let (events, partitioned, broken, observed) = Default::default();
         let (now, hosts) = (Duration::ZERO, BTreeMap::new());
         let mut world =
             Self { now, hosts, events, serial: 0, loss, partitioned, broken, observed, sent: 0 };
-        let ids: BTreeSet<_> = (1..=number).map(HostId).collect();
+        let ids: BTreeSet<_> = (1..=host_count).map(HostId).collect();
         for &id in &ids {
             // The hosts start at different times.
-            let started = Duration::from_micros(Random.gen_range(0..200_000));
-            let mut detector = Detector::new(id, FIRST_BOOT_EPOCH, started);
-            detector.set_members(&ids, started);
+            let start_time = Duration::from_micros(Random.gen_range(0..200_000));
+            let mut detector = Detector::new(id, FIRST_BOOT_EPOCH, start_time);
+            detector.set_members(&ids, start_time);
             // As three managers among enough workers do.
-            detector.set_slow_probing(number >= 19 && id.0 > number - 3);
-            let others = ids.iter().filter(|&&other| other != id);
-            let others = others.map(|&other| Member::alive(GossipId::new(other, FIRST_BOOT_EPOCH)));
-            detector.foca.apply_many(others, false, &mut detector.effects).unwrap();
+            detector.set_slow_probing(host_count >= 19 && id.0 > host_count - 3);
+            let peers = ids.iter().filter(|&&other| other != id);
+            let peers = peers.map(|&other| Member::alive(GossipId::new(other, FIRST_BOOT_EPOCH)));
+            detector.foca.apply_many(peers, false, &mut detector.effects).unwrap();
             detector.finish_step();
             detector.changes();
             world.put(id, detector);
@@ -78,9 +78,9 @@ impl World {
     }
 
     fn put(&mut self, id: HostId, detector: Detector) {
-        let machine =
+        let host =
             SimulatedHost { detector, stalled_until: Duration::ZERO, waiting: VecDeque::new() };
-        self.hosts.insert(id, machine);
+        self.hosts.insert(id, host);
         self.flush(id);
     }
 
@@ -93,16 +93,16 @@ impl World {
         }
     }
 
-    fn add(&mut self, at: Duration, event: Event) {
+    fn add(&mut self, time: Duration, event: Event) {
         self.serial += 1;
-        self.events.insert((at, self.serial), event);
+        self.events.insert((time, self.serial), event);
     }
 
-    fn advance(&mut self, time: Duration) {
-        let end = self.now + time;
-        while let Some(first) = self.events.first_entry().filter(|first| first.key().0 <= end) {
-            let ((at, _), event) = first.remove_entry();
-            self.now = at;
+    fn advance(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        while let Some(entry) = self.events.first_entry().filter(|entry| entry.key().0 <= end) {
+            let ((event_time, _), event) = entry.remove_entry();
+            self.now = event_time;
             self.dispatch(event);
         }
         self.now = end;
@@ -150,11 +150,11 @@ impl World {
     }
 
     /// For each observer, the delay from `since` until it saw the host in this state.
-    fn detection_times(&self, of: HostId, liveness: Liveness, since: Duration) -> Vec<Duration> {
+    fn detection_times(&self, host: HostId, liveness: Liveness, since: Duration) -> Vec<Duration> {
         let mut times_seen = BTreeMap::new();
-        for (at, by, change) in &self.observed {
-            if *at >= since && change.host == of && change.liveness == liveness {
-                times_seen.entry(*by).or_insert(*at - since);
+        for (time, observer, change) in &self.observed {
+            if *time >= since && change.host == host && change.liveness == liveness {
+                times_seen.entry(*observer).or_insert(*time - since);
             }
         }
         times_seen.into_values().collect()
@@ -171,74 +171,74 @@ impl World {
     }
 }
 
-/// Stops `dead` hosts in quick succession. Returns for each how long it took until all others declared it dead.
-fn death_detection_times(number: u64, dead: u64, seeds: Range<u64>) -> Vec<Duration> {
-    let mut all = Vec::new();
+/// Stops hosts in quick succession. Returns for each the time until all others declared it dead.
+fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) -> Vec<Duration> {
+    let mut times = Vec::new();
     for run in seeds {
         seed(run);
-        let mut world = World::new(number, 10);
+        let mut world = World::new(host_count, 10);
         world.advance(SECOND);
-        let died = (1..=dead).map(HostId).map(|id| {
+        let deaths = (1..=dead_count).map(HostId).map(|id| {
             world.advance(Duration::from_micros(Random.gen_range(0..400_000)));
             world.stop(id, Duration::MAX);
             (id, world.now)
         });
-        let died: Vec<_> = died.collect();
+        let deaths: Vec<_> = deaths.collect();
         world.advance(10 * SECOND);
-        for (id, at) in died {
-            let mut times_seen = world.detection_times(id, Liveness::Dead, at);
+        for (id, died_at) in deaths {
+            let mut times_seen = world.detection_times(id, Liveness::Dead, died_at);
             times_seen.sort();
-            let living = usize::try_from(number - dead).unwrap();
-            assert!(times_seen.len() >= living, "seed {run}: only {} know it", times_seen.len());
-            all.push(times_seen[living - 1]);
+            let survivors = usize::try_from(host_count - dead_count).unwrap();
+            assert!(times_seen.len() >= survivors, "seed {run}: only {} know it", times_seen.len());
+            times.push(times_seen[survivors - 1]);
         }
-        let is_false = |(_, _, change): &&(_, _, Change)| change.host.0 > dead;
-        let mistaken = world.observed.iter().filter(is_false);
-        assert_eq!(mistaken.filter(|(_, _, one)| one.liveness == Liveness::Dead).count(), 0);
+        let is_false = |(_, _, change): &&(_, _, Change)| change.host.0 > dead_count;
+        let mistakes = world.observed.iter().filter(is_false);
+        assert_eq!(mistakes.filter(|(_, _, change)| change.liveness == Liveness::Dead).count(), 0);
     }
-    all.sort();
-    all
+    times.sort();
+    times
 }
 
 /// Prints the percentiles of sorted times, and returns the 99th.
-fn print_percentiles(what: &str, times: &[Duration]) -> Duration {
-    let of = |percentile: usize| times[(times.len() * percentile / 100).min(times.len() - 1)];
-    let (median, p99, last) = (of(50), of(99), of(100));
-    println!("figure: {what}: half within {median:.2?}, 99 % {p99:.2?}, all {last:.2?}");
+fn print_percentiles(label: &str, times: &[Duration]) -> Duration {
+    let time_at = |percentile: usize| times[(times.len() * percentile / 100).min(times.len() - 1)];
+    let (median, p99, max) = (time_at(50), time_at(99), time_at(100));
+    println!("figure: {label}: half within {median:.2?}, 99 % {p99:.2?}, all {max:.2?}");
     p99
 }
 
 #[test]
 fn dead_host_is_detected_by_all_within_five_seconds() {
-    for (number, dead, seeds) in
+    for (hosts, dead, seeds) in
         [(2, 1, 0..300), (3, 1, 0..300), (12, 2, 0..200), (19, 2, 0..100), (67, 5, 0..8)]
     {
-        let times = death_detection_times(number, dead, seeds);
-        let p99 = print_percentiles(&format!("a dead host of {number} is known to all"), &times);
-        assert!(p99 < 5 * SECOND, "{number} hosts: {p99:?}");
+        let times = death_detection_times(hosts, dead, seeds);
+        let p99 = print_percentiles(&format!("a dead host of {hosts} is known to all"), &times);
+        assert!(p99 < 5 * SECOND, "{hosts} hosts: {p99:?}");
     }
 }
 
 /// `HEDDLE_HOSTS` sets the number of hosts. A thousand take minutes without optimisation.
 #[test]
 fn dead_host_is_detected_within_five_seconds_in_a_large_cluster() {
-    let number = std::env::var("HEDDLE_HOSTS").map_or(257, |text| text.parse().unwrap());
-    let times = death_detection_times(number, number / 20, 0..1);
-    let p99 = print_percentiles(&format!("a dead host of {number} is known to all"), &times);
+    let hosts = std::env::var("HEDDLE_HOSTS").map_or(257, |text| text.parse().unwrap());
+    let times = death_detection_times(hosts, hosts / 20, 0..1);
+    let p99 = print_percentiles(&format!("a dead host of {hosts} is known to all"), &times);
     assert!(p99 < 5 * SECOND, "{p99:?}");
 }
 
 #[test]
 fn two_second_stall_causes_no_false_death() {
     let mut suspected = 0;
-    for number in [2, 3, 12] {
+    for hosts in [2, 3, 12] {
         for run in 0..100 {
             seed(run);
-            let mut world = World::new(number, 10);
+            let mut world = World::new(hosts, 10);
             world.advance(SECOND + Duration::from_micros(Random.gen_range(0..400_000)));
             world.stop(HostId(1), 2 * SECOND);
             world.advance(8 * SECOND);
-            assert!(world.has_no_false_deaths(), "{number} hosts, seed {run}");
+            assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
             suspected += usize::from(world.count(Liveness::Suspect) > 0);
         }
     }
@@ -248,35 +248,35 @@ fn two_second_stall_causes_no_false_death() {
 
 #[test]
 fn two_second_partition_causes_no_false_death() {
-    for number in [2, 3, 12] {
+    for hosts in [2, 3, 12] {
         for run in 0..100 {
             seed(run);
-            let mut world = World::new(number, 10);
+            let mut world = World::new(hosts, 10);
             world.advance(SECOND + Duration::from_micros(Random.gen_range(0..400_000)));
             world.partitioned.insert(HostId(1));
             world.advance(2 * SECOND);
             world.partitioned.clear();
             world.advance(6 * SECOND);
-            assert!(world.has_no_false_deaths(), "{number} hosts, seed {run}");
+            assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
             // Refutations must not trigger a storm of further refutations.
-            assert!(world.sent < number * 9 * 100, "{number} hosts: {} messages", world.sent);
+            assert!(world.sent < hosts * 9 * 100, "{hosts} hosts: {} messages", world.sent);
         }
     }
 }
 
 #[test]
 fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
-    for (number, loss) in [(3, 0), (12, 10)] {
-        let round = PROBE_INTERVAL * u32::try_from(number).unwrap();
+    for (hosts, loss) in [(3, 0), (12, 10)] {
+        let round = PROBE_INTERVAL * u32::try_from(hosts).unwrap();
         for run in 0..20 {
             seed(run);
-            let mut world = World::new(number, loss);
-            world.hosts.get_mut(&HostId(1)).unwrap().detector.set_slow_probing(number > 3);
+            let mut world = World::new(hosts, loss);
+            world.hosts.get_mut(&HostId(1)).unwrap().detector.set_slow_probing(hosts > 3);
             let liveness = |world: &World| {
-                let of = |host, other| {
+                let seen_by = |host, other| {
                     world.hosts[&HostId(host)].detector.hosts[&HostId(other)].liveness
                 };
-                [of(1, 2), of(2, 1), of(3, 1), of(1, 3)]
+                [seen_by(1, 2), seen_by(2, 1), seen_by(3, 1), seen_by(1, 3)]
             };
             world.advance(SECOND);
             world.broken = Some((HostId(1), HostId(2)));
@@ -289,7 +289,7 @@ fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
             world.broken = None;
             world.advance(3 * SECOND);
             assert_eq!(liveness(&world), [alive; 4], "seed {run}");
-            assert!(world.has_no_false_deaths(), "{number} hosts, seed {run}");
+            assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
         }
     }
 }
@@ -314,17 +314,17 @@ fn cpu_starvation_causes_no_false_death() {
 
 #[test]
 fn twenty_percent_loss_causes_no_false_death() {
-    for (number, seeds) in [(2, 0..20), (3, 0..20), (12, 0..20)] {
+    for (hosts, seeds) in [(2, 0..20), (3, 0..20), (12, 0..20)] {
         let (mut suspected, minutes) = (0, seeds.end);
         for run in seeds {
             seed(run);
-            let mut world = World::new(number, 200);
+            let mut world = World::new(hosts, 200);
             world.advance(60 * SECOND);
-            assert!(world.has_no_false_deaths(), "{number} hosts, seed {run}");
+            assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
             suspected += world.count(Liveness::Suspect);
         }
         println!(
-            "figure: {number} hosts, every fifth message lost, {minutes} minutes: {suspected} suspicions, none declared dead"
+            "figure: {hosts} hosts, every fifth message lost, {minutes} minutes: {suspected} suspicions, none declared dead"
         );
     }
 }
@@ -337,14 +337,14 @@ fn restarted_host_is_seen_alive_within_a_second() {
         let mut world = World::new(12, 10);
         world.stop(HostId(1), Duration::MAX);
         world.advance(10 * SECOND);
-        let at = world.now;
+        let restarted_at = world.now;
         // With a clock that was set back, the others know a later boot epoch.
         world.start(
             HostId(1),
             [0, FIRST_BOOT_EPOCH, 2 * FIRST_BOOT_EPOCH][usize::try_from(run % 3).unwrap()],
         );
         world.advance(3 * SECOND);
-        let times_seen = world.detection_times(HostId(1), Liveness::Alive, at);
+        let times_seen = world.detection_times(HostId(1), Liveness::Alive, restarted_at);
         assert_eq!(times_seen.len(), 11, "seed {run}");
         times.extend(times_seen);
         assert_eq!(world.hosts[&HostId(1)].detector.alive(), 11, "seed {run}");
@@ -364,15 +364,16 @@ fn hosts_are_seen_alive_after_a_partition_heals() {
         world.partitioned = (1..=5).map(HostId).collect();
         world.advance(10 * SECOND);
         for (id, host) in &world.hosts {
-            let others = if world.partitioned.contains(id) { 4 } else { 6 };
-            assert_eq!(host.detector.alive(), others, "{id}, seed {run}");
+            let peer_count = if world.partitioned.contains(id) { 4 } else { 6 };
+            assert_eq!(host.detector.alive(), peer_count, "{id}, seed {run}");
         }
         world.partitioned.clear();
-        let at = world.now;
+        let healed = world.now;
         world.advance(5 * SECOND);
         assert!(world.hosts.values().all(|host| host.detector.alive() == 11), "seed {run}");
-        times
-            .extend((1..=12).flat_map(|id| world.detection_times(HostId(id), Liveness::Alive, at)));
+        times.extend(
+            (1..=12).flat_map(|id| world.detection_times(HostId(id), Liveness::Alive, healed)),
+        );
     }
     times.sort();
     assert!(

@@ -122,10 +122,7 @@ impl Allocations {
     }
 
     /// Applies a host's operation. An automatically chosen subnet contains no `underlay` address.
-    ///
-    /// # Errors
-    ///
-    /// [`AllocError`], after which nothing has changed.
+    /// After an error nothing has changed.
     pub fn apply(
         &mut self,
         host: HostId,
@@ -165,32 +162,32 @@ impl Allocations {
                 let until = now + self.settings.rest;
                 let subnet = |subnet: &Subnet| subnet.prefix.contains(&first);
                 let subnet = self.subnet(&network, subnet, || first.to_string())?;
-                let was_own = subnet.blocks.release(number(first), &host, until);
-                if was_own { Ok(Grant::Done) } else { Err(AllocError::NotHeld) }
+                let was_held = subnet.blocks.release(number(first), &host, until);
+                if was_held { Ok(Grant::Done) } else { Err(AllocError::NotHeld) }
             }
             AllocRequest::Publish { protocol, port, service, network } => {
                 self.publish(protocol, port, Publisher { host, service, network }, now)
             }
             AllocRequest::Unpublish { protocol, port, service } => {
                 let key = port_key(protocol, port);
-                let is_own = |one: &&Publisher| one.host == host && one.service == service;
-                let own = self.ports.holder(key).filter(is_own).cloned();
-                let was_own = own.is_some_and(|own| self.ports.release(key, &own, now));
-                if was_own { Ok(Grant::Done) } else { Err(AllocError::NotHeld) }
+                let is_holder = |entry: &&Publisher| entry.host == host && entry.service == service;
+                let holder = self.ports.holder(key).filter(is_holder).cloned();
+                let was_held = holder.is_some_and(|holder| self.ports.release(key, &holder, now));
+                if was_held { Ok(Grant::Done) } else { Err(AllocError::NotHeld) }
             }
         }
     }
 
     /// A host's address blocks and published ports. Networks belong to no host.
     pub fn held_by(&self, host: HostId) -> Vec<Grant> {
-        let blocks_held = self.networks.iter().flat_map(|(name, network)| {
+        let held_blocks = self.networks.iter().flat_map(|(name, network)| {
             let blocks = network.subnets.iter().flat_map(|subnet| subnet.blocks.held());
             blocks
                 .filter(|(_, holder)| **holder == host)
                 .map(|(range, _)| addresses(name.clone(), range))
         });
-        let own = self.ports.held().filter(|(_, publisher)| publisher.host == host);
-        blocks_held.chain(own.map(|((key, _), publisher)| published(key, publisher))).collect()
+        let ports = self.ports.held().filter(|(_, publisher)| publisher.host == host);
+        held_blocks.chain(ports.map(|((key, _), publisher)| published(key, publisher))).collect()
     }
 
     /// Releases all of a host's address blocks and ports.
@@ -198,13 +195,13 @@ impl Allocations {
         let until = now + self.settings.rest;
         let subnets = self.networks.values_mut().flat_map(|network| &mut network.subnets);
         for subnet in subnets {
-            let own = subnet.blocks.held().filter(|(_, holder)| **holder == host);
-            let own: Vec<_> = own.map(|((first, _), _)| first).collect();
-            own.iter().for_each(|first| _ = subnet.blocks.release(*first, &host, until));
+            let starts = subnet.blocks.held().filter(|(_, holder)| **holder == host);
+            let starts: Vec<_> = starts.map(|((first, _), _)| first).collect();
+            starts.iter().for_each(|first| _ = subnet.blocks.release(*first, &host, until));
         }
-        let own = self.ports.held().filter(|(_, publisher)| publisher.host == host);
-        let own: Vec<_> = own.map(|((first, _), publisher)| (first, publisher.clone())).collect();
-        own.iter().for_each(|(first, publisher)| _ = self.ports.release(*first, publisher, now));
+        let held = self.ports.held().filter(|(_, publisher)| publisher.host == host);
+        let held: Vec<_> = held.map(|((first, _), publisher)| (first, publisher.clone())).collect();
+        held.iter().for_each(|(first, publisher)| _ = self.ports.release(*first, publisher, now));
     }
 
     /// Leases a block from the first subnet of an IP version that has one.
@@ -235,14 +232,14 @@ impl Allocations {
         &mut self,
         network: &str,
         is_wanted: impl Fn(&Subnet) -> bool,
-        wanted: impl Fn() -> String,
+        description: impl Fn() -> String,
     ) -> Result<&mut Subnet, AllocError> {
-        let found = self.networks.get_mut(network);
-        let found = found.ok_or_else(|| AllocError::NoNetwork(network.to_owned()))?;
-        let subnet = found.subnets.iter_mut().find(|subnet| is_wanted(subnet));
+        let entry = self.networks.get_mut(network);
+        let entry = entry.ok_or_else(|| AllocError::NoNetwork(network.to_owned()))?;
+        let subnet = entry.subnets.iter_mut().find(|subnet| is_wanted(subnet));
         subnet.ok_or_else(|| AllocError::OutsideSubnets {
             network: network.to_owned(),
-            wanted: wanted(),
+            wanted: description(),
         })
     }
 
@@ -263,26 +260,27 @@ impl Allocations {
         Ok(Grant::Done)
     }
 
-    fn vni(&mut self, name: &str, wanted: Option<u32>, now: Duration) -> Result<u32, AllocError> {
-        let own = name.to_owned();
-        let Some(vni) = wanted else {
-            let all = (FIRST_VNI, LAST_VNI);
-            let taken = self.vnis.take(all, self.next_vni, 1, own, now).ok_or(AllocError::NoVni)?;
-            self.next_vni = taken.1 + 1;
-            return u32::try_from(taken.0).map_err(|_| AllocError::NoVni);
+    fn vni(&mut self, name: &str, choice: Option<u32>, now: Duration) -> Result<u32, AllocError> {
+        let holder = name.to_owned();
+        let Some(vni) = choice else {
+            let range = (FIRST_VNI, LAST_VNI);
+            let block =
+                self.vnis.take(range, self.next_vni, 1, holder, now).ok_or(AllocError::NoVni)?;
+            self.next_vni = block.1 + 1;
+            return u32::try_from(block.0).map_err(|_| AllocError::NoVni);
         };
         let number = u128::from(vni);
         if number > LAST_VNI {
             return Err(AllocError::NoVni);
         }
-        let claimed = self.vnis.claim((number, number), own, now);
-        claimed.map_err(|network| AllocError::VniTaken { vni, network }).map(|()| vni)
+        let result = self.vnis.claim((number, number), holder, now);
+        result.map_err(|network| AllocError::VniTaken { vni, network }).map(|()| vni)
     }
 
     fn subnets(
         &self,
         name: &str,
-        wanted: Option<Vec<SubnetRequest>>,
+        requests: Option<Vec<SubnetRequest>>,
         underlay: &[IpAddr],
         now: Duration,
     ) -> Result<Vec<Subnet>, AllocError> {
@@ -297,8 +295,8 @@ impl Allocations {
             v4.into_iter().chain(v6).collect()
         };
         let mut subnets: Vec<Subnet> = Vec::new();
-        for wanted in wanted.unwrap_or_else(default_subnets) {
-            let subnet = match wanted {
+        for request in requests.unwrap_or_else(default_subnets) {
+            let subnet = match request {
                 SubnetRequest::V4 => self.choose(false, underlay, &subnets)?,
                 SubnetRequest::V6 => self.choose(true, underlay, &subnets)?,
                 SubnetRequest::Given { prefix, range, kept } => {
@@ -321,15 +319,20 @@ impl Allocations {
     }
 
     /// Chooses a subnet from the pools that overlaps no other.
-    fn choose(&self, v6: bool, underlay: &[IpAddr], more: &[Subnet]) -> Result<Subnet, AllocError> {
+    fn choose(
+        &self,
+        v6: bool,
+        underlay: &[IpAddr],
+        chosen: &[Subnet],
+    ) -> Result<Subnet, AllocError> {
         let networks = self.networks.values().flat_map(|network| &network.subnets);
-        let taken = networks.chain(more).map(|subnet| range(&subnet.prefix));
+        let used_ranges = networks.chain(chosen).map(|subnet| range(&subnet.prefix));
         let hosts = underlay.iter().map(|address| (number(*address), number(*address)));
-        let mut taken: Vec<Range> = taken.chain(hosts).collect();
-        taken.sort_unstable();
+        let mut used_ranges: Vec<Range> = used_ranges.chain(hosts).collect();
+        used_ranges.sort_unstable();
         let pools = || self.settings.pools.iter().filter(|pool| pool.base.addr().is_ipv6() == v6);
-        let found = pools().find_map(|pool| pool.free(&taken));
-        found.map(|prefix| Subnet::new(prefix, None, &[], Duration::ZERO)).ok_or_else(|| {
+        let free_prefix = pools().find_map(|pool| pool.free(&used_ranges));
+        free_prefix.map(|prefix| Subnet::new(prefix, None, &[], Duration::ZERO)).ok_or_else(|| {
             let pools: Vec<_> = pools().map(|pool| pool.base.to_string()).collect();
             let version = if v6 { "IPv6: none" } else { "IPv4: none" };
             AllocError::NoSubnet(if pools.is_empty() {
@@ -347,31 +350,31 @@ impl Allocations {
         publisher: Publisher,
         now: Duration,
     ) -> Result<Grant, AllocError> {
-        let taken = if let Some(port) = port {
+        let key = if let Some(port) = port {
             let key = port_key(protocol, port);
             // A service that has moved to another network keeps its port.
-            let same = self
+            let holder = self
                 .ports
                 .holder(key)
-                .filter(|one| (one.host, &one.service) == (publisher.host, &publisher.service));
-            if let Some(old) = same.filter(|one| **one != publisher).cloned() {
+                .filter(|old| (old.host, &old.service) == (publisher.host, &publisher.service));
+            if let Some(old) = holder.filter(|old| **old != publisher).cloned() {
                 self.ports.release(key, &old, now);
             }
-            let claimed = self.ports.claim((key, key), publisher.clone(), now);
-            claimed.map_err(|other| AllocError::PortTaken {
+            let result = self.ports.claim((key, key), publisher.clone(), now);
+            result.map_err(|other| AllocError::PortTaken {
                 port,
                 service: other.service,
                 host: other.host,
             })?;
             key
         } else {
-            let all = (port_key(protocol, DYNAMIC_PORTS.0), port_key(protocol, DYNAMIC_PORTS.1));
-            let taken = self.ports.take(all, self.next_port, 1, publisher.clone(), now);
-            let taken = taken.ok_or(AllocError::NoPort)?.0;
-            self.next_port = taken + 1;
-            taken
+            let keys = (port_key(protocol, DYNAMIC_PORTS.0), port_key(protocol, DYNAMIC_PORTS.1));
+            let block = self.ports.take(keys, self.next_port, 1, publisher.clone(), now);
+            let (key, _) = block.ok_or(AllocError::NoPort)?;
+            self.next_port = key + 1;
+            key
         };
-        Ok(published(taken, &publisher))
+        Ok(published(key, &publisher))
     }
 }
 
@@ -423,9 +426,9 @@ impl Subnet {
         let ends = [Some(first), prefix.addr().is_ipv4().then_some(last)];
         let ends = ends.into_iter().flatten().filter(|_| has_ends);
         let gateway = kept.is_empty().then_some(first + u128::from(has_ends));
-        for own in ends.chain(gateway).chain(kept.iter().map(|address| number(*address))) {
+        for reserved in ends.chain(gateway).chain(kept.iter().map(|address| number(*address))) {
             // An address may be reserved twice.
-            let _ = blocks.claim((own, own), RESERVED_OWNER, now);
+            let _ = blocks.claim((reserved, reserved), RESERVED_OWNER, now);
         }
         let range = automatic.map_or((first, last), |automatic| range(&automatic));
         Self { prefix, range, blocks, next: 0 }
@@ -435,8 +438,8 @@ impl Subnet {
     fn lease(&mut self, network: String, host: HostId, now: Duration) -> Result<Grant, AllocError> {
         let span = self.range.1 - self.range.0;
         let bits = u128::BITS - span.leading_zeros();
-        let left = span.saturating_add(1).saturating_sub(self.blocks.taken(self.range));
-        let max_bits = (left / FREE_SPACE_DIVISOR).max(1).ilog2().min(MAX_BLOCK_BITS);
+        let free_count = span.saturating_add(1).saturating_sub(self.blocks.taken(self.range));
+        let max_bits = (free_count / FREE_SPACE_DIVISOR).max(1).ilog2().min(MAX_BLOCK_BITS);
         let mut sizes = (0..=bits.saturating_sub(BLOCK_FRACTION_BITS).min(max_bits)).rev();
         let block =
             sizes.find_map(|bits| self.blocks.take(self.range, self.next, 1 << bits, host, now));

@@ -214,16 +214,16 @@ impl Catalog {
         allocations: &mut Allocations,
         now: Duration,
     ) -> u64 {
-        let before = std::mem::take(self).services;
+        let old_services = std::mem::take(self).services;
         for entry in entries {
             match entry {
-                CatalogEntry::Service(one) => _ = self.services.insert(one.name.clone(), one),
+                CatalogEntry::Service(spec) => _ = self.services.insert(spec.name.clone(), spec),
                 CatalogEntry::Node(host, node) => _ = self.nodes.insert(host, node),
                 CatalogEntry::Network(name, number) => _ = self.networks.insert(name, number),
             }
         }
         // Releasing cannot fail, and the managers had granted these ports together.
-        for service in before.values().chain(self.services.values()) {
+        for service in old_services.values().chain(self.services.values()) {
             let _ = allocations.move_service_ports(Some(service), None, now);
         }
         for service in self.services.values() {
@@ -254,14 +254,14 @@ impl Catalog {
     }
 
     fn check_room(&self, new: &ServiceDefinition) -> Result<(), AllocError> {
-        let others = self.services.values().filter(|other| other.name != new.name);
-        let bytes: usize = others.chain([new]).map(encoded_bytes).sum();
+        let services = self.services.values().filter(|other| other.name != new.name);
+        let bytes: usize = services.chain([new]).map(encoded_bytes).sum();
         if bytes <= MAX_TOTAL_BYTES { Ok(()) } else { Err(AllocError::TooMuch) }
     }
 }
 
-fn check_revision(found: Option<u64>, expected: Option<u64>) -> Result<(), AllocError> {
-    if found == expected { Ok(()) } else { Err(AllocError::NotHeld) }
+fn check_revision(actual: Option<u64>, expected: Option<u64>) -> Result<(), AllocError> {
+    if actual == expected { Ok(()) } else { Err(AllocError::NotHeld) }
 }
 
 /// An upper bound of a service's size in a view, where its strings are escaped twice.
@@ -272,8 +272,9 @@ fn encoded_bytes(service: &ServiceDefinition) -> usize {
         _ => 1,
     };
     let ids = service.swarm.iter().flat_map(|object| [&object.swarm, &object.id]);
-    let text: usize = ids.chain([&service.body]).flat_map(|text| text.bytes()).map(width).sum();
-    ENTRY_OVERHEAD_BYTES + text + service.ports.len() * "[255,65535],".len()
+    let text_bytes: usize =
+        ids.chain([&service.body]).flat_map(|text| text.bytes()).map(width).sum();
+    ENTRY_OVERHEAD_BYTES + text_bytes + service.ports.len() * "[255,65535],".len()
 }
 
 fn encode(value: &impl Serialize) -> String {

@@ -51,18 +51,18 @@ impl HeldGrants {
     pub(crate) fn put(&mut self, grant: &Grant) {
         match grant.clone() {
             Grant::Addresses { network, first, last } => {
-                let new = AddressBlock { network, first, last };
-                self.slices.retain(|block| *block != new);
-                self.slices.push(new);
+                let grant = AddressBlock { network, first, last };
+                self.slices.retain(|block| *block != grant);
+                self.slices.push(grant);
             }
             Grant::Port { protocol, port, service, network } => {
-                let new = PortGrant { protocol, port, service, network };
+                let grant = PortGrant { protocol, port, service, network };
                 self.ports.retain(|old| (old.protocol, old.port) != (protocol, port));
-                self.ports.push(new);
+                self.ports.push(grant);
             }
-            Grant::All(all) => {
+            Grant::All(grants) => {
                 *self = Self::default();
-                all.iter().for_each(|grant| self.put(grant));
+                grants.iter().for_each(|grant| self.put(grant));
             }
             Grant::Network(_) | Grant::Done => {}
         }
@@ -75,7 +75,7 @@ impl HeldGrants {
             }
             AllocRequest::Unpublish { protocol, port, service } => {
                 let released = (*protocol, *port, service);
-                self.ports.retain(|one| (one.protocol, one.port, &one.service) != released);
+                self.ports.retain(|grant| (grant.protocol, grant.port, &grant.service) != released);
             }
             _ => {}
         }

@@ -45,18 +45,15 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         now: Duration,
     ) -> Option<Range> {
         self.expire(now);
-        let after = (from.max(within.0), within.1);
-        let first = self.gap(after, size).or_else(|| self.gap(within, size))?;
+        let tail = (from.max(within.0), within.1);
+        let first = self.gap(tail, size).or_else(|| self.gap(within, size))?;
         let range = (first, first + (size - 1));
         self.blocks.insert(first, Block { last: range.1, holder, quarantined_until: None });
         Some(range)
     }
 
     /// Allocates a specific range. It succeeds if `holder` already holds or last held exactly that range.
-    ///
-    /// # Errors
-    ///
-    /// The holder of an overlapping block, which may be in quarantine.
+    /// The error is the holder of an overlapping block, which may be in quarantine.
     pub fn claim(&mut self, range: Range, holder: Holder, now: Duration) -> Result<(), Holder> {
         self.expire(now);
         match self.last_within(range) {
@@ -75,9 +72,9 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
     /// Releases a block into quarantine. Returns whether `holder` held it.
     pub fn release(&mut self, first: u128, holder: &Holder, until: Duration) -> bool {
         let block = self.blocks.get_mut(&first);
-        let held =
+        let allocated =
             block.filter(|block| block.holder == *holder && block.quarantined_until.is_none());
-        let Some(block) = held else { return false };
+        let Some(block) = allocated else { return false };
         block.quarantined_until = Some(until);
         self.resting.insert((until, first));
         true
@@ -98,8 +95,8 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
 
     /// All allocated blocks, with their holders.
     pub fn held(&self) -> impl Iterator<Item = (Range, &Holder)> {
-        let held = self.blocks.iter().filter(|(_, block)| block.quarantined_until.is_none());
-        held.map(|(&first, block)| ((first, block.last), &block.holder))
+        let blocks = self.blocks.iter().filter(|(_, block)| block.quarantined_until.is_none());
+        blocks.map(|(&first, block)| ((first, block.last), &block.holder))
     }
 
     /// The count of allocated and quarantined numbers in a range.
@@ -195,19 +192,20 @@ mod tests {
     type Model = BTreeMap<u128, (u128, u8, Option<Duration>)>;
 
     fn blocks(model: &Model) -> Vec<(Range, u8)> {
-        let firsts =
+        let starts =
             model.iter().filter(|(number, (first, _, until))| *number == first && until.is_none());
-        let last =
-            |first| model.iter().filter(|(_, one)| one.0 == first).map(|(number, _)| *number).max();
-        firsts.map(|(first, one)| ((*first, last(*first).unwrap()), one.1)).collect()
+        let last = |first| {
+            model.iter().filter(|(_, entry)| entry.0 == first).map(|(number, _)| *number).max()
+        };
+        starts.map(|(first, entry)| ((*first, last(*first).unwrap()), entry.1)).collect()
     }
 
     /// The start of the first aligned run of `size` free numbers.
     fn free(model: &Model, (first, last): Range, size: u128) -> Option<u128> {
-        (first..=last).find(|at| {
-            at % size == 0
-                && at + size - 1 <= last
-                && (*at..at + size).all(|n| !model.contains_key(&n))
+        (first..=last).find(|start| {
+            start % size == 0
+                && start + size - 1 <= last
+                && (*start..start + size).all(|n| !model.contains_key(&n))
         })
     }
 
@@ -223,21 +221,21 @@ mod tests {
                     Step::Take { within: (a, b), from, power, holder } => {
                         let within: Range = (a.min(b).into(), a.max(b).into());
                         let (from, size) = (from.into(), 1 << power);
-                        let after = (within.0.max(from), within.1);
-                        let first = free(&model, after, size).or_else(|| free(&model, within, size));
-                        let taken = allocator.take(within, from, size, holder, now);
-                        prop_assert_eq!(taken.map(|range| range.0), first);
-                        let numbers = taken.into_iter().flat_map(|(first, last)| first..=last);
+                        let tail = (within.0.max(from), within.1);
+                        let first = free(&model, tail, size).or_else(|| free(&model, within, size));
+                        let block = allocator.take(within, from, size, holder, now);
+                        prop_assert_eq!(block.map(|range| range.0), first);
+                        let numbers = block.into_iter().flat_map(|(first, last)| first..=last);
                         model.extend(numbers.map(|number| (number, (first.unwrap(), holder, None))));
                     }
                     Step::Claim { first, span, holder } => {
                         let range = (u128::from(first), u128::from(first) + u128::from(span));
                         let overlapping = model.range(range.0..=range.1).next_back();
-                        let whole = |first| model.iter().filter(|(_, one)| one.0 == first).count();
-                        let other = overlapping.filter(|(_, (start, own, _))| {
-                            *start != range.0 || *own != holder || whole(*start) != usize::from(span) + 1
+                        let block_len = |first| model.iter().filter(|(_, entry)| entry.0 == first).count();
+                        let conflict = overlapping.filter(|(_, (start, owner, _))| {
+                            *start != range.0 || *owner != holder || block_len(*start) != usize::from(span) + 1
                         });
-                        let expected = other.map_or(Ok(()), |(_, (_, own, _))| Err(*own));
+                        let expected = conflict.map_or(Ok(()), |(_, (_, owner, _))| Err(*owner));
                         prop_assert_eq!(allocator.claim(range, holder, now), expected);
                         if expected.is_ok() {
                             model.extend((range.0..=range.1).map(|n| (n, (range.0, holder, None))));
@@ -247,8 +245,8 @@ mod tests {
                         let first = u128::from(first);
                         let is_own = model.get(&first) == Some(&(first, holder, None));
                         prop_assert_eq!(allocator.release(first, &holder, now + QUARANTINE), is_own);
-                        let own = model.values_mut().filter(|one| is_own && one.0 == first);
-                        own.for_each(|one| one.2 = Some(now + QUARANTINE));
+                        let entries = model.values_mut().filter(|entry| is_own && entry.0 == first);
+                        entries.for_each(|entry| entry.2 = Some(now + QUARANTINE));
                     }
                     Step::Wait(seconds) => now += Duration::from_secs(seconds.into()),
                 }
@@ -263,11 +261,11 @@ mod tests {
     #[test]
     fn blocks_at_the_end_of_the_u128_range_can_be_allocated() {
         let mut allocator = RangeAllocator::default();
-        let all = (0, u128::MAX);
+        let full_range = (0, u128::MAX);
         let (half, now) = (1 << 127, Duration::ZERO);
-        assert_eq!(allocator.take(all, half, half, 1, now), Some((half, u128::MAX)));
-        assert_eq!(allocator.take(all, half, half, 1, now), Some((0, half - 1)));
-        assert_eq!(allocator.take(all, half, 1, 1, now), None);
+        assert_eq!(allocator.take(full_range, half, half, 1, now), Some((half, u128::MAX)));
+        assert_eq!(allocator.take(full_range, half, half, 1, now), Some((0, half - 1)));
+        assert_eq!(allocator.take(full_range, half, 1, 1, now), None);
         assert_eq!(allocator.holder(u128::MAX), Some(&1));
     }
 }

@@ -86,17 +86,17 @@ impl Queue {
     }
 
     /// Fails queued operations at their deadlines, while another request is in flight.
-    async fn expire_backlog(&mut self, why: &str) -> Infallible {
+    async fn expire_backlog(&mut self, reason: &str) -> Infallible {
         loop {
-            let until = self.backlog.front().map(|(until, ..)| *until);
+            let deadline = self.backlog.front().map(|(deadline, ..)| *deadline);
             tokio::select! {
                 biased;
                 Some((op, reply_to)) = self.ops.recv() => {
                     self.backlog.push_back((Instant::now() + MANAGER_TIMEOUT, op, reply_to));
                 }
-                () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                     let expired = self.backlog.pop_front();
-                    expired.into_iter().for_each(|(.., reply_to)| send_result(reply_to, Err(no_quorum(why))));
+                    expired.into_iter().for_each(|(.., reply_to)| send_result(reply_to, Err(no_quorum(reason))));
                 }
                 else => pending().await,
             }
@@ -127,18 +127,18 @@ impl<W: AllocTransport> AllocClient<W> {
     /// Sends a host's operations and its network membership to the managers, until all senders are dropped.
     pub(crate) async fn run(mut self, host: HostId) {
         let mut sequencer = RequestSequencer::new(host, Random.next_u64());
-        let mut next = (AllocRequest::Review, ignored_reply());
+        let mut operation = (AllocRequest::Review, ignored_reply());
         let mut reported_networks = None;
         loop {
             // A review is sent alone: its result would restore a block whose release is in the same batch.
-            let is_alone = next.0 == AllocRequest::Review;
-            self.put(&mut sequencer, next.0, next.1);
+            let is_alone = operation.0 == AllocRequest::Review;
+            self.put(&mut sequencer, operation.0, operation.1);
             while !is_alone && let Some((op, reply_to)) = self.queue.take() {
                 self.put(&mut sequencer, op, reply_to);
             }
             self.send_pending(&mut sequencer).await;
             let next_review = self.next_review;
-            next = tokio::select! {
+            operation = tokio::select! {
                 () = sleep_until(next_review.unwrap_or_else(Instant::now)), if next_review.is_some() => {
                     (AllocRequest::Review, ignored_reply())
                 }
@@ -210,13 +210,13 @@ impl<W: AllocTransport> AllocClient<W> {
     }
 
     fn store_grant(&mut self, grant: Grant) -> Result<Grant, GrantError> {
-        let kept = self.grants.change(|held| held.put(&grant));
+        let stored = self.grants.change(|held| held.put(&grant));
         match &grant {
-            _ if kept.is_err() => self.next_review = Some(Instant::now() + STORE_RETRY_INTERVAL),
+            _ if stored.is_err() => self.next_review = Some(Instant::now() + STORE_RETRY_INTERVAL),
             Grant::All(_) => self.next_review = None,
             _ => {}
         }
-        kept.map_err(|error| store_failed(&error))?;
+        stored.map_err(|error| store_failed(&error))?;
         Ok(grant)
     }
 }
@@ -270,13 +270,13 @@ mod tests {
             first: first.parse().unwrap(),
             last: last.parse().unwrap(),
         };
-        let both = vec![block("10.0.9.8", "10.0.9.15"), block("fd00:9::7", "fd00:9::7")];
-        let held = HeldGrants { slices: both.clone(), ports: Vec::new() };
-        grants.change(|all| all.clone_from(&held)).unwrap();
-        let next = GrantStore::open(directory.path().to_owned()).unwrap();
-        assert_eq!(*next.watch().borrow(), held);
-        assert!(both[0].contains("10.0.9.15".parse().unwrap()));
-        assert!(!both[0].contains("10.0.9.16".parse().unwrap()));
+        let blocks = vec![block("10.0.9.8", "10.0.9.15"), block("fd00:9::7", "fd00:9::7")];
+        let held = HeldGrants { slices: blocks.clone(), ports: Vec::new() };
+        grants.change(|stored| stored.clone_from(&held)).unwrap();
+        let reopened = GrantStore::open(directory.path().to_owned()).unwrap();
+        assert_eq!(*reopened.watch().borrow(), held);
+        assert!(blocks[0].contains("10.0.9.15".parse().unwrap()));
+        assert!(!blocks[0].contains("10.0.9.16".parse().unwrap()));
         std::fs::write(directory.path().join(FILE_NAME), "[{").unwrap();
         assert!(GrantStore::open(directory.path().to_owned()).is_err());
     }
@@ -287,8 +287,8 @@ mod tests {
     impl AllocTransport for Unreachable {
         async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
             let managers = watch::Sender::new(vec!["192.0.2.1:7946".parse().unwrap()]).subscribe();
-            let op = async |at| match Instant::now() < self.0 {
-                true => Err(RpcError::Silent(at)),
+            let op = async |address| match Instant::now() < self.0 {
+                true => Err(RpcError::Silent(address)),
                 false => {
                     let operation = RaftOperation::Serve(request.clone());
                     Ok(self.1.borrow_mut().apply(Command { time: Duration::ZERO, wish: operation }))
@@ -307,19 +307,19 @@ mod tests {
             let managers =
                 Unreachable(started + MANAGER_TIMEOUT + 2 * FAILOVER_DELAY, RefCell::default());
             let (ops, queued) = unbounded_channel();
-            let op = async |after| {
-                sleep(after).await;
+            let op = async |delay| {
+                sleep(delay).await;
                 let (reply_to, result) = oneshot::channel();
                 let (port, service, network) = (None, "web".to_owned(), "web".to_owned());
                 let op = AllocRequest::Publish { protocol: 6, port, service, network };
                 ops.send((op, reply_to)).unwrap();
                 (result.await.unwrap(), started.elapsed())
             };
-            let both =
+            let results =
                 async { tokio::join!(op(Duration::ZERO), op(MANAGER_TIMEOUT - FAILOVER_DELAY)) };
             let (early, late) = tokio::select! {
                 () = AllocClient::new(managers, grants, Rc::default(), queued).run(HostId(1)) => panic!(),
-                both = both => both,
+                results = results => results,
             };
             assert!(matches!(early.0, Err(GrantError::Unanswered(_))), "{early:?}");
             assert!(

@@ -66,11 +66,11 @@ impl PendingReleases {
         self.blocks.retain(|(block, since)| {
             held.contains(block) && now.duration_since(*since) < REFUSAL_RETRY_INTERVAL
         });
-        let mut own: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        let mut by_network: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for block in self.left_of(held.to_vec()) {
-            own.entry(block.network).or_default().push((block.first, block.last));
+            by_network.entry(block.network).or_default().push((block.first, block.last));
         }
-        own
+        by_network
     }
 
     /// The held blocks that are not being released.
@@ -90,20 +90,20 @@ pub fn release_request(block: &AddressBlock) -> AllocRequest {
 /// is missing.
 pub fn missing(
     ipam: &Ipam,
-    (network, own): (&NetworkDefinition, &[AddressBlock]),
+    (network, blocks): (&NetworkDefinition, &[AddressBlock]),
     (requested, assigns_automatically): (&[IpAddr], bool),
     now: Duration,
 ) -> Option<AllocRequest> {
     let NetworkDefinition { name, subnets, .. } = network;
     let is_own = |address: &IpAddr| {
-        own.iter().any(|block| block.network == *name && block.contains(*address))
+        blocks.iter().any(|block| block.network == *name && block.contains(*address))
     };
     if let Some(&address) = requested.iter().find(|address| !is_own(address)) {
         return Some(AllocRequest::Claim { network: name.clone(), address });
     }
     let lacks = |family: &Family| {
-        let is_wanted =
-            assigns_automatically && !requested.iter().any(|own| Family::of(*own) == *family);
+        let is_wanted = assigns_automatically
+            && !requested.iter().any(|address| Family::of(*address) == *family);
         let is_served = subnets.iter().any(|subnet| Family::of(subnet.addr()) == *family);
         is_wanted && is_served && ipam.left_to_choose(name, *family, now) == 0
     };
@@ -115,32 +115,34 @@ pub fn missing(
 pub fn rebalance(
     ipam: &Ipam,
     name: &str,
-    own: &[AddressBlock],
+    blocks: &[AddressBlock],
     now: Duration,
 ) -> (Vec<AllocRequest>, Vec<AddressBlock>) {
     let leases: Vec<_> = ipam.leases_of(name).collect();
-    let held = leases.iter().filter(|(_, lease)| lease.rests_until.is_none());
-    let unclaimed = held.filter(|(address, _)| !own.iter().any(|block| block.contains(*address)));
+    let active = leases.iter().filter(|(_, lease)| lease.rests_until.is_none());
+    let unclaimed =
+        active.filter(|(address, _)| !blocks.iter().any(|block| block.contains(*address)));
     let unclaimed: Vec<IpAddr> = unclaimed.map(|(address, _)| *address).collect();
-    let (mut requests, mut idle) = (Vec::new(), Vec::new());
+    let (mut requests, mut idle_blocks) = (Vec::new(), Vec::new());
     for family in [Family::V4, Family::V6] {
-        let mut left = ipam.left_to_choose(name, family, now);
-        let own = own.iter().filter(|block| Family::of(block.first) == family);
-        let (single, several): (Vec<_>, Vec<_>) = own.partition(|s| s.first == s.last);
+        let mut free_count = ipam.left_to_choose(name, family, now);
+        let blocks = blocks.iter().filter(|block| Family::of(block.first) == family);
+        let (singles, ranges): (Vec<_>, Vec<_>) = blocks.partition(|s| s.first == s.last);
         // A host that joins with addresses needs spare ones, in case another host already holds some of them.
         let is_new = unclaimed.iter().any(|address| Family::of(*address) == family);
-        if left < MIN_FREE_ADDRESSES && (is_new || !several.is_empty()) {
+        if free_count < MIN_FREE_ADDRESSES && (is_new || !ranges.is_empty()) {
             requests
                 .push(AllocRequest::Lease { network: name.to_owned(), v6: family == Family::V6 });
         }
-        let is_free = |block: &AddressBlock| !leases.iter().any(|(own, _)| block.contains(*own));
-        idle.extend(single.into_iter().filter(|block| is_free(block)).cloned());
-        for block in several.into_iter().filter(|block| is_free(block)) {
+        let is_free =
+            |block: &AddressBlock| !leases.iter().any(|(address, _)| block.contains(*address));
+        idle_blocks.extend(singles.into_iter().filter(|block| is_free(block)).cloned());
+        for block in ranges.into_iter().filter(|block| is_free(block)) {
             let size = ipam.left_in(name, (block.first, block.last), now);
             // At least as many addresses are kept, so that blocks are not released and leased in turn.
-            if left >= 2 * size && left - size >= MIN_FREE_ADDRESSES {
-                left -= size;
-                idle.push(block.clone());
+            if free_count >= 2 * size && free_count - size >= MIN_FREE_ADDRESSES {
+                free_count -= size;
+                idle_blocks.push(block.clone());
             }
         }
     }
@@ -150,5 +152,5 @@ pub fn rebalance(
             .into_iter()
             .map(|address| AllocRequest::Claim { network: name.to_owned(), address }),
     );
-    (requests, idle)
+    (requests, idle_blocks)
 }

@@ -33,9 +33,9 @@ impl<Context> RequestSequencer<Context> {
     /// The request to send now; `None` if no operation is pending.
     pub fn request(&mut self) -> Option<Request> {
         if self.sent.is_empty() {
-            let next = Request::batch_length(self.waiting.iter().map(|(_, op)| op));
-            self.sent.extend(self.waiting.drain(..next));
-            self.serial += u64::from(next > 0);
+            let batch_len = Request::batch_length(self.waiting.iter().map(|(_, op)| op));
+            self.sent.extend(self.waiting.drain(..batch_len));
+            self.serial += u64::from(batch_len > 0);
         }
         let asks: Vec<_> = self.sent.iter().map(|(_, op)| op.clone()).collect();
         let Self { host, session, serial, .. } = *self;
@@ -47,7 +47,7 @@ impl<Context> RequestSequencer<Context> {
     pub fn withdraw(&mut self, is_wanted: impl Fn(&AllocRequest) -> bool) -> Vec<Context> {
         let (kept, dropped): (Vec<_>, Vec<_>) =
             self.sent.drain(..).partition(|(_, op)| is_wanted(op));
-        kept.into_iter().rev().for_each(|one| self.waiting.push_front(one));
+        kept.into_iter().rev().for_each(|entry| self.waiting.push_front(entry));
         dropped.into_iter().map(|(context, _)| context).collect()
     }
 
@@ -105,10 +105,13 @@ mod tests {
         let mut sequencer = RequestSequencer::new(HostId(1), 67);
         sequencer.ask(1, AllocRequest::Review);
         sequencer.ask(2, publish());
-        let first = sequencer.request().unwrap();
+        let refused_request = sequencer.request().unwrap();
         assert_eq!(sequencer.withdraw(|op| *op == AllocRequest::Review), [2]);
-        let next = sequencer.request().unwrap();
-        assert_eq!((next.serial, next.asks), (first.serial + 1, vec![AllocRequest::Review]));
+        let retry = sequencer.request().unwrap();
+        assert_eq!(
+            (retry.serial, retry.asks),
+            (refused_request.serial + 1, vec![AllocRequest::Review])
+        );
     }
 
     #[test]

@@ -74,17 +74,20 @@ impl AdminClient {
     /// Asks the leader to replace the CA, and waits for the members to adopt it.
     pub(crate) async fn rotate_authority(self) -> Result<Rotated, MaintenanceError> {
         let authority = self.call_mutating(ROTATE_CA_PATH, &()).await.map_err(Error::from)?;
-        let (own, deadline) = (self.credentials.admission.host, Instant::now() + ROTATION_TIMEOUT);
+        let (id, deadline) = (self.credentials.admission.host, Instant::now() + ROTATION_TIMEOUT);
         let mut pending = self.credentials.view.members;
-        pending.entry(own).and_modify(|member| member.address = self.credentials.listen);
-        let mut awaited: Vec<_> = pending.iter().map(|(host, it)| (*host, it.address)).collect();
-        while !awaited.is_empty() && Instant::now() < deadline {
+        pending.entry(id).and_modify(|member| member.address = self.credentials.listen);
+        let mut targets: Vec<_> =
+            pending.iter().map(|(host, member)| (*host, member.address)).collect();
+        while !targets.is_empty() && Instant::now() < deadline {
             sleep(ROTATION_POLL_INTERVAL).await;
-            let statuses = self.prober.statuses(awaited.clone(), StatusRequest::default()).await;
-            pending.retain(|host, _| statuses.get(host).is_none_or(|it| it.authority != authority));
-            awaited.retain(|(host, _)| pending.contains_key(host));
+            let statuses = self.prober.statuses(targets.clone(), StatusRequest::default()).await;
+            pending.retain(|host, _| {
+                statuses.get(host).is_none_or(|peer| peer.authority != authority)
+            });
+            targets.retain(|(host, _)| pending.contains_key(host));
         }
-        Ok(Rotated { authority, pending: pending.into_values().map(|it| it.name).collect() })
+        Ok(Rotated { authority, pending: pending.into_values().map(|peer| peer.name).collect() })
     }
 
     async fn token(&self, role: Role, rotate: bool) -> Result<Token, Error> {
@@ -108,8 +111,8 @@ impl AdminClient {
 
     fn host_by_name(&self, name: &str) -> Result<HostId, Error> {
         let mut members = self.credentials.view.members.iter();
-        let found = members.find(|(_, member)| member.name == name);
-        found.map(|(host, _)| *host).ok_or_else(|| Error::NoHost(name.to_owned()))
+        let entry = members.find(|(_, member)| member.name == name);
+        entry.map(|(host, _)| *host).ok_or_else(|| Error::NoHost(name.to_owned()))
     }
 
     async fn call<T: DeserializeOwned>(

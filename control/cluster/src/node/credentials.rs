@@ -70,10 +70,10 @@ impl NodeCredentials {
 
     /// The addresses of the known managers. The list is never empty.
     pub(crate) fn managers(&self) -> Vec<SocketAddr> {
-        let own = self.admission.host;
-        let managers = self.view.members.iter().filter(|(_, other)| other.role == Role::Manager);
-        let address = |(host, other): (&HostId, &Member)| {
-            if *host == own { self.listen } else { other.address }
+        let local_host = self.admission.host;
+        let managers = self.view.members.iter().filter(|(_, member)| member.role == Role::Manager);
+        let address = |(host, member): (&HostId, &Member)| {
+            if *host == local_host { self.listen } else { member.address }
         };
         let managers: Vec<_> = managers.map(address).collect();
         if managers.is_empty() { vec![self.sponsor] } else { managers }
@@ -117,15 +117,15 @@ mod tests {
 
     #[test]
     fn boot_epoch_rises_even_if_the_clock_is_behind() {
-        let at = "192.0.2.1:7946".parse().unwrap();
+        let addr = "192.0.2.1:7946".parse().unwrap();
         let (host, role, authority, certificate) =
             (HostId(1), Role::Worker, String::new(), String::new());
         let mut credentials =
-            NodeCredentials::new(Admission { host, role, authority, certificate }, at, at);
+            NodeCredentials::new(Admission { host, role, authority, certificate }, addr, addr);
         assert!(credentials.start > 1_700_000_000_000_000);
-        let later = 10 * credentials.start;
-        credentials.start = later;
+        let future_epoch = 10 * credentials.start;
+        credentials.start = future_epoch;
         credentials.start_boot_epoch();
-        assert_eq!(credentials.start, later + 1);
+        assert_eq!(credentials.start, future_epoch + 1);
     }
 }

@@ -40,7 +40,7 @@ impl DuplicateCheck {
     pub(crate) async fn is_at(&self, address: SocketAddr) -> bool {
         let request = StatusRequest::default();
         let status = self.prober.call::<Status>(self.host, address, STATUS_PATH, &request).await;
-        status.is_ok_and(|other| other.identity == self.identity && other.start != self.boot_epoch)
+        status.is_ok_and(|peer| peer.identity == self.identity && peer.start != self.boot_epoch)
     }
 }
 

@@ -45,11 +45,11 @@ pub(crate) struct GossipConfig {
 /// Starts the gossip thread, which is separate so that a host that waits for its disk is not declared
 /// dead. It takes the member list as requests, and reports liveness changes on `events`.
 pub(crate) fn start(
-    own: HostId,
+    local_host: HostId,
     socket: tokio::net::UdpSocket,
     events: UnboundedSender<NodeEvent>,
 ) -> io::Result<ServiceThread<GossipConfig>> {
-    let transport = GossipTransport::new(own, socket.into_std()?)?;
+    let transport = GossipTransport::new(local_host, socket.into_std()?)?;
     let wakeup = Arc::new(Wakeup(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?));
     ServiceThread::start("pulse", move |configs| {
         confine(SandboxProfile::Talk);
@@ -126,20 +126,20 @@ struct GossipTransport {
 }
 
 impl GossipTransport {
-    fn new(own: HostId, socket: UdpSocket) -> io::Result<Self> {
+    fn new(local_host: HostId, socket: UdpSocket) -> io::Result<Self> {
         let is_v4 = socket.local_addr()?.is_ipv4();
-        let other =
+        let other_address =
             if is_v4 { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { Ipv4Addr::UNSPECIFIED.into() };
-        let start = u64::try_from(since_epoch().as_millis()).unwrap_or_default();
+        let boot_epoch = u64::try_from(since_epoch().as_millis()).unwrap_or_default();
         let started = Instant::now();
-        let other_family_socket = UdpSocket::bind((other, 0)).ok();
+        let other_family_socket = UdpSocket::bind((other_address, 0)).ok();
         Ok(Self {
             started,
-            detector: Detector::new(own, start, Duration::ZERO),
+            detector: Detector::new(local_host, boot_epoch, Duration::ZERO),
             socket,
             is_v4,
             other_family_socket: other_family_socket
-                .filter(|other_family_socket| other_family_socket.set_nonblocking(true).is_ok()),
+                .filter(|socket| socket.set_nonblocking(true).is_ok()),
             hosts: BTreeMap::new(),
             cipher: GossipCipher::default(),
             rejected: 0,
@@ -162,9 +162,9 @@ impl GossipTransport {
         for _ in 0..RECEIVE_BATCH {
             let Ok(length) = self.socket.recv(&mut datagram) else { return false };
             let message = self.cipher.open(&mut datagram[..length]);
-            let handled =
+            let result =
                 message.map(|message| self.detector.receive(message, self.started.elapsed()));
-            self.rejected += u64::from(!matches!(handled, Some(Ok(()))));
+            self.rejected += u64::from(!matches!(result, Some(Ok(()))));
         }
         true
     }
@@ -183,8 +183,8 @@ impl GossipTransport {
 
     /// The number of rejected datagrams, if it has risen and a report is due.
     fn rejections_to_report(&mut self) -> Option<u64> {
-        let (before, at) = self.last_report;
-        let is_due = self.rejected > before && at.elapsed() >= REJECT_REPORT_INTERVAL;
+        let (reported, reported_at) = self.last_report;
+        let is_due = self.rejected > reported && reported_at.elapsed() >= REJECT_REPORT_INTERVAL;
         is_due.then(|| {
             self.last_report = (self.rejected, Instant::now());
             self.rejected

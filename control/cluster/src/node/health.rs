@@ -72,8 +72,8 @@ impl Health {
         problem: Option<String>,
     ) -> Self {
         let NodeCredentials { admission, view, sponsor, .. } = &credentials;
-        let others = view.members.iter().filter(|(host, _)| **host != admission.host);
-        let (managers, workers): (Vec<_>, Vec<_>) = others.partition(|(host, member)| {
+        let peers = view.members.iter().filter(|(host, _)| **host != admission.host);
+        let (managers, workers): (Vec<_>, Vec<_>) = peers.partition(|(host, member)| {
             member.role == Role::Manager || view.deciding.contains(host)
         });
         let mut queries = JoinSet::new();
@@ -81,14 +81,16 @@ impl Health {
             queries.spawn_local(query(prober.clone(), Some(*host), member.address));
         }
         // A manager behind NAT may advertise another address than the one that this host joined by.
-        if *sponsor != credentials.listen && view.members.values().all(|it| it.address != *sponsor)
+        if *sponsor != credentials.listen
+            && view.members.values().all(|peer| peer.address != *sponsor)
         {
             queries.spawn_local(query(prober, None, *sponsor));
         }
         let results = queries.join_all().await;
         let members = view.members.iter().map(|(host, member)| {
-            let direct = results.iter().find(|(to, _)| *to == Some(*host)).map(|(_, it)| it);
-            let contacts = direct.into_iter().chain(results.iter().map(|(_, it)| it)).flatten();
+            let direct = results.iter().find(|(to, _)| *to == Some(*host)).map(|(_, reply)| reply);
+            let contacts =
+                direct.into_iter().chain(results.iter().map(|(_, reply)| reply)).flatten();
             let mut contacts = contacts.filter(|(identity, _)| *identity == member.fingerprint);
             // An earlier release refuses the request, and so is reachable.
             let error = direct.and_then(|result| result.as_ref().err());

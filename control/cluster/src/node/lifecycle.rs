@@ -97,7 +97,7 @@ pub(crate) struct LocalNode {
     event_sender: UnboundedSender<NodeEvent>,
     event_receiver: UnboundedReceiver<NodeEvent>,
     /// This host's current name and addresses, once the daemon has reported them.
-    own: Option<NodeInfo>,
+    info: Option<NodeInfo>,
     reporter: NodeInfoReporter,
     session: ManagerSession,
     view_task: JoinSet<()>,
@@ -150,7 +150,7 @@ impl LocalNode {
             SyncTasks::new(Rc::clone(&local_records), Rc::clone(&replica), event_sender.clone());
         let reporter = NodeInfoReporter::new(duplicates, event_sender.clone());
         let view = credentials.view.clone();
-        let mut member = Self {
+        let mut node = Self {
             credentials,
             is_dirty: true,
             identity,
@@ -158,7 +158,7 @@ impl LocalNode {
             prober,
             event_sender,
             event_receiver,
-            own: None,
+            info: None,
             reporter,
             session,
             view_task: JoinSet::new(),
@@ -179,26 +179,26 @@ impl LocalNode {
             announced: None,
             problem: None,
         };
-        member.start_alloc_client();
-        member.apply_view(view)?;
-        member.restart_view_polling();
-        Ok(member)
+        node.start_alloc_client();
+        node.apply_view(view)?;
+        node.restart_view_polling();
+        Ok(node)
     }
 
     /// Creates a cluster with this host as its only manager.
-    pub(crate) async fn init(own: NodeInfo, resources: NodeResources) -> Result<Self, Error> {
+    pub(crate) async fn init(info: NodeInfo, resources: NodeResources) -> Result<Self, Error> {
         let authority = Authority::new()?;
         let (host, role) = (HostId(1), Role::Manager);
         let (presented, claims) =
             (self_signed_certificate(&resources.identity), HostClaims { host, role });
         let admission = Admission::new(&authority, Epoch::default(), presented, claims)?;
-        let credentials = NodeCredentials::new(admission, own.listen, own.listen);
+        let credentials = NodeCredentials::new(admission, info.listen, info.listen);
         let mut node = Self::new(credentials, resources)?;
         node.start_server().await?;
         // A log may remain from a cluster that this host left, or from a failed `init`.
         Manager::forget(&node.directory);
         let manager = node.start_raft().await?;
-        let NodeInfo { name, address, underlay, .. } = own;
+        let NodeInfo { name, address, underlay, .. } = info;
         let fingerprint = node.identity.fingerprint();
         let member = Member { name, role, address, underlay, fingerprint, version: VERSION };
         let change = Change::Found { authority, member, secrets: secrets() };
@@ -209,14 +209,14 @@ impl LocalNode {
 
     /// Joins the token's cluster through one of its managers.
     pub(crate) async fn join(
-        own: NodeInfo,
+        info: NodeInfo,
         token: Token,
         seeds: Vec<Seed>,
         resources: NodeResources,
     ) -> Result<Self, Error> {
         let tls = TlsEndpoint::new(resources.identity.certified.as_ref().clone(), PROTOCOL);
         let client = tls.client(Arc::new(TokenVerifier(token.authority)))?;
-        let NodeInfo { name, listen, address, underlay } = own;
+        let NodeInfo { name, listen, address, underlay } = info;
         // Checks that the port is free before the cluster counts on this host.
         drop(listener(listen).await?);
         let request =
@@ -227,9 +227,9 @@ impl LocalNode {
         Manager::forget(&resources.directory);
         let credentials =
             NodeCredentials { seeds, ..NodeCredentials::new(admission, listen, sponsor) };
-        let joined = Self::new(credentials, resources)?;
-        joined.store()?;
-        Ok(joined)
+        let node = Self::new(credentials, resources)?;
+        node.store()?;
+        Ok(node)
     }
 
     pub(crate) async fn next_event(&mut self) -> NodeEvent {
@@ -238,8 +238,8 @@ impl LocalNode {
 
     pub(crate) fn apply_view(&mut self, view: View) -> Result<(), Error> {
         self.handler.set_members(view.members.iter().map(|(host, m)| (*host, m.address)).collect());
-        let others = self.replica.set_peers(view.present.clone(), view.stays.clone());
-        send_records(&self.replica, others, &self.event_sender);
+        let changed_hosts = self.replica.set_peers(view.present.clone(), view.stays.clone());
+        send_records(&self.replica, changed_hosts, &self.event_sender);
         self.prober.trust.set_members(view.identities());
         self.handler.local.view.replace(view.clone());
         self.announced.take_if(|_| view.revision >= self.prober.trust.epoch().first_index());
@@ -261,9 +261,9 @@ impl LocalNode {
 
     /// The managers' addresses, with this host and live managers first.
     fn managers(&self) -> Vec<SocketAddr> {
-        let (mut managers, others) = (self.credentials.managers(), self.other_addresses());
-        let alive: Vec<_> = self.alive.iter().filter_map(|host| others.get(host)).collect();
-        managers.sort_by_key(|at| *at != self.credentials.listen && !alive.contains(&at));
+        let (mut managers, peers) = (self.credentials.managers(), self.other_addresses());
+        let alive: Vec<_> = self.alive.iter().filter_map(|host| peers.get(host)).collect();
+        managers.sort_by_key(|addr| *addr != self.credentials.listen && !alive.contains(&addr));
         self.announced.into_iter().chain(managers).collect()
     }
 
@@ -271,11 +271,11 @@ impl LocalNode {
     /// may never be answered.
     pub(crate) fn apply_liveness(&mut self, change: gossip::Change) -> Result<(), Error> {
         let gossip::Change { host, liveness, has_returned } = change;
-        for (hosts, is_so) in [
+        for (hosts, belongs) in [
             (&mut self.alive, liveness == Liveness::Alive),
             (&mut self.dead, liveness == Liveness::Dead),
         ] {
-            if is_so {
+            if belongs {
                 hosts.insert(host)
             } else {
                 hosts.remove(&host)
@@ -293,47 +293,49 @@ impl LocalNode {
 
     fn other_addresses(&self) -> BTreeMap<HostId, SocketAddr> {
         let NodeCredentials { admission, view, .. } = &self.credentials;
-        let others = view.members.iter().filter(|(host, _)| **host != admission.host);
-        others.map(|(host, member)| (*host, member.address)).collect()
+        let peers = view.members.iter().filter(|(host, _)| **host != admission.host);
+        peers.map(|(host, member)| (*host, member.address)).collect()
     }
 
     /// Starts and stops sync tasks, so that this host gets all records of its networks.
     pub(crate) fn update_sync_tasks(&mut self) -> Result<(), Error> {
         let addresses = self.other_addresses();
         let present = self.network_peers(&addresses);
-        let wanted = sources(self.host_id(), &present, &self.dead, RELAY_THRESHOLD);
-        let at = wanted.into_iter().map(|(host, wanted)| (host, (addresses[&host], wanted)));
+        let subscriptions = sources(self.host_id(), &present, &self.dead, RELAY_THRESHOLD);
+        let host_sources = subscriptions
+            .into_iter()
+            .map(|(host, subscriptions)| (host, (addresses[&host], subscriptions)));
         let Prober { tls, trust, .. } = &self.prober;
-        self.sync_tasks.set_sources(at.collect(), |host, address| {
-            let trusted = CaVerifier { trust: trust.clone(), host: Some(host) };
-            Ok(RpcClient::new(address, tls.client(Arc::new(trusted))?).keepalive(SYNC_KEEPALIVE))
+        self.sync_tasks.set_sources(host_sources.collect(), |host, address| {
+            let verifier = CaVerifier { trust: trust.clone(), host: Some(host) };
+            Ok(RpcClient::new(address, tls.client(Arc::new(verifier))?).keepalive(SYNC_KEEPALIVE))
         })
     }
 
     /// The other hosts in each local network. Until the managers list a network, all network peers are
     /// assumed to be in it.
-    fn network_peers(&self, others: &BTreeMap<HostId, SocketAddr>) -> NetworkPeers {
+    fn network_peers(&self, peers: &BTreeMap<HostId, SocketAddr>) -> NetworkPeers {
         let view = &self.credentials.view;
-        let is_member = |host: &&HostId| others.contains_key(host);
+        let is_member = |host: &&HostId| peers.contains_key(host);
         let peers_in = |vni| match view.present.as_ref().and_then(|present| present.get(vni)) {
             Some(hosts) => hosts.iter().filter(is_member).copied().collect(),
-            None => others.keys().filter(is_member).copied().filter(|h| view.is_near(*h)).collect(),
+            None => peers.keys().filter(is_member).copied().filter(|h| view.is_near(*h)).collect(),
         };
-        let own = self.local_records.subscribe().borrow().clone().unwrap_or_default();
-        own.networks.iter().map(|vni| (*vni, peers_in(vni))).collect()
+        let local_records = self.local_records.subscribe().borrow().clone().unwrap_or_default();
+        local_records.networks.iter().map(|vni| (*vni, peers_in(vni))).collect()
     }
 
     /// Reconciles the epoch, listener, role and certificate, and stores changed credentials.
     pub(crate) async fn reconcile(&mut self) {
         self.reconcile_epoch().await;
-        let done = async {
+        let attempt = async {
             self.start_server().await?;
-            let own = self.credentials.view.members.get(&self.host_id());
-            self.reporter.reconcile(&self.session, self.own.as_ref(), own);
+            let member = self.credentials.view.members.get(&self.host_id());
+            self.reporter.reconcile(&self.session, self.info.as_ref(), member);
             self.reconcile_role().await?;
             self.renew_if_due()
         };
-        let problem = done.await.err().map(|error| error.to_string());
+        let problem = attempt.await.err().map(|error| error.to_string());
         if let Some(error) = problem.as_ref().filter(|_| self.problem.is_none()) {
             tracing::error!(%error, "this host cannot perform its cluster role; retrying");
         }
@@ -384,9 +386,10 @@ impl LocalNode {
     }
 
     fn start_alloc_client(&mut self) {
-        let (client, at) = (Arc::clone(&self.session.client), self.session.managers.subscribe());
+        let (client, managers) =
+            (Arc::clone(&self.session.client), self.session.managers.subscribe());
         let (alloc_requests, requests) = unbounded_channel();
-        let transport = RpcAllocTransport { client, managers: at };
+        let transport = RpcAllocTransport { client, managers };
         let client = AllocClient::new(
             transport,
             Rc::clone(&self.grants),
@@ -426,14 +429,18 @@ impl LocalNode {
 
     fn is_manager(&self) -> bool {
         let NodeCredentials { admission, view, .. } = &self.credentials;
-        let known = view.members.get(&admission.host);
-        known.map_or(admission.role, |member| member.role) == Role::Manager
+        let entry = view.members.get(&admission.host);
+        entry.map_or(admission.role, |member| member.role) == Role::Manager
     }
 
-    pub(crate) async fn introduce(&mut self, own: NodeInfo, seeds: Vec<Seed>) -> Result<(), Error> {
+    pub(crate) async fn introduce(
+        &mut self,
+        info: NodeInfo,
+        seeds: Vec<Seed>,
+    ) -> Result<(), Error> {
         self.session.seeds.send_replace([self.credentials.seeds.clone(), seeds].concat());
-        let listen = own.listen;
-        self.own = Some(own);
+        let listen = info.listen;
+        self.info = Some(info);
         if listen == self.credentials.listen {
             return Ok(());
         }
@@ -493,7 +500,7 @@ pub(crate) fn forget(directory: &Path) {
     }
 }
 
-async fn listener(at: SocketAddr) -> Result<(TcpListener, UdpSocket), Error> {
-    let both = async { Ok((TcpListener::bind(at).await?, UdpSocket::bind(at).await?)) };
-    both.await.map_err(|error| Error::Port(at, error))
+async fn listener(addr: SocketAddr) -> Result<(TcpListener, UdpSocket), Error> {
+    let sockets = async { Ok((TcpListener::bind(addr).await?, UdpSocket::bind(addr).await?)) };
+    sockets.await.map_err(|error| Error::Port(addr, error))
 }

@@ -50,15 +50,15 @@ impl StagedEpoch {
     /// Completes `state` with the members' knowledge, and writes it.
     pub(crate) async fn prepare(
         mut state: State,
-        own: NodeInfo,
-        before: Option<Membership<'_>>,
+        info: NodeInfo,
+        previous: Option<Membership<'_>>,
         identity: &Identity,
         directory: &Path,
     ) -> Result<Self, MaintenanceError> {
-        let survey = Survey::new(&state, &own, before.as_ref(), identity)?;
-        let holdings = survey.complete(&mut state, before.as_ref()).await?;
+        let survey = Survey::new(&state, &info, previous.as_ref(), identity)?;
+        let holdings = survey.complete(&mut state, previous.as_ref()).await?;
         let epoch = survey.prober.trust.epoch().next(since_epoch());
-        let NodeInfo { name, listen, address, underlay } = own;
+        let NodeInfo { name, listen, address, underlay } = info;
         let (role, fingerprint) = (Role::Manager, identity.fingerprint());
         let member = Member { name, role, address, underlay, fingerprint, version: VERSION };
         let host = state.begin_epoch(epoch, member, &holdings)?;
@@ -72,7 +72,7 @@ impl StagedEpoch {
         let mut credentials =
             NodeCredentials::new(admit(&state, epoch, host, identity)?, listen, listen);
         credentials.view = view;
-        if let Some(Membership { credentials: old, .. }) = before {
+        if let Some(Membership { credentials: old, .. }) = previous {
             (credentials.seeds, credentials.start) = (old.seeds.clone(), old.start);
             credentials.start_boot_epoch();
         }
@@ -102,15 +102,15 @@ struct Survey {
 impl Survey {
     fn new(
         state: &State,
-        own: &NodeInfo,
-        before: Option<&Membership<'_>>,
+        info: &NodeInfo,
+        previous: Option<&Membership<'_>>,
         identity: &Identity,
     ) -> Result<Self, MaintenanceError> {
-        let (host, epoch) = before
-            .map(|it| (it.credentials.admission.host, it.credentials.epoch))
+        let (host, epoch) = previous
+            .map(|old| (old.credentials.admission.host, old.credentials.epoch))
             .unwrap_or_default();
         let admission = admit(state, epoch.max(state.roster.epoch), host, identity)?;
-        if let Some(Membership { credentials, .. }) = before {
+        if let Some(Membership { credentials, .. }) = previous {
             // This host may not have followed a CA rotation yet.
             let is_behind = state.roster.known_by(identity.fingerprint()) == Some(host)
                 && credentials.view.revision <= state.view_revision;
@@ -118,16 +118,16 @@ impl Survey {
                 return Err(MaintenanceError::OtherAuthority);
             }
         }
-        let mut credentials = NodeCredentials::new(admission, own.listen, own.listen);
+        let mut credentials = NodeCredentials::new(admission, info.listen, info.listen);
         credentials.view.members = state.roster.members().clone();
         credentials
             .view
             .members
-            .extend(before.into_iter().flat_map(|it| it.credentials.view.members.clone()));
+            .extend(previous.into_iter().flat_map(|old| old.credentials.view.members.clone()));
         let prober = credentials.prober(identity)?;
         let mut hosts = credentials.view.members;
         // Behind NAT, a host may not reach its own advertised address.
-        hosts.entry(host).and_modify(|member| member.address = own.listen);
+        hosts.entry(host).and_modify(|member| member.address = info.listen);
         Ok(Self { prober, hosts })
     }
 
@@ -135,7 +135,7 @@ impl Survey {
     async fn complete(
         &self,
         state: &mut State,
-        before: Option<&Membership<'_>>,
+        old: Option<&Membership<'_>>,
     ) -> Result<BTreeMap<HostId, Holdings>, MaintenanceError> {
         let request = StatusRequest { confirms_quorum: true, ..StatusRequest::default() };
         let statuses = self.prober.statuses(addresses(&self.hosts), request).await;
@@ -148,13 +148,13 @@ impl Survey {
         {
             state.catch_up_with(&self.view_of(host, status).await?);
         }
-        if let Some(Membership { credentials, .. }) = before {
+        if let Some(Membership { credentials, .. }) = old {
             state.catch_up_with(&credentials.view);
         }
         let silent: BTreeSet<_> = self.hosts.keys().filter(|h| !statuses.contains_key(h)).collect();
-        let others = addresses(state.roster.members()).filter(|(host, _)| !silent.contains(host));
-        let mut holdings = self.prober.call_all(others, HOLDINGS_PATH, ()).await;
-        holdings.extend(before.map(|own| (own.credentials.admission.host, own.status.holdings())));
+        let peers = addresses(state.roster.members()).filter(|(host, _)| !silent.contains(host));
+        let mut holdings = self.prober.call_all(peers, HOLDINGS_PATH, ()).await;
+        holdings.extend(old.map(|node| (node.credentials.admission.host, node.status.holdings())));
         Ok(holdings)
     }
 

@@ -49,7 +49,8 @@ impl RollbackDetector {
             return Ok(());
         }
         manager.catch_up().await?;
-        if is_lacking() && self.started.get().is_some_and(|at| at.elapsed() < DETECTION_WINDOW) {
+        if is_lacking() && self.started.get().is_some_and(|time| time.elapsed() < DETECTION_WINDOW)
+        {
             self.lost_revision.set(Some(revision));
         }
         Err(RpcError::Elsewhere(None))

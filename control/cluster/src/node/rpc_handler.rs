@@ -118,10 +118,10 @@ impl ClusterRpcHandler {
 
     /// Sets the members that may sync records, and updates the addresses that have changed.
     pub(crate) fn set_members(&self, members: BTreeMap<HostId, SocketAddr>) {
-        let before = self.members.replace(members);
+        let previous = self.members.replace(members);
         let members = self.members.borrow();
-        let moved = members.iter().filter(|(host, at)| before.get(host) != Some(at));
-        self.addresses.borrow_mut().extend(moved.map(|(host, at)| (*host, *at)));
+        let moved = members.iter().filter(|(host, address)| previous.get(host) != Some(address));
+        self.addresses.borrow_mut().extend(moved.map(|(host, address)| (*host, *address)));
     }
 
     pub(crate) fn addresses(&self) -> HostAddresses {
@@ -197,18 +197,18 @@ impl Manager {
         let fingerprint = fingerprint(&caller.certificate);
         let member = Member { name, role, address, underlay, fingerprint, version };
         validate_member(&member)?;
-        let known = self.machine().state().roster.known_by(fingerprint);
-        if let Some(host) = known.filter(|host| self.is_raft_member(*host)) {
+        let known_host = self.machine().state().roster.known_by(fingerprint);
+        if let Some(host) = known_host.filter(|host| self.is_raft_member(*host)) {
             let message = format!(
                 "this host is still a manager of the cluster, as host {host}: remove it with \
                  `heddle cluster rm` on another manager first"
             );
             return Err(RpcError::Refused(message));
         }
-        let registered = known.and_then(|host| {
+        let registered = known_host.and_then(|host| {
             Some((host, self.machine().state().roster.members().get(&host)?.address))
         });
-        if let Some(original) = registered.filter(|(_, at)| *at != address) {
+        if let Some(original) = registered.filter(|(_, known_address)| *known_address != address) {
             let request = StatusRequest::default();
             if prober.call::<Status>(original.0, original.1, STATUS_PATH, &request).await.is_ok() {
                 return Err(RpcError::Refused(duplicate::explanation(original.1)));
@@ -248,13 +248,13 @@ impl Manager {
 
     /// Replaces the CA and the join secrets, both of which every former manager knows.
     async fn rotate_authority(&self, host: HostId) -> Result<Fingerprint, RpcError> {
-        let failed = |error: certificate::Error| RpcError::Refused(error.to_string());
-        let authority = Authority::new().map_err(failed)?;
-        let new = fingerprint(&der(&authority.certificate).map_err(failed)?);
+        let to_refusal = |error: certificate::Error| RpcError::Refused(error.to_string());
+        let authority = Authority::new().map_err(to_refusal)?;
+        let new_fingerprint = fingerprint(&der(&authority.certificate).map_err(to_refusal)?);
         let member = self.machine().state().roster.members().get(&host).cloned();
         let member = member.ok_or_else(|| RpcError::Refused(not_a_member(host)))?;
         self.change(Change::Found { authority, member, secrets: secrets() }).await?;
-        Ok(new)
+        Ok(new_fingerprint)
     }
 
     /// Refuses to remove or demote the only voter: other managers may still be learners.
@@ -290,11 +290,11 @@ impl Manager {
             let request = serde_json::from_slice(body)?;
             return encode_response(&self.admit(caller, request, &handler.prober).await?);
         }
-        let refused = |why: &str| Err(RpcError::Refused(why.to_owned()));
+        let refuse = |why: &str| Err(RpcError::Refused(why.to_owned()));
         let Authenticated { claims: HostClaims { host, role }, epoch } = match &caller.peer {
             Ok(peer) => *peer,
             Err(why) => {
-                return refused(&format!("only cluster members may make this request: {why}"));
+                return refuse(&format!("only cluster members may make this request: {why}"));
             }
         };
         // A removed manager learns of its removal only after it has left the Raft membership.
@@ -308,24 +308,24 @@ impl Manager {
             return response;
         }
         // The role in the certificate may be outdated.
-        let known = self.machine().state().roster.members().get(&host).map(|member| member.role);
-        let Some(role) = known else { return refused(&not_a_member(host)) };
+        let role = self.machine().state().roster.members().get(&host).map(|member| member.role);
+        let Some(role) = role else { return refuse(&not_a_member(host)) };
         match path {
             VIEW_PATH => {
-                let known: Revision = serde_json::from_slice(body)?;
-                handler.rollback.check(self, known.general).await?;
-                let next = self.machine().next(host, known);
-                encode_response(&timeout(view_poll_timeout(since_epoch()), next).await.ok())
+                let revision: Revision = serde_json::from_slice(body)?;
+                handler.rollback.check(self, revision.general).await?;
+                let update = self.machine().next(host, revision);
+                encode_response(&timeout(view_poll_timeout(since_epoch()), update).await.ok())
             }
             USAGE_PATH => encode_response(&self.machine().state().allocations.usage()),
             RENEW_PATH => encode_response(&self.issue(&caller.certificate, host)?),
             ALLOCATE_PATH => {
                 let request: Request = serde_json::from_slice(body)?;
                 if request.host != host {
-                    return refused("a host may only request allocations for itself");
+                    return refuse("a host may only request allocations for itself");
                 }
                 if !request.is_bounded() {
-                    return refused(
+                    return refuse(
                         "the request exceeds the cluster's limits or contains an invalid name",
                     );
                 }
@@ -339,31 +339,27 @@ impl Manager {
             CHANGE_PATH => {
                 let change: Change = serde_json::from_slice(body)?;
                 if role != Role::Manager && change != Change::Dismiss(host) {
-                    return refused(
-                        "only managers may change the cluster's membership or settings",
-                    );
+                    return refuse("only managers may change the cluster's membership or settings");
                 }
                 self.protect_last_voter(&change)?;
                 encode_response(&self.change(change).await?)
             }
             ROTATE_KEYS_PATH if role != Role::Manager => {
-                refused("only managers may rotate the cluster's keys")
+                refuse("only managers may rotate the cluster's keys")
             }
             ROTATE_KEYS_PATH => encode_response(&self.rotate_gossip_keys(true).await?),
-            ROTATE_CA_PATH if role != Role::Manager => refused("only managers may rotate the CA"),
+            ROTATE_CA_PATH if role != Role::Manager => refuse("only managers may rotate the CA"),
             ROTATE_CA_PATH => encode_response(&self.rotate_authority(host).await?),
-            BACKUP_PATH if role != Role::Manager => {
-                refused("only managers may back up the cluster")
-            }
+            BACKUP_PATH if role != Role::Manager => refuse("only managers may back up the cluster"),
             BACKUP_PATH => encode_response(&Backup::of(&self.machine().state())?),
             SECRET_PATH if role != Role::Manager => {
-                refused("only managers may read the cluster's join tokens")
+                refuse("only managers may read the cluster's join tokens")
             }
             SECRET_PATH => {
                 let role = serde_json::from_slice(body)?;
                 encode_response(&self.machine().state().roster.secret(role))
             }
-            _ => refused("unknown request: the hosts may run different versions of heddle"),
+            _ => refuse("unknown request: the hosts may run different versions of heddle"),
         }
     }
 }
@@ -378,7 +374,7 @@ impl RpcHandler for ClusterRpcHandler {
     }
 
     fn expects(&self, from: IpAddr) -> bool {
-        self.members.borrow().values().any(|at| at.ip() == from.to_canonical())
+        self.members.borrow().values().any(|address| address.ip() == from.to_canonical())
     }
 
     async fn handle(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError> {
@@ -406,10 +402,10 @@ impl RpcHandler for ClusterRpcHandler {
         }
         let Some(manager) = self.serving_manager() else {
             // A joining host does not retry with other managers.
-            let refused = || {
+            let not_manager = || {
                 RpcError::Refused("the contacted host is not a manager of its cluster".to_owned())
             };
-            return Err(if path == JOIN_PATH { refused() } else { RpcError::Elsewhere(None) });
+            return Err(if path == JOIN_PATH { not_manager() } else { RpcError::Elsewhere(None) });
         };
         manager.serve(self, caller, path, body).await
     }
@@ -470,9 +466,9 @@ mod tests {
 
     #[test]
     fn view_polls_expire_together_and_never_at_once() {
-        let at = |millis: u64| 1_000 * VIEW_POLL_PERIOD + Duration::from_millis(millis);
+        let time = |millis: u64| 1_000 * VIEW_POLL_PERIOD + Duration::from_millis(millis);
         for (start, end) in [(0, 25_000), (67, 25_000), (19_999, 25_000), (24_999, 50_000)] {
-            assert_eq!(at(start) + view_poll_timeout(at(start)), at(end));
+            assert_eq!(time(start) + view_poll_timeout(time(start)), time(end));
         }
     }
 
@@ -522,12 +518,12 @@ mod tests {
                 let admission = Admission { host, role, authority, certificate };
                 TlsEndpoint::new(certified(&admission, &identity).unwrap(), PROTOCOL)
             };
-            let new_replicas = |host| {
+            let new_replica = |host| {
                 let (authority, signer) = signer_for(&issuer, host).unwrap();
                 Rc::new(ReplicaStore::new(host, authority, signer, 1))
             };
             let host = HostId(1);
-            let server = new_replicas(host);
+            let server = new_replica(host);
             server.publish(local_records(100));
             let trust = ClusterTrust::from(authority);
             let prober = Prober { tls: tls(host), trust: trust.clone(), timeout: IDLE };
@@ -535,51 +531,51 @@ mod tests {
             let local = LocalStatus::new(identity.fingerprint(), 1, grants);
             let handler = Rc::new(ClusterRpcHandler::new(prober, Rc::clone(&server), local));
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let at = listener.local_addr().unwrap();
-            let others: Vec<_> = (2..).map(HostId).take(HOSTS).collect();
-            handler.set_members(others.iter().chain([&host]).map(|host| (*host, at)).collect());
+            let address = listener.local_addr().unwrap();
+            let peers: Vec<_> = (2..).map(HostId).take(HOSTS).collect();
+            handler.set_members(peers.iter().chain([&host]).map(|host| (*host, address)).collect());
             spawn_local(serve(
                 listener,
                 tls(host).server(Arc::new(AcceptAnyClient)).unwrap(),
                 handler,
             ));
-            let trusted = Arc::new(CaVerifier { trust, host: Some(host) });
-            let (before, started, updates) =
+            let verifier = Arc::new(CaVerifier { trust, host: Some(host) });
+            let (baseline, started, updates) =
                 (resident_bytes(), Instant::now(), Rc::new(Cell::new(0)));
-            for other in others {
-                let client = tls(other).client(Arc::<CaVerifier>::clone(&trusted)).unwrap();
-                let (client, store) = (RpcClient::new(at, client), new_replicas(other));
+            for peer in peers {
+                let client = tls(peer).client(Arc::<CaVerifier>::clone(&verifier)).unwrap();
+                let (client, store) = (RpcClient::new(address, client), new_replica(peer));
                 store.publish(local_records(0));
                 let updates = Rc::clone(&updates);
-                let (wanted, subscriptions) =
+                let (sender, subscriptions) =
                     watch::channel(Subscriptions::from([(5000, RecordScope::Own)]));
                 spawn_local(async move {
-                    let _wanted = wanted;
+                    let _sender = sender;
                     let on_records = |_, _| updates.set(updates.get() + 1);
                     sync_from(host, client, &store, subscriptions, on_records).await;
                 });
             }
-            let all = async |times: usize| {
+            let wait_for_updates = async |times: usize| {
                 while updates.get() < times * HOSTS {
                     sleep(Duration::from_millis(1)).await;
                 }
             };
-            all(1).await;
+            wait_for_updates(1).await;
             println!("figure: {HOSTS} hosts have synced after {:.2?}", started.elapsed());
             println!(
                 "figure: both ends of a connection take {} B",
-                (resident_bytes() - before) / HOSTS
+                (resident_bytes() - baseline) / HOSTS
             );
-            let before = cpu_time();
+            let baseline = cpu_time();
             sleep(IDLE).await;
-            println!("figure: idling for {IDLE:?} takes {:.2?} of CPU", cpu_time() - before);
-            let (before, started) = (cpu_time(), Instant::now());
+            println!("figure: idling for {IDLE:?} takes {:.2?} of CPU", cpu_time() - baseline);
+            let (baseline, started) = (cpu_time(), Instant::now());
             server.publish(local_records(101));
-            all(2).await;
+            wait_for_updates(2).await;
             println!(
                 "figure: a change reaches all after {:.2?}, for {:.2?} of CPU",
                 started.elapsed(),
-                cpu_time() - before
+                cpu_time() - baseline
             );
         }));
     }

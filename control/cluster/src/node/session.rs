@@ -78,8 +78,8 @@ impl ManagerSession {
     async fn search(&self, view: &mut View, events: &UnboundedSender<NodeEvent>) {
         let mut candidates = self.seeds.borrow().clone();
         candidates.extend(view.members.values().map(|member| Seed::Address(member.address)));
-        let known = self.managers.borrow().clone();
-        candidates.retain(|seed| !known.iter().any(|at| *seed == Seed::Address(*at)));
+        let managers = self.managers.borrow().clone();
+        candidates.retain(|seed| !managers.iter().any(|address| *seed == Seed::Address(*address)));
         for seed in candidates {
             for to in seed.resolve().await.unwrap_or_default() {
                 if self.poll_manager(&mut self.client_for(to), view, events).await {
@@ -98,9 +98,9 @@ impl ManagerSession {
     ) -> bool {
         let mut has_responded = false;
         loop {
-            let known = view.edition();
-            let next = client.call::<Option<Update>>(VIEW_PATH, &known);
-            match timeout(VIEW_POLL_PERIOD + MANAGER_TIMEOUT, next).await {
+            let revision = view.edition();
+            let poll = client.call::<Option<Update>>(VIEW_PATH, &revision);
+            match timeout(VIEW_POLL_PERIOD + MANAGER_TIMEOUT, poll).await {
                 Ok(Ok(Some(update))) => {
                     has_responded = true;
                     let pause = view.take(update);
@@ -113,13 +113,13 @@ impl ManagerSession {
                     pending().await
                 }
                 // An idle manager may be cut off from the leader, so the next one is polled.
-                ended => {
+                result => {
                     if let Ok(Err(error @ (RpcError::Untrusted(..) | RpcError::Refused(_)))) =
-                        &ended
+                        &result
                     {
                         self.warn(error);
                     }
-                    if matches!(ended, Ok(Ok(None))) {
+                    if matches!(result, Ok(Ok(None))) {
                         return true;
                     }
                     // The manager may accept this host's certificate in a new handshake.
@@ -158,7 +158,7 @@ impl ManagerSession {
     }
 
     fn warn(&self, error: &RpcError) {
-        if self.warned_at.get().is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+        if self.warned_at.get().is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
             self.warned_at.set(Some(Instant::now()));
             tracing::warn!(%error, "cannot get the cluster's state from a manager");
         }
@@ -178,63 +178,65 @@ impl NodeInfoReporter {
         Self { duplicates, events, running: None }
     }
 
-    /// Starts or stops reporting, depending on whether `own` differs from the managers' entry.
+    /// Starts or stops reporting, depending on whether `info` differs from the managers' entry.
     pub(crate) fn reconcile(
         &mut self,
         session: &ManagerSession,
-        own: Option<&NodeInfo>,
-        known: Option<&Member>,
+        info: Option<&NodeInfo>,
+        entry: Option<&Member>,
     ) {
-        let update = own.zip(known).map(|(NodeInfo { address, underlay, .. }, known)| {
+        let update = info.zip(entry).map(|(NodeInfo { address, underlay, .. }, entry)| {
             let (address, underlay) = (*address, underlay.clone());
-            Member { address, underlay, version: VERSION, ..known.clone() }
+            Member { address, underlay, version: VERSION, ..entry.clone() }
         });
-        let update = update.filter(|update| Some(update) != known);
+        let update = update.filter(|update| Some(update) != entry);
         if update.as_ref() != self.running.as_ref().map(|(reported, _)| reported) {
-            self.running = update.map(|own| {
-                let registered = known.map(|known| known.address).filter(|at| *at != own.address);
+            self.running = update.map(|info| {
+                let registered = entry
+                    .map(|entry| entry.address)
+                    .filter(|old_address| *old_address != info.address);
                 let (duplicates, events) = (self.duplicates.clone(), self.events.clone());
                 let (report, mut task) =
-                    (report_node_info(session.clone(), own.clone()), JoinSet::new());
+                    (report_node_info(session.clone(), info.clone()), JoinSet::new());
                 task.spawn_local(async move {
                     match registered {
-                        Some(at) if duplicates.is_at(at).await => {
-                            let _ = events.send(NodeEvent::Duplicate(at));
+                        Some(old_address) if duplicates.is_at(old_address).await => {
+                            let _ = events.send(NodeEvent::Duplicate(old_address));
                         }
                         _ => report.await,
                     }
                 });
-                (own, task)
+                (info, task)
             });
         }
     }
 }
 
 /// Reports this host's entry with backoff. The caller drops the task once the view has it.
-async fn report_node_info(session: ManagerSession, own: Member) {
-    let (mut pause, mut refused) = (MIN_REPORT_INTERVAL, String::new());
+async fn report_node_info(session: ManagerSession, member: Member) {
+    let (mut pause, mut last_refusal) = (MIN_REPORT_INTERVAL, String::new());
     loop {
         // Reports to all managers, because there may be no leader while they cannot reach each other.
         let (managers, seeds) = (session.managers.borrow().clone(), session.seeds.borrow().clone());
-        let (mut all, mut requests) = (BTreeSet::new(), JoinSet::new());
+        let (mut contacted, mut requests) = (BTreeSet::new(), JoinSet::new());
         for seed in managers.into_iter().map(Seed::Address).chain(seeds) {
-            let found = seed.resolve().await.unwrap_or_default();
-            for to in found.into_iter().filter(|to| all.insert(*to)) {
-                let (mut client, own) =
-                    (RpcClient::new(to, Arc::clone(&session.client)), own.clone());
-                let request = async move { client.call::<HostId>(NODE_INFO_PATH, &own).await };
+            let addresses = seed.resolve().await.unwrap_or_default();
+            for to in addresses.into_iter().filter(|to| contacted.insert(*to)) {
+                let (mut client, member) =
+                    (RpcClient::new(to, Arc::clone(&session.client)), member.clone());
+                let request = async move { client.call::<HostId>(NODE_INFO_PATH, &member).await };
                 requests.spawn_local(timeout(MANAGER_TIMEOUT, request));
             }
         }
         while let Some(result) = requests.join_next().await {
             if let Ok(Ok(Err(RpcError::Refused(why)))) = result
-                && why != refused
+                && why != last_refusal
             {
                 tracing::error!(
                     why,
                     "managers rejected this host's new address or protocol version"
                 );
-                refused = why;
+                last_refusal = why;
             }
         }
         sleep(pause).await;

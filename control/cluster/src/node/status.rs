@@ -117,18 +117,18 @@ impl Prober {
         path: &'static str,
         body: impl Serialize + Copy + 'static,
     ) -> BTreeMap<HostId, T> {
-        let (mut hosts, mut running, mut all) =
+        let (mut hosts, mut calls, mut responses) =
             (hosts.into_iter(), JoinSet::new(), BTreeMap::new());
         loop {
-            for to in hosts.by_ref().take(MAX_PROBES - running.len()) {
+            for to in hosts.by_ref().take(MAX_PROBES - calls.len()) {
                 let prober = self.clone();
-                running
+                calls
                     .spawn_local(async move { (to.0, prober.call(to.0, to.1, path, &body).await) });
             }
-            match running.join_next().await {
-                Some(Ok((host, Ok(response)))) => _ = all.insert(host, response),
+            match calls.join_next().await {
+                Some(Ok((host, Ok(response)))) => _ = responses.insert(host, response),
                 Some(_) => {}
-                None => return all,
+                None => return responses,
             }
         }
     }

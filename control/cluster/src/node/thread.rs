@@ -179,17 +179,14 @@ pub struct Thread {
 impl Thread {
     /// Starts the thread in the caller's network namespace. Returns its handle, the channel for its
     /// events, and the stored view if this host is a member.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::System`]. Other failures of a member are logged and retried.
+    /// It fails only with [`Error::System`]: other failures of a member are logged and retried.
     pub fn start(
         identity: Identity,
         directory: PathBuf,
     ) -> Result<(Self, UnboundedReceiver<ClusterEvent>, Option<View>), Error> {
         let (events, event_receiver) = unbounded_channel();
-        let system = |error| Error::System(directory.clone(), error);
-        let mut credentials = NodeCredentials::load(&directory).map_err(system)?;
+        let system_error = |error| Error::System(directory.clone(), error);
+        let mut credentials = NodeCredentials::load(&directory).map_err(system_error)?;
         if let Some(credentials) = &mut credentials {
             credentials.start_boot_epoch();
             // Stored before other hosts see it. If that fails, later starts rely on the clock.
@@ -198,10 +195,10 @@ impl Thread {
             }
         }
         let stored_view = credentials.as_ref().map(|credentials| credentials.view.clone());
-        let grants = GrantStore::open(directory.clone()).map_err(system)?;
+        let grants = GrantStore::open(directory.clone()).map_err(system_error)?;
         let held = grants.watch();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(system)?;
+        let runtime = runtime.map_err(system_error)?;
         let state_directory = directory.clone();
         let work = move |mut requests: UnboundedReceiver<Request>| {
             confine(SandboxProfile::Record);
@@ -212,7 +209,7 @@ impl Thread {
                 local_records: Rc::clone(&local_records),
                 grants: Rc::new(grants),
             };
-            let work = EventLoop::new(resources, events);
+            let event_loop = EventLoop::new(resources, events);
             let (queue, queued) = unbounded_channel();
             LocalSet::new().block_on(&runtime, async {
                 let forward_requests = async {
@@ -225,14 +222,14 @@ impl Thread {
                 };
                 // When the request channel closes, the event loop is cancelled wherever it is waiting.
                 tokio::select! {
-                    () = work.run(credentials, queued) => {}
+                    () = event_loop.run(credentials, queued) => {}
                     () = forward_requests => {}
                 }
             });
             // A blocking DNS lookup may still be running.
             runtime.shutdown_background();
         };
-        let service_thread = ServiceThread::start("cluster", work).map_err(system)?;
+        let service_thread = ServiceThread::start("cluster", work).map_err(system_error)?;
         Ok((Self { service_thread, held }, event_receiver, stored_view))
     }
 
@@ -243,8 +240,8 @@ impl Thread {
 
     /// Queues an admin command, and returns the channel for its result.
     pub fn order(&self, command: AdminCommand) -> oneshot::Receiver<Result<AdminReply, Error>> {
-        let (done, outcome) = oneshot::channel();
-        self.queue(QueuedRequest::Admin(command, done));
+        let (reply_to, outcome) = oneshot::channel();
+        self.queue(QueuedRequest::Admin(command, reply_to));
         outcome
     }
 
@@ -257,8 +254,8 @@ impl Thread {
     }
 
     /// Sets this host's current addresses and configured seeds. It has no effect outside a cluster.
-    pub fn introduce(&self, own: NodeInfo, seeds: Vec<Seed>) {
-        self.queue(QueuedRequest::SetNodeInfo(own, seeds));
+    pub fn introduce(&self, info: NodeInfo, seeds: Vec<Seed>) {
+        self.queue(QueuedRequest::SetNodeInfo(info, seeds));
     }
 
     /// The grants that this host holds.
@@ -310,11 +307,11 @@ impl EventLoop {
         loop {
             tokio::select! {
                 queued = queue.recv() => match queued {
-                    Some(QueuedRequest::Admin(command, done)) => self.execute(command, done).await,
+                    Some(QueuedRequest::Admin(command, reply_to)) => self.execute(command, reply_to).await,
                     Some(QueuedRequest::Allocate(request, reply_to)) => self.allocate(request, reply_to),
-                    Some(QueuedRequest::SetNodeInfo(own, seeds)) => {
+                    Some(QueuedRequest::SetNodeInfo(info, seeds)) => {
                         // These come once a second, and then replace the timer's wake-ups.
-                        self.introduce(own, seeds).await;
+                        self.introduce(info, seeds).await;
                         tick.reset_after(2 * RECONCILE_INTERVAL);
                     }
                     Some(QueuedRequest::Maintain(request)) => self.maintain(request).await,
@@ -342,27 +339,27 @@ impl EventLoop {
     }
 
     /// Executes an admin command. Requests to the managers run as separate tasks. The caller may have gone.
-    async fn execute(&mut self, command: AdminCommand, done: AdminReplySender) {
+    async fn execute(&mut self, command: AdminCommand, reply_to: AdminReplySender) {
         if matches!(
             command,
             AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_)
         ) {
-            let _ = done.send(self.change_membership(command).await);
+            let _ = reply_to.send(self.change_membership(command).await);
             return;
         }
         match self.member.as_ref().ok_or(Error::Alone).map(LocalNode::admin_client) {
             Ok(client) => {
                 _ = self.admin_tasks.spawn_local(async move {
-                    let _ = done.send(client.run(command).await);
+                    let _ = reply_to.send(client.run(command).await);
                 })
             }
-            Err(error) => _ = done.send(Err(error)),
+            Err(error) => _ = reply_to.send(Err(error)),
         }
     }
 
-    async fn introduce(&mut self, own: NodeInfo, seeds: Vec<Seed>) {
+    async fn introduce(&mut self, info: NodeInfo, seeds: Vec<Seed>) {
         if let Some(member) = &mut self.member
-            && let Err(error) = member.introduce(own, seeds).await
+            && let Err(error) = member.introduce(info, seeds).await
         {
             tracing::error!(%error, "cannot sync records with other hosts");
         }
@@ -386,16 +383,16 @@ impl EventLoop {
         self.clear_stale_grants()?;
         let resources = self.resources.clone();
         match (command, &self.member) {
-            (AdminCommand::Found(own), None) => {
-                self.member = Some(LocalNode::init(own, resources).await?);
+            (AdminCommand::Found(info), None) => {
+                self.member = Some(LocalNode::init(info, resources).await?);
             }
-            (AdminCommand::Join(own, token, seeds), None) => {
-                self.member = Some(LocalNode::join(own, token, seeds, resources).await?);
+            (AdminCommand::Join(info, token, seeds), None) => {
+                self.member = Some(LocalNode::join(info, token, seeds, resources).await?);
             }
             (AdminCommand::Leave(force), Some(member)) => {
-                let left = member.leave().await;
+                let result = member.leave().await;
                 if !force {
-                    left?;
+                    result?;
                 }
                 self.forget().await;
             }
@@ -410,8 +407,8 @@ impl EventLoop {
         if self.member.is_some() {
             return Ok(());
         }
-        let cleared = self.resources.grants.change(|held| *held = HeldGrants::default());
-        cleared.map_err(|error| Error::System(self.resources.directory.clone(), error))
+        let result = self.resources.grants.change(|held| *held = HeldGrants::default());
+        result.map_err(|error| Error::System(self.resources.directory.clone(), error))
     }
 
     async fn handle_event(&mut self, event: NodeEvent) {

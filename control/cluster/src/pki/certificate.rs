@@ -93,10 +93,6 @@ impl Error {
 
 impl Authority {
     /// Generates a CA with a new key.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Make`].
     pub fn new() -> Result<Self, Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = authority()?.self_signed(&key)?.pem();
@@ -127,19 +123,15 @@ impl Authority {
         let names = [format!("{host}.{}.{DOMAIN}", role.name()), format!("{epoch}{EPOCH_SUFFIX}")];
         let mut params = CertificateParams::new(names)?;
         params.distinguished_name.push(DnType::CommonName, format!("host {host}"));
-        let beginning = date_time_ymd(1970, 1, 1);
-        params.not_before = beginning + now.saturating_sub(MAX_CLOCK_SKEW);
-        params.not_after = beginning + now + LIFETIME;
+        let unix_epoch = date_time_ymd(1970, 1, 1);
+        params.not_before = unix_epoch + now.saturating_sub(MAX_CLOCK_SKEW);
+        params.not_after = unix_epoch + now + LIFETIME;
         Ok(params.signed_by(&Point(point), &issuer)?.pem())
     }
 }
 
 impl HostClaims {
     /// Verifies a certificate against a CA, and returns its claims.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Foreign`] and [`Error::NoHost`].
     pub fn of(
         presented: &CertificateDer<'_>,
         authority: &CertificateDer<'_>,
@@ -154,7 +146,7 @@ impl HostClaims {
 
     fn parse(name: &str) -> Option<Self> {
         let (host, role) = name.strip_suffix(DOMAIN)?.strip_suffix('.')?.split_once('.')?;
-        let role = [Role::Worker, Role::Manager].into_iter().find(|one| one.name() == role)?;
+        let role = [Role::Worker, Role::Manager].into_iter().find(|known| known.name() == role)?;
         Some(Self { host: HostId(host.parse().ok()?), role })
     }
 }
@@ -174,7 +166,10 @@ pub fn issued(presented: &CertificateDer<'_>, authority: &CertificateDer<'_>) ->
 pub(crate) fn epoch_of(presented: &CertificateDer<'_>) -> Epoch {
     let parse = |name: &str| name.strip_suffix(EPOCH_SUFFIX)?.parse().ok();
     let certificate = EndEntityCert::try_from(presented).ok();
-    certificate.and_then(|it| it.valid_dns_names().find_map(parse)).map(Epoch).unwrap_or_default()
+    certificate
+        .and_then(|cert| cert.valid_dns_names().find_map(parse))
+        .map(Epoch)
+        .unwrap_or_default()
 }
 
 pub(crate) fn pem(certificate: &CertificateDer<'_>) -> String {
@@ -183,10 +178,6 @@ pub(crate) fn pem(certificate: &CertificateDer<'_>) -> String {
 }
 
 /// Reads a certificate in PEM.
-///
-/// # Errors
-///
-/// [`Error::Pem`].
 pub fn der(pem: &str) -> Result<CertificateDer<'static>, Error> {
     Ok(CertificateDer::from_pem_slice(pem.as_bytes())?)
 }
@@ -228,19 +219,19 @@ mod tests {
 
     #[test]
     fn certificate_is_valid_only_under_its_ca_and_within_its_lifetime() {
-        let (one, other) = (Authority::new().unwrap(), Authority::new().unwrap());
+        let (ca, other_ca) = (Authority::new().unwrap(), Authority::new().unwrap());
         let presented = presented(&PKCS_ECDSA_P256_SHA256);
-        let issued = der(&one.issue(&presented, CLAIMS, NOW).unwrap()).unwrap();
-        let of = |authority: &Authority, now| {
+        let issued = der(&ca.issue(&presented, CLAIMS, NOW).unwrap()).unwrap();
+        let verify = |authority: &Authority, now| {
             HostClaims::of(&issued, &der(&authority.certificate).unwrap(), now)
         };
-        assert_eq!(super::issued(&issued, &der(&one.certificate).unwrap()), Some(NOW));
-        assert_eq!(of(&one, NOW).unwrap(), CLAIMS);
-        assert_eq!(of(&one, NOW - MAX_CLOCK_SKEW / 2).unwrap(), CLAIMS);
-        assert!(matches!(of(&one, NOW + LIFETIME + MAX_CLOCK_SKEW), Err(Error::Foreign(_))));
-        assert!(matches!(of(&other, NOW), Err(Error::Foreign(_))));
-        let own = HostClaims::of(&presented, &der(&one.certificate).unwrap(), NOW);
-        assert!(matches!(own, Err(Error::Foreign(_))), "{own:?}");
+        assert_eq!(super::issued(&issued, &der(&ca.certificate).unwrap()), Some(NOW));
+        assert_eq!(verify(&ca, NOW).unwrap(), CLAIMS);
+        assert_eq!(verify(&ca, NOW - MAX_CLOCK_SKEW / 2).unwrap(), CLAIMS);
+        assert!(matches!(verify(&ca, NOW + LIFETIME + MAX_CLOCK_SKEW), Err(Error::Foreign(_))));
+        assert!(matches!(verify(&other_ca, NOW), Err(Error::Foreign(_))));
+        let result = HostClaims::of(&presented, &der(&ca.certificate).unwrap(), NOW);
+        assert!(matches!(result, Err(Error::Foreign(_))), "{result:?}");
         let key =
             |certificate| EndEntityCert::try_from(certificate).unwrap().subject_public_key_info();
         assert_eq!(key(&issued), key(&presented));
@@ -250,8 +241,8 @@ mod tests {
     fn host_certificate_cannot_act_as_a_ca() {
         let authority = Authority::new().unwrap();
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-        let own = CertificateParams::default().self_signed(&key).unwrap().der().clone();
-        let issued = authority.issue(&own, CLAIMS, NOW).unwrap();
+        let self_signed = CertificateParams::default().self_signed(&key).unwrap().der().clone();
+        let issued = authority.issue(&self_signed, CLAIMS, NOW).unwrap();
         let fake_ca =
             Authority { certificate: issued.clone(), key: SecretString(key.serialize_pem()) };
         let forged = fake_ca.issue(&presented(&PKCS_ECDSA_P256_SHA256), CLAIMS, NOW).unwrap();

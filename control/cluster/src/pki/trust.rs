@@ -48,26 +48,23 @@ impl From<CertificateDer<'static>> for ClusterTrust {
 }
 
 impl ClusterTrust {
-    /// Authenticates the owner of `own`, which was presented with `others`, and notes its epoch.
-    ///
-    /// # Errors
-    ///
-    /// The CA's verification error, if the certificate is not a member's either.
+    /// Authenticates the owner of `leaf`, which was presented with `chain`, and notes its epoch.
+    /// The error is that of the CA's verification, if the certificate is not a member's either.
     pub(crate) fn authenticate(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
         now: Duration,
     ) -> Result<Authenticated, Error> {
-        let (mut anchors, mut epoch) = (self.anchors(), epoch_of(own));
-        let claims = match HostClaims::of(own, &anchors.authority, now) {
+        let (mut anchors, mut epoch) = (self.anchors(), epoch_of(leaf));
+        let claims = match HostClaims::of(leaf, &anchors.authority, now) {
             Ok(claims) => claims,
             Err(error) => {
-                let claims = anchors.member(own, others).ok_or(error)?;
+                let claims = anchors.member(leaf, chain).ok_or(error)?;
                 if claims.role == Role::Worker {
                     // Nothing vouches for the epoch, and a worker must not be able to depose managers.
                     epoch = epoch.min(anchors.epoch);
-                } else if let [authority, _] = others {
+                } else if let [authority, _] = chain {
                     anchors.has_seen_other_authority |= *authority != anchors.authority;
                 }
                 claims
@@ -118,18 +115,18 @@ impl ClusterTrust {
 }
 
 impl Anchors {
-    /// The member whose identity is the last of `others` and has the key of `own`.
+    /// The member whose identity is the last of `chain` and has the key of `leaf`.
     fn member(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
     ) -> Option<HostClaims> {
-        let identity = others.last()?;
+        let identity = chain.last()?;
         let claims = self.members.get(&fingerprint(identity).0)?;
         let key = |presented| {
             EndEntityCert::try_from(presented).ok().map(|c| c.subject_public_key_info())
         };
-        (key(own)? == key(identity)?).then_some(*claims)
+        (key(leaf)? == key(identity)?).then_some(*claims)
     }
 }
 
@@ -167,13 +164,13 @@ mod tests {
     fn only_members_are_accepted_with_an_expired_certificate() {
         let (authority, member, removed) = (Authority::new().unwrap(), identity(), identity());
         let trust = trust(&authority, &member);
-        let later = |key: &CertificateDer<'static>, presented: &CertificateDer<'static>| {
-            let own = der(&authority.issue(key, WORKER, NOW).unwrap()).unwrap();
-            trust.authenticate(&own, std::slice::from_ref(presented), NOW + 2 * LIFETIME).ok()
+        let verify = |key: &CertificateDer<'static>, presented: &CertificateDer<'static>| {
+            let leaf = der(&authority.issue(key, WORKER, NOW).unwrap()).unwrap();
+            trust.authenticate(&leaf, std::slice::from_ref(presented), NOW + 2 * LIFETIME).ok()
         };
-        assert_eq!(later(&member, &member).map(|host| host.claims), Some(WORKER));
-        assert_eq!(later(&removed, &removed), None);
-        assert_eq!(later(&removed, &member), None, "the identity is for another key");
+        assert_eq!(verify(&member, &member).map(|host| host.claims), Some(WORKER));
+        assert_eq!(verify(&removed, &removed), None);
+        assert_eq!(verify(&removed, &member), None, "the identity is for another key");
     }
 
     #[test]
@@ -181,11 +178,11 @@ mod tests {
         let (authority, member) = (Authority::new().unwrap(), identity());
         let trust = trust(&authority, &member);
         let claim = |issuer: &Authority| {
-            let own = der(&issuer.issue_in(Epoch(7), &member, MANAGER, NOW).unwrap()).unwrap();
-            trust.authenticate(&own, std::slice::from_ref(&member), NOW).unwrap()
+            let leaf = der(&issuer.issue_in(Epoch(7), &member, MANAGER, NOW).unwrap()).unwrap();
+            trust.authenticate(&leaf, std::slice::from_ref(&member), NOW).unwrap()
         };
-        let other = claim(&Authority::new().unwrap());
-        assert_eq!((other.claims, other.epoch, trust.epoch()), (WORKER, Epoch(0), Epoch(0)));
+        let outsider = claim(&Authority::new().unwrap());
+        assert_eq!((outsider.claims, outsider.epoch, trust.epoch()), (WORKER, Epoch(0), Epoch(0)));
         assert_eq!((claim(&authority).claims, trust.epoch()), (MANAGER, Epoch(7)));
     }
 }

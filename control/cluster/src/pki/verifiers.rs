@@ -23,8 +23,8 @@ pub(crate) struct CaVerifier {
 }
 
 impl Trust for CaVerifier {
-    fn verify(&self, own: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
-        let peer = self.trust.authenticate(own, others, since_epoch());
+    fn verify(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let peer = self.trust.authenticate(leaf, chain, since_epoch());
         let Authenticated { claims, epoch } = peer.map_err(Rejection::Certificate)?;
         Err(match self.host {
             Some(host) if claims.host != host => Rejection::OtherHost(claims.host),
@@ -41,10 +41,10 @@ impl Trust for CaVerifier {
 pub(crate) struct TokenVerifier(pub(crate) Fingerprint);
 
 impl Trust for TokenVerifier {
-    fn verify(&self, own: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
-        let authority = others.iter().find(|issuer| fingerprint(issuer) == self.0);
+    fn verify(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let authority = chain.iter().find(|issuer| fingerprint(issuer) == self.0);
         let authority = authority.ok_or(Rejection::OtherToken)?;
-        let claims = HostClaims::of(own, authority, since_epoch());
+        let claims = HostClaims::of(leaf, authority, since_epoch());
         match claims.map_err(Rejection::Certificate)?.role {
             Role::Manager => Ok(()),
             Role::Worker => Err(Rejection::Worker.into()),

@@ -57,8 +57,8 @@ impl Manager {
                 self.until_next(HEARTBEAT_INTERVAL)
             } else if silence <= LEADER_LEASE {
                 // Short enough to send the first heartbeats after winning an election.
-                let left = LEADER_LEASE - silence + Random.gen_range(PRE_VOTE_DELAY);
-                if leader.is_some() { left } else { left.min(RPC_TIMEOUT) }
+                let remaining = LEADER_LEASE - silence + Random.gen_range(PRE_VOTE_DELAY);
+                if leader.is_some() { remaining } else { remaining.min(RPC_TIMEOUT) }
             } else {
                 let is_agreed = silence > fallback || self.pre_vote(leader, &send_pre_vote).await;
                 // A heartbeat may have arrived during the pre-vote.
@@ -85,20 +85,21 @@ impl Manager {
         send_pre_vote: impl Fn(HostId, SocketAddr, PreVote) -> F,
     ) -> bool {
         let membership = self.raft.metrics().borrow().membership_config.membership().clone();
-        if !membership.voter_ids().any(|voter| voter == self.own) {
+        if !membership.voter_ids().any(|voter| voter == self.host_id) {
             return false;
         }
         let (started, mut responses) = (Instant::now(), JoinSet::new());
-        for voter in membership.voter_ids().filter(|voter| *voter != self.own) {
+        for voter in membership.voter_ids().filter(|voter| *voter != self.host_id) {
             if let Some(address) = membership.get_node(&voter).and_then(|at| at.addr.parse().ok()) {
                 let response = send_pre_vote(voter, address, PreVote { last_log: self.last_log() });
                 responses.spawn_local(async move { (voter, response.await) });
             }
         }
-        let mut agreed = BTreeSet::from([self.own]);
+        let mut agreed = BTreeSet::from([self.host_id]);
         loop {
             let mut groups = membership.get_joint_config().iter();
-            let is_majority = groups.all(|all| 2 * all.intersection(&agreed).count() > all.len());
+            let is_majority =
+                groups.all(|group| 2 * group.intersection(&agreed).count() > group.len());
             let deadline = started + if is_majority { OBJECTION_TIMEOUT } else { VOTE_TIMEOUT };
             match timeout_at(deadline, responses.join_next()).await {
                 Ok(Some(Ok((voter, Some(true))))) => _ = agreed.insert(voter),

@@ -35,10 +35,10 @@ use crate::HostId;
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 /// The vote, the commit and purge positions and the snapshot, in JSON, by name.
 const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("rest");
-const VOTE: &str = "vote";
-const PURGED: &str = "purged";
-const COMMITTED: &str = "committed";
-const SNAPSHOT: &str = "snapshot";
+const VOTE_KEY: &str = "vote";
+const PURGED_KEY: &str = "purged";
+const COMMITTED_KEY: &str = "committed";
+const SNAPSHOT_KEY: &str = "snapshot";
 const SNAPSHOT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The log is read from memory, so that the file's own cache need not be large.
 const CACHE_BYTES: usize = 1 << 20;
@@ -92,15 +92,15 @@ impl LogStore {
 
     /// Opens the log store on any storage back end.
     pub fn open_on(backend: impl StorageBackend) -> Result<Self, Error> {
-        let opened = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend);
-        Self::new(opened.map_err(redb::Error::from)?)
+        let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend);
+        Self::new(database.map_err(redb::Error::from)?)
     }
 
     fn new(database: Database) -> Result<Self, Error> {
         let file = File { database, log: RefCell::default(), snapshot: watch::Sender::default() };
-        let mut log = Log { purged: file.read(PURGED)?, ..Log::default() };
-        let read = file.database.begin_read().map_err(redb::Error::from)?;
-        match read.open_table(LOG) {
+        let mut log = Log { purged: file.read(PURGED_KEY)?, ..Log::default() };
+        let transaction = file.database.begin_read().map_err(redb::Error::from)?;
+        match transaction.open_table(LOG) {
             Err(TableError::TableDoesNotExist(_)) => {}
             table => {
                 for entry in table.map_err(redb::Error::from)?.iter().map_err(redb::Error::from)? {
@@ -110,7 +110,7 @@ impl LogStore {
             }
         }
         file.log.replace(log);
-        file.snapshot.send_replace(file.read(SNAPSHOT)?);
+        file.snapshot.send_replace(file.read(SNAPSHOT_KEY)?);
         Ok(Self(Rc::new(file)))
     }
 
@@ -121,7 +121,7 @@ impl LogStore {
 
     /// Stores a snapshot, which replaces the previous one.
     pub fn keep(&self, snapshot: Rc<Snapshot>) -> Result<(), Error> {
-        self.0.put(SNAPSHOT, &*snapshot)?;
+        self.0.put(SNAPSHOT_KEY, &*snapshot)?;
         self.0.snapshot.send_replace(Some(snapshot));
         Ok(())
     }
@@ -137,24 +137,25 @@ impl LogStore {
         let log = self.0.log.borrow();
         let entries = log.entries.range(snapshot.map_or(0, |last| last.index + 1)..);
         // Entries with lower IDs remain from a log that a leader's snapshot has replaced.
-        entries.map(|(_, entry)| entry).filter(|it| Some(it.log_id) > snapshot).cloned().collect()
+        let newer = entries.map(|(_, entry)| entry).filter(|entry| Some(entry.log_id) > snapshot);
+        newer.cloned().collect()
     }
 
     pub(crate) fn is_sole_voter(&self, host: HostId) -> bool {
         let (snapshot, log) = (self.snapshot(), self.0.log.borrow());
         let stored = snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
         let since = stored.and_then(|stored| *stored.log_id());
-        let mut newer = log.entries.values().rev().take_while(|it| Some(it.log_id) > since);
+        let mut newer = log.entries.values().rev().take_while(|entry| Some(entry.log_id) > since);
         let logged = newer.find_map(RaftPayload::get_membership);
-        logged.or(stored.map(|it| it.membership())).is_some_and(|it| it.voter_ids().eq([host]))
+        logged.or(stored.map(|set| set.membership())).is_some_and(|set| set.voter_ids().eq([host]))
     }
 
     /// Makes a manager that was the leader stand for election again. openraft would resume its term,
     /// and with a rolled-back log it would then write other entries under the IDs of committed ones.
     pub(crate) fn resign(&self, host: HostId) -> Result<(), Error> {
-        match self.0.read::<Vote>(VOTE)? {
+        match self.0.read::<Vote>(VOTE_KEY)? {
             Some(vote) if vote.is_committed() && vote.leader_id.node_id == host => {
-                self.0.put(VOTE, &Vote::new(vote.leader_id.term, host))
+                self.0.put(VOTE_KEY, &Vote::new(vote.leader_id.term, host))
             }
             _ => Ok(()),
         }
@@ -162,8 +163,8 @@ impl LogStore {
 
     /// Makes an empty log start after the snapshot that ends with `last`.
     pub(crate) fn begin_after(&self, last: LogId) -> Result<(), Error> {
-        self.0.put(VOTE, &Vote::new(last.leader_id.term, last.leader_id.node_id))?;
-        self.0.put(PURGED, &last)?;
+        self.0.put(VOTE_KEY, &Vote::new(last.leader_id.term, last.leader_id.node_id))?;
+        self.0.put(PURGED_KEY, &last)?;
         self.0.log.borrow_mut().purged = Some(last);
         Ok(())
     }
@@ -171,13 +172,13 @@ impl LogStore {
 
 impl File {
     fn read<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, Error> {
-        let read = self.database.begin_read().map_err(redb::Error::from)?;
-        let table = match read.open_table(METADATA) {
+        let transaction = self.database.begin_read().map_err(redb::Error::from)?;
+        let table = match transaction.open_table(METADATA) {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
             table => table.map_err(redb::Error::from)?,
         };
-        let found = table.get(key).map_err(redb::Error::from)?;
-        Ok(found.map(|bytes| serde_json::from_slice(bytes.value())).transpose()?)
+        let value = table.get(key).map_err(redb::Error::from)?;
+        Ok(value.map(|bytes| serde_json::from_slice(bytes.value())).transpose()?)
     }
 
     fn put(&self, key: &str, value: &impl Serialize) -> Result<(), Error> {
@@ -193,9 +194,9 @@ impl File {
         &self,
         change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), Error> {
-        let write = self.database.begin_write().map_err(redb::Error::from)?;
-        change(&write)?;
-        write.commit().map_err(redb::Error::from)?;
+        let transaction = self.database.begin_write().map_err(redb::Error::from)?;
+        change(&transaction)?;
+        transaction.commit().map_err(redb::Error::from)?;
         Ok(())
     }
 }
@@ -223,20 +224,20 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        Ok(self.0.put(VOTE, vote).map_err(|error| StorageIOError::write_vote(&error))?)
+        Ok(self.0.put(VOTE_KEY, vote).map_err(|error| StorageIOError::write_vote(&error))?)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.0.read(VOTE).map_err(|error| StorageIOError::read_vote(&error))?)
+        Ok(self.0.read(VOTE_KEY).map_err(|error| StorageIOError::read_vote(&error))?)
     }
 
     /// The state machine is in memory, and without this would revert to the snapshot in a restart.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        Ok(self.0.put(COMMITTED, &committed).map_err(|error| StorageIOError::write(&error))?)
+        Ok(self.0.put(COMMITTED_KEY, &committed).map_err(|error| StorageIOError::write(&error))?)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.0.read(COMMITTED).map_err(|error| StorageIOError::read(&error))?.flatten())
+        Ok(self.0.read(COMMITTED_KEY).map_err(|error| StorageIOError::read(&error))?.flatten())
     }
 
     async fn append<I: IntoIterator<Item = Entry>>(
@@ -246,7 +247,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     ) -> Result<(), StorageError> {
         let entries: Vec<_> = entries.into_iter().collect();
         let encoded: Result<Vec<_>, _> = entries.iter().map(serde_json::to_vec).collect();
-        let written = encoded.map_err(Error::from).and_then(|encoded| {
+        let result = encoded.map_err(Error::from).and_then(|encoded| {
             self.0.write(|write| {
                 let mut log = write.open_table(LOG)?;
                 for (entry, text) in entries.iter().zip(&encoded) {
@@ -255,7 +256,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
                 Ok(())
             })
         });
-        written.map_err(|error| StorageIOError::write_logs(&error))?;
+        result.map_err(|error| StorageIOError::write_logs(&error))?;
         let entries = entries.into_iter().map(|entry| (entry.log_id.index, entry));
         self.0.log.borrow_mut().entries.extend(entries);
         flushed.log_io_completed(Ok(()));
@@ -263,10 +264,10 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn truncate(&mut self, from: LogId) -> Result<(), StorageError> {
-        let written = self
+        let result = self
             .0
             .write(|write| Ok(write.open_table(LOG)?.retain_in(from.index.., |_, _| false)?));
-        written.map_err(|error| StorageIOError::write_logs(&error))?;
+        result.map_err(|error| StorageIOError::write_logs(&error))?;
         self.0.log.borrow_mut().entries.split_off(&from.index);
         Ok(())
     }
@@ -283,7 +284,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         let purge = || {
             let text = serde_json::to_vec(&up_to)?;
             self.0.write(|write| {
-                write.open_table(METADATA)?.insert(PURGED, &*text)?;
+                write.open_table(METADATA)?.insert(PURGED_KEY, &*text)?;
                 Ok(write.open_table(LOG)?.retain_in(..=up_to.index, |_, _| false)?)
             })
         };

@@ -62,7 +62,7 @@ pub enum Error {
 /// This host's Raft node. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Manager {
-    pub(super) own: HostId,
+    pub(super) host_id: HostId,
     pub(crate) raft: Raft<RaftTypes>,
     machine: StateMachine,
     started: Instant,
@@ -81,21 +81,21 @@ impl Manager {
 
     /// Starts Raft on a log, with a snapshot every `interval` entries.
     pub(crate) async fn start(
-        own: HostId,
+        host_id: HostId,
         log: LogStore,
         transport: impl RaftNetworkFactory<RaftTypes>,
         interval: u64,
     ) -> Result<Self, Error> {
         let machine = StateMachine::new(log.clone())?;
-        let is_sole_voter = log.is_sole_voter(own);
-        log.resign(own)?;
+        let is_sole_voter = log.is_sole_voter(host_id);
+        log.resign(host_id)?;
         let raft =
-            Raft::new(own, Arc::new(config(interval)), transport, log, machine.clone()).await;
+            Raft::new(host_id, Arc::new(config(interval)), transport, log, machine.clone()).await;
         let raft = raft.map_err(Box::new)?;
         if is_sole_voter {
             raft.trigger().elect().await.map_err(Box::new)?;
         }
-        Ok(Self { own, raft, machine, started: Instant::now() })
+        Ok(Self { host_id, raft, machine, started: Instant::now() })
     }
 
     /// Deletes the Raft log. This host must not be a manager.
@@ -110,16 +110,16 @@ impl Manager {
 
     /// Initializes a Raft group with this host as its only voter, and commits a first change.
     pub(crate) async fn initialize(&self, address: SocketAddr, first: Change) -> Result<(), Error> {
-        let all = BTreeMap::from([(self.own, BasicNode::new(address))]);
-        let initialized = self.raft.initialize(all).await;
-        initialized.map_err(|error| Error::Used(error.to_string()))?;
-        let is_leader = |metrics: &RaftMetrics<_, _>| metrics.current_leader == Some(self.own);
-        let won = self
+        let nodes = BTreeMap::from([(self.host_id, BasicNode::new(address))]);
+        let result = self.raft.initialize(nodes).await;
+        result.map_err(|error| Error::Used(error.to_string()))?;
+        let is_leader = |metrics: &RaftMetrics<_, _>| metrics.current_leader == Some(self.host_id);
+        let election = self
             .raft
             .wait(Some(COMMIT_TIMEOUT))
             .metrics(is_leader, "this manager is the leader")
             .await;
-        won.map_err(|error| Error::Used(error.to_string()))?;
+        election.map_err(|error| Error::Used(error.to_string()))?;
         match self.command(RaftOperation::Change(first)).await {
             Ok(Reply::Changed(Ok(_))) => Ok(()),
             answer => Err(Error::Used(format!("{answer:?}"))),
@@ -143,11 +143,11 @@ impl Manager {
 
     /// Commits an operation, if all members support it.
     pub(crate) async fn command(&self, operation: RaftOperation) -> Result<Reply, RpcError> {
-        let lacks = || self.machine.state().roster.lacks(required_version(&operation)).cloned();
-        if lacks().is_some() {
+        let laggard = || self.machine.state().roster.lacks(required_version(&operation)).cloned();
+        if laggard().is_some() {
             self.catch_up().await?;
         }
-        if let Some(old) = lacks() {
+        if let Some(old) = laggard() {
             let message = format!(
                 "`{}` runs an older heddle, which does not support this operation: upgrade it \
                  first",
@@ -158,7 +158,7 @@ impl Manager {
         let command = Command { time: since_epoch(), wish: operation };
         match timeout(COMMIT_TIMEOUT, self.raft.client_write(command)).await {
             Err(_) => Err(RpcError::Elsewhere(None)),
-            Ok(Ok(done)) => Ok(done.data),
+            Ok(Ok(response)) => Ok(response.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
                 Err(RpcError::Elsewhere(address(to)))
             }
@@ -185,7 +185,7 @@ impl Manager {
     /// On the leader, rotates the gossip keys when that is due. It never returns.
     pub(crate) async fn rotate_gossip_keys_when_due(self) {
         loop {
-            let is_leader = self.raft.metrics().borrow().current_leader == Some(self.own);
+            let is_leader = self.raft.metrics().borrow().current_leader == Some(self.host_id);
             if is_leader && self.machine.state().is_key_rotation_due(since_epoch()) {
                 // Without a quorum, the next tick retries.
                 let _ = self.rotate_gossip_keys(false).await;
@@ -200,7 +200,7 @@ impl Manager {
         if self.machine.is_kept() {
             let mut metrics = self.raft.server_metrics();
             // An error means that Raft has stopped.
-            let _ = metrics.wait_for(|it| it.current_leader == Some(self.own)).await;
+            let _ = metrics.wait_for(|server| server.current_leader == Some(self.host_id)).await;
         }
         sleep(self.until_next(TICK)).await;
     }
@@ -226,7 +226,7 @@ impl Manager {
             // With a snapshot, the CA is available at startup, which managers with expired certificates need.
             let _ = self.raft.trigger().snapshot().await;
         }
-        if self.raft.metrics().borrow().current_leader != Some(self.own) {
+        if self.raft.metrics().borrow().current_leader != Some(self.host_id) {
             return;
         }
         let metrics = self.raft.metrics().borrow().clone();
@@ -240,7 +240,7 @@ impl Manager {
             managers.map(|(host, member)| (*host, BasicNode::new(member.address))).collect()
         };
         let membership = metrics.membership_config.membership();
-        if membership.get_node(&self.own).is_none() {
+        if membership.get_node(&self.host_id).is_none() {
             // This manager has removed itself, and steps down at Raft's next tick.
             return;
         }
@@ -276,8 +276,8 @@ impl Manager {
 
     /// Changes the voters or learners. A removed voter does not become a learner.
     async fn change_membership(&self, change: ChangeMembers<HostId, BasicNode>) {
-        let changed = timeout(COMMIT_TIMEOUT, self.raft.change_membership(change, false)).await;
-        if !matches!(changed, Ok(Ok(_))) {
+        let result = timeout(COMMIT_TIMEOUT, self.raft.change_membership(change, false)).await;
+        if !matches!(result, Ok(Ok(_))) {
             tracing::warn!("Raft membership change failed; retrying");
         }
     }
@@ -317,9 +317,9 @@ impl Manager {
         body: &[u8],
         work: impl AsyncFnOnce(A) -> Result<T, E>,
     ) -> Result<Vec<u8>, RpcError> {
-        let done = work(serde_json::from_slice(body)?).await;
-        let done = done.map_err(|error| RpcError::Refused(error.to_string()))?;
-        Ok(serde_json::to_vec(&done)?)
+        let response = work(serde_json::from_slice(body)?).await;
+        let response = response.map_err(|error| RpcError::Refused(error.to_string()))?;
+        Ok(serde_json::to_vec(&response)?)
     }
 }
 

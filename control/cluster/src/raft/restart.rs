@@ -25,26 +25,26 @@ pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
     Ok(machine.state().clone())
 }
 
-/// Fills an empty log with the first state of an epoch, in which `own` is the only voter. Returns
+/// Fills an empty log with the first state of an epoch, in which `host` is the only voter. Returns
 /// that host's view.
 pub(crate) async fn begin(
     log: &LogStore,
     state: &State,
-    own: HostId,
+    host: HostId,
     address: SocketAddr,
 ) -> Result<View, Error> {
     let epoch = state.roster.epoch;
-    let first = LogId::new(CommittedLeaderId::new(epoch.0.into(), own), epoch.first_index());
-    let nodes = BTreeMap::from([(own, BasicNode::new(address))]);
-    let voters = Membership::new(vec![BTreeSet::from([own])], nodes);
+    let first_id = LogId::new(CommittedLeaderId::new(epoch.0.into(), host), epoch.first_index());
+    let nodes = BTreeMap::from([(host, BasicNode::new(address))]);
+    let voters = Membership::new(vec![BTreeSet::from([host])], nodes);
     let meta = SnapshotMeta {
-        last_log_id: Some(first),
-        last_membership: StoredMembership::new(Some(first), voters),
-        snapshot_id: first.to_string(),
+        last_log_id: Some(first_id),
+        last_membership: StoredMembership::new(Some(first_id), voters),
+        snapshot_id: first_id.to_string(),
     };
     log.keep(Rc::new(Snapshot { meta, state: to_raw_value(state)? }))?;
-    log.begin_after(first)?;
+    log.begin_after(first_id)?;
     let mut view = View::default();
-    view.take(StateMachine::new(log.clone())?.next(own, Revision::default()).await);
+    view.take(StateMachine::new(log.clone())?.next(host, Revision::default()).await);
     Ok(view)
 }

@@ -110,9 +110,9 @@ impl StateMachine {
                 let recent = self.recent.borrow();
                 return match recent
                     .iter()
-                    .find(|one| known.is_whole && one.revision == known.general)
+                    .find(|old| known.is_whole && old.revision == known.general)
                 {
-                    Some(before) => view.changes_since(before),
+                    Some(base) => view.changes_since(base),
                     None => Update::View(Box::new(view)),
                 };
             }
@@ -130,8 +130,8 @@ impl StateMachine {
     fn notify(&self) {
         let (general, presence) = (self.state().view_revision, self.state().presence.count());
         self.counters.send_if_modified(|counters| {
-            let next = ViewCounters { general, presence };
-            std::mem::replace(counters, next) != next
+            let latest = ViewCounters { general, presence };
+            std::mem::replace(counters, latest) != latest
         });
         let mut recent = self.recent.borrow_mut();
         if recent.front().is_none_or(|last| last.revision != general) {
@@ -195,7 +195,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     ) -> Result<Vec<Reply>, StorageError> {
         let mut applied = self.applied.borrow_mut();
         let replies = entries.into_iter().map(|Entry { log_id, payload }| {
-            let before = applied.view_key();
+            let old_key = applied.view_key();
             applied.last = Some(log_id);
             let reply = match payload {
                 EntryPayload::Blank => Reply::Nothing,
@@ -206,7 +206,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
                 }
             };
             // Checked for each entry, so that the result does not depend on how entries are batched.
-            if applied.view_key() != before {
+            if applied.view_key() != old_key {
                 applied.state.view_revision = log_id.index;
             }
             reply
@@ -230,9 +230,9 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         meta: &SnapshotMeta<HostId, BasicNode>,
         state: Box<Vec<u8>>,
     ) -> Result<(), StorageError> {
-        let installed = self.install(meta.clone(), *state);
+        let result = self.install(meta.clone(), *state);
         let signature = Some(meta.signature());
-        Ok(installed.map_err(|error| StorageIOError::write_snapshot(signature, &error))?)
+        Ok(result.map_err(|error| StorageIOError::write_snapshot(signature, &error))?)
     }
 
     async fn get_current_snapshot(
@@ -303,13 +303,13 @@ mod tests {
                     crate::Role::Worker,
                 )))]
             });
-            let others = [
+            let changes = [
                 vec![ask(1, create("b")), ask(2, create("c")), ask(3, create("a"))],
                 vec![ask(4, remove()), ask(5, create("b"))],
                 vec![ask(6, remove()), RaftOperation::Change(Change::Dismiss(HostId(2)))],
             ];
             let (mut view, mut index) = (View::default(), 0);
-            for operations in admissions.chain(others) {
+            for operations in admissions.chain(changes) {
                 for operation in operations {
                     index += 1;
                     apply(&machine, index, operation).await;
@@ -373,13 +373,13 @@ mod tests {
             for listener in listeners {
                 listener.await.unwrap();
             }
-            let whole = serde_json::to_vec(&machine.view()).unwrap().len();
+            let full_bytes = serde_json::to_vec(&machine.view()).unwrap().len();
             let (bytes, updates) =
                 (bytes.get() / usize::from(HOSTS), updates.get() / usize::from(HOSTS));
             println!(
-                "figure: {HOSTS} hosts join a network: each gets {updates} updates, {bytes} B; a full view has {whole} B"
+                "figure: {HOSTS} hosts join a network: each gets {updates} updates, {bytes} B; a full view has {full_bytes} B"
             );
-            assert!(bytes < 2 * whole, "{bytes} of {whole}");
+            assert!(bytes < 2 * full_bytes, "{bytes} of {full_bytes}");
         });
     }
 }

@@ -142,8 +142,8 @@ impl RaftNetwork<RaftTypes> for RaftConnection {
         option: RPCOption,
     ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
         let state = serde_json::from_slice(&snapshot).map_err(|error| Unreachable::new(&error))?;
-        let sent = SnapshotMessage { vote, meta, state };
-        let installed = timeout(option.hard_ttl(), self.call(SNAPSHOT, &sent)).await;
-        Ok(installed.map_err(|elapsed| Unreachable::new(&elapsed))??)
+        let message = SnapshotMessage { vote, meta, state };
+        let response = timeout(option.hard_ttl(), self.call(SNAPSHOT, &message)).await;
+        Ok(response.map_err(|elapsed| Unreachable::new(&elapsed))??)
     }
 }

@@ -33,16 +33,16 @@ pub(crate) type Subscriptions = BTreeMap<u32, RecordScope>;
 /// The live hosts to sync from, with the subscriptions for each. Networks with more than
 /// `relay_threshold` other hosts use relays.
 pub(crate) fn sources(
-    own: HostId,
+    local_host: HostId,
     present: &NetworkPeers,
     dead: &BTreeSet<HostId>,
     relay_threshold: usize,
 ) -> BTreeMap<HostId, Subscriptions> {
     let mut sources = BTreeMap::<_, Subscriptions>::new();
-    for (&vni, others) in present {
-        let alive = others - dead;
-        let (hosts, scope) = if others.len() > relay_threshold {
-            (relays(own, &alive), RecordScope::All)
+    for (&vni, peers) in present {
+        let alive = peers - dead;
+        let (hosts, scope) = if peers.len() > relay_threshold {
+            (relays(local_host, &alive), RecordScope::All)
         } else {
             (alive, RecordScope::Own)
         };
@@ -54,14 +54,18 @@ pub(crate) fn sources(
 }
 
 /// A host's de Bruijn successors and its two ring neighbours, so that at least two hosts pull from each one.
-fn relays(own: HostId, others: &BTreeSet<HostId>) -> BTreeSet<HostId> {
-    let ring: BTreeMap<_, _> = others.iter().map(|host| (ring_position(*host), *host)).collect();
-    let next =
+fn relays(host_id: HostId, peers: &BTreeSet<HostId>) -> BTreeSet<HostId> {
+    let ring: BTreeMap<_, _> = peers.iter().map(|host| (ring_position(*host), *host)).collect();
+    let successor =
         |ring_position| ring.range(ring_position..).chain(&ring).next().map(|(_, host)| *host);
-    let own = ring_position(own);
-    let before = ring.range(..own).next_back().or_else(|| ring.last_key_value());
-    let points = (0..DEGREE).map(|edge| own / DEGREE + edge * (u64::MAX / DEGREE));
-    points.chain([own]).filter_map(next).chain(before.map(|(_, host)| *host)).collect()
+    let position = ring_position(host_id);
+    let predecessor = ring.range(..position).next_back().or_else(|| ring.last_key_value());
+    let points = (0..DEGREE).map(|edge| position / DEGREE + edge * (u64::MAX / DEGREE));
+    points
+        .chain([position])
+        .filter_map(successor)
+        .chain(predecessor.map(|(_, host)| *host))
+        .collect()
 }
 
 fn ring_position(host: HostId) -> u64 {
@@ -74,33 +78,33 @@ mod tests {
 
     use super::*;
 
-    /// Returns the hops until all hosts have a record of `first`, and the most subscribers of any host.
-    fn spread(hosts: &BTreeSet<HostId>, first: HostId) -> (usize, usize) {
+    /// The hops until all hosts have a record of `origin`, and the most subscribers of any host.
+    fn spread(hosts: &BTreeSet<HostId>, origin: HostId) -> (usize, usize) {
         let mut subscribers = BTreeMap::<HostId, usize>::new();
         let relays_by_host: BTreeMap<_, _> = hosts
             .iter()
-            .map(|&own| {
-                let others = hosts.iter().copied().filter(|host| *host != own).collect();
-                let relays = relays(own, &others);
-                assert!(!relays.contains(&own) && relays.len() <= 6);
+            .map(|&id| {
+                let peers = hosts.iter().copied().filter(|host| *host != id).collect();
+                let relays = relays(id, &peers);
+                assert!(!relays.contains(&id) && relays.len() <= 6);
                 relays.iter().for_each(|relay| *subscribers.entry(*relay).or_default() += 1);
-                (own, relays)
+                (id, relays)
             })
             .collect();
         assert!(
             hosts.len() == 2
                 || subscribers.len() == hosts.len() && subscribers.values().all(|n| *n > 1)
         );
-        let mut reached = BTreeSet::from([first]);
+        let mut reached = BTreeSet::from([origin]);
         for steps in 0.. {
             if reached == *hosts {
                 return (steps, subscribers.values().copied().max().unwrap_or_default());
             }
-            let new: Vec<_> =
+            let frontier: Vec<_> =
                 relays_by_host.iter().filter(|(_, relays)| !relays.is_disjoint(&reached)).collect();
-            let before = reached.len();
-            reached.extend(new.into_iter().map(|(host, _)| *host));
-            assert!(reached.len() > before, "{first} does not reach all hosts");
+            let old_count = reached.len();
+            reached.extend(frontier.into_iter().map(|(host, _)| *host));
+            assert!(reached.len() > old_count, "{origin} does not reach all hosts");
         }
         unreachable!("the range is unbounded")
     }
@@ -119,11 +123,11 @@ mod tests {
     /// The second case has lost every third host.
     #[test]
     fn records_reach_a_thousand_hosts_within_seven_hops() {
-        let all = (1..=1_000).map(HostId);
-        let left = all.clone().filter(|host| host.0 % 3 > 0);
-        for hosts in [all.collect(), left.collect::<BTreeSet<_>>()] {
-            for first in [1, 67, 1_000].map(HostId) {
-                let (steps, max_subscribers) = spread(&hosts, first);
+        let hosts_before = (1..=1_000).map(HostId);
+        let survivors = hosts_before.clone().filter(|host| host.0 % 3 > 0);
+        for hosts in [hosts_before.collect(), survivors.collect::<BTreeSet<_>>()] {
+            for origin in [1, 67, 1_000].map(HostId) {
+                let (steps, max_subscribers) = spread(&hosts, origin);
                 println!("{steps} steps, at most {max_subscribers} subscribe to one host");
                 assert!(
                     steps <= 7 && max_subscribers <= 12,
@@ -135,15 +139,15 @@ mod tests {
 
     #[test]
     fn small_networks_sync_directly_and_large_ones_use_relays() {
-        let others = |numbers: std::ops::Range<u64>| numbers.map(HostId).collect::<BTreeSet<_>>();
-        let present = NetworkPeers::from([(5, others(2..4)), (6, others(3..90))]);
-        let sources = sources(HostId(1), &present, &others(3..4), 20);
+        let hosts = |numbers: std::ops::Range<u64>| numbers.map(HostId).collect::<BTreeSet<_>>();
+        let present = NetworkPeers::from([(5, hosts(2..4)), (6, hosts(3..90))]);
+        let sources = sources(HostId(1), &present, &hosts(3..4), 20);
         assert_eq!(sources[&HostId(2)].get(&5), Some(&RecordScope::Own));
         assert!(sources.len() <= 1 + 6 && !sources.contains_key(&HostId(3)), "{sources:?}");
         assert!(
             sources
                 .values()
-                .all(|wanted| wanted.get(&6).is_none_or(|scope| *scope == RecordScope::All))
+                .all(|scopes| scopes.get(&6).is_none_or(|scope| *scope == RecordScope::All))
         );
     }
 }

@@ -149,17 +149,17 @@ impl ReplicaStore {
     }
 
     /// Publishes the local records. Returns the hosts whose active sets have changed with this host's networks.
-    pub(crate) fn publish(&self, own: impl Into<Rc<LocalRecords>>) -> BTreeSet<HostId> {
+    pub(crate) fn publish(&self, records: impl Into<Rc<LocalRecords>>) -> BTreeSet<HostId> {
         let mut state = self.state.borrow_mut();
-        let before = std::mem::replace(&mut state.scope.local, own.into());
-        let is_same = before.networks == state.scope.local.networks;
-        let others = if is_same { BTreeSet::new() } else { state.update_active_sets() };
+        let previous = std::mem::replace(&mut state.scope.local, records.into());
+        let is_unchanged = previous.networks == state.scope.local.networks;
+        let changed_hosts = if is_unchanged { BTreeSet::new() } else { state.update_active_sets() };
         drop(state);
-        if !is_same {
+        if !is_unchanged {
             self.wake();
         }
         self.sign_local_sets();
-        others
+        changed_hosts
     }
 
     pub(crate) fn set_signer(&self, signer: RecordSigner) {
@@ -178,15 +178,15 @@ impl ReplicaStore {
             return BTreeSet::new();
         }
         (state.scope.present, state.scope.stays) = (present, stays);
-        let mut others = state.update_active_sets();
+        let mut changed_hosts = state.update_active_sets();
         drop(state);
         // A host may have left a network whose records are still awaited.
-        others.extend(
-            self.decoded.borrow().iter().filter(|(_, it)| it.is_partial).map(|(host, _)| host),
+        changed_hosts.extend(
+            self.decoded.borrow().iter().filter(|(_, set)| set.is_partial).map(|(host, _)| host),
         );
         self.wake();
         self.sign_local_sets();
-        others
+        changed_hosts
     }
 
     pub(crate) fn set_dead(&self, host: HostId, is_dead: bool) {
@@ -206,14 +206,14 @@ impl ReplicaStore {
     /// The records in a host's active sets. Only those that changed since the last call are decoded.
     pub(crate) fn records_of(&self, host: HostId) -> RemoteRecords {
         let (state, mut decoded) = (self.state.borrow(), self.decoded.borrow_mut());
-        let DecodedRecords { sets: before, mut records, .. } =
+        let DecodedRecords { sets: old_sets, mut records, .. } =
             decoded.remove(&host).unwrap_or_default();
         let sets = state.of(host).filter(|(_, stored)| stored.is_active);
         let sets: BTreeMap<_, _> =
             sets.map(|(source, stored)| (source.vni, stored.set.clone())).collect();
-        let none = RecordSet::default();
-        for &vni in before.keys().chain(sets.keys()).collect::<BTreeSet<_>>() {
-            let [old, new] = [&before, &sets].map(|sets| sets.get(&vni).unwrap_or(&none));
+        let empty_set = RecordSet::default();
+        for &vni in old_sets.keys().chain(sets.keys()).collect::<BTreeSet<_>>() {
+            let [old, new] = [&old_sets, &sets].map(|sets| sets.get(&vni).unwrap_or(&empty_set));
             new.changes(old, |key, text| records.read(key, vni, text));
         }
         let is_awaited =
@@ -236,7 +236,7 @@ impl ReplicaStore {
         request: &SyncRequest,
     ) -> Option<SyncResponse> {
         let changed = if request.is_for_all() { &self.any_changed } else { &self.own_changed };
-        let find = async {
+        let wait_for_response = async {
             loop {
                 // Created before the check, so that no notification is missed.
                 let changed = changed.notified();
@@ -246,7 +246,7 @@ impl ReplicaStore {
                 changed.await;
             }
         };
-        timeout(request.wait(), find).await.ok()
+        timeout(request.wait(), wait_for_response).await.ok()
     }
 
     /// The number of other hosts in this host's largest network.
@@ -304,19 +304,19 @@ impl SyncScope {
 
     /// Whether a host shares a network with this one, or may do so.
     fn shares_network(&self, Source { host, vni }: Source) -> bool {
-        let is_there = |present: &NetworkPeers| match present.get(&vni) {
-            Some(others) => others.contains(&host),
+        let has_host = |present: &NetworkPeers| match present.get(&vni) {
+            Some(hosts) => hosts.contains(&host),
             // The managers have not listed this network yet, so any network peer may be in it.
-            None => present.values().any(|others| others.contains(&host)),
+            None => present.values().any(|hosts| hosts.contains(&host)),
         };
-        let is_there = host == self.own || self.present.as_ref().is_none_or(is_there);
-        self.local.networks.contains(&vni) && is_there
+        let has_host = host == self.own || self.present.as_ref().is_none_or(has_host);
+        self.local.networks.contains(&vni) && has_host
     }
 
     fn may_receive(&self, host: HostId, vni: u32) -> bool {
-        let others =
+        let has_host =
             |present: &NetworkPeers| present.get(&vni).is_some_and(|hosts| hosts.contains(&host));
-        self.present.as_ref().is_none_or(others)
+        self.present.as_ref().is_none_or(has_host)
     }
 }
 
@@ -331,7 +331,7 @@ impl StoreState {
 
     /// Recomputes which sets are active. Returns the other hosts for which that has changed.
     fn update_active_sets(&mut self) -> BTreeSet<HostId> {
-        let next = self.version.number + 1;
+        let next_number = self.version.number + 1;
         let mut hosts = BTreeSet::new();
         self.sets.retain(|source, stored| {
             let is_active = self.scope.is_current(*source, stored.epoch);
@@ -339,13 +339,13 @@ impl StoreState {
                 hosts.insert(source.host);
                 stored.updated_at = Instant::now();
                 // The set was not relayed while it was inactive.
-                stored.history = [(next, stored.set.version)].into();
+                stored.history = [(next_number, stored.set.version)].into();
             }
             is_active || stored.updated_at.elapsed() < INACTIVE_SET_TTL
         });
         self.oversized.retain(|source| self.scope.shares_network(*source));
         if !hosts.is_empty() {
-            self.version.number = next;
+            self.version.number = next_number;
         }
         hosts.remove(&self.scope.own);
         hosts
@@ -354,40 +354,40 @@ impl StoreState {
     /// Signs a set for each of this host's networks, and for those that it has just left. Returns
     /// whether any has changed.
     fn sign_local_sets(&mut self) -> Result<bool, RecordSetError> {
-        let (host, none) = (self.scope.own, RecordSet::default());
-        let next = SetVersion { number: self.version.number + 1, ..self.version };
+        let (host, empty_set) = (self.scope.own, RecordSet::default());
+        let next_version = SetVersion { number: self.version.number + 1, ..self.version };
         let mut sets = Vec::new();
         for (vni, items) in self.pending_changes()? {
             let source = Source { host, vni };
-            let set = self.sets.get(&source).map_or(&none, |stored| &stored.set);
-            let set = set.next(source, next, items, &self.signer, self.scope.stays.own)?;
+            let set = self.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
+            let set = set.next(source, next_version, items, &self.signer, self.scope.stays.own)?;
             sets.extend(set.map(|set| (source, set)));
         }
         self.written = self.scope.local.records.clone();
         for (source, set) in sets {
-            self.version = next;
+            self.version = next_version;
             self.insert_set(source, set);
         }
-        Ok(self.version == next)
+        Ok(self.version == next_version)
     }
 
     /// The changes that each local set lacks. Every set has an entry, which may be empty.
     fn pending_changes(&self) -> Result<BTreeMap<u32, Items>, RecordSetError> {
         let LocalRecords { records, networks } = &*self.scope.local;
         let existing: BTreeSet<_> = self.of(self.scope.own).map(|(source, _)| source.vni).collect();
-        let mut all: BTreeMap<_, _> =
+        let mut pending: BTreeMap<_, _> =
             networks.union(&existing).map(|vni| (*vni, Items::new())).collect();
         let changes = records.changes(&self.written);
         // A new set also needs the records that were published earlier.
         let is_new = !networks.is_subset(&existing);
-        let first =
+        let backlog =
             records.iter().take_while(|_| is_new).filter(|item| !existing.contains(&item.vni()));
-        for (item, is_there) in changes.chain(first.map(|item| (item, true))) {
-            if let Some(items) = all.get_mut(&item.vni()) {
-                items.insert(item.key(), is_there.then(|| to_raw_value(item)).transpose()?);
+        for (item, exists) in changes.chain(backlog.map(|item| (item, true))) {
+            if let Some(items) = pending.get_mut(&item.vni()) {
+                items.insert(item.key(), exists.then(|| to_raw_value(item)).transpose()?);
             }
         }
-        Ok(all)
+        Ok(pending)
     }
 
     /// Stores a new version of a set, at the store's current version.
@@ -408,22 +408,22 @@ impl StoreState {
 
     /// The updates that a requester lacks, up to one page.
     fn build_response(&self, requester: HostId, request: &SyncRequest) -> Option<SyncResponse> {
-        let own = self.scope.own;
+        let local_host = self.scope.own;
         let known = request.known.filter(|known| known.start == self.version.start);
         let may_receive = |vni: &u32| self.scope.may_receive(requester, *vni);
         let may_receive_all = request.networks.keys().all(may_receive);
         let mut response =
             SyncResponse { version: may_receive_all.then_some(self.version), sets: Vec::new() };
-        let all = if request.is_for_all() {
+        let candidates = if request.is_for_all() {
             self.sets.range(..)
         } else {
-            self.sets.range(sources_of(own))
+            self.sets.range(sources_of(local_host))
         };
         let mut bytes = 0;
-        for (source, stored) in all {
+        for (source, stored) in candidates {
             let Some(query) = request.networks.get(&source.vni) else { continue };
             let is_requested = match query.scope {
-                _ if source.host == own => true,
+                _ if source.host == local_host => true,
                 RecordScope::Own => false,
                 RecordScope::All => {
                     source.host != requester
@@ -454,13 +454,13 @@ impl StoreState {
 
     /// Verifies and applies an update of a set. Returns whether the set has changed.
     fn take(&mut self, trust: &ClusterTrust, delta: SetDelta) -> Result<bool, RecordSetError> {
-        let (source, none) = (delta.source, RecordSet::default());
-        let known = self.sets.get(&source).map_or(&none, |stored| &stored.set);
+        let (source, empty_set) = (delta.source, RecordSet::default());
+        let old_set = self.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
         let is_subscribed = self.scope.local.networks.contains(&source.vni);
-        if source.host == self.scope.own || !is_subscribed || known.version >= delta.version {
+        if source.host == self.scope.own || !is_subscribed || old_set.version >= delta.version {
             return Ok(false);
         }
-        let set = known.with(delta, trust, since_epoch())?;
+        let set = old_set.with(delta, trust, since_epoch())?;
         let is_active = self.scope.is_current(source, set.epoch());
         if !is_active {
             self.sets.retain(|_, stored| {
@@ -470,13 +470,13 @@ impl StoreState {
         let size = |(other, stored): (&Source, &StoredSet)| {
             if *other == source { 0 } else { stored.size }
         };
-        let others: usize = if is_active {
+        let other_bytes: usize = if is_active {
             self.of(source.host).map(size).sum()
         } else {
             // All inactive sets together get the limit of one host.
             self.sets.iter().filter(|(_, stored)| !stored.is_active).map(size).sum()
         };
-        if others + set.size() > MAX_BYTES_PER_HOST {
+        if other_bytes + set.size() > MAX_BYTES_PER_HOST {
             self.oversized.extend(is_active.then_some(source));
             return Err(RecordSetError::TooLarge);
         }

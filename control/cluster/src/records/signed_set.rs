@@ -131,8 +131,8 @@ impl RecordSigner {
         certified: &CertifiedKey,
     ) -> Result<Self, rustls::Error> {
         let signer = certified.key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
-        let other = || rustls::Error::General("the host's key is not a P-256 key".to_owned());
-        Ok(Self { certificate, key: signer.ok_or_else(other)? })
+        let bad_key = || rustls::Error::General("the host's key is not a P-256 key".to_owned());
+        Ok(Self { certificate, key: signer.ok_or_else(bad_key)? })
     }
 }
 
@@ -164,21 +164,22 @@ impl RecordSet {
         }
         // Other hosts may still have an earlier set of this host, and need a full transfer.
         let oldest = if self.leaves.is_empty() { version.number } else { self.oldest };
-        let mut next = Self { version, oldest, ..self.clone() };
+        let mut new_set = Self { version, oldest, ..self.clone() };
         let changed_in = version.number;
-        next.put(items.into_iter().map(|(key, item)| (key, Entry { changed_in, item })))?;
-        let count =
-            |of: fn(&Leaf) -> usize| next.leaves.values().map(|leaf| of(leaf)).sum::<usize>();
+        new_set.put(items.into_iter().map(|(key, item)| (key, Entry { changed_in, item })))?;
+        let count = |measure: fn(&Leaf) -> usize| {
+            new_set.leaves.values().map(|leaf| measure(leaf)).sum::<usize>()
+        };
         if count(|leaf| leaf.tombstones) > MAX_TOMBSTONES.max(count(|leaf| leaf.entries.len()) / 2)
         {
-            let all = next.leaves.values().flat_map(|leaf| leaf.entries.values());
-            let tombstones = all.filter(|entry| entry.item.is_none());
+            let entries = new_set.leaves.values().flat_map(|leaf| leaf.entries.values());
+            let tombstones = entries.filter(|entry| entry.item.is_none());
             let mut tombstones: Vec<_> = tombstones.map(|entry| entry.changed_in).collect();
             tombstones.sort_unstable();
-            next.prune_tombstones(tombstones[tombstones.len() / 2])?;
+            new_set.prune_tombstones(tombstones[tombstones.len() / 2])?;
         }
-        next.signature = signer.key.sign(&next.signed_data(source)?)?;
-        Ok(Some(next))
+        new_set.signature = signer.key.sign(&new_set.signed_data(source)?)?;
+        Ok(Some(new_set))
     }
 
     /// The update for a host that has the `known` version, or no version.
@@ -205,12 +206,12 @@ impl RecordSet {
     ) -> Result<Self, RecordSetError> {
         let SetDelta { source, version, oldest, is_whole, entries, signature } = delta;
         let leaves = if is_whole { Map::default() } else { self.leaves.clone() };
-        let mut next = Self { version, oldest, leaves, signature };
-        next.put(entries)?;
+        let mut new_set = Self { version, oldest, leaves, signature };
+        new_set.put(entries)?;
         if !is_whole && oldest != self.oldest {
-            next.prune_tombstones(oldest)?;
+            new_set.prune_tombstones(oldest)?;
         }
-        let presented = next.text_of(CERTIFICATE_KEY).ok_or(RecordSetError::Unsigned)?;
+        let presented = new_set.text_of(CERTIFICATE_KEY).ok_or(RecordSetError::Unsigned)?;
         let chain: String = serde_json::from_str(presented)?;
         let certificate = der(&chain)?;
         let is_known = self.text_of(CERTIFICATE_KEY) == Some(presented);
@@ -219,10 +220,10 @@ impl RecordSet {
         }
         EndEntityCert::try_from(&certificate)?.verify_signature(
             webpki::aws_lc_rs::ECDSA_P256_SHA256,
-            &next.signed_data(source)?,
-            &next.signature,
+            &new_set.signed_data(source)?,
+            &new_set.signature,
         )?;
-        Ok(next)
+        Ok(new_set)
     }
 
     /// Calls `on_change` with each key whose record differs from `before`, and its new content.
@@ -257,23 +258,27 @@ impl RecordSet {
         &mut self,
         entries: impl IntoIterator<Item = (String, Entry)>,
     ) -> Result<(), RecordSetError> {
-        let mut touched = BTreeMap::new();
+        let mut changed_leaves = BTreeMap::new();
         for (key, entry) in entries {
-            let before = |at: &u8| self.leaves.get(at).map(|leaf| leaf.entries.clone());
-            let all = touched
+            let old_entries =
+                |leaf_id: &u8| self.leaves.get(leaf_id).map(|leaf| leaf.entries.clone());
+            let leaf_entries = changed_leaves
                 .entry(leaf_index(&key))
-                .or_insert_with_key(|at| before(at).unwrap_or_default());
-            all.insert(key, entry);
+                .or_insert_with_key(|leaf_id| old_entries(leaf_id).unwrap_or_default());
+            leaf_entries.insert(key, entry);
         }
-        touched.into_iter().try_for_each(|(index, entries)| self.set_leaf(index, entries))
+        changed_leaves.into_iter().try_for_each(|(index, entries)| self.set_leaf(index, entries))
     }
 
     fn prune_tombstones(&mut self, oldest: u64) -> Result<(), RecordSetError> {
         self.oldest = oldest;
         for (index, leaf) in self.leaves.clone().iter().filter(|(_, leaf)| leaf.tombstones > 0) {
             let is_kept = |entry: &Entry| entry.item.is_some() || entry.changed_in > oldest;
-            let left = leaf.entries.iter().filter(|(_, entry)| is_kept(entry));
-            self.set_leaf(*index, left.map(|(key, entry)| (key.clone(), entry.clone())).collect())?;
+            let entries = leaf.entries.iter().filter(|(_, entry)| is_kept(entry));
+            self.set_leaf(
+                *index,
+                entries.map(|(key, entry)| (key.clone(), entry.clone())).collect(),
+            )?;
         }
         Ok(())
     }

@@ -92,8 +92,8 @@ impl RpcClient {
             Some(connection) => connection,
             None => self.connect_in_time().await?,
         };
-        let broken = |error| RpcError::Broken(self.to, error);
-        let response = connection.send_request(request).await.map_err(broken)?;
+        let connection_lost = |error| RpcError::Broken(self.to, error);
+        let response = connection.send_request(request).await.map_err(connection_lost)?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| RpcError::Refused(error.to_string()))?.to_bytes();
@@ -130,8 +130,8 @@ impl RpcClient {
             Some(rejection) => unreachable(io::Error::other(rejection.to_string())),
             None => unreachable(error),
         })?);
-        let broken = |error| RpcError::Broken(self.to, error);
-        let (sender, connection) = handshake(stream).await.map_err(broken)?;
+        let connection_lost = |error| RpcError::Broken(self.to, error);
+        let (sender, connection) = handshake(stream).await.map_err(connection_lost)?;
         // The task ends when the sender is dropped.
         spawn_local(connection);
         Ok(sender)

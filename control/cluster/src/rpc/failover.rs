@@ -48,9 +48,10 @@ pub(crate) async fn call_mutating<T: DeserializeOwned>(
         let mut client = connect(to, client, started);
         client.open().await?;
         // The request may time out here.
-        let before = may_have_arrived.replace(true);
+        let had_arrived = may_have_arrived.replace(true);
         let response = client.call(path, body).await;
-        may_have_arrived.set(before || response.as_ref().is_err_and(RpcError::may_have_arrived));
+        may_have_arrived
+            .set(had_arrived || response.as_ref().is_err_and(RpcError::may_have_arrived));
         response
     };
     try_each(managers, attempt).await.map_err(|error| {
@@ -72,14 +73,14 @@ pub(crate) async fn try_each<T>(
     managers: &watch::Receiver<Vec<SocketAddr>>,
     attempt: impl AsyncFn(SocketAddr) -> Result<T, RpcError>,
 ) -> Result<(T, SocketAddr), RpcError> {
-    let mut last = RpcError::Elsewhere(None);
+    let mut last_error = RpcError::Elsewhere(None);
     let mut attempts = 0..;
-    let mut next = || {
+    let mut next_manager = || {
         let managers = managers.borrow();
         managers.get(attempts.next()? % managers.len().max(1)).copied()
     };
     let work = async {
-        let (mut to, mut unusable) = (next()?, BTreeSet::new());
+        let (mut to, mut unusable) = (next_manager()?, BTreeSet::new());
         loop {
             match attempt(to).await {
                 Err(RpcError::Elsewhere(Some(leader))) if leader != to => to = leader,
@@ -91,20 +92,20 @@ pub(crate) async fn try_each<T>(
                     } else {
                         unusable.remove(&to);
                     }
-                    if !(is_closed && last.is_rejection()) {
-                        last = failure;
+                    if !(is_closed && last_error.is_rejection()) {
+                        last_error = failure;
                     }
-                    if last.is_rejection()
-                        && managers.borrow().iter().all(|at| unusable.contains(at))
+                    if last_error.is_rejection()
+                        && managers.borrow().iter().all(|address| unusable.contains(address))
                     {
                         return None;
                     }
-                    to = next()?;
+                    to = next_manager()?;
                     sleep(FAILOVER_DELAY).await;
                 }
                 response => return Some(response.map(|response| (response, to))),
             }
         }
     };
-    timeout(MANAGER_TIMEOUT, work).await.ok().flatten().unwrap_or(Err(last))
+    timeout(MANAGER_TIMEOUT, work).await.ok().flatten().unwrap_or(Err(last_error))
 }

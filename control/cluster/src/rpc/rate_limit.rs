@@ -33,14 +33,14 @@ impl ConnectionLimiter {
     }
 
     pub(crate) fn admit(&mut self, from: IpAddr, now: Instant) -> bool {
-        if self.members.values().any(|at| *at == from) {
+        if self.members.values().any(|address| *address == from) {
             return true;
         }
         let arrival_time = self.bucket(from);
-        let next = now.max(*arrival_time) + EMISSION_INTERVAL;
-        let is_admitted = next <= now + BURST * EMISSION_INTERVAL;
+        let next_arrival = now.max(*arrival_time) + EMISSION_INTERVAL;
+        let is_admitted = next_arrival <= now + BURST * EMISSION_INTERVAL;
         if is_admitted {
-            *arrival_time = next;
+            *arrival_time = next_arrival;
         }
         is_admitted
     }

@@ -81,23 +81,23 @@ struct OpenConnections(RefCell<BTreeMap<Option<HostId>, BTreeMap<u64, AbortHandl
 impl OpenConnections {
     /// Registers a member's or an unauthenticated connection, and aborts the oldest if there are too many.
     fn add(&self, host: Option<HostId>, number: u64, task: AbortHandle) {
-        let mut all = self.0.borrow_mut();
-        let open = all.entry(host).or_default();
-        open.insert(number, task);
+        let mut by_host = self.0.borrow_mut();
+        let connections = by_host.entry(host).or_default();
+        connections.insert(number, task);
         let limit = if host.is_some() { MAX_CONNECTIONS_PER_MEMBER } else { MAX_UNAUTHENTICATED };
-        if open.len() > limit
-            && let Some((_, oldest)) = open.pop_first()
+        if connections.len() > limit
+            && let Some((_, oldest)) = connections.pop_first()
         {
             oldest.abort();
         }
     }
 
     fn remove(&self, host: Option<HostId>, number: u64) -> Option<AbortHandle> {
-        let mut all = self.0.borrow_mut();
-        let open = all.get_mut(&host)?;
-        let task = open.remove(&number);
-        if open.is_empty() {
-            all.remove(&host);
+        let mut by_host = self.0.borrow_mut();
+        let connections = by_host.get_mut(&host)?;
+        let task = connections.remove(&number);
+        if connections.is_empty() {
+            by_host.remove(&host);
         }
         task
     }
@@ -109,7 +109,7 @@ pub(crate) async fn serve(
     tls: Arc<ServerConfig>,
     handler: Rc<impl RpcHandler>,
 ) {
-    let open = Rc::new(OpenConnections::default());
+    let connections = Rc::new(OpenConnections::default());
     let mut tasks = tokio::task::JoinSet::new();
     let limiter = Rc::new(RefCell::new(ConnectionLimiter::new(Instant::now())));
     for number in 0.. {
@@ -131,7 +131,8 @@ pub(crate) async fn serve(
             continue;
         }
         let charged_limiter = is_rate_limited.then(|| Rc::clone(&limiter));
-        let (tls, handler, all) = (Arc::clone(&tls), Rc::clone(&handler), Rc::clone(&open));
+        let (tls, handler, tracker) =
+            (Arc::clone(&tls), Rc::clone(&handler), Rc::clone(&connections));
         let task = tasks.spawn_local(async move {
             let mut host = None;
             if let Ok(Ok((stream, caller))) =
@@ -140,8 +141,8 @@ pub(crate) async fn serve(
                 host = caller.claims().map(|claims| claims.host);
                 if let Some(member) = host {
                     charged_limiter.inspect(|limiter| limiter.borrow_mut().exempt(member, from));
-                    let task = all.remove(None, number);
-                    task.into_iter().for_each(|task| all.add(host, number, task));
+                    let task = tracker.remove(None, number);
+                    task.into_iter().for_each(|task| tracker.add(host, number, task));
                     tokio::select! {
                         () = handler.revoked() => {}
                         () = serve_http(stream, caller, Rc::clone(&handler)) => {}
@@ -150,9 +151,9 @@ pub(crate) async fn serve(
                     let _ = timeout(REQUEST_TIMEOUT, serve_http(stream, caller, handler)).await;
                 }
             }
-            all.remove(host, number);
+            tracker.remove(host, number);
         });
-        open.add(None, number, task);
+        connections.add(None, number, task);
     }
 }
 
@@ -167,10 +168,10 @@ async fn accept_tls(
     let address = stream.peer_addr()?.ip().to_canonical();
     let stream = TlsAcceptor::from(tls).accept(stream).await?;
     let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
-    let (own, others) = presented.ok_or(io::ErrorKind::PermissionDenied)?;
-    let peer = handler.trust().authenticate(own, others, since_epoch());
+    let (leaf, chain) = presented.ok_or(io::ErrorKind::PermissionDenied)?;
+    let peer = handler.trust().authenticate(leaf, chain, since_epoch());
     let peer = peer.map_err(|error| error.explain("the requesting host"));
-    let certificate = own.clone().into_owned();
+    let certificate = leaf.clone().into_owned();
     Ok((stream, Caller { peer, address, certificate }))
 }
 
@@ -191,10 +192,10 @@ async fn respond(
     handler: &impl RpcHandler,
 ) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
     let (head, body) = request.into_parts();
-    let [of_non_member, of_worker, of_manager] = MAX_REQUEST_BYTES;
-    let limit = caller.claims().map_or(of_non_member, |claims| match claims.role {
-        Role::Worker => of_worker,
-        Role::Manager => of_manager,
+    let [non_member_limit, worker_limit, manager_limit] = MAX_REQUEST_BYTES;
+    let limit = caller.claims().map_or(non_member_limit, |claims| match claims.role {
+        Role::Worker => worker_limit,
+        Role::Manager => manager_limit,
     });
     let body = timeout(REQUEST_TIMEOUT, Limited::new(body, limit).collect()).await;
     let result = match body {

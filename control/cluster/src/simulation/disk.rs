@@ -60,30 +60,30 @@ impl Disk {
     /// have no effect on it.
     pub(super) fn lose_power(&self) -> Self {
         let mut content = self.content();
-        let mut left = std::mem::take(&mut content.synced);
+        let mut file = std::mem::take(&mut content.synced);
         for change in std::mem::take(&mut content.unsynced) {
             match change {
                 Change::Bytes(offset, bytes) => {
                     for (sector, bytes) in (0..).zip(bytes.chunks(SECTOR)) {
                         if Random.r#gen() {
                             Change::Bytes(offset + sector * SECTOR, bytes.to_vec())
-                                .apply(&mut left);
+                                .apply(&mut file);
                         }
                     }
                 }
-                length if Random.r#gen() => length.apply(&mut left),
+                length if Random.r#gen() => length.apply(&mut file),
                 Change::Length(_) => {}
             }
         }
         // Directory changes persist in order.
-        let before = content.before.len();
-        let small_files = match Random.gen_range(0..=before) {
-            last if last == before => content.small_files.clone(),
+        let pending_count = content.before.len();
+        let small_files = match Random.gen_range(0..=pending_count) {
+            last if last == pending_count => content.small_files.clone(),
             earlier => content.before.swap_remove(earlier),
         };
-        let (current, writes_left) = (left.clone(), content.writes_left);
+        let (current, writes_left) = (file.clone(), content.writes_left);
         let content =
-            Content { current, synced: left, small_files, writes_left, ..Content::default() };
+            Content { current, synced: file, small_files, writes_left, ..Content::default() };
         Self(Arc::new(Mutex::new(content)))
     }
 
@@ -132,8 +132,8 @@ impl Disk {
 
     fn edit<T>(&self, change: impl FnOnce(&mut SmallFiles) -> T) -> T {
         let mut content = self.content();
-        let before = content.small_files.clone();
-        content.before.push(before);
+        let snapshot = content.small_files.clone();
+        content.before.push(snapshot);
         change(&mut content.small_files)
     }
 }
@@ -149,8 +149,8 @@ impl StorageBackend for Disk {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), Error> {
         let (content, offset) = (self.content(), index(offset));
-        let found = content.current.get(offset..offset + out.len());
-        out.copy_from_slice(found.ok_or_else(|| Error::from(ErrorKind::UnexpectedEof))?);
+        let bytes = content.current.get(offset..offset + out.len());
+        out.copy_from_slice(bytes.ok_or_else(|| Error::from(ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
@@ -171,19 +171,18 @@ impl StorageBackend for Disk {
 
 impl Directory for Disk {
     fn read(&self, name: &str) -> Result<Vec<u8>, Error> {
-        let found = self.content().small_files.get(name).cloned();
-        found.map(String::into_bytes).ok_or_else(|| ErrorKind::NotFound.into())
+        let text = self.content().small_files.get(name).cloned();
+        text.map(String::into_bytes).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
     fn create(&self, name: &str, text: &str) -> Result<(), Error> {
-        let writes_left = self.lock_for_write().map(drop);
+        let result = self.lock_for_write().map(drop);
         // On a full disk, a part of the file is still written.
-        let written =
-            if writes_left.is_ok() { text.len() } else { Random.gen_range(0..=text.len()) };
-        let file = (name.to_owned(), text[..written].to_owned());
-        let before = self.edit(|files| files.insert(file.0, file.1));
-        assert_eq!(before, None, "{name} is there already");
-        writes_left
+        let length = if result.is_ok() { text.len() } else { Random.gen_range(0..=text.len()) };
+        let file = (name.to_owned(), text[..length].to_owned());
+        let previous = self.edit(|files| files.insert(file.0, file.1));
+        assert_eq!(previous, None, "{name} is there already");
+        result
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), Error> {

@@ -63,8 +63,8 @@ impl Host {
         loop {
             let daemon = spawn_local(self.clone().run());
             let uptime = Duration::from_millis(Random.gen_range(0..MAX_UPTIME_MS));
-            let left = FAULT_PERIOD.checked_sub(self.world.elapsed() + uptime);
-            if left.is_none() {
+            let remaining = FAULT_PERIOD.checked_sub(self.world.elapsed() + uptime);
+            if remaining.is_none() {
                 return daemon.await.unwrap();
             }
             sleep(uptime).await;
@@ -75,8 +75,8 @@ impl Host {
             }
             self.world.kill(self.id);
             daemon.abort();
-            let ended = daemon.await;
-            assert!(ended.is_err_and(|error| error.is_cancelled()), "{} has failed", self.id);
+            let result = daemon.await;
+            assert!(result.is_err_and(|error| error.is_cancelled()), "{} has failed", self.id);
             sleep(Duration::from_millis(Random.gen_range(0..MAX_DOWNTIME_MS))).await;
         }
     }
@@ -166,9 +166,9 @@ impl Daemon {
             match Random.gen_range(0..20) {
                 0 => {
                     let prefix = "10.0.9.0/26".parse().unwrap();
-                    let small = SubnetRequest::Given { prefix, range: None, kept: Vec::new() };
+                    let subnet = SubnetRequest::Given { prefix, range: None, kept: Vec::new() };
                     let subnets =
-                        Some(vec![if network == "db" { small } else { SubnetRequest::V4 }]);
+                        Some(vec![if network == "db" { subnet } else { SubnetRequest::V4 }]);
                     let (vni, settings) = (None, String::new());
                     let _ = self
                         .request_grant(AllocRequest::CreateNetwork {
@@ -194,7 +194,7 @@ impl Daemon {
                         .await;
                 }
                 _ => {
-                    let port = self.held.borrow().ports.choose(&mut Random).map(|own| own.port);
+                    let port = self.held.borrow().ports.choose(&mut Random).map(|grant| grant.port);
                     if let Some(port) = port {
                         let _ = self
                             .request_grant(AllocRequest::Unpublish { protocol, port, service })
@@ -221,37 +221,38 @@ impl Daemon {
     }
 
     fn apply_view(&self, view: View) {
-        let mut known = self.host.known.borrow_mut();
-        if view.revision <= known.revision {
+        let mut cached = self.host.known.borrow_mut();
+        if view.revision <= cached.revision {
             return;
         }
         let networks = view.networks.into_iter().map(|network| (network.name.clone(), network));
         let new = KnownNetworks { revision: view.revision, networks: networks.collect() };
         // A network may have been recreated with the same name and subnets, and only another VNI.
-        let is_gone = |old: &&NetworkDefinition| {
+        let is_deleted = |old: &&NetworkDefinition| {
             new.networks.get(&old.name).is_none_or(|new| new.subnets != old.subnets)
         };
-        let gone: Vec<_> =
-            known.networks.values().filter(is_gone).map(|old| old.name.clone()).collect();
+        let deleted: Vec<_> =
+            cached.networks.values().filter(is_deleted).map(|old| old.name.clone()).collect();
         let mut ipam = self.ipam.borrow_mut();
         let is_used =
             |name: &&String| ipam.leases_of(name).any(|(_, lease)| lease.rests_until.is_none());
-        if let Some(name) = gone.iter().find(is_used) {
+        if let Some(name) = deleted.iter().find(is_used) {
             // A lagging manager may be between removal and recreation, and the daemon keeps a network
             // that is in use.
-            let is_there = |manager: Manager| {
-                manager.machine().view().networks.iter().any(|one| one.name == *name)
+            let has_network = |manager: Manager| {
+                manager.machine().view().networks.iter().any(|network| network.name == *name)
             };
             assert!(
-                self.host.world.converged_manager().is_none_or(is_there),
+                self.host.world.converged_manager().is_none_or(has_network),
                 "{} has containers in {name}, which is gone",
                 self.host.id
             );
             return;
         }
-        *known = new;
-        let mut records: Vec<_> = gone.iter().flat_map(|name| ipam.remove_network(name)).collect();
-        for network in known.networks.values() {
+        *cached = new;
+        let mut records: Vec<_> =
+            deleted.iter().flat_map(|name| ipam.remove_network(name)).collect();
+        for network in cached.networks.values() {
             records.extend(ipam.set_network(&settings(network)));
         }
         self.write(&records);
@@ -261,19 +262,19 @@ impl Daemon {
     fn rebalance(&self) -> Vec<AllocRequest> {
         self.choose();
         let (ipam, mut releases) = (self.ipam.borrow(), self.releases.borrow_mut());
-        let mut own: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
+        let mut by_network: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
         for block in releases.left_of(self.held.borrow().slices.clone()) {
-            own.entry(block.network.clone()).or_default().push(block);
+            by_network.entry(block.network.clone()).or_default().push(block);
         }
         let (mut asks, mut idle) = (Vec::new(), Vec::new());
-        for (name, own) in own {
+        for (name, blocks) in by_network {
             if ipam.leases_of(&name).any(|(_, lease)| lease.rests_until.is_none()) {
-                let (missing, more) =
-                    local_pool::rebalance(&ipam, &name, &own, self.host.world.elapsed());
+                let (missing, surplus) =
+                    local_pool::rebalance(&ipam, &name, &blocks, self.host.world.elapsed());
                 asks.extend(missing);
-                idle.extend(more);
+                idle.extend(surplus);
             } else {
-                idle.extend(own);
+                idle.extend(blocks);
             }
         }
         idle.retain(|_| !releases.is_awaited());
@@ -289,26 +290,26 @@ impl Daemon {
     }
 
     async fn start(&self, network: &str, requested: Option<IpAddr>) {
-        let wanted: Vec<_> = requested.into_iter().collect();
+        let static_addresses: Vec<_> = requested.into_iter().collect();
         for _ in 0..MAX_REQUESTS_PER_CONTAINER {
             self.choose();
             let Some(definition) = self.host.known.borrow().networks.get(network).cloned() else {
                 return;
             };
-            let own = self.releases.borrow().left_of(self.held.borrow().slices.clone());
+            let blocks = self.releases.borrow().left_of(self.held.borrow().slices.clone());
             let now = self.host.world.elapsed();
-            let demand = (&wanted[..], requested.is_none());
+            let demand = (&static_addresses[..], requested.is_none());
             let missing =
-                local_pool::missing(&self.ipam.borrow(), (&definition, &own), demand, now);
+                local_pool::missing(&self.ipam.borrow(), (&definition, &blocks), demand, now);
             let Some(op) = missing else {
                 let owner = format!("{network}-{}", Random.r#gen::<u32>());
-                let mut next = self.ipam.borrow().clone();
-                let given = match requested {
-                    Some(address) => next.claim(network, address, &owner, now),
-                    None => next.allocate(network, Family::V4, &owner, now),
+                let mut ipam = self.ipam.borrow().clone();
+                let result = match requested {
+                    Some(address) => ipam.claim(network, address, &owner, now),
+                    None => ipam.allocate(network, Family::V4, &owner, now),
                 };
-                if let Ok((_, record)) = given {
-                    self.commit(next, record);
+                if let Ok((_, record)) = result {
+                    self.commit(ipam, record);
                 }
                 return;
             };
@@ -323,8 +324,8 @@ impl Daemon {
         if self.ipam.borrow().leases_of(&name).any(|(_, lease)| lease.rests_until.is_none()) {
             return;
         }
-        let own = self.releases.borrow().left_of(self.held.borrow().slices.clone());
-        for block in own.into_iter().filter(|block| block.network == name) {
+        let blocks = self.releases.borrow().left_of(self.held.borrow().slices.clone());
+        for block in blocks.into_iter().filter(|block| block.network == name) {
             let op = self.releases.borrow_mut().put(block, Instant::now().into_std());
             let _ = self.request_grant(op).await;
         }
@@ -332,21 +333,21 @@ impl Daemon {
     }
 
     fn stop(&self) {
-        let mut next = self.ipam.borrow().clone();
+        let mut ipam = self.ipam.borrow().clone();
         let held: Vec<_> =
-            next.leases().filter(|(.., lease)| lease.rests_until.is_none()).collect();
+            ipam.leases().filter(|(.., lease)| lease.rests_until.is_none()).collect();
         let Some((network, address, lease)) = held.choose(&mut Random) else { return };
         let (network, owner) = (network.to_string(), lease.owner.clone());
-        let record = next.release(&network, *address, &owner, self.host.world.elapsed()).unwrap();
-        self.commit(next, record);
+        let record = ipam.release(&network, *address, &owner, self.host.world.elapsed()).unwrap();
+        self.commit(ipam, record);
     }
 
     /// Commits a lease or release, which takes effect once it is on disk.
-    fn commit(&self, next: Ipam, record: Record) {
+    fn commit(&self, ipam: Ipam, record: Record) {
         let Host { id, checker, known, .. } = &self.host;
         checker.begin(*id, &record);
         if self.write(std::slice::from_ref(&record)) {
-            self.ipam.replace(next);
+            self.ipam.replace(ipam);
             checker.end(*id, known.borrow().networks[&record.network].vni);
         }
     }
@@ -411,8 +412,12 @@ impl SimulatedAllocTransport {
     }
 
     /// Submits a request to one manager, and returns its log index with the reply.
-    async fn submit_to(&self, at: SocketAddr, request: &Request) -> Result<(u64, Reply), RpcError> {
-        let to = (1..=MANAGERS).find(|id| member(*id).address == at).map(HostId).unwrap();
+    async fn submit_to(
+        &self,
+        addr: SocketAddr,
+        request: &Request,
+    ) -> Result<(u64, Reply), RpcError> {
+        let to = (1..=MANAGERS).find(|id| member(*id).address == addr).map(HostId).unwrap();
         let Host { id, world, checker, .. } = &self.host;
         let newest = checker.newest.get();
         let submitted = world.submit((*id, to), RaftOperation::Serve(request.clone()));
@@ -424,7 +429,7 @@ impl SimulatedAllocTransport {
                 Ok((index, reply))
             }
             Ok(Ok(Err(leader))) => Err(RpcError::Elsewhere(leader.map(|id| member(id.0).address))),
-            _ => Err(RpcError::Silent(at)),
+            _ => Err(RpcError::Silent(addr)),
         }
     }
 }
@@ -432,8 +437,8 @@ impl SimulatedAllocTransport {
 impl AllocTransport for SimulatedAllocTransport {
     async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
         self.host.calls.begin(request);
-        let receiver = try_each(&self.managers, async |at| self.submit_to(at, request).await);
-        let ((index, reply), _) = receiver.await?;
+        let attempts = try_each(&self.managers, async |addr| self.submit_to(addr, request).await);
+        let ((index, reply), _) = attempts.await?;
         self.host.calls.end(request, index, &reply);
         Ok(reply)
     }

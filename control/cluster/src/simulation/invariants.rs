@@ -50,17 +50,20 @@ impl InvariantChecker {
         let mut containers = self.containers.borrow_mut();
         let in_flight = self.in_flight.borrow_mut().remove(&id);
         let in_flight = in_flight.map(|record| (record.network, record.address));
-        let mut before: BTreeMap<_, _> =
+        let mut expected: BTreeMap<_, _> =
             containers.extract_if(.., |_, (host, _)| *host == id).collect();
         for Record { network, address, lease } in leases {
             let lease = lease.as_ref().filter(|lease| lease.rests_until.is_none());
             let Some(lease) = lease else { continue };
             let (key, container) = ((network.clone(), *address), (id, lease.owner.clone()));
-            let known = before.remove(&key);
-            assert!(known.as_ref() == Some(&container) || in_flight.as_ref() == Some(&key));
+            let old_container = expected.remove(&key);
+            assert!(old_container.as_ref() == Some(&container) || in_flight.as_ref() == Some(&key));
             assert_eq!(containers.insert(key, container), None);
         }
-        assert!(before.keys().all(|key| Some(key) == in_flight.as_ref()), "{before:?} are gone");
+        assert!(
+            expected.keys().all(|key| Some(key) == in_flight.as_ref()),
+            "{expected:?} are gone"
+        );
         drop(containers);
         self.check();
     }
@@ -82,10 +85,10 @@ impl InvariantChecker {
             released_at.insert((id, vni, address), now);
             return;
         }
-        let until = released_at.remove(&(id, vni, address));
+        let release_time = released_at.remove(&(id, vni, address));
         assert!(
-            until.is_none_or(|until| now - until >= QUARANTINE),
-            "{address} was used at {until:?}"
+            release_time.is_none_or(|release_time| now - release_time >= QUARANTINE),
+            "{address} was used at {release_time:?}"
         );
         assert_eq!(self.containers.borrow_mut().insert(key, container), None);
         self.history.borrow_mut().containers += 1;
@@ -96,23 +99,26 @@ impl InvariantChecker {
     pub(super) fn check(&self) {
         let held = self.held.borrow();
         let held: Vec<_> = held.iter().map(|(id, held)| (*id, held.borrow())).collect();
-        let blocks = held.iter().flat_map(|(id, held)| held.slices.iter().map(|one| (one, *id)));
+        let blocks =
+            held.iter().flat_map(|(id, held)| held.slices.iter().map(|block| (block, *id)));
         let mut blocks: Vec<_> = blocks.collect();
         blocks.sort_unstable();
-        for both in blocks.windows(2) {
-            let [(one, _), (next, _)] = both else { unreachable!() };
-            assert!(one.network != next.network || one.last < next.first, "{both:?}");
+        for pair in blocks.windows(2) {
+            let [(block, _), (successor, _)] = pair else { unreachable!() };
+            assert!(block.network != successor.network || block.last < successor.first, "{pair:?}");
         }
-        let ports = held.iter().flat_map(|(id, held)| held.ports.iter().map(|one| (one.port, *id)));
+        let ports =
+            held.iter().flat_map(|(id, held)| held.ports.iter().map(|grant| (grant.port, *id)));
         let mut ports: Vec<_> = ports.collect();
         ports.sort_unstable();
-        assert!(ports.windows(2).all(|both| both[0].0 != both[1].0), "{ports:?}");
+        assert!(ports.windows(2).all(|pair| pair[0].0 != pair[1].0), "{ports:?}");
         for ((network, address), (id, owner)) in &*self.containers.borrow() {
             let has_address =
                 |block: &AddressBlock| block.network == *network && block.contains(*address);
-            let own = held.iter().find(|(host, _)| host == id).map(|(_, held)| &held.slices);
+            let host_blocks =
+                held.iter().find(|(host, _)| host == id).map(|(_, held)| &held.slices);
             assert!(
-                own.is_some_and(|own| own.iter().any(has_address)),
+                host_blocks.is_some_and(|host_blocks| host_blocks.iter().any(has_address)),
                 "{address} of {owner} on {id}"
             );
         }

@@ -61,10 +61,10 @@ impl Calls {
     /// Records the start of a call, unless it is a retry.
     pub(super) fn begin(&self, Request { host, session, serial, asks }: &Request) {
         let (host, key, asks, begin) = (*host, (session.start, *serial), asks.clone(), self.now());
-        let mut all = self.all.borrow_mut();
-        if !all.iter().any(|call| (call.host, call.key) == (host, key)) {
+        let mut calls = self.all.borrow_mut();
+        if !calls.iter().any(|call| (call.host, call.key) == (host, key)) {
             let (end, are_clocks_right, outcome) = (Duration::MAX, false, Outcome::Pending);
-            all.push(Call { host, key, asks, begin, end, are_clocks_right, outcome });
+            calls.push(Call { host, key, asks, begin, end, are_clocks_right, outcome });
         }
     }
 
@@ -77,9 +77,9 @@ impl Calls {
             Ok(Grant::All(held)) => Some(held),
             _ => None,
         });
-        let mut all = self.all.borrow_mut();
-        let open = all.iter_mut().filter(|call| call.host == request.host);
-        for call in open.filter(|call| matches!(call.outcome, Outcome::Pending)) {
+        let mut calls = self.all.borrow_mut();
+        let host_calls = calls.iter_mut().filter(|call| call.host == request.host);
+        for call in host_calls.filter(|call| matches!(call.outcome, Outcome::Pending)) {
             call.outcome = match review {
                 _ if call.key == key => Outcome::Answers(index, answers.clone()),
                 Some(held) => Outcome::Review(held.clone()),
@@ -126,38 +126,41 @@ fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
 
 impl Search<'_> {
     /// Whether the remaining calls can be linearized. No applied call began after `latest`.
-    fn extend(&mut self, done: &mut Vec<bool>, model: &Model, latest: Duration) -> bool {
+    fn extend(&mut self, applied: &mut Vec<bool>, model: &Model, latest: Duration) -> bool {
         let calls = self.calls;
-        let left = || (0..calls.len()).filter(|&call| !done[call]);
+        let remaining = || (0..calls.len()).filter(|&call| !applied[call]);
         let is_answered = |call: &usize| matches!(calls[*call].outcome, Outcome::Answers(..));
         // The earliest remaining reply. Any call that began after it must come later.
-        let Some(first) = left().filter(is_answered).map(|call| calls[call].end).min() else {
+        let Some(earliest_end) = remaining().filter(is_answered).map(|call| calls[call].end).min()
+        else {
             return true;
         };
-        if !self.dead_ends.is_empty() && self.dead_ends.contains(&(done.clone(), model.clone())) {
+        if !self.dead_ends.is_empty() && self.dead_ends.contains(&(applied.clone(), model.clone()))
+        {
             return false;
         }
-        let is_next =
-            |&call: &usize| !done[call] && calls[call].begin < first && calls[call].end > latest;
-        let next: Vec<_> = self.tried.iter().copied().filter(is_next).collect();
-        let count = done.iter().filter(|done| **done).count();
+        let is_next = |&call: &usize| {
+            !applied[call] && calls[call].begin < earliest_end && calls[call].end > latest
+        };
+        let candidates: Vec<_> = self.tried.iter().copied().filter(is_next).collect();
+        let count = applied.iter().filter(|applied| **applied).count();
         if count >= self.longest.0 {
-            self.longest = (count, next.clone());
+            self.longest = (count, candidates.clone());
         }
-        for call in next {
-            let mut next = model.clone();
+        for call in candidates {
+            let mut new_model = model.clone();
             // An unanswered call without an effect need not be placed.
-            let is_candidate =
-                calls[call].matches_model(&mut next) && (is_answered(&call) || next != *model);
+            let is_candidate = calls[call].matches_model(&mut new_model)
+                && (is_answered(&call) || new_model != *model);
             if is_candidate {
-                done[call] = true;
-                if self.extend(done, &next, latest.max(calls[call].begin)) {
+                applied[call] = true;
+                if self.extend(applied, &new_model, latest.max(calls[call].begin)) {
                     return true;
                 }
-                done[call] = false;
+                applied[call] = false;
             }
         }
-        self.dead_ends.insert((done.clone(), model.clone()));
+        self.dead_ends.insert((applied.clone(), model.clone()));
         false
     }
 }
@@ -216,32 +219,32 @@ mod tests {
 
     #[test]
     fn port_granted_to_two_hosts_is_not_linearizable() {
-        let first = call(1, (0, 2), publish(), granted());
-        assert!(linearize(&[first.clone(), call(2, (1, 3), publish(), taken(1))]).is_ok());
+        let grant = call(1, (0, 2), publish(), granted());
+        assert!(linearize(&[grant.clone(), call(2, (1, 3), publish(), taken(1))]).is_ok());
         let second = call(2, (4, 5), publish(), granted());
-        assert!(linearize(&[first.clone(), second.clone()]).is_err());
+        assert!(linearize(&[grant.clone(), second.clone()]).is_err());
         let release = |time| call(1, time, unpublish(), answer(Ok(Grant::Done)));
-        assert!(linearize(&[first.clone(), second.clone(), release((3, 9))]).is_ok());
+        assert!(linearize(&[grant.clone(), second.clone(), release((3, 9))]).is_ok());
         // The release starts after the second grant has ended.
-        assert!(linearize(&[first, second, release((6, 9))]).is_err());
+        assert!(linearize(&[grant, second, release((6, 9))]).is_err());
     }
 
     #[test]
     fn request_without_a_reply_may_or_may_not_have_been_applied() {
         let lost = |time, op, held| call(1, time, op, Outcome::Review(held));
-        let other = |time, outcome| call(2, time, publish(), outcome);
+        let rival_call = |time, outcome| call(2, time, publish(), outcome);
         let held = vec![super::super::published(80)];
-        assert!(linearize(&[lost((0, 5), publish(), held), other((1, 2), taken(1))]).is_ok());
+        assert!(linearize(&[lost((0, 5), publish(), held), rival_call((1, 2), taken(1))]).is_ok());
         assert!(
-            linearize(&[lost((0, 5), publish(), Vec::new()), other((1, 2), granted())]).is_ok()
+            linearize(&[lost((0, 5), publish(), Vec::new()), rival_call((1, 2), granted())])
+                .is_ok()
         );
-        assert!(linearize(&[other((1, 2), taken(1))]).is_err());
-        let started =
-            [call(1, (0, 1), publish(), granted()), lost((2, 5), unpublish(), Vec::new())];
-        let later = |second| [other((3, 4), taken(1)), other(second, granted())];
-        assert!(linearize(&[started.clone(), later((6, 7))].concat()).is_ok());
+        assert!(linearize(&[rival_call((1, 2), taken(1))]).is_err());
+        let prefix = [call(1, (0, 1), publish(), granted()), lost((2, 5), unpublish(), Vec::new())];
+        let rival_calls = |second| [rival_call((3, 4), taken(1)), rival_call(second, granted())];
+        assert!(linearize(&[prefix.clone(), rival_calls((6, 7))].concat()).is_ok());
         // A request cannot take effect after the restart.
-        let late = [other((6, 7), taken(1)), other((8, 9), granted())];
-        assert!(linearize(&[started, late].concat()).is_err());
+        let late_calls = [rival_call((6, 7), taken(1)), rival_call((8, 9), granted())];
+        assert!(linearize(&[prefix, late_calls].concat()).is_err());
     }
 }

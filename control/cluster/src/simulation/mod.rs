@@ -48,12 +48,12 @@ fn published(port: u16) -> Grant {
 
 /// Injects random faults during the fault period, and then repairs everything.
 async fn inject_faults(world: &Rc<World>) {
-    let any = || HostId(Random.gen_range(1..=MANAGERS));
+    let pick = || HostId(Random.gen_range(1..=MANAGERS));
     while world.elapsed() < FAULT_PERIOD {
         sleep(Duration::from_millis(Random.gen_range(100..2_000))).await;
         match Random.gen_range(0..11) {
             0 | 1 => {
-                let id = any();
+                let id = pick();
                 if Random.r#gen() {
                     // The crash interrupts a write.
                     world.fill(id);
@@ -64,11 +64,11 @@ async fn inject_faults(world: &Rc<World>) {
             10 => world.fill(HostId(Random.gen_range(1..=MANAGERS + HOSTS))),
             2..=4 => world.restore(),
             5 => {
-                let all = || (1..=MANAGERS + HOSTS).map(HostId);
-                let partitioned: Vec<_> = all().filter(|_| Random.gen_range(0..3) == 0).collect();
+                let hosts = || (1..=MANAGERS + HOSTS).map(HostId);
+                let partitioned: Vec<_> = hosts().filter(|_| Random.gen_range(0..3) == 0).collect();
                 let is_cut =
                     |(a, b): &(HostId, HostId)| partitioned.contains(a) != partitioned.contains(b);
-                let links = all().flat_map(|from| all().map(move |to| (from, to)));
+                let links = hosts().flat_map(|from| hosts().map(move |to| (from, to)));
                 // Some partitions are one-way.
                 let is_two_way = Random.r#gen::<bool>();
                 world.cut(
@@ -83,13 +83,13 @@ async fn inject_faults(world: &Rc<World>) {
             }
             7 => {
                 let time = Duration::from_secs(Random.gen_range(0..1_000));
-                world.clocks.borrow_mut().insert(any(), time);
+                world.clocks.borrow_mut().insert(pick(), time);
             }
             _ => {
                 let role = if Random.r#gen() { Role::Manager } else { Role::Worker };
-                let change = RaftOperation::Change(Change::Appoint { host: any(), role });
+                let change = RaftOperation::Change(Change::Appoint { host: pick(), role });
                 // The request goes to a random manager, which may not be the leader.
-                let _ = timeout(REPLY_TIMEOUT, world.submit((any(), any()), change)).await;
+                let _ = timeout(REPLY_TIMEOUT, world.submit((pick(), pick()), change)).await;
             }
         }
     }
@@ -104,15 +104,15 @@ fn member(number: u64) -> Member {
 }
 
 async fn init_cluster(world: &Rc<World>) {
-    let first = HostId(1);
-    world.start(first).await;
+    let leader = HostId(1);
+    world.start(leader).await;
     let (authority, secrets) = (Authority::new().unwrap(), BTreeMap::new());
-    let found = Change::Found { authority, member: member(1), secrets };
-    let manager = world.manager(first).unwrap();
-    manager.initialize(member(1).address, found).await.unwrap();
+    let init = Change::Found { authority, member: member(1), secrets };
+    let manager = world.manager(leader).unwrap();
+    manager.initialize(member(1).address, init).await.unwrap();
     for number in 2..=MANAGERS {
         let admit = RaftOperation::Change(Change::Admit(member(number)));
-        world.submit((first, first), admit).await.unwrap().unwrap();
+        world.submit((leader, leader), admit).await.unwrap().unwrap();
     }
 }
 
@@ -183,9 +183,9 @@ impl Drop for SeedReporter {
 
 /// Runs a simulation for each seed, on all cores.
 pub(crate) fn for_each_seed(seeds: &Range<u64>, run: impl Fn(u64) + Sync) {
-    let next = AtomicU64::new(seeds.start);
-    let all = || std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-    let work = || all().take_while(|seed| seeds.contains(seed)).for_each(&run);
+    let counter = AtomicU64::new(seeds.start);
+    let next_seeds = || std::iter::repeat_with(|| counter.fetch_add(1, Ordering::Relaxed));
+    let work = || next_seeds().take_while(|seed| seeds.contains(seed)).for_each(&run);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| (0..threads).for_each(|_| _ = scope.spawn(work)));
 }
@@ -242,15 +242,15 @@ fn a_new_leader_is_elected_within_three_simulated_seconds() {
 fn losses_and_an_isolated_follower_cause_no_election() {
     for_each_seed(&seeds(20), |seed| {
         with_voters(seed, async |world| {
-            let before = leader_and_term(world, HostId(2));
-            let others = (1..=MANAGERS).map(HostId);
-            world.cut(others.flat_map(|other| [(HostId(2), other), (other, HostId(2))]));
+            let initial = leader_and_term(world, HostId(2));
+            let managers = (1..=MANAGERS).map(HostId);
+            world.cut(managers.flat_map(|other| [(HostId(2), other), (other, HostId(2))]));
             sleep(Duration::from_secs(8)).await;
             world.cut([]);
             sleep(Duration::from_secs(3)).await;
             world.loss.set(20);
             sleep(Duration::from_secs(60)).await;
-            assert_eq!(leader_and_term(world, HostId(2)), before);
+            assert_eq!(leader_and_term(world, HostId(2)), initial);
         });
     });
 }

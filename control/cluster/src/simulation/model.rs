@@ -43,9 +43,9 @@ impl Model {
     pub(super) fn grant(&mut self, call: &Call, op: &AllocRequest, grant: &Grant) -> bool {
         let host = call.host;
         match (op, grant) {
-            (AllocRequest::Review, Grant::All(all)) => {
-                let own = self.held_by(host);
-                own.len() == all.len() && all.iter().all(|grant| own.contains(grant))
+            (AllocRequest::Review, Grant::All(reported)) => {
+                let held = self.held_by(host);
+                held.len() == reported.len() && reported.iter().all(|grant| held.contains(grant))
             }
             (AllocRequest::Attend { .. }, Grant::Done) => true,
             (AllocRequest::CreateNetwork { name, subnets, .. }, Grant::Network(created)) => {
@@ -59,38 +59,39 @@ impl Model {
             }
             (
                 AllocRequest::Lease { network, .. },
-                Grant::Addresses { network: of, first, last },
+                Grant::Addresses { network: name, first, last },
             ) => {
-                let found = self.networks.get_mut(network).filter(|_| network == of);
-                found.is_some_and(|found| found.take((*first, *last), call))
+                let entry = self.networks.get_mut(network).filter(|_| network == name);
+                entry.is_some_and(|entry| entry.take((*first, *last), call))
             }
             (
                 AllocRequest::Claim { network, address },
-                Grant::Addresses { network: of, first, last },
+                Grant::Addresses { network: name, first, last },
             ) => {
-                let found = self.networks.get_mut(network).filter(|_| network == of);
+                let entry = self.networks.get_mut(network).filter(|_| network == name);
                 // The address may be in a larger block that the host holds or has just released.
-                found.is_some_and(|found| {
-                    let same = found.blocks.get(first);
-                    let is_own = same.is_some_and(|same| same.last == *last && same.host == host);
+                entry.is_some_and(|entry| {
+                    let block = entry.blocks.get(first);
+                    let is_own =
+                        block.is_some_and(|block| block.last == *last && block.host == host);
                     if is_own {
-                        found.blocks.remove(first);
+                        entry.blocks.remove(first);
                     }
                     let is_valid = (first..=last).contains(&address) && (is_own || first == last);
-                    is_valid && found.take((*first, *last), call)
+                    is_valid && entry.take((*first, *last), call)
                 })
             }
             (AllocRequest::Return { network, first }, Grant::Done) => {
-                self.networks.get_mut(network).is_some_and(|found| found.release(*first, call))
+                self.networks.get_mut(network).is_some_and(|entry| entry.release(*first, call))
             }
             (
-                AllocRequest::Publish { port: wanted, service, .. },
-                Grant::Port { port, service: of, .. },
+                AllocRequest::Publish { port: requested, service, .. },
+                Grant::Port { port, service: name, .. },
             ) => {
-                let own = (host, service.clone());
-                let before = self.ports.insert(*port, own.clone());
-                let is_free = before.is_none_or(|before| wanted.is_some() && before == own);
-                is_free && service == of && wanted.is_none_or(|wanted| wanted == *port)
+                let publisher = (host, service.clone());
+                let old = self.ports.insert(*port, publisher.clone());
+                let is_free = old.is_none_or(|old| requested.is_some() && old == publisher);
+                is_free && service == name && requested.is_none_or(|requested| requested == *port)
             }
             (AllocRequest::Unpublish { port, service, .. }, Grant::Done) => {
                 self.ports.remove(port) == Some((host, service.clone()))
@@ -101,36 +102,36 @@ impl Model {
 
     /// Whether this error is a valid result of the operation.
     pub(super) fn refuse(&self, call: &Call, op: &AllocRequest, refusal: &AllocError) -> bool {
-        let found = |name: &String| self.networks.get(name);
+        let lookup = |name: &String| self.networks.get(name);
         match (op, refusal) {
             (AllocRequest::CreateNetwork { name, .. }, AllocError::Exists(_)) => {
-                found(name).is_some()
+                lookup(name).is_some()
             }
             (
                 AllocRequest::RemoveNetwork { name }
                 | AllocRequest::Lease { network: name, .. }
                 | AllocRequest::Claim { network: name, .. },
                 AllocError::NoNetwork(_),
-            ) => found(name).is_none(),
+            ) => lookup(name).is_none(),
             (AllocRequest::RemoveNetwork { name }, AllocError::InUse { hosts, .. }) => {
-                let holders = found(name).map(Network::hosts).unwrap_or_default();
+                let holders = lookup(name).map(Network::hosts).unwrap_or_default();
                 !holders.is_empty() && holders == hosts.iter().copied().collect()
             }
             (AllocRequest::Lease { network, .. }, AllocError::NoAddress { taken, all, .. }) => {
-                taken == all && found(network).is_some_and(|network| network.may_have_taken(*all))
+                taken == all && lookup(network).is_some_and(|network| network.may_have_taken(*all))
             }
             (AllocRequest::Claim { network, address }, AllocError::Taken { host, .. }) => {
-                let block = found(network).map(|network| network.block_of(*address));
+                let block = lookup(network).map(|network| network.block_of(*address));
                 block.is_some_and(|block| match block {
                     Some((first, block)) => {
                         let is_part = block.is_held() && first != block.last;
                         block.host == *host && (*host != call.host || is_part)
                     }
-                    None => found(network).is_some_and(|network| network.definition.is_none()),
+                    None => lookup(network).is_some_and(|network| network.definition.is_none()),
                 })
             }
             (AllocRequest::Claim { network, address }, AllocError::OutsideSubnets { .. }) => {
-                found(network).is_some_and(|network| !network.may_contain(*address))
+                lookup(network).is_some_and(|network| !network.may_contain(*address))
             }
             (
                 AllocRequest::Publish { port: Some(port), .. },
@@ -143,43 +144,44 @@ impl Model {
     /// Applies an operation whose reply was lost, by inferring its result from the grants that the host
     /// had `later`.
     pub(super) fn presume(&mut self, call: &Call, op: &AllocRequest, later: &[Grant]) {
-        let own = self.held_by(call.host);
-        let mut new = later.iter().filter(|grant| !own.contains(grant));
+        let held = self.held_by(call.host);
+        let mut new_grants = later.iter().filter(|grant| !held.contains(grant));
         let grant = match op {
             AllocRequest::CreateNetwork { name, .. } => {
                 self.networks.entry(name.clone()).or_default();
                 return;
             }
             AllocRequest::Lease { network, .. } => {
-                let leased = new.filter_map(|grant| match grant {
-                    Grant::Addresses { network: of, first, .. } if of == network => Some((grant, *first)),
+                let leased = new_grants.filter_map(|grant| match grant {
+                    Grant::Addresses { network: name, first, .. } if name == network => Some((grant, *first)),
                     _ => None,
                 });
                 // A block that the same request has claimed more likely results from that claim.
                 let claim = |address| AllocRequest::Claim { network: network.clone(), address };
                 leased.min_by_key(|(_, first)| call.asks.contains(&claim(*first))).map(|(grant, _)| grant)
             }
-            AllocRequest::Claim { network, address } => new.find(|grant| match grant {
-                Grant::Addresses { network: of, first, last } => {
-                    of == network && (first..=last).contains(&address)
+            AllocRequest::Claim { network, address } => new_grants.find(|grant| match grant {
+                Grant::Addresses { network: name, first, last } => {
+                    name == network && (first..=last).contains(&address)
                 }
                 _ => false,
             }),
-            AllocRequest::Publish { port: wanted, .. } => new.find(|grant| {
-                matches!(grant, Grant::Port { port, .. } if wanted.is_none_or(|own| own == *port))
+            AllocRequest::Publish { port: requested, .. } => new_grants.find(|grant| {
+                matches!(grant, Grant::Port { port, .. } if requested.is_none_or(|number| number == *port))
             }),
             _ => Some(&Grant::Done),
         };
-        let mut next = self.clone();
-        if grant.is_some_and(|grant| next.grant(call, op, grant)) {
-            *self = next;
+        let mut model = self.clone();
+        if grant.is_some_and(|grant| model.grant(call, op, grant)) {
+            *self = model;
         }
     }
 
     fn held_by(&self, host: HostId) -> Vec<Grant> {
         let blocks = self.networks.iter().flat_map(|(name, network)| {
-            let own = network.blocks.iter().filter(|(_, one)| one.host == host && one.is_held());
-            own.map(|(first, Block { last, .. })| Grant::Addresses {
+            let held =
+                network.blocks.iter().filter(|(_, block)| block.host == host && block.is_held());
+            held.map(|(first, Block { last, .. })| Grant::Addresses {
                 network: name.clone(),
                 first: *first,
                 last: *last,
@@ -190,17 +192,17 @@ impl Model {
     }
 
     /// Whether a new network has the requested subnets, and shares no VNI or chosen subnet with another.
-    fn is_disjoint(&self, wanted: Option<&[SubnetRequest]>, created: &NetworkDefinition) -> bool {
-        let others = || self.networks.values().filter_map(|other| other.definition.as_ref());
+    fn is_disjoint(&self, requests: Option<&[SubnetRequest]>, created: &NetworkDefinition) -> bool {
+        let networks = || self.networks.values().filter_map(|other| other.definition.as_ref());
         let overlaps = |one: &IpNet, other: &IpNet| one.contains(other) || other.contains(one);
-        let is_valid = |(wanted, subnet): (&SubnetRequest, &IpNet)| match wanted {
+        let is_valid = |(requests, subnet): (&SubnetRequest, &IpNet)| match requests {
             SubnetRequest::Given { prefix, .. } => prefix == subnet,
-            _ => !others().flat_map(|(_, subnets)| subnets).any(|other| overlaps(subnet, other)),
+            _ => !networks().flat_map(|(_, subnets)| subnets).any(|other| overlaps(subnet, other)),
         };
-        let wanted = wanted.unwrap_or(&[SubnetRequest::V4]);
-        wanted.len() == created.subnets.len()
-            && wanted.iter().zip(&created.subnets).all(is_valid)
-            && others().all(|(vni, _)| *vni != created.vni)
+        let requests = requests.unwrap_or(&[SubnetRequest::V4]);
+        requests.len() == created.subnets.len()
+            && requests.iter().zip(&created.subnets).all(is_valid)
+            && networks().all(|(vni, _)| *vni != created.vni)
     }
 }
 
@@ -212,12 +214,12 @@ impl Block {
 
 impl Network {
     fn new(vni: u32, subnets: &[IpNet]) -> Self {
-        let kept = subnets.iter().flat_map(|subnet| {
+        let reserved = subnets.iter().flat_map(|subnet| {
             [Some(subnet.network()), subnet.hosts().next(), Some(subnet.broadcast())]
         });
         let block =
             |address| (address, Block { last: address, host: RESERVED_OWNER, released_at: None });
-        let blocks = kept.flatten().map(block).collect();
+        let blocks = reserved.flatten().map(block).collect();
         Self { definition: Some((vni, subnets.to_vec())), blocks }
     }
 
@@ -228,8 +230,8 @@ impl Network {
     }
 
     fn may_contain(&self, address: IpAddr) -> bool {
-        let known = self.definition.as_ref();
-        known.is_none_or(|(_, subnets)| subnets.iter().any(|subnet| subnet.contains(&address)))
+        let definition = self.definition.as_ref();
+        definition.is_none_or(|(_, subnets)| subnets.iter().any(|subnet| subnet.contains(&address)))
     }
 
     fn block_of(&self, address: IpAddr) -> Option<(IpAddr, &Block)> {
@@ -253,8 +255,8 @@ impl Network {
     }
 
     fn release(&mut self, first: IpAddr, call: &Call) -> bool {
-        let own = |block: &&mut Block| block.host == call.host && block.is_held();
-        let block = self.blocks.get_mut(&first).filter(own);
+        let is_releasable = |block: &&mut Block| block.host == call.host && block.is_held();
+        let block = self.blocks.get_mut(&first).filter(is_releasable);
         block.map(|block| block.released_at = Some(call.begin)).is_some()
     }
 
@@ -265,7 +267,7 @@ impl Network {
             IpAddr::V6(_) => unreachable!("no network here has IPv6"),
         };
         let size = |(first, block): (&IpAddr, &Block)| number(block.last) - number(*first) + 1;
-        let taken: u32 = self.blocks.iter().map(size).sum();
-        self.definition.is_none() || u128::from(taken) == all
+        let used: u32 = self.blocks.iter().map(size).sum();
+        self.definition.is_none() || u128::from(used) == all
     }
 }

@@ -89,7 +89,7 @@ fn no_address_is_allocated_twice_among_a_thousand_hosts() {
                 let (host, network, first, last) =
                     blocks.swap_remove(Random.gen_range(0..blocks.len()));
                 Ipv4AddrRange::new(first, last)
-                    .for_each(|one| _ = simulation.holders.remove(&one.into()));
+                    .for_each(|address| _ = simulation.holders.remove(&address.into()));
                 simulation.allocate(host, AllocRequest::Return { network, first: first.into() });
             }
         }

@@ -98,11 +98,11 @@ impl World {
         };
         // The manager has its own `LocalSet`, so that aborting it ends all its tasks.
         let work = async move {
-            let opened = async {
+            let start_manager = async {
                 Manager::start(id, LogStore::open_on(disk.clone())?, transport, SNAPSHOT_INTERVAL)
                     .await
             };
-            match opened.await {
+            match start_manager.await {
                 Ok(manager) => {
                     let _ = sender.send(manager.clone());
                     spawn_local(manager.clone().run_timers(pre_vote));
@@ -131,11 +131,11 @@ impl World {
     /// its tasks.
     pub(super) fn kill(&self, id: HostId) {
         let loses_power = Random.r#gen();
-        let next = |disk: &mut Disk| {
+        let apply_fault = |disk: &mut Disk| {
             *disk = if loses_power { disk.lose_power() } else { disk.kill_processes() };
             disk.fill(false);
         };
-        self.disks.borrow_mut().entry(id).and_modify(next);
+        self.disks.borrow_mut().entry(id).and_modify(apply_fault);
     }
 
     /// Makes a host's disk fill up after a few writes.
@@ -160,15 +160,15 @@ impl World {
             return;
         }
         if let Some(view) = self.view_for(id).await {
-            let mut known = self.known.borrow_mut();
-            let known = known.entry(id).or_default();
-            if view.revision > known.revision {
-                *known = view;
+            let mut cached = self.known.borrow_mut();
+            let cached = cached.entry(id).or_default();
+            if view.revision > cached.revision {
+                *cached = view;
             }
         }
-        let known = self.known.borrow().get(&id).cloned().unwrap_or_default();
-        let is_manager = known.members.get(&id).is_some_and(|own| own.role == Role::Manager);
-        let is_wanted = is_manager || known.keeping.contains(&id);
+        let cached = self.known.borrow().get(&id).cloned().unwrap_or_default();
+        let is_manager = cached.members.get(&id).is_some_and(|member| member.role == Role::Manager);
+        let needs_raft = is_manager || cached.keeping.contains(&id);
         // A manager whose write has failed stops, and restarts from its disk.
         if let Some(failure) = self.manager(id).and_then(|manager| manager.failure()) {
             assert!(matches!(failure, Fatal::StorageError(_)), "{id}: {failure}");
@@ -179,11 +179,11 @@ impl World {
             return;
         }
         let is_running = self.running.borrow().contains_key(&id);
-        if is_wanted && !is_running {
+        if needs_raft && !is_running {
             let has_log = self.disks.borrow().contains_key(&id);
-            assert!(has_log || !known.deciding.contains(&id), "{id} has lost its Raft log");
+            assert!(has_log || !cached.deciding.contains(&id), "{id} has lost its Raft log");
             self.start(id).await;
-        } else if !is_wanted && is_running && known.revision > 0 {
+        } else if !needs_raft && is_running && cached.revision > 0 {
             let stopped = self.running.borrow_mut().remove(&id);
             stopped.inspect(|running| running.task.abort());
             self.disks.borrow_mut().remove(&id);
@@ -204,8 +204,8 @@ impl World {
     /// A manager, if the voters equal the managers and all have the same state.
     pub(super) fn converged_manager(&self) -> Option<Manager> {
         let running = self.running.borrow();
-        let all = running.values().map(|running| &running.manager);
-        let newest = all.max_by_key(|manager| manager.machine().view().revision)?;
+        let running_managers = running.values().map(|running| &running.manager);
+        let newest = running_managers.max_by_key(|manager| manager.machine().view().revision)?;
         let View { members, deciding, .. } = newest.machine().view();
         let managers = members.iter().filter(|(_, member)| member.role == Role::Manager);
         let is_same = |id: &HostId| {
@@ -254,9 +254,9 @@ impl World {
     ) -> Result<Submitted, Lost> {
         let start = self.clocks.borrow().get(&link.1).copied().unwrap_or_default();
         let command = Command { time: start + self.started.elapsed(), wish: operation };
-        let written = self.call(link, async |manager| manager.raft.client_write(command).await);
-        Ok(match written.await? {
-            Ok(done) => Ok((done.log_id.index, done.data)),
+        let call = self.call(link, async |manager| manager.raft.client_write(command).await);
+        Ok(match call.await? {
+            Ok(response) => Ok((response.log_id.index, response.data)),
             Err(error) => Err(error.forward_to_leader().and_then(|leader| leader.leader_id)),
         })
     }

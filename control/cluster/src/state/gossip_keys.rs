@@ -71,19 +71,19 @@ impl GossipKeyring {
 
     /// Takes the step that is due, with `secret` for a new key. Returns whether the keyring has changed.
     pub(crate) fn rotate(&mut self, secret: SecretString, now: Duration) -> bool {
-        let newest = self.keys.last().map_or(0, |key| key.number);
+        let newest_number = self.keys.last().map_or(0, |key| key.number);
         match self.next(now) {
             None => return false,
             Some(Step::Add) => {
                 self.keys.retain(|key| key.number == self.primary);
-                self.keys.push(Key { number: newest.wrapping_add(1), secret });
+                self.keys.push(Key { number: newest_number.wrapping_add(1), secret });
                 (self.is_rotation_requested, self.rotated_at) = (false, now);
                 // The very first key becomes primary at once.
                 if let [only] = &*self.keys {
                     self.primary = only.number;
                 }
             }
-            Some(Step::Promote) => (self.primary, self.rotated_at) = (newest, now),
+            Some(Step::Promote) => (self.primary, self.rotated_at) = (newest_number, now),
             Some(Step::Retire) => self.keys.retain(|key| key.number == self.primary),
         }
         true
@@ -92,13 +92,13 @@ impl GossipKeyring {
     fn next(&self, now: Duration) -> Option<Step> {
         let age = now.saturating_sub(self.rotated_at);
         let Some(newest) = self.keys.last() else { return Some(Step::Add) };
-        let (step, after) = match newest.number == self.primary {
+        let (step, min_age) = match newest.number == self.primary {
             false => (Step::Promote, PROPAGATION_TIME),
             true if self.is_rotation_requested => (Step::Add, PROPAGATION_TIME),
             true if self.keys.len() > 1 => (Step::Retire, OLD_KEY_RETENTION),
             true => (Step::Add, LIFETIME),
         };
-        (age >= after).then_some(step)
+        (age >= min_age).then_some(step)
     }
 }
 
@@ -139,9 +139,9 @@ impl GossipCipher {
         let mut datagram = [header.as_bytes(), message].concat();
         let sealed = &mut datagram[size_of::<DatagramHeader>()..];
         let key = self.key(self.primary)?;
-        let seal =
+        let result =
             key.seal_in_place_separate_tag(Aad::from(&header.as_bytes()[..AAD_BYTES]), sealed);
-        let (nonce, tag) = seal.ok()?;
+        let (nonce, tag) = result.ok()?;
         header.nonce = *nonce.as_ref();
         datagram[..size_of::<DatagramHeader>()].copy_from_slice(header.as_bytes());
         datagram.extend_from_slice(tag.as_ref());
@@ -156,12 +156,12 @@ impl GossipCipher {
         }
         let key = self.key(header.key.get())?;
         let nonce = Nonce::assume_unique_for_key(header.nonce);
-        let opened = key.open_in_place(nonce, Aad::from(&header.as_bytes()[..AAD_BYTES]), sealed);
-        opened.ok().map(|message| &*message)
+        let result = key.open_in_place(nonce, Aad::from(&header.as_bytes()[..AAD_BYTES]), sealed);
+        result.ok().map(|message| &*message)
     }
 
     fn key(&self, number: u32) -> Option<&RandomizedNonceKey> {
-        self.keys.iter().find(|(own, _)| *own == number).map(|(_, key)| key)
+        self.keys.iter().find(|(key_number, _)| *key_number == number).map(|(_, key)| key)
     }
 }
 
@@ -194,22 +194,23 @@ mod tests {
         let mut keyring = GossipKeyring::default();
         let now = 100 * MINUTE;
         keyring.rotate(SecretString::random::<32>(), now);
-        let first = keyring.primary;
+        let initial_key = keyring.primary;
         let mut history = rotate(&mut keyring, now, 30 * 60 * MINUTE);
-        assert_eq!(keyring.primary, first + 2, "one in twelve hours");
+        assert_eq!(keyring.primary, initial_key + 2, "one in twelve hours");
         keyring.request_rotation();
         keyring.request_rotation();
         history.extend(rotate(&mut keyring, now + 30 * 60 * MINUTE, 10 * MINUTE));
-        assert_eq!(keyring.primary, first + 3, "one when it is wanted");
+        assert_eq!(keyring.primary, initial_key + 3, "one when it is wanted");
         assert!(history.iter().all(|(_, keyring)| keyring.keys.len() <= 2));
-        for (number, (at, newer)) in history.iter().enumerate() {
+        for (number, (time, newer)) in history.iter().enumerate() {
             // A host whose view lags by the full propagation time.
-            let known = history[..number].iter().rfind(|(then, _)| *then + PROPAGATION_TIME <= *at);
-            let Some((_, older)) = known else { continue };
+            let lagging =
+                history[..number].iter().rfind(|(since, _)| *since + PROPAGATION_TIME <= *time);
+            let Some((_, older)) = lagging else { continue };
             let (newer, older) = (GossipCipher::new(newer), GossipCipher::new(older));
             for (from, to) in [(&newer, &older), (&older, &newer)] {
                 let mut sealed = from.seal(b"hello").unwrap();
-                assert_eq!(to.open(&mut sealed), Some(&b"hello"[..]), "{at:?}");
+                assert_eq!(to.open(&mut sealed), Some(&b"hello"[..]), "{time:?}");
             }
         }
     }
@@ -235,9 +236,9 @@ mod tests {
         let sealed = cipher.seal(b"hello").unwrap();
         assert_ne!(cipher.seal(b"hello").unwrap(), sealed);
         for offset in 0..sealed.len() {
-            let mut changed = sealed.clone();
-            changed[offset] ^= 1;
-            assert_eq!(cipher.open(&mut changed), None, "{offset}");
+            let mut corrupted = sealed.clone();
+            corrupted[offset] ^= 1;
+            assert_eq!(cipher.open(&mut corrupted), None, "{offset}");
             assert_eq!(cipher.open(&mut sealed.clone()[..offset]), None, "{offset}");
         }
         assert_eq!(cipher.open(&mut sealed.clone()), Some(&b"hello"[..]));

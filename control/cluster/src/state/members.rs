@@ -203,10 +203,7 @@ impl MemberTable {
     }
 
     /// Applies a change. Returns the host that it concerns, or else the first member.
-    ///
-    /// # Errors
-    ///
-    /// [`MembershipError`], after which nothing has changed.
+    /// After an error nothing has changed.
     pub fn apply(&mut self, change: Change) -> Result<HostId, MembershipError> {
         match change {
             Change::Found { authority, secrets, .. } if self.may_rotate_to(&authority) => {
@@ -221,9 +218,9 @@ impl MemberTable {
             }
             Change::Admit(member) => self.admit(member),
             Change::Update { host, member } => {
-                let known = self.members.get(&host).ok_or(MembershipError::NoHost(host))?.clone();
+                let entry = self.members.get(&host).ok_or(MembershipError::NoHost(host))?.clone();
                 let Member { address, underlay, version, .. } = member;
-                self.put(host, Member { address, underlay, version, ..known })
+                self.put(host, Member { address, underlay, version, ..entry })
             }
             Change::Rotate { role, secret } => {
                 self.secrets.insert(role, secret);
@@ -237,8 +234,8 @@ impl MemberTable {
                 if role != Role::Manager {
                     self.protect_last_manager(host)?;
                 }
-                let known = self.members.get(&host).ok_or(MembershipError::NoHost(host))?;
-                let member = Member { role, ..known.clone() };
+                let entry = self.members.get(&host).ok_or(MembershipError::NoHost(host))?;
+                let member = Member { role, ..entry.clone() };
                 self.check_version(&member)?;
                 self.members.insert(host, member);
                 Ok(host)
@@ -264,28 +261,28 @@ impl MemberTable {
 
     /// A manager that joins again with a worker's token stays a manager.
     fn admit(&mut self, mut member: Member) -> Result<HostId, MembershipError> {
-        let known = self.known_by(member.fingerprint);
-        let role = known.and_then(|host| Some(self.members.get(&host)?.role));
+        let known_host = self.known_by(member.fingerprint);
+        let role = known_host.and_then(|host| Some(self.members.get(&host)?.role));
         member.role = role.map_or(member.role, |role| role.max(member.role));
-        self.put(known.unwrap_or(HostId(self.last.0 + 1)), member)
+        self.put(known_host.unwrap_or(HostId(self.last.0 + 1)), member)
     }
 
     /// Inserts or replaces a member, unless its version, name or address conflicts with the others.
-    fn put(&mut self, own: HostId, member: Member) -> Result<HostId, MembershipError> {
+    fn put(&mut self, id: HostId, member: Member) -> Result<HostId, MembershipError> {
         self.check_version(&member)?;
-        for (&host, other) in self.members.iter().filter(|(host, _)| **host != own) {
+        for (&host, other) in self.members.iter().filter(|(host, _)| **host != id) {
             if other.name == member.name {
                 return Err(MembershipError::NameTaken { name: member.name, host });
             }
-            let shared = member.underlay.iter().find(|address| other.underlay.contains(address));
-            if let Some(&address) = shared {
+            let conflict = member.underlay.iter().find(|address| other.underlay.contains(address));
+            if let Some(&address) = conflict {
                 return Err(MembershipError::AddressTaken { address, host });
             }
         }
-        self.last = self.last.max(own);
-        self.members.insert(own, member);
+        self.last = self.last.max(id);
+        self.members.insert(id, member);
         self.update_cluster_version();
-        Ok(own)
+        Ok(id)
     }
 
     /// Notes that the log has a command which needs this protocol version.
@@ -303,9 +300,9 @@ impl MemberTable {
     }
 
     fn update_cluster_version(&mut self) {
-        let all = self.members.values().map(|member| member.version).min();
-        self.admits_older_workers &= all <= Some(self.version);
-        self.version = self.version.max(all.unwrap_or_default());
+        let min_version = self.members.values().map(|member| member.version).min();
+        self.admits_older_workers &= min_version <= Some(self.version);
+        self.version = self.version.max(min_version.unwrap_or_default());
     }
 
     fn protect_last_manager(&self, host: HostId) -> Result<(), MembershipError> {
@@ -323,10 +320,11 @@ mod tests {
     #[test]
     fn ca_rotation_requires_protocol_version_2() {
         let (mut table, authority) = (initialized(), Authority::new().unwrap());
-        let (own, secrets) = (member(1, Role::Manager), BTreeMap::new());
-        let rotation = Change::Found { authority: authority.clone(), member: own.clone(), secrets };
+        let (manager, secrets) = (member(1, Role::Manager), BTreeMap::new());
+        let rotation =
+            Change::Found { authority: authority.clone(), member: manager.clone(), secrets };
         assert_eq!(table.apply(rotation.clone()), Err(MembershipError::Founded));
-        let upgraded = Member { version: CA_ROTATION, ..own };
+        let upgraded = Member { version: CA_ROTATION, ..manager };
         table.apply(Change::Update { host: HostId(1), member: upgraded }).unwrap();
         table.apply(rotation).unwrap();
         assert_eq!((table.authority(), table.members().len()), (Some(&authority), 1));
@@ -335,9 +333,9 @@ mod tests {
     fn initialized() -> MemberTable {
         let mut table = MemberTable::default();
         let (authority, member) = (Authority::new().unwrap(), member(1, Role::Manager));
-        let found = Change::Found { authority, member, secrets: BTreeMap::new() };
-        assert_eq!(table.apply(found.clone()), Ok(HostId(1)));
-        assert_eq!(table.apply(found), Err(MembershipError::Founded));
+        let init = Change::Found { authority, member, secrets: BTreeMap::new() };
+        assert_eq!(table.apply(init.clone()), Ok(HostId(1)));
+        assert_eq!(table.apply(init), Err(MembershipError::Founded));
         table
     }
 
@@ -366,14 +364,14 @@ mod tests {
         let reported = Member { version: 2, ..member(3, Role::Manager) };
         assert_eq!(table.apply(update(2, reported.clone())), Ok(HostId(2)));
         let Member { address, underlay, version, .. } = reported.clone();
-        let wanted = Member { address, underlay, version, ..member(2, Role::Worker) };
-        assert_eq!(table.members()[&HostId(2)], wanted);
-        let taken = table.apply(update(2, member(1, Role::Worker)));
+        let expected = Member { address, underlay, version, ..member(2, Role::Worker) };
+        assert_eq!(table.members()[&HostId(2)], expected);
+        let result = table.apply(update(2, member(1, Role::Worker)));
         assert!(
-            matches!(taken, Err(MembershipError::AddressTaken { host: HostId(1), .. })),
-            "{taken:?}"
+            matches!(result, Err(MembershipError::AddressTaken { host: HostId(1), .. })),
+            "{result:?}"
         );
-        assert_eq!(table.members()[&HostId(2)], wanted);
+        assert_eq!(table.members()[&HostId(2)], expected);
         table.apply(Change::Dismiss(HostId(2))).unwrap();
         assert_eq!(table.apply(update(2, reported)), Err(MembershipError::NoHost(HostId(2))));
     }
@@ -382,14 +380,14 @@ mod tests {
     fn duplicate_name_or_address_is_refused() {
         let mut table = initialized();
         let same_name = Member { name: "host-1".to_owned(), ..member(2, Role::Worker) };
-        let taken = MembershipError::NameTaken { name: "host-1".to_owned(), host: HostId(1) };
-        assert_eq!(table.apply(Change::Admit(same_name)), Err(taken));
+        let error = MembershipError::NameTaken { name: "host-1".to_owned(), host: HostId(1) };
+        assert_eq!(table.apply(Change::Admit(same_name)), Err(error));
         let same_address =
             Member { underlay: member(1, Role::Worker).underlay, ..member(2, Role::Worker) };
-        let refused = table.apply(Change::Admit(same_address));
+        let result = table.apply(Change::Admit(same_address));
         assert!(
-            matches!(refused, Err(MembershipError::AddressTaken { host: HostId(1), .. })),
-            "{refused:?}"
+            matches!(result, Err(MembershipError::AddressTaken { host: HostId(1), .. })),
+            "{result:?}"
         );
     }
 
@@ -404,16 +402,16 @@ mod tests {
         table.apply(Change::Admit(with_version(2, 2))).unwrap();
         table.apply(Change::Admit(with_version(1, 2))).unwrap();
         assert!(table.lacks(2).is_none() && table.lacks(3).is_some());
-        let old = Err(MembershipError::Version { cluster: 2, host: 1 });
-        assert_eq!(table.apply(Change::Admit(with_version(2, 1))), old);
-        assert_eq!(table.apply(Change::Admit(with_version(3, 1))), old);
-        let new = Err(MembershipError::Version { cluster: 2, host: 4 });
-        assert_eq!(table.apply(Change::Admit(with_version(3, 4))), new);
+        let too_old = Err(MembershipError::Version { cluster: 2, host: 1 });
+        assert_eq!(table.apply(Change::Admit(with_version(2, 1))), too_old);
+        assert_eq!(table.apply(Change::Admit(with_version(3, 1))), too_old);
+        let too_new = Err(MembershipError::Version { cluster: 2, host: 4 });
+        assert_eq!(table.apply(Change::Admit(with_version(3, 4))), too_new);
         let mut table = initialized();
         table.apply(Change::Admit(with_version(2, 2))).unwrap();
         table.apply(Change::Appoint { host: HostId(2), role: Role::Manager }).unwrap();
         table.apply(Change::Dismiss(HostId(1))).unwrap();
-        assert_eq!(table.apply(Change::Admit(with_version(3, 1))), old);
+        assert_eq!(table.apply(Change::Admit(with_version(3, 1))), too_old);
     }
 
     #[test]
@@ -423,25 +421,25 @@ mod tests {
         let mut table = MemberTable::default();
         let member = with_version(1, Role::Manager, 2);
         table.apply(Change::Found { authority, member, secrets }).unwrap();
-        let old = Err(MembershipError::Version { cluster: 2, host: 1 });
-        assert_eq!(table.apply(Change::Admit(with_version(2, Role::Manager, 1))), old);
+        let too_old = Err(MembershipError::Version { cluster: 2, host: 1 });
+        assert_eq!(table.apply(Change::Admit(with_version(2, Role::Manager, 1))), too_old);
         table.note_command(1);
         let host = table.apply(Change::Admit(with_version(2, Role::Worker, 1))).unwrap();
-        assert_eq!(table.apply(Change::Appoint { host, role: Role::Manager }), old);
+        assert_eq!(table.apply(Change::Appoint { host, role: Role::Manager }), too_old);
         table.apply(Change::Dismiss(host)).unwrap();
         table.note_command(2);
-        assert_eq!(table.apply(Change::Admit(with_version(3, Role::Worker, 1))), old);
+        assert_eq!(table.apply(Change::Admit(with_version(3, Role::Worker, 1))), too_old);
     }
 
     #[test]
     fn last_manager_cannot_be_demoted_or_removed() {
         let mut table = initialized();
         let demote = |host| Change::Appoint { host, role: Role::Worker };
-        let last = Err(MembershipError::LastManager(HostId(1)));
-        assert_eq!(table.apply(demote(HostId(1))), last);
-        assert_eq!(table.apply(Change::Dismiss(HostId(1))), last);
+        let refusal = Err(MembershipError::LastManager(HostId(1)));
+        assert_eq!(table.apply(demote(HostId(1))), refusal);
+        assert_eq!(table.apply(Change::Dismiss(HostId(1))), refusal);
         table.apply(Change::Admit(member(2, Role::Worker))).unwrap();
-        assert_eq!(table.apply(Change::Dismiss(HostId(1))), last);
+        assert_eq!(table.apply(Change::Dismiss(HostId(1))), refusal);
         let promote = Change::Appoint { host: HostId(2), role: Role::Manager };
         assert_eq!(table.apply(promote), Ok(HostId(2)));
         assert_eq!(table.apply(demote(HostId(1))), Ok(HostId(1)));

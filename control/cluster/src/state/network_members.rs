@@ -59,14 +59,14 @@ impl NetworkMembers {
             return;
         }
         self.count += 1;
-        let HostNetworks { networks: before, left, mut stays, .. } =
+        let HostNetworks { networks: previous, left, mut stays, .. } =
             self.hosts.remove(&host).unwrap_or_default();
         stays.retain(|vni, _| networks.contains(vni));
-        stays.extend(networks.difference(&before).filter(|_| left > 0).map(|vni| (*vni, left)));
-        let left = if before.is_subset(&networks) { left } else { self.count };
-        let others: Vec<_> = before.symmetric_difference(&networks).copied().collect();
+        stays.extend(networks.difference(&previous).filter(|_| left > 0).map(|vni| (*vni, left)));
+        let left = if previous.is_subset(&networks) { left } else { self.count };
+        let changed_vnis: Vec<_> = previous.symmetric_difference(&networks).copied().collect();
         self.hosts.insert(host, HostNetworks { networks, since: self.count, left, stays });
-        for network in others {
+        for network in changed_vnis {
             if self.hosts.values().any(|entry| entry.networks.contains(&network)) {
                 self.changed.insert(network, self.count);
             } else {
@@ -101,11 +101,11 @@ impl NetworkMembers {
 
     /// The other hosts in each of a host's networks.
     pub fn around(&self, host: HostId) -> NetworkPeers {
-        let Some(own) = self.hosts.get(&host) else { return NetworkPeers::new() };
+        let Some(local) = self.hosts.get(&host) else { return NetworkPeers::new() };
         let mut present: NetworkPeers =
-            own.networks.iter().map(|vni| (*vni, BTreeSet::new())).collect();
+            local.networks.iter().map(|vni| (*vni, BTreeSet::new())).collect();
         for (other, entry) in self.hosts.iter().filter(|(other, _)| **other != host) {
-            for vni in entry.networks.intersection(&own.networks) {
+            for vni in entry.networks.intersection(&local.networks) {
                 present.entry(*vni).or_default().insert(*other);
             }
         }
@@ -114,10 +114,10 @@ impl NetworkMembers {
 
     /// The membership epochs of a host and of its network peers.
     pub fn stays(&self, host: HostId) -> MembershipEpochs {
-        let Some(own) = self.hosts.get(&host) else { return MembershipEpochs::default() };
-        let mut stays = MembershipEpochs { own: own.left, ..MembershipEpochs::default() };
+        let Some(local) = self.hosts.get(&host) else { return MembershipEpochs::default() };
+        let mut stays = MembershipEpochs { own: local.left, ..MembershipEpochs::default() };
         for (other, entry) in self.hosts.iter().filter(|(other, _)| **other != host) {
-            for (vni, stay) in entry.stays.iter().filter(|(vni, _)| own.networks.contains(vni)) {
+            for (vni, stay) in entry.stays.iter().filter(|(vni, _)| local.networks.contains(vni)) {
                 stays.others.entry(*vni).or_default().insert(*other, *stay);
             }
         }
@@ -134,7 +134,7 @@ mod tests {
         let mut presence = NetworkMembers::default();
         let mut attend = |host, networks: &[u32]| {
             let hosts = [1, 2, 3].map(HostId);
-            let before = hosts.map(|host| presence.revision(host));
+            let old_revisions = hosts.map(|host| presence.revision(host));
             presence.attend(HostId(host), networks.iter().copied().collect());
             let peers = hosts.map(|host| {
                 let peers: BTreeSet<_> = presence.around(host).into_values().flatten().collect();
@@ -142,17 +142,17 @@ mod tests {
             });
             let notified: Vec<_> = (1..)
                 .zip(hosts)
-                .filter(|(n, host)| presence.revision(*host) > before[n - 1])
+                .filter(|(n, host)| presence.revision(*host) > old_revisions[n - 1])
                 .collect();
             (peers, notified.iter().map(|(_, host)| host.0).collect::<Vec<_>>())
         };
-        let none = Vec::<u64>::new;
-        assert_eq!(attend(1, &[5000, 6000]), ([none(), none(), none()], vec![1]));
-        assert_eq!(attend(2, &[5000]), ([vec![2], vec![1], none()], vec![1, 2]));
-        assert_eq!(attend(3, &[7000]), ([vec![2], vec![1], none()], vec![3]));
+        let no_hosts = Vec::<u64>::new;
+        assert_eq!(attend(1, &[5000, 6000]), ([no_hosts(), no_hosts(), no_hosts()], vec![1]));
+        assert_eq!(attend(2, &[5000]), ([vec![2], vec![1], no_hosts()], vec![1, 2]));
+        assert_eq!(attend(3, &[7000]), ([vec![2], vec![1], no_hosts()], vec![3]));
         assert_eq!(attend(3, &[7000, 6000]), ([vec![2, 3], vec![1], vec![1]], vec![1, 3]));
-        assert_eq!(attend(3, &[7000, 6000]).1, none());
-        assert_eq!(attend(1, &[5000]), ([vec![2], vec![1], none()], vec![1, 3]));
+        assert_eq!(attend(3, &[7000, 6000]).1, no_hosts());
+        assert_eq!(attend(1, &[5000]), ([vec![2], vec![1], no_hosts()], vec![1, 3]));
         presence.forget(HostId(2));
         assert!(presence.around(HostId(1)).values().all(BTreeSet::is_empty));
         assert_eq!(presence.changed.keys().copied().collect::<Vec<_>>(), [5000, 6000, 7000]);

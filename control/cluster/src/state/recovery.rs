@@ -29,8 +29,8 @@ impl State {
             return;
         }
         (self.ring, self.view_revision) = (view.ring.clone(), view.revision);
-        let known = self.roster.members().keys().copied();
-        for host in known.filter(|host| !view.members.contains_key(host)).collect::<Vec<_>>() {
+        let hosts = self.roster.members().keys().copied();
+        for host in hosts.filter(|host| !view.members.contains_key(host)).collect::<Vec<_>>() {
             self.release(host, self.clock.now);
         }
         self.roster.restore(view.members.clone());
@@ -38,8 +38,8 @@ impl State {
             view.networks.iter().cloned().partition(CatalogEntry::is_in);
         self.allocations.restore_networks(&networks, self.clock.now);
         let entries = envelopes.iter().filter_map(CatalogEntry::of);
-        let newest = self.catalog.restore(entries, &mut self.allocations, self.clock.now);
-        self.revision = self.revision.max(newest);
+        let catalog_revision = self.catalog.restore(entries, &mut self.allocations, self.clock.now);
+        self.revision = self.revision.max(catalog_revision);
         // The tokens may have been revoked meanwhile.
         for role in [Role::Worker, Role::Manager] {
             let secret = SecretString::random::<16>();
@@ -47,22 +47,19 @@ impl State {
         }
     }
 
-    /// Begins an epoch with `own` as the only manager, and returns its number. It replaces members
+    /// Begins an epoch with only this manager, and returns its number. It replaces members
     /// that have its name or address, unless they have reported their `holdings`.
-    ///
-    /// # Errors
-    ///
-    /// Those of admitting `own`.
     pub(crate) fn begin_epoch(
         &mut self,
         epoch: Epoch,
-        own: Member,
+        manager: Member,
         holdings: &BTreeMap<HostId, Holdings>,
     ) -> Result<HostId, MembershipError> {
         let is_replaced = |host: &HostId, other: &Member| {
-            let shares_address = other.underlay.iter().any(|one| own.underlay.contains(one));
-            (other.name == own.name || shares_address)
-                && other.fingerprint != own.fingerprint
+            let shares_address =
+                other.underlay.iter().any(|address| manager.underlay.contains(address));
+            (other.name == manager.name || shares_address)
+                && other.fingerprint != manager.fingerprint
                 && !holdings.contains_key(host)
         };
         let mut members = self.roster.members().clone();
@@ -71,7 +68,7 @@ impl State {
         }
         members.values_mut().for_each(|member| member.role = Role::Worker);
         self.roster.restore(members);
-        let host = self.roster.apply(Change::Admit(own))?;
+        let host = self.roster.apply(Change::Admit(manager))?;
         self.roster.epoch = epoch;
         for (&host, Holdings { networks, grants }) in holdings {
             if self.roster.members().contains_key(&host) {
@@ -145,7 +142,7 @@ mod tests {
         assert!(recovered.allocations.networks().eq(state.allocations.networks()));
         assert_eq!(recovered.allocations.held_by(HostId(2)), state.allocations.held_by(HostId(2)));
         assert_eq!(recovered.allocations.held_by(HostId(3)), [unreachable]);
-        let next = grant(&mut recovered, 4, lease("new"));
-        assert!(!state.allocations.held_by(HostId(2)).contains(&next));
+        let new_grant = grant(&mut recovered, 4, lease("new"));
+        assert!(!state.allocations.held_by(HostId(2)).contains(&new_grant));
     }
 }

@@ -105,35 +105,35 @@ mod tests {
         name: &str,
     ) {
         for old in examples.remove(name).unwrap_or_else(|| panic!("no {name}")) {
-            let read: T = serde_json::from_str(&old.to_string())
+            let parsed: T = serde_json::from_str(&old.to_string())
                 .unwrap_or_else(|error| panic!("{name}: {error} in {old}"));
-            let new = serde_json::to_value(read).unwrap();
+            let new = serde_json::to_value(parsed).unwrap();
             assert!(contains(&new, &old), "{name}: {old} has become {new}");
         }
     }
 
     #[test]
     fn version_1_messages_and_stored_data_round_trip() {
-        let mut all: BTreeMap<String, Vec<Value>> =
+        let mut examples: BTreeMap<String, Vec<Value>> =
             serde_json::from_str(VERSION_1_EXAMPLES).unwrap();
-        let all = &mut all;
-        check_round_trip::<JoinRequest>(all, "introduction");
-        check_round_trip::<Admission>(all, "admission");
-        check_round_trip::<Member>(all, "member");
-        check_round_trip::<Revision>(all, "revision");
-        check_round_trip::<Option<Update>>(all, "update");
-        check_round_trip::<Request>(all, "request");
-        check_round_trip::<Reply>(all, "reply");
-        check_round_trip::<Role>(all, "role");
-        check_round_trip::<HostId>(all, "host");
-        check_round_trip::<Vec<Usage>>(all, "usage");
-        check_round_trip::<SyncRequest>(all, "question");
-        check_round_trip::<Option<SyncResponse>>(all, "answer");
-        check_round_trip::<Entry>(all, "entry");
-        check_round_trip::<Snapshot>(all, "snapshot");
-        check_round_trip::<State>(all, "state");
-        check_round_trip::<NodeCredentials>(all, "card");
-        check_round_trip::<HeldGrants>(all, "held");
-        assert!(all.is_empty(), "{:?}", all.keys());
+        let examples = &mut examples;
+        check_round_trip::<JoinRequest>(examples, "introduction");
+        check_round_trip::<Admission>(examples, "admission");
+        check_round_trip::<Member>(examples, "member");
+        check_round_trip::<Revision>(examples, "revision");
+        check_round_trip::<Option<Update>>(examples, "update");
+        check_round_trip::<Request>(examples, "request");
+        check_round_trip::<Reply>(examples, "reply");
+        check_round_trip::<Role>(examples, "role");
+        check_round_trip::<HostId>(examples, "host");
+        check_round_trip::<Vec<Usage>>(examples, "usage");
+        check_round_trip::<SyncRequest>(examples, "question");
+        check_round_trip::<Option<SyncResponse>>(examples, "answer");
+        check_round_trip::<Entry>(examples, "entry");
+        check_round_trip::<Snapshot>(examples, "snapshot");
+        check_round_trip::<State>(examples, "state");
+        check_round_trip::<NodeCredentials>(examples, "card");
+        check_round_trip::<HeldGrants>(examples, "held");
+        assert!(examples.is_empty(), "{:?}", examples.keys());
     }
 }

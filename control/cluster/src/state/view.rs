@@ -103,8 +103,8 @@ impl View {
                 members.retain(|host, _| !hosts.contains(host));
                 members.append(&mut view.members);
                 view.networks
-                    .extend(self.networks.drain(..).filter(|one| !networks.contains(&one.name)));
-                view.networks.sort_by(|one, other| one.name.cmp(&other.name));
+                    .extend(self.networks.drain(..).filter(|a| !networks.contains(&a.name)));
+                view.networks.sort_by(|a, b| a.name.cmp(&b.name));
                 self.take(Update::View(Box::new(Self { members, ..*view })))
             }
             Update::Neighbours { present, presence, stays } => {
@@ -119,9 +119,9 @@ impl View {
         let hosts = before.members.keys().filter(|host| !self.members.contains_key(host));
         let hosts = hosts.copied().collect();
         self.members.retain(|host, member| before.members.get(host) != Some(member));
-        let mut old: BTreeMap<_, _> = before.networks.iter().map(|one| (&one.name, one)).collect();
+        let mut old: BTreeMap<_, _> = before.networks.iter().map(|net| (&net.name, net)).collect();
         self.networks
-            .retain(|one| old.get(&one.name) != Some(&one) || old.remove(&one.name).is_none());
+            .retain(|net| old.get(&net.name) != Some(&net) || old.remove(&net.name).is_none());
         Update::Changes {
             view: Box::new(self),
             hosts,

@@ -70,8 +70,8 @@ impl SharedState {
         held: &[PortGrant],
     ) -> impl Iterator<Item = AllocRequest> {
         let is_shared = self.shared_network(model, &service.network).is_some();
-        let defined = self.catalog.services.get(&service.name);
-        let defined = defined.map_or(&[][..], |service| &service.definition.ports);
+        let catalog_ports = self.catalog.services.get(&service.name);
+        let catalog_ports = catalog_ports.map_or(&[][..], |service| &service.definition.ports);
         to_allocate(service).filter(move |_| is_shared).filter_map(|(protocol, port)| {
             let (service, network) = (service.name.clone(), service.network.clone());
             let is_same_port = |grant: &PortGrant| {
@@ -79,7 +79,7 @@ impl SharedState {
                     == (protocol, port, &service, &network)
             };
             let is_granted = held.iter().any(is_same_port)
-                || port.is_some_and(|port| defined.contains(&(protocol, port)));
+                || port.is_some_and(|port| catalog_ports.contains(&(protocol, port)));
             (!is_granted).then_some(AllocRequest::Publish { protocol, port, service, network })
         })
     }
@@ -171,7 +171,7 @@ impl ClusterSync {
         }
         self.leave_idle_networks(local);
         let has_replies = self.poll_replies(local);
-        let is_expired = |(_, at): &(_, Instant)| at.elapsed() >= REFUSAL_RETRY_INTERVAL;
+        let is_expired = |(_, since): &(_, Instant)| since.elapsed() >= REFUSAL_RETRY_INTERVAL;
         if !(is_changed || has_replies || self.allocations.refused.iter().any(is_expired)) {
             return;
         }
@@ -191,7 +191,7 @@ impl ClusterSync {
     /// Handles the managers' replies. Returns whether any request has finished.
     fn poll_replies(&mut self, local: &mut LocalState) -> bool {
         let in_flight = std::mem::take(&mut self.allocations.in_flight);
-        let before = in_flight.len();
+        let old_count = in_flight.len();
         for (request, pending, mut reply) in in_flight {
             match reply.try_recv() {
                 Err(TryRecvError::Empty) => {
@@ -205,7 +205,7 @@ impl ClusterSync {
                 Err(TryRecvError::Closed) => {}
             }
         }
-        self.allocations.in_flight.len() < before
+        self.allocations.in_flight.len() < old_count
     }
 
     fn on_denied(&mut self, local: &mut LocalState, request: AllocRequest, denied: &GrantError) {
@@ -229,13 +229,13 @@ impl ClusterSync {
                 }
             }
             (_, GrantError::Refused(refusal)) => {
-                let why = self.shared.refusal_message(refusal);
+                let reason = self.shared.refusal_message(refusal);
                 self.warnings
-                    .warn(format!("managers refused an allocation that this host needs: {why}"));
+                    .warn(format!("managers refused an allocation that this host needs: {reason}"));
             }
-            (_, GrantError::Unanswered(why)) => {
+            (_, GrantError::Unanswered(reason)) => {
                 self.warnings
-                    .warn(format!("an allocation that this host needs is still pending: {why}"));
+                    .warn(format!("an allocation that this host needs is still pending: {reason}"));
             }
         }
         self.allocations.refused.push((request, Instant::now()));
@@ -311,7 +311,7 @@ impl ClusterSync {
             ));
         }
         let refused = &mut self.allocations.refused;
-        refused.retain(|(_, when)| when.elapsed() < REFUSAL_RETRY_INTERVAL);
+        refused.retain(|(_, since)| since.elapsed() < REFUSAL_RETRY_INTERVAL);
         let is_new =
             |request: &AllocRequest| !refused.iter().any(|(refused, _)| refused == request);
         requests.retain(is_new);

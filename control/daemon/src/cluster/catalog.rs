@@ -44,14 +44,15 @@ impl Catalog {
         if envelopes().eq(&self.envelopes) {
             return;
         }
-        let mut before = std::mem::take(self).services;
+        let mut old_services = std::mem::take(self).services;
         self.envelopes = envelopes().cloned().collect();
         for entry in envelopes().filter_map(CatalogEntry::of) {
             match entry {
                 CatalogEntry::Service(new) => {
-                    let (name, old) = (new.name.clone(), before.remove(&new.name));
-                    let same = old.filter(|old| old.definition == new);
-                    self.services.insert(name, same.unwrap_or_else(|| DefinedService::parse(new)));
+                    let (name, old) = (new.name.clone(), old_services.remove(&new.name));
+                    let unchanged = old.filter(|old| old.definition == new);
+                    self.services
+                        .insert(name, unchanged.unwrap_or_else(|| DefinedService::parse(new)));
                 }
                 CatalogEntry::Node(host, node) => _ = self.nodes.insert(host, node),
                 CatalogEntry::Network(name, revision) => _ = self.networks.insert(name, revision),

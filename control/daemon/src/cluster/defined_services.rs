@@ -89,12 +89,12 @@ impl ClusterSync {
             .shared
             .defined_service(local.model(), &spec.name)
             .and_then(|old| old.definition.swarm.clone());
-        let owned = config::Service { host: Some(CLUSTER_OWNER.to_owned()), ..spec };
+        let cluster_spec = config::Service { host: Some(CLUSTER_OWNER.to_owned()), ..spec };
         local.check_plan(
             self,
             Kind::Service,
-            &storage_key(&owned.name),
-            Stored::Service(owned.to_json()),
+            &storage_key(&cluster_spec.name),
+            Stored::Service(cluster_spec.to_json()),
         )?;
         Ok(CatalogChange::PutService { service, expected })
     }

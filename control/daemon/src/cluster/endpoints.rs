@@ -28,24 +28,24 @@ impl ClusterSync {
     /// Applies the current records of these endpoints as remotes: many with one full plan, few
     /// incrementally. Either way the tables change once, unless there is a conflict.
     pub(super) fn apply_endpoints(&mut self, local: &mut LocalState, keys: BTreeSet<EndpointKey>) {
-        let mut wanted: Vec<_> =
+        let mut entries: Vec<_> =
             keys.into_iter().map(|key| (self.remote_update(local.model(), &key), key)).collect();
         // Removals go first, so that a moved endpoint does not conflict with its old remote.
-        wanted.sort_by_key(|((_, object), _)| object.is_some());
-        let updates = wanted.iter().map(|(wanted, _)| wanted);
+        entries.sort_by_key(|((_, object), _)| object.is_some());
+        let updates = entries.iter().map(|(update, _)| update);
         let changed: Vec<_> =
-            updates.filter(|wanted| !is_applied(local, wanted)).cloned().collect();
+            updates.filter(|update| !is_applied(local, update)).cloned().collect();
         if changed.len() > MIN_FULL_PLAN_STEPS.max(local.objects().len() / OBJECTS_PER_STEP) {
             self.apply_remotes_in_bulk(local, changed);
         } else {
             local.set_remotes(self, changed);
         }
-        for (wanted, endpoint_key) in wanted {
+        for (update, endpoint_key) in entries {
             let was_rejected = self.rejected_endpoints.remove(&endpoint_key);
-            if is_applied(local, &wanted) {
+            if is_applied(local, &update) {
                 continue;
             }
-            let (key, object) = wanted;
+            let (key, object) = update;
             let Err(error) = local.set_object(self, Kind::Remote, &key, object.clone()) else {
                 continue;
             };
@@ -62,27 +62,27 @@ impl ClusterSync {
 
     /// Applies the remotes that have no conflict, with one full plan. Existing objects keep their
     /// addresses.
-    fn apply_remotes_in_bulk(&mut self, local: &mut LocalState, wanted: Vec<RemoteUpdate>) {
+    fn apply_remotes_in_bulk(&mut self, local: &mut LocalState, updates: Vec<RemoteUpdate>) {
         let mut stored = local.objects().clone();
-        wanted.iter().for_each(|(key, _)| _ = stored.remove(&(Kind::Remote, key.clone())));
+        updates.iter().for_each(|(key, _)| _ = stored.remove(&(Kind::Remote, key.clone())));
         let objects: Vec<_> = stored.values().cloned().collect();
         let (mut desired, _) = Desired::new(local.config(), &objects);
-        let mut new = HashMap::new();
-        for (key, object) in wanted.into_iter().filter_map(|(key, object)| Some((key, object?))) {
+        let mut keys_by_label = HashMap::new();
+        for (key, object) in updates.into_iter().filter_map(|(key, object)| Some((key, object?))) {
             let Ok(remote) = config::Remote::from_json(object.body().clone()) else { continue };
             let label = remote.to_string();
             if desired.add_remote(Origin::Api, Arc::new(remote)).is_ok() {
-                new.insert(label, (Kind::Remote, key.clone()));
+                keys_by_label.insert(label, (Kind::Remote, key.clone()));
                 stored.insert((Kind::Remote, key), object);
             }
         }
         // Drop the remotes whose addresses are allocated to local endpoints.
         while let Err(Error::Plan(errors)) = local.replace_objects(self, stored.clone(), &[]) {
-            let refused = errors.iter().filter_map(|error| match error {
-                PlanError::RemoteAddress { remote, .. } => new.remove(remote),
+            let conflicts = errors.iter().filter_map(|error| match error {
+                PlanError::RemoteAddress { remote, .. } => keys_by_label.remove(remote),
                 _ => None,
             });
-            if refused.map(|key| stored.remove(&key)).count() == 0 {
+            if conflicts.map(|key| stored.remove(&key)).count() == 0 {
                 return;
             }
         }
@@ -153,17 +153,17 @@ fn is_applied(local: &LocalState, (key, object): &RemoteUpdate) -> bool {
 
 /// The remotes of a host's endpoints, by storage key.
 pub(super) fn remotes_of(local: &LocalState, host: HostId) -> BTreeMap<String, Value> {
-    let first = (Kind::Remote, format!("{host}{CLUSTER_KEY_SEPARATOR}"));
-    let is_on_host = |(kind, key): &(Kind, String)| *kind == first.0 && key.starts_with(&first.1);
-    let remotes = local.objects().from(&first).take_while(|(key, _)| is_on_host(key));
+    let start = (Kind::Remote, format!("{host}{CLUSTER_KEY_SEPARATOR}"));
+    let is_on_host = |(kind, key): &(Kind, String)| *kind == start.0 && key.starts_with(&start.1);
+    let remotes = local.objects().from(&start).take_while(|(key, _)| is_on_host(key));
     remotes.map(|((_, key), object)| (key.clone(), object.body().clone())).collect()
 }
 
 /// The storage key and body of each remote that comes from the cluster.
 pub(super) fn cluster_remotes(local: &LocalState) -> impl Iterator<Item = (&String, &Value)> {
-    let all = local
+    let remotes = local
         .objects()
         .iter()
         .filter(|((kind, key), _)| *kind == Kind::Remote && is_cluster_key(key));
-    all.map(|((_, key), object)| (key, object.body()))
+    remotes.map(|((_, key), object)| (key, object.body()))
 }

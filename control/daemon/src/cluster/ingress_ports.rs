@@ -14,9 +14,9 @@ pub(crate) fn free_ingress_port(model: &Model, protocol: u8, chosen: u16) -> u16
     let services = model.services.values();
     let listeners = services.flat_map(|service| &service.ports);
     let listeners = listeners.filter(|listener| listener.protocol == protocol);
-    let taken: Vec<_> = listeners.filter_map(|listener| listener.published_ports()).collect();
+    let used_ranges: Vec<_> = listeners.filter_map(|listener| listener.published_ports()).collect();
     let mut candidates = (chosen..=*AUTO_PORT_RANGE.end()).chain(*AUTO_PORT_RANGE.start()..chosen);
-    candidates.find(|port| !taken.iter().any(|ports| ports.contains(port))).unwrap_or(chosen)
+    candidates.find(|port| !used_ranges.iter().any(|ports| ports.contains(port))).unwrap_or(chosen)
 }
 
 /// The protocol and number of each port to allocate; `None` is a port for managers to choose.

@@ -37,7 +37,7 @@ impl PublishedRecords {
 
     /// Updates the records from the model and the plugin data. Returns whether they changed.
     pub(super) fn update(&mut self, model: &Model, data: &Map<DataKey, String>) -> bool {
-        let before = self.current.clone();
+        let previous = self.current.clone();
         // A network change may change the VNI of any record.
         if model.networks.changes(&self.networks).next().is_some() {
             *self = Self::default();
@@ -57,11 +57,11 @@ impl PublishedRecords {
             model.services.get(name).is_some_and(|service| is_defined(&service.spec))
         };
         self.handed_over.retain(|name, (record, since)| {
-            let stays = is_cluster_service(name) && since.elapsed() < HANDOVER_OVERLAP;
-            if !stays {
+            let is_kept = is_cluster_service(name) && since.elapsed() < HANDOVER_OVERLAP;
+            if !is_kept {
                 records.remove(record);
             }
-            stays
+            is_kept
         });
         for (name, old, new) in model.services.changes(&self.services) {
             match old.and_then(|old| service(model, old)) {
@@ -90,8 +90,8 @@ impl PublishedRecords {
         self.data = data.clone();
         let Model { networks, endpoints, services, .. } = model.clone();
         (self.networks, self.endpoints, self.services) = (networks, endpoints, services);
-        self.current.networks != before.networks
-            || self.current.records.changes(&before.records).next().is_some()
+        self.current.networks != previous.networks
+            || self.current.records.changes(&previous.records).next().is_some()
     }
 }
 

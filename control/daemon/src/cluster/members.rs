@@ -18,7 +18,7 @@ impl ClusterSync {
     /// Applies a new view, in which members become peers. They replace peers of the same name,
     /// except those of the configuration file.
     pub(super) fn apply_view(&mut self, local: &mut LocalState, view: View) {
-        let wanted = peer_specs(&view, local.fingerprint());
+        let peers = peer_specs(&view, local.fingerprint());
         let is_near = |host: &HostId| view.members.contains_key(host) && view.is_near(*host);
         let departed: Vec<_> =
             self.remote_records.extract_if(.., |host, _| !is_near(host)).collect();
@@ -31,28 +31,28 @@ impl ClusterSync {
         let old_view = std::mem::replace(&mut self.shared.view, view);
         self.leave_deleted_networks(local, &old_view, has_left_swarm);
         self.local_model_changed = true;
-        let is_renamed = |(host, before): &(&HostId, &Member)| {
-            self.shared.view.members.get(host).is_some_and(|member| member.name != before.name)
+        let is_renamed = |(host, old): &(&HostId, &Member)| {
+            self.shared.view.members.get(host).is_some_and(|member| member.name != old.name)
         };
         let renamed: Vec<_> = old_view.members.iter().filter(is_renamed).map(|(h, _)| *h).collect();
         let renamed_records: Vec<_> =
             renamed.iter().filter_map(|host| self.remote_records.remove_entry(host)).collect();
         // Remotes must be removed before their peer.
-        let gone = departed
+        let stale_endpoints = departed
             .iter()
             .chain(&renamed_records)
             .flat_map(|(host, _)| self.endpoints_of(local, *host));
-        self.apply_endpoints(local, gone.collect());
-        self.remove_peers(local, &wanted);
+        self.apply_endpoints(local, stale_endpoints.collect());
+        self.remove_peers(local, &peers);
         self.remote_records.extend(renamed_records);
         self.requeue_endpoints(local, renamed);
-        self.add_peers(local, wanted);
+        self.add_peers(local, peers);
         self.publish_records(local);
     }
 
-    fn remove_peers(&mut self, local: &mut LocalState, wanted: &BTreeMap<String, Value>) {
-        let gone = self.applied_peers.keys().filter(|&name| !wanted.contains_key(name));
-        for name in gone.cloned().collect::<Vec<String>>() {
+    fn remove_peers(&mut self, local: &mut LocalState, peers: &BTreeMap<String, Value>) {
+        let departed = self.applied_peers.keys().filter(|&name| !peers.contains_key(name));
+        for name in departed.cloned().collect::<Vec<String>>() {
             match local.set_object(self, Kind::Peer, &name, None) {
                 Ok(()) => {
                     tracing::info!(
@@ -69,10 +69,10 @@ impl ClusterSync {
     }
 
     /// Adds or updates the members' peers, except those that the configuration file defines.
-    fn add_peers(&mut self, local: &mut LocalState, wanted: BTreeMap<String, Value>) {
+    fn add_peers(&mut self, local: &mut LocalState, peers: BTreeMap<String, Value>) {
         let rejected = std::mem::take(&mut self.rejected_peers);
         let mut added: BTreeSet<_> = rejected.keys().cloned().collect();
-        for (name, body) in wanted {
+        for (name, body) in peers {
             let stored_body = local.objects().get(&(Kind::Peer, name.clone())).map(Stored::body);
             if stored_body == Some(&body) && self.applied_peers.get(&name) == Some(&body) {
                 continue;
@@ -150,8 +150,8 @@ impl ClusterSync {
 
 /// The API bodies of the peers for all members that share a network with this host.
 pub(super) fn peer_specs(view: &View, local_fingerprint: Fingerprint) -> BTreeMap<String, Value> {
-    let others = view.members.iter().filter(|(host, _)| view.is_near(**host));
-    let others =
-        others.map(|(_, member)| member).filter(|member| member.fingerprint != local_fingerprint);
-    others.map(|member| (member.name.clone(), member.as_peer())).collect()
+    let members = view.members.iter().filter(|(host, _)| view.is_near(**host));
+    let members =
+        members.map(|(_, member)| member).filter(|member| member.fingerprint != local_fingerprint);
+    members.map(|member| (member.name.clone(), member.as_peer())).collect()
 }

@@ -26,9 +26,9 @@ impl ClusterSync {
         let mut new = old.clone();
         merge(&mut new, patch.clone());
         kind.check(&new)?;
-        let [before, after] =
+        let [old_spec, new_spec] =
             [&old, &new].map(|body| config::Network::from_json(body.clone()).ok());
-        if !self.shared.has_catalog() || before.map(fixed_part) != after.map(fixed_part) {
+        if !self.shared.has_catalog() || old_spec.map(fixed_part) != new_spec.map(fixed_part) {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
         let (settings, expected) = (new.to_string(), self.shared.catalog_revision(kind, name));

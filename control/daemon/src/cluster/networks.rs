@@ -73,10 +73,10 @@ impl SharedState {
 
     pub(crate) fn unjoined_networks(&self, model: &Model) -> Vec<config::Network> {
         let joined = &model.networks;
-        let others =
+        let unjoined =
             self.view.networks.iter().filter(|network| !joined.contains_key(&network.name));
-        let others = others.filter(|network| !CatalogEntry::is_in(network));
-        others
+        let unjoined = unjoined.filter(|network| !CatalogEntry::is_in(network));
+        unjoined
             .filter_map(|network| config::Network::from_json(network_body(network)).ok())
             .collect()
     }
@@ -93,7 +93,7 @@ impl ClusterSync {
     /// Switches networks without a configured VNI to the one that the cluster assigned.
     pub(super) fn apply_assigned_vnis(&mut self, local: &mut LocalState) {
         let networks = &local.model().networks;
-        let taken: BTreeMap<_, _> =
+        let used_vnis: BTreeMap<_, _> =
             networks.values().map(|network| (network.vni, &network.spec.name)).collect();
         let needs_new_vni = |network: &&Arc<Network>| {
             let name = &network.spec.name;
@@ -101,7 +101,7 @@ impl ClusterSync {
                 .shared
                 .shared_network(local.model(), name)
                 .and_then(|shared| Vni::new(shared.vni));
-            vni.is_some() && !taken.contains_key(&vni) && !has_static_vni(local, name)
+            vni.is_some() && !used_vnis.contains_key(&vni) && !has_static_vni(local, name)
         };
         let outdated =
             networks.values().find(needs_new_vni).map(|network| network.spec.name.clone());
@@ -141,7 +141,7 @@ impl ClusterSync {
     pub(super) fn leave_deleted_networks(
         &mut self,
         local: &mut LocalState,
-        before: &View,
+        old_view: &View,
         has_left_swarm: bool,
     ) {
         self.warnings = super::WarnOnce::default();
@@ -153,8 +153,8 @@ impl ClusterSync {
             joined.get(&old.name).is_some_and(|joined| matches_definition(&joined.spec, old))
                 && self.shared.network_definition(&old.name).is_none()
         };
-        let gone = before.networks.iter().filter(was_deleted).map(|old| old.name.clone());
-        gone.collect::<Vec<_>>().iter().for_each(|name| self.leave_network(local, name));
+        let deleted = old_view.networks.iter().filter(was_deleted).map(|old| old.name.clone());
+        deleted.collect::<Vec<_>>().iter().for_each(|name| self.leave_network(local, name));
     }
 
     /// Joins the networks that have services with ingress ports, which every host forwards.

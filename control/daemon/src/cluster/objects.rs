@@ -38,11 +38,11 @@ impl ClusterSync {
             let network = object.body()["network"].as_str();
             !is_cluster_key(key) || (*kind != Kind::Service && network.is_some_and(will_exist))
         };
-        let kept = local.objects().iter().filter(is_kept);
+        let objects = local.objects().iter().filter(is_kept);
         self.with_services(
             local,
             config,
-            kept.map(|(key, object)| (key.clone(), object.clone())).collect(),
+            objects.map(|(key, object)| (key.clone(), object.clone())).collect(),
         )
     }
 

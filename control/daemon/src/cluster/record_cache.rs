@@ -63,10 +63,10 @@ impl ClusterSync {
             return;
         }
         let started = Instant::now();
-        let written = self.write_record_cache(local);
+        let result = self.write_record_cache(local);
         let not_before = Some(now + MIN_INTERVAL.max(started.elapsed() * INTERVAL_FACTOR));
-        self.record_cache = RecordCache { is_outdated: written.is_err(), not_before };
-        if let Err(error) = written {
+        self.record_cache = RecordCache { is_outdated: result.is_err(), not_before };
+        if let Err(error) = result {
             self.warnings.warn(format!("cannot write {FILE_NAME}: {error}"));
         }
     }

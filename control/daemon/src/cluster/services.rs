@@ -92,9 +92,11 @@ impl RemoteServices {
             (self.advertised.entry(host).or_default(), service.name().to_owned());
         let key = (name.clone(), service.vni);
         if is_present {
-            let first = |all: Vec<Problem>| all.first().map_or(String::new(), ToString::to_string);
+            let describe = |problems: Vec<Problem>| {
+                problems.first().map_or(String::new(), ToString::to_string)
+            };
             advertised
-                .insert(key, config::Service::from_other(service.body.clone()).map_err(first));
+                .insert(key, config::Service::from_other(service.body.clone()).map_err(describe));
         } else {
             advertised.remove(&key);
         }
@@ -104,9 +106,9 @@ impl RemoteServices {
     pub(super) fn set_failing_backends<'f>(
         &mut self,
         host: HostId,
-        all: impl Iterator<Item = &'f FailingBackend>,
+        backends: impl Iterator<Item = &'f FailingBackend>,
     ) {
-        let failing = all
+        let failing = backends
             .take(MAX_SERVICES_PER_HOST)
             .map(|failure| (failure.service.clone(), BackendTarget::named(&failure.backend)));
         self.failing.insert(host, failing.collect());
@@ -137,10 +139,11 @@ impl RemoteServices {
         self.applied.values().map(config::Service::to_json).collect()
     }
 
-    /// The number of services to add, change or remove to reach `wanted`.
-    fn differences(&self, wanted: &BTreeMap<String, config::Service>) -> usize {
-        let new = wanted.iter().filter(|(name, service)| self.applied.get(*name) != Some(*service));
-        new.count() + self.applied.keys().filter(|&name| !wanted.contains_key(name)).count()
+    /// The number of services to add, change or remove to reach `desired`.
+    fn differences(&self, desired: &BTreeMap<String, config::Service>) -> usize {
+        let changed =
+            desired.iter().filter(|(name, service)| self.applied.get(*name) != Some(*service));
+        changed.count() + self.applied.keys().filter(|&name| !desired.contains_key(name)).count()
     }
 
     /// Discards the records of hosts that are not members.
@@ -168,9 +171,9 @@ impl RemoteServices {
         for (service, why) in unlogged.by_ref().take(MAX_LOGGED_EXCLUSIONS) {
             tracing::warn!("{service} is ignored on this host: {why}");
         }
-        let more = unlogged.count();
-        if more > 0 {
-            tracing::warn!("{more} more services of other hosts are ignored on this host");
+        let omitted = unlogged.count();
+        if omitted > 0 {
+            tracing::warn!("{omitted} more services of other hosts are ignored on this host");
         }
         self.excluded = excluded;
     }
@@ -272,8 +275,8 @@ impl ClusterSync {
         if self.services.differences(&wanted) > MAX_INCREMENTAL_CHANGES {
             self.apply_services_in_bulk(local);
         }
-        let gone = self.services.applied.keys().filter(|&name| !wanted.contains_key(name));
-        for name in gone.cloned().collect::<Vec<_>>() {
+        let withdrawn = self.services.applied.keys().filter(|&name| !wanted.contains_key(name));
+        for name in withdrawn.cloned().collect::<Vec<_>>() {
             self.remove_service(local, &name);
         }
         for (name, service) in wanted {
@@ -281,11 +284,11 @@ impl ClusterSync {
             let Err(error) = self.put_service(local, service) else { continue };
             // The previous version of the service is outdated.
             self.remove_service(local, &name);
-            let why = match error {
+            let reason = match error {
                 Error::Clash { problem, .. } => problem.to_string(),
                 other => other.to_string(),
             };
-            excluded.insert(title, why);
+            excluded.insert(title, reason);
         }
         self.services.set_excluded(excluded);
         (self.services.duplicates, self.services.needs_full_resolution) = (duplicates, false);
@@ -444,11 +447,7 @@ struct Claims {
 
 impl Claims {
     /// Claims a service's name, VIPs and ports. Returns false for a duplicate of a service that has
-    /// already claimed them.
-    ///
-    /// # Errors
-    ///
-    /// A description of the conflict.
+    /// already claimed them, and a description of any conflict as the error.
     fn claim(&mut self, service: config::Service) -> Result<bool, String> {
         if let Some(other) = self.names.get(&service.name) {
             let is_handed_over = is_defined(other) && is_same_service(other, &service);
@@ -460,15 +459,16 @@ impl Claims {
         }
         let addresses = || service.vips.iter().map(|vip| (service.network.clone(), *vip));
         if let Some((vip, owner)) =
-            addresses().find_map(|at| Some((at.1, self.addresses.get(&at)?)))
+            addresses().find_map(|key| Some((key.1, self.addresses.get(&key)?)))
         {
             return Err(format!("its address {vip} is already used by {owner}"));
         }
         // Listeners of one service must not overlap in the index.
         let mut own_ports = PortClaims::default();
         for &listener in &service.ports {
-            let taken = self.published.conflict(listener).or_else(|| own_ports.conflict(listener));
-            let Some((port, owner)) = taken else {
+            let conflict =
+                self.published.conflict(listener).or_else(|| own_ports.conflict(listener));
+            let Some((port, owner)) = conflict else {
                 own_ports.insert(listener, "the same service");
                 continue;
             };

@@ -109,8 +109,8 @@ impl SharedState {
         if old_origin.is_none_or(|old| old.swarm != origin.swarm) {
             // The same service may exist already: before protocol 2, a host owned it.
             let applied = model.services.get(&spec.name);
-            let other = old_spec.or(applied.map(|service| &*service.spec));
-            if other.is_some_and(|other| !is_same_service(other, &spec)) {
+            let existing = old_spec.or(applied.map(|service| &*service.spec));
+            if existing.is_some_and(|existing| !is_same_service(existing, &spec)) {
                 let origin = applied.map_or(Origin::Cluster, |service| service.origin);
                 return Err(Error::Exists { kind: Kind::Service, name: spec.name, origin });
             }

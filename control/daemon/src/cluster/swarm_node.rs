@@ -97,15 +97,15 @@ impl ClusterSync {
 
     pub(super) fn swarm_members(&self, local: &LocalState) -> Vec<SwarmMember> {
         let members = self.shared.view.members.iter().map(|(&host, member)| {
-            let own = member.fingerprint == local.fingerprint();
+            let is_local = member.fingerprint == local.fingerprint();
             SwarmMember {
                 host,
                 name: member.name.clone(),
                 role: member.role,
                 votes: self.shared.view.deciding.contains(&host),
                 fingerprint: member.fingerprint,
-                own,
-                alive: own
+                own: is_local,
+                alive: is_local
                     || matches!(self.reachability.liveness(host), Some((Liveness::Alive, _))),
                 addresses: member.underlay.iter().copied().chain([member.address.ip()]).collect(),
                 node: self.shared.catalog.nodes.get(&host).cloned(),

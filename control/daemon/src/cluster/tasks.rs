@@ -70,17 +70,19 @@ impl ClusterSync {
     ) -> Result<(), Error> {
         let endpoints = &local.model().endpoints;
         let services = self.shared.catalog.services.values();
-        let newest = services.map(|service| service.definition.revision).max().unwrap_or_default();
+        let max_revision =
+            services.map(|service| service.definition.revision).max().unwrap_or_default();
         let record = |SwarmTask { endpoint: key, service, state }| {
             let endpoint = endpoints.get(&key).filter(|_| service.len() <= MAX_ID_BYTES)?;
             let (network, address) = (endpoint.spec.network.clone(), endpoint.addresses.first()?);
             let id = DataKey { network, table: TASK_TABLE.to_owned(), key };
-            let earlier = local
+            let previous = local
                 .plugin_data()
                 .records()
                 .get(&id)
                 .and_then(|text| serde_json::from_str(text).ok());
-            let revision = earlier.map_or(newest, |earlier: Announcement| earlier.revision);
+            let revision =
+                previous.map_or(max_revision, |previous: Announcement| previous.revision);
             let value = Announcement { service, address: address.addr(), state, revision };
             Some((id, serde_json::to_string(&value).ok()))
         };
@@ -102,7 +104,7 @@ impl ClusterSync {
     }
 
     pub(super) fn announced_tasks(&self, local: &LocalState) -> AnnouncedTasks {
-        let mut all = AnnouncedTasks::default();
+        let mut tasks = AnnouncedTasks::default();
         // For an address that was reused, the later announcement replaces the earlier one.
         let mut hosts: Vec<_> = self.remote_records.iter().collect();
         hosts.retain(|(host, _)| {
@@ -111,12 +113,14 @@ impl ClusterSync {
         hosts.sort_by_key(|(host, _)| !self.reachability.is_in_grace(**host));
         for (_, records) in hosts {
             for record in records.data(TASK_TABLE) {
-                all.insert(record.vni, &BASE64_STANDARD.decode(&record.value).unwrap_or_default());
+                tasks
+                    .insert(record.vni, &BASE64_STANDARD.decode(&record.value).unwrap_or_default());
             }
             if records.data(TASK_TABLE).next().is_some() {
                 for item in records.iter() {
                     let Item::Endpoint(endpoint) = item else { continue };
-                    all.covered
+                    tasks
+                        .covered
                         .extend(endpoint.addresses.iter().map(|net| (endpoint.vni, net.addr())));
                 }
             }
@@ -126,15 +130,15 @@ impl ClusterSync {
         let local_tasks =
             || local.plugin_data().records().iter().filter(|(id, _)| id.table == TASK_TABLE);
         for (id, value) in local_tasks() {
-            vni(&id.network).into_iter().for_each(|vni| all.insert(vni, value.as_bytes()));
+            vni(&id.network).into_iter().for_each(|vni| tasks.insert(vni, value.as_bytes()));
         }
         if local_tasks().next().is_some() {
             for endpoint in model.endpoints.values() {
                 let Some(vni) = vni(&endpoint.spec.network) else { continue };
-                all.covered.extend(endpoint.addresses.iter().map(|net| (vni, net.addr())));
+                tasks.covered.extend(endpoint.addresses.iter().map(|net| (vni, net.addr())));
             }
         }
-        all
+        tasks
     }
 }
 
@@ -165,19 +169,19 @@ impl AnnouncedTasks {
             BackendTarget::Endpoint(_) => true,
         };
         let listed = listed.into_iter().filter(is_confirmed);
-        let mut all: BTreeMap<_, _> =
+        let mut backends: BTreeMap<_, _> =
             listed.map(|backend| (backend.place.clone(), backend)).collect();
         let addresses = self.addresses.get(&(vni, service.to_owned())).into_iter().flatten();
         let tasks = addresses.filter_map(|address| self.tasks.get(&(vni, *address)));
         for task in tasks.filter(|task| serves(task)) {
             let place = BackendTarget::Address(task.address, None);
-            let new = Backend { place: place.clone(), weight: 1, state: State::Active };
-            let backend = all.entry(place).or_insert(new);
+            let default = Backend { place: place.clone(), weight: 1, state: State::Active };
+            let backend = backends.entry(place).or_insert(default);
             if task.state == TaskState::Stopping && backend.state == State::Active {
                 backend.state = State::Draining;
             }
         }
-        all.into_values().take(MAX_BACKENDS).collect()
+        backends.into_values().take(MAX_BACKENDS).collect()
     }
 
     /// Ignores a value that this version cannot parse.

@@ -104,7 +104,8 @@ impl ClusterSync {
         for (host, (reason, _)) in expired {
             self.end_grace(local, host, reason);
             if reason == GraceReason::Unconfirmed {
-                let cached = self.remote_records.get(&host).into_iter().flat_map(|all| all.iter());
+                let cached =
+                    self.remote_records.get(&host).into_iter().flat_map(|records| records.iter());
                 let services = cached.filter(|item| matches!(item, Item::Service(_))).cloned();
                 self.store_records(host, services.collect(), &BTreeSet::new());
             }
@@ -135,7 +136,8 @@ impl ClusterSync {
     pub(super) fn avoid_unreachable(&mut self, local: &mut LocalState, now: Instant) {
         let members = &self.shared.view.members;
         let hosts = self.reachability.hosts_to_avoid(now);
-        let peers = hosts.filter_map(|(host, when)| Some((members.get(&host)?.name.clone(), when)));
+        let peers = hosts
+            .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
         let Some(plan) = local.switch_mut().inventory.avoid(peers.collect()) else { return };
         let result = local.switch_mut().carry_out(plan);
         if let Err(error) = local.exit_on_error(result) {

@@ -83,7 +83,7 @@ impl HandoffChannel {
         let mut header = [0; 16];
         self.0.read_exact(&mut header)?;
         let (words, _) = header.as_chunks();
-        let [length, count] = [0, 1].map(|at| u64::from_le_bytes(words[at]));
+        let [length, count] = [0, 1].map(|index| u64::from_le_bytes(words[index]));
         if length > MAX_MESSAGE_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -92,7 +92,7 @@ impl HandoffChannel {
             let mut space =
                 [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
             let mut control = RecvAncillaryBuffer::new(&mut space);
-            let before = files.len();
+            let old_count = files.len();
             let mut byte = [0];
             let vectors = &mut [IoSliceMut::new(&mut byte)];
             retry_on_intr(|| recvmsg(&self.0, vectors, &mut control, RecvFlags::CMSG_CLOEXEC))?;
@@ -101,7 +101,7 @@ impl HandoffChannel {
                     files.extend(chunk);
                 }
             }
-            if files.len() == before {
+            if files.len() == old_count {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
@@ -148,23 +148,23 @@ impl HandoffChannel {
 
     /// The process that created the socket pair, unless that is this process.
     fn peer_pid(&self) -> Option<Pid> {
-        let peer_pid = socket_peercred(&self.0).ok()?;
-        (peer_pid.pid != getpid()).then_some(peer_pid.pid)
+        let credentials = socket_peercred(&self.0).ok()?;
+        (credentials.pid != getpid()).then_some(credentials.pid)
     }
 }
 
 /// Encodes the time at which the workers paused, and the sequence number state of each SA.
 pub(super) fn encode_sa_counters(started: Duration, sa_counters: &[Vec<u64>]) -> Vec<u8> {
     let started = u64::try_from(started.as_nanos()).unwrap_or(u64::MAX);
-    let each = sa_counters
+    let words = sa_counters
         .iter()
         .flat_map(|counters| [counters.len() as u64].into_iter().chain(counters.clone()));
-    [started].into_iter().chain(each).flat_map(u64::to_le_bytes).collect()
+    [started].into_iter().chain(words).flat_map(u64::to_le_bytes).collect()
 }
 
 pub(super) fn decode_sa_counters(bytes: &[u8]) -> Option<(Duration, Vec<Vec<u64>>)> {
     let (words, rest) = bytes.as_chunks();
-    let words: Vec<u64> = words.iter().map(|message| u64::from_le_bytes(*message)).collect();
+    let words: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
     let (started, mut words) = words.split_first().filter(|_| rest.is_empty())?;
     let mut sa_counters = Vec::new();
     while let Some((length, tail)) = words.split_first() {
@@ -198,7 +198,7 @@ mod tests {
         let expected = inodes(&files);
         let sent = vec![67; 1 << 20];
         let bytes = sent.clone();
-        let sending = thread::spawn(move || {
+        let sender_thread = thread::spawn(move || {
             sender.send(&bytes, &files).unwrap();
             sender.send_message(&HandoffMessage::Refused("no".to_owned())).unwrap();
         });
@@ -207,7 +207,7 @@ mod tests {
         assert!(
             matches!(receiver.receive_message(), Ok(HandoffMessage::Refused(why)) if why == "no")
         );
-        sending.join().unwrap();
+        sender_thread.join().unwrap();
         assert!(receiver.wait_for_exit());
         assert!(matches!(receiver.receive_message(), Err(Error::Broken(_))));
     }

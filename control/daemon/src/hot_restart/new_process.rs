@@ -37,10 +37,7 @@ pub struct TakenOver {
 
 impl OldProcess {
     /// Connects to the old process on standard input. `protocol` is that process's version.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Alone`] without an old process, [`Error::Protocol`] if the versions differ.
+    /// It fails with [`Error::Alone`] without an old process, and [`Error::Protocol`] on a mismatch.
     pub fn meet(protocol: u32) -> Result<Self, Error> {
         let stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         stream.peer_addr().map_err(|_| Error::Alone)?;
@@ -55,10 +52,7 @@ impl OldProcess {
     }
 
     /// Takes over from the old process, and returns after it has exited.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`]. The old process then keeps running, and this one must exit.
+    /// After an error the old process keeps running, and this one must exit.
     pub fn succeed(&mut self, path: &Path) -> Result<TakenOver, Error> {
         // Validate the configuration before the old process releases anything.
         Config::load(path).map_err(crate::Error::from)?;
@@ -107,10 +101,10 @@ impl OldProcess {
     }
 
     /// Sends the reason for not taking over, if the old process is still connected.
-    pub fn refuse(&mut self, why: &dyn Display) {
-        let why = why.to_string();
-        let why = why.strip_prefix("error: ").unwrap_or(&why);
-        let _ = self.0.send_message(&HandoffMessage::Refused(why.to_owned()));
+    pub fn refuse(&mut self, reason: &dyn Display) {
+        let reason = reason.to_string();
+        let reason = reason.strip_prefix("error: ").unwrap_or(&reason);
+        let _ = self.0.send_message(&HandoffMessage::Refused(reason.to_owned()));
     }
 
     /// Waits for the old process to exit, then acquires its exclusive resources.

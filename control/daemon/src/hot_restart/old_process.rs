@@ -34,10 +34,6 @@ const TAKE_OVER_FLAG: &str = "--take-over";
 /// Hands over to a new process. API changes wait meanwhile, but packets are forwarded. After a
 /// failure this process continues, with new channels for [`Daemon::agreements`] and
 /// [`Daemon::news_of_cluster`].
-///
-/// # Errors
-///
-/// [`enum@Error`], after the rollback.
 pub fn hand_over(
     daemon: &mut Daemon,
     sa_batches: &mut UnboundedReceiver<Batch>,
@@ -154,13 +150,13 @@ impl NewProcess {
     /// Starts an executable with this process's arguments.
     fn start(binary: Option<PathBuf>) -> Result<Self, Error> {
         let path = binary.map_or_else(own_binary, Ok)?;
-        let (channel, other) = UnixStream::pair()?;
+        let (channel, child_end) = UnixStream::pair()?;
         let mut command = Command::new(&path);
         command.args(env::args_os().skip(1).take_while(|argument| argument != TAKE_OVER_FLAG));
         command
             .arg(TAKE_OVER_FLAG)
             .arg(PROTOCOL.to_string())
-            .stdin(Stdio::from(OwnedFd::from(other)));
+            .stdin(Stdio::from(OwnedFd::from(child_end)));
         let child = command.spawn().map_err(|source| Error::Start { path, source })?;
         Ok(Self { child, channel: HandoffChannel::new(channel) })
     }

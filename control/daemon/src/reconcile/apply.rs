@@ -106,8 +106,9 @@ impl LocalState {
                 _ => {}
             }
         }
-        let new = added.iter().filter(|&device| !self.stored_devices.contains(device)).cloned();
-        let edits = edits.iter().cloned().chain(new.map(Edit::Occupy));
+        let new_devices =
+            added.iter().filter(|&device| !self.stored_devices.contains(device)).cloned();
+        let edits = edits.iter().cloned().chain(new_devices.map(Edit::Occupy));
         let edits = edits.chain(plan.vnis.iter().cloned().map(Edit::Number));
         let drains = plan.drains.iter().filter(|record| self.is_local_drain(&plan, record));
         let edits = edits.chain(drains.cloned().map(Edit::Drain));
@@ -161,15 +162,15 @@ impl LocalState {
         edits: Vec<Edit>,
     ) -> Result<(), Error> {
         let departing = self.departing_devices.iter();
-        let gone: Vec<_> =
+        let removed: Vec<_> =
             departing.filter(|device| !self.switch.ports.is_orphan(device)).cloned().collect();
-        let edits: Vec<_> = gone.iter().cloned().map(Edit::Vacate).chain(edits).collect();
+        let edits: Vec<_> = removed.iter().cloned().map(Edit::Vacate).chain(edits).collect();
         if records.is_empty() && edits.is_empty() {
             return Ok(());
         }
         self.store.write(records, &edits)?;
-        self.departing_devices.retain(|device| !gone.contains(device));
-        gone.iter().for_each(|device| _ = self.stored_devices.remove(device));
+        self.departing_devices.retain(|device| !removed.contains(device));
+        removed.iter().for_each(|device| _ = self.stored_devices.remove(device));
         Ok(())
     }
 

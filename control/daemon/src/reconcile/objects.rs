@@ -28,14 +28,14 @@ impl LocalState {
             self.validator.step(&step).map_err(|problems| conflict(kind, key, problems))?;
             let edits = edits(kind, key, new.as_ref());
             let plan = self.switch.step(&step).map_err(Error::Plan);
-            let applied = plan
+            let result = plan
                 .and_then(|plan| plan.map(|plan| self.commit(cluster, plan, &edits)).transpose());
-            if let Ok(Some(())) = applied {
+            if let Ok(Some(())) = result {
                 put(&mut self.objects, kind, key, new);
                 return Ok(());
             }
             self.undo_validation(step);
-            applied?;
+            result?;
         }
         self.set_object_by_full_plan(cluster, kind, key, new)
     }
@@ -127,10 +127,11 @@ impl LocalState {
         key: &str,
         new: Option<Stored>,
     ) -> Result<FullPlan, Error> {
-        let others = self.objects.iter().filter(|(other, _)| (other.0, &*other.1) != (kind, key));
+        let remaining =
+            self.objects.iter().filter(|(other, _)| (other.0, &*other.1) != (kind, key));
         // The new object comes last, so that it loses any conflict.
-        let full =
-            self.plan_all(cluster, others.map(|(_, object)| object.clone()).chain(new).collect())?;
+        let full = self
+            .plan_all(cluster, remaining.map(|(_, object)| object.clone()).chain(new).collect())?;
         full.skipped.iter().find_map(|skipped| self.new_conflict(skipped)).map_or(Ok(full), Err)
     }
 
@@ -138,14 +139,15 @@ impl LocalState {
     /// overrides is no error.
     fn new_conflict(&self, skipped: &Skipped) -> Option<Error> {
         let Skipped::Clash { name, problem } = skipped else { return None };
-        let same = |old: &Skipped| matches!(old, Skipped::Clash { name: old, .. } if old == name);
+        let is_same =
+            |old: &Skipped| matches!(old, Skipped::Clash { name: old, .. } if old == name);
         let (name, problem) = (name.clone(), problem.clone());
-        (!self.skipped.iter().any(same)).then_some(Error::Clash { name, problem })
+        (!self.skipped.iter().any(is_same)).then_some(Error::Clash { name, problem })
     }
 
     fn undo_validation(&mut self, step: Step) {
-        let restored = self.validator.step(&step.inverse());
-        debug_assert!(restored.is_ok(), "the previous objects had no conflict");
+        let result = self.validator.step(&step.inverse());
+        debug_assert!(result.is_ok(), "the previous objects had no conflict");
     }
 }
 

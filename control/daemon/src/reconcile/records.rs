@@ -32,8 +32,8 @@ impl PluginData {
         &'a self,
         network: &'a str,
     ) -> impl Iterator<Item = (&'a DataKey, &'a String)> {
-        let first = DataKey { network: network.to_owned(), ..DataKey::default() };
-        self.records.from(&first).take_while(move |(id, _)| id.network == network)
+        let start_key = DataKey { network: network.to_owned(), ..DataKey::default() };
+        self.records.from(&start_key).take_while(move |(id, _)| id.network == network)
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<()> {
@@ -75,9 +75,9 @@ impl LocalState {
                 || self.skipped.iter().any(|skipped| is_unplaced_network(skipped, name))
         };
         let ids = self.plugin_data.records.keys();
-        let gone: Vec<_> = ids.filter(|id| !is_kept(&id.network)).cloned().collect();
-        gone.iter().for_each(|id| _ = self.plugin_data.records.remove(id));
-        let edits: Vec<_> = gone.into_iter().map(|id| Edit::Data(id, None)).collect();
+        let orphans: Vec<_> = ids.filter(|id| !is_kept(&id.network)).cloned().collect();
+        orphans.iter().for_each(|id| _ = self.plugin_data.records.remove(id));
+        let edits: Vec<_> = orphans.into_iter().map(|id| Edit::Data(id, None)).collect();
         if !edits.is_empty()
             && let Err(error) = self.write(&[], edits)
         {

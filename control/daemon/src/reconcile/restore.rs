@@ -152,9 +152,9 @@ impl LocalState {
             _ => true,
         };
         let (count, objects) = (self.objects.len(), self.objects.iter());
-        let kept =
+        let retained =
             objects.filter(|((_, key), object)| !kind::is_cluster_key(key) || is_planned(object));
-        self.objects = kept.map(|(key, object)| (key.clone(), object.clone())).collect();
+        self.objects = retained.map(|(key, object)| (key.clone(), object.clone())).collect();
         self.objects.len() < count
     }
 

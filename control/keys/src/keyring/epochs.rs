@@ -80,20 +80,20 @@ impl Epochs {
         conn: ConnectionId,
         secret: &Secret,
         sender: Role,
-        theirs: SaParameters,
+        params: SaParameters,
         exchange_timeout: Duration,
         cx: &mut Context<'_>,
     ) -> Vec<Command> {
-        let cipher = theirs.cipher;
+        let cipher = params.cipher;
         let sa = |worker| {
             let spi = cx.allocate_spi();
             let material = secret.material(sender, worker, spi, cipher);
-            Sa { worker, spi, cipher, material, in_udp: theirs.udp_encap }
+            Sa { worker, spi, cipher, material, in_udp: params.udp_encap }
         };
-        let sas: Vec<Sa> = theirs.workers().map(sa).collect();
+        let sas: Vec<Sa> = params.workers().map(sa).collect();
         let spis = sas.iter().map(|sa| sa.spi).collect();
-        let grace = MAX_GRACE_PERIOD.min(theirs.lifetime() / GRACE_DIVISOR);
-        let expires_at = cx.now + exchange_timeout + theirs.lifetime() + grace;
+        let grace = MAX_GRACE_PERIOD.min(params.lifetime() / GRACE_DIVISOR);
+        let expires_at = cx.now + exchange_timeout + params.lifetime() + grace;
         self.inbound.push(Inbound { conn, spis, expires_at, grace });
         sas.into_iter().map(Command::InstallInbound).collect()
     }
@@ -104,18 +104,18 @@ impl Epochs {
         spis: Vec<Spi>,
         secret: Secret,
         sender: Role,
-        ours: SaParameters,
+        params: SaParameters,
         cx: &Context<'_>,
     ) -> Vec<Command> {
-        let cipher = ours.cipher;
+        let cipher = params.cipher;
         let sa = |(worker, &spi): (WorkerId, &Spi)| {
             let material = secret.material(sender, worker, spi, cipher);
-            Command::InstallOutbound(Sa { worker, spi, cipher, material, in_udp: ours.udp_encap })
+            Command::InstallOutbound(Sa { worker, spi, cipher, material, in_udp: params.udp_encap })
         };
-        let commands = ours.workers().zip(&spis).map(sa).collect();
-        let (installed_at, expires_at) = (cx.now, cx.now + ours.lifetime());
+        let commands = params.workers().zip(&spis).map(sa).collect();
+        let (installed_at, expires_at) = (cx.now, cx.now + params.lifetime());
         self.outbound =
-            Some(Outbound { spis, cipher, in_udp: ours.udp_encap, installed_at, expires_at });
+            Some(Outbound { spis, cipher, in_udp: params.udp_encap, installed_at, expires_at });
         commands
     }
 
@@ -150,8 +150,8 @@ impl Epochs {
     /// `sending`, the SPI that the peer reports using.
     pub(crate) fn retire(&mut self, conn: ConnectionId, sending: Option<Spi>, now: Duration) {
         for epoch in &mut self.inbound {
-            let used = sending.is_some_and(|spi| epoch.spis.contains(&spi));
-            if !used && epoch.conn != conn {
+            let is_in_use = sending.is_some_and(|spi| epoch.spis.contains(&spi));
+            if !is_in_use && epoch.conn != conn {
                 epoch.expires_at = epoch.expires_at.min(now + epoch.grace);
             }
         }

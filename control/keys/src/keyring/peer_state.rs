@@ -123,8 +123,8 @@ impl PeerState {
     }
 
     pub(crate) fn next_timeout(&self) -> Duration {
-        let next = self.exchange.as_ref().map_or(self.renewal, |exchange| exchange.expires_at);
-        self.epochs.next_timeout().map_or(next, |due| due.min(next))
+        let deadline = self.exchange.as_ref().map_or(self.renewal, |exchange| exchange.expires_at);
+        self.epochs.next_timeout().map_or(deadline, |due| due.min(deadline))
     }
 
     pub(crate) fn change_address(&mut self, address: IpAddr, cx: &mut Context<'_>) {
@@ -141,9 +141,9 @@ impl PeerState {
         cx: &mut Context<'_>,
     ) {
         let installed_at = self.epochs.installed_at().filter(|_| !parameters_changed);
-        let wanted =
+        let deadline =
             installed_at.map_or(start, |installed_at| start.max(installed_at + cx.policy().time));
-        self.renewal = self.renewal.min(wanted);
+        self.renewal = self.renewal.min(deadline);
     }
 
     /// Closes the exchange and removes all SAs, because the hosts no longer share an encrypted network.
@@ -340,9 +340,9 @@ impl PeerState {
 
     fn new_exchange(&self, conn: ConnectionId, phase: Phase, cx: &Context<'_>) -> Exchange {
         let policy = cx.policy();
-        let mut ours = SaParameters::new(policy.cipher, cx.host().workers, 2 * policy.time);
-        ours.udp_encap = policy.udp_encap.unwrap_or(self.needs_udp);
-        Exchange { conn, phase, ours, expires_at: cx.now + EXCHANGE_TIMEOUT }
+        let mut params = SaParameters::new(policy.cipher, cx.host().workers, 2 * policy.time);
+        params.udp_encap = policy.udp_encap.unwrap_or(self.needs_udp);
+        Exchange { conn, phase, ours: params, expires_at: cx.now + EXCHANGE_TIMEOUT }
     }
 
     fn start_exchange(&mut self, cx: &mut Context<'_>) {

@@ -87,17 +87,25 @@ impl Fixture {
         self.actions()
     }
 
-    /// Completes an exchange as the initiator. The peer's SPIs count from `first`.
-    fn exchange(&mut self, first: u32) -> Vec<Command> {
+    /// Waits for the next outgoing connection, completes its handshake and discards `Propose`.
+    fn propose(&mut self) -> ConnectionId {
         let conn = self.next_connection();
         self.keyring.connected(conn, secret(1), self.now);
-        let mut done = self.actions();
-        done.extend(self.receive(conn, Message::Accept { params: params(), sending: None }));
-        done.extend(self.apply(conn));
-        let (spis, sending) = (vec![spi(first), spi(first + 1)], Some(spi(first + 99)));
-        done.extend(self.receive(conn, Message::Installed { spis, sending }));
-        done.extend(self.apply(conn));
-        commands(done)
+        self.actions();
+        conn
+    }
+
+    /// Completes an exchange as the initiator. The peer's SPIs count from `first_spi`.
+    fn exchange(&mut self, first_spi: u32) -> Vec<Command> {
+        let conn = self.next_connection();
+        self.keyring.connected(conn, secret(1), self.now);
+        let mut actions = self.actions();
+        actions.extend(self.receive(conn, Message::Accept { params: params(), sending: None }));
+        actions.extend(self.apply(conn));
+        let (spis, sending) = (vec![spi(first_spi), spi(first_spi + 1)], Some(spi(first_spi + 99)));
+        actions.extend(self.receive(conn, Message::Installed { spis, sending }));
+        actions.extend(self.apply(conn));
+        commands(actions)
     }
 
     fn status(&self) -> Status {
@@ -159,9 +167,9 @@ fn initiator_installs_inbound_sas_first_and_outbound_sas_last() {
     assert_eq!(describe(&test.receive(conn, accept)), inbound);
     let installed = r#"{"installed":{"spis":[1000,1001,1002],"sending":null}}"#;
     assert_eq!(describe(&test.apply(conn)), [installed]);
-    let theirs = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: Some(spi(1000)) };
+    let reply = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: Some(spi(1000)) };
     assert_eq!(
-        describe(&test.receive(conn, theirs)),
+        describe(&test.receive(conn, reply)),
         ["out 0 2000 aes-128-gcm", "out 1 2001 aes-128-gcm"]
     );
     assert_eq!(describe(&test.apply(conn)), [r#"{"sending":2000}"#, "close"]);
@@ -179,15 +187,15 @@ fn responder_installs_both_directions_before_replying() {
     assert!(test.actions().is_empty(), "it does not connect as well");
     let accept = r#"{"accept":{"terms":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false},"sending":null}}"#;
     assert_eq!(describe(&test.receive(conn, Message::Propose(params()))), [accept]);
-    let theirs = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: None };
-    let all = [
+    let reply = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: None };
+    let expected = [
         "in 0 1000 aes-256-gcm",
         "in 1 1001 aes-256-gcm",
         "in 2 1002 aes-256-gcm",
         "out 0 2000 aes-128-gcm",
         "out 1 2001 aes-128-gcm",
     ];
-    assert_eq!(describe(&test.receive(conn, theirs)), all);
+    assert_eq!(describe(&test.receive(conn, reply)), expected);
     let installed = r#"{"installed":{"spis":[1000,1001,1002],"sending":2000}}"#;
     assert_eq!(describe(&test.apply(conn)), [installed]);
     assert_eq!(describe(&test.receive(conn, Message::Sending(spi(1000)))), ["close"]);
@@ -202,8 +210,8 @@ fn both_hosts_derive_the_same_keys() {
             Command::InstallOutbound(sa) => (sa, Role::Initiator),
             Command::Remove { .. } => panic!("{command:?}"),
         };
-        let theirs = secret(1).material(sender, sa.worker, sa.spi, sa.cipher);
-        assert_eq!((sa.material.key(), sa.material.salt()), (theirs.key(), theirs.salt()));
+        let expected = secret(1).material(sender, sa.worker, sa.spi, sa.cipher);
+        assert_eq!((sa.material.key(), sa.material.salt()), (expected.key(), expected.salt()));
     }
 }
 
@@ -227,8 +235,8 @@ fn sas_are_rekeyed_by_time_and_old_ones_removed_after_the_grace_period() {
     test.apply(conn);
     assert_eq!(test.status().inbound, 6);
     test.now += MAX_GRACE_PERIOD;
-    let gone = ["remove Inbound 0 1000", "remove Inbound 1 1001", "remove Inbound 2 1002"];
-    assert_eq!(describe(&test.actions()), gone);
+    let removals = ["remove Inbound 0 1000", "remove Inbound 1 1001", "remove Inbound 2 1002"];
+    assert_eq!(describe(&test.actions()), removals);
 }
 
 /// Without rekeying, the SAs of both directions expire after a day.
@@ -268,10 +276,10 @@ fn removing_a_peer_removes_its_sas_and_state() {
     for peers in [&[renewed][..], &[]] {
         test.now += Duration::from_secs(1);
         test.keyring.configure(&spec(peers), test.now);
-        let describe = describe(&test.actions());
-        let removed = describe.iter().filter(|line| line.starts_with("remove")).count();
-        assert_eq!(removed, if peers.is_empty() { 0 } else { 5 }, "{describe:?}");
-        assert_eq!(describe.iter().any(|line| line == "connect"), !peers.is_empty());
+        let lines = describe(&test.actions());
+        let removed = lines.iter().filter(|line| line.starts_with("remove")).count();
+        assert_eq!(removed, if peers.is_empty() { 0 } else { 5 }, "{lines:?}");
+        assert_eq!(lines.iter().any(|line| line == "connect"), !peers.is_empty());
     }
     assert_eq!((test.keyring.next_timeout(), test.keyring.status(test.now)), (None, vec![]));
     assert!(test.keyring.shared.spis.is_empty() && test.keyring.by_fingerprint.is_empty());
@@ -285,9 +293,7 @@ fn spi_allocation_skips_reserved_and_used_values() {
     let host = Host { fingerprint: Fingerprint([5; 32]), workers: 2 };
     let mut test = Fixture { keyring: Keyring::new(host, random), now: HOUR };
     test.keyring.configure(&KeyingSpec { taken: vec![spi(300)], ..spec(&[peer(9)]) }, test.now);
-    let conn = test.next_connection();
-    test.keyring.connected(conn, secret(1), test.now);
-    test.actions();
+    let conn = test.propose();
     let inbound =
         describe(&test.receive(conn, Message::Accept { params: params(), sending: None }));
     let expected = ["in 0 256 aes-256-gcm", "in 1 257 aes-256-gcm", "in 2 258 aes-256-gcm"];
@@ -298,16 +304,14 @@ fn spi_allocation_skips_reserved_and_used_values() {
 fn lower_fingerprint_wins_simultaneous_exchanges() {
     for (fingerprint, ours_wins) in [(9, true), (1, false)] {
         let mut test = Fixture::new(&[peer(fingerprint)]);
-        let ours = test.next_connection();
-        test.keyring.connected(ours, secret(1), test.now);
-        test.actions();
-        let theirs = test.keyring.next_connection_id();
+        let outgoing = test.propose();
+        let incoming = test.keyring.next_connection_id();
         let from = Fingerprint([fingerprint; 32]);
-        test.keyring.accepted(theirs, from, secret(2), test.now);
-        let closed = if ours_wins { theirs } else { ours };
+        test.keyring.accepted(incoming, from, secret(2), test.now);
+        let closed = if ours_wins { incoming } else { outgoing };
         assert!(matches!(test.actions()[..], [Action::Close(conn)] if conn == closed));
-        let answered = !test.receive(theirs, Message::Propose(params())).is_empty();
-        assert_eq!(answered, !ours_wins);
+        let has_replied = !test.receive(incoming, Message::Propose(params())).is_empty();
+        assert_eq!(has_replied, !ours_wins);
     }
 }
 
@@ -334,9 +338,7 @@ fn unexpected_message_aborts_the_exchange() {
     let too_few_spis = Message::Installed { spis: vec![spi(2000)], sending: None };
     for message in [Message::Propose(params()), Message::Sending(spi(2000)), too_few_spis] {
         let mut test = Fixture::new(&[peer(9)]);
-        let conn = test.next_connection();
-        test.keyring.connected(conn, secret(1), test.now);
-        test.actions();
+        let conn = test.propose();
         assert_eq!(describe(&test.receive(conn, message)), ["close"]);
         assert_eq!(test.status().failure, Some(KeyExchangeError::Confused));
     }
@@ -384,9 +386,7 @@ proptest! {
 #[test]
 fn reply_after_the_exchange_timeout_is_ignored() {
     let mut test = Fixture::new(&[peer(9)]);
-    let conn = test.next_connection();
-    test.keyring.connected(conn, secret(1), test.now);
-    test.actions();
+    let conn = test.propose();
     test.now += 48 * HOUR;
     test.keyring.received(conn, Message::Accept { params: params(), sending: None }, test.now);
     assert!(test.keyring.next_action().is_none());
@@ -422,9 +422,9 @@ fn handshakes_with_many_new_peers_are_paced() {
     let mut test = Fixture::new(&peers);
     let mut connected = 0;
     while connected < peers.len() {
-        let now = test.actions().len();
-        assert!(now <= 1, "{now} at once");
-        connected += now;
+        let count = test.actions().len();
+        assert!(count <= 1, "{count} at once");
+        connected += count;
         test.now = test.keyring.next_timeout().unwrap();
     }
 }

@@ -67,15 +67,15 @@ impl TestHost {
     }
 
     async fn wait_for_failure(&self, expected: KeyExchangeError) {
-        let mut found = None;
+        let mut failure = None;
         let wait = async {
-            while found != Some(expected.clone()) {
-                found = self.thread.status().first().and_then(|status| status.failure.clone());
+            while failure != Some(expected.clone()) {
+                failure = self.thread.status().first().and_then(|status| status.failure.clone());
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        let waited = timeout(DEADLINE, wait).await;
-        assert!(waited.is_ok(), "{found:?} is not {expected:?}");
+        let result = timeout(DEADLINE, wait).await;
+        assert!(result.is_ok(), "{failure:?} is not {expected:?}");
     }
 }
 
@@ -93,19 +93,19 @@ impl HostPair {
     }
 
     fn follow(&self, time: Duration) {
-        let [one, other] = &self.hosts;
-        one.follow(other.peer(), time);
-        other.follow(one.peer(), time);
+        let [host_a, host_b] = &self.hosts;
+        host_a.follow(host_b.peer(), time);
+        host_b.follow(host_a.peer(), time);
     }
 
-    /// Applies both hosts' commands until `done` holds.
-    async fn run_until(&mut self, done: impl Fn(&Self) -> bool) {
+    /// Applies both hosts' commands until `is_done` holds.
+    async fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) {
         let work = async {
-            while !done(self) {
-                let [one, other] = &mut self.hosts;
+            while !is_done(self) {
+                let [host_a, host_b] = &mut self.hosts;
                 let (host, batch) = tokio::select! {
-                    batch = one.batches.recv() => (0, batch),
-                    batch = other.batches.recv() => (1, batch),
+                    batch = host_a.batches.recv() => (0, batch),
+                    batch = host_b.batches.recv() => (1, batch),
                 };
                 let batch = batch.expect("the thread is running");
                 batch.commands.iter().for_each(|command| self.command(host, command));
@@ -116,8 +116,8 @@ impl HostPair {
     }
 
     fn command(&mut self, host: usize, command: &Command) {
-        let [one, other] = &mut self.hosts;
-        let (local, remote) = if host == 0 { (one, other) } else { (other, one) };
+        let [host_a, host_b] = &mut self.hosts;
+        let (local, remote) = if host == 0 { (host_a, host_b) } else { (host_b, host_a) };
         let bytes = |sa: &Sa| [sa.material.key(), &sa.material.salt()].concat();
         match command {
             Command::InstallInbound(sa) => {
@@ -142,8 +142,8 @@ impl HostPair {
 
     /// Whether every worker has an outbound SA, and its peer has the matching inbound SA.
     fn sas_match(&self) -> bool {
-        let [one, other] = &self.hosts;
-        [(one, other), (other, one)].iter().all(|(from, to)| {
+        let [host_a, host_b] = &self.hosts;
+        [(host_a, host_b), (host_b, host_a)].iter().all(|(from, to)| {
             let mut sent = from.outbound.values();
             from.outbound.len() == usize::from(from.workers)
                 && sent.all(|(spi, material)| to.inbound.get(spi) == Some(material))
@@ -167,10 +167,10 @@ async fn two_hosts_rotate_their_keys_and_survive_restarts() {
     let epochs = |pair: &HostPair| pair.used.len() / usize::from(WORKERS[0] + WORKERS[1]);
     pair.run_until(|pair| pair.sas_match() && epochs(pair) >= 7).await;
     for host in [0, 1] {
-        let before = epochs(&pair);
+        let old_count = epochs(&pair);
         pair.restart(host, time);
         assert!(!pair.sas_match());
-        pair.run_until(|pair| pair.sas_match() && epochs(pair) >= before + 3).await;
+        pair.run_until(|pair| pair.sas_match() && epochs(pair) >= old_count + 3).await;
     }
     let inbound = pair.hosts[0].inbound.len();
     assert!(inbound <= 5 * usize::from(WORKERS[1]), "{inbound} inbound SAs are left");
@@ -186,8 +186,8 @@ async fn sas_are_negotiated_and_removed_when_the_spec_changes() {
     assert_eq!(sending.spis[0], pair.hosts[0].outbound[&0].0);
     assert_eq!((status[0].peer, status[0].failure.clone()), (PEER, None));
     pair.hosts[1].change_cipher(pair.hosts[0].peer());
-    let before = pair.used.len();
-    pair.run_until(|pair| pair.sas_match() && pair.used.len() >= before + 5).await;
+    let old_count = pair.used.len();
+    pair.run_until(|pair| pair.sas_match() && pair.used.len() >= old_count + 5).await;
     pair.hosts.iter().for_each(|node| node.thread.follow(KeyingSpec::default()));
     let has_sas = |pair: &HostPair| {
         pair.hosts.iter().any(|s| !s.inbound.is_empty() || !s.outbound.is_empty())
@@ -199,42 +199,42 @@ async fn sas_are_negotiated_and_removed_when_the_spec_changes() {
 
 #[tokio::test]
 async fn wrong_fingerprint_is_reported_on_both_hosts() {
-    let pair = HostPair::new(3, Duration::from_secs(3600));
-    let [one, other] = &pair.hosts;
-    let wrong = Peer { fingerprint: Fingerprint([7; 32]), ..other.peer() };
-    one.follow(wrong, Duration::from_secs(3600));
-    one.wait_for_failure(KeyExchangeError::Stranger(other.identity.fingerprint())).await;
-    other.wait_for_failure(KeyExchangeError::Refused).await;
-    assert_eq!(one.thread.status()[0].sending, None);
-    one.follow(other.peer(), Duration::from_secs(3600));
-    let mut pair = pair;
+    let mut pair = HostPair::new(3, Duration::from_secs(3600));
+    let [host_a, host_b] = &pair.hosts;
+    let wrong = Peer { fingerprint: Fingerprint([7; 32]), ..host_b.peer() };
+    host_a.follow(wrong, Duration::from_secs(3600));
+    host_a.wait_for_failure(KeyExchangeError::Stranger(host_b.identity.fingerprint())).await;
+    host_b.wait_for_failure(KeyExchangeError::Refused).await;
+    assert_eq!(host_a.thread.status()[0].sending, None);
+    host_a.follow(host_b.peer(), Duration::from_secs(3600));
+
     pair.run_until(HostPair::sas_match).await;
 }
 
 #[tokio::test]
 async fn closed_port_is_reported_as_unreachable() {
     let pair = HostPair::new(4, Duration::from_secs(3600));
-    let [one, other] = &pair.hosts;
-    one.follow(Peer { address: address(4, 3), ..other.peer() }, Duration::from_secs(3600));
-    one.wait_for_failure(KeyExchangeError::Unreachable(ErrorKind::ConnectionRefused)).await;
+    let [host_a, host_b] = &pair.hosts;
+    host_a.follow(Peer { address: address(4, 3), ..host_b.peer() }, Duration::from_secs(3600));
+    host_a.wait_for_failure(KeyExchangeError::Unreachable(ErrorKind::ConnectionRefused)).await;
 }
 
 #[tokio::test]
 async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
     let pair = HostPair::new(67, Duration::from_secs(3600));
-    let [one, other] = &pair.hosts;
-    other.follow(Peer { address: address(67, 3), ..one.peer() }, Duration::from_secs(3600));
-    one.wait_for_failure(KeyExchangeError::Refused).await;
+    let [host_a, host_b] = &pair.hosts;
+    host_b.follow(Peer { address: address(67, 3), ..host_a.peer() }, Duration::from_secs(3600));
+    host_a.wait_for_failure(KeyExchangeError::Refused).await;
 }
 
 #[tokio::test]
 async fn a_connection_that_breaks_during_the_handshake_is_not_a_refusal() {
     let pair = HostPair::new(6, Duration::from_secs(3600));
-    let [one, other] = &pair.hosts;
+    let [host_a, host_b] = &pair.hosts;
     let listener = listener(SocketAddr::new(address(6, 3), KEY_EXCHANGE_PORT)).unwrap();
-    one.follow(Peer { address: address(6, 3), ..other.peer() }, Duration::from_secs(3600));
+    host_a.follow(Peer { address: address(6, 3), ..host_b.peer() }, Duration::from_secs(3600));
     drop(listener.accept().await.unwrap());
-    one.wait_for_failure(KeyExchangeError::Broken).await;
+    host_a.wait_for_failure(KeyExchangeError::Broken).await;
 }
 
 async fn time_until_closed(mut stream: TcpStream) -> Duration {
@@ -266,13 +266,13 @@ async fn idle_unauthenticated_connections_are_limited_and_time_out() {
     for _ in 0..67 {
         streams.push(dial(Some(pair.hosts[1].address), to).await.expect("the port is open"));
     }
-    let mut waited = 0;
+    let mut kept_open = 0;
     for stream in streams {
-        waited += usize::from(time_until_closed(stream).await > HANDSHAKE_TIMEOUT / 2);
+        kept_open += usize::from(time_until_closed(stream).await > HANDSHAKE_TIMEOUT / 2);
     }
-    assert!((1..=MAX_HANDSHAKES_PER_ADDRESS).contains(&waited), "{waited} were kept open");
+    assert!((1..=MAX_HANDSHAKES_PER_ADDRESS).contains(&kept_open), "{kept_open} were kept open");
     assert!(started.elapsed() < 2 * HANDSHAKE_TIMEOUT);
     pair.hosts[1].change_cipher(pair.hosts[0].peer());
-    let before = pair.used.len();
-    pair.run_until(|pair| pair.sas_match() && pair.used.len() >= before + 5).await;
+    let old_count = pair.used.len();
+    pair.run_until(|pair| pair.sas_match() && pair.used.len() >= old_count + 5).await;
 }

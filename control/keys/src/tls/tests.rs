@@ -27,16 +27,16 @@ impl Host {
 
     /// Two hosts that have pinned each other's fingerprint.
     fn pair() -> (Self, Self) {
-        let (one, other) = (Self::new(), Self::new());
-        one.pinned.replace([other.identity.fingerprint()]);
-        other.pinned.replace([one.identity.fingerprint()]);
-        (one, other)
+        let (host_a, host_b) = (Self::new(), Self::new());
+        host_a.pinned.replace([host_b.identity.fingerprint()]);
+        host_b.pinned.replace([host_a.identity.fingerprint()]);
+        (host_a, host_b)
     }
 
     /// A host that has this host's certificate, but not its key.
     fn impostor(&self) -> Self {
-        let own = Self::new().identity;
-        let (certificate, key) = (self.identity.certified.cert.clone(), &own.certified.key);
+        let stranger = Self::new().identity;
+        let (certificate, key) = (self.identity.certified.cert.clone(), &stranger.certified.key);
         let certified = CertifiedKey::new(certificate, Arc::clone(key));
         let fingerprint = self.identity.fingerprint();
         Self::with(Identity { certified: Arc::new(certified), fingerprint })
@@ -93,13 +93,13 @@ fn read<Side>(
 
 #[test]
 fn exporter_secret_is_shared_and_unique_per_connection() {
-    let (one, other) = Host::pair();
+    let (host_a, host_b) = Host::pair();
     let mut seen = HashSet::new();
-    for (from, to) in [(&one, &other), (&one, &other), (&other, &one)] {
+    for (from, to) in [(&host_a, &host_b), (&host_a, &host_b), (&host_b, &host_a)] {
         let (client, server) = connect(from, to, to).unwrap();
-        let [own, theirs] = [secret(&client).unwrap(), secret(&server).unwrap()];
-        assert_eq!(*own.0, *theirs.0);
-        assert!(seen.insert(*own.0));
+        let [client_secret, server_secret] = [secret(&client).unwrap(), secret(&server).unwrap()];
+        assert_eq!(*client_secret.0, *server_secret.0);
+        assert!(seen.insert(*client_secret.0));
         assert_eq!(peer(&client), Ok(to.identity.fingerprint()));
         assert_eq!(peer(&server), Ok(from.identity.fingerprint()));
         let group = client.negotiated_key_exchange_group().unwrap().name();
@@ -110,10 +110,10 @@ fn exporter_secret_is_shared_and_unique_per_connection() {
 
 #[test]
 fn unexpected_server_is_reported_with_its_fingerprint() {
-    let (one, other) = Host::pair();
+    let (host_a, host_b) = Host::pair();
     let unexpected = Host::new();
-    unexpected.pinned.replace([one.identity.fingerprint()]);
-    let [error, alert] = *connect(&one, &unexpected, &other).map(drop).unwrap_err();
+    unexpected.pinned.replace([host_a.identity.fingerprint()]);
+    let [error, alert] = *connect(&host_a, &unexpected, &host_b).map(drop).unwrap_err();
     assert_eq!(
         failure(&error.unwrap()),
         KeyExchangeError::Stranger(unexpected.identity.fingerprint())
@@ -124,23 +124,23 @@ fn unexpected_server_is_reported_with_its_fingerprint() {
 /// The certificate was pinned until just before.
 #[test]
 fn unpinned_client_is_refused_with_an_alert() {
-    let (one, other) = Host::pair();
-    other.pinned.replace([]);
-    let [alert, error] = *connect(&one, &other, &other).map(drop).unwrap_err();
+    let (host_a, host_b) = Host::pair();
+    host_b.pinned.replace([]);
+    let [alert, error] = *connect(&host_a, &host_b, &host_b).map(drop).unwrap_err();
     assert_eq!(failure(&alert.unwrap()), KeyExchangeError::Refused);
-    assert_eq!(failure(&error.unwrap()), KeyExchangeError::Stranger(one.identity.fingerprint()));
+    assert_eq!(failure(&error.unwrap()), KeyExchangeError::Stranger(host_a.identity.fingerprint()));
 }
 
 #[test]
 fn certificate_without_its_private_key_is_rejected() {
-    let (one, other) = Host::pair();
-    let impostor = other.impostor();
-    impostor.pinned.replace([one.identity.fingerprint()]);
-    let [error, _] = *connect(&one, &impostor, &other).map(drop).unwrap_err();
-    let bad = Error::InvalidCertificate(CertificateError::BadSignature);
-    assert_eq!(error, Some(bad.clone()));
-    let [_, error] = *connect(&impostor, &one, &one).map(drop).unwrap_err();
-    assert_eq!(error, Some(bad));
+    let (host_a, host_b) = Host::pair();
+    let impostor = host_b.impostor();
+    impostor.pinned.replace([host_a.identity.fingerprint()]);
+    let [error, _] = *connect(&host_a, &impostor, &host_b).map(drop).unwrap_err();
+    let bad_signature = Error::InvalidCertificate(CertificateError::BadSignature);
+    assert_eq!(error, Some(bad_signature.clone()));
+    let [_, error] = *connect(&impostor, &host_a, &host_a).map(drop).unwrap_err();
+    assert_eq!(error, Some(bad_signature));
 }
 
 #[derive(Debug)]
@@ -158,20 +158,19 @@ impl ResolvesClientCert for NoCertificate {
 
 #[test]
 fn client_without_a_certificate_is_refused() {
-    let (one, other) = Host::pair();
-    one.pinned.replace([other.identity.fingerprint()]);
-    let mut client = one.tls.client(other.identity.fingerprint()).unwrap();
+    let (host_a, host_b) = Host::pair();
+    let mut client = host_a.tls.client(host_b.identity.fingerprint()).unwrap();
     Arc::make_mut(&mut client).client_auth_cert_resolver = Arc::new(NoCertificate);
-    let [_, error] = *handshake(client, other.tls.server()).map(drop).unwrap_err();
+    let [_, error] = *handshake(client, host_b.tls.server()).map(drop).unwrap_err();
     assert_eq!(error, Some(Error::NoCertificatesPresented));
 }
 
 #[test]
 fn no_secret_is_exported_without_the_alpn_name() {
-    let (one, other) = Host::pair();
-    let mut client = one.tls.client(other.identity.fingerprint()).unwrap();
+    let (host_a, host_b) = Host::pair();
+    let mut client = host_a.tls.client(host_b.identity.fingerprint()).unwrap();
     Arc::make_mut(&mut client).alpn_protocols = Vec::new();
-    let (client, server) = handshake(client, other.tls.server()).unwrap();
+    let (client, server) = handshake(client, host_b.tls.server()).unwrap();
     assert_eq!(secret(&client).map(drop), Err(Error::NoApplicationProtocol));
     assert_eq!(secret(&server).map(drop), Err(Error::NoApplicationProtocol));
 }

@@ -16,7 +16,7 @@ impl Allocations {
         now: Duration,
     ) -> Result<(), AllocError> {
         new.map(|new| self.check_service(new, now)).transpose()?;
-        for &(protocol, port) in old.into_iter().chain(new).flat_map(|one| &one.ports) {
+        for &(protocol, port) in old.into_iter().chain(new).flat_map(|service| &service.ports) {
             let key = port_key(protocol, port);
             if let Some(holder) = self.ports.holder(key).cloned() {
                 self.ports.release(key, &holder, now);
@@ -32,11 +32,11 @@ impl Allocations {
     }
 
     pub(crate) fn update_network(&mut self, name: &str, new: String) -> Result<(), AllocError> {
-        let total: usize = self.networks.values().map(|one| one.settings.len()).sum();
+        let total_bytes: usize = self.networks.values().map(|network| network.settings.len()).sum();
         let network = self.networks.get_mut(name);
         let network = network.ok_or_else(|| AllocError::NoNetwork(name.to_owned()))?;
         if new.len() > MAX_SETTINGS_BYTES
-            || total - network.settings.len() + new.len() > MAX_TOTAL_SETTINGS_BYTES
+            || total_bytes - network.settings.len() + new.len() > MAX_TOTAL_SETTINGS_BYTES
             || new.bytes().any(|byte| byte < b' ')
         {
             return Err(AllocError::TooMuch);

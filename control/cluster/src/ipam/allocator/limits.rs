@@ -65,7 +65,7 @@ impl Allocations {
     pub(super) fn has_room_for(&mut self, op: &AllocRequest, now: Duration) -> bool {
         match op {
             AllocRequest::CreateNetwork { settings, .. } => {
-                let total: usize = self.networks.values().map(|one| one.settings.len()).sum();
+                let total: usize = self.networks.values().map(|net| net.settings.len()).sum();
                 self.networks.len() < MAX_NETWORKS
                     && total + settings.len() <= MAX_TOTAL_SETTINGS_BYTES
                     && self.has_room_for_block(now)
@@ -113,9 +113,9 @@ mod tests {
     /// Repeats an operation until it exceeds a limit, and returns how many succeeded.
     fn fill(allocations: &mut Allocations, op: impl Fn(u32) -> AllocRequest) -> usize {
         let refusal = |number| Some((number, apply(allocations, op(number), 0).err()?));
-        let (given, refusal) = (0..1 << 20).find_map(refusal).expect("a limit is reached");
+        let (granted_count, refusal) = (0..1 << 20).find_map(refusal).expect("a limit is reached");
         assert_eq!(refusal, AllocError::TooMuch);
-        given as usize
+        granted_count as usize
     }
 
     fn create(name: String, settings: String) -> AllocRequest {
@@ -137,25 +137,24 @@ mod tests {
             AllocRequest::Publish { protocol, port, service: name(number), network: name(number) }
         });
         assert_eq!(ports, MAX_PUBLISHED_PORTS);
-        let total = serde_json::to_vec(&(
+        let json = serde_json::to_vec(&(
             allocations.networks().collect::<Vec<_>>(),
             allocations.publishing(),
         ));
         // The remainder is for more subnets and for the member list.
-        assert!(total.unwrap().len() < MAX_RESPONSE_BYTES * 2 / 3);
+        assert!(json.unwrap().len() < MAX_RESPONSE_BYTES * 2 / 3);
     }
 
     #[test]
     fn blocks_count_against_the_limit_until_their_quarantine_ends() {
         let mut allocations = Allocations::default();
         apply(&mut allocations, create("web".to_owned(), String::new()), 0).unwrap();
-        let own = |number| address((0xfd << 120) + 2 + u128::from(number));
-        let claim =
-            |number| AllocRequest::Claim { network: "web".to_owned(), address: own(number) };
+        let ip = |number| address((0xfd << 120) + 2 + u128::from(number));
+        let claim = |number| AllocRequest::Claim { network: "web".to_owned(), address: ip(number) };
         assert_eq!(fill(&mut allocations, claim), MAX_BLOCKS - 2, "two are reserved");
         apply(
             &mut allocations,
-            AllocRequest::Return { network: "web".to_owned(), first: own(67) },
+            AllocRequest::Return { network: "web".to_owned(), first: ip(67) },
             0,
         )
         .unwrap();

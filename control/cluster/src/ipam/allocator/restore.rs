@@ -10,17 +10,17 @@ use crate::ipam::grants::{AddressBlock, HeldGrants, PortGrant};
 
 impl Allocations {
     /// Replaces the networks. Those that exist already keep their address blocks.
-    pub(crate) fn restore_networks(&mut self, wanted: &[NetworkDefinition], now: Duration) {
-        let mut before = std::mem::take(&mut self.networks);
-        for (name, network) in &before {
+    pub(crate) fn restore_networks(&mut self, definitions: &[NetworkDefinition], now: Duration) {
+        let mut old_networks = std::mem::take(&mut self.networks);
+        for (name, network) in &old_networks {
             self.vnis.release(network.vni.into(), name, now + self.settings.rest);
         }
-        for definition in wanted {
+        for definition in definitions {
             let NetworkDefinition { name, vni, subnets, settings } = definition;
             let is_same = |old: &Network| {
                 old.vni == *vni && old.subnets.iter().map(|subnet| &subnet.prefix).eq(subnets)
             };
-            let subnets = match before.remove(name).filter(is_same) {
+            let subnets = match old_networks.remove(name).filter(is_same) {
                 Some(old) => old.subnets,
                 None => subnets.iter().map(|prefix| subnet(*prefix, settings, now)).collect(),
             };
@@ -52,11 +52,11 @@ impl Allocations {
 fn subnet(prefix: IpNet, settings: &str, now: Duration) -> Subnet {
     let spec = serde_json::from_str(settings).ok();
     let spec = spec.and_then(|spec| config::Network::from_json(spec).ok());
-    let given = spec.as_ref().and_then(|spec| {
+    let configured = spec.as_ref().and_then(|spec| {
         let subnet = spec.subnets.iter().find(|subnet| subnet.prefix == prefix)?;
         let reserved = spec.reserved.iter().map(|reserved| reserved.address);
         let kept = reserved.filter(|address| prefix.contains(address)).chain(subnet.gateway);
         Some(Subnet::new(prefix, Some(subnet.range), &kept.collect::<Vec<_>>(), now))
     });
-    given.unwrap_or_else(|| Subnet::new(prefix, None, &[], now))
+    configured.unwrap_or_else(|| Subnet::new(prefix, None, &[], now))
 }

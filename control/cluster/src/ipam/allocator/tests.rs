@@ -8,14 +8,14 @@ const NOW: Duration = Duration::from_secs(1_000);
 const UNDERLAY: [IpAddr; 1] = [IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 1, 12))];
 
 fn apply(
-    all: &mut Allocations,
+    ipam: &mut Allocations,
     host: u64,
     op: AllocRequest,
     now: Duration,
 ) -> Result<Grant, AllocError> {
-    let before = all.networks.clone();
-    let result = all.apply(HostId(host), op, &UNDERLAY, now);
-    assert!(result.is_ok() || all.networks.keys().eq(before.keys()));
+    let old_networks = ipam.networks.clone();
+    let result = ipam.apply(HostId(host), op, &UNDERLAY, now);
+    assert!(result.is_ok() || ipam.networks.keys().eq(old_networks.keys()));
     result
 }
 
@@ -32,8 +32,8 @@ fn given(prefix: &str) -> SubnetRequest {
     SubnetRequest::Given { prefix: prefix.parse().unwrap(), range: None, kept: Vec::new() }
 }
 
-fn network(all: &mut Allocations, name: &str, subnets: Vec<SubnetRequest>) -> (u32, Vec<String>) {
-    match apply(all, 1, create(name, subnets, None), NOW).unwrap() {
+fn network(ipam: &mut Allocations, name: &str, subnets: Vec<SubnetRequest>) -> (u32, Vec<String>) {
+    match apply(ipam, 1, create(name, subnets, None), NOW).unwrap() {
         Grant::Network(created) => {
             (created.vni, created.subnets.iter().map(ToString::to_string).collect())
         }
@@ -48,106 +48,106 @@ fn block(result: Result<Grant, AllocError>) -> (IpAddr, IpAddr) {
     }
 }
 
-fn lease(all: &mut Allocations, host: u64, now: Duration) -> Result<Grant, AllocError> {
-    apply(all, host, AllocRequest::Lease { network: "web".to_owned(), v6: false }, now)
+fn lease(ipam: &mut Allocations, host: u64, now: Duration) -> Result<Grant, AllocError> {
+    apply(ipam, host, AllocRequest::Lease { network: "web".to_owned(), v6: false }, now)
 }
 
 #[test]
 fn networks_get_distinct_subnets_and_vnis() {
-    let mut all = Allocations::default();
-    assert_eq!(network(&mut all, "web", Vec::new()), (4096, vec!["10.0.0.0/24".to_owned()]));
-    let both = vec![given("10.0.2.0/23"), given("fd00:9::/64")];
-    assert_eq!(network(&mut all, "db", both).0, 4097);
+    let mut ipam = Allocations::default();
+    assert_eq!(network(&mut ipam, "web", Vec::new()), (4096, vec!["10.0.0.0/24".to_owned()]));
+    let subnets = vec![given("10.0.2.0/23"), given("fd00:9::/64")];
+    assert_eq!(network(&mut ipam, "db", subnets).0, 4097);
     // The second subnet contains an underlay address, and the next two belong to `db`.
-    assert_eq!(network(&mut all, "cache", Vec::new()).1, ["10.0.4.0/24"]);
-    let exists = apply(&mut all, 2, create("web", Vec::new(), None), NOW).unwrap_err();
-    assert_eq!(exists, AllocError::Exists("web".to_owned()));
-    let taken = apply(&mut all, 2, create("new", Vec::new(), Some(4097)), NOW).unwrap_err();
+    assert_eq!(network(&mut ipam, "cache", Vec::new()).1, ["10.0.4.0/24"]);
+    let error = apply(&mut ipam, 2, create("web", Vec::new(), None), NOW).unwrap_err();
+    assert_eq!(error, AllocError::Exists("web".to_owned()));
+    let error = apply(&mut ipam, 2, create("new", Vec::new(), Some(4097)), NOW).unwrap_err();
     assert_eq!(
-        taken.to_string(),
+        error.to_string(),
         "VNI 4097 is in use by network `db`, or was recently released by it"
     );
-    let none = apply(&mut all, 2, create("new", vec![SubnetRequest::V6], None), NOW).unwrap_err();
-    assert_eq!(none, AllocError::NoSubnet("IPv6: none".to_owned()));
-    let removed = AllocRequest::RemoveNetwork { name: "web".to_owned() };
-    assert_eq!(apply(&mut all, 2, removed, NOW), Ok(Grant::Done));
-    assert_eq!(network(&mut all, "next", Vec::new()), (4099, vec!["10.0.0.0/24".to_owned()]));
-    let names: Vec<_> = all.networks().map(|network| network.name).collect();
+    let error = apply(&mut ipam, 2, create("new", vec![SubnetRequest::V6], None), NOW).unwrap_err();
+    assert_eq!(error, AllocError::NoSubnet("IPv6: none".to_owned()));
+    let request = AllocRequest::RemoveNetwork { name: "web".to_owned() };
+    assert_eq!(apply(&mut ipam, 2, request, NOW), Ok(Grant::Done));
+    assert_eq!(network(&mut ipam, "next", Vec::new()), (4099, vec!["10.0.0.0/24".to_owned()]));
+    let names: Vec<_> = ipam.networks().map(|network| network.name).collect();
     assert_eq!(names, ["cache", "db", "next"]);
 }
 
 #[test]
 fn pools_are_used_up_to_their_last_subnet() {
-    let mut all = Allocations::default();
+    let mut ipam = Allocations::default();
     let pool = |base: &str, length| Pool { base: base.parse().unwrap(), length };
     let pools = vec![pool("10.0.0.0/22", 24), pool("fd00::/63", 64), pool("192.0.2.64/26", 27)];
-    all.configure(Settings { pools, ..Settings::default() });
-    let subnets: Vec<_> = ["a", "b"].map(|name| network(&mut all, name, Vec::new()).1).concat();
+    ipam.configure(Settings { pools, ..Settings::default() });
+    let subnets: Vec<_> = ["a", "b"].map(|name| network(&mut ipam, name, Vec::new()).1).concat();
     assert_eq!(subnets, ["10.0.0.0/24", "fd00::/64", "10.0.2.0/24", "fd00:0:0:1::/64"]);
-    let more =
-        ["c", "d", "e"].map(|name| network(&mut all, name, vec![SubnetRequest::V4]).1).concat();
-    assert_eq!(more, ["10.0.3.0/24", "192.0.2.64/27", "192.0.2.96/27"]);
+    let v4_subnets =
+        ["c", "d", "e"].map(|name| network(&mut ipam, name, vec![SubnetRequest::V4]).1).concat();
+    assert_eq!(v4_subnets, ["10.0.3.0/24", "192.0.2.64/27", "192.0.2.96/27"]);
     let usage = |usage: &Usage| format!("{}: {} of {}", usage.of, usage.taken, usage.all);
-    let usage: Vec<_> = all.usage().iter().map(usage).collect();
+    let usage: Vec<_> = ipam.usage().iter().map(usage).collect();
     assert_eq!(
         usage[..2],
         ["subnets /24 of 10.0.0.0/22: 3 of 4", "subnets /64 of fd00::/63: 2 of 2"]
     );
     assert_eq!(usage[3], "VXLAN identifiers: 5 of 16773120");
     assert_eq!(usage[7], "addresses of `a` in 10.0.0.0/24: 3 of 256");
-    let refused = apply(&mut all, 1, create("f", Vec::new(), None), NOW).unwrap_err();
-    assert_eq!(refused, AllocError::NoSubnet("10.0.0.0/22, 192.0.2.64/26".to_owned()));
+    let error = apply(&mut ipam, 1, create("f", Vec::new(), None), NOW).unwrap_err();
+    assert_eq!(error, AllocError::NoSubnet("10.0.0.0/22, 192.0.2.64/26".to_owned()));
 }
 
 #[test]
 fn blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
-    let mut all = Allocations::default();
-    network(&mut all, "web", vec![given("10.0.9.0/24")]);
+    let mut ipam = Allocations::default();
+    network(&mut ipam, "web", vec![given("10.0.9.0/24")]);
     let mut count = 0;
-    let refused = loop {
-        match lease(&mut all, count % 7 + 1, NOW) {
+    let error = loop {
+        match lease(&mut ipam, count % 7 + 1, NOW) {
             Ok(_) => count += 1,
-            Err(refused) => break refused,
+            Err(error) => break error,
         }
     };
-    let held = (1..=7).flat_map(|host| all.held_by(HostId(host)));
-    let held: u128 =
-        held.map(|grant| block(Ok(grant))).map(|(a, b)| number(b) - number(a) + 1).sum();
-    assert_eq!(held, 253, "all but the network, gateway and broadcast addresses");
+    let held_count = (1..=7).flat_map(|host| ipam.held_by(HostId(host)));
+    let held_count: u128 =
+        held_count.map(|grant| block(Ok(grant))).map(|(a, b)| number(b) - number(a) + 1).sum();
+    assert_eq!(held_count, 253, "all but the network, gateway and broadcast addresses");
     assert_eq!(
-        refused.to_string(),
+        error.to_string(),
         "no address is left in 10.0.9.0 to 10.0.9.255 of the network `web`: 256 of 256 are \
          allocated or were recently released"
     );
-    let released = block(Ok(all.held_by(HostId(3)).remove(0)));
+    let released = block(Ok(ipam.held_by(HostId(3)).remove(0)));
     let release = AllocRequest::Return { network: "web".to_owned(), first: released.0 };
-    assert_eq!(apply(&mut all, 4, release.clone(), NOW), Err(AllocError::NotHeld));
-    assert_eq!(apply(&mut all, 3, release, NOW), Ok(Grant::Done));
-    let quarantine = all.settings().rest;
-    assert!(lease(&mut all, 4, NOW + quarantine - Duration::from_secs(1)).is_err());
+    assert_eq!(apply(&mut ipam, 4, release.clone(), NOW), Err(AllocError::NotHeld));
+    assert_eq!(apply(&mut ipam, 3, release, NOW), Ok(Grant::Done));
+    let quarantine = ipam.settings().rest;
+    assert!(lease(&mut ipam, 4, NOW + quarantine - Duration::from_secs(1)).is_err());
     // Blocks are small when few addresses are free.
-    assert_eq!(block(lease(&mut all, 4, NOW + quarantine)), (released.0, released.0));
+    assert_eq!(block(lease(&mut ipam, 4, NOW + quarantine)), (released.0, released.0));
     let remove = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
-    let in_use = apply(&mut all, 1, remove(), NOW).unwrap_err();
+    let error = apply(&mut ipam, 1, remove(), NOW).unwrap_err();
     assert!(
-        in_use
+        error
             .to_string()
             .ends_with("`web` still has endpoints or services on these hosts: 1, 2, 3, 4, 5, 6, 7"),
-        "{in_use}"
+        "{error}"
     );
-    (1..=7).for_each(|host| all.forget(HostId(host), NOW + quarantine));
-    assert!((1..=7).all(|host| all.held_by(HostId(host)).is_empty()));
-    assert_eq!(apply(&mut all, 1, remove(), NOW), Ok(Grant::Done));
+    (1..=7).for_each(|host| ipam.forget(HostId(host), NOW + quarantine));
+    assert!((1..=7).all(|host| ipam.held_by(HostId(host)).is_empty()));
+    assert_eq!(apply(&mut ipam, 1, remove(), NOW), Ok(Grant::Done));
 }
 
 #[test]
 fn claimed_or_reserved_address_is_refused_to_other_hosts() {
-    let mut all = Allocations::default();
-    network(&mut all, "web", vec![given("10.0.9.0/24"), given("fd00:9::/64")]);
+    let mut ipam = Allocations::default();
+    network(&mut ipam, "web", vec![given("10.0.9.0/24"), given("fd00:9::/64")]);
     let mut claim = |host, address: &str| {
         let op =
             AllocRequest::Claim { network: "web".to_owned(), address: address.parse().unwrap() };
-        apply(&mut all, host, op, NOW)
+        apply(&mut ipam, host, op, NOW)
             .map(|grant| block(Ok(grant)).0.to_string())
             .map_err(|e| e.to_string())
     };
@@ -156,10 +156,10 @@ fn claimed_or_reserved_address_is_refused_to_other_hosts() {
         assert_eq!(claim(1, address), Ok(address.to_owned()), "a claim is idempotent");
         assert!(claim(2, address).unwrap_err().contains("is allocated to host 1,"));
     }
-    for kept in ["10.0.9.0", "10.0.9.1", "10.0.9.255", "fd00:9::", "fd00:9::1"] {
+    for reserved in ["10.0.9.0", "10.0.9.1", "10.0.9.255", "fd00:9::", "fd00:9::1"] {
         assert!(
-            claim(1, kept).unwrap_err().contains("is the gateway or a reserved address"),
-            "{kept}"
+            claim(1, reserved).unwrap_err().contains("is the gateway or a reserved address"),
+            "{reserved}"
         );
     }
     assert_eq!(claim(1, "10.0.8.1").unwrap_err(), "the network `web` has no subnet for 10.0.8.1");
@@ -167,28 +167,28 @@ fn claimed_or_reserved_address_is_refused_to_other_hosts() {
 
 #[test]
 fn published_port_belongs_to_one_service() {
-    let mut all = Allocations::default();
+    let mut ipam = Allocations::default();
     let publish =
         |port, service: &str| publish_in(protocol::TCP, port, service, &format!("{service}-net"));
     let port = |result| match result {
         Ok(Grant::Port { port, .. }) => port,
         other => panic!("{other:?}"),
     };
-    assert_eq!(port(apply(&mut all, 1, publish(Some(8080), "web"), NOW)), 8080);
-    assert_eq!(port(apply(&mut all, 1, publish(None, "web"), NOW)), 30_000);
-    assert!(all.publishing().into_iter().eq(["web-net"]));
+    assert_eq!(port(apply(&mut ipam, 1, publish(Some(8080), "web"), NOW)), 8080);
+    assert_eq!(port(apply(&mut ipam, 1, publish(None, "web"), NOW)), 30_000);
+    assert!(ipam.publishing().into_iter().eq(["web-net"]));
     let moved = publish_in(protocol::TCP, Some(8080), "web", "other");
-    assert_eq!(port(apply(&mut all, 1, moved, NOW)), 8080);
-    assert!(all.publishing().into_iter().eq(["other", "web-net"]));
-    assert_eq!(port(apply(&mut all, 2, publish(None, "db"), NOW)), 30_001);
-    let taken = apply(&mut all, 2, publish(Some(8080), "db"), NOW).unwrap_err();
-    assert_eq!(taken.to_string(), "port 8080 is already published for the service `web` of host 1");
+    assert_eq!(port(apply(&mut ipam, 1, moved, NOW)), 8080);
+    assert!(ipam.publishing().into_iter().eq(["other", "web-net"]));
+    assert_eq!(port(apply(&mut ipam, 2, publish(None, "db"), NOW)), 30_001);
+    let error = apply(&mut ipam, 2, publish(Some(8080), "db"), NOW).unwrap_err();
+    assert_eq!(error.to_string(), "port 8080 is already published for the service `web` of host 1");
     let udp = publish_in(protocol::UDP, Some(8080), "db", "db-net");
-    assert_eq!(port(apply(&mut all, 2, udp, NOW)), 8080);
+    assert_eq!(port(apply(&mut ipam, 2, udp, NOW)), 8080);
     let release =
         AllocRequest::Unpublish { protocol: protocol::TCP, port: 8080, service: "web".to_owned() };
-    assert_eq!(apply(&mut all, 1, release, NOW), Ok(Grant::Done));
-    assert_eq!(port(apply(&mut all, 2, publish(Some(8080), "db"), NOW)), 8080);
-    (30_002..=32_767).for_each(|_| _ = port(apply(&mut all, 1, publish(None, "web"), NOW)));
-    assert_eq!(apply(&mut all, 1, publish(None, "web"), NOW), Err(AllocError::NoPort));
+    assert_eq!(apply(&mut ipam, 1, release, NOW), Ok(Grant::Done));
+    assert_eq!(port(apply(&mut ipam, 2, publish(Some(8080), "db"), NOW)), 8080);
+    (30_002..=32_767).for_each(|_| _ = port(apply(&mut ipam, 1, publish(None, "web"), NOW)));
+    assert_eq!(apply(&mut ipam, 1, publish(None, "web"), NOW), Err(AllocError::NoPort));
 }

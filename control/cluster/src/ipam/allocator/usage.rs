@@ -23,22 +23,22 @@ impl Allocations {
     pub fn usage(&self) -> Vec<Usage> {
         let subnets = || self.networks.values().flat_map(|network| &network.subnets);
         let pools = self.settings.pools.iter().map(|pool| {
-            let taken = subnets().filter(|subnet| pool.base.contains(&subnet.prefix));
+            let in_pool = subnets().filter(|subnet| pool.base.contains(&subnet.prefix));
             let Pool { base, length } = pool;
             let subnet_bits = u32::from(length.saturating_sub(base.prefix_len()));
-            let all = 1_u64.checked_shl(subnet_bits).unwrap_or(u64::MAX);
-            usage(format!("subnets /{length} of {base}"), taken.count() as u128, all.into())
+            let capacity = 1_u64.checked_shl(subnet_bits).unwrap_or(u64::MAX);
+            usage(format!("subnets /{length} of {base}"), in_pool.count() as u128, capacity.into())
         });
         let networks = self.networks.iter().flat_map(|(name, network)| {
             network.subnets.iter().map(move |subnet| {
-                let taken = subnet.blocks.taken(range(&subnet.prefix));
-                let all = number(subnet.prefix.broadcast()) - number(subnet.prefix.network());
+                let used = subnet.blocks.taken(range(&subnet.prefix));
+                let span = number(subnet.prefix.broadcast()) - number(subnet.prefix.network());
                 let of = format!("addresses of `{name}` in {}", subnet.prefix);
-                usage(of, taken, all.saturating_add(1))
+                usage(of, used, span.saturating_add(1))
             })
         });
-        let taken = self.vnis.taken((FIRST_VNI, LAST_VNI));
-        let vnis = usage("VXLAN identifiers".to_owned(), taken, LAST_VNI - FIRST_VNI + 1);
+        let used = self.vnis.taken((FIRST_VNI, LAST_VNI));
+        let vnis = usage("VXLAN identifiers".to_owned(), used, LAST_VNI - FIRST_VNI + 1);
         let ports = [TCP, UDP, SCTP].map(|protocol| {
             let [first, last] =
                 [DYNAMIC_PORTS.0, DYNAMIC_PORTS.1].map(|port| port_key(protocol, port));

@@ -71,8 +71,8 @@ fn a_service_and_its_port_outlive_the_host_that_created_them() {
     cluster.allocate(WORKER, publish("front", 8080)).unwrap();
     cluster.allocate(WORKER, put("front", &[8080], None)).unwrap();
     cluster.apply(RaftOperation::Change(Change::Dismiss(WORKER)));
-    let taken = cluster.allocate(MANAGER, publish("other", 8080));
-    assert!(matches!(taken, Err(AllocError::PortTaken { .. })), "{taken:?}");
+    let result = cluster.allocate(MANAGER, publish("other", 8080));
+    assert!(matches!(result, Err(AllocError::PortTaken { .. })), "{result:?}");
     let remove = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
     assert!(matches!(cluster.allocate(MANAGER, remove()), Err(AllocError::InUse { .. })));
 
@@ -101,8 +101,8 @@ fn a_recovery_keeps_the_services_that_changed_after_the_backup() {
     cluster.state = backup;
     cluster.state.catch_up_with(&view);
     assert_eq!(cluster.state.definitions(), view.networks);
-    let taken = cluster.allocate(WORKER, publish("other", 9090));
-    assert!(matches!(taken, Err(AllocError::PortTaken { .. })), "{taken:?}");
+    let result = cluster.allocate(WORKER, publish("other", 9090));
+    assert!(matches!(result, Err(AllocError::PortTaken { .. })), "{result:?}");
     cluster.allocate(WORKER, publish("other", 8081)).unwrap();
     cluster.allocate(MANAGER, put("new", &[9090], Some(revision))).unwrap();
     assert!(cluster.revision() > revision);
@@ -113,13 +113,16 @@ fn a_refused_change_has_no_effect() {
     let mut cluster = Cluster::new();
     cluster.allocate(WORKER, publish("other", 9090)).unwrap();
     cluster.allocate(MANAGER, put("front", &[8080], None)).unwrap();
-    let (first, before) = (cluster.revision(), cluster.state.allocations.clone());
+    let (initial, before) = (cluster.revision(), cluster.state.allocations.clone());
     assert_eq!(cluster.allocate(WORKER, put("front", &[], None)), Err(AllocError::NotHeld));
-    assert!(cluster.allocate(WORKER, put("front", &[8081, 9090], Some(first))).is_err());
-    assert_eq!((cluster.revision(), &cluster.state.allocations), (first, &before));
+    assert!(cluster.allocate(WORKER, put("front", &[8081, 9090], Some(initial))).is_err());
+    assert_eq!((cluster.revision(), &cluster.state.allocations), (initial, &before));
 
-    cluster.allocate(WORKER, put("front", &[8081], Some(first))).unwrap();
-    assert_eq!(cluster.allocate(MANAGER, put("front", &[], Some(first))), Err(AllocError::NotHeld));
+    cluster.allocate(WORKER, put("front", &[8081], Some(initial))).unwrap();
+    assert_eq!(
+        cluster.allocate(MANAGER, put("front", &[], Some(initial))),
+        Err(AllocError::NotHeld)
+    );
     cluster.allocate(WORKER, publish("other", 8080)).unwrap();
 }
 

@@ -66,7 +66,7 @@ impl LocalNode {
             // A view of the new epoch may have come first.
             if self.credentials.view.revision < epoch.first_index() {
                 let view = &mut self.credentials.view;
-                view.members.entry(host).and_modify(|own| own.role = Role::Worker);
+                view.members.entry(host).and_modify(|member| member.role = Role::Worker);
                 view.deciding.remove(&host);
                 view.keeping.remove(&host);
             }
@@ -133,10 +133,10 @@ impl LocalNode {
         }
         let log = Manager::open_log(&self.directory, is_voter)?;
         if log.is_sole_voter(host) {
-            let newest = newest_revision(&self.prober, self.other_addresses()).await;
-            let newest = newest.max(self.credentials.view.revision);
-            if newest > log.last_index() {
-                return Err(self.note_rollback(newest));
+            let revision = newest_revision(&self.prober, self.other_addresses()).await;
+            let revision = revision.max(self.credentials.view.revision);
+            if revision > log.last_index() {
+                return Err(self.note_rollback(revision));
             }
         }
         Ok(log)
@@ -167,19 +167,19 @@ impl LocalNode {
 
 /// Contacts each member until it has a view of this manager's epoch. The member may be following a
 /// stale manager, be one itself, or not know this host's address.
-async fn announce(manager: Manager, prober: Prober, own: HostId) {
-    let mut followers = BTreeSet::from([own]);
+async fn announce(manager: Manager, prober: Prober, id: HostId) {
+    let mut followers = BTreeSet::from([id]);
     loop {
-        let (first_index, manager, others) = {
+        let (first_index, manager, peers) = {
             let roster = &manager.machine().state().roster;
-            followers.retain(|host| *host == own || roster.members().contains_key(host));
-            let others = roster.members().iter().filter(|(host, _)| !followers.contains(host));
-            let others: Vec<(HostId, SocketAddr)> = others.map(|(h, m)| (*h, m.address)).collect();
-            (roster.epoch.first_index(), roster.members().get(&own).map(|it| it.address), others)
+            followers.retain(|host| *host == id || roster.members().contains_key(host));
+            let peers = roster.members().iter().filter(|(host, _)| !followers.contains(host));
+            let peers: Vec<(HostId, SocketAddr)> = peers.map(|(h, m)| (*h, m.address)).collect();
+            (roster.epoch.first_index(), roster.members().get(&id).map(|m| m.address), peers)
         };
         let request = StatusRequest { manager, ..StatusRequest::default() };
-        let statuses = prober.statuses(others, request).await.into_iter();
-        followers.extend(statuses.filter(|(_, it)| it.revision >= first_index).map(|(h, _)| h));
+        let statuses = prober.statuses(peers, request).await.into_iter();
+        followers.extend(statuses.filter(|(_, peer)| peer.revision >= first_index).map(|(h, _)| h));
         sleep(ANNOUNCE_INTERVAL).await;
     }
 }

@@ -26,29 +26,29 @@ impl LocalNode {
     /// Renews the certificate if that is due. A manager issues its own unless the CA has changed. Other
     /// hosts ask the leader, and get the result as an event.
     pub(super) fn renew_if_due(&mut self) -> Result<(), Error> {
-        let own = &self.credentials.admission;
+        let current = &self.credentials.admission;
         let issuer = self.handler.manager();
         let has_other_authority = issuer.as_ref().is_some_and(|manager| {
             let state = manager.machine().state();
-            state.roster.authority().is_some_and(|it| it.certificate != own.authority)
+            state.roster.authority().is_some_and(|ca| ca.certificate != current.authority)
         });
         let is_rotated = has_other_authority || self.prober.trust.has_seen_other_authority();
         let is_paused =
-            self.clock_skew_seen_at.is_some_and(|at| at.elapsed() < WRONG_CLOCK_INTERVAL);
-        let is_raft_member = self.credentials.view.keeping.contains(&own.host);
-        let has_other_role = match own.role {
+            self.clock_skew_seen_at.is_some_and(|seen_at| seen_at.elapsed() < WRONG_CLOCK_INTERVAL);
+        let is_raft_member = self.credentials.view.keeping.contains(&current.host);
+        let has_other_role = match current.role {
             Role::Worker => self.is_manager(),
             Role::Manager => !self.is_manager() && !is_raft_member,
         };
-        let is_outdated = has_other_role || own.epoch() < self.credentials.epoch;
+        let is_outdated = has_other_role || current.epoch() < self.credentials.epoch;
         if !(is_rotated || is_outdated || self.is_renewal_due() && !is_paused) {
             return Ok(());
         }
         let presented = self_signed_certificate(&self.identity);
-        let issued = issuer.and_then(|manager| manager.issue(presented, own.host).ok());
+        let issued = issuer.and_then(|manager| manager.issue(presented, current.host).ok());
         // A manager that is catching up may have an old role or CA in its state.
         let is_current =
-            |new: &Admission| new.role == Role::Manager && new.authority == own.authority;
+            |new: &Admission| new.role == Role::Manager && new.authority == current.authority;
         if let Some(admission) =
             issued.filter(|new| is_current(new) && (is_outdated || self.is_renewal_due()))
         {
@@ -113,8 +113,8 @@ pub(crate) fn self_signed_certificate(identity: &Identity) -> &CertificateDer<'s
 
 /// The cluster's certificate for this host, followed by the CA's and by this host's identity.
 pub(crate) fn certified(admission: &Admission, identity: &Identity) -> Result<CertifiedKey, Error> {
-    let own = self_signed_certificate(identity).clone();
-    let chain = vec![der(&admission.certificate)?, der(&admission.authority)?, own];
+    let self_signed = self_signed_certificate(identity).clone();
+    let chain = vec![der(&admission.certificate)?, der(&admission.authority)?, self_signed];
     let certified = CertifiedKey::new(chain, Arc::clone(&identity.certified.key));
     certified.keys_match()?;
     Ok(certified)

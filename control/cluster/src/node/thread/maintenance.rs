@@ -41,22 +41,22 @@ impl Thread {
     }
 
     /// Makes this host the only manager of a cluster that has lost its quorum, with the state of a
-    /// backup or else of its own Raft log. `own` and `seeds` are those of [`Self::introduce`].
+    /// backup or else of its own Raft log. `info` and `seeds` are those of [`Self::introduce`].
     pub fn recover(
         &self,
-        own: NodeInfo,
+        info: NodeInfo,
         seeds: Vec<Seed>,
         backup: Option<Backup>,
     ) -> ResultReceiver<Recovered> {
-        self.maintain(|done| Maintenance::Recover(own, seeds, backup, done))
+        self.maintain(|reply_to| Maintenance::Recover(info, seeds, backup, reply_to))
     }
 
     fn maintain<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> Maintenance,
     ) -> oneshot::Receiver<T> {
-        let (done, outcome) = oneshot::channel();
-        self.queue(QueuedRequest::Maintain(request(done)));
+        let (reply_to, outcome) = oneshot::channel();
+        self.queue(QueuedRequest::Maintain(request(reply_to)));
         outcome
     }
 }
@@ -64,19 +64,21 @@ impl Thread {
 impl EventLoop {
     pub(super) async fn maintain(&mut self, request: Maintenance) {
         match request {
-            Maintenance::Health(done) => match self.member.as_ref().map(LocalNode::health) {
+            Maintenance::Health(reply_to) => match self.member.as_ref().map(LocalNode::health) {
                 Some(health) => {
-                    _ = self.admin_tasks.spawn_local(async { _ = done.send(health.await) })
+                    _ = self.admin_tasks.spawn_local(async { _ = reply_to.send(health.await) })
                 }
                 None => {
                     let problem = self.original.map(duplicate::explanation);
-                    let _ = done.send(Health { problem, ..Health::default() });
+                    let _ = reply_to.send(Health { problem, ..Health::default() });
                 }
             },
-            Maintenance::Backup(done) => self.delegate(done, AdminClient::backup),
-            Maintenance::RotateCa(done) => self.delegate(done, AdminClient::rotate_authority),
-            Maintenance::Recover(own, seeds, backup, done) => {
-                let _ = done.send(self.recover(own, seeds, backup).await);
+            Maintenance::Backup(reply_to) => self.delegate(reply_to, AdminClient::backup),
+            Maintenance::RotateCa(reply_to) => {
+                self.delegate(reply_to, AdminClient::rotate_authority)
+            }
+            Maintenance::Recover(info, seeds, backup, reply_to) => {
+                let _ = reply_to.send(self.recover(info, seeds, backup).await);
             }
         }
     }
@@ -84,20 +86,20 @@ impl EventLoop {
     /// Runs a request to the managers as a task of its own.
     fn delegate<T: 'static>(
         &mut self,
-        done: ResultSender<T>,
+        reply_to: ResultSender<T>,
         work: impl AsyncFnOnce(AdminClient) -> Result<T, MaintenanceError> + 'static,
     ) {
         match self.member.as_ref().map(LocalNode::admin_client) {
             Some(client) => {
-                _ = self.admin_tasks.spawn_local(async { _ = done.send(work(client).await) })
+                _ = self.admin_tasks.spawn_local(async { _ = reply_to.send(work(client).await) })
             }
-            None => _ = done.send(Err(Error::Alone.into())),
+            None => _ = reply_to.send(Err(Error::Alone.into())),
         }
     }
 
     async fn recover(
         &mut self,
-        own: NodeInfo,
+        info: NodeInfo,
         seeds: Vec<Seed>,
         backup: Option<Backup>,
     ) -> Result<Recovered, MaintenanceError> {
@@ -110,7 +112,7 @@ impl EventLoop {
         let membership = self.member.as_ref().map(LocalNode::membership);
         let staged = StagedEpoch::prepare(
             state,
-            own.clone(),
+            info.clone(),
             membership,
             &self.resources.identity,
             &self.resources.directory,
@@ -120,7 +122,7 @@ impl EventLoop {
         for host in staged.unreachable.keys() {
             self.emit(ClusterEvent::Liveness(*host, Liveness::Dead));
         }
-        let before = match self.member.take() {
+        let old_credentials = match self.member.take() {
             Some(member) => Some(member.stop().await),
             None => None,
         };
@@ -132,13 +134,11 @@ impl EventLoop {
                 );
                 (Some(credentials), Ok(recovered))
             }
-            Err(error) => (before, Err(error.into())),
+            Err(error) => (old_credentials, Err(error.into())),
         };
         credentials.into_iter().for_each(|credentials| self.resume(credentials));
-        self.introduce(own, seeds).await;
-        if let Some(member) = &mut self.member {
-            member.reconcile().await;
-        }
+        self.introduce(info, seeds).await;
+        self.reconcile().await;
         self.repeat_view();
         outcome
     }

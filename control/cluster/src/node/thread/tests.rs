@@ -99,9 +99,9 @@ impl Host {
                 Ok(ClusterEvent::Cluster(view)) => self.view = view,
                 Ok(ClusterEvent::Said(host, remote)) => {
                     self.records.insert(host, remote.records.endpoints().cloned().collect());
-                    let others =
+                    let items =
                         remote.records.iter().filter(|item| !matches!(item, Item::Endpoint(_)));
-                    self.services.insert(host, others.cloned().collect());
+                    self.services.insert(host, items.cloned().collect());
                 }
                 Ok(ClusterEvent::Liveness(host, liveness)) => {
                     _ = self.liveness.insert(host, liveness)
@@ -170,8 +170,8 @@ fn cluster_survives_the_loss_and_removal_of_its_first_manager() {
     });
     let mut first = first.restart();
     assert!(first.view.members.is_empty());
-    let back = first.join(1, second.token(Role::Worker), &third);
-    assert!(back.is_ok(), "{back:?}");
+    let result = first.join(1, second.token(Role::Worker), &third);
+    assert!(result.is_ok(), "{result:?}");
     first.wait_for_view("its new number", |view| view.members.contains_key(&HostId(5)));
 }
 
@@ -180,22 +180,22 @@ fn join_requires_a_current_token_of_this_cluster() {
     let [first, other, guest] = [1, 2, 3].map(Host::start);
     first.init(2);
     other.init(3);
-    let refused = |refused: Result<AdminReply, Error>| refused.unwrap_err().to_string();
-    let foreign = refused(guest.join(2, other.token(Role::Worker), &first));
-    assert!(foreign.contains("certificate"), "{foreign}");
-    let view = first.token(Role::Worker);
-    let guessed = Token { secret: other.token(Role::Worker).secret, ..view.clone() };
-    let unknown = refused(guest.join(2, guessed, &first));
-    assert!(unknown.contains("invalid join token"), "{unknown}");
+    let error_text = |result: Result<AdminReply, Error>| result.unwrap_err().to_string();
+    let error = error_text(guest.join(2, other.token(Role::Worker), &first));
+    assert!(error.contains("certificate"), "{error}");
+    let old_token = first.token(Role::Worker);
+    let guessed = Token { secret: other.token(Role::Worker).secret, ..old_token.clone() };
+    let error = error_text(guest.join(2, guessed, &first));
+    assert!(error.contains("invalid join token"), "{error}");
     first.execute(AdminCommand::Token(Role::Worker, true)).unwrap();
-    assert!(refused(guest.join(2, view, &first)).contains("invalid join token"));
+    assert!(error_text(guest.join(2, old_token, &first)).contains("invalid join token"));
     guest.join(2, first.token(Role::Worker), &first).unwrap();
-    assert!(refused(guest.execute(AdminCommand::Found(guest.node_info(2)))).contains("already"));
-    let secret = refused(guest.execute(AdminCommand::Token(Role::Manager, false)));
-    assert!(secret.contains("only managers"), "{secret}");
+    assert!(error_text(guest.execute(AdminCommand::Found(guest.node_info(2)))).contains("already"));
+    let error = error_text(guest.execute(AdminCommand::Token(Role::Manager, false)));
+    assert!(error.contains("only managers"), "{error}");
     let (late, started) = (Host::start(4), Instant::now());
-    let worker = refused(late.join(2, first.token(Role::Worker), &guest));
-    assert!(worker.contains("is a worker") && started.elapsed() < TEST_TIMEOUT / 6, "{worker}");
+    let error = error_text(late.join(2, first.token(Role::Worker), &guest));
+    assert!(error.contains("is a worker") && started.elapsed() < TEST_TIMEOUT / 6, "{error}");
 }
 
 #[test]
@@ -225,9 +225,9 @@ fn records(vni: u32, count: u8) -> Vec<EndpointRecord> {
         addresses: vec![format!("10.0.{}.{number}/24", vni % 256).parse().unwrap()],
         mac: format!("02:42:0a:00:00:{number:02x}"),
     };
-    let mut all: Vec<_> = (0..count).map(record).collect();
-    all.sort_by(|one, other| one.name.cmp(&other.name));
-    all
+    let mut endpoints: Vec<_> = (0..count).map(record).collect();
+    endpoints.sort_by(|a, b| a.name.cmp(&b.name));
+    endpoints
 }
 
 fn local_records(networks: &[u32], records: Vec<EndpointRecord>) -> records::LocalRecords {
@@ -238,7 +238,7 @@ fn local_records(networks: &[u32], records: Vec<EndpointRecord>) -> records::Loc
 
 /// A service in each network, with a failing backend.
 fn service_records(networks: &[u32]) -> Vec<Item> {
-    let own = networks.iter().map(|&vni| {
+    let services = networks.iter().map(|&vni| {
         let body = serde_json::json!({ "name": format!("in-{vni}") });
         records::Service { vni, body }
     });
@@ -246,14 +246,14 @@ fn service_records(networks: &[u32]) -> Vec<Item> {
         let (service, backend) = (format!("in-{vni}"), "web".to_owned());
         records::FailingBackend { vni, service, backend }
     });
-    failing.map(Item::Failing).chain(own.map(Item::Service)).collect()
+    failing.map(Item::Failing).chain(services.map(Item::Service)).collect()
 }
 
 #[test]
 fn hosts_receive_records_only_for_their_own_networks() {
     let [first, mut second, mut third] = [1, 2, 3].map(Host::start);
-    let all = [records(5000, 67), records(6000, 3)].concat();
-    first.thread.tell(local_records(&[5000, 6000], all));
+    let endpoints = [records(5000, 67), records(6000, 3)].concat();
+    first.thread.tell(local_records(&[5000, 6000], endpoints));
     second.thread.tell(local_records(&[5000], Vec::new()));
     third.thread.tell(local_records(&[7000], Vec::new()));
     first.init(5);
@@ -297,10 +297,10 @@ fn pool_usage_is_reported_and_exhaustion_names_the_pool() {
     let pool = Pool { base: "172.30.0.0/23".parse().unwrap(), length: 24 };
     first.execute(AdminCommand::Configure(vec![pool])).unwrap();
     let used = || {
-        let Ok(AdminReply::Usage(all)) = first.execute(AdminCommand::Usage) else {
+        let Ok(AdminReply::Usage(usages)) = first.execute(AdminCommand::Usage) else {
             panic!("no usage")
         };
-        all.iter().take(4).map(|one| (one.taken, one.all)).collect::<Vec<_>>()
+        usages.iter().take(4).map(|usage| (usage.taken, usage.all)).collect::<Vec<_>>()
     };
     let Ok(Grant::Network(created)) = first.allocate(create("web")) else { panic!("no network") };
     assert!(pool.base.contains(&created.subnets[0]));
@@ -308,8 +308,8 @@ fn pool_usage_is_reported_and_exhaustion_names_the_pool() {
     first.allocate(AllocRequest::Publish { protocol: 6, port: None, service, network }).unwrap();
     assert_eq!(used(), [(1, 2), (1, (1 << 24) - 4096), (1, 2768), (0, 2768)]);
     first.allocate(create("db")).unwrap();
-    let refused = first.allocate(create("more")).unwrap_err().to_string();
-    assert!(refused.contains("172.30.0.0/23"), "{refused}");
+    let error = first.allocate(create("more")).unwrap_err().to_string();
+    assert!(error.contains("172.30.0.0/23"), "{error}");
 }
 
 #[test]
@@ -330,21 +330,21 @@ fn managers_grant_each_address_to_one_host() {
         host.wait_for_view("the network", |view| view.networks == [created.clone()]);
         host.allocate(lease()).unwrap();
     }
-    let (own, mut others) = (first.thread.held().slices, second.thread.held().slices);
-    assert_eq!((own.len(), others.len()), (1, 1));
-    assert!(!own[0].contains(others[0].first) && !others[0].contains(own[0].first));
-    let used = AllocRequest::Claim { network: "web".to_owned(), address: own[0].last };
-    assert!(matches!(second.allocate(used), Err(GrantError::Refused(AllocError::Taken { .. }))));
+    let (blocks, mut peer_blocks) = (first.thread.held().slices, second.thread.held().slices);
+    assert_eq!((blocks.len(), peer_blocks.len()), (1, 1));
+    assert!(!blocks[0].contains(peer_blocks[0].first) && !peer_blocks[0].contains(blocks[0].first));
+    let claim = AllocRequest::Claim { network: "web".to_owned(), address: blocks[0].last };
+    assert!(matches!(second.allocate(claim), Err(GrantError::Refused(AllocError::Taken { .. }))));
     second.allocate(lease()).unwrap();
-    let returned =
-        AllocRequest::Return { network: "web".to_owned(), first: others.remove(0).first };
-    second.allocate(returned).unwrap();
-    let left = second.thread.held().slices;
-    assert_eq!(left.len(), 1);
+    let release =
+        AllocRequest::Return { network: "web".to_owned(), first: peer_blocks.remove(0).first };
+    second.allocate(release).unwrap();
+    let remaining = second.thread.held().slices;
+    assert_eq!(remaining.len(), 1);
     // Without its only manager, the cluster grants nothing.
     drop(first.thread);
     let mut second = second.restart();
-    assert_eq!(second.thread.held().slices, left);
+    assert_eq!(second.thread.held().slices, remaining);
     let error = second.allocate(lease()).unwrap_err().to_string();
     assert!(error.contains("cannot connect"), "{error}");
     second.execute(AdminCommand::Leave(true)).unwrap();
@@ -362,10 +362,10 @@ fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
     for host in [&second, &third] {
         host.join(6, first.token(Role::Worker), &first).unwrap();
     }
-    let is = |liveness| move |host: &Host| host.liveness.get(&HostId(3)) == Some(&liveness);
-    let all = [&mut first, &mut second];
-    for host in all {
-        host.wait_until("that it is alive", is(Liveness::Alive));
+    let has_liveness =
+        |liveness| move |host: &Host| host.liveness.get(&HostId(3)) == Some(&liveness);
+    for host in [&mut first, &mut second] {
+        host.wait_until("that it is alive", has_liveness(Liveness::Alive));
     }
     first.execute(AdminCommand::RotateKeys).unwrap();
     second.wait_until("its records", |host| host.records.contains_key(&HostId(3)));
@@ -374,24 +374,24 @@ fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
     let stopped = Instant::now();
     drop(thread);
     for host in [&mut first, &mut second] {
-        host.wait_until("that it is dead", is(Liveness::Dead));
+        host.wait_until("that it is dead", has_liveness(Liveness::Dead));
         println!("figure: known to be dead after {:.2?}", stopped.elapsed());
     }
-    let back = Instant::now();
+    let restarted = Instant::now();
     let mut third = Host::start_in(3, directory);
     third.thread.tell(local_records(networks, records(5000, 2)));
     for host in [&mut first, &mut second] {
-        host.wait_until("that it is back", is(Liveness::Alive));
-        println!("figure: known to be back after {:.2?}", back.elapsed());
+        host.wait_until("that it is back", has_liveness(Liveness::Alive));
+        println!("figure: known to be back after {:.2?}", restarted.elapsed());
     }
     let expected = Some(records(5000, 2));
     second.wait_until("its new records", |host| host.records.get(&HostId(3)).cloned() == expected);
     third.wait_until("the others", |host| host.liveness.values().eq([&Liveness::Alive; 2]));
     // Unauthenticated datagrams are rejected. Those that arrived before this host had the keys count too.
-    let before = third.refused;
+    let refused_before = third.refused;
     let outsider = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     for length in [0, 1, 17, 67, 1_400] {
         outsider.send_to(&vec![1; length], third.node_info(6).address).unwrap();
     }
-    third.wait_until("the rejected datagrams", |host| host.refused >= before + 5);
+    third.wait_until("the rejected datagrams", |host| host.refused >= refused_before + 5);
 }

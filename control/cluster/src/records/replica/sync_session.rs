@@ -88,13 +88,13 @@ impl SyncSession {
         response: SyncResponse,
         mut on_change: impl FnMut(HostId),
     ) {
-        let mut last = None;
+        let mut last_source = None;
         let bytes: usize = response.sets.iter().map(SetDelta::size).sum();
         let parse_time = PARSE_TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
         (self.known, self.processing_time) = (response.version, parse_time);
         for delta in response.sets {
             let SetDelta { source, version, is_whole, .. } = delta;
-            if last.replace(source) >= Some(source) {
+            if last_source.replace(source) >= Some(source) {
                 break;
             }
             let started = Instant::now();
@@ -181,8 +181,8 @@ pub(crate) async fn sync_from(
 /// seconds, at random times.
 fn anti_entropy_interval(peers: usize) -> Duration {
     let factor = u32::try_from(peers / 2).unwrap_or(u32::MAX).max(1);
-    let longest = MAX_ANTI_ENTROPY_INTERVAL.min(ANTI_ENTROPY_INTERVAL * factor);
-    Random.gen_range(ANTI_ENTROPY_INTERVAL..=longest)
+    let max_interval = MAX_ANTI_ENTROPY_INTERVAL.min(ANTI_ENTROPY_INTERVAL * factor);
+    Random.gen_range(ANTI_ENTROPY_INTERVAL..=max_interval)
 }
 
 /// The pause after processing a response, which limits the CPU time that one peer can consume.

@@ -32,10 +32,10 @@ fn new_store(host: HostId) -> ReplicaStore {
     store
 }
 
-fn record(vni: u32, name: impl ToString, at: u8) -> EndpointRecord {
-    let addresses = vec![format!("10.0.0.{at}/24").parse().unwrap()];
+fn record(vni: u32, name: impl ToString, octet: u8) -> EndpointRecord {
+    let addresses = vec![format!("10.0.0.{octet}/24").parse().unwrap()];
     let (name, aliases) = (name.to_string(), Vec::new());
-    EndpointRecord { vni, name, aliases, addresses, mac: format!("02:42:0a:00:00:{at:02x}") }
+    EndpointRecord { vni, name, aliases, addresses, mac: format!("02:42:0a:00:00:{octet:02x}") }
 }
 
 fn local_records(records: impl IntoIterator<Item = EndpointRecord>) -> LocalRecords {
@@ -45,9 +45,9 @@ fn local_records(records: impl IntoIterator<Item = EndpointRecord>) -> LocalReco
 
 /// The first host's endpoints in a store, sorted by network and name.
 fn endpoints_of_first(replica: &ReplicaStore) -> Vec<EndpointRecord> {
-    let mut all: Vec<_> = replica.records_of(FIRST).records.endpoints().cloned().collect();
-    all.sort_by_key(|record| record.vni);
-    all
+    let mut endpoints: Vec<_> = replica.records_of(FIRST).records.endpoints().cloned().collect();
+    endpoints.sort_by_key(|record| record.vni);
+    endpoints
 }
 
 fn present(hosts: &[HostId]) -> Option<NetworkPeers> {
@@ -57,14 +57,14 @@ fn present(hosts: &[HostId]) -> Option<NetworkPeers> {
 /// Passes one request and its response through JSON.
 fn round_trip(
     requester: &ReplicaStore,
-    other: &ReplicaStore,
+    responder: &ReplicaStore,
     scope: RecordScope,
     session: &SyncSession,
 ) -> Option<SyncResponse> {
-    let [from, to] = [requester, other].map(|replica| replica.state.borrow().scope.own);
+    let [from, to] = [requester, responder].map(|replica| replica.state.borrow().scope.own);
     let request = session.sync_request(requester, to, &[0, 2, VNI].map(|vni| (vni, scope)).into());
     let request = serde_json::to_string(&request).unwrap();
-    let response = other.respond(from, &serde_json::from_str(&request).unwrap())?;
+    let response = responder.respond(from, &serde_json::from_str(&request).unwrap())?;
     Some(serde_json::from_str(&serde_json::to_string(&response).unwrap()).unwrap())
 }
 
@@ -82,13 +82,13 @@ impl SyncTransport for LocalTransport {
 /// Syncs until the other host has nothing more to send.
 async fn sync(
     requester: &ReplicaStore,
-    other: &ReplicaStore,
+    responder: &ReplicaStore,
     scope: RecordScope,
     session: &mut SyncSession,
 ) {
-    for times in 0.. {
-        let Some(response) = round_trip(requester, other, scope, session) else { return };
-        assert!(times < 5, "{response:?} once more");
+    for round in 0.. {
+        let Some(response) = round_trip(requester, responder, scope, session) else { return };
+        assert!(round < 5, "{response:?} once more");
         session.take(requester, response, drop).await;
     }
 }
@@ -104,28 +104,28 @@ proptest! {
         run(async {
             let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
             let mut published = BTreeMap::new();
-            let (mut near, mut far) = (SyncSession::default(), SyncSession::default());
-            for ((vni, name), at, asks) in steps {
-                match at {
-                    Some(at) => _ = published.insert((vni, name), record(vni, name, at)),
+            let (mut relay_session, mut last_session) = (SyncSession::default(), SyncSession::default());
+            for ((vni, name), last_octet, sync_choice) in steps {
+                match last_octet {
+                    Some(last_octet) => _ = published.insert((vni, name), record(vni, name, last_octet)),
                     None => _ = published.remove(&(vni, name)),
                 }
                 first.publish(local_records(published.values().cloned()));
-                if asks > 2 {
+                if sync_choice > 2 {
                     continue;
                 }
-                let mut wanted: Vec<_> = published.values().cloned().collect();
-                wanted.retain(|record| record.vni != 1);
+                let mut expected: Vec<_> = published.values().cloned().collect();
+                expected.retain(|record| record.vni != 1);
                 for (requester, other, scope, session) in [
-                    (&relay, &first, RecordScope::Own, &mut near),
-                    (&last, &relay, RecordScope::All, &mut far),
+                    (&relay, &first, RecordScope::Own, &mut relay_session),
+                    (&last, &relay, RecordScope::All, &mut last_session),
                 ] {
-                    if asks == 1 {
+                    if sync_choice == 1 {
                         session.known = None;
                     }
                     sync(requester, other, scope, session).await;
                     prop_assert!(session.rejected.is_empty());
-                    prop_assert_eq!(&endpoints_of_first(requester), &wanted);
+                    prop_assert_eq!(&endpoints_of_first(requester), &expected);
                 }
             }
             Ok(())
@@ -138,20 +138,20 @@ proptest! {
 fn cost_of_a_change_is_independent_of_the_number_of_records() {
     let cost = |count: usize| {
         run(async {
-            let [first, other] = [FIRST, LAST].map(new_store);
+            let [first, receiver] = [FIRST, LAST].map(new_store);
             let mut local_records = local_records((0..count).map(|number| record(VNI, number, 1)));
             let mut session = SyncSession::default();
-            let mut change = async |item: Item, is_there| {
-                let before = allocations();
-                if is_there {
+            let mut change = async |item: Item, exists| {
+                let baseline = allocations();
+                if exists {
                     local_records.records.put(item)
                 } else {
                     local_records.records.remove(&item)
                 }
                 first.publish(local_records.clone());
-                sync(&other, &first, RecordScope::Own, &mut session).await;
-                let remote = other.records_of(FIRST);
-                let cost = allocations() - before;
+                sync(&receiver, &first, RecordScope::Own, &mut session).await;
+                let remote = receiver.records_of(FIRST);
+                let cost = allocations() - baseline;
                 assert!(session.rejected.is_empty() && remote.records == local_records.records);
                 cost
             };
@@ -164,11 +164,11 @@ fn cost_of_a_change_is_independent_of_the_number_of_records() {
             costs.iter().skip(1).sum::<u64>() / 400
         })
     };
-    let [few, many] = [100, 5_000].map(cost);
+    let [small_cost, large_cost] = [100, 5_000].map(cost);
     println!(
-        "figure: one of 100 records goes to another host by {few} allocations, of 5,000 by {many}"
+        "figure: one of 100 records goes to another host by {small_cost} allocations, of 5,000 by {large_cost}"
     );
-    assert!(few > 0 && many < 2 * few, "{many} and {few}");
+    assert!(small_cost > 0 && large_cost < 2 * small_cost, "{large_cost} and {small_cost}");
 }
 
 fn tamper(delta: &mut SetDelta, before: &str, after: &str) {
@@ -240,15 +240,15 @@ fn corrupted_set_is_rejected_and_fetched_again() {
 #[test]
 fn records_are_active_only_while_their_host_is_in_the_network() {
     run(async {
-        let [first, other] = [FIRST, LAST].map(new_store);
+        let [first, peer] = [FIRST, LAST].map(new_store);
         first.publish(local_records([record(VNI, "a", 1)]));
-        other.set_peers(present(&[]), MembershipEpochs::default());
-        sync(&other, &first, RecordScope::Own, &mut SyncSession::default()).await;
-        assert_eq!(endpoints_of_first(&other), []);
-        assert_eq!(other.set_peers(present(&[FIRST]), MembershipEpochs::default()), [FIRST].into());
-        assert_eq!(endpoints_of_first(&other).len(), 1);
-        assert_eq!(other.set_peers(present(&[RELAY]), MembershipEpochs::default()), [FIRST].into());
-        assert_eq!(endpoints_of_first(&other), []);
+        peer.set_peers(present(&[]), MembershipEpochs::default());
+        sync(&peer, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        assert_eq!(endpoints_of_first(&peer), []);
+        assert_eq!(peer.set_peers(present(&[FIRST]), MembershipEpochs::default()), [FIRST].into());
+        assert_eq!(endpoints_of_first(&peer).len(), 1);
+        assert_eq!(peer.set_peers(present(&[RELAY]), MembershipEpochs::default()), [FIRST].into());
+        assert_eq!(endpoints_of_first(&peer), []);
     });
 }
 
@@ -258,10 +258,10 @@ fn old_records_do_not_return_when_a_host_rejoins_a_network() {
     run(async {
         let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
         let mut presence = NetworkMembers::default();
-        let follow = |presence: &NetworkMembers, host, replica: &ReplicaStore| {
+        let apply_membership = |presence: &NetworkMembers, host, replica: &ReplicaStore| {
             replica.set_peers(Some(presence.around(host)), presence.stays(host));
         };
-        let pass_on = async || {
+        let sync_through_relay = async || {
             sync(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
             sync(&last, &relay, RecordScope::All, &mut SyncSession::default()).await;
         };
@@ -269,7 +269,7 @@ fn old_records_do_not_return_when_a_host_rejoins_a_network() {
             .into_iter()
             .for_each(|host| presence.attend(host, local_records([]).networks));
         first.publish(local_records([record(0, "stays", 1), record(VNI, "a", 2)]));
-        pass_on().await;
+        sync_through_relay().await;
         first.publish(local_records([
             record(0, "stays", 1),
             record(VNI, "a", 2),
@@ -278,35 +278,35 @@ fn old_records_do_not_return_when_a_host_rejoins_a_network() {
         sync(&relay, &first, RecordScope::Own, &mut SyncSession::default()).await;
         for networks in [[0, 2].into(), local_records([]).networks] {
             presence.attend(FIRST, networks);
-            follow(&presence, LAST, &last);
+            apply_membership(&presence, LAST, &last);
             sync(&last, &relay, RecordScope::All, &mut SyncSession::default()).await;
             assert_eq!(endpoints_of_first(&last), [record(0, "stays", 1)]);
         }
-        let now = [record(0, "stays", 1), record(VNI, "c", 4)];
-        first.publish(local_records(now.clone()));
-        follow(&presence, FIRST, &first);
-        pass_on().await;
-        assert_eq!(endpoints_of_first(&last), now);
+        let current_records = [record(0, "stays", 1), record(VNI, "c", 4)];
+        first.publish(local_records(current_records.clone()));
+        apply_membership(&presence, FIRST, &first);
+        sync_through_relay().await;
+        assert_eq!(endpoints_of_first(&last), current_records);
     });
 }
 
 #[test]
 fn network_is_awaited_until_its_set_arrives_or_the_host_leaves() {
     run(async {
-        let [first, other] = [FIRST, LAST].map(new_store);
-        other.set_peers(present(&[FIRST]), MembershipEpochs::default());
+        let [first, receiver] = [FIRST, LAST].map(new_store);
+        receiver.set_peers(present(&[FIRST]), MembershipEpochs::default());
         let mut response =
-            round_trip(&other, &first, RecordScope::Own, &SyncSession::default()).unwrap();
+            round_trip(&receiver, &first, RecordScope::Own, &SyncSession::default()).unwrap();
         response.sets.pop();
         let mut awaited = Vec::new();
         SyncSession::default()
-            .take(&other, response, |host| awaited.push(other.records_of(host).awaited))
+            .take(&receiver, response, |host| awaited.push(receiver.records_of(host).awaited))
             .await;
         assert_eq!(awaited, [[2, VNI].into(), [VNI].into()]);
-        let mut fewer = present(&[FIRST]).unwrap();
-        fewer.insert(VNI, [].into());
-        assert_eq!(other.set_peers(Some(fewer), MembershipEpochs::default()), [FIRST].into());
-        assert_eq!(other.records_of(FIRST).awaited, [].into());
+        let mut peers = present(&[FIRST]).unwrap();
+        peers.insert(VNI, [].into());
+        assert_eq!(receiver.set_peers(Some(peers), MembershipEpochs::default()), [FIRST].into());
+        assert_eq!(receiver.records_of(FIRST).awaited, [].into());
     });
 }
 
@@ -328,13 +328,13 @@ fn dead_hosts_records_are_not_relayed_until_it_returns() {
 #[test]
 fn records_are_sent_only_to_hosts_in_the_network() {
     run(async {
-        let [first, other] = [FIRST, LAST].map(new_store);
+        let [first, receiver] = [FIRST, LAST].map(new_store);
         first.publish(local_records([record(VNI, "a", 1)]));
         let mut session = SyncSession::default();
         for (hosts, count) in [(&[RELAY][..], 0), (&[LAST, RELAY], 1)] {
             first.set_peers(present(hosts), MembershipEpochs::default());
-            sync(&other, &first, RecordScope::Own, &mut session).await;
-            assert_eq!(endpoints_of_first(&other).len(), count);
+            sync(&receiver, &first, RecordScope::Own, &mut session).await;
+            assert_eq!(endpoints_of_first(&receiver).len(), count);
         }
     });
 }
@@ -342,17 +342,17 @@ fn records_are_sent_only_to_hosts_in_the_network() {
 #[test]
 fn unchanged_records_still_sync_after_a_long_idle_period() {
     run(async {
-        let [first, before, after] = [FIRST, RELAY, LAST].map(new_store);
+        let [first, early_peer, late_peer] = [FIRST, RELAY, LAST].map(new_store);
         first.publish(local_records([record(VNI, "a", 1), record(VNI, "b", 2)]));
-        sync(&before, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        sync(&early_peer, &first, RecordScope::Own, &mut SyncSession::default()).await;
         advance(2 * INACTIVE_SET_TTL).await;
         first.set_peers(present(&[RELAY, LAST]), MembershipEpochs::default());
-        sync(&after, &first, RecordScope::Own, &mut SyncSession::default()).await;
-        assert_eq!(endpoints_of_first(&after).len(), 2);
+        sync(&late_peer, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        assert_eq!(endpoints_of_first(&late_peer).len(), 2);
         first.publish(local_records([record(VNI, "b", 2)]));
         let mut session = SyncSession::default();
-        sync(&before, &first, RecordScope::Own, &mut session).await;
-        assert_eq!(endpoints_of_first(&before), [record(VNI, "b", 2)]);
+        sync(&early_peer, &first, RecordScope::Own, &mut session).await;
+        assert_eq!(endpoints_of_first(&early_peer), [record(VNI, "b", 2)]);
         assert!(session.rejected.is_empty());
     });
 }
@@ -360,20 +360,19 @@ fn unchanged_records_still_sync_after_a_long_idle_period() {
 #[test]
 fn records_sync_after_a_host_rejoins_a_network() {
     run(async {
-        let [first, other] = [FIRST, LAST].map(new_store);
+        let [first, receiver] = [FIRST, LAST].map(new_store);
         first.publish(local_records([record(VNI, "a", 1)]));
         first.publish(local_records([]));
-        sync(&other, &first, RecordScope::Own, &mut SyncSession::default()).await;
-        let elsewhere = || LocalRecords { networks: [2].into(), ..LocalRecords::default() };
-        first.publish(elsewhere());
+        sync(&receiver, &first, RecordScope::Own, &mut SyncSession::default()).await;
+        first.publish(LocalRecords { networks: [2].into(), ..LocalRecords::default() });
         advance(2 * INACTIVE_SET_TTL).await;
         first.publish(LocalRecords::default());
-        let before = Source { host: FIRST, vni: VNI };
-        assert!(!first.state.borrow().sets.contains_key(&before));
+        let old_source = Source { host: FIRST, vni: VNI };
+        assert!(!first.state.borrow().sets.contains_key(&old_source));
         first.publish(local_records([record(VNI, "b", 2)]));
         let mut session = SyncSession::default();
-        sync(&other, &first, RecordScope::Own, &mut session).await;
-        assert_eq!(endpoints_of_first(&other), [record(VNI, "b", 2)]);
+        sync(&receiver, &first, RecordScope::Own, &mut session).await;
+        assert_eq!(endpoints_of_first(&receiver), [record(VNI, "b", 2)]);
         assert!(session.rejected.is_empty());
     });
 }
@@ -382,17 +381,18 @@ fn records_sync_after_a_host_rejoins_a_network() {
 #[test]
 fn new_subscription_takes_effect_immediately() {
     let received = run(async {
-        let [first, other] = [FIRST, LAST].map(|host| Rc::new(new_store(host)));
+        let [first, replica] = [FIRST, LAST].map(|host| Rc::new(new_store(host)));
         first.publish(local_records([record(0, "a", 1), record(VNI, "b", 2)]));
-        let (wants, wanted) = watch::channel(Subscriptions::from([(0, RecordScope::Own)]));
+        let (subscribe, subscriptions) =
+            watch::channel(Subscriptions::from([(0, RecordScope::Own)]));
         let (events, mut received) = unbounded_channel();
         let transport = LocalTransport { host: LAST, to: first };
         let on_records = |_, remote| _ = events.send(remote);
-        let syncing = sync_from(FIRST, transport, &other, wanted, on_records);
+        let syncing = sync_from(FIRST, transport, &replica, subscriptions, on_records);
         let receiver = async {
             let first: RemoteRecords = received.recv().await.unwrap();
             // The first response has not been released yet.
-            wants.send_replace([(0, RecordScope::Own), (VNI, RecordScope::Own)].into());
+            subscribe.send_replace([(0, RecordScope::Own), (VNI, RecordScope::Own)].into());
             drop(first);
             received.recv().await.unwrap().records.iter().count()
         };
@@ -408,23 +408,23 @@ fn new_subscription_takes_effect_immediately() {
 #[test]
 fn records_per_host_are_limited_in_size() {
     run(async {
-        let [first, other] = [FIRST, LAST].map(new_store);
-        let long = |name: &str| format!("{name}{}", ",".repeat(MAX_BYTES_PER_HOST / 180));
-        for (names, received) in [
+        let [first, receiver] = [FIRST, LAST].map(new_store);
+        let long_name = |name: &str| format!("{name}{}", ",".repeat(MAX_BYTES_PER_HOST / 180));
+        for (names, expected) in [
             (&[(2, "a")][..], (1, false)),
             (&[(2, "a"), (VNI, "b")], (2, false)),
             (&[(0, "c"), (2, "a"), (VNI, "b")], (2, true)),
             (&[(0, "c"), (VNI, "b")], (2, false)),
         ] {
             first.publish(local_records(
-                names.iter().map(|(vni, name)| record(*vni, long(name), 1)),
+                names.iter().map(|(vni, name)| record(*vni, long_name(name), 1)),
             ));
             // A set that exceeded the limit is requested again by the next full comparison.
             for _ in 0..2 {
-                sync(&other, &first, RecordScope::Own, &mut SyncSession::default()).await;
+                sync(&receiver, &first, RecordScope::Own, &mut SyncSession::default()).await;
             }
-            let remote = other.records_of(FIRST);
-            assert_eq!((remote.records.iter().count(), remote.is_cut), received, "{names:?}");
+            let remote = receiver.records_of(FIRST);
+            assert_eq!((remote.records.iter().count(), remote.is_cut), expected, "{names:?}");
         }
     });
 }

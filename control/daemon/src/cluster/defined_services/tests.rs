@@ -18,15 +18,15 @@ use crate::reconcile::records::TASK_TABLE;
 use crate::testing::TestDaemon;
 
 /// Applies a view of two hosts with these services, on the first host.
-fn apply_view(world: &mut TestDaemon, services: &[ServiceDefinition]) {
-    let members = [member(world, 1, true), member(world, 2, false)];
+fn apply_view(node: &mut TestDaemon, services: &[ServiceDefinition]) {
+    let members = [member(node, 1, true), member(node, 2, false)];
     let members = members.map(|(host, member)| (host, Member { version: 2, ..member })).into();
     let (name, subnets) = ("far".to_owned(), vec!["10.9.0.0/24".parse().unwrap()]);
-    let far = NetworkDefinition { name, vni: 5000, subnets, settings: String::new() };
+    let network = NetworkDefinition { name, vni: 5000, subnets, settings: String::new() };
     let services =
         services.iter().map(|service| CatalogEntry::Service(service.clone()).to_envelope());
-    let networks = services.chain([far]).collect();
-    world.daemon.follow_cluster([ClusterEvent::Cluster(View {
+    let networks = services.chain([network]).collect();
+    node.daemon.follow_cluster([ClusterEvent::Cluster(View {
         members,
         networks,
         ..View::default()
@@ -51,7 +51,7 @@ fn swarm_service(revision: u64, backends: &[(u8, &str)]) -> ServiceDefinition {
 const EXITED: &str = "exited";
 
 /// The second host announces tasks, each with its address, service and state.
-fn announce(world: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
+fn announce(node: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
     let records = tasks.iter().flat_map(|(last_octet, service, state)| {
         let (vni, name, address) =
             (5000, format!("task-{last_octet}"), format!("10.9.0.{last_octet}"));
@@ -64,19 +64,19 @@ fn announce(world: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
         (*state != EXITED).then_some(announcement).into_iter().chain([Item::Endpoint(endpoint)])
     });
     let update = RemoteRecords { records: records.collect(), ..RemoteRecords::default() };
-    world.daemon.follow_cluster([ClusterEvent::Said(HostId(2), update)]);
+    node.daemon.follow_cluster([ClusterEvent::Said(HostId(2), update)]);
 }
 
-fn backends(world: &TestDaemon) -> Vec<String> {
-    let all = world.daemon.switch().inventory.model().services["web"].spec.backends.iter();
-    all.map(|backend| format!("{} {}", backend.place, backend.state.name())).collect()
+fn backends(node: &TestDaemon) -> Vec<String> {
+    let backends = node.daemon.switch().inventory.model().services["web"].spec.backends.iter();
+    backends.map(|backend| format!("{} {}", backend.place, backend.state.name())).collect()
 }
 
 #[test]
 fn backends_combine_announced_readiness_with_draining_from_managers() {
-    let mut world = TestDaemon::new(FAR);
+    let mut node = TestDaemon::new(FAR);
     let listed = [(20, "draining"), (21, "active"), (22, "active"), (23, "active")];
-    apply_view(&mut world, &[swarm_service(1, &listed)]);
+    apply_view(&mut node, &[swarm_service(1, &listed)]);
     let tasks = [
         (20, "s1", "ready"),
         (21, "s1", "stopping"),
@@ -84,58 +84,58 @@ fn backends_combine_announced_readiness_with_draining_from_managers() {
         (24, "s1", "ready"),
         (25, "s1", "starting"),
     ];
-    announce(&mut world, &tasks);
+    announce(&mut node, &tasks);
     let local_tasks = json!([{ "endpoint": "own", "service": "s1", "state": "ready" }]);
-    world.daemon.announce_tasks(from_value(local_tasks).unwrap()).unwrap();
+    node.daemon.announce_tasks(from_value(local_tasks).unwrap()).unwrap();
     let expected = ["9 active", "20 draining", "21 draining", "23 active", "24 active"];
-    assert_eq!(backends(&world), expected.map(|rest| format!("10.9.0.{rest}")));
+    assert_eq!(backends(&node), expected.map(|rest| format!("10.9.0.{rest}")));
 }
 
 #[test]
 fn outdated_definition_does_not_activate_exited_task() {
-    let mut world = TestDaemon::new(FAR);
-    apply_view(&mut world, &[swarm_service(1, &[(20, "active")])]);
-    announce(&mut world, &[(20, "s1", "stopping"), (21, "s1", "ready")]);
-    assert_eq!(backends(&world), ["10.9.0.20 draining", "10.9.0.21 active"]);
+    let mut node = TestDaemon::new(FAR);
+    apply_view(&mut node, &[swarm_service(1, &[(20, "active")])]);
+    announce(&mut node, &[(20, "s1", "stopping"), (21, "s1", "ready")]);
+    assert_eq!(backends(&node), ["10.9.0.20 draining", "10.9.0.21 active"]);
     // The engine removes the endpoint some time after the container has exited.
-    announce(&mut world, &[(20, "s1", EXITED), (21, "s1", "ready")]);
-    assert_eq!(backends(&world), ["10.9.0.21 active"]);
+    announce(&mut node, &[(20, "s1", EXITED), (21, "s1", "ready")]);
+    assert_eq!(backends(&node), ["10.9.0.21 active"]);
 }
 
 #[test]
 fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
-    let mut world = TestDaemon::new(FAR);
-    apply_view(&mut world, &[swarm_service(1, &[])]);
-    announce(&mut world, &[(20, "s1", "ready"), (21, "other", "ready")]);
-    let remotes = |world: &TestDaemon| world.daemon.switch().inventory.model().remotes.len();
+    let mut node = TestDaemon::new(FAR);
+    apply_view(&mut node, &[swarm_service(1, &[])]);
+    announce(&mut node, &[(20, "s1", "ready"), (21, "other", "ready")]);
+    let remotes = |node: &TestDaemon| node.daemon.switch().inventory.model().remotes.len();
     for (liveness, count, weight) in
         [(Liveness::Dead, 1, 0), (Liveness::Alive, 2, 1), (Liveness::Dead, 1, 0)]
     {
-        world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), liveness)]);
-        let model = world.daemon.switch().inventory.model();
-        let (.., found) = model.weighted_backends(&model.services["web"]).next().unwrap();
-        assert_eq!((remotes(&world), found), (count, weight));
+        node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), liveness)]);
+        let model = node.daemon.switch().inventory.model();
+        let (.., actual_weight) = model.weighted_backends(&model.services["web"]).next().unwrap();
+        assert_eq!((remotes(&node), actual_weight), (count, weight));
     }
-    world.daemon.cluster.expire_grace(&world.daemon.local, Instant::now() + GRACE_PERIOD);
-    world.daemon.cluster.avoid_unreachable(&mut world.daemon.local, Instant::now());
-    let model = world.daemon.switch().inventory.model();
+    node.daemon.cluster.expire_grace(&node.daemon.local, Instant::now() + GRACE_PERIOD);
+    node.daemon.cluster.avoid_unreachable(&mut node.daemon.local, Instant::now());
+    let model = node.daemon.switch().inventory.model();
     let weights = model.weighted_backends(&model.services["web"]).map(|(.., weight)| weight);
     assert_eq!(weights.collect::<Vec<_>>(), [0], "until the remote is removed");
-    world.daemon.cluster.apply_records(&mut world.daemon.local);
-    assert_eq!((remotes(&world), backends(&world).len()), (0, 0));
+    node.daemon.cluster.apply_records(&mut node.daemon.local);
+    assert_eq!((remotes(&node), backends(&node).len()), (0, 0));
 }
 
 #[test]
 fn new_task_does_not_inherit_draining_from_reused_address() {
-    let mut world = TestDaemon::new(FAR);
+    let mut node = TestDaemon::new(FAR);
     for (revision, state, expected) in
         [(7, "starting", None), (7, "ready", Some("active")), (8, "ready", Some("draining"))]
     {
-        apply_view(&mut world, &[swarm_service(revision, &[(9, "draining")])]);
+        apply_view(&mut node, &[swarm_service(revision, &[(9, "draining")])]);
         let local_tasks = json!([{ "endpoint": "own", "service": "s1", "state": state }]);
-        world.daemon.announce_tasks(from_value(local_tasks).unwrap()).unwrap();
+        node.daemon.announce_tasks(from_value(local_tasks).unwrap()).unwrap();
         assert_eq!(
-            backends(&world),
+            backends(&node),
             Vec::from_iter(expected.map(|state| format!("10.9.0.9 {state}")))
         );
     }
@@ -143,33 +143,33 @@ fn new_task_does_not_inherit_draining_from_reused_address() {
 
 #[test]
 fn handover_to_cluster_keeps_service_and_its_record() {
-    let mut world = TestDaemon::new(FAR);
-    apply_view(&mut world, &[]);
-    world.daemon.create(Kind::Service, body(&[(9, "active")])).unwrap();
-    let Some(CatalogChange::PutService { service, .. }) = world.daemon.service_handover("web")
+    let mut node = TestDaemon::new(FAR);
+    apply_view(&mut node, &[]);
+    node.daemon.create(Kind::Service, body(&[(9, "active")])).unwrap();
+    let Some(CatalogChange::PutService { service, .. }) = node.daemon.service_handover("web")
     else {
         panic!("the service was not handed over");
     };
-    let is_advertised = |world: &TestDaemon| {
-        let records = &world.daemon.cluster.published.as_ref().unwrap().current.records;
+    let is_advertised = |node: &TestDaemon| {
+        let records = &node.daemon.cluster.published.as_ref().unwrap().current.records;
         records.iter().any(|record| matches!(record, Item::Service(_)))
     };
-    apply_view(&mut world, &[service]);
-    assert_eq!(world.daemon.inspect(Kind::Service, "web").unwrap()["origin"], "cluster");
-    assert!(is_advertised(&world), "others may lack the definition");
-    apply_view(&mut world, &[]);
-    assert!(!is_advertised(&world));
-    let next = world.after_crash(FAR).unwrap();
-    assert!(next.daemon.inspect(Kind::Service, "web").is_err(), "this host has no copy");
+    apply_view(&mut node, &[service]);
+    assert_eq!(node.daemon.inspect(Kind::Service, "web").unwrap()["origin"], "cluster");
+    assert!(is_advertised(&node), "others may lack the definition");
+    apply_view(&mut node, &[]);
+    assert!(!is_advertised(&node));
+    let restarted = node.after_crash(FAR).unwrap();
+    assert!(restarted.daemon.inspect(Kind::Service, "web").is_err(), "this host has no copy");
 }
 
 #[test]
 fn swarm_submission_never_undoes_later_one_or_touches_another_swarm() {
-    let mut world = TestDaemon::new(FAR);
-    apply_view(&mut world, &[swarm_service(7, &[])]);
+    let mut node = TestDaemon::new(FAR);
+    apply_view(&mut node, &[swarm_service(7, &[])]);
     let submit = |swarm: &str, revision: u64, services: &Value| {
         let submitted = json!({ "swarm": swarm, "revision": revision, "services": services });
-        let result = world.daemon.swarm_changes(&from_value(submitted).unwrap());
+        let result = node.daemon.swarm_changes(&from_value(submitted).unwrap());
         (result.changes.len(), result.is_stale)
     };
     let web = |backends| json!({ "web": { "id": "s1", "spec": body(backends) } });

@@ -35,10 +35,10 @@ fn host(number: u8) -> TestDaemon {
 
 /// Starts host `number` of a cluster of four.
 fn member(number: u8, file: &str) -> TestDaemon {
-    let mut world = TestDaemon::new(file);
+    let mut node = TestDaemon::new(file);
     let member = |other: u8| {
         let address = IpAddr::from([192, 0, 2, 10 + other]);
-        let fingerprint = world.daemon.fingerprint();
+        let fingerprint = node.daemon.fingerprint();
         let member = Member {
             name: format!("host-{other}"),
             role: Role::Worker,
@@ -50,41 +50,41 @@ fn member(number: u8, file: &str) -> TestDaemon {
         (HostId(other.into()), member)
     };
     let members = (1..=4).map(member).collect();
-    world.daemon.follow_cluster([ClusterEvent::Cluster(View { members, ..View::default() })]);
-    world
+    node.daemon.follow_cluster([ClusterEvent::Cluster(View { members, ..View::default() })]);
+    node
 }
 
-fn model(world: &TestDaemon) -> &Model {
-    world.daemon.switch().inventory.model()
+fn model(node: &TestDaemon) -> &Model {
+    node.daemon.switch().inventory.model()
 }
 
-/// Gives `world` all records of the host `other`, whose ID is `number`.
-fn replicate(world: &mut TestDaemon, number: u64, other: &TestDaemon) {
-    send_records(world, number, published_records(other).clone());
+/// Gives `node` all records of the host `other`, whose ID is `number`.
+fn replicate(node: &mut TestDaemon, number: u64, other: &TestDaemon) {
+    send_records(node, number, published_records(other).clone());
 }
 
 /// A host's published records, checked against records derived from scratch.
-fn published_records(world: &TestDaemon) -> &Records {
+fn published_records(node: &TestDaemon) -> &Records {
     let mut fresh = PublishedRecords::default();
-    fresh.update(model(world), &Default::default());
-    let current = &world.daemon.cluster.published.as_ref().unwrap().current;
+    fresh.update(model(node), &Default::default());
+    let current = &node.daemon.cluster.published.as_ref().unwrap().current;
     assert_eq!(*current, fresh.current);
     &current.records
 }
 
-fn send_records(world: &mut TestDaemon, number: u64, records: Records) {
+fn send_records(node: &mut TestDaemon, number: u64, records: Records) {
     let remote_records = records::RemoteRecords { records, ..records::RemoteRecords::default() };
-    world.daemon.follow_cluster([ClusterEvent::Said(HostId(number), remote_records)]);
+    node.daemon.follow_cluster([ClusterEvent::Said(HostId(number), remote_records)]);
 }
 
 /// Replaces the records of host `number` by these services in the network with `vni`.
-fn advertise_in(world: &mut TestDaemon, vni: u32, number: u64, bodies: &[Value]) {
+fn advertise_in(node: &mut TestDaemon, vni: u32, number: u64, bodies: &[Value]) {
     let services = bodies.iter().map(|body| records::Service { vni, body: body.clone() });
-    send_records(world, number, services.map(Item::Service).collect());
+    send_records(node, number, services.map(Item::Service).collect());
 }
 
-fn advertise(world: &mut TestDaemon, number: u64, bodies: &[Value]) {
-    advertise_in(world, 5000, number, bodies);
+fn advertise(node: &mut TestDaemon, number: u64, bodies: &[Value]) {
+    advertise_in(node, 5000, number, bodies);
 }
 
 fn body(name: &str, vip: u8, port: u16) -> Value {
@@ -95,27 +95,27 @@ fn body(name: &str, vip: u8, port: u16) -> Value {
 }
 
 /// Each applied service with its host and first VIP.
-fn services(world: &TestDaemon) -> Vec<String> {
+fn services(node: &TestDaemon) -> Vec<String> {
     let host = |service: &Service| service.spec.host.clone().unwrap_or("here".to_owned());
-    let services = model(world).services.values();
+    let services = model(node).services.values();
     services
         .map(|service| format!("{} {} {}", service.spec.name, host(service), service.vips[0]))
         .collect()
 }
 
 /// The weight and address of each backend of a host's only service.
-fn backends(world: &TestDaemon) -> Vec<String> {
-    let tables = world.daemon.switch().plane.tables();
-    let all = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
-    let (_, service) = all.all().next().unwrap();
+fn backends(node: &TestDaemon) -> Vec<String> {
+    let tables = node.daemon.switch().plane.tables();
+    let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
+    let (_, service) = services.all().next().unwrap();
     let backends = service.backends().iter();
     backends
         .map(|backend| format!("{} {}", backend.weight, IpAddr::from(backend.socket.address)))
         .collect()
 }
 
-fn refused<T: std::fmt::Debug>(done: Result<T, Error>) -> String {
-    done.unwrap_err().to_string()
+fn error_text<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
+    result.unwrap_err().to_string()
 }
 
 #[test]
@@ -131,25 +131,25 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
     replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
     assert_eq!(services(&second), [format!("frontend host-1 {vip}")]);
-    let both = ["1 10.9.0.10", "2 10.9.0.20"];
+    let expected = ["1 10.9.0.10", "2 10.9.0.20"];
     assert_eq!(
         (backends(&first), backends(&second)),
-        (both.map(str::to_owned).into(), both.map(str::to_owned).into())
+        (expected.map(str::to_owned).into(), expected.map(str::to_owned).into())
     );
     let inspected = second.daemon.inspect(Kind::Service, "frontend").unwrap();
     assert_eq!((&inspected["origin"], &inspected["host"]), (&json!("cluster"), &json!("host-1")));
 
     // Other hosts can neither change the service nor store it.
-    for refused in [
-        refused(second.daemon.create(Kind::Service, service)),
-        refused(second.daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" }))),
-        refused(second.daemon.remove(Kind::Service, "frontend")),
+    for message in [
+        error_text(second.daemon.create(Kind::Service, service)),
+        error_text(second.daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" }))),
+        error_text(second.daemon.remove(Kind::Service, "frontend")),
     ] {
-        assert!(refused.contains("belongs to host `host-1`"), "{refused}");
+        assert!(message.contains("belongs to host `host-1`"), "{message}");
     }
-    let at_vip = json!({ "name": "x", "network": "far", "kind": "memory", "address": vip });
-    let taken = refused(second.daemon.create(Kind::Endpoint, at_vip));
-    assert!(taken.contains("service `frontend` of host `host-1`"), "{taken}");
+    let endpoint = json!({ "name": "x", "network": "far", "kind": "memory", "address": vip });
+    let error = error_text(second.daemon.create(Kind::Endpoint, endpoint));
+    assert!(error.contains("service `frontend` of host `host-1`"), "{error}");
     let draining = json!({ "backends": { "web-1": { "state": "draining" } } });
     first.daemon.update(Kind::Service, "frontend", draining).unwrap();
     replicate(&mut second, 1, &first);
@@ -176,20 +176,23 @@ fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
     });
     first.daemon.create(Kind::Service, service).unwrap();
     replicate(&mut second, 1, &first);
-    let remotes = |world: &TestDaemon| model(world).remotes.len();
-    let mut next = second.after_hot_restart(&file(2));
+    let remotes = |node: &TestDaemon| model(node).remotes.len();
+    let mut restarted = second.after_hot_restart(&file(2));
     for _ in 0..2 {
-        assert_eq!((services(&next), remotes(&next)), (services(&second), 1));
-        next.daemon.cluster.resync(&mut next.daemon.local);
+        assert_eq!((services(&restarted), remotes(&restarted)), (services(&second), 1));
+        restarted.daemon.cluster.resync(&mut restarted.daemon.local);
     }
     let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.77\"\n\
                ports = [{ target = 80 }]\n";
-    let mut next = second.after_hot_restart(&(file(2) + file_service));
+    let mut restarted = second.after_hot_restart(&(file(2) + file_service));
     for _ in 0..2 {
-        assert_eq!((services(&next), remotes(&next)), (vec!["frontend here 10.9.0.77".into()], 1));
-        next.daemon.cluster.resync(&mut next.daemon.local);
+        assert_eq!(
+            (services(&restarted), remotes(&restarted)),
+            (vec!["frontend here 10.9.0.77".into()], 1)
+        );
+        restarted.daemon.cluster.resync(&mut restarted.daemon.local);
     }
-    assert_eq!(services(&next), ["frontend here 10.9.0.77"]);
+    assert_eq!(services(&restarted), ["frontend here 10.9.0.77"]);
 }
 
 #[test]
@@ -202,15 +205,11 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
     first.daemon.create(Kind::Service, service).unwrap();
     replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
-    let report_health = |world: &mut TestDaemon, backend: &str, is_up: bool| {
+    let report_health = |node: &mut TestDaemon, backend: &str, is_up: bool| {
         let result = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
-        world.daemon.switch().tell(
-            "frontend",
-            &BackendTarget::Endpoint(backend.to_owned()),
-            result,
-        );
-        world.daemon.examine().unwrap();
-        published_records(world).failing().count()
+        node.daemon.switch().tell("frontend", &BackendTarget::Endpoint(backend.to_owned()), result);
+        node.daemon.examine().unwrap();
+        published_records(node).failing().count()
     };
     assert_eq!(report_health(&mut second, "web-2", false), 1, "others are told at once");
     replicate(&mut first, 2, &second);
@@ -250,8 +249,8 @@ fn with_service_in_file() -> [TestDaemon; 2] {
     [first, second]
 }
 
-fn set_liveness(world: &mut TestDaemon, host: u64, liveness: Liveness) {
-    world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(host), liveness)]);
+fn set_liveness(node: &mut TestDaemon, host: u64, liveness: Liveness) {
+    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(host), liveness)]);
 }
 
 #[test]
@@ -275,97 +274,99 @@ fn file_service_keeps_dead_host_backends_for_the_grace_period() {
 #[test]
 fn lasting_suspect_host_is_avoided_while_other_backends_exist() {
     let [mut first, _] = with_service_in_file();
-    let later = |world: &mut TestDaemon| {
-        world
-            .daemon
+    let settle = |node: &mut TestDaemon| {
+        node.daemon
             .cluster
-            .avoid_unreachable(&mut world.daemon.local, Instant::now() + SUSPICION_DELAY);
-        backends(world)
+            .avoid_unreachable(&mut node.daemon.local, Instant::now() + SUSPICION_DELAY);
+        backends(node)
     };
     set_liveness(&mut first, 2, Liveness::Suspect);
-    assert_eq!(later(&mut first), ["1 10.9.0.10", "1 10.9.0.20"], "the host was never alive");
+    assert_eq!(settle(&mut first), ["1 10.9.0.10", "1 10.9.0.20"], "the host was never alive");
     set_liveness(&mut first, 2, Liveness::Alive);
     set_liveness(&mut first, 2, Liveness::Suspect);
-    assert_eq!(later(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
+    assert_eq!(settle(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
 
     let mut third = host(3);
     replicate(&mut third, 2, &host(2));
-    let mut only = body("only", 201, 8080);
-    only["backends"] = json!([{ "endpoint": "web-2" }, { "endpoint": "missing" }]);
-    advertise(&mut third, 4, &[only]);
+    let mut service = body("only", 201, 8080);
+    service["backends"] = json!([{ "endpoint": "web-2" }, { "endpoint": "missing" }]);
+    advertise(&mut third, 4, &[service]);
     set_liveness(&mut third, 2, Liveness::Alive);
     set_liveness(&mut third, 2, Liveness::Suspect);
-    assert_eq!(later(&mut third), ["1 10.9.0.20"]);
+    assert_eq!(settle(&mut third), ["1 10.9.0.20"]);
 }
 
 #[test]
 fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     let frontend = |vip| body("frontend", vip, 8080);
     for order in [[2, 3], [3, 2]] {
-        let mut world = host(1);
+        let mut node = host(1);
         for number in order {
             let vip = u8::try_from(200 + number).unwrap();
-            advertise(&mut world, number, &[frontend(vip), body("db", 99, 9000 + u16::from(vip))]);
+            advertise(&mut node, number, &[frontend(vip), body("db", 99, 9000 + u16::from(vip))]);
         }
-        assert_eq!(services(&world), ["db host-2 10.9.0.99", "frontend host-2 10.9.0.202"]);
-        let excluded: Vec<_> = world.daemon.cluster.services.excluded.iter().collect();
-        let [(db, _), (service, why)] = &excluded[..] else { panic!("{excluded:?}") };
+        assert_eq!(services(&node), ["db host-2 10.9.0.99", "frontend host-2 10.9.0.202"]);
+        let excluded: Vec<_> = node.daemon.cluster.services.excluded.iter().collect();
+        let [(db, _), (service, cause)] = &excluded[..] else { panic!("{excluded:?}") };
         assert_eq!(
             [&**db, service],
             ["service `db` of host `host-3`", "service `frontend` of host `host-3`"]
         );
-        assert_eq!(*why, "its name is already used by service `frontend` of host `host-2`");
+        assert_eq!(*cause, "its name is already used by service `frontend` of host `host-2`");
         // The excluded service replaces the withdrawn one.
-        advertise(&mut world, 2, &[]);
-        assert_eq!(services(&world), ["db host-3 10.9.0.99", "frontend host-3 10.9.0.203"]);
-        assert!(world.daemon.cluster.services.excluded.is_empty());
+        advertise(&mut node, 2, &[]);
+        assert_eq!(services(&node), ["db host-3 10.9.0.99", "frontend host-3 10.9.0.203"]);
+        assert!(node.daemon.cluster.services.excluded.is_empty());
     }
-    let mut world = host(1);
-    advertise(&mut world, 2, &[frontend(200), body("db", 201, 8081)]);
+    let mut node = host(1);
+    advertise(&mut node, 2, &[frontend(200), body("db", 201, 8081)]);
     // An identical service on several hosts is no conflict.
     advertise(
-        &mut world,
+        &mut node,
         3,
         &[frontend(200), body("a", 201, 1), body("b", 202, 8081), body("c", 10, 2)],
     );
-    assert_eq!(services(&world), ["db host-2 10.9.0.201", "frontend host-2 10.9.0.200"]);
-    let why = |name: &str| {
-        &world.daemon.cluster.services.excluded[&format!("service `{name}` of host `host-3`")]
+    assert_eq!(services(&node), ["db host-2 10.9.0.201", "frontend host-2 10.9.0.200"]);
+    let cause = |name: &str| {
+        &node.daemon.cluster.services.excluded[&format!("service `{name}` of host `host-3`")]
     };
-    assert_eq!(why("a"), "its address 10.9.0.201 is already used by service `db` of host `host-2`");
     assert_eq!(
-        why("b"),
+        cause("a"),
+        "its address 10.9.0.201 is already used by service `db` of host `host-2`"
+    );
+    assert_eq!(
+        cause("b"),
         "its published port tcp 8081 is already used by service `db` of host `host-2`"
     );
-    assert!(why("c").contains("port `web-1`"), "{}", why("c"));
+    assert!(cause("c").contains("port `web-1`"), "{}", cause("c"));
 
     // The file's service wins, and the remote one returns when it is removed.
-    let file = std::fs::read_to_string(world.directory.path().join("heddle.toml")).unwrap();
+    let file = std::fs::read_to_string(node.directory.path().join("heddle.toml")).unwrap();
     let (_, objects) = file.split_once("masquerade = false\n").unwrap();
     let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.210\"\nports = [{ target = 81 }]\n";
-    world.configure(&format!("{objects}{file_service}"));
-    assert_eq!(world.daemon.reload().unwrap().left_out, [""; 0]);
-    assert_eq!(services(&world), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
-    world.daemon.fit_in();
-    let why = &world.daemon.cluster.services.excluded["service `frontend` of host `host-2`"];
-    assert_eq!(why, "its name is already used by service `frontend` of host `host-1`");
-    world.configure(objects);
-    world.daemon.reload().unwrap();
-    assert_eq!(services(&world)[1], "frontend host-2 10.9.0.200");
+    node.configure(&format!("{objects}{file_service}"));
+    assert_eq!(node.daemon.reload().unwrap().left_out, [""; 0]);
+    assert_eq!(services(&node), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
+    node.daemon.fit_in();
+    let cause = &node.daemon.cluster.services.excluded["service `frontend` of host `host-2`"];
+    assert_eq!(cause, "its name is already used by service `frontend` of host `host-1`");
+    node.configure(objects);
+    node.daemon.reload().unwrap();
+    assert_eq!(services(&node)[1], "frontend host-2 10.9.0.200");
     // Remote services are removed with their hosts.
-    world.daemon.follow_cluster([ClusterEvent::Cluster(View::default())]);
-    assert!(services(&world).is_empty());
+    node.daemon.follow_cluster([ClusterEvent::Cluster(View::default())]);
+    assert!(services(&node).is_empty());
 }
 
 #[test]
 fn invalid_remote_services_are_excluded_and_unknown_keys_ignored() {
-    let mut world = host(1);
-    let mut newer = body("newer", 200, 8080);
-    newer["colour"] = json!("red");
-    newer["ports"][0]["colour"] = json!("red");
-    newer["idle"] = json!({ "tcp": "1h", "colour": "red" });
+    let mut node = host(1);
+    let mut newer_body = body("newer", 200, 8080);
+    newer_body["colour"] = json!("red");
+    newer_body["ports"][0]["colour"] = json!("red");
+    newer_body["idle"] = json!({ "tcp": "1h", "colour": "red" });
     let address = |vip: &str| json!({ "name": "x", "network": "far", "vip": vip, "ports": [{ "target": 80 }] });
-    let wrong = [
+    let invalid_bodies = [
         json!(null),
         json!([[1]]),
         json!({ "name": "../x" }),
@@ -375,70 +376,71 @@ fn invalid_remote_services_are_excluded_and_unknown_keys_ignored() {
         json!({ "name": "x", "network": "far", "ports": [{ "target": 80 }] }),
         json!({ "name": "x", "network": "far", "mode": "dnsrr", "ports": [{ "target": 0 }] }),
     ];
-    for wrong in wrong {
-        advertise(&mut world, 2, &[wrong, newer.clone()]);
-        assert_eq!(services(&world), ["newer host-2 10.9.0.200"]);
+    for invalid in invalid_bodies {
+        advertise(&mut node, 2, &[invalid, newer_body.clone()]);
+        assert_eq!(services(&node), ["newer host-2 10.9.0.200"]);
     }
-    let many: Vec<_> =
+    let excess: Vec<_> =
         (0..=MAX_SERVICES_PER_HOST).map(|number| body(&format!("s{number}"), 201, 81)).collect();
-    advertise(&mut world, 2, &many);
-    let excluded = &world.daemon.cluster.services.excluded;
+    advertise(&mut node, 2, &excess);
+    let excluded = &node.daemon.cluster.services.excluded;
     assert_eq!(excluded["service `…` of host `host-2`"], "the host has more than 10000 services");
     assert_eq!(
-        (services(&world).len(), excluded.len()),
+        (services(&node).len(), excluded.len()),
         (1, MAX_SERVICES_PER_HOST),
         "services beyond the limit are not examined"
     );
     // Removing a network removes its remote services.
     let network =
         json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
-    world.daemon.create(Kind::Network, network).unwrap();
-    advertise_in(&mut world, 6000, 2, &[body("db", 200, 8080)]);
-    assert_eq!(services(&world), ["db host-2 10.9.0.200"]);
-    world.daemon.remove(Kind::Network, "db").unwrap();
-    assert!(services(&world).is_empty());
+    node.daemon.create(Kind::Network, network).unwrap();
+    advertise_in(&mut node, 6000, 2, &[body("db", 200, 8080)]);
+    assert_eq!(services(&node), ["db host-2 10.9.0.200"]);
+    node.daemon.remove(Kind::Network, "db").unwrap();
+    assert!(services(&node).is_empty());
 }
 
 #[test]
 fn remote_port_range_excludes_overlapping_services() {
-    let mut world = host(1);
+    let mut node = host(1);
     let mut range = body("range", 200, 0);
     range["ports"] = json!([{ "target": "80-90", "published": "8080-8090" }]);
-    advertise(&mut world, 2, &[range]);
+    advertise(&mut node, 2, &[range]);
     // A value of a later version excludes only its own service.
-    let mut later = body("later", 203, 0);
-    later["ports"][0]["published"] = json!("eth0:9000");
-    advertise(&mut world, 3, &[body("inside", 201, 8090), body("outside", 202, 8091), later]);
-    assert_eq!(services(&world), ["outside host-3 10.9.0.202", "range host-2 10.9.0.200"]);
+    let mut newer_body = body("later", 203, 0);
+    newer_body["ports"][0]["published"] = json!("eth0:9000");
+    advertise(&mut node, 3, &[body("inside", 201, 8090), body("outside", 202, 8091), newer_body]);
+    assert_eq!(services(&node), ["outside host-3 10.9.0.202", "range host-2 10.9.0.200"]);
     assert_eq!(
-        world.daemon.cluster.services.excluded["service `inside` of host `host-3`"],
+        node.daemon.cluster.services.excluded["service `inside` of host `host-3`"],
         "its published port tcp 8090 is already used by service `range` of host `host-2`"
     );
 }
 
 #[test]
 fn many_remote_services_are_added_and_removed_at_once() {
-    let mut world = host(1);
-    let chosen = json!({ "name": "x", "network": "far", "kind": "memory" });
-    world.daemon.create(Kind::Endpoint, chosen).unwrap();
-    let chosen = model(&world).endpoints["x"].addresses[0].addr();
-    let many = |first: Value| {
-        let others = (0..67)
+    let mut node = host(1);
+    let endpoint = json!({ "name": "x", "network": "far", "kind": "memory" });
+    node.daemon.create(Kind::Endpoint, endpoint).unwrap();
+    let allocated = model(&node).endpoints["x"].addresses[0].addr();
+    let services_with = |extra: Value| {
+        let bodies = (0..67)
             .map(|number| body(&format!("s{number}"), 100 + number, 8000 + u16::from(number)));
-        others.chain([first]).collect::<Vec<_>>()
+        bodies.chain([extra]).collect::<Vec<_>>()
     };
-    let mut taken = body("taken", 0, 9000);
+    let mut clashing = body("taken", 0, 9000);
     // One VIP conflicts with a static address, and one with an allocated address.
-    for (address, owner) in
-        [("10.9.0.10".to_owned(), "port `web-1`"), (chosen.to_string(), "used by `x` on this host")]
-    {
-        taken["vip"] = json!(address);
-        advertise(&mut world, 2, &many(taken.clone()));
-        assert_eq!(services(&world).len(), 67);
-        let why = &world.daemon.cluster.services.excluded["service `taken` of host `host-2`"];
-        assert!(why.contains(owner), "{why}");
-        advertise(&mut world, 2, &[]);
-        assert!(services(&world).is_empty());
+    for (address, owner) in [
+        ("10.9.0.10".to_owned(), "port `web-1`"),
+        (allocated.to_string(), "used by `x` on this host"),
+    ] {
+        clashing["vip"] = json!(address);
+        advertise(&mut node, 2, &services_with(clashing.clone()));
+        assert_eq!(services(&node).len(), 67);
+        let reason = &node.daemon.cluster.services.excluded["service `taken` of host `host-2`"];
+        assert!(reason.contains(owner), "{reason}");
+        advertise(&mut node, 2, &[]);
+        assert!(services(&node).is_empty());
     }
 }
 
@@ -471,36 +473,36 @@ enum Event {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let (host, name, at) = (1..4_u64, 0..3_u8, 20..26_u8);
+    let (host, name, octet) = (1..4_u64, 0..3_u8, 20..26_u8);
     prop_oneof![
-        (host.clone(), name.clone(), prop::option::of((at.clone(), 8080..8085_u16)))
-            .prop_map(|(host, name, at)| Event::Service(host, name, at)),
-        (host, name, prop::option::of(at))
-            .prop_map(|(host, name, at)| Event::Endpoint(host, name, at)),
+        (host.clone(), name.clone(), prop::option::of((octet.clone(), 8080..8085_u16)))
+            .prop_map(|(host, name, octet)| Event::Service(host, name, octet)),
+        (host, name, prop::option::of(octet))
+            .prop_map(|(host, name, octet)| Event::Endpoint(host, name, octet)),
     ]
 }
 
 /// Applies an event. A local change may be refused.
-fn apply_event(world: &mut TestDaemon, remote_records: &mut BTreeMap<u64, Records>, event: Event) {
+fn apply_event(node: &mut TestDaemon, remote_records: &mut BTreeMap<u64, Records>, event: Event) {
     let (host, kind, mut body, item, is_present) = match event {
-        Event::Service(host, name, at) => {
-            let (vip, port) = at.unwrap_or_default();
+        Event::Service(host, name, address) => {
+            let (vip, port) = address.unwrap_or_default();
             let mut body = body(&format!("service-{name}"), vip, port);
             body["backends"] = json!([{ "endpoint": "end-0" }, { "address": "10.9.0.21" }]);
             let item = Item::Service(records::Service { vni: 5000, body: body.clone() });
-            (host, Kind::Service, body, item, at.is_some())
+            (host, Kind::Service, body, item, address.is_some())
         }
-        Event::Endpoint(host, name, at) => {
-            let (name, low) = (format!("end-{name}"), at.unwrap_or_default());
+        Event::Endpoint(host, name, address) => {
+            let (name, low) = (format!("end-{name}"), address.unwrap_or_default());
             let body =
                 json!({ "name": name, "kind": "memory", "address": format!("10.9.0.{low}") });
-            (host, Kind::Endpoint, body, endpoint(name, [0, low]), at.is_some())
+            (host, Kind::Endpoint, body, endpoint(name, [0, low]), address.is_some())
         }
     };
     if host == 1 {
         body["network"] = "far".into();
-        let _ = world.daemon.remove(kind, body["name"].as_str().unwrap());
-        let _ = is_present.then(|| world.daemon.create(kind, body));
+        let _ = node.daemon.remove(kind, body["name"].as_str().unwrap());
+        let _ = is_present.then(|| node.daemon.create(kind, body));
     } else {
         let records = remote_records.entry(host).or_default();
         if is_present { records.put(item) } else { records.remove(&item) }
@@ -515,23 +517,23 @@ proptest! {
     fn incremental_updates_equal_a_full_resynchronisation(
         batches in prop::collection::vec(prop::collection::vec(event(), 1..4), 1..20),
     ) {
-        let (mut world, mut remote_records) = (host_with_large_subnet(), BTreeMap::new());
+        let (mut node, mut remote_records) = (host_with_large_subnet(), BTreeMap::new());
         for events in batches {
-            events.into_iter().for_each(|event| apply_event(&mut world, &mut remote_records, event));
+            events.into_iter().for_each(|event| apply_event(&mut node, &mut remote_records, event));
             let events = remote_records.iter().map(|(host, records)| {
                 let remote_records = records::RemoteRecords { records: records.clone(), ..records::RemoteRecords::default() };
                 ClusterEvent::Said(HostId(*host), remote_records)
             });
-            world.daemon.follow_cluster(events);
+            node.daemon.follow_cluster(events);
             // Removals may have resolved conflicts.
-            (0..2).for_each(|_| world.daemon.cluster.apply_records(&mut world.daemon.local, ));
-            published_records(&world);
-            let before = model(&world).clone();
-            world.daemon.cluster.resync(&mut world.daemon.local, );
-            prop_assert_eq!(Model::diff(&before, model(&world)), []);
-            let switch = world.daemon.switch();
-            let fresh = compile_all(model(&world), switch.ways(), SEED);
-            prop_assert_eq!(table_rows(&switch.plane.tables()), table_rows(&fresh));
+            (0..2).for_each(|_| node.daemon.cluster.apply_records(&mut node.daemon.local, ));
+            published_records(&node);
+            let old_model = model(&node).clone();
+            node.daemon.cluster.resync(&mut node.daemon.local, );
+            prop_assert_eq!(Model::diff(&old_model, model(&node)), []);
+            let switch = node.daemon.switch();
+            let compiled = compile_all(model(&node), switch.ways(), SEED);
+            prop_assert_eq!(table_rows(&switch.plane.tables()), table_rows(&compiled));
         }
     }
 }
@@ -543,7 +545,7 @@ fn allocation_counts(count: u16) -> [u64; 4] {
         format!("[[port]]\nnetwork = \"far\"\nname = \"own-{number}\"\nkind = \"memory\"\n")
     };
     let ports: String = (0..count / 10).map(port).collect();
-    let mut world = member(1, &(file(1).replace("/24", "/16") + &ports));
+    let mut node = member(1, &(file(1).replace("/24", "/16") + &ports));
     let service = |number: u16, first: u16| {
         let backends: Vec<_> =
             (first..first + 5).map(|index| json!({ "endpoint": format!("end-{index}") })).collect();
@@ -557,59 +559,59 @@ fn allocation_counts(count: u16) -> [u64; 4] {
         |number: u16| endpoint(format!("end-{number}"), (0x1000 + number).to_be_bytes());
     let services = (0..count / 10).map(|number| service(number, 5 * number));
     let mut records: Records = (1..count).map(remote_endpoint).chain(services).collect();
-    send_records(&mut world, 2, records.clone());
-    world.daemon.cluster.apply_records(&mut world.daemon.local);
+    send_records(&mut node, 2, records.clone());
+    node.daemon.cluster.apply_records(&mut node.daemon.local);
     let cost = |work: &mut dyn FnMut()| {
-        let before = allocations();
+        let baseline = allocations();
         work();
-        allocations() - before
+        allocations() - baseline
     };
-    let [other, backend, service] = [remote_endpoint(count), remote_endpoint(0), service(1, 6)]
+    let [remote, backend, service] = [remote_endpoint(count), remote_endpoint(0), service(1, 6)]
         .map(|item| {
             records.put(item);
-            let tables = world.daemon.switch().plane.tables();
-            let cost = cost(&mut || send_records(&mut world, 2, records.clone()));
-            assert_ne!(print_tables(&world.daemon.switch().plane.tables()), print_tables(&tables));
+            let tables = node.daemon.switch().plane.tables();
+            let cost = cost(&mut || send_records(&mut node, 2, records.clone()));
+            assert_ne!(print_tables(&node.daemon.switch().plane.tables()), print_tables(&tables));
             cost
         });
-    let mut before = PublishedRecords::default();
-    before.update(model(&world), &Default::default());
-    let new = json!({ "network": "far", "name": "new", "kind": "memory" });
-    world.daemon.create(Kind::Endpoint, new).unwrap();
+    let mut published = PublishedRecords::default();
+    published.update(model(&node), &Default::default());
+    let body = json!({ "network": "far", "name": "new", "kind": "memory" });
+    node.daemon.create(Kind::Endpoint, body).unwrap();
     [
-        other,
+        remote,
         backend,
         service,
-        cost(&mut || assert!(before.update(model(&world), &Default::default()))),
+        cost(&mut || assert!(published.update(model(&node), &Default::default()))),
     ]
 }
 
 #[test]
 fn allocations_per_change_do_not_grow_with_the_model() {
-    let [few, many] = [1_000, 8_000].map(allocation_counts);
+    let [small, large] = [1_000, 8_000].map(allocation_counts);
     println!(
-        "figure: a remote, a backend, a service and an own record take {few:?} allocations, and {many:?} among eight times as many"
+        "figure: a remote, a backend, a service and an own record take {small:?} allocations, and {large:?} among eight times as many"
     );
     assert!(
-        few.iter().zip(many).all(|(few, many)| 2 * many < 3 * few + 256),
-        "{many:?} and {few:?}"
+        small.iter().zip(large).all(|(small, large)| 2 * large < 3 * small + 256),
+        "{large:?} and {small:?}"
     );
 }
 
 #[test]
 fn batch_of_remote_endpoints_causes_one_table_update() {
-    let mut world = host_with_large_subnet();
-    let all = |lows: std::ops::Range<u8>| {
+    let mut node = host_with_large_subnet();
+    let endpoints = |lows: std::ops::Range<u8>| {
         lows.map(|low| endpoint(format!("end-{low}"), [1, low])).collect()
     };
     let backends: Vec<_> =
         (0..12).map(|low| json!({ "address": format!("10.9.1.{low}") })).collect();
     let mut service = body("all", 200, 8080);
     service["backends"] = backends.into();
-    advertise(&mut world, 3, &[service]);
-    send_records(&mut world, 2, all(0..5));
-    let changes = |world: &TestDaemon| world.daemon.switch().plane.tables().served;
-    let before = changes(&world);
-    send_records(&mut world, 2, all(5..12));
-    assert_eq!((self::backends(&world).len(), changes(&world)), (7, before + 1));
+    advertise(&mut node, 3, &[service]);
+    send_records(&mut node, 2, endpoints(0..5));
+    let changes = |node: &TestDaemon| node.daemon.switch().plane.tables().served;
+    let old_count = changes(&node);
+    send_records(&mut node, 2, endpoints(5..12));
+    assert_eq!((self::backends(&node).len(), changes(&node)), (7, old_count + 1));
 }

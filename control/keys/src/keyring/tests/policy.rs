@@ -54,22 +54,20 @@ fn rekeying_by_volume_is_rate_limited() {
 
 #[test]
 fn udp_encapsulation_is_used_if_either_host_requests_it() {
-    for (ours, theirs) in [(None, false), (Some(true), false), (Some(false), true)] {
+    for (local_udp, peer_udp) in [(None, false), (Some(true), false), (Some(false), true)] {
         let mut test = Fixture::new(&[]);
-        let policy = KeyPolicy { udp_encap: ours, ..KeyPolicy::default() };
+        let policy = KeyPolicy { udp_encap: local_udp, ..KeyPolicy::default() };
         test.keyring.configure(&KeyingSpec { policy, ..spec(&[peer(9)]) }, test.now);
-        let conn = test.next_connection();
-        test.keyring.connected(conn, secret(1), test.now);
-        test.actions();
+        let conn = test.propose();
         let mut params = params();
-        params.udp_encap = theirs;
+        params.udp_encap = peer_udp;
         test.receive(conn, Message::Accept { params, sending: None });
         test.apply(conn);
         let installed = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: None };
         let sas = commands(test.receive(conn, installed));
         let in_udp =
             |command: &Command| matches!(command, Command::InstallOutbound(sa) if sa.in_udp);
-        assert_eq!((sas.len(), sas.iter().all(in_udp)), (2, ours == Some(true) || theirs));
+        assert_eq!((sas.len(), sas.iter().all(in_udp)), (2, local_udp == Some(true) || peer_udp));
     }
 }
 
@@ -123,7 +121,7 @@ fn a_lasting_fault_is_logged_even_after_refusals() {
             actions.extend(test.actions());
         }
         actions.retain(
-            |it| matches!(it, Action::LogFailure { failure: logged, .. } if logged == failure),
+            |action| matches!(action, Action::LogFailure { failure: logged, .. } if logged == failure),
         );
         assert_eq!(actions.len(), warnings, "{failure}");
     }

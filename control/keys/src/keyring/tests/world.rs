@@ -178,27 +178,27 @@ impl World {
         let end = self.now + time;
         loop {
             self.run();
-            let next = self.next().min(end);
+            let wakeup = self.next().min(end);
             if self.now == end {
                 return;
             }
-            self.now = next.max(self.now + Duration::from_micros(1)).min(end);
+            self.now = wakeup.max(self.now + Duration::from_micros(1)).min(end);
         }
     }
 
     fn next(&self) -> Duration {
-        let awake = |host: &Node| host.asleep_until <= self.now && !host.outbound.is_empty();
-        let mut next = Duration::MAX;
-        if self.hosts.iter().any(awake) {
-            next = self.next_packets;
+        let is_sending = |host: &Node| host.asleep_until <= self.now && !host.outbound.is_empty();
+        let mut deadline = Duration::MAX;
+        if self.hosts.iter().any(is_sending) {
+            deadline = self.next_packets;
         }
         for (index, host) in self.hosts.iter().enumerate() {
-            let commands = host.commands.front().map(|(at, ..)| *at);
+            let commands = host.commands.front().map(|(time, ..)| *time);
             let event = self.connections.iter().filter_map(|tcp| Some(tcp.to[index].front()?.0));
             let due = host.keyring.next_timeout().into_iter().chain(commands).chain(event).min();
-            next = next.min(due.unwrap_or(next).max(host.asleep_until));
+            deadline = deadline.min(due.unwrap_or(deadline).max(host.asleep_until));
         }
-        next.min(self.packets.front().map_or(next, |packet| packet.arrives))
+        deadline.min(self.packets.front().map_or(deadline, |packet| packet.arrives))
     }
 
     fn run(&mut self) {
@@ -262,9 +262,9 @@ impl World {
                     ends.filter(|end| **end == Some(conn)).for_each(|end| *end = None);
                 }
                 Action::Apply { commands, conn, .. } => {
-                    let last = self.hosts[host].commands.back().map_or(self.now, |(at, ..)| *at);
-                    let at = last.max(self.now + self.delay(MAX_APPLY_DELAY_MS));
-                    self.hosts[host].commands.push_back((at, commands, conn));
+                    let last = self.hosts[host].commands.back().map_or(self.now, |(due, ..)| *due);
+                    let due = last.max(self.now + self.delay(MAX_APPLY_DELAY_MS));
+                    self.hosts[host].commands.push_back((due, commands, conn));
                 }
                 Action::LogFailure { .. }
                 | Action::LogExpiry(_)
@@ -278,24 +278,26 @@ impl World {
     fn connect(&mut self, host: usize, conn: ConnectionId) {
         let (mut ends, mut to) = ([None; 2], [VecDeque::new(), VecDeque::new()]);
         ends[host] = Some(conn);
-        let answered = self.now + self.delay(self.max_latency_ms);
+        let reply_time = self.now + self.delay(self.max_latency_ms);
         if self.down_until > self.now {
-            to[host].push_back((answered, ConnectionEvent::Closed));
+            to[host].push_back((reply_time, ConnectionEvent::Closed));
         } else if self.hosts[1 - host].asleep_until <= self.now {
-            to[host].push_back((answered, ConnectionEvent::Connected));
-            to[1 - host]
-                .push_back((answered + self.delay(self.max_latency_ms), ConnectionEvent::Accepted));
+            to[host].push_back((reply_time, ConnectionEvent::Connected));
+            to[1 - host].push_back((
+                reply_time + self.delay(self.max_latency_ms),
+                ConnectionEvent::Accepted,
+            ));
         }
         let secret = xorshift(&mut self.random);
         self.connections.push(Connection { cut: false, secret, ends, to });
     }
 
     fn transmit(&mut self, host: usize, conn: ConnectionId, event: ConnectionEvent) {
-        let at = self.now + self.delay(self.max_latency_ms);
+        let arrival = self.now + self.delay(self.max_latency_ms);
         let tcp = self.connections.iter_mut().find(|tcp| tcp.ends[host] == Some(conn));
         if let Some(tcp) = tcp.filter(|tcp| !tcp.cut) {
-            let last = tcp.to[1 - host].back().map_or(at, |(at, _)| *at);
-            tcp.to[1 - host].push_back((last.max(at), event));
+            let last = tcp.to[1 - host].back().map_or(arrival, |(arrival, _)| *arrival);
+            tcp.to[1 - host].push_back((last.max(arrival), event));
         }
     }
 
@@ -316,8 +318,8 @@ impl World {
             Command::InstallInbound(sa) => {
                 let material = self.material(&sa);
                 self.installed_in_boot.insert((host, sa.spi, material), self.hosts[host].boot);
-                let before = self.hosts[host].inbound.insert(sa.spi, material);
-                assert_eq!(before, None, "an SPI that is in use");
+                let previous = self.hosts[host].inbound.insert(sa.spi, material);
+                assert_eq!(previous, None, "an SPI that is in use");
             }
             Command::InstallOutbound(sa) => {
                 let (spi, material, sequence_number) = (sa.spi, self.material(&sa), 0);
@@ -343,8 +345,8 @@ impl World {
     /// Sends a packet from each worker, and checks that no nonce repeats.
     fn send(&mut self, host: usize) {
         // A host that resumes has a second to notice that its SAs have expired.
-        let awake = self.hosts[host].asleep_until + Duration::from_secs(1) <= self.now;
-        for outbound in self.hosts[host].outbound.values_mut().filter(|_| awake) {
+        let is_awake = self.hosts[host].asleep_until + Duration::from_secs(1) <= self.now;
+        for outbound in self.hosts[host].outbound.values_mut().filter(|_| is_awake) {
             outbound.sequence_number += 1;
             let Outbound { spi, material, sequence_number } = *outbound;
             assert!(self.nonces.insert((material, sequence_number)), "a nonce was reused");
@@ -375,12 +377,12 @@ impl World {
     /// Checks that every worker has an outbound SA, and that the peer has the matching inbound SA.
     fn check_sas_match(&self) -> Result<(), String> {
         for (index, host) in self.hosts.iter().enumerate() {
-            let other = &self.hosts[1 - index];
+            let peer = &self.hosts[1 - index];
             if host.outbound.len() != usize::from(WORKERS[index]) {
                 return Err(format!("host {index} sends with {} SAs", host.outbound.len()));
             }
             for outbound in host.outbound.values() {
-                if other.inbound.get(&outbound.spi) != Some(&outbound.material) {
+                if peer.inbound.get(&outbound.spi) != Some(&outbound.material) {
                     return Err(format!("host {index} sends with {}", outbound.spi));
                 }
             }
@@ -452,9 +454,9 @@ proptest! {
     ) {
         let mut world = World::new(seed);
         events.into_iter().for_each(|event| world.inject(event));
-        let awake = world.hosts.iter().map(|host| host.asleep_until).max().unwrap_or_default();
+        let resume_time = world.hosts.iter().map(|host| host.asleep_until).max().unwrap_or_default();
         // Waits until both hosts have resumed. The other host keeps sending.
-        world.advance(awake.saturating_sub(world.now));
+        world.advance(resume_time.saturating_sub(world.now));
         world.max_latency_ms = 10;
         world.down_until = Duration::ZERO;
         world.advance(Duration::from_secs(60));

@@ -27,8 +27,8 @@ fn load_credentials(directory: &TempDir) -> NodeCredentials {
 
 /// Reads the CA from a copy of the manager's log; `None` until that has a snapshot.
 fn authority(manager: &Host) -> Option<Authority> {
-    let [own, copy] = ["managers.redb", "copy"].map(|name| manager.directory.path().join(name));
-    std::fs::copy(own, &copy).unwrap();
+    let [log, copy] = ["managers.redb", "copy"].map(|name| manager.directory.path().join(name));
+    std::fs::copy(log, &copy).unwrap();
     StateMachine::new(LogStore::open(&copy).ok()?).ok()?.state().roster.authority().cloned()
 }
 
@@ -37,9 +37,8 @@ fn authority(manager: &Host) -> Option<Authority> {
 fn certificate_is_renewed_after_half_its_lifetime() {
     let (mut manager, directory) = manager_and_worker(21);
     let issuer = OnceCell::new();
-    manager.wait_until("a snapshot", |host| {
-        authority(host).is_some_and(|one| issuer.set(one).is_ok())
-    });
+    manager
+        .wait_until("a snapshot", |host| authority(host).is_some_and(|ca| issuer.set(ca).is_ok()));
     let mut old = load_credentials(&directory);
     let claims = HostClaims { host: old.admission.host, role: Role::Worker };
     let (presented, issued_at) =
@@ -47,8 +46,9 @@ fn certificate_is_renewed_after_half_its_lifetime() {
     old.admission.certificate = issuer.get().unwrap().issue(&presented, claims, issued_at).unwrap();
     NodeCredentials::new(old.admission, old.listen, old.sponsor).store(directory.path()).unwrap();
     let is_renewed = |host: &Host| {
-        let own = load_credentials(&host.directory).admission;
-        let [presented, authority] = [own.certificate, own.authority].map(|pem| der(&pem).unwrap());
+        let admission = load_credentials(&host.directory).admission;
+        let [presented, authority] =
+            [admission.certificate, admission.authority].map(|pem| der(&pem).unwrap());
         HostClaims::of(&presented, &authority, since_epoch() + LIFETIME / 2).is_ok()
     };
     Host::start_in(2, directory).wait_until("another certificate", is_renewed);
@@ -86,6 +86,6 @@ fn managers_reject_oversized_allocation_requests() {
     }
     ask(vec![publish("web".to_owned())]).unwrap();
     manager.wait_for_view("only the valid request", |view| view.publishing.iter().eq(["web"]));
-    let own = manager.allocate(publish("x".repeat(67)));
-    assert!(matches!(own, Err(GrantError::Refused(AllocError::TooMuch))), "{own:?}");
+    let result = manager.allocate(publish("x".repeat(67)));
+    assert!(matches!(result, Err(GrantError::Refused(AllocError::TooMuch))), "{result:?}");
 }

@@ -47,18 +47,18 @@ fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
     let count = |tries: &mut dyn Iterator<Item = u32>| {
         u32::try_from(tries.filter(|_| is_answered()).count()).unwrap()
     };
-    let before = count(&mut (0..2_000));
-    let meanwhile = std::thread::scope(|scope| {
+    let early_count = count(&mut (0..2_000));
+    let late_count = std::thread::scope(|scope| {
         let flood = scope
             .spawn(|| count(&mut (0..10_000).take_while(|_| !has_joined.load(Ordering::Relaxed))));
         second.join(17, first.token(Role::Worker), &first).unwrap();
         has_joined.store(true, Ordering::Relaxed);
         flood.join().unwrap()
     });
-    let (answered, took) = (before + meanwhile, started.elapsed());
+    let (answered, elapsed) = (early_count + late_count, started.elapsed());
     assert!(
-        answered >= BURST && (answered - BURST) * EMISSION_INTERVAL <= took,
-        "{answered} in {took:?}"
+        answered >= BURST && (answered - BURST) * EMISSION_INTERVAL <= elapsed,
+        "{answered} in {elapsed:?}"
     );
 }
 
@@ -83,11 +83,11 @@ fn unauthenticated_connections_are_bounded_and_do_not_block_joins() {
     second.join(16, first.token(Role::Worker), &first).unwrap();
     // The manager accepted all of them before the joining host's connection.
     let is_kept = |mut stream: &TcpStream| {
-        let end = stream.read_to_end(&mut Vec::new());
-        end.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        let result = stream.read_to_end(&mut Vec::new());
+        result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     };
-    let kept = streams.iter().filter(|stream| is_kept(stream)).count();
-    assert!(kept <= MAX_UNAUTHENTICATED, "{kept} connections");
+    let open_count = streams.iter().filter(|stream| is_kept(stream)).count();
+    assert!(open_count <= MAX_UNAUTHENTICATED, "{open_count} connections");
     first.wait_until("datagrams are counted", |host| host.refused > 0);
     first.wait_until("the other one answers", |host| {
         host.liveness.get(&HostId(2)) == Some(&Liveness::Alive)

@@ -8,8 +8,8 @@ use crate::state::members::Member;
 use crate::state::version::VERSION;
 
 fn free_ports<const N: usize>() -> [u16; N] {
-    let all = [(); N].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
-    all.map(|listener| listener.local_addr().unwrap().port())
+    let listeners = [(); N].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
+    listeners.map(|listener| listener.local_addr().unwrap().port())
 }
 
 fn by_name(port: u16) -> Seed {
@@ -21,7 +21,7 @@ fn on_localhost(host: &Host, port: u16) -> NodeInfo {
     NodeInfo { listen: address, address, ..host.node_info(9) }
 }
 
-fn at(host: u64, address: SocketAddr) -> impl Fn(&View) -> bool {
+fn has_address(host: u64, address: SocketAddr) -> impl Fn(&View) -> bool {
     move |view| view.members.get(&HostId(host)).is_some_and(|member| member.address == address)
 }
 
@@ -33,9 +33,9 @@ fn host_joins_by_a_managers_dns_name() {
     let token = first.token(Role::Worker);
     let join =
         |seeds| second.execute(AdminCommand::Join(second.node_info(9), token.clone(), seeds));
-    let unresolved = join(vec![Seed::Name("nowhere.invalid".to_owned(), port)]).unwrap_err();
-    assert!(matches!(unresolved, Error::Nowhere(_)), "{unresolved}");
-    assert!(unresolved.to_string().contains("nowhere.invalid"), "{unresolved}");
+    let error = join(vec![Seed::Name("nowhere.invalid".to_owned(), port)]).unwrap_err();
+    assert!(matches!(error, Error::Nowhere(_)), "{error}");
+    assert!(error.to_string().contains("nowhere.invalid"), "{error}");
     join(vec![by_name(port)]).unwrap();
     second.wait_for_view("both", |view| view.members.len() == 2);
 }
@@ -52,7 +52,7 @@ fn a_host_that_has_moved_stays_a_member() {
     let (underlay, address) = (moved.underlay.clone(), moved.address);
     second.thread.introduce(moved, Vec::new());
     for host in [&mut first, &mut second] {
-        host.wait_for_view("where it is now", at(2, address));
+        host.wait_for_view("where it is now", has_address(2, address));
         let member = &host.view.members[&HostId(2)];
         assert_eq!((&member.underlay, &*member.name), (&underlay, "host-2"));
     }
@@ -61,46 +61,52 @@ fn a_host_that_has_moved_stays_a_member() {
         host.records.get(&HostId(2)) == Some(&records(5000, 2))
     });
     // An address of another host is refused.
-    let taken = NodeInfo { underlay: first.node_info(10).underlay, ..second.node_info(12) };
-    let elsewhere = second.node_info(13);
-    second.thread.introduce(taken, Vec::new());
-    second.thread.introduce(elsewhere.clone(), Vec::new());
-    first.wait_for_view("where it is in the end", at(2, elsewhere.address));
+    let conflicting = NodeInfo { underlay: first.node_info(10).underlay, ..second.node_info(12) };
+    let final_info = second.node_info(13);
+    second.thread.introduce(conflicting, Vec::new());
+    second.thread.introduce(final_info.clone(), Vec::new());
+    first.wait_for_view("where it is in the end", has_address(2, final_info.address));
 }
 
 #[test]
 fn managers_that_have_all_moved_are_found_by_dns_name() {
-    let mut all = [1, 2, 3, 4].map(Host::start);
-    let [first, others @ ..] = &all;
+    let mut hosts = [1, 2, 3, 4].map(Host::start);
+    let [first, others @ ..] = &hosts;
     first.init(14);
     let (manager, worker) = (first.token(Role::Manager), first.token(Role::Worker));
     for host in others {
         let token = if host.number == 4 { &worker } else { &manager };
         host.join(14, token.clone(), first).unwrap();
     }
-    all.iter_mut().for_each(|host| host.wait_for_view("three managers", has_voters(&[1, 2, 3])));
+    hosts.iter_mut().for_each(|host| host.wait_for_view("three managers", has_voters(&[1, 2, 3])));
     let free_ports = free_ports::<3>();
     let seeds: Vec<_> = free_ports.into_iter().map(by_name).collect();
-    let [first, second, third, away] = all;
+    let [first, second, third, offline] = hosts;
     // The worker is offline during the move.
-    let Host { directory, thread, .. } = away;
+    let Host { directory, thread, .. } = offline;
     drop(thread);
-    let moved = Instant::now();
+    let moved_at = Instant::now();
     let mut managers = [first, second, third].map(Host::restart);
     for (host, port) in managers.iter().zip(free_ports) {
         host.thread.introduce(on_localhost(host, port), seeds.clone());
     }
     for host in &mut managers {
         for (number, port) in (1..).zip(free_ports) {
-            host.wait_for_view("where all are", at(number, (Ipv4Addr::LOCALHOST, port).into()));
+            host.wait_for_view(
+                "where all are",
+                has_address(number, (Ipv4Addr::LOCALHOST, port).into()),
+            );
         }
     }
-    println!("figure: managers that have all moved agree on it after {:.2?}", moved.elapsed());
-    let (back, mut away) = (Instant::now(), Host::start_in(4, directory));
-    away.thread.introduce(away.node_info(14), seeds);
-    away.wait_for_view("where managers are", at(1, (Ipv4Addr::LOCALHOST, free_ports[0]).into()));
-    println!("figure: a host that was away finds them after {:.2?}", back.elapsed());
-    away.allocate(create("web")).unwrap();
+    println!("figure: managers that have all moved agree on it after {:.2?}", moved_at.elapsed());
+    let (restarted, mut offline) = (Instant::now(), Host::start_in(4, directory));
+    offline.thread.introduce(offline.node_info(14), seeds);
+    offline.wait_for_view(
+        "where managers are",
+        has_address(1, (Ipv4Addr::LOCALHOST, free_ports[0]).into()),
+    );
+    println!("figure: a host that was away finds them after {:.2?}", restarted.elapsed());
+    offline.allocate(create("web")).unwrap();
 }
 
 #[test]

@@ -13,10 +13,10 @@ fn a_manager_resumes_its_committed_state_but_not_its_leadership() {
     let mut manager = Host::start(1);
     manager.init(31);
     let path = manager.directory.path().join(FILE_NAME);
-    let copy = manager.directory.path().join("copy");
+    let copy_path = manager.directory.path().join("copy");
     manager.wait_until("a snapshot", |_| {
-        std::fs::copy(&path, &copy).unwrap();
-        LogStore::open(&copy).is_ok_and(|log| log.snapshot().is_some())
+        std::fs::copy(&path, &copy_path).unwrap();
+        LogStore::open(&copy_path).is_ok_and(|log| log.snapshot().is_some())
     });
     manager.allocate(create("web")).unwrap();
     drop(manager.thread);
