@@ -88,7 +88,7 @@ impl Client {
         self.runtime.block_on(async {
             let mut signals = Signals::listen()?;
             let mut body = self.inner.open(&format!("{path}?{query}")).await?;
-            let mut interrupted = false;
+            let mut was_interrupted = false;
             loop {
                 tokio::select! {
                     chunk = self.inner.chunk(&mut body) => match chunk? {
@@ -96,7 +96,7 @@ impl Client {
                         None => return Ok(()),
                     },
                     () = signals.next() => {
-                        if std::mem::replace(&mut interrupted, true) {
+                        if std::mem::replace(&mut was_interrupted, true) {
                             return Ok(());
                         }
                         // The stream may have ended already, so the status is ignored.
@@ -109,14 +109,14 @@ impl Client {
 
     /// Waits until the socket no longer accepts connections.
     pub fn wait_until_gone(&self) -> Result<(), Error> {
-        let gone = async {
+        let wait_for_exit = async {
             while self.inner.is_listening().await {
                 tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             }
         };
-        let timed_out = |_| Error::StillRunning(RESPONSE_TIMEOUT);
+        let timeout_error = |_| Error::StillRunning(RESPONSE_TIMEOUT);
         self.runtime.block_on(async {
-            tokio::time::timeout(RESPONSE_TIMEOUT, gone).await.map_err(timed_out)
+            tokio::time::timeout(RESPONSE_TIMEOUT, wait_for_exit).await.map_err(timeout_error)
         })
     }
 }
@@ -140,8 +140,8 @@ impl AsyncClient {
         body: Option<&Value>,
     ) -> Result<Value, Error> {
         let exchange = async { self.read(self.send(method, path, body).await?).await };
-        let timed_out = || Error::Timeout(RESPONSE_TIMEOUT);
-        tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| timed_out())?
+        let result = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await;
+        result.map_err(|_| Error::Timeout(RESPONSE_TIMEOUT))?
     }
 
     /// Opens a streamed response for reading by line.
@@ -233,8 +233,8 @@ pub struct Signals {
 impl Signals {
     /// Installs handlers for SIGINT and SIGTERM.
     pub fn listen() -> Result<Self, Error> {
-        let failed = |error| Error::System("install signal handlers", error);
-        let listen = |kind| signal(kind).map_err(failed);
+        let signal_error = |error| Error::System("install signal handlers", error);
+        let listen = |kind| signal(kind).map_err(signal_error);
         let interrupt = listen(SignalKind::interrupt())?;
         Ok(Self { interrupt, terminate: listen(SignalKind::terminate())? })
     }

@@ -323,8 +323,7 @@ mod tests {
             let (target, published) = ("80".parse().unwrap(), published.parse().unwrap());
             json!(HostPort { target, protocol: "tcp".into(), published })
         };
-        let expected =
-            |at| json!({ "target": 80, "protocol": "tcp", "published": at, "mode": "host" });
+        let expected = |published| json!({ "target": 80, "protocol": "tcp", "published": published, "mode": "host" });
         assert_eq!(port("auto"), expected(json!("auto")));
         assert_eq!(port("8080"), expected(json!(8080)));
         assert_eq!(port("[::1]:8080"), expected(json!("[::1]:8080")));

@@ -116,8 +116,8 @@ impl AsyncClient {
     /// Sets `keys` of a service, if it exists, to their values in `spec`; those that `spec` lacks
     /// are reset.
     pub async fn update_service(&self, spec: &ServiceSpec, keys: &[&str]) -> Result<(), Error> {
-        let (all, path) = (json!(spec), format!("/v1/services/{}", spec.name));
-        let patch: Value = keys.iter().map(|&key| (key, all[key].clone())).collect();
+        let (values, path) = (json!(spec), format!("/v1/services/{}", spec.name));
+        let patch: Value = keys.iter().map(|&key| (key, values[key].clone())).collect();
         optional(self.call(Method::PATCH, &path, Some(&patch)).await).map(drop)
     }
 

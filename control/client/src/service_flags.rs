@@ -23,7 +23,7 @@ pub struct ServiceKeys {
     pub drain: Option<String>,
     /// The backend health check: tcp, udp or http, with optional keys, as in
     /// http,path=/health,interval=2s,timeout=1s,rise=2,fall=3,port=8080.
-    #[arg(long, value_name = "CHECK[,KEY=VALUE...]", value_parser = health)]
+    #[arg(long, value_name = "CHECK[,KEY=VALUE...]", value_parser = parse_health)]
     pub health: Option<Value>,
     /// The load-balancing algorithm: maglev (default), least_connections or local_first.
     #[arg(long)]
@@ -32,7 +32,7 @@ pub struct ServiceKeys {
     #[arg(long, value_name = "AFFINITY")]
     pub affinity: Option<String>,
     /// Idle timeouts of tracked connections, as in tcp=12h,udp=1m.
-    #[arg(long, value_name = "PROTOCOL=DURATION[,...]", value_parser = idle)]
+    #[arg(long, value_name = "PROTOCOL=DURATION[,...]", value_parser = parse_idle)]
     pub idle: Option<Value>,
     /// Translate external clients' addresses to the gateway's (SNAT): true or false (default).
     #[arg(long, value_name = "WHETHER")]
@@ -44,15 +44,15 @@ pub struct ServiceKeys {
     #[arg(
         long,
         value_name = "[IP:][PUBLISHED:]PORT[/PROTOCOL][,mode=MODE]",
-        value_parser = listener
+        value_parser = parse_port
     )]
     pub port: Vec<Value>,
     /// A backend: an endpoint name, or an address with an optional port, and an optional weight, as
     /// in 10.0.9.66:8000,weight=2. Repeatable; replaces all existing backends.
-    #[arg(long, value_name = "BACKEND", value_parser = backend)]
+    #[arg(long, value_name = "BACKEND", value_parser = parse_backend)]
     pub backend: Vec<Backend>,
     /// Add a backend or change its weight; repeatable.
-    #[arg(long, value_name = "BACKEND", value_parser = backend, conflicts_with = "backend")]
+    #[arg(long, value_name = "BACKEND", value_parser = parse_backend, conflicts_with = "backend")]
     pub backend_add: Vec<Backend>,
     /// Remove a backend; repeatable.
     #[arg(long, value_name = "BACKEND", conflicts_with = "backend")]
@@ -122,11 +122,11 @@ pub fn parse_flags<'f>(
         keys: ServiceKeys,
     }
     let words = flags.map(|(flag, value)| format!("--{flag}={value}"));
-    let parsed = Flags::try_parse_from(words);
+    let result = Flags::try_parse_from(words);
     // The other lines are usage text.
-    let first =
+    let first_line =
         |error: clap::Error| error.to_string().lines().next().unwrap_or_default().to_owned();
-    parsed.map(|flags| flags.keys.json()).map_err(first).map_err(FlagError)
+    result.map(|flags| flags.keys.json()).map_err(first_line).map_err(FlagError)
 }
 
 /// An unknown flag or an invalid value.
@@ -134,21 +134,21 @@ pub fn parse_flags<'f>(
 #[error("{0}")]
 pub struct FlagError(String);
 
-fn listener(text: &str) -> Result<Value, String> {
+fn parse_port(text: &str) -> Result<Value, String> {
     short_port(text).map_err(|error| {
         format!("{error}; expected a port such as 80, 53/udp, 8080:80 or 127.0.0.1:8080-8090:80-90")
     })
 }
 
-/// An `idle` table as the API takes it.
-fn idle(text: &str) -> Result<Value, String> {
+/// Parses `tcp=12h,udp=1m` into the API's `idle` table.
+fn parse_idle(text: &str) -> Result<Value, String> {
     let pairs =
         text.split(',').map(|part| part.split_once('=').ok_or("expected PROTOCOL=DURATION"));
     let pairs = pairs.map(|pair| pair.map(|(key, time)| (key.to_owned(), Value::from(time))));
     Ok(Value::Object(pairs.collect::<Result<_, _>>()?))
 }
 
-fn backend(text: &str) -> Result<Backend, String> {
+fn parse_backend(text: &str) -> Result<Backend, String> {
     let mut parts = text.split(',');
     let (name, mut keys) = (parts.next().unwrap_or_default().to_owned(), Map::new());
     for part in parts {
@@ -159,8 +159,8 @@ fn backend(text: &str) -> Result<Backend, String> {
     Ok(Backend { name, keys })
 }
 
-/// A `health` table as the API takes it.
-fn health(text: &str) -> Result<Value, String> {
+/// Parses `http,path=/up` into the API's `health` table.
+fn parse_health(text: &str) -> Result<Value, String> {
     let (check, keys) = text.split_once(',').unwrap_or((text, ""));
     let mut health = json!({ "check": check });
     for part in keys.split(',').filter(|part| !part.is_empty()) {
@@ -178,8 +178,7 @@ pub fn some_list<T: Serialize>(values: &[T]) -> Option<Value> {
 
 /// A JSON object of the keys that have a value.
 pub fn given<const N: usize>(keys: [(&str, Option<Value>); N]) -> Map<String, Value> {
-    let given = keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
-    given.collect()
+    keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }
 
 #[cfg(test)]
@@ -197,11 +196,11 @@ mod tests {
             ("[::1]:80", json!([80, "[::1]:auto"])),
             ("[::]:8080-8090:80-90/udp,mode=host", json!(["80-90", "[::]:8080-8090"])),
         ] {
-            let port = listener(text).unwrap();
+            let port = parse_port(text).unwrap();
             assert_eq!(json!([port["target"], port["published"]]), expected, "{text}");
         }
         for text in ["", ":80", "90-80", "65536:80", "::1:8080:80", "224.0.0.1:80:80"] {
-            assert!(listener(text).is_err(), "{text}");
+            assert!(parse_port(text).is_err(), "{text}");
         }
     }
 }

@@ -8,8 +8,8 @@ use dataplane::wire::{arp, ethernet, ipv4, ipv6};
 use model::{Endpoint, Model};
 use zerocopy::FromBytes;
 
-/// Gives an IP or ARP frame without a destination MAC the one that its sender would have used, and the
-/// sender's own if that is missing too. The sender is the endpoint at `port`, or else the one with the source address.
+/// Fills in a missing destination MAC of an IP or ARP frame as its sender would, and a missing source
+/// MAC too. The sender is the endpoint at `port`, or else the one with the source address.
 pub(crate) fn complete(model: &Model, port: Option<PortId>, frame: &mut [u8]) {
     let Ok((header, packet)) = ethernet::Header::mut_from_prefix(frame) else { return };
     let addresses =

@@ -6,7 +6,7 @@ use rustix::fs::statvfs;
 
 use crate::Check;
 
-/// Free space below which a store cannot grow, and below which it soon will not.
+/// Free space below which the state store cannot grow, and below which a warning is given.
 const FULL_THRESHOLD_MIB: u64 = 1;
 const LOW_THRESHOLD_MIB: u64 = 64;
 

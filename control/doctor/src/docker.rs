@@ -57,7 +57,7 @@ struct NodeStatus {
 }
 
 pub(crate) async fn check(node: &Node, health: &Health) -> Vec<Check> {
-    let mut checks: Vec<_> = node.docker.as_deref().map(local_driver).into_iter().collect();
+    let mut checks: Vec<_> = node.docker.as_deref().map(check_local_driver).into_iter().collect();
     let Some(socket) = &node.swarm else { return checks };
     let engine = AsyncClient::at(socket);
     let (plugins, info) = tokio::join!(fetch(&engine, "/plugins"), fetch(&engine, "/info"));
@@ -68,12 +68,12 @@ pub(crate) async fn check(node: &Node, health: &Health) -> Vec<Check> {
             return checks;
         }
     };
-    checks.extend(node.swarm_setup.then(|| managed_plugin(&plugins)));
+    checks.extend(node.swarm_setup.then(|| check_managed_plugin(&plugins)));
     if swarm.local_node_state == "active" {
-        checks.push(local_enrolment(node, health));
+        checks.push(check_local_enrolment(node, health));
         if swarm.control_available && !health.members.is_empty() {
             checks.push(match fetch::<Vec<SwarmNode>>(&engine, "/nodes").await {
-                Ok(nodes) => enrolment_of_all(&nodes, health),
+                Ok(nodes) => check_swarm_enrolment(&nodes, health),
                 Err(reason) => Check::new("swarm", "nodes").skip(reason),
             });
         }
@@ -81,7 +81,7 @@ pub(crate) async fn check(node: &Node, health: &Health) -> Vec<Check> {
     checks
 }
 
-fn local_driver(socket: &Path) -> Check {
+fn check_local_driver(socket: &Path) -> Check {
     let check = Check::new("plugin", "heddle");
     match socket.try_exists() {
         Ok(true) => check.ok(format!("{} exists", socket.display())),
@@ -93,7 +93,7 @@ fn local_driver(socket: &Path) -> Check {
     }
 }
 
-fn managed_plugin(plugins: &[Plugin]) -> Check {
+fn check_managed_plugin(plugins: &[Plugin]) -> Check {
     let check = Check::new("plugin", PLUGIN);
     match plugins.iter().find(|plugin| plugin.name == PLUGIN) {
         Some(Plugin { enabled: true, .. }) => check.ok("enabled"),
@@ -105,7 +105,7 @@ fn managed_plugin(plugins: &[Plugin]) -> Check {
     }
 }
 
-fn local_enrolment(node: &Node, health: &Health) -> Check {
+fn check_local_enrolment(node: &Node, health: &Health) -> Check {
     let check = Check::new("swarm", "this node");
     if !health.members.is_empty() {
         return check.ok("enrolled in the cluster");
@@ -118,21 +118,21 @@ fn local_enrolment(node: &Node, health: &Health) -> Check {
     )
 }
 
-fn enrolment_of_all(nodes: &[SwarmNode], health: &Health) -> Check {
+fn check_swarm_enrolment(nodes: &[SwarmNode], health: &Health) -> Check {
     let is_member = |node: &&SwarmNode| {
         health.members.iter().any(|member| {
             member.name == node.description.hostname
                 || node.status.addr.parse() == Ok(member.address.ip())
         })
     };
-    let missing = nodes.iter().filter(|node| node.status.state == "ready" && !is_member(node));
-    let missing: Vec<_> = missing.map(|node| &*node.description.hostname).collect();
+    let unenrolled = nodes.iter().filter(|node| node.status.state == "ready" && !is_member(node));
+    let unenrolled: Vec<_> = unenrolled.map(|node| &*node.description.hostname).collect();
     let check = Check::new("swarm", "nodes");
-    if missing.is_empty() {
+    if unenrolled.is_empty() {
         return check.ok("all that are ready are enrolled");
     }
     check.fail(
-        format!("not enrolled in heddle's cluster: {}", missing.join(", ")),
+        format!("not enrolled in heddle's cluster: {}", unenrolled.join(", ")),
         "run `heddle doctor` there",
     )
 }

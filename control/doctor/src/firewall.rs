@@ -29,35 +29,31 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         Ok(report) => report,
         Err(error) => return vec![rules.skip(format!("cannot read the rules: {error}"))],
     };
-    let name = firewall::unusable_name(&device).filter(|_| setup.adds_allow_rules);
-    let name =
-        name.map(|cause| Check::new("firewall", "device").warn(cause, "change outside.device"));
-    let matching = shared_link(setup, daemon, &outside);
+    let name_check = firewall::unusable_name(&device).filter(|_| setup.adds_allow_rules);
+    let name_check = name_check
+        .map(|cause| Check::new("firewall", "device").warn(cause, "change outside.device"));
+    let link_checks = check_shared_link(setup, daemon, &outside);
     if report.firewalls.is_empty() {
         let rules =
             rules.ok("no other firewall has IP filter chains for input or forwarded traffic");
-        return [rules].into_iter().chain(name).chain(matching).collect();
+        return [rules].into_iter().chain(name_check).chain(link_checks).collect();
     }
     let names: Vec<_> = report.firewalls.iter().map(ToString::to_string).collect();
     let mut checks = vec![rules.ok(format!("read those of {}", names.join(", ")))];
-    checks.extend(name);
-    checks.extend(matching);
+    checks.extend(name_check);
+    checks.extend(link_checks);
     let (egress, published) = (setup.egress_subnets(), setup.published_subnets());
     let will_allow = setup.adds_allow_rules && !daemon.is_running();
-    for all in report.forwarding.chunk_by(|entry, next| entry.subnet == next.subnet) {
-        let subnet = all[0].subnet;
+    for entries in report.forwarding.chunk_by(|entry, next| entry.subnet == next.subnet) {
+        let subnet = entries[0].subnet;
         let is_used = |entry: &&Forwarding| match entry.traffic {
             Traffic::Published => published.contains(&subnet),
             _ => egress.contains(&subnet),
         };
-        let used: Vec<_> = all.iter().filter(is_used).cloned().collect();
-        checks.push(forwarding(&used, will_allow));
+        let used_entries: Vec<_> = entries.iter().filter(is_used).cloned().collect();
+        checks.push(check_forwarding(&used_entries, will_allow));
     }
-    let members = setup
-        .networks
-        .iter()
-        .filter(|network| network.includes_host && network.unrouted.is_empty());
-    for &subnet in members.flat_map(|network| &network.subnets) {
+    for &subnet in setup.routed_networks().flat_map(|network| &network.subnets) {
         let outcome =
             report.to_gateway(&device_of(setup, daemon, &outside, subnet), subnet, will_allow);
         // Closing the host's ports is the purpose of its firewall, also with a Linux bridge.
@@ -68,45 +64,39 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             checks.push(Check::new("firewall", format!("gateway {subnet}")).ok(detail));
         }
     }
-    checks.extend(setup.ports.iter().filter_map(|port| inbound(&report, setup, port)));
+    checks.extend(setup.ports.iter().filter_map(|port| check_inbound(&report, setup, port)));
     let has_ipv6 = has_global_ipv6(&outside);
     for port in &setup.ports {
-        checks.extend(proxied(&report, setup, port, Version::V4));
-        checks.extend(has_ipv6.then(|| proxied(&report, setup, port, Version::V6)).flatten());
+        checks.extend(check_proxy(&report, setup, port, Version::V4));
+        checks.extend(has_ipv6.then(|| check_proxy(&report, setup, port, Version::V6)).flatten());
     }
     checks
 }
 
 /// The device by which the host forwards a subnet's traffic, or will.
 fn device_of(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: IpNet) -> String {
-    let mut networks = setup.networks.iter().filter(|network| network.subnets.contains(&subnet));
-    let routed = networks.find(|network| network.includes_host && network.unrouted.is_empty());
-    let actual = || firewall::Device::towards(subnet.hosts().nth(2)?).map(|device| device.name);
-    match routed {
-        Some(network) => daemon
-            .is_running()
-            .then(actual)
-            .flatten()
-            .unwrap_or_else(|| outside.network_device(&network.name)),
+    let network = setup.routed_networks().find(|network| network.subnets.contains(&subnet));
+    let live_name = || firewall::Device::towards(subnet.hosts().nth(2)?).map(|device| device.name);
+    match network {
+        Some(network) => {
+            let name = if daemon.is_running() { live_name() } else { None };
+            name.unwrap_or_else(|| outside.network_device(&network.name))
+        }
         None if setup.is_assumed => outside.network_device("web"),
         None => outside.device.clone(),
     }
 }
 
 /// The rules that were written for the shared link, and the networks that are still on it.
-fn shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
-    let members = || {
-        setup.networks.iter().filter(|network| network.includes_host && network.unrouted.is_empty())
-    };
+fn check_shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
+    let host_networks = || setup.routed_networks();
     let is_shared = |network: &&Network| {
-        network
-            .subnets
-            .iter()
-            .any(|subnet| device_of(setup, daemon, outside, *subnet) == outside.device)
+        let mut subnets = network.subnets.iter();
+        subnets.any(|subnet| device_of(setup, daemon, outside, *subnet) == outside.device)
     };
-    let shared: Vec<_> = members().filter(is_shared).map(|network| &*network.name).collect();
+    let names: Vec<_> = host_networks().filter(is_shared).map(|network| &*network.name).collect();
     let rules = firewall::shared_link_rules(&outside.device, &outside.device_prefix(), &[]);
-    let rules = rules.into_iter().flatten().filter(|_| members().next().is_some());
+    let rules = rules.into_iter().flatten().filter(|_| host_networks().next().is_some());
     let check = || Check::new("firewall", &outside.device);
     let warn = |rule: SharedLinkRule| {
         let detail =
@@ -114,11 +104,11 @@ fn shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> 
         check().warn(detail, rule.advice())
     };
     let mut checks: Vec<_> = rules.map(warn).collect();
-    if !shared.is_empty() {
+    if !names.is_empty() {
         let detail = format!(
             "rules by container address or port do not match the published ports of {}, which an upgrade has left on \
              this device",
-            shared.join(", ")
+            names.join(", ")
         );
         checks.push(
             check()
@@ -130,15 +120,16 @@ fn shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> 
 
 /// A warning if a rule blocks a published port that the proxy serves. For a range, both ends are
 /// checked.
-fn proxied(report: &Report, setup: &Setup, port: &Port, version: Version) -> Option<Check> {
+fn check_proxy(report: &Report, setup: &Setup, port: &Port, version: Version) -> Option<Check> {
     let is_ipv4 = version == Version::V4;
     let has_backends = port.backend_subnets.iter().any(|net| net.addr().is_ipv4() == is_ipv4);
     if !port.is_exposed(is_ipv4) || (setup.installs_nat && has_backends) {
         return None;
     }
-    let number = if port.is_tcp { protocol::TCP } else { protocol::UDP };
-    let ends = [port.last, port.first].map(|end| report.inbound(version, None, number, Some(end)));
-    let outcome = ends.into_iter().max_by_key(rank)?;
+    let proto = if port.is_tcp { protocol::TCP } else { protocol::UDP };
+    let outcomes =
+        [port.last, port.first].map(|end| report.inbound(version, None, proto, Some(end)));
+    let outcome = outcomes.into_iter().max_by_key(severity)?;
     let traffic = format!("{version} clients of this published port, which the proxy serves");
     warning(format!("{port} {}", version.to_string().to_lowercase()), &outcome, &traffic)
 }
@@ -158,29 +149,29 @@ fn warning(subject: String, outcome: &Outcome, traffic: &str) -> Option<Check> {
 }
 
 /// The worst outcome of one subnet's kinds of traffic.
-fn forwarding(all: &[Forwarding], will_allow: bool) -> Check {
-    let check = Check::new("firewall", all[0].subnet);
-    let outcomes = all.iter().map(|entry| {
+fn check_forwarding(entries: &[Forwarding], will_allow: bool) -> Check {
+    let check = Check::new("firewall", entries[0].subnet);
+    let outcomes = entries.iter().map(|entry| {
         (if will_allow { &entry.with_allow_rules } else { &entry.now }, entry.traffic)
     });
     // A rule for some containers or ports is not a fault of the subnet.
     let outcomes = outcomes.filter(|(outcome, traffic)| {
         *traffic != Traffic::Published || !matches!(outcome, Outcome::Unknown(_))
     });
-    let worst = outcomes.rev().max_by_key(|(outcome, _)| rank(outcome));
-    let passes = match all.iter().all(|entry| entry.now == Outcome::Passes) {
+    let worst_outcome = outcomes.rev().max_by_key(|(outcome, _)| severity(outcome));
+    let ok_detail = match entries.iter().all(|entry| entry.now == Outcome::Passes) {
         true => "no IP filter chain blocks the evaluated traffic",
         false => {
             "no IP filter chain blocks the evaluated traffic once heddle has added its allow rules"
         }
     };
-    match worst {
-        Some((outcome, traffic)) => check_outcome(check, outcome, traffic, true, passes),
-        None => check.ok(passes),
+    match worst_outcome {
+        Some((outcome, traffic)) => check_outcome(check, outcome, traffic, true, ok_detail),
+        None => check.ok(ok_detail),
     }
 }
 
-fn inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
+fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
     if matches!(port.purpose, Purpose::Metrics | Purpose::Published) || !port.is_required {
         return None;
     }
@@ -188,21 +179,16 @@ fn inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
     let peers = setup.peers.iter().map(|peer| Some(peer.address)).take(MAX_SOURCES);
     let sources: Vec<Option<IpAddr>> =
         if setup.peers.is_empty() { vec![None] } else { peers.collect() };
-    let number = if port.is_tcp { protocol::TCP } else { protocol::UDP };
-    let evaluate = |from| (report.inbound(version, from, number, Some(port.first)), from);
+    let proto = if port.is_tcp { protocol::TCP } else { protocol::UDP };
+    let evaluate = |from| (report.inbound(version, from, proto, Some(port.first)), from);
     let (outcome, from) =
-        sources.into_iter().map(evaluate).max_by_key(|(outcome, _)| rank(outcome))?;
+        sources.into_iter().map(evaluate).max_by_key(|(outcome, _)| severity(outcome))?;
     let source = from.map_or_else(|| "other hosts".to_owned(), |address| address.to_string());
     let (check, traffic) = (Check::new("firewall", port), port.purpose.name());
     // Without a peer, rules that admit only certain addresses cannot be told from a block.
-    let passes = format!("no IP filter chain blocks incoming {traffic}");
-    Some(check_outcome(
-        check,
-        &outcome,
-        format!("{traffic} from {source}"),
-        from.is_some(),
-        &passes,
-    ))
+    let ok_detail = format!("no IP filter chain blocks incoming {traffic}");
+    let traffic = format!("{traffic} from {source}");
+    Some(check_outcome(check, &outcome, traffic, from.is_some(), &ok_detail))
 }
 
 fn check_outcome(
@@ -210,10 +196,10 @@ fn check_outcome(
     outcome: &Outcome,
     traffic: impl std::fmt::Display,
     is_failure: bool,
-    passes: &str,
+    ok_detail: &str,
 ) -> Check {
     match outcome {
-        Outcome::Passes => check.ok(passes),
+        Outcome::Passes => check.ok(ok_detail),
         Outcome::Unknown(rule) => check.warn(format!("{rule} may block {traffic}"), advice(rule)),
         Outcome::Blocked(rule) => {
             check.problem(is_failure, format!("{rule} blocks {traffic}"), advice(rule))
@@ -225,7 +211,7 @@ fn advice(blocker: &Blocker) -> &str {
     blocker.command().unwrap_or("if that is not intended, change that rule")
 }
 
-fn rank(outcome: &Outcome) -> u8 {
+fn severity(outcome: &Outcome) -> u8 {
     match outcome {
         Outcome::Passes => 0,
         Outcome::Unknown(_) => 1,

@@ -38,7 +38,7 @@ pub(crate) fn forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         subnets.iter().find(|subnet| subnet.addr().is_ipv4() == is_ipv4)?;
         let check = Check::new("forwarding", version);
         let fix = format!("sysctl -w {setting}=1");
-        let disabled = match egress.iter().any(|subnet| subnet.addr().is_ipv4() == is_ipv4) {
+        let detail = match egress.iter().any(|subnet| subnet.addr().is_ipv4() == is_ipv4) {
             true => "disabled, so endpoints cannot reach the outside",
             false => "disabled, so other hosts cannot reach published ports",
         };
@@ -59,9 +59,9 @@ pub(crate) fn forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
                 check.ok("disabled; heddle enables it when a network needs it")
             }
             (_, Daemon::Inaccessible) if setup.installs_nat => {
-                check.warn(format!("{disabled} if heddle is running"), fix)
+                check.warn(format!("{detail} if heddle is running"), fix)
             }
-            _ => check.fail(disabled, fix),
+            _ => check.fail(detail, fix),
         })
     };
     let settings =
@@ -84,11 +84,8 @@ pub(crate) fn subnets(setup: &Setup) -> Vec<Check> {
         }
         let reasons: Vec<_> = network.unrouted.iter().map(|subnet| &*subnet.reason).collect();
         let is_failure = network.unrouted.iter().any(|subnet| !subnet.is_duplicate);
-        check.problem(
-            is_failure,
-            reasons.join("; "),
-            "give the network a subnet that is not in use",
-        )
+        let fix = "give the network a subnet that is not in use";
+        check.problem(is_failure, reasons.join("; "), fix)
     };
     setup.networks.iter().filter(|network| network.includes_host).map(check).collect()
 }

@@ -22,11 +22,21 @@ type Probe = fn() -> Result<(), Box<dyn Error>>;
 pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let needs_nat = setup.host_device.is_some() && setup.installs_nat;
     let features: [(_, Probe, _, _); 5] = [
-        ("tun", tun, true, "load the module `tun`, and make /dev/net/tun accessible"),
-        ("veth", veth, setup.uses_veth, "load the module `veth`"),
-        ("af_xdp", af_xdp, setup.requires_xdp, XDP_FIX),
-        ("nftables", nat, needs_nat, "load nf_tables, nft_chain_nat, nft_masq and nft_fib_inet"),
-        ("conntrack", conntrack, needs_nat, "load nf_conntrack, nf_conntrack_netlink and nft_ct"),
+        ("tun", probe_tun, true, "load the module `tun`, and make /dev/net/tun accessible"),
+        ("veth", probe_veth, setup.uses_veth, "load the module `veth`"),
+        ("af_xdp", probe_af_xdp, setup.requires_xdp, XDP_FIX),
+        (
+            "nftables",
+            probe_nat,
+            needs_nat,
+            "load nf_tables, nft_chain_nat, nft_masq and nft_fib_inet",
+        ),
+        (
+            "conntrack",
+            probe_conntrack,
+            needs_nat,
+            "load nf_conntrack, nf_conntrack_netlink and nft_ct",
+        ),
     ];
     let probe_all = || features.map(|(_, probe, ..)| probe().map_err(|error| error.to_string()));
     let missing = missing_capabilities();
@@ -43,19 +53,20 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         }
     };
     let features = features.into_iter().enumerate().map(feature);
-    [privileges(&missing, daemon)].into_iter().chain(features).chain(ipv6(setup)).collect()
+    let privileges = check_privileges(&missing, daemon);
+    [privileges].into_iter().chain(features).chain(check_ipv6(setup)).collect()
 }
 
 /// The names of the capabilities that heddle needs and this process lacks.
 fn missing_capabilities() -> String {
     let sets = rustix::thread::capabilities(None);
     let effective = sets.map_or(CapabilitySet::empty(), |sets| sets.effective);
-    let needed = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW | CapabilitySet::SYS_ADMIN;
-    let missing = needed.difference(effective);
+    let required = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW | CapabilitySet::SYS_ADMIN;
+    let missing = required.difference(effective);
     missing.iter_names().map(|(name, _)| format!("CAP_{name}")).collect::<Vec<_>>().join(", ")
 }
 
-fn privileges(missing: &str, daemon: &Daemon) -> Check {
+fn check_privileges(missing: &str, daemon: &Daemon) -> Check {
     let check = Check::new("kernel", "privileges");
     if missing.is_empty() {
         check.ok("this process has CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN")
@@ -67,46 +78,46 @@ fn privileges(missing: &str, daemon: &Daemon) -> Check {
 }
 
 /// Only networks of which the host is a member need IPv6 in its stack.
-fn ipv6(setup: &Setup) -> Option<Check> {
+fn check_ipv6(setup: &Setup) -> Option<Check> {
     let has_ipv6 = |network: &&crate::Network| {
         network.includes_host && network.subnets.iter().any(|subnet| subnet.addr().is_ipv6())
     };
     let network = &setup.networks.iter().find(has_ipv6)?.name;
     let mut devices = [setup.host_device.as_deref()?, "default"].into_iter();
     let setting = |device| Path::new("/proc/sys/net/ipv6/conf").join(device).join("disable_ipv6");
-    let found = devices.find_map(|name| Some((name, fs::read_to_string(setting(name)).ok()?)));
+    let sysctl = devices.find_map(|name| Some((name, fs::read_to_string(setting(name)).ok()?)));
     let check = Check::new("kernel", "ipv6");
-    let disabled = format!("disabled, so network `{network}` has no IPv6 beyond its endpoints");
-    Some(match found {
+    let detail = format!("disabled, so network `{network}` has no IPv6 beyond its endpoints");
+    Some(match sysctl {
         Some((_, value)) if value.trim() == "0" => check.ok("enabled"),
         Some((device, _)) => {
-            check.fail(disabled, format!("sysctl -w net.ipv6.conf.{device}.disable_ipv6=0"))
+            check.fail(detail, format!("sysctl -w net.ipv6.conf.{device}.disable_ipv6=0"))
         }
-        None => check.fail(disabled, "boot without ipv6.disable=1"),
+        None => check.fail(detail, "boot without ipv6.disable=1"),
     })
 }
 
-fn tun() -> Result<(), Box<dyn Error>> {
+fn probe_tun() -> Result<(), Box<dyn Error>> {
     Ok(tap::device::open("doctor", 1).map(drop)?)
 }
 
-fn veth() -> Result<(), Box<dyn Error>> {
+fn probe_veth() -> Result<(), Box<dyn Error>> {
     Ok(Netlink::open()?.add_veth("doctor0", "doctor1", 1, None)?)
 }
 
-fn af_xdp() -> Result<(), Box<dyn Error>> {
+fn probe_af_xdp() -> Result<(), Box<dyn Error>> {
     rustix::net::socket(AddressFamily::XDP, SocketType::RAW, None)?;
     Ok(xdp::Program::check_support().map_err(|cause| cause.to_string())?)
 }
 
-fn nat() -> Result<(), Box<dyn Error>> {
+fn probe_nat() -> Result<(), Box<dyn Error>> {
     let dnat = Rule::new([Match::ToLocal], Action::Dnat(Ipv4Addr::new(192, 0, 2, 1).into()));
     let masquerade = Rule::new([], Action::Masquerade(None));
     let nat = |name, hook, rule| chain(name, ChainKind::Nat, hook, rule);
     install(vec![nat("dnat", Hook::Prerouting, dnat), nat("snat", Hook::Postrouting, masquerade)])
 }
 
-fn conntrack() -> Result<(), Box<dyn Error>> {
+fn probe_conntrack() -> Result<(), Box<dyn Error>> {
     let established = Rule::new([Match::State(state::ESTABLISHED)], Action::Accept);
     install(vec![chain("forward", ChainKind::Filter, Hook::Forward, established)])?;
     Ok(Conntrack::open()?.retain(|_| true).map(drop)?)

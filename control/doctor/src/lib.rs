@@ -60,11 +60,7 @@ impl Daemon {
     }
 }
 
-/// Runs all checks in the calling thread's network namespace.
-///
-/// # Errors
-///
-/// An I/O error if the async runtime cannot start.
+/// Runs all checks in the calling thread's network namespace. Fails if the async runtime cannot start.
 pub fn run(setup: &Setup, daemon: &Daemon) -> io::Result<Vec<Check>> {
     // Each peer takes a few sockets. One that cannot be opened is reported as a skipped check.
     let maximum = getrlimit(Resource::Nofile).maximum;

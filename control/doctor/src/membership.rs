@@ -7,9 +7,9 @@ use cluster::{Contact, Health, MemberHealth};
 
 use crate::Check;
 
-/// Clocks that differ by more are not synchronized.
+/// The largest offset between clocks that count as synchronized.
 const MAX_CLOCK_OFFSET_MS: u64 = 5_000;
-/// A certificate is renewed when 45 days are left, so with fewer than these its renewal fails.
+/// Renewal starts 45 days before expiry, so fewer remaining days than this mean that it is failing.
 const MIN_CERTIFICATE_DAYS: i64 = 30;
 const DAY_SECONDS: i64 = 86_400;
 
@@ -19,28 +19,29 @@ pub(crate) fn check(health: &Health) -> Vec<Check> {
     });
     let mut checks: Vec<_> = problem.into_iter().collect();
     if let Some(this_member) = health.members.iter().find(|member| member.is_own) {
-        checks.push(voters(&health.members));
-        checks.extend(nat(this_member, &health.members));
-        checks.extend(clocks(&health.members));
+        checks.push(check_quorum(&health.members));
+        checks.extend(check_nat(this_member, &health.members));
+        checks.extend(check_clocks(&health.members));
     }
-    checks.extend(health.certificate_expires_in.map(certificate));
+    checks.extend(health.certificate_expires_in.map(check_certificate));
     checks
 }
 
-fn voters(members: &[MemberHealth]) -> Check {
+fn check_quorum(members: &[MemberHealth]) -> Check {
     let check = Check::new("quorum", "voters");
     let voters = || members.iter().filter(|member| member.is_voter);
-    let lost =
+    let failures =
         voters().filter_map(|member| Some(format!("{} ({})", member.name, member.error.as_ref()?)));
-    let lost: Vec<_> = lost.collect();
-    let (total, reachable) = (voters().count(), voters().count() - lost.len());
-    let (found, majority) = (format!("{reachable} of {total} voters are reachable"), total / 2 + 1);
-    let lost = lost.join(", ");
+    let failures: Vec<_> = failures.collect();
+    let (total, reachable) = (voters().count(), voters().count() - failures.len());
+    let (summary, majority) =
+        (format!("{reachable} of {total} voters are reachable"), total / 2 + 1);
+    let failures = failures.join(", ");
     if reachable < majority {
         let fix = "start them, or run `heddle cluster recover` if they are gone for good";
-        check.fail(format!("too few voters for a quorum: {found}, but not {lost}"), fix)
+        check.fail(format!("too few voters for a quorum: {summary}, but not {failures}"), fix)
     } else if reachable < total {
-        check.warn(format!("{found}, but not {lost}"), "start or replace them")
+        check.warn(format!("{summary}, but not {failures}"), "start or replace them")
     } else if let Some(non_voter) =
         members.iter().find(|member| member.is_manager && !member.is_voter)
     {
@@ -50,7 +51,7 @@ fn voters(members: &[MemberHealth]) -> Check {
         let fix = "run three managers: `heddle cluster promote HOST`";
         check.warn(format!("too few voters: with {total}, the loss of one stops all changes"), fix)
     } else {
-        check.ok(found)
+        check.ok(summary)
     }
 }
 
@@ -58,37 +59,37 @@ fn contacts(members: &[MemberHealth]) -> impl Iterator<Item = (&MemberHealth, Co
     members.iter().filter_map(|member| Some((member, member.contact?)))
 }
 
-fn nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check> {
+fn check_nat(this_member: &MemberHealth, members: &[MemberHealth]) -> Vec<Check> {
     let fix = |address: IpAddr| format!("set advertise = \"{address}\" in [underlay]");
     let advertised = this_member.address.ip();
     let is_translated = |seen_as| seen_as != advertised && !is_local(seen_as);
-    let translated = contacts(members).find(|(_, contact)| is_translated(contact.seen_as));
+    let nat_witness = contacts(members).find(|(_, contact)| is_translated(contact.seen_as));
     let check = Check::new("nat", "this host");
-    let this_host = match translated.filter(|_| is_local(advertised)) {
-        Some((other, Contact { seen_as, .. })) => Some(check.fail(
+    let this_host = match nat_witness.filter(|_| is_local(advertised)) {
+        Some((member, Contact { seen_as, .. })) => Some(check.fail(
             format!(
                 "behind NAT: {} sees it as {seen_as}, but it advertises {advertised}",
-                other.name
+                member.name
             ),
             fix(seen_as),
         )),
         None => contacts(members).next().map(|_| check.ok(format!("advertises {advertised}"))),
     };
-    let others = contacts(members).filter(|(other, contact)| contact.reached_at != other.address);
-    let others = others.map(|(other, Contact { reached_at, .. })| {
-        Check::new("nat", &other.name).fail(
-            format!("behind NAT: it answers at {reached_at}, but advertises {}", other.address),
+    let checks = contacts(members).filter(|(member, contact)| contact.reached_at != member.address);
+    let checks = checks.map(|(member, Contact { reached_at, .. })| {
+        Check::new("nat", &member.name).fail(
+            format!("behind NAT: it answers at {reached_at}, but advertises {}", member.address),
             format!("{} on that host", fix(reached_at.ip())),
         )
     });
-    this_host.into_iter().chain(others).collect()
+    this_host.into_iter().chain(checks).collect()
 }
 
 fn is_local(address: IpAddr) -> bool {
     !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
-fn clocks(members: &[MemberHealth]) -> Option<Check> {
+fn check_clocks(members: &[MemberHealth]) -> Option<Check> {
     let offsets = contacts(members).map(|(member, contact)| (member, contact.clock_offset_ms));
     let (member, offset_ms) = offsets.max_by_key(|(_, offset_ms)| offset_ms.unsigned_abs())?;
     let check = Check::new("clock", "this host");
@@ -98,17 +99,12 @@ fn clocks(members: &[MemberHealth]) -> Option<Check> {
         );
     }
     let side = if offset_ms > 0 { "behind" } else { "ahead of" };
-    Some(check.warn(
-        format!(
-            "clock skew: {} s {side} that of {}",
-            offset_ms.unsigned_abs() / 1_000,
-            member.name
-        ),
-        "synchronize the clocks with NTP; from one hour on, hosts may fail to join",
-    ))
+    let (seconds, name) = (offset_ms.unsigned_abs() / 1_000, &member.name);
+    let fix = "synchronize the clocks with NTP; from one hour on, hosts may fail to join";
+    Some(check.warn(format!("clock skew: {seconds} s {side} that of {name}"), fix))
 }
 
-fn certificate(expires_in: i64) -> Check {
+fn check_certificate(expires_in: i64) -> Check {
     let (check, days) = (Check::new("certificate", "this host"), expires_in / DAY_SECONDS);
     let fix = "it is renewed when this host reaches the leader and their clocks agree";
     if expires_in < 0 {

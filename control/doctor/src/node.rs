@@ -33,11 +33,7 @@ impl Node {
         Self { state, docker, swarm, swarm_setup, cluster }
     }
 
-    /// Runs the checks. Without a daemon, only the disk is checked.
-    ///
-    /// # Errors
-    ///
-    /// An I/O error if the async runtime cannot start.
+    /// Runs the checks; without a daemon, only that of the disk. Fails if the async runtime cannot start.
     pub fn check(&self) -> io::Result<Vec<Check>> {
         let mut checks = vec![disk::check(&self.state)];
         if let Some(health) = &self.cluster {

@@ -12,9 +12,9 @@ use protocols::path_probe::{Outcome, Path, PathResult};
 use crate::{Check, Daemon, Peer, Setup, concurrently, probes};
 
 struct ProbeResults<'a> {
-    /// By peer name and whether the path is encrypted; or why nothing was probed.
+    /// The path probes' results by peer name and whether the path is encrypted, or why nothing was probed.
     paths: Result<HashMap<(&'a str, bool), &'a PathResult>, &'a str>,
-    /// For each address that answers this command's echo requests, whether at the full size.
+    /// For each address that answers ICMP echo: whether it also answers requests of the full MTU.
     echoes: HashMap<IpAddr, bool>,
     connections: HashMap<SocketAddr, io::Result<()>>,
     vxlan_port: u16,
@@ -27,29 +27,31 @@ pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         _ => None,
     });
     // As in the daemon, only the key exchange has a fixed source address.
-    let members = setup.peers.iter().filter_map(|peer| peer.cluster).chain(seeds.clone());
-    let keys = setup.peers.iter().filter_map(|peer| Some((setup.underlay, peer.key_exchange?)));
+    let cluster_addrs = setup.peers.iter().filter_map(|peer| peer.cluster).chain(seeds.clone());
+    let key_addrs =
+        setup.peers.iter().filter_map(|peer| Some((setup.underlay, peer.key_exchange?)));
     let connect = |(source, to)| async move { (to, probes::connect(source, to).await) };
-    let connections = concurrently(members.map(|to| (None, to)).chain(keys).map(connect));
+    let connections =
+        concurrently(cluster_addrs.map(|to| (None, to)).chain(key_addrs).map(connect));
     let (paths, echoes) = tokio::join!(paths(setup, daemon), echoes(setup, daemon));
     let by_peer = |path| (PathResult::key(path), path);
-    let evidence = ProbeResults {
+    let results = ProbeResults {
         paths: paths
             .as_deref()
-            .map(|all| all.iter().map(by_peer).collect())
+            .map(|paths| paths.iter().map(by_peer).collect())
             .map_err(|reason| &**reason),
         echoes,
         connections: connections.await.into_iter().collect(),
         vxlan_port: setup.vxlan_port,
         is_running: daemon.is_running(),
     };
-    let mut checks: Vec<_> = seeds.map(|to| evidence.tcp(Check::new("cluster", to), to)).collect();
+    let mut checks: Vec<_> = seeds.map(|to| results.tcp(Check::new("cluster", to), to)).collect();
     for seed in &setup.seeds {
         if let Seed::Name(name, _) = seed {
             checks.push(Check::new("cluster", name).skip("a manager is checked by address only"));
         }
     }
-    checks.extend(setup.peers.iter().flat_map(|peer| evidence.checks(peer)));
+    checks.extend(setup.peers.iter().flat_map(|peer| results.checks(peer)));
     checks
 }
 
@@ -83,43 +85,43 @@ async fn paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, String
 
 /// A program that a stopped heddle has left drops heddle's traffic. It may be on a lower device.
 fn has_xdp_program(setup: &Setup) -> bool {
-    let find_program = || {
-        let name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
-        let mut netlink = Netlink::open().ok()?;
-        let links = netlink.links().ok()?;
-        let mut pending: Vec<_> = links.iter().filter(|link| link.name == *name).collect();
-        while let Some(link) = pending.pop() {
-            if netlink.xdp(link.index).ok()?.is_some() {
-                return Some(());
+    let find_program =
+        || {
+            let name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
+            let mut netlink = Netlink::open().ok()?;
+            let links = netlink.links().ok()?;
+            let mut pending: Vec<_> = links.iter().filter(|link| link.name == *name).collect();
+            while let Some(link) = pending.pop() {
+                if netlink.xdp(link.index).ok()?.is_some() {
+                    return Some(());
+                }
+                let lower = link.lower.filter(|_| link.vlan.is_some());
+                pending.extend(links.iter().filter(|other| {
+                    other.master == Some(link.index) || Some(other.index) == lower
+                }));
             }
-            let lower = link.lower.filter(|_| link.vlan.is_some());
-            let all = links.iter();
-            pending.extend(
-                all.filter(|other| other.master == Some(link.index) || Some(other.index) == lower),
-            );
-        }
-        None
-    };
+            None
+        };
     find_program().is_some()
 }
 
 /// A running daemon probes by echo itself. Without `CAP_NET_RAW` there are no answers.
 async fn echoes(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
-    let (Some(source), Some(first), false) =
+    let (Some(source), Some(first_peer), false) =
         (setup.underlay, setup.peers.first(), daemon.is_running())
     else {
         return HashMap::new();
     };
     let peers: Vec<_> = setup.peers.iter().map(|peer| peer.address).collect();
-    probes::echo(source, &peers, first.underlay_mtu).await.unwrap_or_default()
+    probes::echo(source, &peers, first_peer.underlay_mtu).await.unwrap_or_default()
 }
 
 impl ProbeResults<'_> {
     fn checks(&self, peer: &Peer) -> Vec<Check> {
-        let named = |check| Check::new(check, &peer.name);
+        let new_check = |check| Check::new(check, &peer.name);
         let gossip = |is_alive| match is_alive {
-            true => named("gossip").ok("alive, as seen directly or through other members"),
-            false => named("gossip").fail(
+            true => new_check("gossip").ok("alive, as seen directly or through other members"),
+            false => new_check("gossip").fail(
                 "does not answer gossip",
                 "start heddle there, and allow the cluster's UDP port in both directions",
             ),
@@ -127,12 +129,12 @@ impl ProbeResults<'_> {
         // A peer that shares only encrypted networks needs no cleartext VXLAN.
         let has_vxlan = !peer.is_encrypted || self.path(peer, false).is_some();
         let checks = [
-            peer.cluster.map(|to| self.tcp(named("cluster"), to)),
+            peer.cluster.map(|to| self.tcp(new_check("cluster"), to)),
             peer.is_alive.map(gossip),
-            peer.key_exchange.map(|to| self.tcp(named("keys"), to)),
-            has_vxlan.then(|| self.tunnel(named("vxlan"), peer, false)),
-            peer.is_encrypted.then(|| self.tunnel(named("esp"), peer, true)),
-            Some(self.mtu(named("mtu"), peer)),
+            peer.key_exchange.map(|to| self.tcp(new_check("keys"), to)),
+            has_vxlan.then(|| self.tunnel(new_check("vxlan"), peer, false)),
+            peer.is_encrypted.then(|| self.tunnel(new_check("esp"), peer, true)),
+            Some(self.mtu(new_check("mtu"), peer)),
         ];
         checks.into_iter().flatten().collect()
     }
@@ -143,7 +145,7 @@ impl ProbeResults<'_> {
     }
 
     fn tcp(&self, check: Check, to: SocketAddr) -> Check {
-        let allow = format!("allow TCP port {} between the hosts", to.port());
+        let advice = format!("allow TCP port {} between the hosts", to.port());
         match &self.connections[&to] {
             Ok(()) => check.ok(format!("{to} accepts TCP connections")),
             Err(error) if probes::is_local(error) => check.skip(error),
@@ -151,16 +153,16 @@ impl ProbeResults<'_> {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => check.problem(
                 self.is_running,
                 format!("{to} refuses TCP connections"),
-                format!("start heddle there, or {allow}"),
+                format!("start heddle there, or {advice}"),
             ),
-            Err(error) => check.fail(format!("cannot connect to {to}: {error}"), allow),
+            Err(error) => check.fail(format!("cannot connect to {to}: {error}"), advice),
         }
     }
 
     fn tunnel(&self, check: Check, peer: &Peer, encrypted: bool) -> Check {
-        let route = format!("check the underlay and `ip route get {}`", peer.address);
+        let route_advice = format!("check the underlay and `ip route get {}`", peer.address);
         if let Some(reason) = &peer.unreachable {
-            return check.fail(reason, route);
+            return check.fail(reason, route_advice);
         }
         let Some(PathResult { network, outcome, .. }) = self.path(peer, encrypted) else {
             return check.skip(match self.paths {
@@ -170,7 +172,7 @@ impl ProbeResults<'_> {
                 Ok(_) => NO_CONFIGURED_NETWORK,
             });
         };
-        let allow = match encrypted {
+        let advice = match encrypted {
             true => "allow UDP port 4500, or IP protocol 50, in both directions".to_owned(),
             false => format!("allow UDP port {} in both directions", self.vxlan_port),
         };
@@ -181,15 +183,15 @@ impl ProbeResults<'_> {
             }
             Outcome::Lost => check.fail(
                 no_reply,
-                format!("{allow}; the peer must run with the same VNI and this host's endpoints"),
+                format!("{advice}; the peer must run with the same VNI and this host's endpoints"),
             ),
             Outcome::Unconfirmed => check.warn(
                 format!("frames arrive from the peer, but {no_reply}, which only heddle can do"),
-                format!("if the peer runs heddle, {allow}"),
+                format!("if the peer runs heddle, {advice}"),
             ),
             Outcome::Rejected => check
-                .warn("the peer's port is unreachable", format!("start heddle there, or {allow}")),
-            Outcome::NoRoute => check.fail("there is no route or next hop", route),
+                .warn("the peer's port is unreachable", format!("start heddle there, or {advice}")),
+            Outcome::NoRoute => check.fail("there is no route or next hop", route_advice),
             Outcome::NoSa => check.fail(
                 format!("no SA: {}", peer.key_failure.as_deref().unwrap_or("no keys are in force")),
                 "check the key exchange port, and the fingerprints on both hosts",
@@ -204,24 +206,24 @@ impl ProbeResults<'_> {
                 [false, true].into_iter().filter_map(|encrypted| self.path(peer, encrypted));
             paths.filter(|path| path.outcome == outcome).max_by_key(|path| path.mtu)
         };
-        let (mtu, smaller) = (peer.underlay_mtu, peer.path_mtu.filter(|&n| n < peer.underlay_mtu));
-        let fix = match smaller {
+        let (mtu, low_mtu) = (peer.underlay_mtu, peer.path_mtu.filter(|&n| n < peer.underlay_mtu));
+        let fix = match low_mtu {
             Some(path) => {
                 format!("raise the path's MTU, or set underlay.mtu = {path} on all hosts")
             }
             None => "raise the path's MTU, or lower underlay.mtu on all hosts".to_owned(),
         };
         if let Some(PathResult { network, mtu, .. }) = largest_with(Outcome::ShortOnly) {
-            let lost =
+            let detail =
                 format!("packets of {mtu} bytes in network `{network}` do not reach the peer");
-            return check.fail(lost, fix);
+            return check.fail(detail, fix);
         }
         if let Some(PathResult { network, mtu, .. }) = largest_with(Outcome::FullSize) {
             return check
                 .ok(format!("packets of {mtu} bytes in network `{network}` reach the peer"));
         }
-        let by_daemon = peer.path_mtu.map(|_| smaller.is_none());
-        match by_daemon.or_else(|| self.echoes.get(&peer.address).copied()) {
+        let daemon_result = peer.path_mtu.map(|_| low_mtu.is_none());
+        match daemon_result.or_else(|| self.echoes.get(&peer.address).copied()) {
             Some(true) => check.ok(format!("ICMP echo of {mtu} bytes passes")),
             Some(false) => check.fail(format!("ICMP echo of {mtu} bytes is lost"), fix),
             None => check.skip("there is no answer to a tunnel probe or to ICMP echo"),
@@ -258,9 +260,9 @@ mod tests {
         });
         let paths = Ok(path.iter().map(|path| (path.key(), path)).collect());
         let (echoes, connections) = Default::default();
-        let evidence =
+        let results =
             ProbeResults { paths, echoes, connections, vxlan_port: 4789, is_running: true };
-        evidence.checks(&peer).iter().map(|check| check.status).collect()
+        results.checks(&peer).iter().map(|check| check.status).collect()
     }
 
     #[test]

@@ -16,7 +16,7 @@ use switch::plane::has_vxlan_device;
 
 use crate::report::Check;
 
-/// Conflicts whose program is named. Each look-up reads the descriptors of every process.
+/// The number of conflicts for which the owning program is looked up. Each look-up reads the descriptors of every process.
 const MAX_OWNER_LOOKUPS: usize = 16;
 
 /// A port, or a range of ports, that heddle uses.
@@ -95,37 +95,26 @@ pub(crate) fn used_by(
     is_member: bool,
 ) -> Vec<Port> {
     let mut ports = Vec::new();
-    let mut add = |purpose, is_tcp, at: SocketAddr, is_required| {
-        let (address, first, last) = (Some(at.ip()), at.port(), at.port());
-        let (service, taken_by) = (None, None);
-        ports.push(Port {
-            purpose,
-            service,
-            is_tcp,
-            address,
-            first,
-            last,
-            is_required,
-            taken_by,
-            backend_subnets: Vec::new(),
-        });
+    let mut add = |purpose, is_tcp, socket: SocketAddr, is_required| {
+        let port = Port::new(purpose, Some(socket.ip()), socket.port(), socket.port());
+        ports.push(Port { is_tcp, is_required, ..port });
     };
     if let Some(underlay) = &model.underlay {
-        let at = |port| SocketAddr::new(underlay.address, port);
+        let socket = |port| SocketAddr::new(underlay.address, port);
         let has_overlay = model.networks.values().any(|network| network.vni.is_some());
         let encrypts = model.networks.values().any(|network| network.spec.is_encrypted());
         if !uses_af_xdp {
-            add(Purpose::Vxlan, false, at(underlay.spec.vxlan_port), has_overlay);
-            add(Purpose::Esp, false, at(esp::UDP_PORT), encrypts);
+            add(Purpose::Vxlan, false, socket(underlay.spec.vxlan_port), has_overlay);
+            add(Purpose::Esp, false, socket(esp::UDP_PORT), encrypts);
         }
         let negotiates = model.peers.values().any(|peer| peer.spec.fingerprint.is_some());
-        add(Purpose::KeyExchange, true, at(config.encryption.port), encrypts && negotiates);
+        add(Purpose::KeyExchange, true, socket(config.encryption.port), encrypts && negotiates);
         let cluster = config.cluster.address(underlay.address);
         for is_tcp in [true, false] {
             add(Purpose::Cluster, is_tcp, cluster, is_member || !config.cluster.join.is_empty());
         }
     }
-    config.host.metrics.into_iter().for_each(|at| add(Purpose::Metrics, true, at, true));
+    config.host.metrics.into_iter().for_each(|socket| add(Purpose::Metrics, true, socket, true));
     for service in model.services.values() {
         let subnets =
             model.networks.get(&service.spec.network).map(|network| &network.spec.subnets);
@@ -139,15 +128,10 @@ pub(crate) fn used_by(
             let (published, range) =
                 (listener.published.filter(is_published_here)?, listener.published_ports()?);
             Some(Port {
-                purpose: Purpose::Published,
                 service: Some(service.spec.name.clone()),
                 is_tcp: listener.protocol == protocol::TCP,
-                address: published.address,
-                first: *range.start(),
-                last: *range.end(),
-                is_required: true,
-                taken_by: None,
                 backend_subnets: backend_subnets.clone(),
+                ..Port::new(Purpose::Published, published.address, *range.start(), *range.end())
             })
         }));
     }
@@ -167,23 +151,40 @@ fn may_serve(service: &config::Service, subnet: &IpNet) -> bool {
 pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
     let is_free_published =
         |port: &&Port| port.purpose == Purpose::Published && port.taken_by.is_none();
-    let (free, listed): (Vec<_>, Vec<_>) = ports.iter().partition(is_free_published);
+    let (free_ports, listed_ports): (Vec<_>, Vec<_>) = ports.iter().partition(is_free_published);
     let check = |port: &Port| {
         let (check, mut purpose) = (Check::new("port", port), port.purpose.name().to_owned());
         purpose.extend(port.service.iter().map(|service| format!(" `{service}`")));
-        let Some(other) = &port.taken_by else {
+        let Some(owner) = &port.taken_by else {
             return check.ok(format!("no conflict for {purpose}"));
         };
         let fix = format!("stop that program, or {}", port.purpose.alternative());
-        check.problem(port.is_required, format!("needed for {purpose}, but used by {other}"), fix)
+        check.problem(port.is_required, format!("needed for {purpose}, but used by {owner}"), fix)
     };
     let count: usize =
-        free.iter().map(|port| usize::from(port.last.saturating_sub(port.first)) + 1).sum();
-    let published = Check::new("port", "published").ok(format!("{count} without a conflict"));
-    listed.into_iter().map(check).chain((count > 0).then_some(published)).collect()
+        free_ports.iter().map(|port| usize::from(port.last.saturating_sub(port.first)) + 1).sum();
+    let summary = Check::new("port", "published").ok(format!("{count} without a conflict"));
+    listed_ports.into_iter().map(check).chain((count > 0).then_some(summary)).collect()
 }
 
 impl Port {
+    /// A required TCP port range without a service or a conflict.
+    fn new(purpose: Purpose, address: Option<IpAddr>, first: u16, last: u16) -> Self {
+        let (service, taken_by, backend_subnets) = Default::default();
+        let (is_tcp, is_required) = (true, true);
+        Self {
+            purpose,
+            service,
+            is_tcp,
+            address,
+            first,
+            last,
+            is_required,
+            taken_by,
+            backend_subnets,
+        }
+    }
+
     /// Whether it is published for other hosts in an IP version.
     pub(crate) fn is_exposed(&self, is_ipv4: bool) -> bool {
         self.purpose == Purpose::Published
@@ -192,14 +193,14 @@ impl Port {
                 .is_none_or(|address| address.is_ipv4() == is_ipv4 && !address.is_loopback())
     }
 
-    /// `accepts_ipv4` is asked about a listener at `::` if the answer depends on it.
+    /// Whether a listener conflicts with this port. `accepts_ipv4` is called only for a listener at `::`.
     fn collides(&self, other: &Listener, accepts_ipv4: impl Fn(&Listener) -> bool) -> bool {
-        let theirs = other.address.ip();
+        let other_ip = other.address.ip();
         self.is_tcp == (other.protocol == protocol::TCP)
             && (self.first..=self.last).contains(&other.address.port())
-            && self.address.is_none_or(|ours| match ours.is_ipv4() == theirs.is_ipv4() {
-                true => ours == theirs || ours.is_unspecified() || theirs.is_unspecified(),
-                false => ours.is_ipv4() && theirs.is_unspecified() && accepts_ipv4(other),
+            && self.address.is_none_or(|ip| match ip.is_ipv4() == other_ip.is_ipv4() {
+                true => ip == other_ip || ip.is_unspecified() || other_ip.is_unspecified(),
+                false => ip.is_ipv4() && other_ip.is_unspecified() && accepts_ipv4(other),
             })
     }
 }
@@ -257,24 +258,12 @@ mod tests {
     use super::*;
 
     fn tcp(address: Option<&str>, first: u16, last: u16) -> Port {
-        let (purpose, address) = (Purpose::Published, address.map(|text| text.parse().unwrap()));
-        let (service, taken_by) = (None, None);
-        Port {
-            purpose,
-            service,
-            is_tcp: true,
-            address,
-            first,
-            last,
-            is_required: true,
-            taken_by,
-            backend_subnets: Vec::new(),
-        }
+        Port::new(Purpose::Published, address.map(|text| text.parse().unwrap()), first, last)
     }
 
     #[test]
     fn port_conflict_needs_same_port_and_overlapping_address() {
-        for (ours, theirs, is_dual_stack, collides) in [
+        for (ip, socket, is_dual_stack, collides) in [
             (None, "[::1]:80", false, true),
             (None, "0.0.0.0:81", false, true),
             (None, "0.0.0.0:82", false, false),
@@ -286,9 +275,9 @@ mod tests {
             (Some("::"), "0.0.0.0:80", true, false),
         ] {
             let other =
-                Listener { protocol: protocol::TCP, address: theirs.parse().unwrap(), inode: 1 };
-            let port = tcp(ours, 80, 81);
-            assert_eq!(port.collides(&other, |_| is_dual_stack), collides, "{ours:?} {theirs}");
+                Listener { protocol: protocol::TCP, address: socket.parse().unwrap(), inode: 1 };
+            let port = tcp(ip, 80, 81);
+            assert_eq!(port.collides(&other, |_| is_dual_stack), collides, "{ip:?} {socket}");
             assert!(!port.collides(&Listener { protocol: protocol::UDP, ..other }, |_| true));
         }
     }

@@ -53,7 +53,7 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
             _ => Ok(()),
         }
     };
-    let (mut probes, mut received) = (Probes::new(paths), HashMap::<PortId, u64>::new());
+    let (mut probes, mut rx_counts) = (Probes::new(paths), HashMap::<PortId, u64>::new());
     let mut buffer = [0; 64];
     while probes.tick(send) {
         sleep(TICK).await;
@@ -63,13 +63,13 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
             let Ok((_, frame)) = vxlan::Header::ref_from_prefix(&buffer[..length]) else {
                 continue;
             };
-            *received.entry(peer).or_default() += 1;
+            *rx_counts.entry(peer).or_default() += 1;
             if let Some(Greeting::Answer { of, .. }) = Greeting::of(frame) {
                 probes.answered(peer, segment, of);
             }
         }
     }
-    Ok(probes.results(|peer| received.get(&peer).copied().unwrap_or_default()))
+    Ok(probes.results(|peer| rx_counts.get(&peer).copied().unwrap_or_default()))
 }
 
 /// A socket that never fragments, like the daemon's.
@@ -97,8 +97,8 @@ pub(crate) async fn echo(
         if !peers.iter().any(|peer| is_unconfirmed(&peer)) {
             break;
         }
-        let due = peers.iter().skip(tick % ECHO_INTERVAL_TICKS).step_by(ECHO_INTERVAL_TICKS);
-        for peer in due.filter(is_unconfirmed) {
+        let due_peers = peers.iter().skip(tick % ECHO_INTERVAL_TICKS).step_by(ECHO_INTERVAL_TICKS);
+        for peer in due_peers.filter(is_unconfirmed) {
             for size in [mtu, SHORT_ECHO_BYTES] {
                 // A request that cannot be sent counts as lost.
                 let _ = socket.send(*peer, Probe { size, identifier: 0, sequence: 0, token });

@@ -13,7 +13,7 @@ use crate::{Check, Setup, TIMEOUT, concurrently};
 /// cached and which reveals nothing about the host.
 const QUERY: [u8; 17] = [0x68, 0x64, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
 const ATTEMPTS: u32 = 3;
-/// Unusable lines of the file that are reported.
+/// The maximum number of invalid lines in resolv.conf that are reported.
 const MAX_LINES: usize = 16;
 
 pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
@@ -41,10 +41,10 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
     }
     let responses = concurrently(servers.iter().copied().map(query)).await;
     let results = || servers.iter().copied().zip(&responses);
-    let working = results().filter(|(_, response)| matches!(response, Ok(0 | 3)));
-    let working: Vec<_> = working.map(|(server, _)| server).collect();
+    let working_servers = results().filter(|(_, response)| matches!(response, Ok(0 | 3)));
+    let working_servers: Vec<_> = working_servers.map(|(server, _)| server).collect();
     checks.extend(results().map(|(server, response)| {
-        check_response(server, response, is_fallback(server, &lists, &working))
+        check_response(server, response, is_fallback(server, &lists, &working_servers))
     }));
     checks
 }
@@ -79,9 +79,9 @@ fn check_response(server: SocketAddr, response: &io::Result<u8>, is_fallback: bo
 
 /// The RCODE of the server's response.
 async fn query(server: SocketAddr) -> io::Result<u8> {
-    let any: IpAddr =
+    let wildcard: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
+    let socket = UdpSocket::bind((wildcard, 0)).await?;
     socket.connect(server).await?;
     for _ in 0..ATTEMPTS {
         socket.send(&QUERY).await?;
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resolver_is_a_fallback_only_behind_a_working_one_in_every_list() {
+    fn dns_server_is_a_fallback_only_if_a_working_server_precedes_it_in_every_list() {
         let [good, dead] = [1, 2].map(|last| SocketAddr::from(([192, 0, 2, last], 53)));
         assert!(is_fallback(dead, &[&[good, dead], &[good]], &[good]));
         assert!(!is_fallback(dead, &[&[dead, good]], &[good]));

@@ -168,7 +168,7 @@ impl Setup {
             vxlan_on_xdp = !has_kernel_vxlan;
             *io += &format!(
                 "; {} the host's firewall and IPsec policies",
-                bypassed(underlay, vxlan_on_xdp)
+                describe_bypass(underlay, vxlan_on_xdp)
             );
         }
         Self {
@@ -196,11 +196,8 @@ impl Setup {
         }
     }
 
-    /// The setup that a daemon would have on this host if it started with `model`.
-    ///
-    /// # Errors
-    ///
-    /// [`netlink::Error`] if the host's routes cannot be listed.
+    /// The setup that a daemon would have on this host if it started with `model`. Fails if the
+    /// host's routes cannot be listed.
     pub fn predicted(
         config: &Config,
         model: &Model,
@@ -215,15 +212,15 @@ impl Setup {
         let devices = switch::plane::predict(model).into_iter().map(device).collect();
         let mut setup = Self { is_assumed, ..Self::new(config, model, devices, false) };
         ports::find_conflicts(&mut setup.ports, &config.host.netns);
-        let members = setup.networks.iter().filter(|network| network.includes_host);
-        let candidates: Vec<_> = members.flat_map(Network::candidates).collect();
+        let host_networks = setup.networks.iter().filter(|network| network.includes_host);
+        let candidates: Vec<_> = host_networks.flat_map(Network::candidates).collect();
         let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.spec.addresses()).collect();
         let (link, prefix) = (config.outside.device_name(), config.outside.device_prefix());
         let is_bridge =
             |name: &str| config.networks.iter().any(|network| network.bridge() == Some(name));
         let is_own = |name: &str| name == link || name.starts_with(&prefix) || is_bridge(name);
-        let foreign = routes::conflicting(is_own, Some(&candidates))?;
-        let choice = routes::choose(&candidates, &BTreeMap::new(), &foreign, &peers);
+        let foreign_routes = routes::conflicting(is_own, Some(&candidates))?;
+        let choice = routes::choose(&candidates, &BTreeMap::new(), &foreign_routes, &peers);
         setup.note_unrouted(|candidate| choice.conflicts.get(candidate));
         if is_assumed {
             setup.host_device = Some(config.outside.device_name());
@@ -248,14 +245,17 @@ impl Setup {
         Some(Netns::current().ok()?.identity().ok()?.inode)
     }
 
+    /// The networks that the host is a member of, and has routes to.
+    pub(crate) fn routed_networks(&self) -> impl Iterator<Item = &Network> {
+        self.networks.iter().filter(|network| network.includes_host && network.unrouted.is_empty())
+    }
+
     /// The subnets to which the host forwards clients of published ports.
     pub(crate) fn published_subnets(&self) -> BTreeSet<IpNet> {
         let ports = self.ports.iter().filter(|_| self.installs_nat);
         let pairs = ports.flat_map(|port| port.backend_subnets.iter().map(move |net| (port, *net)));
-        pairs
-            .filter(|(port, net)| port.is_exposed(net.addr().is_ipv4()))
-            .map(|(_, net)| net)
-            .collect()
+        let exposed = pairs.filter(|(port, net)| port.is_exposed(net.addr().is_ipv4()));
+        exposed.map(|(_, net)| net).collect()
     }
 
     /// The subnets whose traffic the host forwards, in either direction.
@@ -268,8 +268,8 @@ impl Setup {
     /// The subnets whose connections the host forwards to the outside.
     pub(crate) fn egress_subnets(&self) -> Vec<IpNet> {
         let networks = self.networks.iter().filter(|network| network.has_egress);
-        let assumed = ASSUMED_SUBNET.parse().ok().filter(|_| self.is_assumed);
-        networks.flat_map(|network| network.subnets.clone()).chain(assumed).collect()
+        let assumed_subnet = ASSUMED_SUBNET.parse().ok().filter(|_| self.is_assumed);
+        networks.flat_map(|network| network.subnets.clone()).chain(assumed_subnet).collect()
     }
 }
 
@@ -286,10 +286,11 @@ impl Device {
 }
 
 /// The traffic that AF_XDP on the underlay takes before the kernel sees it, with the verb.
-fn bypassed(underlay: &Underlay, takes_vxlan: bool) -> String {
+fn describe_bypass(underlay: &Underlay, takes_vxlan: bool) -> String {
     let kinds =
         [("VXLAN", takes_vxlan), ("ESP", true), ("published ports", underlay.spec.direct_return)];
-    let kinds: Vec<_> = kinds.into_iter().filter_map(|(kind, is)| is.then_some(kind)).collect();
+    let kinds: Vec<_> =
+        kinds.into_iter().filter_map(|(kind, is_set)| is_set.then_some(kind)).collect();
     format!("{} {}", kinds.join(", "), if kinds.len() == 1 { "bypasses" } else { "bypass" })
 }
 
@@ -307,11 +308,8 @@ pub fn assumed_config() -> Config {
     with_underlay().unwrap_or_default()
 }
 
-/// Plans `config` as a first start on this host would. It does not open the state store.
-///
-/// # Errors
-///
-/// All errors that would keep the daemon from starting.
+/// Plans `config` as a first start on this host would, without opening the state store. Returns all
+/// errors that would keep the daemon from starting.
 pub fn plan(config: &Config) -> Result<Model, Vec<PlanError>> {
     let (mut desired, mut skipped) = Desired::new(config, &[]);
     desired.lead_out(&config.outside, &mut skipped);
@@ -321,13 +319,13 @@ pub fn plan(config: &Config) -> Result<Model, Vec<PlanError>> {
 }
 
 fn peers(config: &Config, model: &Model) -> Vec<Peer> {
-    let encrypted = model.networks.values().filter(|network| network.spec.is_encrypted());
-    let encrypted: BTreeSet<_> = encrypted.map(|network| network.id).collect();
-    let has_static_keys: HashSet<_> = config.sas.iter().map(|sa| &sa.peer).collect();
+    let encrypted_networks = model.networks.values().filter(|network| network.spec.is_encrypted());
+    let encrypted_networks: BTreeSet<_> = encrypted_networks.map(|network| network.id).collect();
+    let static_key_peers: HashSet<_> = config.sas.iter().map(|sa| &sa.peer).collect();
     let peer = |peer: &model::Peer| {
         let config::Peer { name, address, fingerprint, .. } = &peer.spec;
-        let is_encrypted = !peer.segments.is_disjoint(&encrypted);
-        let negotiates = is_encrypted && fingerprint.is_some() && !has_static_keys.contains(name);
+        let is_encrypted = !peer.segments.is_disjoint(&encrypted_networks);
+        let negotiates = is_encrypted && fingerprint.is_some() && !static_key_peers.contains(name);
         Peer {
             name: name.clone(),
             address: *address,
@@ -373,13 +371,8 @@ mod tests {
             let config = Config::parse(&text, "test").unwrap();
             let (name, kind) = ("lo".to_owned(), "underlay".to_owned());
             let device = Device { name, kind, io: Some(io.to_owned()), problem: None };
-            let setup = Setup::build(
-                &config,
-                &plan(&config).unwrap(),
-                vec![device],
-                has_kernel_vxlan,
-                false,
-            );
+            let model = plan(&config).unwrap();
+            let setup = Setup::build(&config, &model, vec![device], has_kernel_vxlan, false);
             let note = |what| format!("; {what} the host's firewall and IPsec policies");
             let expected = format!("{io}{}", expected.map(note).unwrap_or_default());
             assert_eq!(setup.devices[0].io, Some(expected));

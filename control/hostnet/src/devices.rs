@@ -64,36 +64,41 @@ impl Devices {
         for route in netlink.host_routes()? {
             *routes.entry((route.device, route.prefix)).or_default() += 1;
         }
-        let (mut before, mut result) = (std::mem::take(&mut self.applied), Ok(()));
-        for (device, link) in desired.iter().filter_map(|one| Some((one, links.get(&one.name)?))) {
-            let known = before.remove(&device.name).filter(|(index, _)| *index == link.index);
-            let is_new = known.is_none_or(|(_, state)| state.as_ref() != Some(device));
-            let found = addresses.remove(&link.index).unwrap_or_default();
-            let done = self.configure_one(&mut netlink, device, link, &found, is_new, has_rules);
-            let done = done.and_then(|()| {
-                let count = |own: &IpNet| routes.get(&(Some(link.index), prefix(own.trunc())));
-                let own = device.addresses.iter().filter(|own| own.addr().is_ipv4());
-                own.filter(|own| count(own) < Some(&2)).try_for_each(|own| {
-                    Ok(netlink.add_subnet_routes(prefix(own.trunc()), link.index, own.addr())?)
+        let (mut previous, mut result) = (std::mem::take(&mut self.applied), Ok(()));
+        for (device, link) in
+            desired.iter().filter_map(|device| Some((device, links.get(&device.name)?)))
+        {
+            let applied = previous.remove(&device.name).filter(|(index, _)| *index == link.index);
+            let is_new = applied.is_none_or(|(_, state)| state.as_ref() != Some(device));
+            let existing = addresses.remove(&link.index).unwrap_or_default();
+            let outcome =
+                self.configure_device(&mut netlink, device, link, &existing, is_new, has_rules);
+            let outcome = outcome.and_then(|()| {
+                let count =
+                    |address: &IpNet| routes.get(&(Some(link.index), prefix(address.trunc())));
+                let addresses = device.addresses.iter().filter(|address| address.addr().is_ipv4());
+                addresses.filter(|address| count(address) < Some(&2)).try_for_each(|address| {
+                    let subnet = prefix(address.trunc());
+                    Ok(netlink.add_subnet_routes(subnet, link.index, address.addr())?)
                 })
             });
             self.applied
-                .insert(device.name.clone(), (link.index, done.is_ok().then(|| device.clone())));
-            result = result.and(done);
+                .insert(device.name.clone(), (link.index, outcome.is_ok().then(|| device.clone())));
+            result = result.and(outcome);
         }
-        for (index, _) in before.into_values() {
-            let found = addresses.remove(&index).unwrap_or_default();
-            result = result.and(self.remove_addresses(&mut netlink, index, found.iter()));
+        for (index, _) in previous.into_values() {
+            let existing = addresses.remove(&index).unwrap_or_default();
+            result = result.and(self.remove_addresses(&mut netlink, index, existing.iter()));
         }
         result
     }
 
-    fn configure_one(
+    fn configure_device(
         &self,
         netlink: &mut Netlink,
         device: &NetworkDevice,
         link: &Link,
-        found: &BTreeSet<IpNet>,
+        existing: &BTreeSet<IpNet>,
         is_new: bool,
         has_rules: bool,
     ) -> Result<(), Error> {
@@ -108,11 +113,12 @@ impl Devices {
         if is_new {
             set_sysctls(device, has_ipv6, has_rules)?;
         }
-        let unwanted = found.iter().filter(|address| !device.addresses.contains(address));
-        self.remove_addresses(netlink, link.index, unwanted)?;
+        let stale_addresses = existing.iter().filter(|address| !device.addresses.contains(address));
+        self.remove_addresses(netlink, link.index, stale_addresses)?;
         // Without a link-local address, the kernel cannot solicit neighbours for forwarded packets.
         let link_local = has_ipv6.then(|| IpNet::new_assert(link_local(device.mac).into(), 64));
-        for address in device.addresses.iter().chain(&link_local).filter(|one| !found.contains(one))
+        for address in
+            device.addresses.iter().chain(&link_local).filter(|address| !existing.contains(address))
         {
             match address {
                 IpNet::V4(_) => netlink.add_address_without_route(link.index, prefix(*address))?,
@@ -121,7 +127,7 @@ impl Devices {
         }
         let neighbors = self.neighbors.get(&device.name).filter(|_| is_new && device.is_on_link);
         for (address, mac) in
-            neighbors.into_iter().flatten().filter(|(own, _)| device.contains(**own))
+            neighbors.into_iter().flatten().filter(|(ip, _)| device.contains(**ip))
         {
             netlink.set_neighbor(link.index, *address, *mac)?;
         }
@@ -145,8 +151,8 @@ impl Devices {
 
     /// Marks the devices among `links` for full reconfiguration. Returns whether there are any.
     pub(crate) fn handle_link_events(&mut self, links: &BTreeSet<u32>) -> bool {
-        let changed = self.applied.values_mut().filter(|(index, _)| links.contains(index));
-        changed.map(|(_, state)| *state = None).count() > 0
+        let changed_devices = self.applied.values_mut().filter(|(index, _)| links.contains(index));
+        changed_devices.map(|(_, state)| *state = None).count() > 0
     }
 
     /// Marks all devices for full reconfiguration.
@@ -188,9 +194,9 @@ fn restore_mac(netlink: &mut Netlink, device: &NetworkDevice, index: u32) -> Res
         forwarding::set_device_sysctl(false, &device.name, "ndisc_notify", value)
     };
     announce("1")?;
-    let restored = netlink.set_mac(index, device.mac);
+    let result = netlink.set_mac(index, device.mac);
     announce("0")?;
-    Ok(restored?)
+    Ok(result?)
 }
 
 fn set_sysctls(device: &NetworkDevice, has_ipv6: bool, has_rules: bool) -> io::Result<()> {

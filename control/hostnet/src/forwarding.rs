@@ -52,8 +52,8 @@ pub(crate) fn enable(is_v4: bool, previous: &SavedSysctls) -> io::Result<()> {
 pub(crate) fn restore(is_v4: bool, previous: &mut SavedSysctls) -> io::Result<()> {
     set(sysctl_path(is_v4), "0")?;
     let prefix = if is_v4 { "ipv4/" } else { "ipv6/" };
-    let own = previous.extract_if(.., |path, _| path.starts_with(prefix));
-    own.map(|(path, value)| set(&path, &value)).fold(Ok(()), Result::and)
+    let saved_values = previous.extract_if(.., |path, _| path.starts_with(prefix));
+    saved_values.map(|(path, value)| set(&path, &value)).fold(Ok(()), Result::and)
 }
 
 /// Lets local programs reach published ports at 127.0.0.1. Workers never send a packet for that
@@ -71,7 +71,7 @@ pub(crate) fn set_device_sysctl(is_v4: bool, device: &str, key: &str, to: &str) 
 /// A table of another program that translates addresses, and so needs forwarding.
 pub(crate) fn foreign_nat_table(
     nftables: &mut Nftables,
-    own: &[String],
+    own_names: &[String],
     is_v4: bool,
 ) -> Option<String> {
     /// `NFPROTO_INET`, `NFPROTO_IPV4` and `NFPROTO_IPV6`.
@@ -85,15 +85,16 @@ pub(crate) fn foreign_nat_table(
     };
     let families = [FAMILIES[0], FAMILIES[if is_v4 { 1 } else { 2 }]];
     let rules = nftables.rules(None).unwrap_or_default().into_iter();
-    let mut rules = rules
-        .filter(|rule| !own.contains(&rule.chain.table) && families.contains(&rule.chain.family));
+    let mut rules = rules.filter(|rule| {
+        !own_names.contains(&rule.chain.table) && families.contains(&rule.chain.family)
+    });
     if let Some(rule) = rules.find(|rule| rule.expressions.iter().any(is_nat)) {
         return Some(rule.chain.table);
     }
     let names =
         |list| fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
-    let legacy = names(if is_v4 { "ip_tables_names" } else { "ip6_tables_names" });
-    legacy.lines().any(|table| table == "nat").then(|| "nat (iptables-legacy)".to_owned())
+    let legacy_tables = names(if is_v4 { "ip_tables_names" } else { "ip6_tables_names" });
+    legacy_tables.lines().any(|table| table == "nat").then(|| "nat (iptables-legacy)".to_owned())
 }
 
 fn read(path: &str) -> io::Result<String> {

@@ -34,28 +34,28 @@ pub(crate) fn configure(
         IpAddr::V6(address) => !is_v4 && !address.is_unicast_link_local(),
     };
     let (addresses, routes) = desired(setup, is_v4);
-    let found: BTreeSet<_> = netlink.addresses(index)?.into_iter().filter(is_managed).collect();
-    for address in found.difference(&addresses) {
+    let existing: BTreeSet<_> = netlink.addresses(index)?.into_iter().filter(is_managed).collect();
+    for address in existing.difference(&addresses) {
         netlink.remove_address(index, *address)?;
     }
-    for address in addresses.difference(&found) {
+    for address in addresses.difference(&existing) {
         netlink.add_address(index, *address)?;
     }
     // Listed after the addresses changed: the kernel deletes a route with its source address.
-    let found = netlink.host_routes()?.into_iter();
-    let found = found.filter(|route| route.device == Some(index) && route.has_gateway);
-    let found: BTreeSet<_> = found.map(|route| route.prefix).filter(is_managed).collect();
-    for prefix in found.iter().filter(|prefix| !routes.contains_key(prefix)) {
+    let existing = netlink.host_routes()?.into_iter();
+    let existing = existing.filter(|route| route.device == Some(index) && route.has_gateway);
+    let existing: BTreeSet<_> = existing.map(|route| route.prefix).filter(is_managed).collect();
+    for prefix in existing.iter().filter(|prefix| !routes.contains_key(prefix)) {
         netlink.remove_route(*prefix, index)?;
     }
     let Some(transit) = setup.transit(is_v4) else { return Ok(()) };
     // Offloaded flows go on while heddle is down, and cannot answer ARP.
     netlink.set_neighbor(index, transit.heddle, setup.heddle_mac)?;
-    let missing = routes.into_iter().filter(|(prefix, _)| !found.contains(prefix));
-    let added =
-        missing.map(|(to, source)| netlink.add_route_from(to, (transit.heddle, index), source));
+    let missing_routes = routes.into_iter().filter(|(prefix, _)| !existing.contains(prefix));
+    let results = missing_routes
+        .map(|(to, source)| netlink.add_route_from(to, (transit.heddle, index), source));
     // A refused route does not stop the others.
-    added.fold(Ok(()), Result::and)
+    results.fold(Ok(()), Result::and)
 }
 
 /// The link's desired addresses, and its routes with their source addresses.
@@ -64,14 +64,17 @@ fn desired(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Prefix, Ip
     let prefix = |net: IpNet| (net.addr(), net.prefix_len());
     let subnets = || setup.subnets.iter().filter(|subnet| subnet.gateway.is_ipv4() == is_v4);
     let gateways = subnets().map(|subnet| prefix(subnet.gateway.into()));
-    let targets = setup.publications.iter().flat_map(|one| &one.targets);
+    let targets = setup.publications.iter().flat_map(|publication| &publication.targets);
     let targets = targets.filter(|target| target.is_ipv4() == is_v4);
     let targets = targets.map(|target| (prefix((*target).into()), transit.host.addr()));
     let routes = subnets().flat_map(|subnet| {
-        let destinations = match setup.bridged.iter().find(|one| one.prefix == subnet.prefix) {
-            Some(bridged) => bridged.endpoints.iter().map(|own| IpNet::from(*own)).collect(),
-            None => vec![subnet.prefix],
-        };
+        let destinations =
+            match setup.bridged.iter().find(|bridged| bridged.prefix == subnet.prefix) {
+                Some(bridged) => {
+                    bridged.endpoints.iter().map(|address| IpNet::from(*address)).collect()
+                }
+                None => vec![subnet.prefix],
+            };
         destinations.into_iter().map(move |to| (prefix(to), subnet.gateway))
     });
     let routes = routes.chain(targets);

@@ -71,11 +71,12 @@ impl NetworkDevice {
 
     /// The subnets of one IP version.
     pub(crate) fn subnets(&self, is_v4: bool) -> impl Iterator<Item = IpNet> {
-        self.addresses.iter().map(IpNet::trunc).filter(move |one| one.addr().is_ipv4() == is_v4)
+        let subnets = self.addresses.iter().map(IpNet::trunc);
+        subnets.filter(move |subnet| subnet.addr().is_ipv4() == is_v4)
     }
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
-        self.addresses.iter().any(|own| own.contains(&address))
+        self.addresses.iter().any(|subnet| subnet.contains(&address))
     }
 }
 
@@ -103,7 +104,8 @@ impl Networks {
 
     /// The published port that matches a local address and port.
     pub(crate) fn forward(&self, setup: &Setup, protocol: u8, to: SocketAddr) -> Option<&Forward> {
-        let forward = self.forwards.iter().find(|one| one.publication.contains(protocol, to));
+        let forward =
+            self.forwards.iter().find(|forward| forward.publication.contains(protocol, to));
         forward.filter(|_| !setup.is_exempt(protocol, to))
     }
 }
@@ -120,7 +122,7 @@ impl Forward {
     pub(crate) fn dnat_sockets(&self) -> impl Iterator<Item = SocketAddr> {
         let address = self.publication.address;
         let sockets = self.sockets.iter().copied();
-        sockets.filter(move |to| address.is_none_or(|own| own.is_ipv4() == to.is_ipv4()))
+        sockets.filter(move |to| address.is_none_or(|ip| ip.is_ipv4() == to.is_ipv4()))
     }
 
     /// Whether DNAT serves an IP version.
@@ -130,8 +132,8 @@ impl Forward {
 
     /// The target of one of the ports.
     pub(crate) fn target(&self, to: SocketAddr) -> Option<SocketAddr> {
-        let first = self.dnat_sockets().find(|own| own.is_ipv4() == to.is_ipv4())?;
+        let target = self.dnat_sockets().find(|socket| socket.is_ipv4() == to.is_ipv4())?;
         let offset = to.port().checked_sub(*self.publication.ports.start())?;
-        Some(SocketAddr::new(first.ip(), first.port().checked_add(offset)?))
+        Some(SocketAddr::new(target.ip(), target.port().checked_add(offset)?))
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::forwarding::SavedSysctls;
 use crate::migration::PendingMigration;
 
-const FILE: &str = "host.json";
+const FILE_NAME: &str = "host.json";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -34,21 +34,21 @@ impl Record {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let netns = fs::read_link("/proc/thread-self/ns/net").unwrap_or_default();
         let scope = format!("{} {}", boot.trim(), netns.display());
-        let stored = fs::read(directory.join(FILE)).ok();
-        let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
-        let has_no_record = stored.is_none();
-        let stored = stored.unwrap_or(Self { shared: Some(BTreeSet::new()), ..Self::default() });
+        let record = fs::read(directory.join(FILE_NAME)).ok();
+        let record = record.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        let has_no_record = record.is_none();
+        let record = record.unwrap_or(Self { shared: Some(BTreeSet::new()), ..Self::default() });
         let networks =
-            stored.routed.values().filter(|_| stored.shared.is_none()).cloned().collect();
-        let is_of_earlier_boot = !has_no_record && stored.scope != scope;
+            record.routed.values().filter(|_| record.shared.is_none()).cloned().collect();
+        let is_of_earlier_boot = !has_no_record && record.scope != scope;
         let migration = PendingMigration { networks, is_of_earlier_boot, has_no_record };
-        if stored.scope == scope {
-            return (stored, migration);
+        if record.scope == scope {
+            return (record, migration);
         }
-        (Self { scope, shared: stored.shared, ..Self::default() }, migration)
+        (Self { scope, shared: record.shared, ..Self::default() }, migration)
     }
 
     pub(crate) fn save(&self, directory: &Path) -> io::Result<()> {
-        write_private(directory, FILE, &serde_json::to_string_pretty(self)?)
+        write_private(directory, FILE_NAME, &serde_json::to_string_pretty(self)?)
     }
 }

@@ -41,44 +41,37 @@ pub struct Choice {
 }
 
 /// The host's addresses, next hops and routes that conflict with subnets, except those of `device`.
-///
-/// # Errors
-///
-/// [`netlink::Error`] when the routes cannot be listed.
 pub fn foreign(device: &str) -> Result<Vec<IpNet>, netlink::Error> {
     conflicting(|name| name == device, None)
 }
 
 /// Like [`foreign`], but skips the devices that `is_own` accepts. With `candidates`, only routes to a candidate's
 /// prefix are returned.
-///
-/// # Errors
-///
-/// As [`foreign`].
 pub fn conflicting(
     is_own: impl Fn(&str) -> bool,
     candidates: Option<&[Candidate]>,
 ) -> Result<Vec<IpNet>, netlink::Error> {
     let mut netlink = Netlink::open()?;
-    let own = netlink.links()?.into_iter().filter(|link| is_own(&link.name));
-    let own: BTreeSet<_> = own.map(|link| link.index).collect();
+    let indexes = netlink.links()?.into_iter().filter(|link| is_own(&link.name));
+    let indexes: BTreeSet<_> = indexes.map(|link| link.index).collect();
     let prefixes: Option<BTreeSet<_>> =
-        candidates.map(|all| all.iter().map(|one| one.prefix).collect());
+        candidates.map(|candidates| candidates.iter().map(|candidate| candidate.prefix).collect());
     // VPN clients override the default route with two halves, or with 2000::/3.
     let is_conflict = |route: &IpNet| match &prefixes {
         Some(prefixes) => prefixes.contains(route),
         None => route.prefix_len() > if route.addr().is_ipv4() { 1 } else { 3 },
     };
-    let (mut found, mut next_hops) = (Vec::new(), BTreeSet::new());
+    let (mut conflicts, mut next_hops) = (Vec::new(), BTreeSet::new());
     for (route, next_hop) in netlink.main_routes()? {
-        if route.device.is_none_or(|index| !own.contains(&index)) {
-            found.extend(IpNet::new(route.prefix.0, route.prefix.1).ok().filter(is_conflict));
+        if route.device.is_none_or(|index| !indexes.contains(&index)) {
+            conflicts.extend(IpNet::new(route.prefix.0, route.prefix.1).ok().filter(is_conflict));
             next_hops.extend(next_hop);
         }
     }
-    let addresses = netlink.all_addresses()?.into_iter().filter(|(index, _)| !own.contains(index));
-    found.extend(addresses.map(|(_, (address, _))| address).chain(next_hops).map(IpNet::from));
-    Ok(found)
+    let addresses =
+        netlink.all_addresses()?.into_iter().filter(|(index, _)| !indexes.contains(index));
+    conflicts.extend(addresses.map(|(_, (address, _))| address).chain(next_hops).map(IpNet::from));
+    Ok(conflicts)
 }
 
 /// Chooses among `candidates`. Of two that overlap, the one in `previous` keeps its route, so that
@@ -89,18 +82,18 @@ pub fn choose(
     foreign: &[IpNet],
     peers: &[IpAddr],
 ) -> Choice {
-    let mut ordered: Vec<_> = candidates.iter().collect();
-    ordered.sort_by_key(|one| previous.get(&one.prefix) != Some(&one.network));
+    let mut order: Vec<_> = candidates.iter().collect();
+    order.sort_by_key(|candidate| previous.get(&candidate.prefix) != Some(&candidate.network));
     let mut choice = Choice::default();
-    for candidate in ordered {
+    for candidate in order {
         let prefix = candidate.prefix;
         let route = foreign.iter().find(|route| overlap(**route, prefix));
         let peer = || peers.iter().find(|peer| prefix.contains(*peer));
         let network = || {
             // Routed subnets are disjoint: only the two next to it in order can overlap it.
-            let next =
+            let neighbors =
                 [choice.routed.range(..prefix).next_back(), choice.routed.range(prefix..).next()];
-            next.into_iter().flatten().find(|(other, _)| overlap(**other, prefix))
+            neighbors.into_iter().flatten().find(|(other, _)| overlap(**other, prefix))
         };
         let conflict = route
             .map(|route| Conflict::Route(*route))
@@ -114,8 +107,8 @@ pub fn choose(
     choice
 }
 
-pub(crate) fn overlap(one: IpNet, other: IpNet) -> bool {
-    one.contains(&other) || other.contains(&one)
+pub(crate) fn overlap(left: IpNet, right: IpNet) -> bool {
+    left.contains(&right) || right.contains(&left)
 }
 
 #[cfg(test)]
@@ -133,24 +126,27 @@ mod tests {
     #[test]
     fn existing_route_wins_over_overlapping_new_subnet() {
         let (old, new) = (candidate("old", "10.0.9.0/24"), candidate("new", "10.0.0.0/16"));
-        let first = choose(std::slice::from_ref(&old), &BTreeMap::new(), &[], &[]);
-        let both = choose(&[new.clone(), old], &first.routed, &[], &[]);
-        assert_eq!(both.routed, first.routed);
-        assert_eq!(both.conflicts[&new], Conflict::Network("old".into(), net("10.0.9.0/24")));
-        let alone = choose(&[new], &both.routed, &[], &[]);
-        assert_eq!(alone.routed, BTreeMap::from([(net("10.0.0.0/16"), "new".to_owned())]));
+        let before = choose(std::slice::from_ref(&old), &BTreeMap::new(), &[], &[]);
+        let overlap = choose(&[new.clone(), old], &before.routed, &[], &[]);
+        assert_eq!(overlap.routed, before.routed);
+        assert_eq!(overlap.conflicts[&new], Conflict::Network("old".into(), net("10.0.9.0/24")));
+        let after_removal = choose(&[new], &overlap.routed, &[], &[]);
+        assert_eq!(after_removal.routed, BTreeMap::from([(net("10.0.0.0/16"), "new".to_owned())]));
     }
 
     #[test]
     fn subnet_that_overlaps_host_route_or_peer_gets_no_route() {
-        let all = ["10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", "fd00::/64"]
+        let candidates = ["10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", "fd00::/64"]
             .map(|net| candidate("n", net));
-        let previous = choose(&all, &BTreeMap::new(), &[], &[]).routed;
-        let (foreign, peer) = ([net("10.1.0.0/16"), net("10.2.0.7/32")], [10, 3, 0, 9].into());
-        let choice = choose(&all, &previous, &foreign, &[peer]);
+        let previous = choose(&candidates, &BTreeMap::new(), &[], &[]).routed;
+        let (host_routes, peer) = ([net("10.1.0.0/16"), net("10.2.0.7/32")], [10, 3, 0, 9].into());
+        let choice = choose(&candidates, &previous, &host_routes, &[peer]);
         assert_eq!(choice.routed.into_keys().collect::<Vec<_>>(), [net("fd00::/64")]);
-        let expected =
-            [Conflict::Route(foreign[0]), Conflict::Route(foreign[1]), Conflict::Peer(peer)];
+        let expected = [
+            Conflict::Route(host_routes[0]),
+            Conflict::Route(host_routes[1]),
+            Conflict::Peer(peer),
+        ];
         assert_eq!(choice.conflicts.into_values().collect::<Vec<_>>(), expected);
     }
 }

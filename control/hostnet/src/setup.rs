@@ -90,9 +90,9 @@ pub struct Publication {
 impl Setup {
     /// Whether packets of an IP version have to be forwarded.
     pub fn forwards(&self, is_v4: bool) -> bool {
-        let is_reachable = |one: &Publication| {
-            one.dnat_targets().any(|target| target.is_ipv4() == is_v4)
-                && !one.address.is_some_and(|address| address.is_loopback())
+        let is_reachable = |publication: &Publication| {
+            publication.dnat_targets().any(|target| target.is_ipv4() == is_v4)
+                && !publication.address.is_some_and(|address| address.is_loopback())
         };
         self.transit(is_v4).is_some_and(|transit| transit.has_egress)
             || self.publications.iter().any(is_reachable)
@@ -100,7 +100,7 @@ impl Setup {
 
     /// The placeholders of all published ports.
     pub(crate) fn targets(&self) -> BTreeSet<IpAddr> {
-        self.publications.iter().flat_map(|one| one.targets.iter().copied()).collect()
+        self.publications.iter().flat_map(|publication| &publication.targets).copied().collect()
     }
 
     pub(crate) fn transit(&self, is_v4: bool) -> Option<&Transit> {
@@ -122,7 +122,7 @@ impl Setup {
 
     /// The ports to which clients are redirected.
     pub(crate) fn proxy_ports(&self) -> BTreeSet<u16> {
-        self.redirected.iter().map(|one| *one.ports.start()).collect()
+        self.redirected.iter().map(|publication| *publication.ports.start()).collect()
     }
 
     fn matching<'a>(
@@ -132,13 +132,15 @@ impl Setup {
         to: SocketAddr,
     ) -> impl Iterator<Item = &'a Publication> {
         let is_exempt = self.is_exempt(protocol, to);
-        publications.iter().filter(move |one| !is_exempt && one.contains(protocol, to))
+        publications
+            .iter()
+            .filter(move |publication| !is_exempt && publication.contains(protocol, to))
     }
 
     /// Whether a local program listens at `to`, which exempts it from DNAT.
     pub(crate) fn is_exempt(&self, protocol: u8, to: SocketAddr) -> bool {
-        self.exempt.iter().any(|&(own, socket)| {
-            (own, socket.port()) == (protocol, to.port()) && receives(socket.ip(), to.ip())
+        self.exempt.iter().any(|&(number, socket)| {
+            (number, socket.port()) == (protocol, to.port()) && receives(socket.ip(), to.ip())
         })
     }
 }
@@ -147,7 +149,7 @@ impl Publication {
     /// Whether the publication includes this local address and port.
     pub(crate) fn contains(&self, protocol: u8, to: SocketAddr) -> bool {
         let has_address =
-            |own: IpAddr| own == to.ip() || own.is_unspecified() && own.is_ipv4() == to.is_ipv4();
+            |ip: IpAddr| ip == to.ip() || ip.is_unspecified() && ip.is_ipv4() == to.is_ipv4();
         self.protocol == protocol
             && self.ports.contains(&to.port())
             && self.address.is_none_or(has_address)
@@ -155,16 +157,16 @@ impl Publication {
 
     /// Whether a socket that is bound to `at` would receive some of the publication's traffic.
     pub fn overlaps(&self, protocol: u8, at: SocketAddr) -> bool {
-        let is_in = |own: IpAddr| own.is_unspecified() && own.is_ipv4() == at.is_ipv4();
+        let is_wildcard = |ip: IpAddr| ip.is_unspecified() && ip.is_ipv4() == at.is_ipv4();
         self.protocol == protocol
             && self.ports.contains(&at.port())
-            && self.address.is_none_or(|own| is_in(own) || receives(at.ip(), own))
+            && self.address.is_none_or(|ip| is_wildcard(ip) || receives(at.ip(), ip))
     }
 
     /// The targets of the IP versions at which the ports are published. NAT cannot change the version.
     pub(crate) fn dnat_targets(&self) -> impl Iterator<Item = IpAddr> {
         let is_published =
-            |target: &IpAddr| self.address.is_none_or(|own| own.is_ipv4() == target.is_ipv4());
+            |target: &IpAddr| self.address.is_none_or(|ip| ip.is_ipv4() == target.is_ipv4());
         self.targets.iter().copied().filter(is_published)
     }
 }

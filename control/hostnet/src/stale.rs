@@ -68,16 +68,16 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         is_local: F,
     ) -> Self {
         let mut is_published = vec![false; 1 << u16::BITS];
-        for ports in setup.publications.iter().map(|one| &one.ports) {
+        for ports in setup.publications.iter().map(|publication| &publication.ports) {
             is_published[usize::from(*ports.start())..=usize::from(*ports.end())].fill(true);
         }
-        let own = networks.on_link().flat_map(|device| {
+        let subnets = networks.on_link().flat_map(|device| {
             let subnets = device.addresses.iter().map(IpNet::trunc);
             subnets.filter(|subnet| device.routing.translates(subnet.addr().is_ipv4()))
         });
         let link = setup.transits.iter().map(|transit| transit.heddle.into());
         let mut translated: Vec<_> =
-            setup.subnets.iter().map(|one| one.prefix).chain(own).chain(link).collect();
+            setup.subnets.iter().map(|net| net.prefix).chain(subnets).chain(link).collect();
         translated.sort_unstable();
         Self {
             changes,
@@ -126,7 +126,9 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         entry.protocol == protocol::UDP
             && (redirection.is_some()
                 || !is_proxied
-                    && self.forward(entry).is_some_and(|own| own.target(destination).is_some()))
+                    && self
+                        .forward(entry)
+                        .is_some_and(|forward| forward.target(destination).is_some()))
             && (self.is_local)(destination.ip())
     }
 
@@ -136,7 +138,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         let (destination, responder) = (entry.original[1], entry.reply[0]);
         let forward = self.forward(entry);
         if self.changes.targets.contains(&responder.ip()) {
-            return !forward.is_some_and(|own| own.publication.targets.contains(&responder.ip()));
+            return !forward
+                .is_some_and(|forward| forward.publication.targets.contains(&responder.ip()));
         }
         let has_created = |old: &Forward| {
             old.publication.contains(entry.protocol, destination)
@@ -144,8 +147,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         };
         self.changes.withdrawn.iter().any(has_created)
             && (self.is_local)(destination.ip())
-            && forward.is_none_or(|own| {
-                entry.protocol == protocol::UDP && own.target(destination) != Some(responder)
+            && forward.is_none_or(|forward| {
+                entry.protocol == protocol::UDP && forward.target(destination) != Some(responder)
             })
     }
 
@@ -157,22 +160,22 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     }
 
     fn is_masqueraded(&self, address: IpAddr) -> bool {
-        let before =
-            &self.translated[..self.translated.partition_point(|one| one.addr() <= address)];
-        before.last().is_some_and(|subnet| subnet.contains(&address))
+        let preceding =
+            &self.translated[..self.translated.partition_point(|subnet| subnet.addr() <= address)];
+        preceding.last().is_some_and(|subnet| subnet.contains(&address))
     }
 
     /// Whether external hosts reach an address without NAT. Conntrack may then have picked up a reply first.
     fn is_open(&self, address: IpAddr) -> bool {
         let device = self.networks.device_of(address);
-        device.is_some_and(|own| own.routing.mode(address.is_ipv4()) != GatewayMode::Nat)
+        device.is_some_and(|device| device.routing.mode(address.is_ipv4()) != GatewayMode::Nat)
     }
 }
 
 /// Returns a predicate for the host's own addresses. It tests by `bind`, and caches the result.
 pub(crate) fn local_addresses() -> impl FnMut(IpAddr) -> bool {
-    let mut known = HashMap::new();
-    move |address| *known.entry(address).or_insert_with(|| UdpSocket::bind((address, 0)).is_ok())
+    let mut cache = HashMap::new();
+    move |address| *cache.entry(address).or_insert_with(|| UdpSocket::bind((address, 0)).is_ok())
 }
 
 #[cfg(test)]
@@ -202,9 +205,10 @@ mod tests {
         };
         let [from, to, responder] = [from, to, responder].map(|socket| socket.parse().unwrap());
         let entry = Entry { protocol, original: [from, to], reply: [responder, from], status };
-        let local = ["192.0.2.1", "10.0.9.1"].map(|address| address.parse::<IpAddr>().unwrap());
+        let host_ips = ["192.0.2.1", "10.0.9.1"].map(|address| address.parse::<IpAddr>().unwrap());
         let networks = Networks::of(&setup);
-        Filter::new(changes, &setup, &networks, |address| local.contains(&address)).is_stale(&entry)
+        Filter::new(changes, &setup, &networks, |address| host_ips.contains(&address))
+            .is_stale(&entry)
     }
 
     #[test]
@@ -227,26 +231,23 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_a_withdrawn_port_are_stale_but_not_another_programs() {
+    fn withdrawn_port_makes_only_its_own_dnat_entries_stale() {
         let (protocol, targets) = (protocol::UDP, vec![TARGET.into()]);
-        let mut old = Forward::to_placeholders(Publication {
+        let mut forward = Forward::to_placeholders(Publication {
             protocol,
             ports: 60..=61,
             address: None,
             targets,
         });
-        old.sockets = vec!["10.0.9.5:80".parse().unwrap()];
-        let changes = Changes { rules: true, withdrawn: vec![old], ..Changes::default() };
+        forward.sockets = vec!["10.0.9.5:80".parse().unwrap()];
+        let changes = Changes { rules: true, withdrawn: vec![forward], ..Changes::default() };
         for (sockets, expected) in [
             (["192.0.2.7:9", "192.0.2.1:61", "10.0.9.5:81"], true),
             (["192.0.2.7:9", "192.0.2.1:61", "10.0.9.6:81"], false),
             (["10.0.9.7:9", "10.96.0.1:61", "10.0.9.5:81"], false),
         ] {
-            assert_eq!(
-                is_stale(&changes, protocol, status::DNAT, sockets),
-                expected,
-                "{sockets:?}"
-            );
+            let actual = is_stale(&changes, protocol, status::DNAT, sockets);
+            assert_eq!(actual, expected, "{sockets:?}");
         }
     }
 

@@ -22,7 +22,7 @@ pub(crate) type Outcome = Result<Effect, Box<dyn std::error::Error>>;
 pub struct FrontEnds {
     api: PathBuf,
     netns: PathBuf,
-    docker: docker::Fuzzed,
+    docker: docker::FuzzDriver,
 }
 
 impl FrontEnds {
@@ -31,15 +31,12 @@ impl FrontEnds {
     /// # Panics
     /// If the directory cannot be used.
     pub fn open(api: &Path, state: &Path, netns: &Path) -> Self {
-        let docker = docker::Fuzzed::open(api, state).unwrap_or_else(|error| panic!("{error}"));
+        let docker = docker::FuzzDriver::open(api, state).unwrap_or_else(|error| panic!("{error}"));
         Self { api: api.to_owned(), netns: netns.to_owned(), docker }
     }
 
     /// Handles one request. `target` is a Docker plug-in method, `cni` (ADD), `cni COMMAND`, `netavark`
-    /// (setup) or `netavark teardown`.
-    ///
-    /// # Errors
-    /// The message that the runtime would get.
+    /// (setup) or `netavark teardown`. An error is the message that the runtime would get.
     pub fn call(&self, target: &str, request: &str) -> Result<Effect, String> {
         let paths = [&*self.api, &self.netns];
         let outcome = match target.split_once(' ').unwrap_or((target, "")) {
@@ -141,19 +138,15 @@ mod tests {
 
     /// Replaces the value at `path` with `replacement`.
     fn replace(value: &mut Value, path: &[prop::sample::Index], replacement: Value) {
-        let parts: Vec<&mut Value> = match value {
+        let mut parts: Vec<&mut Value> = match value {
             Value::Object(members) => members.values_mut().collect(),
             Value::Array(list) => list.iter_mut().collect(),
             _ => Vec::new(),
         };
         match path.split_first() {
             Some((step, rest)) if !parts.is_empty() => {
-                let step = step.index(parts.len());
-                parts
-                    .into_iter()
-                    .nth(step)
-                    .into_iter()
-                    .for_each(|part| replace(part, rest, replacement.clone()));
+                let index = step.index(parts.len());
+                replace(parts.swap_remove(index), rest, replacement);
             }
             _ => *value = replacement,
         }
@@ -177,15 +170,13 @@ mod tests {
 
     #[test]
     fn deep_or_long_requests_are_rejected() {
-        let deep = "[".repeat(100_000);
-        let many = json!({ "protocol": "tcp,".repeat(9_999), "range": 65_535 });
+        let nested_json = "[".repeat(100_000);
+        let many_ports = json!({ "protocol": "tcp,".repeat(9_999), "range": 65_535 });
         let mut request = request();
-        request["port_mappings"][0]
-            .as_object_mut()
-            .unwrap()
-            .extend(many.as_object().unwrap().clone());
+        let mapping = request["port_mappings"][0].as_object_mut().unwrap();
+        mapping.extend(many_ports.as_object().unwrap().clone());
         for target in TARGETS {
-            knock(&format!("{target}\n{deep}"));
+            knock(&format!("{target}\n{nested_json}"));
             knock(&format!("{target}\n{request}"));
         }
         let error = netavark::dry_run(&request.to_string()).unwrap_err().to_string();

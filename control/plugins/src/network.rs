@@ -26,13 +26,13 @@ pub(crate) struct Mismatch {
 /// addresses belong to the LAN's routers and are reserved instead.
 pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
     for (key, router, is_v4) in [("gateway", "router", true), ("gateway6", "router6", false)] {
-        let of_family: Vec<_> =
+        let family_gateways: Vec<_> =
             gateways.iter().filter(|gateway| gateway.is_ipv4() == is_v4).collect();
-        let Some(first) = of_family.first().filter(|_| !network.contains_key(key)) else {
+        let Some(first) = family_gateways.first().filter(|_| !network.contains_key(key)) else {
             continue;
         };
         if !network.contains_key("parent") {
-            network.insert(key.to_owned(), json!(of_family));
+            network.insert(key.to_owned(), json!(family_gateways));
         } else if let Value::Object(reserved) = network.entry("reserved").or_insert(json!({})) {
             reserved.entry(router).or_insert(json!(first));
         }
@@ -46,15 +46,16 @@ pub(crate) async fn prefer_offload(
     api: &AsyncClient,
     keys: &mut Keys,
 ) -> Result<(), client::Error> {
-    let has_mode = keys.contains_key("io") || keys.get("ipvlan").is_some_and(|is| *is == true);
+    let has_mode =
+        keys.contains_key("io") || keys.get("ipvlan").is_some_and(|value| *value == true);
     let parent = keys.get("parent").and_then(Value::as_str).filter(|_| !has_mode);
     let Some(parent) = parent else { return Ok(()) };
     for other in
         api.networks().await?.iter().filter(|network| network.parent.as_deref() == Some(parent))
     {
         let has_other_mode = |other: client::objects::Network| {
-            let is = |key: &str, value: Value| other.keys.get(key) == Some(&value);
-            !is("io", "af_packet".into()) && !is("prefer_offload", true.into())
+            let has_value = |key: &str, value: Value| other.keys.get(key) == Some(&value);
+            !has_value("io", "af_packet".into()) && !has_value("prefer_offload", true.into())
         };
         if api.network(&other.name).await?.is_some_and(has_other_mode) {
             return Ok(());
@@ -106,8 +107,8 @@ fn satisfies(network: &Keys, key: &str, value: &Value) -> bool {
     }
     let mut patched = network.clone();
     match (patched.get_mut(key), value) {
-        (Some(Value::Object(all)), Value::Object(named)) if key == "reserved" => {
-            all.extend(named.clone());
+        (Some(Value::Object(reserved)), Value::Object(requested)) if key == "reserved" => {
+            reserved.extend(requested.clone());
         }
         _ => _ = patched.insert(key.to_owned(), value.clone()),
     }
@@ -130,19 +131,19 @@ mod tests {
         (existing["origin"], existing["mtu"]) = ("api".into(), 1450.into());
         let existing = Network::from_keys(existing.as_object().unwrap().clone()).unwrap();
         let compare = |requested: Value| check(&existing, requested.as_object().unwrap());
-        let same = json!({
+        let equivalent_keys = json!({
             "subnets": ["FD00:66:0::/64"], "gateway6": [], "mtu": "auto", "encrypted": false,
             "gateway": "10.67.0.1", "reserved": { "router": "10.67.0.9" },
         });
-        assert_eq!(compare(same), Ok(()));
-        for (requested, why) in [
+        assert_eq!(compare(equivalent_keys), Ok(()));
+        for (requested, reason) in [
             (json!({ "encrypted": true }), "`encrypted` is false, not true"),
             (json!({ "subnets": ["10.66.0.0/24"] }), "`subnets` is [\"10.67.0.0/24\","),
             (json!({ "reserved": { "router": "10.67.0.7" } }), "`reserved` is {"),
             (json!({ "colour": "red" }), "`colour` is not set"),
         ] {
             let error = compare(requested).unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
         }
     }
 }

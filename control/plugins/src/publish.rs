@@ -75,8 +75,8 @@ pub(crate) fn service(network: &str, endpoint: &str, index: usize, port: HostPor
 
 /// Whether an endpoint's port mappings have no effect in its network, as with macvlan. Logs a warning then.
 pub(crate) fn is_ignored(network: Option<Network>, endpoint: &str) -> bool {
-    let on_lan = network.filter(|network| network.parent.is_some());
-    on_lan.inspect(|Network { name: network, .. }| {
+    let lan_network = network.filter(|network| network.parent.is_some());
+    lan_network.inspect(|Network { name: network, .. }| {
         tracing::warn!(endpoint, network, "ports are not published on a network with a parent: the LAN reaches the container's own address");
     }).is_some()
 }
@@ -134,18 +134,18 @@ mod tests {
     proptest! {
         #[test]
         fn coalescing_keeps_exactly_the_given_mappings(
-            given in prop::collection::vec((1..12_u16, 1..12_u16, 1..4_u16), 0..67),
+            inputs in prop::collection::vec((1..12_u16, 1..12_u16, 1..4_u16), 0..67),
         ) {
             let (mut mappings, mut expected) = (Mappings::default(), BTreeSet::new());
-            for (host, container, count) in given {
+            for (host, container, count) in inputs {
                 mappings.add("tcp", None, (host, container), count);
                 expected.extend((0..count).map(|step| (host + step, container + step)));
             }
-            let each = |range: PortRange| range.first()..=range.last();
-            let pairs = |port: HostPort| each(port.published.ports.unwrap()).zip(each(port.target));
-            let mut found: Vec<_> = mappings.coalesce().unwrap().into_iter().flat_map(pairs).collect();
-            found.sort_unstable();
-            prop_assert_eq!(found, Vec::from_iter(expected));
+            let ports = |range: PortRange| range.first()..=range.last();
+            let pairs = |port: HostPort| ports(port.published.ports.unwrap()).zip(ports(port.target));
+            let mut actual: Vec<_> = mappings.coalesce().unwrap().into_iter().flat_map(pairs).collect();
+            actual.sort_unstable();
+            prop_assert_eq!(actual, Vec::from_iter(expected));
         }
     }
 }

@@ -92,10 +92,6 @@ enum Sink {
 }
 
 impl Sink {
-    fn prints_summaries(&self) -> bool {
-        matches!(self, Self::Summaries)
-    }
-
     fn write(&mut self, block: &[u8]) -> Result<(), Failure> {
         if let Self::NewFile(path) = self {
             let file = File::create(&*path).map_err(|error| file_error(path, &error))?;
@@ -146,9 +142,9 @@ impl BlockSplitter {
     /// The next block, if it is complete. Its second word is its length, which heddle writes
     /// little-endian.
     fn next(&mut self) -> Option<&[u8]> {
-        let rest = self.bytes.get(self.next..)?;
-        let length = u32::from_le_bytes(*rest.get(4..)?.first_chunk()?);
-        let block = rest.get(..usize::try_from(length).ok()?.max(12))?;
+        let unread = self.bytes.get(self.next..)?;
+        let length = u32::from_le_bytes(*unread.get(4..)?.first_chunk()?);
+        let block = unread.get(..usize::try_from(length).ok()?.max(12))?;
         self.next += block.len();
         Some(block)
     }
@@ -170,9 +166,9 @@ const ENHANCED_PACKET_BLOCK: [u8; 4] = 6_u32.to_le_bytes();
 
 impl BlockReader {
     fn read(&mut self, block: &[u8], sink: &mut Sink) -> Result<(), Failure> {
-        let frame = block.starts_with(&ENHANCED_PACKET_BLOCK);
-        self.frames += u64::from(frame);
-        if frame && !sink.prints_summaries() {
+        let is_frame = block.starts_with(&ENHANCED_PACKET_BLOCK);
+        self.frames += u64::from(is_frame);
+        if is_frame && !matches!(sink, Sink::Summaries) {
             return Ok(());
         }
         let Some(parser) = &mut self.parser else {
@@ -207,9 +203,9 @@ impl BlockReader {
             ),
         }];
         if !self.has_statistics {
-            let why = "note: the capture is truncated and has no count of missed frames: heddle \
+            let note = "note: the capture is truncated and has no count of missed frames: heddle \
                        ends a capture that is not read for 30 seconds";
-            lines.push(why.to_owned());
+            lines.push(note.to_owned());
         }
         lines.extend(self.comments.iter().map(|comment| format!("note: {comment}")));
         lines.join("\n")
@@ -270,18 +266,18 @@ mod tests {
             block.resize(4 * words, 7);
             block
         };
-        let written = [block(1, 3), block(6, 67), block(5, 4), block(6, 257)];
-        let bytes = written.concat();
+        let expected = [block(1, 3), block(6, 67), block(5, 4), block(6, 257)];
+        let bytes = expected.concat();
         for size in [1, 3, 7, 67, 257, bytes.len()] {
             let mut blocks = BlockSplitter::default();
-            let mut found = Vec::new();
+            let mut actual = Vec::new();
             for chunk in bytes.chunks(size) {
                 blocks.add(chunk);
                 while let Some(block) = blocks.next() {
-                    found.push(block.to_vec());
+                    actual.push(block.to_vec());
                 }
             }
-            assert_eq!(found, written, "chunks of {size}");
+            assert_eq!(actual, expected, "chunks of {size}");
         }
         // A length of zero must not cause an endless loop.
         let mut blocks = BlockSplitter::default();
@@ -291,17 +287,17 @@ mod tests {
 
     #[test]
     fn frame_summary_has_time_port_direction_headers_and_comment() {
-        let mut data = Vec::new();
+        let mut bytes = Vec::new();
         let ip = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4([10, 0, 9, 65], [10, 0, 9, 66], 64);
-        ip.tcp(49_152, 443, 1, 2).write(&mut data, &[7; 257]).unwrap();
-        let original_len = u32::try_from(data.len()).unwrap();
-        data.truncate(60);
+        ip.tcp(49_152, 443, 1, 2).write(&mut bytes, &[7; 257]).unwrap();
+        let original_len = u32::try_from(bytes.len()).unwrap();
+        bytes.truncate(60);
         let comment = "dropped, spoofed_mac: It was.";
         let mut frame = EnhancedPacketBlock {
             interface_id: 0,
             timestamp: Duration::new(1_700_000_000, 67),
             original_len,
-            data: Cow::Owned(data),
+            data: Cow::Owned(bytes),
             options: vec![
                 EnhancedPacketOption::Flags(1),
                 EnhancedPacketOption::Comment(Cow::Borrowed(comment)),

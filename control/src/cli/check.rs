@@ -22,7 +22,7 @@ fn check(path: &Path) -> Result<model::check::Summary, Failure> {
 mod tests {
     use super::*;
 
-    fn error(text: &str) -> String {
+    fn check_error(text: &str) -> String {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("heddle.toml");
         std::fs::write(&path, text).unwrap();
@@ -31,7 +31,7 @@ mod tests {
 
     #[test]
     fn unreadable_key_file_is_an_error() {
-        let error = error(
+        let error = check_error(
             "[underlay]\ndevice = \"eth0\"\n[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
              [[sa]]\npeer = \"b\"\ndirection = \"in\"\nspi = 257\nkey_file = \"/nonexistent/key\"\n",
         );
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn mac_conflict_advises_removing_the_mac() {
-        let error = error(
+        let error = check_error(
             "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n[[port]]\n\
              network = \"web\"\nname = \"a\"\nkind = \"memory\"\nmac = \"02:42:0a:00:09:01\"\n",
         );
@@ -48,8 +48,8 @@ mod tests {
     }
 
     #[test]
-    fn warnings_of_a_start_are_errors_of_check() {
-        let error = error(
+    fn startup_warnings_are_reported_as_errors() {
+        let error = check_error(
             "[outside]\ndevice = 'a\"b'\n[[network]]\nname = \"web\"\ndriver = \"bridge\"\n\
              acl = [\"deny tcp to 10.0.9.066\"]\n",
         );

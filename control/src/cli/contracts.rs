@@ -84,10 +84,10 @@ mod tests {
             (Schema::Api, "api", "openapi.json"),
             (Schema::Doctor, "doctor", "doctor.schema.json"),
         ] {
-            let published = std::fs::read_to_string(format!("{directory}/{file}")).unwrap();
-            let printed = pretty(&of.document()).unwrap();
+            let checked_in = std::fs::read_to_string(format!("{directory}/{file}")).unwrap();
+            let generated = pretty(&of.document()).unwrap();
             let command = format!("cargo run -- schema {argument} > control/contracts/{file}");
-            assert!(printed.trim_end() == published.trim_end(), "run `{command}`");
+            assert!(generated.trim_end() == checked_in.trim_end(), "run `{command}`");
         }
     }
 

@@ -40,20 +40,20 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
 
 fn upgrade_summary(report: &Report) -> String {
     let Report { version, pid, pause_us, took_ms, .. } = report;
-    let first = format!(
+    let headline = format!(
         "heddle {version} has taken over as process {pid} after {took_ms} ms; forwarding \
          paused for {pause_us} µs"
     );
     let notes = report.anew.iter().map(|message| format!("note: {message}"));
-    [first].into_iter().chain(notes).collect::<Vec<_>>().join("\n")
+    [headline].into_iter().chain(notes).collect::<Vec<_>>().join("\n")
 }
 
 fn reload_summary(reloaded: &Reloaded) -> String {
     let Reloaded { added, changed, removed, left_out, needs_restart, waiting } = reloaded;
     let mut lines = vec![format!("reloaded: {added} added, {changed} changed, {removed} removed")];
     lines.extend(left_out.iter().chain(waiting).map(|message| format!("note: {message}")));
-    let restart = needs_restart.iter();
-    lines.extend(restart.map(|key| format!("note: `{key}` takes effect after a restart")));
+    let restart_keys = needs_restart.iter();
+    lines.extend(restart_keys.map(|key| format!("note: `{key}` takes effect after a restart")));
     lines.join("\n")
 }
 

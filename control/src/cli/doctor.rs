@@ -19,13 +19,13 @@ use super::{Failure, print};
 pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
     let mut checks = Vec::new();
     if let Some((setup, daemon)) = gather_input(api, options.config.as_deref(), &mut checks)? {
-        let found = doctor::run(&setup, &daemon);
-        checks.extend(found.map_err(|error| Failure::failed(format!("cannot check: {error}")))?);
+        let results = doctor::run(&setup, &daemon);
+        checks.extend(results.map_err(|error| Failure::failed(format!("cannot check: {error}")))?);
     }
     let report = Report { checks };
-    let printed = if options.json { print(pretty(&json!(report))?) } else { print(&report) };
+    let print_result = if options.json { print(pretty(&json!(report))?) } else { print(&report) };
     // A reader that closes the output early does not turn a failure into a success.
-    match printed {
+    match print_result {
         Err(error) if error != Failure::enough() => Err(error),
         _ if report.count(Status::Failed) > 0 => Err(Failure::shown()),
         _ => Ok(()),
@@ -40,29 +40,29 @@ fn gather_input(
     checks: &mut Vec<Check>,
 ) -> Result<Option<(Setup, Daemon)>, Failure> {
     let error = match query_daemon(api, checks) {
-        Ok(found) => return Ok(found),
+        Ok(input) => return Ok(input),
         Err(error) => error,
     };
     let path = file.unwrap_or(Path::new(CONFIG));
     let file_check = Check::new("config", path.display());
     let (config, file_check, is_assumed) = match std::fs::File::open(path) {
         Err(error) if file.is_none() => {
-            let assumed = format!("{error}; assuming defaults and the default route's device");
-            (doctor::assumed_config(), file_check.skip(assumed), true)
+            let reason = format!("{error}; assuming defaults and the default route's device");
+            (doctor::assumed_config(), file_check.skip(reason), true)
         }
         _ => {
-            let valid = "valid; objects created at run time are checked only while heddle runs";
-            (Config::load(path)?, file_check.ok(valid), false)
+            let detail = "valid; objects created at run time are checked only while heddle runs";
+            (Config::load(path)?, file_check.ok(detail), false)
         }
     };
     let (api, error) = match is_not_running(&error) && !is_assumed && config.host.api != api {
         true => match query_daemon(&config.host.api, checks) {
-            Ok(found) => return Ok(found),
+            Ok(input) => return Ok(input),
             Err(error) => (&*config.host.api, error),
         },
         false => (api, error),
     };
-    checks.push(unavailable(api, &error));
+    checks.push(check_unavailable_daemon(api, &error));
     let model = match doctor::plan(&config) {
         Ok(model) => model,
         Err(errors) => {
@@ -95,7 +95,7 @@ fn query_daemon(
     checks.push(check.ok("running; its objects are checked in place of the file"));
     checks.extend(spoofing.iter().map(SpoofingEndpoint::check));
     checks.extend(check_node(fetch_node(&client)));
-    let paths = probe(&client).map_err(|error| format!("cannot send probes: {error}"));
+    let paths = probe_paths(&client).map_err(|error| format!("cannot send probes: {error}"));
     Ok(Some((setup, Daemon::Running(paths))))
 }
 
@@ -109,11 +109,11 @@ fn check_node(node: Result<Node, client::Error>) -> Vec<Check> {
     checks.unwrap_or_else(|reason| vec![Check::new("membership", "this host").skip(reason)])
 }
 
-fn probe(client: &Client) -> Result<Vec<PathResult>, client::Error> {
+fn probe_paths(client: &Client) -> Result<Vec<PathResult>, client::Error> {
     Ok(serde_json::from_value::<ProbedPaths>(client.call(Method::POST, DOCTOR_PATH, None)?)?.paths)
 }
 
-fn unavailable(api: &Path, error: &client::Error) -> Check {
+fn check_unavailable_daemon(api: &Path, error: &client::Error) -> Check {
     let check = Check::new("daemon", api.display());
     match error {
         _ if is_not_running(error) => check.skip("not running"),

@@ -50,18 +50,18 @@ fn build_request(arguments: Explain) -> Result<Question, Failure> {
 
 /// Frame `number` of a capture, counted from one, in hex.
 fn read_frame(path: &Path, number: u64) -> Result<String, Failure> {
-    let failed =
+    let file_error =
         |error: &dyn std::fmt::Display| Failure::failed(format!("{}: {error}", path.display()));
-    let file = File::open(path).map_err(|error| failed(&error))?;
-    let mut reader = Reader::new(file).map_err(|error| failed(&error))?;
+    let file = File::open(path).map_err(|error| file_error(&error))?;
+    let mut reader = Reader::new(file).map_err(|error| file_error(&error))?;
     let mut count = 0;
-    while let Some(record) = reader.record().map_err(|error| failed(&error))? {
+    while let Some(record) = reader.record().map_err(|error| file_error(&error))? {
         count += 1;
         if count == number {
             return Ok(record.bytes.iter().map(|byte| format!("{byte:02x}")).collect());
         }
     }
-    Err(failed(&format!("no frame {number}: the capture has {count} frames")))
+    Err(file_error(&format!("no frame {number}: the capture has {count} frames")))
 }
 
 impl From<Error> for Failure {

@@ -137,10 +137,10 @@ pub(super) struct StreamArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..))]
     connection: Option<u32>,
     /// A VLAN tag; repeatable, outermost first.
-    #[arg(long, value_name = "ID", value_parser = vid)]
+    #[arg(long, value_name = "ID", value_parser = parse_vid)]
     vlan: Vec<Vid>,
     /// Encapsulate the frames in VXLAN with this VNI.
-    #[arg(long, value_name = "VNI", value_parser = vni, requires_all = ["outer_source", "outer_destination"])]
+    #[arg(long, value_name = "VNI", value_parser = parse_vni, requires_all = ["outer_source", "outer_destination"])]
     vxlan: Option<Vni>,
     /// The tunnel's source address.
     #[arg(long, value_name = "ADDRESS")]
@@ -155,7 +155,7 @@ pub(super) struct StreamArgs {
     #[arg(long, value_name = "PORT", default_value_t = 4789)]
     outer_port: u16,
     /// A VLAN tag of the outer frame.
-    #[arg(long, value_name = "ID", value_parser = vid)]
+    #[arg(long, value_name = "ID", value_parser = parse_vid)]
     outer_vlan: Vec<Vid>,
     /// Seed for all random choices.
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
@@ -207,9 +207,10 @@ pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
 }
 
 fn replay(path: &PathBuf, speed: f64) -> Result<Replay, Failure> {
-    let wrong = |error: &dyn fmt::Display| Failure::wrong(format!("{}: {error}", path.display()));
-    let file = File::open(path).map_err(|error| wrong(&error))?;
-    Replay::read(BufReader::new(file), speed).map_err(|error| wrong(&error))
+    let bad_file =
+        |error: &dyn fmt::Display| Failure::wrong(format!("{}: {error}", path.display()));
+    let file = File::open(path).map_err(|error| bad_file(&error))?;
+    Replay::read(BufReader::new(file), speed).map_err(|error| bad_file(&error))
 }
 
 /// The kernel's pktgen reports only the frames that it sent.
@@ -220,10 +221,10 @@ fn run_pktgen(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
     let rate = rate.and_then(|RateArg(rate)| rate.packets_per_second(spec.sizes[0].0.into()));
     let netns = netns(devices.to_netns.as_ref())?;
     let core = devices.core()?;
-    let sent =
+    let totals =
         netns.run(|| pktgen::run(pktgen::ROOT.as_ref(), (device, core), &spec, rate, amount));
-    let sent = sent.map_err(failed)?.map_err(failed)?;
-    print(format!("{} frames sent, {} rejected by the device", sent.frames, sent.errors))
+    let totals = totals.map_err(failed)?.map_err(failed)?;
+    print(format!("{} frames sent, {} rejected by the device", totals.frames, totals.errors))
 }
 
 impl DeviceArgs {
@@ -250,7 +251,7 @@ impl DeviceArgs {
         source: Source,
         work: impl FnOnce(&mut Bench),
     ) -> Result<(), Failure> {
-        let [core, other] = measure::pair(self.core()?).map_err(failed)?;
+        let [core, worker_core] = measure::pair(self.core()?).map_err(failed)?;
         let pins = format!("generator-{}", std::process::id());
         let pins = Pins::open(MOUNT_POINT, &pins).map_err(failed)?;
         let mut bench = match &self.to {
@@ -265,7 +266,7 @@ impl DeviceArgs {
                     self.from.as_deref().map(|device| DeviceRef { netns: &from, device });
                 Bench::between(&pins, (DeviceRef { netns: &to, device }, backend), receiver, source)
             }
-            _ => Bench::in_memory(other, source),
+            _ => Bench::in_memory(worker_core, source),
         }
         .map_err(failed)?;
         measure::pin(core).map_err(failed)?;
@@ -275,8 +276,8 @@ impl DeviceArgs {
     }
 
     fn core(&self) -> Result<usize, Failure> {
-        let last = || thread::available_parallelism().map(|cores| cores.get() - 1);
-        self.core.map_or_else(last, Ok).map_err(failed)
+        let last_core = || thread::available_parallelism().map(|cores| cores.get() - 1);
+        self.core.map_or_else(last_core, Ok).map_err(failed)
     }
 
     /// The MAC addresses of the transmit and receive devices.
@@ -313,13 +314,13 @@ impl StreamArgs {
         let device_macs = devices.macs()?;
         let tunnel = self.tunnel(device_macs)?;
         // The inner frames of a tunnel do not have the devices' MAC addresses.
-        let inner = if tunnel.is_some() || devices.engine == EngineName::Memory {
+        let macs = if tunnel.is_some() || devices.engine == EngineName::Memory {
             DEFAULT_MACS.map(Some)
         } else {
             device_macs
         };
-        let mac = |given: Option<MacAddr>, known: Option<MacAddr>| {
-            given.or(known).ok_or_else(|| {
+        let mac = |flag: Option<MacAddr>, default: Option<MacAddr>| {
+            flag.or(default).ok_or_else(|| {
                 Failure::wrong("destination MAC unknown: use --destination-mac or --from")
             })
         };
@@ -327,9 +328,9 @@ impl StreamArgs {
             |mac, address, count| AddressRange { mac, address, count, routed: self.routed };
         Ok(StreamSpec {
             flows: Flows {
-                sources: address_range(mac(self.source_mac, inner[0])?, self.source, self.sources),
+                sources: address_range(mac(self.source_mac, macs[0])?, self.source, self.sources),
                 destinations: address_range(
-                    mac(self.destination_mac, inner[1])?,
+                    mac(self.destination_mac, macs[1])?,
                     self.destination,
                     self.destinations,
                 ),
@@ -373,18 +374,14 @@ fn tags(vlans: &[Vid]) -> Vec<Tag> {
     vlans.iter().map(|vid| Tag::new(*vid, Marking::NONE)).collect()
 }
 
-fn vid(text: &str) -> Result<Vid, String> {
-    text.parse()
-        .ok()
-        .and_then(Vid::new)
-        .ok_or_else(|| "expected a number from 1 to 4094".to_owned())
+fn parse_vid(text: &str) -> Result<Vid, String> {
+    let vid = text.parse().ok().and_then(Vid::new);
+    vid.ok_or_else(|| "expected a number from 1 to 4094".to_owned())
 }
 
-fn vni(text: &str) -> Result<Vni, String> {
-    text.parse()
-        .ok()
-        .and_then(Vni::new)
-        .ok_or_else(|| "expected a number from 1 to 16777215".to_owned())
+fn parse_vni(text: &str) -> Result<Vni, String> {
+    let vni = text.parse().ok().and_then(Vni::new);
+    vni.ok_or_else(|| "expected a number from 1 to 16777215".to_owned())
 }
 
 impl From<Protocol> for Transport {

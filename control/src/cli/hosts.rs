@@ -66,7 +66,6 @@ pub(super) fn run(client: &Client, command: Remotes) -> Result<(), Failure> {
 impl Keys for PeerKeys {
     const PATH: &'static str = "peers";
     const LIST: Topic = Topic::Peers;
-    const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
 
     fn json(&self) -> Map<String, Value> {
         given([
@@ -79,7 +78,6 @@ impl Keys for PeerKeys {
 impl Keys for RemoteKeys {
     const PATH: &'static str = "remotes";
     const LIST: Topic = Topic::Neighbors;
-    const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
 
     fn json(&self) -> Map<String, Value> {
         given([
@@ -102,14 +100,14 @@ mod tests {
     #[test]
     fn remote_and_peer_subcommands_are_parsed() {
         let command = |words: &str| Arguments::parse_from(words.split(' ')).command;
-        let added =
+        let add_command =
             command("heddle remote add web-7 --network web --peer b --address 10.0.9.70/24");
-        let Command::Remote(Remotes::Object(Object::Create { name, keys })) = added else {
+        let Command::Remote(Remotes::Object(Object::Create { name, keys })) = add_command else {
             panic!("unexpected subcommand");
         };
         assert_eq!((&*name, keys.peer.as_deref(), keys.mac), ("web-7", Some("b"), None));
-        let moved = command("heddle remote move web-7 c");
-        assert!(matches!(moved, Command::Remote(Remotes::Move { peer, .. }) if peer == "c"));
+        let move_command = command("heddle remote move web-7 c");
+        assert!(matches!(move_command, Command::Remote(Remotes::Move { peer, .. }) if peer == "c"));
         let peer = command("heddle peer remove b c");
         assert!(matches!(peer, Command::Peer(Object::Rm { names }) if names.len() == 2));
     }

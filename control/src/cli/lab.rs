@@ -17,12 +17,12 @@ pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
     cancel_on_signals(&cancel)?;
     let Lab { scenario, plain_underlay, keep, json } = arguments;
     let options = Options { scenario, heddle, plain_underlay, keep };
-    let mut printed = Ok(());
-    let report = match lab::run(&options, &cancel, |report| printed = show(report, json)) {
+    let mut print_result = Ok(());
+    let report = match lab::run(&options, &cancel, |report| print_result = show(report, json)) {
         Err(Error::NeedsRoot) => return Err(exec_with_sudo(&options.heddle)),
         result => result?,
     };
-    printed?;
+    print_result?;
     if report.passed() { Ok(()) } else { Err(Failure::shown()) }
 }
 
@@ -53,9 +53,9 @@ fn show(report: &Report, json: bool) -> Result<(), Failure> {
 
 /// Cancels the run on Ctrl-C or SIGTERM, so that it can clean up.
 pub(super) fn cancel_on_signals(cancel: &Cancel) -> Result<(), Failure> {
-    let failed = |error| Failure::failed(format!("cannot install signal handlers: {error}"));
+    let signal_error = |error| Failure::failed(format!("cannot install signal handlers: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(failed)?;
+    let runtime = runtime.map_err(signal_error)?;
     let cancel = cancel.clone();
     let listen = move || {
         runtime.block_on(async {
@@ -65,7 +65,7 @@ pub(super) fn cancel_on_signals(cancel: &Cancel) -> Result<(), Failure> {
             }
         });
     };
-    std::thread::Builder::new().name("signals".to_owned()).spawn(listen).map_err(failed)?;
+    std::thread::Builder::new().name("signals".to_owned()).spawn(listen).map_err(signal_error)?;
     Ok(())
 }
 

@@ -58,7 +58,7 @@ pub(super) trait Keys {
     /// The topic that lists them.
     const LIST: Topic;
     /// A key that the API requires, and its default on the command line.
-    const DEFAULT_KEY: Option<(&'static str, &'static str)>;
+    const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
 
     /// The keys that were given, as the API takes them.
     fn json(&self) -> Map<String, Value>;

@@ -18,7 +18,7 @@ pub(super) fn print_raw(text: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     match writeln!(out, "{}", text.trim_end()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(Failure::enough()),
-        written => written.map_err(|error| Failure::failed(format!("standard output: {error}"))),
+        result => result.map_err(|error| Failure::failed(format!("standard output: {error}"))),
     }
 }
 

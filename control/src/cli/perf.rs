@@ -73,7 +73,7 @@ pub(super) enum Perf {
 pub(super) struct Compare {
     /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, encrypted, changes,
     /// vpp, pipeline. Default: all.
-    #[arg(value_parser = table)]
+    #[arg(value_parser = parse_table_name)]
     pub(super) tables: Vec<String>,
     /// Measure this heddle executable, such as an earlier release, instead of the running one. The
     /// tables `vpp` and `pipeline` always measure the running one.
@@ -111,10 +111,10 @@ pub(super) struct Deadlines {
     pub(super) output: Output,
 }
 
-fn table(name: &str) -> Result<String, String> {
-    let known = compare::tables().any(|known| known == name);
+fn parse_table_name(name: &str) -> Result<String, String> {
+    let exists = compare::tables().any(|exists| exists == name);
     let names = || compare::tables().collect::<Vec<_>>().join(", ");
-    if known { Ok(name.to_owned()) } else { Err(format!("expected one of {}", names())) }
+    if exists { Ok(name.to_owned()) } else { Err(format!("expected one of {}", names())) }
 }
 
 #[derive(Debug, Args)]
@@ -185,7 +185,7 @@ pub(super) struct Pipeline {
 }
 
 pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
-    pipeline::set_compiler(compile);
+    pipeline::set_compiler(compile_tables);
     if let Some(workload) = &arguments.under_callgrind {
         return Ok(pipeline::under_callgrind(workload)?);
     }
@@ -197,7 +197,7 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
 
 /// Compares heddle with the baselines and prints the report.
 pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
-    pipeline::set_compiler(compile);
+    pipeline::set_compiler(compile_tables);
     let Compare { tables, binary, quick, pairs, output } = arguments;
     let options =
         compare::Options { heddle: binary.map_or_else(executable_path, Ok)?, tables, quick };
@@ -211,11 +211,11 @@ pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
 pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
     let Limits { quick, output } = arguments;
     let options = compare::Options { heddle: executable_path()?, tables: Vec::new(), quick };
-    let missed = measure(compare::limits, &options, &output)?;
-    if quick || missed.is_empty() { Ok(()) } else { Err(Failure::failed(missed.join("\n"))) }
+    let misses = measure(compare::limits, &options, &output)?;
+    if quick || misses.is_empty() { Ok(()) } else { Err(Failure::failed(misses.join("\n"))) }
 }
 
-/// Measures times and shows them; fails if one misses its target.
+/// Measures how long operations take and prints the report; fails if one misses its target.
 pub(super) fn deadlines(arguments: Deadlines) -> Result<(), Failure> {
     let Deadlines { groups, quick, output } = arguments;
     let options = compare::Options { heddle: executable_path()?, tables: groups, quick };
@@ -223,8 +223,8 @@ pub(super) fn deadlines(arguments: Deadlines) -> Result<(), Failure> {
     if failures.is_empty() { Ok(()) } else { Err(Failure::failed(failures.join("\n"))) }
 }
 
-/// The tables of a daemon that has just started with a configuration: a [`pipeline::Compiler`].
-fn compile(text: &str, seed: u64) -> io::Result<Tables> {
+/// Compiles a configuration into the tables of a newly started daemon: a [`pipeline::Compiler`].
+fn compile_tables(text: &str, seed: u64) -> io::Result<Tables> {
     let config =
         Config::parse(text, "workload").map_err(|error| io::Error::other(error.to_string()))?;
     let (mut desired, mut skipped) = Desired::new(&config, &[]);
@@ -254,8 +254,8 @@ fn measure<T>(
 
 /// Prints the differences between two reports, and fails on a regression.
 pub(super) fn diff(arguments: &DiffArgs) -> Result<(), Failure> {
-    let read = |path| Document::read(path).map_err(|error| Failure::wrong(error.to_string()));
-    let diff = Diff::between(&read(&arguments.old)?, &read(&arguments.new)?);
+    let load = |path| Document::read(path).map_err(|error| Failure::wrong(error.to_string()));
+    let diff = Diff::between(&load(&arguments.old)?, &load(&arguments.new)?);
     if arguments.json {
         let text = serde_json::to_string_pretty(&diff);
         print(text.map_err(|error| Failure::failed(error.to_string()))?)?;

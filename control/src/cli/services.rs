@@ -56,7 +56,6 @@ fn set_state(client: &Client, name: String, backend: String, state: &str) -> Res
 impl Keys for ServiceKeys {
     const PATH: &'static str = "services";
     const LIST: Topic = Topic::Services;
-    const DEFAULT_KEY: Option<(&'static str, &'static str)> = None;
 
     fn json(&self) -> Map<String, Value> {
         Self::json(self)

@@ -26,12 +26,12 @@ const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
 ];
 /// Exists while systemd is the init system (sd_booted(3)).
 const SYSTEMD_DIRECTORY: &str = "/run/systemd/system";
-/// The ports of the default configuration.
+/// Lists the ports that the default configuration needs open.
 const OPEN_PORTS_ADVICE: &str =
     "other hosts must reach UDP 4500, 4790 and 7950, and TCP 7947, 7950 and 7951";
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The file for `heddle run` without `--config`. It is generated once, so that the network keeps its
+/// Returns the configuration file for `heddle run` without `--config`. It is generated once, so that the network keeps its
 /// subnet, and again only while it has no underlay.
 pub(super) fn default_file() -> Result<PathBuf, Failure> {
     if fs::symlink_metadata(CONFIG).is_ok() {
@@ -41,13 +41,13 @@ pub(super) fn default_file() -> Result<PathBuf, Failure> {
     let path = state.join(GENERATED_FILE);
     let text = match path.exists().then(|| Config::load(&path)).transpose()? {
         Some(Config { underlay: Some(_), .. }) => None,
-        Some(_) => Some(fs::read_to_string(&path).map_err(failed(&path))? + &underlay()?),
-        None => Some(generate()?),
+        Some(_) => Some(fs::read_to_string(&path).map_err(file_error(&path))? + &underlay_table()?),
+        None => Some(generate_config()?),
     };
     if let Some(text) = text {
-        let written =
+        let result =
             fs::create_dir_all(&state).and_then(|()| write_private(&state, GENERATED_FILE, &text));
-        written.map_err(failed(&path))?;
+        result.map_err(file_error(&path))?;
     }
     tracing::info!("there is no {CONFIG}; using {}", path.display());
     Ok(path)
@@ -57,13 +57,13 @@ pub(super) fn run() -> Result<(), Failure> {
     let path = Path::new(CONFIG);
     let existing = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
     if existing == Config::default() {
-        let generated = fs::read_to_string(Host::default().state.join(GENERATED_FILE));
-        let text = generated.or_else(|_| generate())?;
-        path.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed(path))?;
-        fs::write(path, &text).map_err(failed(path))?;
+        let generated_file = fs::read_to_string(Host::default().state.join(GENERATED_FILE));
+        let text = generated_file.or_else(|_| generate_config())?;
+        path.parent().map_or(Ok(()), fs::create_dir_all).map_err(file_error(path))?;
+        fs::write(path, &text).map_err(file_error(path))?;
         print(format!("wrote {CONFIG}; {OPEN_PORTS_ADVICE}"))?;
     } else if !existing.host.swarm_setup {
-        let text = generate()?;
+        let text = generate_config()?;
         let message =
             format!("{CONFIG} has settings of its own; add what it lacks of these:\n\n{text}");
         return Err(Failure::failed(message));
@@ -77,7 +77,7 @@ pub(super) fn run() -> Result<(), Failure> {
     }
     for action in ["enable", "restart"] {
         let status = Command::new("systemctl").args([action, "heddle.service"]).status();
-        if !status.map_err(failed(Path::new("systemctl")))?.success() {
+        if !status.map_err(file_error(Path::new("systemctl")))?.success() {
             return Err(Failure::failed(format!("`systemctl {action} heddle.service` failed")));
         }
     }
@@ -89,14 +89,14 @@ pub(super) fn run() -> Result<(), Failure> {
 fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let wait = async { timeout(PLUGIN_TIMEOUT, NodeSetup::wait_for_plugin(engine)).await };
-    match runtime.map_err(failed(engine))?.block_on(wait) {
+    match runtime.map_err(file_error(engine))?.block_on(wait) {
         Ok(true) => print("Docker has the drivers heddle and heddle:swarm"),
         Ok(false) => print("Docker is not running; it gets heddle's drivers when it starts"),
         Err(_) => Err(Failure::failed("Docker lacks the plug-in: see `journalctl -u heddle`")),
     }
 }
 
-fn generate() -> Result<String, Failure> {
+fn generate_config() -> Result<String, Failure> {
     let routes = hostnet::routes::foreign(&Outside::default().device).map_err(netlink_failure)?;
     let network = free_subnet(&routes).map_or_else(String::new, |subnet| {
         format!(
@@ -112,12 +112,12 @@ fn generate() -> Result<String, Failure> {
          [cluster]\n\
          port = 7950\n\
          {network}{}",
-        underlay()?
+        underlay_table()?
     ))
 }
 
 /// The `[underlay]` table for the device of the default route; empty without one.
-fn underlay() -> Result<String, Failure> {
+fn underlay_table() -> Result<String, Failure> {
     let mut netlink = Netlink::open().map_err(netlink_failure)?;
     for address in DEFAULT_ROUTE_PROBES {
         let route = netlink.route(address, None).map_err(netlink_failure)?.unwrap_or_default();
@@ -133,13 +133,13 @@ fn underlay() -> Result<String, Failure> {
 /// The first candidate subnet that overlaps no route. Swarms and clusters allocate from the other
 /// end of 10.0.0.0/8, and Docker from 172.17.0.0 up to 192.168.255.255.
 fn free_subnet(routes: &[IpNet]) -> Option<IpNet> {
-    let private = (240..=254).map(|second| [10, second, 0, 0]).chain([[172, 16, 0, 0]]);
-    let mut subnets = private.map(|first| IpNet::new_assert(first.into(), 16));
+    let candidates = (240..=254).map(|second| [10, second, 0, 0]).chain([[172, 16, 0, 0]]);
+    let mut subnets = candidates.map(|first| IpNet::new_assert(first.into(), 16));
     subnets
         .find(|subnet| !routes.iter().any(|route| route.contains(subnet) || subnet.contains(route)))
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure {
+fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Failure {
     move |error| Failure::failed(format!("{}: {error}", path.display()))
 }
 
@@ -154,12 +154,12 @@ mod tests {
 
     #[test]
     fn the_default_subnet_avoids_the_routes_of_the_host() {
-        let chosen = |routes: &[&str]| {
+        let subnet_for = |routes: &[&str]| {
             let routes: Vec<_> = routes.iter().map(|route| route.parse().unwrap()).collect();
             free_subnet(&routes).map(|subnet| subnet.to_string())
         };
-        assert_eq!(chosen(&["10.240.7.0/24"]).as_deref(), Some("10.241.0.0/16"));
-        assert_eq!(chosen(&["10.0.0.0/8"]).as_deref(), Some("172.16.0.0/16"));
-        assert_eq!(chosen(&["10.0.0.0/8", "172.16.0.0/12"]), None);
+        assert_eq!(subnet_for(&["10.240.7.0/24"]).as_deref(), Some("10.241.0.0/16"));
+        assert_eq!(subnet_for(&["10.0.0.0/8"]).as_deref(), Some("172.16.0.0/16"));
+        assert_eq!(subnet_for(&["10.0.0.0/8", "172.16.0.0/12"]), None);
     }
 }

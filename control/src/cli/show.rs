@@ -128,14 +128,15 @@ pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
 /// Refreshes a topic: in place on a terminal, and otherwise by appending.
 fn watch(client: &Client, topic: Topic, path: &str, interval: Interval) -> Result<(), Failure> {
     let is_terminal = std::io::stdout().is_terminal();
-    let mut before: Option<(Instant, Table)> = None;
+    let mut previous: Option<(Instant, Table)> = None;
     loop {
-        let (now, shown) = (Instant::now(), render(topic, client.fetch(path)?)?);
-        let text = match shown {
+        let (now, output) = (Instant::now(), render(topic, client.fetch(path)?)?);
+        let text = match output {
             Shown::Text(text) => text,
             Shown::Counts(table) => {
-                let text = table.with_rates(before.as_ref().map(|(at, old)| (now - *at, old)));
-                before = Some((now, table));
+                let text =
+                    table.with_rates(previous.as_ref().map(|(time, old)| (now - *time, old)));
+                previous = Some((now, table));
                 text.to_string()
             }
         };
@@ -157,15 +158,15 @@ fn page(title: &str, text: &str, width: usize, height: usize) -> String {
     let line_count = text.lines().count();
     // Reserve a line for the title and one for the cursor.
     let available_lines = height.saturating_sub(2);
-    let (shown, hidden) = if line_count > available_lines {
+    let (shown_lines, is_truncated) = if line_count > available_lines {
         (available_lines.saturating_sub(1), true)
     } else {
         (line_count, false)
     };
-    let more = hidden.then(|| format!("and {} more lines", line_count - shown));
-    let lines = [title].into_iter().chain(text.lines().take(shown)).chain(more.as_deref());
-    let cut = |line: &str| line.chars().take(width).collect::<String>();
-    let lines: Vec<String> = lines.map(|line| format!("{}{}", cut(line), ERASE.0)).collect();
+    let footer = is_truncated.then(|| format!("and {} more lines", line_count - shown_lines));
+    let lines = [title].into_iter().chain(text.lines().take(shown_lines)).chain(footer.as_deref());
+    let truncate = |line: &str| line.chars().take(width).collect::<String>();
+    let lines: Vec<String> = lines.map(|line| format!("{}{}", truncate(line), ERASE.0)).collect();
     format!("{CURSOR_HOME}{}{}", lines.join("\n"), ERASE.1)
 }
 

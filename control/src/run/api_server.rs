@@ -27,18 +27,17 @@ pub(super) struct ApiServer {
 impl ApiServer {
     /// Serves the API, on the socket `inherited` from the old process if there is one.
     pub(super) fn start(daemon: Daemon, inherited: Option<OwnedFd>) -> Result<Self, RunError> {
-        let (allowed, path) = (AllowedClients::of_host(&daemon.host().viewers), &daemon.host().api);
-        let listening = match inherited {
+        let (clients, path) = (AllowedClients::of_host(&daemon.host().viewers), &daemon.host().api);
+        let listener = match inherited {
             Some(socket) => Socket::taken_over(path, socket)?,
-            None => Socket::bind(path, Some(&allowed))?,
+            None => Socket::bind(path, Some(&clients))?,
         };
-        let copied = listening.copy();
         let socket =
-            copied.map_err(|error| RunError::System("duplicating the API socket", error))?;
+            listener.copy().map_err(|e| RunError::System("duplicating the API socket", e))?;
         let (daemon, stop) = (Rc::new(RefCell::new(daemon)), Rc::new(Notify::new()));
         let (requests, upgrades) = unbounded_channel();
         let api = Api::new(Rc::clone(&daemon)).with_upgrades(requests);
-        let task = spawn_local(api.serve(listening, Rc::clone(&stop)));
+        let task = spawn_local(api.serve(listener, Rc::clone(&stop)));
         Ok(Self { daemon, stop, task, socket, upgrades })
     }
 

@@ -29,32 +29,31 @@ impl DockerTasks {
         host: &Host,
         inherited: Option<(PathBuf, OwnedFd)>,
     ) -> Result<Self, RunError> {
-        let mut started = Self::default();
+        let mut docker = Self::default();
         let inherited =
             inherited.map(|(path, socket)| Socket::taken_over(&path, socket)).transpose()?;
         if let Some(path) = &host.docker {
             let socket = inherited.filter(|socket| socket.is_at(path));
             let socket = socket.map_or_else(|| Socket::open(path), Ok)?;
-            let copied = socket.copy();
-            let copied =
-                copied.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
-            let duplicate = Socket::taken_over(Path::new(""), copied)?;
+            let fd = socket.copy();
+            let fd = fd.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
+            let duplicate = Socket::taken_over(Path::new(""), fd)?;
             let plugin = Plugin::open(&host.api, duplicate, &host.state, Scope::Local);
-            started
+            docker
                 .tasks
                 .spawn_local(plugin.map_err(|error| RunError::Docker(error.into()))?.serve());
-            started.docker = Some(socket);
+            docker.docker = Some(socket);
         }
         if let Some(engine) = &host.swarm {
             let watcher = Watcher::open(engine, &host.api, &host.state.join(SWARM_SERVICES_DIR));
-            started
+            docker
                 .tasks
                 .spawn_local(watcher.map_err(|error| RunError::Docker(error.into()))?.watch());
             if host.swarm_setup {
                 let state = host.state.join(SWARM_PLUGIN_DIR);
-                started.tasks.spawn_local(NodeSetup::new(engine, &host.api, &state).run());
+                docker.tasks.spawn_local(NodeSetup::new(engine, &host.api, &state).run());
             }
         }
-        Ok(started)
+        Ok(docker)
     }
 }

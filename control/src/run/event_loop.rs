@@ -39,11 +39,11 @@ pub(super) struct Signals {
 
 impl Signals {
     pub(super) fn install() -> Result<Self, RunError> {
-        let failed = |error| RunError::System("installing signal handlers", error);
+        let signal_error = |error| RunError::System("installing signal handlers", error);
         Ok(Self {
-            terminate: signal(SignalKind::terminate()).map_err(failed)?,
-            interrupt: signal(SignalKind::interrupt()).map_err(failed)?,
-            hangup: signal(SignalKind::hangup()).map_err(failed)?,
+            terminate: signal(SignalKind::terminate()).map_err(signal_error)?,
+            interrupt: signal(SignalKind::interrupt()).map_err(signal_error)?,
+            hangup: signal(SignalKind::hangup()).map_err(signal_error)?,
         })
     }
 }

@@ -65,17 +65,12 @@ const BASE_OPEN_FILES: usize = 64;
 
 /// Runs the switch with the configuration at `path` until it is stopped. `take_over` is the handoff
 /// protocol version of the old process in a hot restart.
-///
-/// # Errors
-///
-/// [`RunError`] if the daemon cannot start, or a worker thread has exited.
+/// Fails if the daemon cannot start, or a worker thread has exited.
 pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
     privileges::harden_process();
     let mut old_process = take_over.map(OldProcess::meet).transpose()?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| RunError::System("starting the control thread", error))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|e| RunError::System("starting the control thread", e))?;
     let result = LocalSet::new().block_on(&runtime, serve(path, old_process.as_mut()));
     if let (Some(old_process), Err(error)) = (&mut old_process, &result) {
         old_process.refuse(error);

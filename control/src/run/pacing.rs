@@ -20,7 +20,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 pub(super) struct Pacing {
     changes: Arc<Notify>,
-    /// `None` without netlink events: changes of the host are then found only by polling.
+    /// When the switch becomes idle. `None` without netlink events: host changes are then found only by polling.
     settled_at: Option<Instant>,
 }
 
@@ -58,13 +58,13 @@ fn open_monitor() -> Option<(Monitor, UdpSocket)> {
 }
 
 async fn watch_host(mut monitor: Monitor, socket: UdpSocket, changes: Arc<Notify>) {
-    let mut take = || match monitor.take() {
+    let mut take_events = || match monitor.take() {
         events if events.is_empty() => Err(io::ErrorKind::WouldBlock.into()),
         events => Ok(events),
     };
     // An overflow of the socket's buffer is an error event. This ends only with the runtime.
     while let Ok(mut events) =
-        socket.async_io(Interest::READABLE | Interest::ERROR, &mut take).await
+        socket.async_io(Interest::READABLE | Interest::ERROR, &mut take_events).await
     {
         // Neighbours change state all the time. The ports that depend on them are polled.
         if let RouteEvents::Of(changes) = &mut events {

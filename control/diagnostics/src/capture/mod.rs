@@ -68,7 +68,7 @@ pub const FULL_SNAPLEN: u32 = 256 << 10;
 pub const DEFAULT_BUFFER_BYTES: usize = 8 << 20;
 /// Allowed buffer sizes. The smallest holds the longest frame.
 pub const BUFFER_RANGE: std::ops::RangeInclusive<usize> = 128 << 10..=1 << 30;
-const ALL: &str = "all";
+const ALL_PORTS: &str = "all";
 
 /// A capture that goes on until [`Capture::stop`].
 pub struct Capture {
@@ -80,7 +80,7 @@ pub struct Capture {
     /// The table snapshot from which the interfaces were last named.
     named_by: Option<Arc<Tables>>,
     remaining: Option<u64>,
-    began: Duration,
+    start_time: Duration,
     /// A reusable buffer for the current frame.
     frame: Vec<u8>,
 }
@@ -106,10 +106,6 @@ const PORT_DROP_REASONS: [Reason; 3] = [PORT_FULL, PORT_FAILED, OVERSIZED];
 
 impl Capture {
     /// Starts the capture on every worker.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`] if the request is invalid or a worker has stopped.
     pub fn start(switch: &Switch, request: &Request) -> Result<Self, Error> {
         let model = switch.inventory.model();
         let filter = parse_filter(&[&request.filter], model)?;
@@ -117,8 +113,8 @@ impl Capture {
         if !BUFFER_RANGE.contains(&request.buffer) {
             return Err(Error::Buffer { found: request.buffer });
         }
-        let began = since_epoch();
-        let origin = began.saturating_sub(switch.plane.now().into());
+        let start_time = since_epoch();
+        let origin = start_time.saturating_sub(switch.plane.now().into());
         let mut capture = Self {
             selected,
             recordings: Vec::new(),
@@ -126,7 +122,7 @@ impl Capture {
             interfaces: HashMap::new(),
             named_by: None,
             remaining: request.count,
-            began,
+            start_time,
             frame: Vec::new(),
         };
         capture.name_interfaces(switch);
@@ -145,8 +141,8 @@ impl Capture {
         for worker in switch.plane.workers() {
             let (recorder, recording) =
                 CaptureSpec { port, filter, snaplen }.recorder(request.buffer);
-            let recorded = worker.ask(|worker| worker.engine().pipeline().record(Some(recorder)));
-            if let Err(error) = recorded {
+            let result = worker.ask(|worker| worker.engine().pipeline().record(Some(recorder)));
+            if let Err(error) = result {
                 self.stop(switch);
                 return Err(error);
             }
@@ -157,7 +153,7 @@ impl Capture {
 
     /// Returns the pcapng blocks that are ready, up to about `max_bytes` bytes.
     pub fn look(&mut self, switch: &Switch, max_bytes: usize) -> Vec<u8> {
-        if self.has_lost_its_port(switch) {
+        if self.is_port_gone(switch) {
             // Frames on the rings may belong to a new port with the same number.
             self.remaining = Some(0);
         }
@@ -181,7 +177,7 @@ impl Capture {
 
     /// Returns the end of the file: the statistics of each interface.
     pub fn finish(mut self, switch: &Switch) -> Vec<u8> {
-        let time = [self.began, since_epoch()];
+        let time = [self.start_time, since_epoch()];
         let mut ports: Vec<_> = self.interfaces.iter().collect();
         ports.sort_by_key(|(_, interface)| interface.number);
         for (&port, interface) in ports {
@@ -194,10 +190,10 @@ impl Capture {
     }
 
     /// Whether the selected port has been removed or replaced.
-    fn has_lost_its_port(&self, switch: &Switch) -> bool {
+    fn is_port_gone(&self, switch: &Switch) -> bool {
         self.selected
             .as_ref()
-            .is_some_and(|selected| find(switch, &selected.name) != Some(selected.identity()))
+            .is_some_and(|selected| find_port(switch, &selected.name) != Some(selected.identity()))
     }
 
     /// Adds interfaces for new and renamed ports.
@@ -209,7 +205,7 @@ impl Capture {
         let model = switch.inventory.model();
         let selected = self.selected.as_ref().map(|selected| selected.name.clone());
         let is_wanted = |name: &str| selected.as_deref().is_none_or(|selected| selected == name);
-        for (port, name, description) in described(model).filter(|(_, name, _)| is_wanted(name)) {
+        for (port, name, description) in named_ports(model).filter(|(_, name, _)| is_wanted(name)) {
             self.name_interface(switch, port, name, &description);
         }
         // Without a gateway, the host stack still sends IGMP and MLD queries.
@@ -240,12 +236,10 @@ impl Capture {
 
     /// Writes the oldest pending record. Returns whether there was one.
     fn write_next(&mut self, switch: &Switch) -> bool {
-        let waiting = self
-            .recordings
-            .iter_mut()
-            .filter_map(|recording| Some((recording.next_at()?, recording)));
-        let Some((_, oldest)) = waiting.min_by_key(|(at, _)| *at) else { return false };
-        let Some(record) = oldest.take(&mut self.frame) else { return false };
+        let recordings = self.recordings.iter_mut();
+        let pending = recordings.filter_map(|recording| Some((recording.next_at()?, recording)));
+        let Some((_, recording)) = pending.min_by_key(|(time, _)| *time) else { return false };
+        let Some(record) = recording.take(&mut self.frame) else { return false };
         if !self.interfaces.contains_key(&record.port) {
             let name = format!("port {}", record.port);
             self.name_interface(switch, record.port, &name, "removed during the capture");
@@ -262,11 +256,12 @@ impl Capture {
 impl SelectedPort {
     /// The port of this name, or `None` for all.
     fn named(switch: &Switch, name: &str) -> Result<Option<Self>, FilterError> {
-        if name == ALL {
+        if name == ALL_PORTS {
             return Ok(None);
         }
-        let found = find(switch, name).ok_or_else(|| FilterError::NoPort(name.to_owned()))?;
-        Ok(Some(Self { name: name.to_owned(), id: found.0, generation: found.1 }))
+        let (id, generation) =
+            find_port(switch, name).ok_or_else(|| FilterError::NoPort(name.to_owned()))?;
+        Ok(Some(Self { name: name.to_owned(), id, generation }))
     }
 
     fn identity(&self) -> (PortId, PortGeneration) {
@@ -274,13 +269,13 @@ impl SelectedPort {
     }
 }
 
-fn find(switch: &Switch, name: &str) -> Option<(PortId, PortGeneration)> {
+fn find_port(switch: &Switch, name: &str) -> Option<(PortId, PortGeneration)> {
     let port = switch.inventory.model().port(name)?;
     Some((port, switch.plane.tables().port(port).generation))
 }
 
 /// The named ports, each with a description.
-fn described(model: &Model) -> impl Iterator<Item = (PortId, &str, String)> {
+fn named_ports(model: &Model) -> impl Iterator<Item = (PortId, &str, String)> {
     let endpoints = model.endpoints.values().map(|endpoint| {
         (endpoint.id, model.port_name(endpoint), format!("network {}", endpoint.spec.network))
     });
@@ -298,9 +293,9 @@ fn missed(recordings: &[Recording], port: PortId) -> u64 {
 }
 
 fn device_drops(switch: &Switch, port: PortId) -> [u64; PORT_DROP_REASONS.len()] {
-    let counted = switch.ports.port(port);
+    let row = switch.ports.port(port);
     PORT_DROP_REASONS.map(|reason| {
-        counted.map_or(0, |port| sum(&port.counters, |counters| counters.drops.of(reason).read()))
+        row.map_or(0, |port| sum(&port.counters, |counters| counters.drops.of(reason).read()))
     })
 }
 
@@ -309,9 +304,9 @@ fn comment(
     before: [u64; PORT_DROP_REASONS.len()],
     after: [u64; PORT_DROP_REASONS.len()],
 ) -> Option<String> {
-    let counted = PORT_DROP_REASONS.iter().zip(before).zip(after);
-    let counted = counted.map(|((reason, before), after)| (reason, after.saturating_sub(before)));
-    let parts: Vec<String> = counted
+    let deltas = PORT_DROP_REASONS.iter().zip(before).zip(after);
+    let deltas = deltas.map(|((reason, before), after)| (reason, after.saturating_sub(before)));
+    let parts: Vec<String> = deltas
         .filter(|(_, count)| *count > 0)
         .map(|(&reason, count)| {
             let (symbol, sentence) = explain(reason);

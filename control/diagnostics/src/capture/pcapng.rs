@@ -37,15 +37,14 @@ pub(super) struct Statistics {
     pub(super) written: u64,
     /// Frames that were lost because a worker's ring was full.
     pub(super) missed: u64,
-    /// An optional comment.
     pub(super) comment: Option<String>,
 }
 
 /// The timestamp resolution as a negative power of ten (`if_tsresol`).
-const NANOSECONDS: u8 = 9;
+const NANOSECOND_RESOLUTION: u8 = 9;
 /// The direction in `epb_flags`.
-const INBOUND: u32 = 1;
-const OUTBOUND: u32 = 2;
+const FLAG_INBOUND: u32 = 1;
+const FLAG_OUTBOUND: u32 = 2;
 
 impl Pcapng {
     /// Starts a section. `origin` is the wall-clock time at which the workers' clock was zero.
@@ -66,7 +65,7 @@ impl Pcapng {
         let options = vec![
             IfName(Cow::Borrowed(name)),
             IfDescription(Cow::Borrowed(description)),
-            IfTsResol(NANOSECONDS),
+            IfTsResol(NANOSECOND_RESOLUTION),
         ];
         let block = InterfaceDescriptionBlock {
             linktype: DataLink::ETHERNET,
@@ -81,7 +80,7 @@ impl Pcapng {
 
     pub(super) fn frame(&mut self, interface: u32, record: &Record, bytes: &[u8]) {
         use EnhancedPacketOption::{Comment, Flags};
-        let direction = if record.event == Event::Sent { OUTBOUND } else { INBOUND };
+        let direction = if record.event == Event::Sent { FLAG_OUTBOUND } else { FLAG_INBOUND };
         let mut options = vec![Flags(direction)];
         options.extend(drop_comment(record.event).map(|text| Comment(text.into())));
         options.extend(offload_comment(record.offload).map(|text| Comment(text.into())));
@@ -123,8 +122,8 @@ impl Pcapng {
     }
 
     fn write<'a>(&mut self, block: impl PcapNgBlock<'a>) {
-        let written = self.writer.write_pcapng_block(block);
-        debug_assert!(written.is_ok(), "writing to memory cannot fail, and the interface exists");
+        let result = self.writer.write_pcapng_block(block);
+        debug_assert!(result.is_ok(), "writing to memory cannot fail, and the interface exists");
     }
 }
 
@@ -260,8 +259,8 @@ mod tests {
     #[test]
     fn comments_give_drop_reasons_and_pending_offloads() {
         let partial = Offload { checksum: Checksum::Partial, ..Offload::PLAIN };
-        let large = Offload { gso: Gso::Tcp4, gso_size: 1448, ..partial };
-        let comments = [Offload::PLAIN, partial, large].map(offload_comment);
+        let gso = Offload { gso: Gso::Tcp4, gso_size: 1448, ..partial };
+        let comments = [Offload::PLAIN, partial, gso].map(offload_comment);
         let expected = [
             None,
             Some("checksum offloaded".to_owned()),

@@ -58,10 +58,10 @@ impl Explanation {
         offload_to: impl FnOnce(Egress) -> Option<FlowOffload>,
     ) -> Self {
         let FrameTrace { events, reason, answers } = trace;
-        let lost = reason.map(Dropped::from);
-        let mut drops: Vec<Dropped> = events.iter().filter_map(drop_of).chain(lost).collect();
-        let mut seen = HashSet::new();
-        drops.retain(|drop| seen.insert(drop.reason.clone()));
+        let loss = reason.map(Dropped::from);
+        let mut drops: Vec<Dropped> = events.iter().filter_map(drop_of).chain(loss).collect();
+        let mut seen_reasons = HashSet::new();
+        drops.retain(|drop| seen_reasons.insert(drop.reason.clone()));
         let verdict = events.iter().rev().find_map(|event| match event {
             TraceEvent::Decided(verdict) => Some(*verdict),
             _ => None,
@@ -73,33 +73,31 @@ impl Explanation {
             Some(_) => drops.is_empty(),
             None => false,
         };
-        let (kernel, blocked) = kernel.map(|step| (step.text, step.drop)).unzip();
-        let blocked = blocked.flatten();
-        let passes = passes && blocked.is_none();
-        drops.extend(blocked);
+        let (kernel, kernel_drop) = kernel.map(|step| (step.text, step.drop)).unzip();
+        let kernel_drop = kernel_drop.flatten();
+        let passes = passes && kernel_drop.is_none();
+        drops.extend(kernel_drop);
         let offload = match verdict {
             Some(Verdict::Forward(egress)) if passes => offload_to(egress),
             _ => None,
         };
-        let all = to.into_iter().chain(egress_ports(answers)).map(|port| names.port(port));
+        let port_names = to.into_iter().chain(egress_ports(answers)).map(|port| names.port(port));
         let steps = |events: &[TraceEvent]| {
             events.iter().map(|event| TraceLine { told: event, names }.to_json()).collect()
         };
-        let (to, steps, answered) = (all.collect(), steps(events), steps(answers));
+        let (to, steps, replies) = (port_names.collect(), steps(events), steps(answers));
         let text = String::new();
-        let explained = Self { passes, to, drops, note, offload, steps, answers: answered, text };
-        let lines = events
-            .iter()
-            .chain(answers)
-            .map(|event| TraceLine { told: event, names }.without_timestamp());
+        let result = Self { passes, to, drops, note, offload, steps, answers: replies, text };
+        let all_events = events.iter().chain(answers);
+        let lines = all_events.map(|event| TraceLine { told: event, names }.without_timestamp());
         let lines = lines.chain(kernel.map(|text| format!("  kernel   {text}")));
-        let lines = lines.chain(explained.offload.as_ref().map(FlowOffload::line));
-        Self { text: explained.text(verdict, lines.collect()), ..explained }
+        let lines = lines.chain(result.offload.as_ref().map(FlowOffload::line));
+        Self { text: result.text(verdict, lines.collect()), ..result }
     }
 
-    fn text(&self, verdict: Option<Verdict>, walk: Vec<String>) -> String {
+    fn text(&self, verdict: Option<Verdict>, trace_lines: Vec<String>) -> String {
         let to = self.to.join(", ");
-        let end = match verdict {
+        let result_line = match verdict {
             _ if !self.passes => "result: not delivered".to_owned(),
             Some(Verdict::Reply(_)) => "result: answered by heddle".to_owned(),
             Some(Verdict::Punt(_)) if to.is_empty() => {
@@ -111,17 +109,17 @@ impl Explanation {
         let note = self.note.iter().map(|note| format!("note: {note}"));
         let advice = self.drops.iter().flat_map(|Dropped { reason, sentence, remedy }| {
             // Most traces already contain the description.
-            let is_in_trace = walk.iter().any(|line| line.contains(sentence));
+            let is_in_trace = trace_lines.iter().any(|line| line.contains(sentence));
             let description = (!is_in_trace).then(|| format!("  {reason}: {sentence}"));
             description.into_iter().chain([format!("  to pass: {remedy}")])
         });
         let advice: Vec<String> = advice.collect();
-        note.chain(walk).chain([end]).chain(advice).collect::<Vec<_>>().join("\n")
+        note.chain(trace_lines).chain([result_line]).chain(advice).collect::<Vec<_>>().join("\n")
     }
 }
 
 fn drop_of(event: &TraceEvent) -> Option<Dropped> {
-    let refused = |symbol: &str, sentence: &str, remedy: &str| {
+    let dropped = |symbol: &str, sentence: &str, remedy: &str| {
         let [reason, sentence, remedy] = [symbol, sentence, remedy].map(str::to_owned);
         Some(Dropped { reason, sentence, remedy })
     };
@@ -130,23 +128,23 @@ fn drop_of(event: &TraceEvent) -> Option<Dropped> {
         | TraceEvent::Refused(_, Verdict::Drop(reason)) => Some((*reason).into()),
         TraceEvent::TooBig { .. } | TraceEvent::Returned(IcmpCause::TooBig(_)) => {
             let sentence = "The packet exceeds the path MTU; the sender gets an ICMP error.";
-            refused("too_big", sentence, remedy(drops::TOO_BIG))
+            dropped("too_big", sentence, remedy(drops::TOO_BIG))
         }
         TraceEvent::Returned(IcmpCause::NoRoute) => {
             let sentence = "The gateway has no route to the destination and returns an ICMP error.";
-            refused("no_route", sentence, remedy(drops::NO_ROUTE))
+            dropped("no_route", sentence, remedy(drops::NO_ROUTE))
         }
         TraceEvent::Returned(IcmpCause::NoHost) => {
             let sentence = "No endpoint has the address; the gateway returns an ICMP error.";
-            refused("no_host", sentence, "Assign the address to an endpoint of the network.")
+            dropped("no_host", sentence, "Assign the address to an endpoint of the network.")
         }
         TraceEvent::Returned(IcmpCause::NoPort) | TraceEvent::Reset => {
             let sentence = "No backend serves this port; the sender gets a reset or an ICMP error.";
-            refused("no_backend", sentence, remedy(drops::NO_BACKEND))
+            dropped("no_backend", sentence, remedy(drops::NO_BACKEND))
         }
         TraceEvent::Returned(IcmpCause::Expired) => {
             let sentence = "The packet's TTL or hop limit has expired.";
-            refused("expired", sentence, "Send the packet with a higher TTL or hop limit.")
+            dropped("expired", sentence, "Send the packet with a higher TTL or hop limit.")
         }
         _ => None,
     }

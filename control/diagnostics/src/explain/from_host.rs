@@ -29,7 +29,7 @@ pub(super) struct HostView<'a> {
 impl HostView<'_> {
     /// The frame that the kernel hands to heddle, and the kernel's step before that. `None` if the flow does not
     /// enter through the kernel.
-    pub(super) fn arrive(
+    pub(super) fn build_arrival(
         &self,
         request: &Question,
         is_syn: bool,
@@ -93,24 +93,22 @@ impl HostView<'_> {
         let mut ports = model.endpoints.values().filter(|port| port.is_host_port());
         let port = ports.find(|port| device_of(model, port) == Some(&device.name))?;
         let resident = model.resident(port.segment, &BackendTarget::Address(address, None));
-        Some((port, [port.mac, resident.map_or(RELAY_MAC, |found| found.mac)], &device.name))
+        Some((port, [port.mac, resident.map_or(RELAY_MAC, |neighbor| neighbor.mac)], &device.name))
     }
 
     fn is_endpoint(&self, address: IpAddr) -> bool {
         let target = BackendTarget::Address(address, None);
-        self.model
-            .networks
-            .values()
-            .any(|network| self.model.resident(network.id, &target).is_some())
+        let mut networks = self.model.networks.values();
+        networks.any(|network| self.model.resident(network.id, &target).is_some())
     }
 
     /// The DNAT target of a published port, unless AF_XDP takes it first.
     fn target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
         let underlay = self.model.underlay.as_deref();
-        let is_underlay = underlay.is_some_and(|value| value.address == to.ip());
+        let is_underlay = underlay.is_some_and(|underlay| underlay.address == to.ip());
         let mut bypassed = self.setup.bypassed.iter();
         let is_bypassed = is_underlay
-            && bypassed.any(|(value, ports)| *value == protocol && ports.contains(&to.port()));
+            && bypassed.any(|(number, ports)| *number == protocol && ports.contains(&to.port()));
         let is_local = is_underlay || !self.is_live || UdpSocket::bind((to.ip(), 0)).is_ok();
         self.networks
             .target(self.setup, protocol, to)

@@ -101,7 +101,7 @@ impl<'m> IngressPort<'m> {
 }
 
 /// Builds the frame of a request. A TCP flow gets a SYN if `is_syn`, and otherwise an ACK.
-pub(super) fn arrive(
+pub(super) fn build_arrival(
     model: &Model,
     request: &Question,
     is_syn: bool,
@@ -115,11 +115,11 @@ pub(super) fn arrive(
             let ingress = from.map_or_else(|| find_sender(model, flow), Ok)?;
             match ingress {
                 IngressPort::Underlay(underlay) => from_outside(underlay, flow, is_syn),
-                ingress => InternalFlow::new(model, ingress, flow)?.arrive(flow, is_syn),
+                ingress => InternalFlow::new(model, ingress, flow)?.build_arrival(flow, is_syn),
             }
         }
         Packet::Frame(hex) => {
-            let mut frame = bytes(hex).ok_or(RequestError::NotHex)?;
+            let mut frame = decode_hex(hex).ok_or(RequestError::NotHex)?;
             crate::addresses::complete(model, from.map(port), &mut frame);
             let port = from.map_or_else(|| port_of_source(model, &frame), |from| Ok(port(from)))?;
             Ok(Arrival { port, frame, ends: None, note: None })
@@ -136,7 +136,7 @@ fn port(ingress: IngressPort<'_>) -> PortId {
     }
 }
 
-fn bytes(hex: &str) -> Option<Vec<u8>> {
+fn decode_hex(hex: &str) -> Option<Vec<u8>> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let (pairs, rest) = hex.as_bytes().as_chunks::<2>();
     let pair = |[high, low]: &[u8; 2]| Some(digit(*high)? << 4 | digit(*low)?);
@@ -147,8 +147,8 @@ fn bytes(hex: &str) -> Option<Vec<u8>> {
 fn port_of_source(model: &Model, frame: &[u8]) -> Result<PortId, RequestError> {
     let source = frame.get(6..12).and_then(|bytes| Some(MacAddr(*bytes.first_chunk()?)));
     let find_endpoint = |mac: MacAddr| model.members().find(|endpoint| endpoint.mac == mac);
-    let found = source.and_then(find_endpoint).map(|endpoint| endpoint.id);
-    found.ok_or_else(|| RequestError::NoSender(source.unwrap_or_default().to_string()))
+    let port = source.and_then(find_endpoint).map(|endpoint| endpoint.id);
+    port.ok_or_else(|| RequestError::NoSender(source.unwrap_or_default().to_string()))
 }
 
 /// Derives a flow's ingress port from its source.
@@ -163,19 +163,17 @@ fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, Req
         local
             .or_else(|| Some(IngressPort::Peer(model.peers.get(model.host(network.id, &target)?)?)))
     };
-    let mut found: Vec<_> = model.networks.values().filter_map(ingress).collect();
-    if found.len() > 1 {
-        let ports = found.iter().map(|ingress| ingress.name().to_owned()).collect();
+    let mut candidates: Vec<_> = model.networks.values().filter_map(ingress).collect();
+    if candidates.len() > 1 {
+        let ports = candidates.iter().map(|ingress| ingress.name().to_owned()).collect();
         return Err(RequestError::Ambiguous(flow.source.host.to_string(), ports));
     }
     let external = || match flow.source.host {
         Host::Address(source) => find_outside(model, source, &flow.destination.host),
         Host::Name(_) => None,
     };
-    found
-        .pop()
-        .or_else(external)
-        .ok_or_else(|| RequestError::NoSender(flow.source.host.to_string()))
+    let no_sender = || RequestError::NoSender(flow.source.host.to_string());
+    candidates.pop().or_else(external).ok_or_else(no_sender)
 }
 
 /// The ingress port of a source that is not an endpoint: the underlay for this host's own address, or else a parent.
@@ -225,8 +223,8 @@ pub(super) fn build_packet(
     ends: [SocketAddr; 2],
     is_syn: bool,
 ) -> Result<(u16, Vec<u8>), RequestError> {
-    let build_packet = packet(flow.protocol, ends, flow.payload, is_syn);
-    build_packet.ok_or(RequestError::Versions(ends[0].ip(), ends[1].ip()))
+    packet(flow.protocol, ends, flow.payload, is_syn)
+        .ok_or(RequestError::Versions(ends[0].ip(), ends[1].ip()))
 }
 
 /// A flow whose sender is inside a network.
@@ -250,9 +248,9 @@ enum NextHop {
 
 impl<'m> InternalFlow<'m> {
     fn new(model: &'m Model, ingress: IngressPort<'m>, flow: &Flow) -> Result<Self, RequestError> {
-        let network = network(model, ingress, flow)?;
-        let (segment, vlan) = link(ingress, network, flow.vlan);
-        let ends = ends(model, network, segment, ingress, flow)?;
+        let network = select_network(model, ingress, flow)?;
+        let (segment, vlan) = segment_and_vlan(ingress, network, flow.vlan);
+        let ends = resolve_ends(model, network, segment, ingress, flow)?;
         let target = BackendTarget::Address(ends[0], None);
         let mac = match ingress {
             IngressPort::Endpoint(endpoint) => endpoint.mac,
@@ -261,10 +259,10 @@ impl<'m> InternalFlow<'m> {
         Ok(Self { model, ingress, network, segment, vlan, ends, mac })
     }
 
-    fn arrive(&self, flow: &Flow, is_syn: bool) -> Result<Arrival, RequestError> {
+    fn build_arrival(&self, flow: &Flow, is_syn: bool) -> Result<Arrival, RequestError> {
         let ends = sockets(flow, self.ends)?;
         let packet = build_packet(flow, ends, is_syn)?;
-        let (frame, note) = match self.next() {
+        let (frame, note) = match self.next_hop() {
             NextHop::Mac(to) => (frame([self.mac, to], self.vlan, &packet), None),
             NextHop::Unknown(address) => {
                 let note = format!(
@@ -278,14 +276,14 @@ impl<'m> InternalFlow<'m> {
             }
         };
         let (port, frame) = match self.ingress {
-            IngressPort::Peer(peer) => self.wrap(peer, &frame)?,
+            IngressPort::Peer(peer) => self.encapsulate(peer, &frame)?,
             ingress => (port(ingress), frame),
         };
         Ok(Arrival { port, frame, ends: Some(ends), note })
     }
 
     /// The frame's next hop: the destination if it is on the link, and otherwise the router.
-    fn next(&self) -> NextHop {
+    fn next_hop(&self) -> NextHop {
         let [source, destination] = self.ends;
         let spec = &self.network.spec;
         let subnet = spec.subnet_of(source);
@@ -299,21 +297,21 @@ impl<'m> InternalFlow<'m> {
             let reserved = spec.reserved.iter().find(|reserved| reserved.name == name);
             reserved.map(|reserved| reserved.address).or_else(|| subnet?.gateway)
         };
-        let next = if is_on_link { destination } else { router().unwrap_or(destination) };
-        let is_gateway = spec.subnets.iter().any(|subnet| subnet.gateway == Some(next));
+        let next_hop = if is_on_link { destination } else { router().unwrap_or(destination) };
+        let is_gateway = spec.subnets.iter().any(|subnet| subnet.gateway == Some(next_hop));
         let mut services = self.model.services.values();
-        let is_service =
-            services.any(|service| service.segment == self.segment && service.vips.contains(&next));
+        let is_service = services
+            .any(|service| service.segment == self.segment && service.vips.contains(&next_hop));
         if is_gateway || is_service {
             return NextHop::Mac(self.network.gateway_mac);
         }
-        let resident = self.model.resident(self.segment, &BackendTarget::Address(next, None));
-        resident.map_or(NextHop::Unknown(next), |resident| NextHop::Mac(resident.mac))
+        let resident = self.model.resident(self.segment, &BackendTarget::Address(next_hop, None));
+        resident.map_or(NextHop::Unknown(next_hop), |resident| NextHop::Mac(resident.mac))
     }
 
     /// Encapsulates a frame as a peer sends it. An encrypted packet is simulated after decryption, at the peer's
     /// port.
-    fn wrap(&self, peer: &Peer, inner: &[u8]) -> Result<(PortId, Vec<u8>), RequestError> {
+    fn encapsulate(&self, peer: &Peer, inner: &[u8]) -> Result<(PortId, Vec<u8>), RequestError> {
         let no_network = || RequestError::NoNetwork(peer.spec.name.clone());
         let underlay = self.model.underlay.as_ref().ok_or_else(no_network)?;
         let vni = self.network.vni.ok_or_else(no_network)?;
@@ -328,34 +326,30 @@ impl<'m> InternalFlow<'m> {
 
 /// The network in which a flow starts. If the port carries several, prefers one that contains the source or the
 /// destination.
-fn network<'m>(
+fn select_network<'m>(
     model: &'m Model,
     ingress: IngressPort<'m>,
     flow: &Flow,
 ) -> Result<&'m Network, RequestError> {
-    let carried = || {
-        model
-            .networks
-            .values()
-            .map(|network| &**network)
-            .filter(move |network| ingress.is_in(network))
-    };
+    let networks = || model.networks.values().map(|network| &**network);
+    let networks = || networks().filter(move |network| ingress.is_in(network));
     let contains = |network: &&Network, end: &End| match &end.host {
         Host::Address(address) => network.spec.subnet_of(*address).is_some(),
         Host::Name(name) => {
             model.resident(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
         }
     };
-    let find = |end| carried().find(|network| contains(network, end));
-    let found = find(&flow.source).or_else(|| find(&flow.destination)).or_else(|| carried().next());
-    found.ok_or_else(|| RequestError::NoNetwork(ingress.name().to_owned()))
+    let find = |end| networks().find(|network| contains(network, end));
+    let network =
+        find(&flow.source).or_else(|| find(&flow.destination)).or_else(|| networks().next());
+    network.ok_or_else(|| RequestError::NoNetwork(ingress.name().to_owned()))
 }
 
 /// The segment of a network at an ingress port, and its VLAN tag there.
-fn link(
+fn segment_and_vlan(
     ingress: IngressPort<'_>,
     network: &Network,
-    wanted: Option<u16>,
+    vlan: Option<u16>,
 ) -> (SegmentId, Option<u16>) {
     let tag = |trunk: &Trunk, segment| match trunk.tagging(segment) {
         Some(Tagging::Tagged(vid)) => Some(vid.number()),
@@ -364,23 +358,23 @@ fn link(
     match (ingress, &network.trunk) {
         // A network with several VLANs defaults to the native one.
         (_, Some(trunk)) => {
-            let first = || trunk.segments().next().map(|(segment, _)| segment);
+            let first_segment = || trunk.segments().next().map(|(segment, _)| segment);
             let native = Some(trunk.segment(0)).filter(|segment| *segment != SegmentId::NONE);
-            let segment = match wanted {
+            let segment = match vlan {
                 Some(vid) => trunk.segment(vid),
-                None => native.or_else(first).unwrap_or_default(),
+                None => native.or_else(first_segment).unwrap_or_default(),
             };
-            (segment, wanted.or_else(|| tag(trunk, segment)))
+            (segment, vlan.or_else(|| tag(trunk, segment)))
         }
         (IngressPort::Uplink(uplink), None) => {
-            (network.id, wanted.or_else(|| tag(&uplink.trunk, network.id)))
+            (network.id, vlan.or_else(|| tag(&uplink.trunk, network.id)))
         }
-        (_, None) => (network.id, wanted),
+        (_, None) => (network.id, vlan),
     }
 }
 
 /// Resolves the source and destination to addresses, of the same IP version if possible.
-fn ends(
+fn resolve_ends(
     model: &Model,
     network: &Network,
     segment: SegmentId,
@@ -405,8 +399,8 @@ fn ends(
         return Err(RequestError::NoReceiver(name, network));
     }
     let pairs = from.iter().flat_map(|from| to.iter().map(move |to| [*from, *to]));
-    let same = pairs.clone().find(|[from, to]| from.is_ipv4() == to.is_ipv4());
+    let same_version = pairs.clone().find(|[from, to]| from.is_ipv4() == to.is_ipv4());
     let no_sender =
         || RequestError::NoSender(format!("{}` at `{}", flow.source.host, ingress.name()));
-    same.or_else(|| pairs.clone().next()).ok_or_else(no_sender)
+    same_version.or_else(|| pairs.clone().next()).ok_or_else(no_sender)
 }

@@ -42,7 +42,7 @@ use crate::replay::engine::{OfflineEngine, SEED, egress_ports};
 use crate::trace::Names;
 use from_host::HostView;
 use host_kernel::{HostCapture, KernelStep};
-use ingress::{Arrival, arrive};
+use ingress::{Arrival, build_arrival};
 use offload::OffloadState;
 
 pub use explanation::{Dropped, Explanation};
@@ -119,14 +119,11 @@ impl Simulator {
             flows: has_rules.then(|| Arc::clone(plane.flows())),
             offload: OffloadState::of(plane),
         };
+        let setup = switch.host_network.applied().cloned();
         Self {
             model: model.clone(),
             paths: switch.ways().rehearsal(model),
-            host: switch
-                .host_network
-                .applied()
-                .cloned()
-                .zip(Some(switch.host_network.networks().clone())),
+            host: setup.zip(Some(switch.host_network.networks().clone())),
             active_ports: active_ports.map(|(id, _)| *id).collect(),
             now: plane.now(),
             live: Some(live),
@@ -134,10 +131,6 @@ impl Simulator {
     }
 
     /// The state of a switch that has just started with a configuration file, with all its ports active.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Config`].
     pub fn planned(path: &Path) -> Result<Self, Error> {
         let model::check::Summary { model, .. } = model::check::check(path)?;
         let peers: Vec<PortId> = model.peers.values().map(|peer| peer.id).collect();
@@ -149,24 +142,20 @@ impl Simulator {
     }
 
     /// Simulates a packet, and explains the result.
-    ///
-    /// # Errors
-    ///
-    /// [`enum@Error`].
     pub fn explain(&self, request: &Question) -> Result<Explanation, Error> {
-        let (mut arrival, before) = self.arrive(request, true)?;
+        let (mut arrival, step) = self.build_arrival(request, true)?;
         let live = self.live.as_ref();
-        let copy = |table| self.copy(table, &arrival);
+        let copy_table = |table| self.copy_conntrack(table, &arrival);
         let copies = ConntrackCopies {
-            connections: copy(live.and_then(|live| live.connections.as_deref()))?,
-            flows: copy(live.and_then(|live| live.flows.as_deref()))?,
+            connections: copy_table(live.and_then(|live| live.connections.as_deref()))?,
+            flows: copy_table(live.and_then(|live| live.flows.as_deref()))?,
         };
         if let Some((copies, ends)) = copies.connections.as_ref().zip(arrival.ends)
             && copies
                 .iter(self.now.tick())
                 .any(|(connection, phase)| !phase.is_over() && has_sockets(&connection, ends))
         {
-            arrival = self.arrive(request, false)?.0;
+            arrival = self.build_arrival(request, false)?.0;
         }
         let mut engine = self.engine(&arrival, copies)?;
         let clock = Arc::new(ReplayClock::default());
@@ -196,11 +185,11 @@ impl Simulator {
         let names = Names::of(&self.model);
         let offload =
             |egress| Some(live?.offload.check(&live?.tables, &names, &arrival, &trace, egress));
-        Ok(Explanation::of(&trace, &names, arrival.note.clone(), before.or(kernel), offload))
+        Ok(Explanation::of(&trace, &names, arrival.note.clone(), step.or(kernel), offload))
     }
 
     /// The frame of a request, and the host kernel's step before it.
-    fn arrive(
+    fn build_arrival(
         &self,
         request: &Question,
         is_syn: bool,
@@ -208,30 +197,23 @@ impl Simulator {
         if let Some((setup, networks)) = &self.host {
             let host =
                 HostView { model: &self.model, setup, networks, is_live: self.live.is_some() };
-            if let Some(arrival) = host.arrive(request, is_syn)? {
+            if let Some(arrival) = host.build_arrival(request, is_syn)? {
                 return Ok(arrival);
             }
         }
-        Ok((arrive(&self.model, request, is_syn)?, None))
+        Ok((build_arrival(&self.model, request, is_syn)?, None))
     }
 
     /// The ports that lead to the host's kernel, and the names of their devices there.
     fn host_devices(&self) -> BTreeMap<PortId, &str> {
-        let all = self
-            .model
-            .endpoints
-            .values()
-            .filter(|port| port.is_host_port() || port.spec.name == OUTSIDE);
-        all.filter_map(|port| Some((port.id, from_host::device_of(&self.model, port)?))).collect()
+        let ports = self.model.endpoints.values();
+        let ports = ports.filter(|port| port.is_host_port() || port.spec.name == OUTSIDE);
+        ports.filter_map(|port| Some((port.id, from_host::device_of(&self.model, port)?))).collect()
     }
 
-    /// The kernel's MAC address on such a port.
+    /// The kernel's MAC address on a port that leads to the host.
     fn gateway_mac(&self, port: PortId) -> Option<MacAddr> {
-        self.model
-            .endpoints
-            .values()
-            .find(|endpoint| endpoint.id == port)
-            .map(|endpoint| endpoint.mac)
+        Some(self.model.endpoints.values().find(|endpoint| endpoint.id == port)?.mac)
     }
 
     /// An offline engine with copies of the state that concerns the packet.
@@ -264,7 +246,7 @@ impl Simulator {
     }
 
     /// Copies the conntrack entries that have an address which occurs in the frame.
-    fn copy(
+    fn copy_conntrack(
         &self,
         table: Option<&conntrack::Table>,
         arrival: &Arrival,
@@ -277,12 +259,9 @@ impl Simulator {
             IpAddr::V6(address) => v6.has(address.octets()),
         };
         let lines = SharedLines::create("heddle-explain", conntrack::LAYOUT, table.lines())?;
-        let copy = table.copy(lines, self.now.tick(), |connection| {
-            is_named(connection.client)
-                || is_named(connection.backend)
-                || is_named(connection.service)
-        });
-        Ok(Some(copy))
+        Ok(Some(table.copy(lines, self.now.tick(), |connection| {
+            [connection.client, connection.backend, connection.service].into_iter().any(is_named)
+        })))
     }
 }
 

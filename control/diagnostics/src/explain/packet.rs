@@ -41,7 +41,7 @@ pub(super) fn packet(
     let (ethertype, ip) = ip_builder(source.ip(), destination.ip(), 64)?;
     let (from, to) = (source.port(), destination.port());
     let (payload, mut packet) = (vec![0; payload.into()], Vec::new());
-    let written = match (protocol, ethertype) {
+    let result = match (protocol, ethertype) {
         (Protocol::Tcp, _) => {
             let tcp = ip.tcp(from, to, 1, u16::MAX);
             let tcp = if is_syn { tcp.syn() } else { tcp.ack(1) };
@@ -59,7 +59,7 @@ pub(super) fn packet(
         }
     };
     // Writing fails only for an oversized packet.
-    written.ok().map(|()| (ethertype, packet))
+    result.ok().map(|()| (ethertype, packet))
 }
 
 pub(super) fn neighbor_request(

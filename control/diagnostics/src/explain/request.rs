@@ -99,15 +99,15 @@ impl FromStr for End {
         if let Ok(address) = text.parse() {
             return Ok(Self { host: Host::Address(address), port: None });
         }
-        let bad = || BadEnd(text.to_owned());
+        let syntax_error = || BadEnd(text.to_owned());
         let (name, port) = match text.split_once(':') {
-            Some((name, port)) => (name, Some(port.parse().map_err(|_| bad())?)),
+            Some((name, port)) => (name, Some(port.parse().map_err(|_| syntax_error())?)),
             None => (text, None),
         };
         let is_name = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
         let is_address = name.chars().all(|c| c.is_ascii_digit() || c == '.');
         if is_address || !name.chars().all(is_name) {
-            return Err(bad());
+            return Err(syntax_error());
         }
         Ok(Self { host: Host::Name(name.to_owned()), port })
     }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::*;
 
-const FILE: &str = r#"
+const CONFIG: &str = r#"
 [underlay]
 device = "eth9"
 address = "192.0.2.11"
@@ -88,7 +88,7 @@ fn run_explain(simulator: &Simulator, words: &str) -> Explanation {
 
 #[test]
 fn delivered_packets_show_their_steps_and_egress_port() {
-    let simulator = simulator(FILE);
+    let simulator = simulator(CONFIG);
     for (words, to, line) in [
         ("tcp web-1 web-2:80", "web-2", "  locate   configured on web-2"),
         ("udp 10.0.9.65:67 10.0.9.66:257", "web-2", "udp 67 > 257"),
@@ -112,41 +112,38 @@ fn delivered_packets_show_their_steps_and_egress_port() {
         ("tcp lan-1 192.168.10.9:22", "eth8", "lan-1 in lan"),
         ("tcp 192.168.10.9 lan-1:22 from eth8", "lan-1", "  vlan     10: lan"),
     ] {
-        let explained = run_explain(&simulator, words);
-        assert!(explained.passes && explained.drops.is_empty(), "{words}: {}", explained.text);
-        assert!(explained.to.iter().any(|port| port == to), "{words}: {}", explained.text);
-        assert!(explained.text.contains(line), "{words}: {line} is not in\n{}", explained.text);
+        let result = run_explain(&simulator, words);
+        assert!(result.passes && result.drops.is_empty(), "{words}: {}", result.text);
+        assert!(result.to.iter().any(|port| port == to), "{words}: {}", result.text);
+        assert!(result.text.contains(line), "{words}: {line} is not in\n{}", result.text);
     }
 }
 
 #[test]
 fn encrypted_network_shows_encryption_and_accepts_replies() {
     let with_fingerprint = format!("\"192.0.2.12\"\nfingerprint = \"sha256:{}\"", "ab".repeat(32));
-    let file = FILE.replace("\"192.0.2.12\"", &with_fingerprint);
+    let file = CONFIG.replace("\"192.0.2.12\"", &with_fingerprint);
     let simulator = simulator(&file.replace("\"overlay\"", "\"overlay\"\nencrypted = true"));
-    let out = run_explain(&simulator, "tcp web-1 web-3:80");
-    assert!(
-        out.passes && out.text.contains("  encrypt  esp 0x00000100, sequence 1"),
-        "{}",
-        out.text
-    );
-    let back = run_explain(&simulator, "tcp web-3 web-1:80");
-    assert_eq!((back.passes, &*back.to), (true, &["web-1".to_owned()][..]), "{}", back.text);
+    let egress = run_explain(&simulator, "tcp web-1 web-3:80");
+    let text = &egress.text;
+    assert!(egress.passes && text.contains("  encrypt  esp 0x00000100, sequence 1"), "{text}");
+    let reply = run_explain(&simulator, "tcp web-3 web-1:80");
+    assert_eq!((reply.passes, &*reply.to), (true, &["web-1".to_owned()][..]), "{}", reply.text);
 }
 
 #[test]
-fn packets_for_the_gateway_show_who_answers() {
-    let simulator = simulator(FILE);
-    let end = |words| run_explain(&simulator, words).text.lines().last().unwrap().to_owned();
-    assert_eq!(end("udp web-1 10.0.9.1:53"), "result: delivered to the host stack");
-    assert_eq!(end("tcp web-1 10.0.9.1:22"), "result: forwarded to _host.web");
-    assert_eq!(end("tcp web-1 10.0.9.2:22"), "result: answered by the host stack via web-1");
-    assert_eq!(end("icmp web-1 10.0.9.1"), "result: answered by heddle");
+fn result_line_names_the_receiver_of_gateway_traffic() {
+    let simulator = simulator(CONFIG);
+    let verdict = |words| run_explain(&simulator, words).text.lines().last().unwrap().to_owned();
+    assert_eq!(verdict("udp web-1 10.0.9.1:53"), "result: delivered to the host stack");
+    assert_eq!(verdict("tcp web-1 10.0.9.1:22"), "result: forwarded to _host.web");
+    assert_eq!(verdict("tcp web-1 10.0.9.2:22"), "result: answered by the host stack via web-1");
+    assert_eq!(verdict("icmp web-1 10.0.9.1"), "result: answered by heddle");
 }
 
 #[test]
 fn dropped_packet_shows_its_reason_and_remedy() {
-    let simulator = simulator(FILE);
+    let simulator = simulator(CONFIG);
     for (words, reason, remedy) in [
         ("tcp alone-1 alone-2:80", "isolated", "Turn off `isolated`"),
         ("tcp web-1 web-2:80 from web-2", "spoofed_ip", "`anti_spoof = false`"),
@@ -155,33 +152,30 @@ fn dropped_packet_shows_its_reason_and_remedy() {
         ("tcp 198.51.100.7 192.0.2.11:22", "not_tunneled", "`published`"),
         ("udp 10.0.9.71 web-1:67 from host-b", "spoofed_remote", "[[remote]]"),
     ] {
-        let explained = run_explain(&simulator, words);
-        assert!(!explained.passes, "{words}: {}", explained.text);
-        assert_eq!(explained.drops[0].reason, reason, "{words}: {}", explained.text);
-        assert!(explained.drops[0].remedy.contains(remedy), "{words}: {}", explained.text);
-        assert!(explained.text.contains(&format!("to pass: {}", explained.drops[0].remedy)));
+        let result = run_explain(&simulator, words);
+        assert!(!result.passes, "{words}: {}", result.text);
+        assert_eq!(result.drops[0].reason, reason, "{words}: {}", result.text);
+        assert!(result.drops[0].remedy.contains(remedy), "{words}: {}", result.text);
+        assert!(result.text.contains(&format!("to pass: {}", result.drops[0].remedy)));
     }
 }
 
 #[test]
 fn unknown_destination_shows_the_arp_or_nd_request() {
-    let simulator = simulator(FILE);
+    let simulator = simulator(CONFIG);
     for (words, line) in [
         ("tcp web-1 10.0.9.200:80", "arp 10.0.9.65 asks for 10.0.9.200"),
         ("tcp web-1 [fd00:9::200]:80", "icmp6 type 135"),
     ] {
-        let explained = run_explain(&simulator, words);
-        assert!(
-            explained.note.as_deref().is_some_and(|note| note.contains("200")),
-            "{explained:?}"
-        );
-        assert!(explained.text.contains(line), "{}", explained.text);
+        let result = run_explain(&simulator, words);
+        assert!(result.note.as_deref().is_some_and(|note| note.contains("200")), "{result:?}");
+        assert!(result.text.contains(line), "{}", result.text);
     }
 }
 
 #[test]
 fn invalid_requests_name_the_problem() {
-    let simulator = simulator(FILE);
+    let simulator = simulator(CONFIG);
     for (words, text) in [
         ("tcp web-1 web-2", "`web-2` has no port"),
         ("tcp web-9 web-2:80", "unknown source `web-9`"),
@@ -190,29 +184,29 @@ fn invalid_requests_name_the_problem() {
         ("tcp 10.0.9.65 [fd00:9::66]:80", "different IP versions"),
         ("tcp 203.0.113.9 10.0.9.65:80", "specify the ingress port with --from"),
     ] {
-        let refused = simulator.explain(&request(words)).unwrap_err().to_string();
-        assert!(refused.contains(text), "{words}: {refused}");
+        let error = simulator.explain(&request(words)).unwrap_err().to_string();
+        assert!(error.contains(text), "{words}: {error}");
     }
 }
 
 #[test]
 fn raw_frame_enters_at_the_port_of_its_source_mac() {
-    let simulator = simulator(FILE);
-    let arrival = arrive(&simulator.model, &request("tcp web-1 web-2:80"), true).unwrap();
+    let simulator = simulator(CONFIG);
+    let arrival = build_arrival(&simulator.model, &request("tcp web-1 web-2:80"), true).unwrap();
     let hex = |frame: &[u8]| frame.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let run_explain = |frame: String, from: Option<&str>| {
         simulator.explain(&Question { from: from.map(str::to_owned), packet: Packet::Frame(frame) })
     };
     assert_eq!(run_explain(hex(&arrival.frame), None).unwrap().to, ["web-2"]);
-    let moved = run_explain(hex(&arrival.frame), Some("web-2")).unwrap();
-    assert_eq!(moved.drops[0].reason, "spoofed_mac");
+    let spoofed = run_explain(hex(&arrival.frame), Some("web-2")).unwrap();
+    assert_eq!(spoofed.drops[0].reason, "spoofed_mac");
     assert_eq!(
         run_explain(hex(&arrival.frame[..7]), Some("web-1")).unwrap().drops[0].reason,
         "runt"
     );
-    for bad in ["0", "0g", "é"] {
+    for invalid_hex in ["0", "0g", "é"] {
         assert!(matches!(
-            run_explain(bad.to_owned(), None),
+            run_explain(invalid_hex.to_owned(), None),
             Err(Error::Refused(RequestError::NotHex))
         ));
     }

@@ -63,7 +63,7 @@ pub(crate) struct OfflineEngine {
     host: SteppedHost,
     batch: Vec<Packet>,
     /// The second of the last FDB sweep; `None` before the first frame.
-    swept: Option<Tick>,
+    last_sweep: Option<Tick>,
 }
 
 /// A fixed seed, so that every replay is the same. Hash flooding is no concern offline.
@@ -126,7 +126,7 @@ impl OfflineEngine {
             events,
             host,
             batch: Vec::new(),
-            swept: None,
+            last_sweep: None,
         })
     }
 
@@ -140,7 +140,7 @@ impl OfflineEngine {
     /// per second.
     pub(super) fn take(&mut self, model: &Model, frame: &Frame) -> FrameOutcome {
         let tick = frame.time.tick();
-        if self.swept.is_some_and(|swept| swept != tick) {
+        if self.last_sweep.is_some_and(|last_sweep| last_sweep != tick) {
             let connections = &self.engine.pipeline().state().connections;
             switch::recount_backends(model, &self.tables.current(), connections, tick);
         }
@@ -154,35 +154,36 @@ impl OfflineEngine {
         limit: Nanos,
         set_time: impl FnOnce(Nanos),
     ) -> Option<(Vec<PortId>, Vec<Reason>)> {
-        let due = self.engine.held_until().filter(|due| *due <= limit)?;
-        let time = due.max(self.engine.pipeline().state().now);
+        let deadline = self.engine.held_until().filter(|deadline| *deadline <= limit)?;
+        let time = deadline.max(self.engine.pipeline().state().now);
         set_time(time);
         self.engine.run_errands(&mut self.batch, time);
         self.engine.flush();
         let mut events = self.take_events();
         self.run_host_stack(time);
         events.extend(self.take_events());
-        let dropped = events.iter().filter_map(|event| match event {
+        let drop_reasons = events.iter().filter_map(|event| match event {
             TraceEvent::Decided(Verdict::Drop(reason)) => Some(*reason),
             _ => None,
         });
-        Some((egress_ports(&events), dropped.collect()))
+        Some((egress_ports(&events), drop_reasons.collect()))
     }
 
     pub(crate) fn walk(&mut self, time: Nanos, port: PortId, bytes: &[u8]) -> FrameTrace {
         self.age_fdb(time);
         self.engine.run_errands(&mut self.batch, time);
         self.engine.flush();
-        let before = self.drops(port);
+        let drops_before = self.drops(port);
         match Packet::holding(self.engine.pool(), port, bytes) {
             Ok(packet) => self.batch.push(packet),
             // Real ports count an oversized frame in the same way.
-            Err(reason) => return self.refuse(port, reason),
+            Err(reason) => return self.count_drop(port, reason),
         }
         self.engine.process(port, &mut self.batch, time);
         self.engine.flush();
-        let after = self.drops(port);
-        let reason = before.iter().zip(&after).position(|(before, after)| before < after);
+        let drops_after = self.drops(port);
+        let reason =
+            drops_before.iter().zip(&drops_after).position(|(before, after)| before < after);
         let reason = reason.and_then(|number| u8::try_from(number).ok()).map(Reason::new);
         let events = self.take_events();
         self.run_host_stack(time);
@@ -211,7 +212,7 @@ impl OfflineEngine {
     /// Ages the FDB once per second. Nothing is learned between two frames, so one sweep covers a longer gap.
     fn age_fdb(&mut self, now: Nanos) {
         let tick = now.tick();
-        if self.swept.replace(tick).is_none_or(|swept| swept == tick) {
+        if self.last_sweep.replace(tick).is_none_or(|last_sweep| last_sweep == tick) {
             return;
         }
         let tables = self.tables.current();
@@ -223,7 +224,7 @@ impl OfflineEngine {
         self.sweeper.recycle(retired);
     }
 
-    fn refuse(&self, port: PortId, reason: Reason) -> FrameTrace {
+    fn count_drop(&self, port: PortId, reason: Reason) -> FrameTrace {
         if let Some(counters) = self.counters.get(&port) {
             counters.rx_packets.add(1);
             counters.drops.of(reason).add(1);
@@ -242,23 +243,23 @@ impl OfflineEngine {
 
 impl FrameOutcome {
     fn of(FrameTrace { events, reason, answers }: &FrameTrace) -> Self {
-        let decided = events.iter().rev().find_map(|event| match event {
+        let last_verdict = events.iter().rev().find_map(|event| match event {
             TraceEvent::Decided(verdict) => Some(*verdict),
             _ => None,
         });
         let to = egress_ports(events);
         let verdict = match reason {
             Some(reason) if to.is_empty() => Verdict::Drop(*reason),
-            _ => decided.unwrap_or(Verdict::Drop(drops::NO_NETWORK)),
+            _ => last_verdict.unwrap_or(Verdict::Drop(drops::NO_NETWORK)),
         };
         Self { verdict, reason: *reason, to, answers: egress_ports(answers) }
     }
 }
 
 pub(crate) fn egress_ports(events: &[TraceEvent]) -> Vec<PortId> {
-    let emitted = events.iter().filter_map(|event| match event {
+    let ports = events.iter().filter_map(|event| match event {
         TraceEvent::Emitted(egress) => Some(egress.port),
         _ => None,
     });
-    emitted.collect()
+    ports.collect()
 }

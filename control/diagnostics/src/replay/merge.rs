@@ -13,9 +13,7 @@ use super::Error;
 
 #[derive(Debug)]
 pub(super) struct Frame {
-    /// The frame's timestamp.
     pub(super) time: Nanos,
-    /// The ingress port.
     pub(super) port: PortId,
     /// The number of earlier frames on that port.
     pub(super) index: u64,
@@ -31,7 +29,7 @@ pub(super) struct Merge {
     /// The time of each source's next frame.
     next: BinaryHeap<Reverse<(Nanos, usize)>>,
     /// Frames taken so far, by port.
-    taken: BTreeMap<PortId, u64>,
+    frame_counts: BTreeMap<PortId, u64>,
 }
 
 struct Source {
@@ -61,9 +59,9 @@ impl Merge {
         let source = &mut self.sources[index];
         let (port, bytes) = (source.port, std::mem::take(&mut source.bytes));
         self.advance(index)?;
-        let taken = self.taken.entry(port).or_default();
-        *taken += 1;
-        Ok(Some(Frame { time, port, index: *taken - 1, bytes }))
+        let count = self.frame_counts.entry(port).or_default();
+        *count += 1;
+        Ok(Some(Frame { time, port, index: *count - 1, bytes }))
     }
 
     fn advance(&mut self, index: usize) -> Result<(), Error> {

@@ -125,10 +125,7 @@ pub enum Error {
 
 /// Replays captures. With [`Options::json`], `lines` gets one line per input frame: its time in nanoseconds since
 /// 1970, its port and index on that port, the verdict, the drop reason if any, and the egress ports.
-///
-/// # Errors
-///
-/// [`Error`] if a file cannot be read or written. Output that was already written stays.
+/// After an error, output that was already written stays.
 pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     let model::check::Summary { config, model, .. } = model::check::check(&options.config)?;
     let names = names(&model);
@@ -142,8 +139,8 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     for (port, name) in captures(&model) {
         let file = create_output(options, name)?;
         let capture = Capture::new(port, BufWriter::new(file), Arc::clone(&clock));
-        let failed = |source| Error::File { file: output(options, name), source };
-        engine.attach(port, Box::new(capture.map_err(failed)?));
+        let file_error = |source| Error::File { file: output_path(options, name), source };
+        engine.attach(port, Box::new(capture.map_err(file_error)?));
     }
     let mut summary = Summary::new(&names);
     let release = |engine: &mut OfflineEngine, summary: &mut Summary, limit| {
@@ -189,42 +186,42 @@ fn open_inputs(options: &Options, model: &Model) -> Result<Merge, Error> {
             port: port.clone(),
             ports: captures(model).map(|(_, name)| name.to_owned()).collect(),
         })?;
-        if captures(model).any(|(_, name)| is_same(file, &output(options, name))) {
+        if captures(model).any(|(_, name)| is_same_file(file, &output_path(options, name))) {
             return Err(Error::Overwritten(file.clone()));
         }
-        let opened = File::open(file);
-        let opened = opened.map_err(|source| Error::File { file: file.clone(), source })?;
-        merge.add(id, file, opened)?;
+        let input = File::open(file);
+        let input = input.map_err(|source| Error::File { file: file.clone(), source })?;
+        merge.add(id, file, input)?;
     }
     Ok(merge)
 }
 
 fn create_output(options: &Options, port: &str) -> Result<File, Error> {
-    let file = output(options, port);
+    let file = output_path(options, port);
     fs::create_dir_all(&options.out)
         .and_then(|()| File::create(&file))
         .map_err(|source| Error::File { file, source })
 }
 
-fn output(options: &Options, port: &str) -> PathBuf {
+fn output_path(options: &Options, port: &str) -> PathBuf {
     options.out.join(format!("{port}.pcap"))
 }
 
-fn is_same(path: &Path, other: &Path) -> bool {
+fn is_same_file(path: &Path, other: &Path) -> bool {
     matches!((path.canonicalize(), other.canonicalize()), (Ok(path), Ok(other)) if path == other)
 }
 
 fn check_written(options: &Options, names: &Names, clock: &ReplayClock) -> Result<(), Error> {
     let Some((port, source)) = clock.failure() else { return Ok(()) };
     let name = names.get(&port).map_or("", String::as_str);
-    Err(Error::File { file: output(options, name), source })
+    Err(Error::File { file: output_path(options, name), source })
 }
 
 fn list_ports(ports: &[String]) -> String {
-    const SHOWN: usize = 8;
+    const MAX_PORTS: usize = 8;
     match ports.len() {
         0 => "; it has none".to_owned(),
-        count if count > SHOWN => format!("; it has {}, ...", ports[..SHOWN].join(", ")),
+        count if count > MAX_PORTS => format!("; it has {}, ...", ports[..MAX_PORTS].join(", ")),
         _ => format!("; it has {}", ports.join(", ")),
     }
 }

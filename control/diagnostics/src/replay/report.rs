@@ -92,10 +92,10 @@ impl Summary {
 
     pub(super) fn count_results<'p>(
         &mut self,
-        out: impl IntoIterator<Item = &'p PortId>,
+        egress_ports: impl IntoIterator<Item = &'p PortId>,
         dropped: impl IntoIterator<Item = Reason>,
     ) {
-        for port in out {
+        for port in egress_ports {
             self.ports.entry(*port).and_modify(|port| port.frames_out += 1);
         }
         for reason in dropped {

@@ -135,8 +135,8 @@ fn configuration() -> String {
 fn capture<'a>(frames_in: impl Iterator<Item = &'a InputFrame>) -> Vec<u8> {
     let header = PcapHeader { ts_resolution: TsResolution::NanoSecond, ..PcapHeader::default() };
     let mut writer = PcapWriter::with_header(Vec::new(), header).unwrap();
-    for (_, at, bytes) in frames_in {
-        let time = Duration::from_secs(START) + Duration::from_nanos(*at);
+    for (_, time_ns, bytes) in frames_in {
+        let time = Duration::from_secs(START) + Duration::from_nanos(*time_ns);
         let length = u32::try_from(bytes.len()).unwrap();
         writer.write_packet(&PcapPacket::new(time, length, bytes)).unwrap();
     }
@@ -151,15 +151,8 @@ fn udp(source: [u8; 6], destination: [u8; 6], from: [u8; 4], to: [u8; 4]) -> Vec
 }
 
 fn arp_request(source: [u8; 6], from: [u8; 4], to: [u8; 4]) -> Vec<u8> {
-    let arp = ArpPacket::new(
-        ArpHardwareId::ETHERNET,
-        EtherType::IPV4,
-        ArpOperation::REQUEST,
-        &source,
-        &from,
-        &[0; 6],
-        &to,
-    );
+    let (hardware, operation) = (ArpHardwareId::ETHERNET, ArpOperation::REQUEST);
+    let arp = ArpPacket::new(hardware, EtherType::IPV4, operation, &source, &from, &[0; 6], &to);
     let mut frame = Vec::new();
     PacketBuilder::ethernet2(source, [0xff; 6]).arp(arp.unwrap()).write(&mut frame).unwrap();
     frame
@@ -196,8 +189,8 @@ const SECOND: u64 = 1_000_000_000;
 /// Frames that cover every verdict in the three networks, and ageing.
 fn corpus() -> Vec<InputFrame> {
     let (w1, gateway) = ([10, 0, 9, 11], [10, 0, 9, 1]);
-    let known = [2, 0, 0, 0, 7, 2];
-    let alone = [2, 0, 0, 0, 8, 1];
+    let known_mac = [2, 0, 0, 0, 7, 2];
+    let isolated_mac = [2, 0, 0, 0, 8, 1];
     vec![
         ("w1", 0, udp(W1, W2, w1, [10, 0, 9, 12])),
         ("w1", 1, arp_request(W1, w1, [10, 0, 9, 13])),
@@ -211,14 +204,14 @@ fn corpus() -> Vec<InputFrame> {
         ("w1", 9, udp(W1, GATEWAY, w1, [192, 0, 2, 1])),
         ("w1", 10, vec![0xff; 13]),
         ("w1", 11, udp(W1, W1, w1, w1)),
-        ("alone-1", 20, udp(alone, [2, 0, 0, 0, 8, 2], [10, 0, 8, 11], [10, 0, 8, 12])),
-        ("alone-1", 21, arp_request(alone, [10, 0, 8, 11], [10, 0, 8, 12])),
-        ("a", 30, udp(UNKNOWN_HOST, known, [192, 0, 2, 7], [192, 0, 2, 2])),
-        ("b", SECOND, udp(known, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("b", 300 * SECOND, udp(known, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("b", 301 * SECOND, udp(known, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
-        ("c", 301 * SECOND, udp(UNKNOWN_HOST, known, [192, 0, 2, 7], [192, 0, 2, 2])),
-        ("b", 302 * SECOND, udp(known, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("alone-1", 20, udp(isolated_mac, [2, 0, 0, 0, 8, 2], [10, 0, 8, 11], [10, 0, 8, 12])),
+        ("alone-1", 21, arp_request(isolated_mac, [10, 0, 8, 11], [10, 0, 8, 12])),
+        ("a", 30, udp(UNKNOWN_HOST, known_mac, [192, 0, 2, 7], [192, 0, 2, 2])),
+        ("b", SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("b", 300 * SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("b", 301 * SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
+        ("c", 301 * SECOND, udp(UNKNOWN_HOST, known_mac, [192, 0, 2, 7], [192, 0, 2, 2])),
+        ("b", 302 * SECOND, udp(known_mac, UNKNOWN_HOST, [192, 0, 2, 2], [192, 0, 2, 7])),
     ]
 }
 
@@ -252,15 +245,16 @@ const EXPECTED: [Expected; 20] = [
 /// Compares the JSON lines with the expected outcomes, in time order.
 #[track_caller]
 fn assert_outcomes(frames_in: &[InputFrame], outcomes: &[Expected], lines: &str) {
-    let mut timed: Vec<_> = frames_in.iter().map(|frame_in| frame_in.1).collect();
-    timed.sort_unstable();
-    let expected = timed.iter().zip(outcomes).map(|(at, (port, index, verdict, reason, to))| {
-        let time = START * SECOND + at;
+    let mut times: Vec<_> = frames_in.iter().map(|frame_in| frame_in.1).collect();
+    times.sort_unstable();
+    let expected = times.iter().zip(outcomes).map(|(time_ns, (port, index, verdict, reason, to))| {
+        let time = START * SECOND + time_ns;
         json!({ "time": time, "port": port, "index": index, "verdict": verdict, "reason": reason,
             "to": to })
     });
-    let found: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!(found, expected.collect::<Vec<_>>());
+    let actual: Vec<Value> =
+        lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert_eq!(actual, expected.collect::<Vec<_>>());
     assert_eq!(frames_in.len(), outcomes.len());
 }
 
@@ -282,14 +276,14 @@ fn transmitted_frames_are_written_to_captures() {
     let replay = Replay::new(&corpus());
     replay.run();
     let corpus = corpus();
-    let untouched = |frames_in: &[usize]| -> Vec<_> {
+    let corpus_frames = |frames_in: &[usize]| -> Vec<_> {
         frames_in.iter().map(|&frame_in| (corpus[frame_in].1, corpus[frame_in].2.clone())).collect()
     };
-    assert_eq!(replay.output_of("w2"), untouched(&[0, 1]));
-    assert_eq!(replay.output_of("w3"), untouched(&[1]));
+    assert_eq!(replay.output_of("w2"), corpus_frames(&[0, 1]));
+    assert_eq!(replay.output_of("w3"), corpus_frames(&[1]));
     assert_eq!(replay.output_of("alone-2"), []);
-    assert_eq!(replay.output_of("a"), untouched(&[15, 16, 17]));
-    assert_eq!(replay.output_of("c"), untouched(&[17, 19]));
+    assert_eq!(replay.output_of("a"), corpus_frames(&[15, 16, 17]));
+    assert_eq!(replay.output_of("c"), corpus_frames(&[17, 19]));
     // Replies made in place, and one from the host stack.
     let replies = replay.output_of("w1");
     assert_eq!(replies.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [2, 3, 4, 5, 8]);
@@ -333,31 +327,27 @@ fn equal_timestamps_keep_the_order_of_the_inputs() {
 #[test]
 fn invalid_inputs_give_specific_errors() {
     let mut replay = Replay::new(&corpus());
-    let fails = |options: &Options| run(options, &mut Vec::new()).unwrap_err().to_string();
+    let run_error = |options: &Options| run(options, &mut Vec::new()).unwrap_err().to_string();
     replay.options.inputs[0].port = "w9".to_owned();
-    let error = fails(&replay.options);
-    assert!(
-        error.starts_with(
-            "the configuration has no port `w9`; it has _host.alone, _host.web, _outside, a,"
-        ),
-        "{error}"
-    );
+    let error = run_error(&replay.options);
+    let prefix = "the configuration has no port `w9`; it has _host.alone, _host.web, _outside, a,";
+    assert!(error.starts_with(prefix), "{error}");
 
     replay.options.inputs[0].port = "w1".to_owned();
-    let snapped = replay.dir.path().join("snapped.pcap");
+    let truncated = replay.dir.path().join("snapped.pcap");
     let mut file = capture(corpus()[..2].iter());
     let second_original_length = file.len() - corpus()[1].2.len() - 4;
     file[second_original_length] = 1;
-    std::fs::write(&snapped, file).unwrap();
-    replay.options.inputs[0].file = snapped.clone();
-    let error = fails(&replay.options);
+    std::fs::write(&truncated, file).unwrap();
+    replay.options.inputs[0].file = truncated.clone();
+    let error = run_error(&replay.options);
     assert!(
-        error.starts_with(&format!("{}: record 2: it holds 42 of", snapped.display())),
+        error.starts_with(&format!("{}: record 2: it holds 42 of", truncated.display())),
         "{error}"
     );
 
     replay.options.inputs[0].file = replay.dir.path().join("none.pcap");
-    assert!(fails(&replay.options).contains("none.pcap: No such file"));
+    assert!(run_error(&replay.options).contains("none.pcap: No such file"));
     assert!("web-1".parse::<Input>().is_err() && "=x".parse::<Input>().is_err());
     let input = Input { port: "web-1".to_owned(), file: "a=b.pcap".into() };
     assert_eq!("web-1=a=b.pcap".parse(), Ok(input));
@@ -369,8 +359,8 @@ fn input_capture_is_never_overwritten() {
     std::fs::create_dir(&replay.options.out).unwrap();
     let file = replay.options.out.join("w2.pcap");
     std::fs::rename(&replay.options.inputs[0].file, &file).unwrap();
-    let before = std::fs::read(&file).unwrap();
+    let contents = std::fs::read(&file).unwrap();
     replay.options.inputs[0].file = replay.dir.path().join("out/../out/w2.pcap");
     assert!(matches!(run(&replay.options, &mut Vec::new()), Err(Error::Overwritten(_))));
-    assert_eq!(std::fs::read(&file).unwrap(), before);
+    assert_eq!(std::fs::read(&file).unwrap(), contents);
 }

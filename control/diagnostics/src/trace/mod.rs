@@ -111,8 +111,8 @@ pub(crate) fn verdict_word(verdict: Verdict) -> &'static str {
 
 /// The symbol and the description of a drop reason, with a fallback for an unknown one.
 pub(crate) fn explain(reason: Reason) -> (&'static str, &'static str) {
-    let known = drops::explanations().find(|known| known.reason == reason);
-    known.map_or(("unknown", "Not explained."), |known| (known.symbol, known.sentence))
+    let entry = drops::explanations().find(|entry| entry.reason == reason);
+    entry.map_or(("unknown", "Not explained."), |entry| (entry.symbol, entry.sentence))
 }
 
 fn reason(cause: IcmpCause) -> &'static str {
@@ -136,10 +136,6 @@ fn kind_name(kind: Kind) -> &'static str {
 }
 
 /// Parses a packet filter whose `port` conditions name ports of `model`.
-///
-/// # Errors
-///
-/// [`FilterError`] for the first invalid word.
 pub fn parse_filter<S: AsRef<str>>(words: &[S], model: &Model) -> Result<Filter, FilterError> {
     config::parse_filter(words, &|name| model.port(name))
 }

@@ -16,7 +16,7 @@ pub struct FrameSummary<'a> {
 }
 
 impl FrameSummary<'_> {
-    fn at<T>(&self, offset: u8) -> Option<&T>
+    fn header<T>(&self, offset: u8) -> Option<&T>
     where
         T: FromBytes + KnownLayout + Immutable + Unaligned,
     {
@@ -33,12 +33,12 @@ impl FrameSummary<'_> {
             // TCP and UDP have their ports at the same offset.
             protocol::TCP | protocol::UDP => {
                 write!(f, " {}", if protocol == protocol::TCP { "tcp" } else { "udp" })?;
-                let Some(ports) = self.at::<udp::Header>(l4) else { return Ok(()) };
+                let Some(ports) = self.header::<udp::Header>(l4) else { return Ok(()) };
                 write!(f, " {} > {}", ports.source_port, ports.destination_port)
             }
             protocol::ICMP | protocol::ICMPV6 => {
                 write!(f, " {}", if protocol == protocol::ICMP { "icmp" } else { "icmp6" })?;
-                let Some(header) = self.at::<icmp::Header>(l4) else { return Ok(()) };
+                let Some(header) = self.header::<icmp::Header>(l4) else { return Ok(()) };
                 write!(f, " type {} code {}", header.kind, header.code)
             }
             other => write!(f, " protocol {other}"),
@@ -46,7 +46,9 @@ impl FrameSummary<'_> {
     }
 
     fn show_arp(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(arp) = self.at::<arp::Packet>(self.layers.l3) else { return write!(f, " arp") };
+        let Some(arp) = self.header::<arp::Packet>(self.layers.l3) else {
+            return write!(f, " arp");
+        };
         let (sender, target) = (arp.sender(), arp.target());
         match arp.operation.get() {
             arp::REQUEST => write!(f, " arp {sender} asks for {target}"),
@@ -60,17 +62,17 @@ impl FrameSummary<'_> {
 
 impl fmt::Display for FrameSummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(ethernet) = self.at::<ethernet::Header>(0) else { return Ok(()) };
+        let Some(ethernet) = self.header::<ethernet::Header>(0) else { return Ok(()) };
         write!(f, "{} > {}", ethernet.source, ethernet.destination)?;
         let l3 = self.layers.l3;
         match self.layers.kind {
             Kind::Ipv4 => {
-                let Some(ip) = self.at::<ipv4::Header>(l3) else { return write!(f, " ip") };
+                let Some(ip) = self.header::<ipv4::Header>(l3) else { return write!(f, " ip") };
                 write!(f, " ip {} > {}", ip.source(), ip.destination())?;
                 self.show_transport(f)
             }
             Kind::Ipv6 => {
-                let Some(ip) = self.at::<ipv6::Header>(l3) else { return write!(f, " ip6") };
+                let Some(ip) = self.header::<ipv6::Header>(l3) else { return write!(f, " ip6") };
                 write!(f, " ip6 {} > {}", ip.source(), ip.destination())?;
                 self.show_transport(f)
             }
@@ -95,8 +97,8 @@ mod tests {
                         Layers { kind, l3: offset, l4: offset, protocol, ..Layers::default() };
                     let head =
                         FrameSummary { layers, bytes: &bytes[..usize::from(offset).min(80)] };
-                    let shown = head.to_string();
-                    assert!(shown.is_empty() == (offset < 14), "{shown}");
+                    let text = head.to_string();
+                    assert!(text.is_empty() == (offset < 14), "{text}");
                 }
             }
         }
@@ -105,14 +107,11 @@ mod tests {
     #[test]
     fn arp_request_shows_sender_and_target() {
         let mut bytes = [0; 42];
-        let request = arp::Packet::request(
-            dataplane::ids::MacAddr([2; 6]),
-            [10, 0, 9, 65].into(),
-            [10, 0, 9, 1].into(),
-        );
+        let mac = dataplane::ids::MacAddr([2; 6]);
+        let request = arp::Packet::request(mac, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
         bytes[14..].copy_from_slice(zerocopy::IntoBytes::as_bytes(&request));
         let layers = Layers { kind: Kind::Arp, l3: 14, ..Layers::default() };
-        let shown = FrameSummary { layers, bytes: &bytes }.to_string();
-        assert!(shown.ends_with(" arp 10.0.9.65 asks for 10.0.9.1"), "{shown}");
+        let text = FrameSummary { layers, bytes: &bytes }.to_string();
+        assert!(text.ends_with(" arp 10.0.9.65 asks for 10.0.9.1"), "{text}");
     }
 }

@@ -34,7 +34,7 @@ impl Access {
     pub(super) fn rules(&self, networks: &Networks, version: Version) -> Vec<Allow> {
         let is_v4 = version == Version::V4;
         let is_used = self.subnets.iter().any(|subnet| subnet.addr().is_ipv4() == is_v4);
-        let mut open = BTreeMap::from_iter(is_used.then(|| (self.device.clone(), false)));
+        let mut devices = BTreeMap::from_iter(is_used.then(|| (self.device.clone(), false)));
         let mut rules = Vec::new();
         for device in networks.devices.iter().filter(|device| is_plain(&device.name)) {
             if is_used && device.is_on_link {
@@ -44,15 +44,15 @@ impl Access {
                     format!("{}+", networks.prefix)
                 };
                 let mode = device.routing.mode(is_v4);
-                *open.entry(name).or_default() |=
+                *devices.entry(name).or_default() |=
                     matches!(mode, GatewayMode::Routed | GatewayMode::NatUnprotected);
             } else if device.is_bridge {
                 rules.push(Allow::Within(device.name.clone()));
             }
         }
-        for (name, is_open) in open {
-            let inward = if is_open { Allow::AllTo(name.clone()) } else { Allow::To(name.clone()) };
-            rules.extend([Allow::From(name), inward]);
+        for (name, is_open) in devices {
+            let rule = if is_open { Allow::AllTo(name.clone()) } else { Allow::To(name.clone()) };
+            rules.extend([Allow::From(name), rule]);
         }
         rules.retain(|_| self.adds_rules && is_plain(&self.device));
         rules
@@ -66,8 +66,8 @@ impl Access {
         if setup.transits.iter().any(|transit| transit.has_egress) {
             traffic.extend([Traffic::Egress, Traffic::Replies]);
         }
-        let mut published = networks.forwards.iter().map(|one| one.publication.address);
-        if published.any(|address| !address.is_some_and(|own| own.is_loopback())) {
+        let mut addresses = networks.forwards.iter().map(|forward| forward.publication.address);
+        if addresses.any(|address| !address.is_some_and(|ip| ip.is_loopback())) {
             traffic.push(Traffic::Published);
         }
         let adds_rules = setup.firewall == Firewall::Auto;
@@ -77,8 +77,8 @@ impl Access {
 
 /// The routed subnets of a transit's IP version. Without any, the kernel sees only heddle's address.
 fn sources(setup: &Setup, transit: &Transit) -> Vec<IpNet> {
-    let external = setup.subnets.iter().filter(|subnet| !subnet.is_internal);
-    let of_version = external.filter(|subnet| subnet.gateway.is_ipv4() == transit.heddle.is_ipv4());
-    let routed: Vec<_> = of_version.map(|subnet| subnet.prefix).collect();
-    if routed.is_empty() { vec![transit.heddle.into()] } else { routed }
+    let subnets = setup.subnets.iter().filter(|subnet| !subnet.is_internal);
+    let subnets = subnets.filter(|subnet| subnet.gateway.is_ipv4() == transit.heddle.is_ipv4());
+    let prefixes: Vec<_> = subnets.map(|subnet| subnet.prefix).collect();
+    if prefixes.is_empty() { vec![transit.heddle.into()] } else { prefixes }
 }

@@ -21,12 +21,14 @@ impl Ruleset {
 
     /// The verdict of the foreign chains in `hooks`.
     pub(super) fn evaluate_at(&self, hooks: &[Hook], packet: &Packet) -> Outcome {
-        let applies = |table: &&Table| table.version.is_none_or(|own| own == packet.version);
+        let applies =
+            |table: &&Table| table.version.is_none_or(|version| version == packet.version);
         let mut outcome = Outcome::Passes;
         for &hook in hooks {
             for table in self.tables.iter().filter(applies) {
-                let hooked = table.chains.iter().filter(|(_, one)| one.hook == Some(hook as u32));
-                for (name, chain) in hooked {
+                let chains =
+                    table.chains.iter().filter(|(_, chain)| chain.hook == Some(hook as u32));
+                for (name, chain) in chains {
                     match table.evaluate(name, chain, hook, packet) {
                         blocked @ Outcome::Blocked(_) => return blocked,
                         unknown @ Outcome::Unknown(_) => outcome = unknown,
@@ -46,12 +48,12 @@ impl Table {
             let mut evaluation = Evaluation { table: self, packet, stage, visited: HashMap::new() };
             evaluation.base_chain(name, chain.drops)
         };
-        let certain = stage(false);
+        let certain_stage = stage(false);
         // The listing lacks the chain's type, and a NAT chain sees no replies.
         let may_be_skipped = packet.connection == Connection::Reply
-            && (certain.is_at_nat()
-                || chain.rules.iter().any(|one| one.action == Action::Translate));
-        match run(&certain) {
+            && (certain_stage.is_at_nat()
+                || chain.rules.iter().any(|rule| rule.action == Action::Translate));
+        match run(&certain_stage) {
             Outcome::Blocked(blocker) if may_be_skipped => Outcome::Unknown(blocker),
             // Rules for other addresses than the host's, such as Docker's in `raw`, do not apply.
             Outcome::Unknown(_)
@@ -111,10 +113,10 @@ impl<'a> Evaluation<'a> {
             if matches == Some(false) {
                 continue;
             }
-            let (taken, continues) = self.action(name, rule);
-            verdicts.accepts |= taken.accepts;
-            verdicts.returns |= taken.returns;
-            verdicts.drops = taken.drops.or(verdicts.drops);
+            let (rule_verdicts, continues) = self.action(name, rule);
+            verdicts.accepts |= rule_verdicts.accepts;
+            verdicts.returns |= rule_verdicts.returns;
+            verdicts.drops = rule_verdicts.drops.or(verdicts.drops);
             if matches == Some(true) && !continues {
                 return verdicts;
             }
@@ -124,13 +126,13 @@ impl<'a> Evaluation<'a> {
 
     /// The verdicts of a rule that matches, and whether the packet can also reach the next rule.
     fn action(&mut self, chain: &'a str, rule: &'a Rule) -> (Verdicts<'a>, bool) {
-        let (none, drops) = (Verdicts::default(), Some((chain, Some(rule.number))));
+        let (no_verdict, drops) = (Verdicts::default(), Some((chain, Some(rule.number))));
         match &rule.action {
-            Action::Continue => (none, true),
-            Action::Accept | Action::Translate => (Verdicts { accepts: true, ..none }, false),
-            Action::Drop => (Verdicts { drops, ..none }, false),
-            Action::Return => (Verdicts { returns: true, ..none }, false),
-            Action::Unknown => (Verdicts { accepts: true, drops, ..none }, true),
+            Action::Continue => (no_verdict, true),
+            Action::Accept | Action::Translate => (Verdicts { accepts: true, ..no_verdict }, false),
+            Action::Drop => (Verdicts { drops, ..no_verdict }, false),
+            Action::Return => (Verdicts { returns: true, ..no_verdict }, false),
+            Action::Unknown => (Verdicts { accepts: true, drops, ..no_verdict }, true),
             Action::Goto(target) => (self.chain(target), false),
             Action::Jump(target) => {
                 let verdicts = self.chain(target);

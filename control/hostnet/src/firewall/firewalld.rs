@@ -12,24 +12,26 @@ use super::Error;
 use super::program::{Program, ProgramError};
 use super::ruleset::Ruleset;
 
-/// Binds the `wanted` devices that have no zone, and removes heddle's own bindings of `link` and of other devices. A
+/// Binds the `desired` devices that have no zone, and removes heddle's own bindings of `link` and of other devices. A
 /// final `+` matches any suffix. Returns whether that was necessary.
 pub(super) fn reconcile(
     ruleset: &Ruleset,
     link: &str,
-    wanted: &BTreeSet<String>,
+    desired: &BTreeSet<String>,
     state: Option<&Path>,
 ) -> Result<bool, Error> {
     let files = state.and_then(|state| fs::read_dir(state).ok()).into_iter().flatten().flatten();
-    let marked =
-        files.filter_map(|file| Some(file.file_name().to_str()?.strip_prefix(MARKER)?.to_owned()));
+    let markers = files.filter_map(|file| {
+        Some(file.file_name().to_str()?.strip_prefix(MARKER_PREFIX)?.to_owned())
+    });
     let devices: BTreeSet<_> =
-        marked.chain(wanted.iter().cloned()).chain([link.to_owned()]).collect();
-    let each = |device: &String| reconcile_one(ruleset, device, wanted.contains(device), state);
-    devices.iter().map(each).try_fold(false, |any, result| Ok(any | result?))
+        markers.chain(desired.iter().cloned()).chain([link.to_owned()]).collect();
+    let reconcile =
+        |device: &String| reconcile_device(ruleset, device, desired.contains(device), state);
+    devices.iter().map(reconcile).try_fold(false, |has_changed, result| Ok(has_changed | result?))
 }
 
-fn reconcile_one(
+fn reconcile_device(
     ruleset: &Ruleset,
     device: &str,
     is_needed: bool,
@@ -37,11 +39,11 @@ fn reconcile_one(
 ) -> Result<bool, Error> {
     let tables: Vec<_> = ruleset.tables.iter().filter(|table| table.is_firewalld()).collect();
     let has_zone = tables.iter().any(|table| table.has_zone(&device.replace('+', "~")));
-    let marker = state.map(|state| state.join(format!("{MARKER}{device}")));
+    let marker = state.map(|state| state.join(format!("{MARKER_PREFIX}{device}")));
     let mark = |is_own: bool| {
         let Some(path) = &marker else { return Ok(()) };
-        let done = if is_own { fs::write(path, "") } else { fs::remove_file(path) };
-        done.map_err(|source| Error::Marker { path: path.clone(), source })
+        let result = if is_own { fs::write(path, "") } else { fs::remove_file(path) };
+        result.map_err(|source| Error::Marker { path: path.clone(), source })
     };
     if is_needed && !tables.is_empty() && !has_zone {
         mark(true)?;
@@ -65,7 +67,7 @@ fn bind(device: &str) -> Result<bool, ProgramError> {
     let program = Program::find("firewall-cmd")?;
     let arguments = ["--zone=trusted", &format!("--add-interface={device}")];
     match program.run(&arguments) {
-        Err(error) if error.code() == Some(ZONE_CONFLICT) => return Ok(false),
+        Err(error) if error.code() == Some(EXIT_ZONE_CONFLICT) => return Ok(false),
         result => result?,
     };
     let command = program.command_line(&arguments);
@@ -77,7 +79,7 @@ fn bind(device: &str) -> Result<bool, ProgramError> {
 fn unbind(device: &str) -> Result<(), ProgramError> {
     let program = Program::find("firewall-cmd")?;
     let zone = |arguments: &[&str]| match program.run(arguments) {
-        Err(error) if error.code() == Some(NO_ZONE) => Ok(None),
+        Err(error) if error.code() == Some(EXIT_NO_ZONE) => Ok(None),
         result => result.map(|zone| Some(zone.trim().to_owned())),
     };
     let query = format!("--get-zone-of-interface={device}");
@@ -91,7 +93,7 @@ fn unbind(device: &str) -> Result<(), ProgramError> {
 }
 
 /// The name prefix of a marker file.
-const MARKER: &str = "firewalld-";
+const MARKER_PREFIX: &str = "firewalld-";
 /// Exit codes of `firewall-cmd`.
-const NO_ZONE: i32 = 2;
-const ZONE_CONFLICT: i32 = 18;
+const EXIT_NO_ZONE: i32 = 2;
+const EXIT_ZONE_CONFLICT: i32 = 18;

@@ -26,14 +26,14 @@ pub(super) enum Allow {
 pub(super) fn reconcile(
     table: &Table,
     device: &str,
-    wanted: impl Fn(Version) -> Vec<Allow>,
+    desired: impl Fn(Version) -> Vec<Allow>,
 ) -> Result<bool, ProgramError> {
     let (Some(chain), Some(backend), Some(version)) =
         (table.iptables_forward(), table.iptables, table.version)
     else {
         return Ok(false);
     };
-    let edits = plan(chain, device, if chain.drops { wanted(version) } else { Vec::new() });
+    let edits = plan(chain, device, if chain.drops { desired(version) } else { Vec::new() });
     for (edit, rule) in &edits {
         apply(*edit, &rule.specification(device), backend, version)?;
     }
@@ -55,21 +55,22 @@ enum Edit {
     Delete,
 }
 
-fn plan(chain: &Chain, device: &str, wanted: Vec<Allow>) -> Vec<(Edit, Allow)> {
+fn plan(chain: &Chain, device: &str, desired: Vec<Allow>) -> Vec<(Edit, Allow)> {
     let comment = format!("{COMMENT_PREFIX}{device}");
-    let own = |rule: &Rule| Allow::of(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
-    let mut surplus: Vec<_> = chain.rules.iter().filter_map(own).collect();
+    let own_rule =
+        |rule: &Rule| Allow::of(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
+    let mut surplus_rules: Vec<_> = chain.rules.iter().filter_map(own_rule).collect();
     // Rules of another heddle may follow; otherwise the two would move their rules forever.
-    let last = chain.rules.iter().rev().take_while(|rule| is_heddle_rule(rule));
-    let (last, mut edits): (Vec<_>, _) = (last.filter_map(own).collect(), Vec::new());
-    for rule in wanted {
-        match surplus.iter().position(|other| *other == rule) {
-            Some(copy) if last.contains(&rule) => _ = surplus.remove(copy),
+    let tail = chain.rules.iter().rev().take_while(|rule| is_heddle_rule(rule));
+    let (tail, mut edits): (Vec<_>, _) = (tail.filter_map(own_rule).collect(), Vec::new());
+    for rule in desired {
+        match surplus_rules.iter().position(|other| *other == rule) {
+            Some(index) if tail.contains(&rule) => _ = surplus_rules.remove(index),
             Some(_) => edits.push((Edit::Copy, rule)),
             None => edits.push((Edit::Add, rule)),
         }
     }
-    edits.extend(surplus.into_iter().map(|rule| (Edit::Delete, rule)));
+    edits.extend(surplus_rules.into_iter().map(|rule| (Edit::Delete, rule)));
     edits
 }
 
@@ -95,7 +96,8 @@ impl Allow {
     fn of(rule: &Rule) -> Option<Self> {
         let name = |field| {
             let bytes =
-                device_names(rule.conditions.iter().find(|one| one.tests(field))?).next()?;
+                device_names(rule.conditions.iter().find(|condition| condition.tests(field))?)
+                    .next()?;
             let text = String::from_utf8_lossy(bytes);
             Some(
                 text.split_once('\0')

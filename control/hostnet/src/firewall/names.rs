@@ -17,7 +17,7 @@ pub fn unusable_name(device: &str) -> Option<String> {
 
 /// `text` as one word of a shell command.
 pub fn shell_word(text: &str) -> String {
-    if !text.is_empty() && text.chars().all(|one| is_plain_character(one) || one == '/') {
+    if !text.is_empty() && text.chars().all(|letter| is_plain_character(letter) || letter == '/') {
         return text.to_owned();
     }
     format!("'{}'", text.replace('\'', r"'\''"))

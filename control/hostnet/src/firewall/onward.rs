@@ -47,17 +47,11 @@ pub enum Onward {
 
 impl Flow {
     /// Routes the packet as if `device` had received it, and evaluates the foreign rules for it.
-    ///
-    /// # Errors
-    /// As [`Ruleset::load`].
     pub fn onward(&self, device: &str) -> Result<Onward, Error> {
         self.onward_by(device, device)
     }
 
     /// Like [`Flow::onward`], for a network's device. `link` is the shared link, after which heddle's tables are named.
-    ///
-    /// # Errors
-    /// As [`Ruleset::load`].
     pub fn onward_by(&self, link: &str, device: &str) -> Result<Onward, Error> {
         let version = Version::of(self.destination);
         let mut packet = self.packet(device);
@@ -82,17 +76,11 @@ impl Flow {
 
     /// The path of a client's packet that was DNATed from `original` to an address behind `device`.
     /// `None` if the client is on this host, whose packets pass other hooks.
-    ///
-    /// # Errors
-    /// As [`Ruleset::load`].
     pub fn inbound(&self, device: &str, original: IpAddr) -> Result<Option<Onward>, Error> {
         self.inbound_by(device, device, original)
     }
 
     /// Like [`Flow::inbound`], for a network's device. `link` is the shared link.
-    ///
-    /// # Errors
-    /// As [`Ruleset::load`].
     pub fn inbound_by(
         &self,
         link: &str,
@@ -103,8 +91,8 @@ impl Flow {
             return Ok(None);
         }
         let input = Device::towards(self.source).unwrap_or_default();
-        let disabled = |device| disabled_forwarding(Version::of(self.destination), device);
-        if let Some(sysctl) = disabled(&input.name).or_else(|| disabled(device)) {
+        let disabling_sysctl = |device| disabled_forwarding(Version::of(self.destination), device);
+        if let Some(sysctl) = disabling_sysctl(&input.name).or_else(|| disabling_sysctl(device)) {
             return Ok(Some(Onward::NotForwarding(sysctl)));
         }
         let packet = Packet {
@@ -126,15 +114,13 @@ impl Flow {
         Packet {
             version: Version::of(self.destination),
             input: Device::named(input),
-            output: None,
             source: Some(self.source),
             destination: Some(self.destination),
             protocol: self.protocol,
             source_port: self.ports.map(|(source, _)| source),
             destination_port: self.ports.map(|(_, destination)| destination),
             connection: if self.is_new { Connection::New } else { Connection::Reply },
-            original: Original::Same,
-            subnet: None,
+            ..Packet::from_device("")
         }
     }
 }
@@ -156,8 +142,8 @@ fn disabled_forwarding(version: Version, device: &str) -> Option<String> {
 
 fn is_local(address: IpAddr) -> Result<bool, Error> {
     let routes = Netlink::open()?.host_routes()?;
-    let mut local = routes.iter().filter(|route| route.is_local);
-    Ok(local.any(|route| {
+    let mut local_routes = routes.iter().filter(|route| route.is_local);
+    Ok(local_routes.any(|route| {
         ipnet::IpNet::new(route.prefix.0, route.prefix.1).is_ok_and(|net| net.contains(&address))
     }))
 }

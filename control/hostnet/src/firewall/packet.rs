@@ -56,9 +56,9 @@ impl Original {
 
 /// The address from which the host reaches `remote`. Nothing is sent.
 pub(super) fn source_address_for(remote: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr =
+    let wildcard: IpAddr =
         Version::of(remote).select(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
-    let socket = UdpSocket::bind((any, 0)).ok()?;
+    let socket = UdpSocket::bind((wildcard, 0)).ok()?;
     socket.connect((remote, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
@@ -208,7 +208,7 @@ impl Packet {
         let is_published_reply = self.connection == Connection::Reply
             && self.original == Original::Same
             && self.output.is_some();
-        let part = |header: Vec<Option<u8>>, offset: usize, length| {
+        let extract = |header: Vec<Option<u8>>, offset: usize, length| {
             header.get(offset..)?.get(..length)?.iter().copied().collect()
         };
         Some(match field {
@@ -223,9 +223,9 @@ impl Packet {
                 self.version.select(ethernet::IPV4, ethernet::IPV6).to_be_bytes().to_vec()
             }
             Field::Protocol => vec![self.protocol],
-            Field::Network(offset, length) => return part(self.ip_header(), offset, length),
+            Field::Network(offset, length) => return extract(self.ip_header(), offset, length),
             Field::Transport(offset, length) => {
-                return part(self.transport_header(), offset, length);
+                return extract(self.transport_header(), offset, length);
             }
             Field::State => by_connection(NEW, NEW, ESTABLISHED),
             Field::Status if is_published_reply => number(STATUS_REPLY | STATUS_DNAT),
@@ -265,7 +265,7 @@ impl Packet {
             }
         }
         if self.protocol == protocol::TCP {
-            header[TCP_FLAGS] = Some(if is_reply { SYN | ACK } else { SYN });
+            header[TCP_FLAGS] = Some(if is_reply { TCP_SYN | TCP_ACK } else { TCP_SYN });
         }
         header
     }
@@ -300,5 +300,5 @@ pub(super) const UNICAST: u32 = 1;
 pub(super) const LOCAL: u32 = 2;
 /// The offset of the flags in a TCP header, and two of them.
 pub(super) const TCP_FLAGS: usize = 13;
-const SYN: u8 = 0x02;
-const ACK: u8 = 0x10;
+const TCP_SYN: u8 = 0x02;
+const TCP_ACK: u8 = 0x10;

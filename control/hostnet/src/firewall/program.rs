@@ -54,10 +54,8 @@ impl Program {
         let path = env::var_os("PATH").unwrap_or_default();
         let directories = env::split_paths(&path).chain(env::split_paths(SYSTEM_PATH));
         let mut files = directories.filter(|path| path.is_absolute()).map(|path| path.join(name));
-        files
-            .find(|file| file.is_file())
-            .map(Self)
-            .ok_or_else(|| ProgramError::Missing(name.into()))
+        let file = files.find(|file| file.is_file());
+        file.map(Self).ok_or_else(|| ProgramError::Missing(name.into()))
     }
 
     /// The iptables program of a back end. `suffix` is empty or `-save`. Some distributions install
@@ -68,11 +66,11 @@ impl Program {
         suffix: &str,
     ) -> Result<Self, ProgramError> {
         Self::find(&format!("{}{suffix}", backend.program(version))).or_else(|missing| {
-            let plain = version.select("iptables", "ip6tables");
-            let banner = Self::find(plain).and_then(|program| program.run(&["--version"]));
+            let plain_name = version.select("iptables", "ip6tables");
+            let banner = Self::find(plain_name).and_then(|program| program.run(&["--version"]));
             match banner.map(|banner| banner.contains("nf_tables")) {
                 Ok(is_nft) if is_nft == (backend == Backend::Nft) => {
-                    Self::find(&format!("{plain}{suffix}"))
+                    Self::find(&format!("{plain_name}{suffix}"))
                 }
                 _ => Err(missing),
             }
@@ -101,9 +99,9 @@ impl Program {
         // Unlike a pipe, a file needs no reader while the program runs.
         let buffer = || memfd_create("heddle-firewall", MemfdFlags::CLOEXEC).map(File::from);
         let (stdout, stderr) = (buffer()?, buffer()?);
-        let inherited = INHERITED.iter().filter_map(|name| Some((name, env::var_os(name)?)));
+        let variables = ENV_VARS.iter().filter_map(|name| Some((name, env::var_os(name)?)));
         let mut command = Command::new(&self.0);
-        command.args(arguments).env_clear().envs(inherited).env("PATH", SYSTEM_PATH);
+        command.args(arguments).env_clear().envs(variables).env("PATH", SYSTEM_PATH);
         command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
         let status = wait(command.spawn()?, TIMEOUT)?;
         Ok((status, contents(stdout)?, contents(stderr)?))
@@ -134,7 +132,7 @@ fn contents(mut file: File) -> io::Result<String> {
 
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The environment variables that these programs get from heddle's own environment.
-const INHERITED: [&str; 3] = ["DBUS_SYSTEM_BUS_ADDRESS", "XTABLES_LIBDIR", "XTABLES_LOCKFILE"];
+const ENV_VARS: [&str; 3] = ["DBUS_SYSTEM_BUS_ADDRESS", "XTABLES_LIBDIR", "XTABLES_LOCKFILE"];
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[cfg(test)]

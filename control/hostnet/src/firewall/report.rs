@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-use dataplane::wire::protocol;
 use ipnet::IpNet;
 
 use super::Error;
@@ -14,17 +13,11 @@ use super::ruleset::{Backend, Ruleset, Table};
 
 /// Reads the host's firewalls, and evaluates them for endpoints in `subnets` behind `device`. It
 /// changes nothing, and neither the device nor a running heddle is needed.
-///
-/// # Errors
-/// As [`Ruleset::load`].
 pub fn inspect(device: &str, subnets: &[IpNet]) -> Result<Report, Error> {
     inspect_devices(device, &[(device.to_owned(), subnets.to_vec())])
 }
 
 /// Like [`inspect`], for several devices with their subnets. `link` is the shared link.
-///
-/// # Errors
-/// As [`Ruleset::load`].
 pub fn inspect_devices(link: &str, devices: &[(String, Vec<IpNet>)]) -> Result<Report, Error> {
     let ruleset = Ruleset::load(link)?;
     let mut allowed = ruleset.clone();
@@ -109,15 +102,13 @@ impl Report {
         self.ruleset.evaluate(&Packet {
             version,
             input: Device::towards(source).unwrap_or_default(),
-            output: None,
             source: Some(source),
             destination,
             protocol,
             source_port: port.map(|_| CLIENT_PORT),
             destination_port: port,
-            connection: Connection::New,
             original: Original::probable_for(source),
-            subnet: None,
+            ..Packet::from_device("")
         })
     }
 
@@ -128,11 +119,11 @@ impl Report {
         ruleset.evaluate(&Packet {
             version: Version::of(subnet.addr()),
             source: Some(endpoint(&subnet)),
-            destination: subnet.hosts().find(|one| *one != subnet.network()),
+            destination: subnet.hosts().find(|host| *host != subnet.network()),
             source_port: Some(CLIENT_PORT),
             destination_port: Some(UNASSIGNED_PORT),
             input: Device::named(device),
-            original: Original::Probably(subnet.hosts().find(|one| *one != subnet.network())),
+            original: Original::Probably(subnet.hosts().find(|host| *host != subnet.network())),
             subnet: Some(subnet),
             ..Packet::from_device(device)
         })
@@ -153,12 +144,10 @@ pub(super) fn probes(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Traffic, Pa
             output: Some(uplink.clone()),
             source: Some(endpoint(subnet)),
             destination: Some(version.remote()),
-            protocol: protocol::TCP,
             source_port: Some(CLIENT_PORT),
             destination_port: Some(SERVER_PORT),
-            connection: Connection::New,
-            original: Original::Same,
             subnet: Some(*subnet),
+            ..Packet::from_device("")
         };
         let reply = egress.reply();
         let published = Packet {
@@ -196,16 +185,17 @@ impl Packet {
 
 impl Kind {
     fn of(table: &Table) -> Vec<Self> {
-        let has = |prefix: &str| table.chains.keys().any(|name| name.starts_with(prefix));
-        let base = match table.iptables {
+        let has_chain = |prefix: &str| table.chains.keys().any(|name| name.starts_with(prefix));
+        let backend = match table.iptables {
             _ if table.is_firewalld() => Self::Firewalld,
             Some(Backend::Nft) => Self::IptablesNft,
             Some(Backend::Legacy) => Self::IptablesLegacy,
             None if table.name == "docker-bridges" => Self::Docker,
             None => Self::Nftables(table.name.clone()),
         };
-        let users = [has("DOCKER").then_some(Self::Docker), has("ufw").then_some(Self::Ufw)];
-        users.into_iter().flatten().chain([base]).collect()
+        let front_ends =
+            [has_chain("DOCKER").then_some(Self::Docker), has_chain("ufw").then_some(Self::Ufw)];
+        front_ends.into_iter().flatten().chain([backend]).collect()
     }
 }
 

@@ -89,9 +89,9 @@ pub(super) const FORWARD: &str = "FORWARD";
 impl Ruleset {
     /// The ruleset as it is with `firewall = "auto"`.
     pub(super) fn with_allow_rules(&self, device: &str) -> Self {
-        let mut allowed = self.clone();
-        allowed.add_allow_rules(device);
-        allowed
+        let mut ruleset = self.clone();
+        ruleset.add_allow_rules(device);
+        ruleset
     }
 
     pub(super) fn add_allow_rules(&mut self, device: &str) {
@@ -100,12 +100,12 @@ impl Ruleset {
         if !is_plain(device) {
             return;
         }
-        let zoned = [Hook::Input, Hook::Forward].map(|hook| Some(hook as u32));
+        let zone_hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook as u32));
         for table in &mut self.tables {
             let joins_zone = table.is_firewalld() && !table.has_zone(device);
             let is_filter = table.iptables_forward().is_some();
             for (name, chain) in &mut table.chains {
-                if joins_zone && zoned.contains(&chain.hook) {
+                if joins_zone && zone_hooks.contains(&chain.hook) {
                     chain.rules.insert(0, egress.clone());
                 }
                 if is_filter && name == FORWARD && chain.drops {
@@ -127,7 +127,9 @@ impl Ruleset {
             table.chains.iter().filter(move |(name, _)| is_dockers(name)).map(|(_, chain)| chain)
         });
         let conditions = chains.flat_map(|chain| &chain.rules).flat_map(|rule| &rule.conditions);
-        let outputs = conditions.filter(|one| one.tests(Field::OutputName)).flat_map(device_names);
+        let outputs = conditions
+            .filter(|condition| condition.tests(Field::OutputName))
+            .flat_map(device_names);
         let name = |bytes| Some(String::from_utf8_lossy(bytes).split_once('\0')?.0.to_owned());
         BTreeSet::from_iter(outputs.filter_map(name)).into_iter().collect()
     }
@@ -154,8 +156,8 @@ impl Table {
         let stage = Stage::new(&Packet::from_device(device), Hook::Input, 0, false);
         let is_dispatch =
             |name: &str| name.ends_with("INPUT_ZONES") || name.ends_with("INPUT_POLICIES");
-        let dispatch = self.chains.iter().filter(|(name, _)| is_dispatch(name));
-        let rules = dispatch.flat_map(|(_, chain)| &chain.rules);
+        let dispatch_chains = self.chains.iter().filter(|(name, _)| is_dispatch(name));
+        let rules = dispatch_chains.flat_map(|(_, chain)| &chain.rules);
         rules.flat_map(|rule| &rule.conditions).any(|condition| {
             condition.tests(Field::InputName) && condition.holds(&stage) == Some(true)
         })

@@ -39,26 +39,23 @@ const LINK_ADDRESSES: [(IpAddr, usize); 4] = [
 
 /// Reads all tables, and finds the rules for `device` in chains that have none for the devices with `prefix`. For `ports`,
 /// it also finds those that block the host port's number but not the target's.
-///
-/// # Errors
-/// As [`Ruleset::load`].
 pub fn shared_link_rules(
     device: &str,
     prefix: &str,
     ports: &[MappedPort],
 ) -> Result<Vec<SharedLinkRule>, Error> {
-    let mut found = read::all_tables(device)?.shared_link_rules(device, prefix);
+    let mut rules = read::all_tables(device)?.shared_link_rules(device, prefix);
     if !ports.is_empty() {
         let ruleset = Ruleset::load(device)?.with_allow_rules(device);
-        let each = |port| {
+        let check_port = |port| {
             [Version::V4, Version::V6]
                 .map(|version| ruleset.rule_blocking_host_port(device, version, port))
         };
-        found.extend(ports.iter().take(MAX_PORTS).copied().flat_map(each).flatten());
+        rules.extend(ports.iter().take(MAX_PORTS).copied().flat_map(check_port).flatten());
     }
-    found.sort();
-    found.dedup();
-    Ok(found)
+    rules.sort();
+    rules.dedup();
+    Ok(rules)
 }
 
 impl SharedLinkRule {
@@ -81,17 +78,17 @@ impl fmt::Display for SharedLinkRule {
 
 impl Ruleset {
     pub(super) fn shared_link_rules(&self, device: &str, prefix: &str) -> Vec<SharedLinkRule> {
-        let mut found = Vec::new();
+        let mut rules = Vec::new();
         for table in &self.tables {
             if table.is_firewalld() {
-                found.extend(link_zone(table, device, prefix));
+                rules.extend(link_zone(table, device, prefix));
                 continue;
             }
             for (name, chain) in &table.chains {
-                found.extend(link_rules_in_chain(table, name, chain, device, prefix));
+                rules.extend(link_rules_in_chain(table, name, chain, device, prefix));
             }
         }
-        found
+        rules
     }
 
     fn rule_blocking_host_port(
@@ -133,14 +130,14 @@ fn link_rules_in_chain(
     prefix: &str,
 ) -> Vec<SharedLinkRule> {
     let rules = || chain.rules.iter().filter(|rule| !is_heddle_rule(rule));
-    let is_network_device = |own: &[u8]| own.starts_with(prefix.as_bytes());
+    let is_network_device = |name: &[u8]| name.starts_with(prefix.as_bytes());
     if rules().flat_map(|rule| &rule.conditions).flat_map(device_names).any(is_network_device) {
         return Vec::new();
     }
-    let terminated = format!("{device}\0").into_bytes();
-    let is_link = |own: &[u8]| {
-        let own = own.split_inclusive(|byte| *byte == 0).next().unwrap_or_default();
-        !own.is_empty() && terminated.starts_with(own) && !prefix.as_bytes().starts_with(own)
+    let device_name = format!("{device}\0").into_bytes();
+    let is_link = |name: &[u8]| {
+        let name = name.split_inclusive(|byte| *byte == 0).next().unwrap_or_default();
+        !name.is_empty() && device_name.starts_with(name) && !prefix.as_bytes().starts_with(name)
     };
     let index = Device::named(device).index.to_ne_bytes();
     let describe = |condition: &Condition| {
@@ -152,11 +149,11 @@ fn link_rules_in_chain(
         let advice = "match the containers' own addresses, or the services' VIPs".to_owned();
         link_address(condition).map(|address| (format!("addresses from {address} on"), advice))
     };
-    let found = rules().filter_map(|rule| {
+    let link_rules = rules().filter_map(|rule| {
         let (matches, advice) = rule.conditions.iter().find_map(describe)?;
         Some(SharedLinkRule { rule: Blocker::name(table, name, rule.number), matches, advice })
     });
-    found.collect()
+    link_rules.collect()
 }
 
 /// The zone that the administrator has given the device, unless the networks' devices have one.
@@ -168,7 +165,7 @@ fn link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule
                     .conditions
                     .iter()
                     .flat_map(device_names)
-                    .any(|own| own.starts_with(device.as_bytes()))
+                    .any(|name| name.starts_with(device.as_bytes()))
         })
     };
     let is_restricted = table.has_zone(device) && !table.chains.values().any(trusts);

@@ -6,9 +6,9 @@ use super::packet::{Connection, Field, LOCAL, Original, Packet};
 
 /// `NF_IP_PRI_CONNTRACK`, `NF_IP_PRI_NAT_DST` and `NF_IP_PRI_NAT_SRC`. The order of chains with
 /// equal priorities is undefined.
-const CONNTRACK: i32 = -200;
-const DNAT: i32 = -100;
-const SNAT: i32 = 100;
+const CONNTRACK_PRIO: i32 = -200;
+const DNAT_PRIO: i32 = -100;
+const SNAT_PRIO: i32 = 100;
 
 /// The fields of a packet at one priority of one hook.
 pub(super) struct Stage {
@@ -37,8 +37,8 @@ impl Stage {
             };
             if !is_translated {
                 packet.destination = original;
-            } else if priority <= DNAT {
-                let is_before = priority < DNAT;
+            } else if priority <= DNAT_PRIO {
+                let is_before = priority < DNAT_PRIO;
                 packet.destination = original.filter(|_| is_before);
                 destination_type = is_before.then(|| LOCAL.to_ne_bytes().to_vec());
                 match routed.connection {
@@ -49,7 +49,7 @@ impl Stage {
                     _ => {}
                 }
             }
-        } else if matches!(hook, Hook::Postrouting) && priority >= SNAT {
+        } else if matches!(hook, Hook::Postrouting) && priority >= SNAT_PRIO {
             (packet.source, packet.source_port) = (None, None);
             is_nat_status_known = routed.connection == Connection::Reply;
         }
@@ -58,17 +58,20 @@ impl Stage {
 
     /// Whether conntrack has seen the packet.
     pub(super) fn is_tracked(&self) -> bool {
-        !matches!(self.hook, Hook::Prerouting) || self.priority > CONNTRACK
+        !matches!(self.hook, Hook::Prerouting) || self.priority > CONNTRACK_PRIO
     }
 
     /// Whether `routed` is for a published port, and has its new destination here.
     pub(super) fn is_after_dnat(&self, routed: &Packet) -> bool {
-        routed.connection == Connection::Dnat && self.priority > DNAT
+        routed.connection == Connection::Dnat && self.priority > DNAT_PRIO
     }
 
     /// Whether NAT chains have this priority by convention.
     pub(super) fn is_at_nat(&self) -> bool {
-        matches!((self.hook, self.priority), (Hook::Prerouting, DNAT) | (Hook::Postrouting, SNAT))
+        matches!(
+            (self.hook, self.priority),
+            (Hook::Prerouting, DNAT_PRIO) | (Hook::Postrouting, SNAT_PRIO)
+        )
     }
 
     /// The value of a field, if it is known.

@@ -31,13 +31,13 @@ fn on_host(test: impl FnOnce(&Path) + Send) {
     let netns = Netns::create(&name).unwrap();
     Netns::remove(&name).unwrap();
     let state = tempfile::tempdir().unwrap();
-    let prepared = || {
+    let setup_and_test = || {
         sh("ip link add out up type veth peer name uplink; ip link set uplink up; ip link set lo up
             ip address add 192.0.2.1/24 dev uplink; ip address add 2001:db8::1/64 dev uplink nodad
             ip route add default dev uplink; ip -6 route add default dev uplink");
         test(state.path());
     };
-    netns.run(prepared).unwrap();
+    netns.run(setup_and_test).unwrap();
 }
 
 fn sh(script: &str) -> String {
@@ -66,7 +66,7 @@ fn letter(outcome: &Outcome) -> char {
 
 /// The outcomes for egress, replies and published ports, for IPv4 and then IPv6.
 fn outcomes() -> String {
-    report().forwarding.iter().map(|one| letter(&one.now)).collect()
+    report().forwarding.iter().map(|entry| letter(&entry.now)).collect()
 }
 
 fn forward_rules(program: &str) -> Vec<String> {
@@ -92,7 +92,7 @@ fn nothing_is_created_on_a_host_without_a_firewall() {
 }
 
 #[test]
-fn allow_rules_follow_the_policy_and_stay_last() {
+fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
     for backend in BACKENDS {
         on_host(|state| {
             let (v4, v6) = (&format!("iptables-{backend}"), &format!("ip6tables-{backend}"));
@@ -100,17 +100,19 @@ fn allow_rules_follow_the_policy_and_stay_last() {
             let now = &mut Instant::now();
             sh(&format!("{v4} -w -P FORWARD DROP; {v6} -w -P FORWARD DROP"));
             assert_eq!(outcomes(), "bbbbbb");
-            assert!(report().forwarding.iter().all(|one| one.with_allow_rules == Outcome::Passes));
+            assert!(
+                report().forwarding.iter().all(|entry| entry.with_allow_rules == Outcome::Passes)
+            );
             settle(&mut reconciler, now);
             assert_eq!(outcomes(), "pppbbb", "IPv6 is not in use");
             reconciler = reconciler.with_access(access(&SUBNETS, true));
-            let foreign = "-A FORWARD -d 10.1.0.0/16 -i out -j DROP";
+            let foreign_rule = "-A FORWARD -d 10.1.0.0/16 -i out -j DROP";
             for (change, expected) in [
                 ("-F FORWARD", &ALLOW[..]),
                 (ALLOW[1], &ALLOW[..]),
-                (foreign, &[foreign, ALLOW[0], ALLOW[1]]),
-                ("-P FORWARD ACCEPT", &[foreign]),
-                ("-P FORWARD DROP", &[foreign, ALLOW[0], ALLOW[1]]),
+                (foreign_rule, &[foreign_rule, ALLOW[0], ALLOW[1]]),
+                ("-P FORWARD ACCEPT", &[foreign_rule]),
+                ("-P FORWARD DROP", &[foreign_rule, ALLOW[0], ALLOW[1]]),
             ] {
                 sh(&format!("{v4} -w {change}"));
                 settle(&mut reconciler, now);
@@ -119,7 +121,10 @@ fn allow_rules_follow_the_policy_and_stay_last() {
             assert_eq!(forward_rules(v6), ALLOW);
             // A new process with `firewall = "own"`.
             settle(&mut Reconciler::new(access(&SUBNETS, false), Some(state)), now);
-            assert_eq!((forward_rules(v4), forward_rules(v6)), (vec![foreign.to_owned()], vec![]));
+            assert_eq!(
+                (forward_rules(v4), forward_rules(v6)),
+                (vec![foreign_rule.to_owned()], vec![])
+            );
         });
     }
 }
@@ -128,11 +133,12 @@ fn allow_rules_follow_the_policy_and_stay_last() {
 fn allow_rules_of_two_instances_converge() {
     on_host(|state| {
         sh("iptables-nft -P FORWARD DROP");
-        let other = Access { device: "other".to_owned(), ..access(&SUBNETS, true) };
-        let mut both = [access(&SUBNETS, true), other].map(|one| Reconciler::new(one, Some(state)));
+        let other_access = Access { device: "other".to_owned(), ..access(&SUBNETS, true) };
+        let mut reconcilers = [access(&SUBNETS, true), other_access]
+            .map(|access| Reconciler::new(access, Some(state)));
         let now = &mut Instant::now();
         let [first, second] = [(); 2].map(|()| {
-            both.iter_mut().for_each(|reconciler| settle(reconciler, now));
+            reconcilers.iter_mut().for_each(|reconciler| settle(reconciler, now));
             Nftables::open().unwrap().generation().unwrap()
         });
         assert_eq!((first, forward_rules("iptables-nft").len()), (second, 4));
@@ -211,17 +217,17 @@ fn native_nftables_rules_are_evaluated() {
 
 #[test]
 fn the_suggested_commands_allow_the_traffic() {
-    let native = "nft add table inet own; for hook in forward input; do
+    let nft_script = "nft add table inet own; for hook in forward input; do
         nft add chain inet own $hook \"{ type filter hook $hook priority 0; policy drop; }\"; done";
     let iptables = "for chain in FORWARD INPUT; do iptables-nft -P $chain DROP; done";
-    for firewall in [native, iptables] {
+    for firewall in [nft_script, iptables] {
         on_host(|_| {
             sh(firewall);
             let inbound =
                 |report: &Report| report.inbound(Version::V4, None, protocol::UDP, Some(4789));
-            let before = report();
+            let initial = report();
             for outcome in
-                before.forwarding[..3].iter().map(|one| &one.now).chain([&inbound(&before)])
+                initial.forwarding[..3].iter().map(|entry| &entry.now).chain([&inbound(&initial)])
             {
                 let Outcome::Blocked(blocker) = outcome else { panic!("{outcome:?}") };
                 sh(&blocker.fix);
@@ -233,14 +239,14 @@ fn the_suggested_commands_allow_the_traffic() {
 
 #[test]
 fn no_suggested_command_overrides_a_rule() {
-    let native = "nft 'add table ip own
+    let nft_script = "nft 'add table ip own
         add chain ip own through { type filter hook forward priority 0; policy drop; }
         add rule ip own through ip saddr 10.0.8.0/24 drop'";
     let iptables = "iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -s 10.0.8.0/24 -j DROP";
     let egress = |subnet: &str| {
         inspect("out", &[subnet.parse().unwrap()]).unwrap().forwarding.swap_remove(0).now
     };
-    for firewall in [native, iptables] {
+    for firewall in [nft_script, iptables] {
         on_host(|_| {
             sh(firewall);
             let Outcome::Blocked(policy) = egress(SUBNETS[0]) else { panic!("{firewall}") };
@@ -253,7 +259,7 @@ fn no_suggested_command_overrides_a_rule() {
 }
 
 #[test]
-fn own_tables_are_not_reported() {
+fn heddle_tables_are_not_reported_as_blocking() {
     on_host(|_| {
         sh("nft 'add table inet out-guard
             add chain inet out-guard forward { type filter hook forward priority 0; policy drop; }'");
@@ -285,11 +291,8 @@ fn the_evaluation_of_the_input_hook_agrees_with_the_kernel() {
             let flow =
                 Flow { source: localhost, destination: localhost, protocol, ports, is_new: true };
             let Onward::Local(outcome) = flow.onward("lo").unwrap() else { panic!() };
-            assert_eq!(
-                letter(&outcome),
-                if server.recv(&mut [0]).is_ok() { 'p' } else { 'b' },
-                "{port}"
-            );
+            let expected = if server.recv(&mut [0]).is_ok() { 'p' } else { 'b' };
+            assert_eq!(letter(&outcome), expected, "{port}");
         }
     });
 }

@@ -26,19 +26,19 @@ impl Warnings {
     /// Evaluates the rules. A result is logged when it is seen for the second time, because
     /// firewalls block all traffic for a moment while they reload.
     pub(super) fn update(&mut self, ruleset: &Ruleset, access: &Access, networks: &Networks) {
-        let found = messages(ruleset, access, networks);
-        if found == self.seen {
-            for (rule, message) in &found {
+        let messages_by_rule = messages(ruleset, access, networks);
+        if messages_by_rule == self.seen {
+            for (rule, message) in &messages_by_rule {
                 if self.logged.get(rule) != Some(message) {
                     tracing::warn!("firewall: {rule} {message}");
                 }
             }
-            for rule in self.logged.keys().filter(|rule| !found.contains_key(*rule)) {
+            for rule in self.logged.keys().filter(|rule| !messages_by_rule.contains_key(*rule)) {
                 tracing::info!("firewall: {rule} no longer blocks or misses heddle's traffic");
             }
-            self.logged.clone_from(&found);
+            self.logged.clone_from(&messages_by_rule);
         }
-        self.seen = found;
+        self.seen = messages_by_rule;
     }
 }
 
@@ -57,9 +57,10 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
     if ruleset.tables.is_empty() {
         return BTreeMap::new();
     }
-    let own = networks.on_link().filter(|device| !device.is_internal).take(MAX_DEVICES);
-    let mut devices: Vec<_> =
-        own.map(|one| (&one.name, one.addresses.iter().map(IpNet::trunc).collect())).collect();
+    let sample = networks.on_link().filter(|device| !device.is_internal).take(MAX_DEVICES);
+    let mut devices: Vec<_> = sample
+        .map(|device| (&device.name, device.addresses.iter().map(IpNet::trunc).collect()))
+        .collect();
     // Without a subnet of its own, the shared link has only heddle's address.
     let is_used =
         |subnet: &IpNet| devices.is_empty() || subnet.prefix_len() < subnet.max_prefix_len();
@@ -67,7 +68,7 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
         .push((&access.device, access.subnets.iter().copied().filter(is_used).collect::<Vec<_>>()));
     let mut rules = BTreeMap::<String, Blocked>::new();
     for (device, subnets) in devices {
-        let allowed = (!access.adds_rules).then(|| ruleset.with_allow_rules(device));
+        let auto_rules = (!access.adds_rules).then(|| ruleset.with_allow_rules(device));
         let probes = probes(device, &subnets).into_iter();
         for (_, traffic, packet) in
             probes.filter(|(_, traffic, _)| access.traffic.contains(traffic))
@@ -77,19 +78,19 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
             blocked.devices.insert(device.clone());
             blocked.traffic.insert(traffic);
             blocked.fixes.extend(blocker.command().map(|command| format!("`{command}`")));
-            blocked.needs_allow_rules |= allowed
+            blocked.needs_allow_rules |= auto_rules
                 .as_ref()
-                .is_some_and(|allowed| allowed.evaluate(&packet) == Outcome::Passes);
+                .is_some_and(|auto_rules| auto_rules.evaluate(&packet) == Outcome::Passes);
         }
     }
     let mut messages: BTreeMap<_, _> =
         rules.into_iter().map(|(rule, blocked)| (rule, blocked.message())).collect();
     if networks.on_link().next().is_some() {
-        let missing = ruleset.shared_link_rules(&access.device, &networks.prefix).into_iter();
+        let link_rules = ruleset.shared_link_rules(&access.device, &networks.prefix).into_iter();
         let message = |advice: &str| {
             format!("and so misses the networks with a device of their own; {advice}")
         };
-        messages.extend(missing.map(|rule| (rule.description(), message(rule.advice()))));
+        messages.extend(link_rules.map(|rule| (rule.description(), message(rule.advice()))));
     }
     messages
 }

@@ -72,8 +72,8 @@ impl Watcher {
         if self.thread.is_none() {
             let ((sender, changes), state) = (channel(), self.state.clone());
             let builder = thread::Builder::new().name("firewall".to_owned());
-            let found = Arc::clone(&self.docker_bridges);
-            match builder.spawn(move || run(&changes, state.as_deref(), &found)) {
+            let docker_bridges = Arc::clone(&self.docker_bridges);
+            match builder.spawn(move || run(&changes, state.as_deref(), &docker_bridges)) {
                 Ok(thread) => self.thread = Some((sender, thread)),
                 Err(error) => return tracing::warn!(%error, "firewall: cannot start the thread"),
             }
@@ -108,26 +108,26 @@ fn clear(device: &str, state: Option<&Path>) {
     Reconciler::new(Access::none(device.to_owned()), state).step(Instant::now());
 }
 
-fn run(changes: &Receiver<Option<Desired>>, state: Option<&Path>, found: &DockerBridges) {
+fn run(changes: &Receiver<Option<Desired>>, state: Option<&Path>, docker_bridges: &DockerBridges) {
     base::privileges::confine_to_firewall();
     let mut current: Option<Reconciler> = None;
     loop {
         let change = match &mut current {
             Some(reconciler) => {
                 reconciler.step(Instant::now());
-                if let Ok(mut found) = found.lock() {
-                    *found = reconciler.docker_bridges.take().or(found.take());
+                if let Ok(mut docker_bridges) = docker_bridges.lock() {
+                    *docker_bridges = reconciler.docker_bridges.take().or(docker_bridges.take());
                 }
                 changes.recv_timeout(POLL_INTERVAL)
             }
             None => changes.recv().map_err(RecvTimeoutError::from),
         };
-        let first = match change {
-            Ok(first) => first,
+        let first_change = match change {
+            Ok(first_change) => first_change,
             Err(RecvTimeoutError::Timeout) => continue,
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        for access in [first].into_iter().chain(changes.try_iter()) {
+        for access in [first_change].into_iter().chain(changes.try_iter()) {
             current = replace_reconciler(current, access, state);
         }
     }
@@ -228,21 +228,19 @@ impl Reconciler {
 
     /// Edits heddle's allow rules to match `access`. Returns whether any edit was attempted.
     fn edit(&mut self) -> bool {
-        let (device, wanted) =
+        let (device, desired_rules) =
             (&self.access.device, |version| self.access.rules(&self.networks, version));
-        let edit = |table| Ok(iptables::reconcile(table, device, wanted)?);
+        let edit = |table| Ok(iptables::reconcile(table, device, desired_rules)?);
         let mut results: Vec<_> = self.ruleset.tables.iter().map(edit).collect();
-        let zoned =
-            [Version::V4, Version::V6].into_iter().flat_map(wanted).filter_map(|rule| match rule {
-                Allow::From(device) => Some(device),
-                _ => None,
+        let zones =
+            [Version::V4, Version::V6].into_iter().flat_map(desired_rules).filter_map(|rule| {
+                match rule {
+                    Allow::From(device) => Some(device),
+                    _ => None,
+                }
             });
-        results.push(firewalld::reconcile(
-            &self.ruleset,
-            device,
-            &zoned.collect(),
-            self.state.as_deref(),
-        ));
+        let state = self.state.as_deref();
+        results.push(firewalld::reconcile(&self.ruleset, device, &zones.collect(), state));
         let was_attempted = results.iter().any(|result| !matches!(result, Ok(false)));
         for error in results.into_iter().filter_map(Result::err) {
             self.fail("cannot update the allow rules", &error);
@@ -284,11 +282,11 @@ impl Reconciler {
 
     /// Replaces the tables of one source. Those of nftables come first.
     fn replace(&mut self, is_legacy: bool, tables: Vec<Table>) {
-        let all = &mut self.ruleset.tables;
-        let split = all.partition_point(|table| table.iptables != Some(Backend::Legacy));
-        let range = if is_legacy { split..all.len() } else { 0..split };
-        if all[range.clone()] != tables {
-            all.splice(range, tables);
+        let current_tables = &mut self.ruleset.tables;
+        let split = current_tables.partition_point(|table| table.iptables != Some(Backend::Legacy));
+        let range = if is_legacy { split..current_tables.len() } else { 0..split };
+        if current_tables[range.clone()] != tables {
+            current_tables.splice(range, tables);
             self.has_changed = true;
             self.docker_bridges = Some(self.ruleset.docker_bridges());
             self.failures.clear();

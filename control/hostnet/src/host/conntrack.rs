@@ -16,7 +16,7 @@ impl Host {
     pub fn release_address(&mut self, network: &str, address: IpAddr) {
         // The subnets are disjoint, so only the last one that starts at or before it can have it.
         let route = self.record.routed.range(..=IpNet::from(address)).next_back();
-        if route.is_some_and(|(prefix, own)| prefix.contains(&address) && own == network) {
+        if route.is_some_and(|(prefix, owner)| prefix.contains(&address) && owner == network) {
             self.stale.released.insert(address);
         }
     }
@@ -43,20 +43,20 @@ impl Host {
 
     /// The ports among `ports` that conntrack entries use as the source port of a connection from this host.
     pub fn ports_in_use(&mut self, ports: &[(u8, RangeInclusive<u16>)]) -> BTreeSet<(u8, u16)> {
-        let (mut used, mut is_local) = (BTreeSet::new(), stale::local_addresses());
+        let (mut used_ports, mut is_local) = (BTreeSet::new(), stale::local_addresses());
         let mut collect = |entry: &Entry| {
-            let own = entry.reply[1];
+            let socket = entry.reply[1];
             let is_in_range = |(protocol, ports): &(u8, RangeInclusive<u16>)| {
-                *protocol == entry.protocol && ports.contains(&own.port())
+                *protocol == entry.protocol && ports.contains(&socket.port())
             };
-            if ports.iter().any(is_in_range) && is_local(own.ip()) {
-                used.insert((entry.protocol, own.port()));
+            if ports.iter().any(is_in_range) && is_local(socket.ip()) {
+                used_ports.insert((entry.protocol, socket.port()));
             }
             true
         };
-        let listed = Conntrack::open().and_then(|mut conntrack| conntrack.retain(&mut collect));
-        self.report("list conntrack entries", listed);
-        used
+        let result = Conntrack::open().and_then(|mut conntrack| conntrack.retain(&mut collect));
+        self.report("list conntrack entries", result);
+        used_ports
     }
 
     pub(super) fn clean_conntrack(&mut self) {
@@ -70,17 +70,14 @@ impl Host {
     }
 
     pub(super) fn delete_stale_matching(&mut self, is_selected: impl Fn(&Entry) -> bool) {
-        let none = Setup::default();
-        let mut filter = stale::Filter::new(
-            &self.stale,
-            self.setup.as_ref().unwrap_or(&none),
-            &self.networks,
-            stale::local_addresses(),
-        );
-        let cleaned = Conntrack::open().and_then(|mut conntrack| {
+        let empty_setup = Setup::default();
+        let setup = self.setup.as_ref().unwrap_or(&empty_setup);
+        let mut filter =
+            stale::Filter::new(&self.stale, setup, &self.networks, stale::local_addresses());
+        let result = Conntrack::open().and_then(|mut conntrack| {
             conntrack.retain(|entry| !(is_selected(entry) && filter.is_stale(entry)))
         });
         drop(filter);
-        self.report("delete outdated conntrack entries", cleaned);
+        self.report("delete outdated conntrack entries", result);
     }
 }

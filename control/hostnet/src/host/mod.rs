@@ -28,7 +28,7 @@ use crate::{Forward, Networks, Setup, forwarding, link, stale};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Listing routes or conntrack entries is slow on some hosts. After each pass of maintenance, the
 /// next waits this many times as long as it took, up to [`MAX_BACKOFF`].
-const BACKOFF: u32 = 10;
+const BACKOFF_FACTOR: u32 = 10;
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 const IP_VERSIONS: [bool; 2] = [true, false];
 
@@ -125,25 +125,24 @@ impl Host {
     ) -> bool {
         let networks = self.shared_networks().clone();
         let needs_reload = self.record.shared.is_some() || self.migration.needs_reload(outside);
-        let stay = migration::must_stay(&networks, outside, ports, needs_reload && !is_requested);
-        let have_moved = !stay && !networks.is_empty();
-        self.set_shared(if stay { networks } else { BTreeSet::new() });
+        let stays = migration::must_stay(&networks, outside, ports, needs_reload && !is_requested);
+        let have_moved = !stays && !networks.is_empty();
+        self.set_shared(if stays { networks } else { BTreeSet::new() });
         have_moved
     }
 
     /// Records a network's removal, so that a new network with its name gets a device of its own.
     pub fn forget_network(&mut self, network: &str) {
-        if let Some(mut shared) = self.record.shared.clone() {
-            shared.remove(network);
-            self.set_shared(shared);
+        if let Some(mut networks) = self.record.shared.clone() {
+            networks.remove(network);
+            self.set_shared(networks);
         }
     }
 
     fn set_shared(&mut self, networks: BTreeSet<String>) {
         if self.record.shared.as_ref() != Some(&networks) {
             self.record.shared = Some(networks);
-            let saved = self.save();
-            self.report("write host.json", saved);
+            self.report("write host.json", self.save());
         }
     }
 
@@ -165,13 +164,14 @@ impl Host {
         // Opened first, so that no change after the listing is missed.
         self.monitor = self.monitor.take().or_else(|| Monitor::open().ok());
         let is_own = |name: &str| name == device || self.bridges.contains(name);
-        let foreign = if candidates.is_empty() {
+        let foreign_routes = if candidates.is_empty() {
             Ok(Vec::new())
         } else {
             routes::conflicting(is_own, Some(candidates))
         };
-        let foreign = self.report("list the host's routes", foreign).unwrap_or_default();
-        let choice = routes::choose(candidates, &self.record.routed, &foreign, peers);
+        let foreign_routes =
+            self.report("list the host's routes", foreign_routes).unwrap_or_default();
+        let choice = routes::choose(candidates, &self.record.routed, &foreign_routes, peers);
         for (subnet, conflict) in &choice.conflicts {
             if self.choice.conflicts.get(subnet) != Some(conflict) {
                 let Candidate { network, prefix } = subnet;
@@ -187,13 +187,12 @@ impl Host {
     fn set_choice(&mut self, choice: Choice) -> bool {
         if self.record.routed != choice.routed {
             self.devices.own_subnets.extend(choice.routed.keys());
-            let before = std::mem::replace(&mut self.record.routed, choice.routed.clone());
-            let lost = before
+            let old_routes = std::mem::replace(&mut self.record.routed, choice.routed.clone());
+            let removed_routes = old_routes
                 .into_iter()
                 .filter(|(prefix, network)| choice.routed.get(prefix) != Some(network));
-            self.stale.subnets.extend(lost.map(|(prefix, _)| prefix));
-            let saved = self.save();
-            self.report("write host.json", saved);
+            self.stale.subnets.extend(removed_routes.map(|(prefix, _)| prefix));
+            self.report("write host.json", self.save());
         }
         std::mem::replace(&mut self.choice, choice).routed != self.choice.routed
     }
@@ -232,23 +231,23 @@ impl Host {
         let (Some(mut setup), mut networks) = (self.setup.clone(), self.networks.clone()) else {
             return;
         };
-        networks.forwards.retain(|one| kept.iter().any(|own| own.publication == one.publication));
-        setup.publications = networks.forwards.iter().map(|one| one.publication.clone()).collect();
+        networks.forwards.retain(|old| kept.iter().any(|new| new.publication == old.publication));
+        setup.publications = networks.forwards.iter().map(|old| old.publication.clone()).collect();
         self.apply_with(setup, networks);
     }
 
     /// Installs the rules, and ends the connections of ports that are gone. Otherwise their next packets would be
     /// translated to addresses that lead elsewhere by then.
     fn replace_networks(&mut self, networks: Networks) {
-        let before = std::mem::replace(&mut self.networks, networks).forwards;
-        let key = |one: &Forward| {
-            (one.publication.protocol, *one.publication.ports.start(), one.publication.address)
+        let old_forwards = std::mem::replace(&mut self.networks, networks).forwards;
+        let key = |Forward { publication, .. }: &Forward| {
+            (publication.protocol, *publication.ports.start(), publication.address)
         };
-        let kept: BTreeMap<_, _> =
-            self.networks.forwards.iter().map(|one| (key(one), one)).collect();
-        self.stale
-            .withdrawn
-            .extend(before.into_iter().filter(|old| kept.get(&key(old)) != Some(&old)));
+        let new_forwards: BTreeMap<_, _> =
+            self.networks.forwards.iter().map(|port| (key(port), port)).collect();
+        self.stale.withdrawn.extend(
+            old_forwards.into_iter().filter(|old| new_forwards.get(&key(old)) != Some(&old)),
+        );
         self.configure_kernel();
         if !self.stale.withdrawn.is_empty() {
             // The next pass repeats it, for packets that were between the old rules and conntrack. TCP waits for that
@@ -307,27 +306,30 @@ impl Host {
         if self.next_pass.is_some_and(|next| now < next) {
             return false;
         }
-        let (link, routes) = self.events();
+        let (link_changed, routes_changed) = self.events();
         let is_due = self.next_check.is_none_or(|next| now >= next);
         if is_due {
             self.next_check = Some(now + CHECK_INTERVAL);
         }
-        let retry = is_due && !self.failing.is_empty();
+        let should_retry = is_due && !self.failing.is_empty();
         let docker_bridges =
-            self.firewalls.take_docker_bridges().filter(|own| *own != self.docker_bridges);
-        let is_guard_outdated = docker_bridges.map(|own| self.docker_bridges = own).is_some()
-            && self.record.guarded.is_some();
-        if is_guard_outdated || self.setup.is_some() && is_due && (!self.is_intact() || retry) {
+            self.firewalls.take_docker_bridges().filter(|bridges| *bridges != self.docker_bridges);
+        let is_guard_outdated =
+            docker_bridges.map(|bridges| self.docker_bridges = bridges).is_some()
+                && self.record.guarded.is_some();
+        if is_guard_outdated
+            || self.setup.is_some() && is_due && (!self.is_intact() || should_retry)
+        {
             self.configure_kernel();
         }
-        if link || routes || retry {
+        if link_changed || routes_changed || should_retry {
             self.configure_link();
         }
         if !self.stale.is_empty() {
             self.clean_conntrack();
         }
         self.next_pass = Some(Instant::now() + backoff_after(now.elapsed()));
-        routes
+        routes_changed
     }
 
     /// Reads the netlink events. Returns whether one of heddle's devices has changed, and whether relevant routes may have.
@@ -340,29 +342,28 @@ impl Host {
                 return (true, true);
             }
         };
-        let subnets =
-            || self.choice.routed.keys().chain(self.choice.conflicts.keys().map(|one| &one.prefix));
+        let Choice { routed, conflicts } = &self.choice;
+        let subnets = || routed.keys().chain(conflicts.keys().map(|subnet| &subnet.prefix));
         let is_relevant = |route: IpNet| {
             subnets().any(|subnet| routes::overlap(*subnet, route))
                 || self.stale.targets.contains(&route.addr())
         };
-        let mut routes = changes
-            .routes
-            .iter()
-            .filter_map(|(address, length)| IpNet::new(*address, *length).ok());
+        let mut routes =
+            changes.routes.iter().filter_map(|&(ip, length)| IpNet::new(ip, length).ok());
         // The kernel deletes IPv4 routes with their device's carrier or address, without an event of their own.
-        let may_be_free = !changes.links.is_empty()
-            && self.choice.conflicts.values().any(|why| matches!(why, Conflict::Route(_)));
+        let mut conflicts = self.choice.conflicts.values();
+        let has_route_conflict = conflicts.any(|cause| matches!(cause, Conflict::Route(_)));
+        let may_be_free = !changes.links.is_empty() && has_route_conflict;
         let routes = changes.any_route || may_be_free || routes.any(is_relevant);
-        let link = self.index.is_some_and(|index| changes.links.contains(&index));
-        (self.devices.handle_link_events(&changes.links) || link, routes)
+        let link_changed = self.index.is_some_and(|index| changes.links.contains(&index));
+        (self.devices.handle_link_events(&changes.links) || link_changed, routes)
     }
 
     /// The networks' devices come first, so that an address that leaves the shared link is never missing.
     fn configure_link(&mut self) {
         let has_rules = self.setup.as_ref().is_some_and(|setup| setup.firewall != Firewall::Off);
-        let done = self.devices.configure(&self.networks.devices, has_rules);
-        self.report("configure the networks' devices", done);
+        let result = self.devices.configure(&self.networks.devices, has_rules);
+        self.report("configure the networks' devices", result);
         let Some(setup) = &self.setup else { return };
         let configure = |index: &mut Option<u32>| -> Result<(), Error> {
             let mut netlink = Netlink::open()?;
@@ -374,8 +375,8 @@ impl Host {
             v4.and(v6)?;
             Ok(loopback?)
         };
-        let done = configure(&mut self.index);
-        self.report("configure the host's addresses and routes", done);
+        let result = configure(&mut self.index);
+        self.report("configure the host's addresses and routes", result);
     }
 
     fn save(&self) -> std::io::Result<()> {
@@ -383,8 +384,8 @@ impl Host {
     }
 
     /// Logs a step's error, unless it is the same as last time.
-    fn report<T>(&mut self, step: &'static str, done: Result<T, impl ToString>) -> Option<T> {
-        let error = done.as_ref().err().map(ToString::to_string);
+    fn report<T>(&mut self, step: &'static str, result: Result<T, impl ToString>) -> Option<T> {
+        let error = result.as_ref().err().map(ToString::to_string);
         match error {
             None => _ = self.failing.remove(step),
             Some(error) if self.failing.get(step) == Some(&error) => {}
@@ -393,13 +394,13 @@ impl Host {
                 self.failing.insert(step, error);
             }
         }
-        done.ok()
+        result.ok()
     }
 }
 
 /// The pause after a maintenance pass of this duration.
 fn backoff_after(pass: Duration) -> Duration {
-    (pass * BACKOFF).min(MAX_BACKOFF)
+    (pass * BACKOFF_FACTOR).min(MAX_BACKOFF)
 }
 
 #[cfg(test)]

@@ -29,25 +29,25 @@ impl Host {
     }
 
     pub(super) fn configure_kernel(&mut self) {
-        let done = self.try_configure_kernel();
-        self.report("set up NAT and IP forwarding", done);
+        let result = self.try_configure_kernel();
+        self.report("set up NAT and IP forwarding", result);
     }
 
     /// Forwarding is never on without the guard: it is disabled first, and enabled last.
     fn try_configure_kernel(&mut self) -> Result<(), Error> {
-        let before = self.record.clone();
+        let old_record = self.record.clone();
         if self.tables.is_empty() {
             // An earlier process may have installed these.
-            let guard = before.guarded.as_ref().map(|device| format!("{device}-guard"));
+            let guard = old_record.guarded.as_ref().map(|device| format!("{device}-guard"));
             let names =
                 guard.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
             // The first release used names that nft cannot parse as they were.
             let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
             self.tables.extend(names.map(|name| (name, Rules::default())));
         }
-        let enabling =
+        let enables =
             IP_VERSIONS.map(|is_v4| self.needs_forwarding(is_v4) && forwarding::is_off(is_v4));
-        for (is_v4, enables) in IP_VERSIONS.into_iter().zip(enabling) {
+        for (is_v4, enables) in IP_VERSIONS.into_iter().zip(enables) {
             if enables {
                 self.record.previous.extend(forwarding::previous(is_v4)?);
             } else if self.has_enabled(is_v4) && !self.needs_forwarding(is_v4) {
@@ -59,11 +59,11 @@ impl Host {
         let device = match &self.setup {
             Some(setup) if setup.forward_other => None,
             Some(setup) => Some(setup.device.clone()),
-            None => before.guarded.clone(),
+            None => old_record.guarded.clone(),
         };
         self.record.guarded = device.filter(|_| !versions.is_empty());
-        if self.record != before {
-            self.save().inspect_err(|_| self.record = before.clone())?;
+        if self.record != old_record {
+            self.save().inspect_err(|_| self.record = old_record.clone())?;
         }
         let setup = self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off);
         let nat = setup.map(|setup| ruleset::nat(setup, &self.networks));
@@ -72,7 +72,7 @@ impl Host {
         };
         let guard = self.record.guarded.as_ref().map(guard);
         self.install(guard.into_iter().chain(nat).collect())?;
-        for (is_v4, _) in IP_VERSIONS.into_iter().zip(enabling).filter(|(_, enables)| *enables) {
+        for (is_v4, _) in IP_VERSIONS.into_iter().zip(enables).filter(|(_, enables)| *enables) {
             forwarding::enable(is_v4, &self.record.previous)?;
         }
         Ok(())
@@ -90,8 +90,8 @@ impl Host {
     }
 
     fn disable(&mut self, is_v4: bool) -> Result<(), Error> {
-        let own: Vec<_> = self.tables.keys().cloned().collect();
-        match forwarding::foreign_nat_table(self.nftables()?, &own, is_v4) {
+        let own_names: Vec<_> = self.tables.keys().cloned().collect();
+        match forwarding::foreign_nat_table(self.nftables()?, &own_names, is_v4) {
             Some(table) if !forwarding::is_off(is_v4) => {
                 let sysctl = forwarding::sysctl_path(is_v4);
                 tracing::info!(
@@ -108,7 +108,7 @@ impl Host {
     /// Installs `tables`, and removes heddle's other tables.
     fn install(&mut self, tables: Vec<Rules>) -> Result<(), Error> {
         let is_wanted = |name: &&String| tables.iter().any(|rules| rules.table.name == **name);
-        let unwanted: Vec<_> =
+        let obsolete_tables: Vec<_> =
             self.tables.keys().filter(|name| !is_wanted(name)).cloned().collect();
         for rules in tables {
             let (table, installed) = (&rules.table, self.tables.get(&rules.table.name));
@@ -122,7 +122,7 @@ impl Host {
                 self.tables.insert(table.name.clone(), rules);
             }
         }
-        for name in unwanted {
+        for name in obsolete_tables {
             let nftables = self.nftables()?;
             if nftables.rules(Some(&name)).is_ok_and(|rules| !rules.is_empty()) {
                 nftables.remove(&name)?;
@@ -134,8 +134,8 @@ impl Host {
     }
 
     fn nftables(&mut self) -> Result<&mut Nftables, netlink::Error> {
-        let open = self.nftables.take().map_or_else(Nftables::open, Ok)?;
-        Ok(self.nftables.insert(open))
+        let nftables = self.nftables.take().map_or_else(Nftables::open, Ok)?;
+        Ok(self.nftables.insert(nftables))
     }
 }
 

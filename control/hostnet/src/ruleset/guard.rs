@@ -5,7 +5,7 @@ use netdev::netlink::nftables::{
     Action, Chain, ChainKind, Hook, Key, Match, Rule, Set, Table, state, status,
 };
 
-use super::{ESTABLISHED, FILTER, Rules, SNAT};
+use super::{ESTABLISHED, FILTER_PRIO, Rules, SNAT_PRIO};
 use crate::Networks;
 
 pub(crate) fn guard_name(device: &str) -> String {
@@ -22,35 +22,36 @@ pub(crate) fn guard(
     docker_bridges: &[String],
 ) -> Rules {
     const VIRTUAL_KINDS: [&str; 2] = ["bridge", "tun"];
-    let own = networks.on_link().map(|one| one.name.as_str()).chain([device]);
-    let devices = own.map(str::to_owned).chain(docker_bridges.iter().cloned()).collect();
-    let bridges = networks.devices.iter().filter(|one| one.is_bridge).map(|one| one.name.clone());
+    let own_devices = networks.on_link().map(|device| device.name.as_str()).chain([device]);
+    let devices = own_devices.map(str::to_owned).chain(docker_bridges.iter().cloned()).collect();
+    let bridges =
+        networks.devices.iter().filter(|device| device.is_bridge).map(|device| device.name.clone());
     let sets = vec![
         ("networks".to_owned(), Set::Devices(devices)),
         ("bridges".to_owned(), Set::DevicePairs(bridges.collect())),
     ];
     let accept = |condition| Rule::new([condition], Action::Accept);
-    let allowed = |conditions: Vec<Match>| {
+    let accept_rules = |conditions: Vec<Match>| {
         let by_device =
             [(Key::Input, "networks"), (Key::Output, "networks"), (Key::InputAndOutput, "bridges")];
         let by_device = by_device.map(|(key, set)| Rule::new([], Action::Accept).if_in(key, set));
         conditions.into_iter().map(accept).chain(by_device)
     };
     let version = |is_v4: &bool| Match::IsIpv4(*is_v4);
-    let forward = allowed(vec![ESTABLISHED, Match::Status(status::DNAT)])
+    let forward = accept_rules(vec![ESTABLISHED, Match::Status(status::DNAT)])
         .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept))
         .chain(versions.iter().map(|is_v4| Rule::new([version(is_v4)], Action::Drop)));
-    let exempt = vec![
+    let exemptions = vec![
         Match::State(state::ESTABLISHED | state::RELATED | state::UNTRACKED),
         Match::Status(status::DNAT | status::SNAT),
         // Some of the host's own packets have an input device here, such as those of tunnels.
         Match::FromLocal,
     ];
-    let routed = VIRTUAL_KINDS.into_iter().flat_map(|kind| {
+    let drop_rules = VIRTUAL_KINDS.into_iter().flat_map(|kind| {
         let conditions = move |is_v4| [Match::InputKind(kind), version(is_v4), Match::ToUnicast];
         versions.iter().map(move |is_v4| Rule::new(conditions(is_v4), Action::Drop))
     });
-    let postrouting = allowed(exempt).chain(routed);
+    let postrouting = accept_rules(exemptions).chain(drop_rules);
     let chain = |name, hook, priority, rules| Chain {
         name,
         kind: ChainKind::Filter,
@@ -59,8 +60,8 @@ pub(crate) fn guard(
         rules,
     };
     let chains = vec![
-        chain("forward", Hook::Forward, FILTER, forward.collect()),
-        chain("postrouting", Hook::Postrouting, SNAT, postrouting.collect()),
+        chain("forward", Hook::Forward, FILTER_PRIO, forward.collect()),
+        chain("postrouting", Hook::Postrouting, SNAT_PRIO, postrouting.collect()),
     ];
     Rules { table: Table { name: guard_name(device), port_sets: Vec::new(), chains }, sets }
 }

@@ -20,14 +20,14 @@ pub(crate) use guard::{guard, guard_name};
 use published::Published;
 
 /// Before `NF_IP_PRI_NAT_DST`, and so before Docker's rules for a port that its swarm publishes too.
-const DNAT: i32 = -101;
+const DNAT_PRIO: i32 = -101;
 /// `NF_IP_PRI_FILTER`.
-const FILTER: i32 = 0;
+const FILTER_PRIO: i32 = 0;
 /// After `NF_IP_PRI_NAT_SRC`. The first chain that translates a connection decides, so an administrator's SNAT wins.
-const SNAT: i32 = 110;
+const SNAT_PRIO: i32 = 110;
 
 /// The set of the devices by which the host reaches endpoints.
-const DEVICES: &str = "networks";
+const DEVICE_SET: &str = "networks";
 
 const LOOPBACK_V4: Prefix = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
 const LOOPBACK_V6: Prefix = (IpAddr::V6(Ipv6Addr::LOCALHOST), 128);
@@ -40,7 +40,7 @@ const PROBE_PORTS: RangeInclusive<u16> = 61_440..=u16::MAX;
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 const FIRST_UNPRIVILEGED: u16 = 1024;
 /// A smaller range of unprivileged ports is too easily exhausted to masquerade to.
-const MIN_RANGE: usize = 256;
+const MIN_SNAT_RANGE_LEN: usize = 256;
 
 /// A table and its sets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -76,33 +76,34 @@ impl Sets {
 
 /// The table with the NAT rules, and with the filter for traffic that is forwarded into the networks.
 pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
-    let mut sets = Sets(vec![(DEVICES.to_owned(), Set::Devices(names(networks, |_| true)))]);
+    let mut sets = Sets(vec![(DEVICE_SET.to_owned(), Set::Devices(names(networks, |_| true)))]);
     let Published { prerouting, output, mut input, mut postrouting } =
         Published::of(setup, networks, &mut sets);
-    let translated = [true, false].map(|is_v4| {
+    let snat_sets = [true, false].map(|is_v4| {
         let translates = |device: &NetworkDevice| device.routing.translates(is_v4);
         sets.add_subnets("masqueraded", networks, is_v4, translates).map(|set| (is_v4, set))
     });
-    let translated: Vec<_> = translated.into_iter().flatten().collect();
+    let snat_sets: Vec<_> = snat_sets.into_iter().flatten().collect();
     // No later rule translates a connection from outside into a network.
-    let inbound = Rule::new([], Action::Accept).if_in(Key::Output, DEVICES);
-    let inbound = inbound.unless_in(Key::Input, DEVICES).unless(Match::Input(setup.device.clone()));
-    postrouting.insert(0, inbound.unless(Match::FromLocal));
+    let rule = Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET);
+    let rule = rule.unless_in(Key::Input, DEVICE_SET).unless(Match::Input(setup.device.clone()));
+    postrouting.insert(0, rule.unless(Match::FromLocal));
     postrouting.extend(shared_link_snat(setup));
-    postrouting.extend(egress(setup, networks, &translated));
+    postrouting.extend(egress(setup, networks, &snat_sets));
     // `route_localnet` would let endpoints reach the host's servers at 127.0.0.1.
     let loopback = [Match::Destination(LOOPBACK_V4), Match::Source(LOOPBACK_V4)];
-    let loopback = loopback
-        .map(|one| Rule::new([one], Action::Drop).if_in(Key::Input, DEVICES).unless(ESTABLISHED));
+    let loopback = loopback.map(|condition| {
+        Rule::new([condition], Action::Drop).if_in(Key::Input, DEVICE_SET).unless(ESTABLISHED)
+    });
     input.splice(..0, loopback.into_iter().filter(|_| networks.on_link().next().is_some()));
-    let forward = forward(setup, networks, &translated, &mut sets);
+    let forward = forward(setup, networks, &snat_sets, &mut sets);
     let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
     let mut chains = vec![
-        chain("forward", ChainKind::Filter, Hook::Forward, FILTER, forward),
-        chain("postrouting", ChainKind::Nat, Hook::Postrouting, SNAT, postrouting),
-        chain("prerouting", ChainKind::Nat, Hook::Prerouting, DNAT, prerouting),
-        chain("output", ChainKind::Nat, Hook::Output, DNAT, output),
-        chain("input", ChainKind::Filter, Hook::Input, FILTER, input),
+        chain("forward", ChainKind::Filter, Hook::Forward, FILTER_PRIO, forward),
+        chain("postrouting", ChainKind::Nat, Hook::Postrouting, SNAT_PRIO, postrouting),
+        chain("prerouting", ChainKind::Nat, Hook::Prerouting, DNAT_PRIO, prerouting),
+        chain("output", ChainKind::Nat, Hook::Output, DNAT_PRIO, output),
+        chain("input", ChainKind::Filter, Hook::Input, FILTER_PRIO, input),
     ];
     chains.retain(|chain| !chain.rules.is_empty());
     let table = Table { name: nft_identifier(&setup.device), port_sets: Vec::new(), chains };
@@ -113,23 +114,24 @@ pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
 fn forward(
     setup: &Setup,
     networks: &Networks,
-    translated: &[(bool, String)],
+    snat_sets: &[(bool, String)],
     sets: &mut Sets,
 ) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let (accept, drop) = (|| Rule::new([], Action::Accept), || Rule::new([], Action::Drop));
     // Routes through an endpoint, and with `br_netfilter` the frames of a Linux bridge.
-    let within = names(networks, |device| device.is_bridge || !device.is_isolated);
-    let within = sets.add("within", Set::DevicePairs(within));
-    let internal = sets.add("internal", Set::Devices(names(networks, |device| device.is_internal)));
+    let hairpin_set = names(networks, |device| device.is_bridge || !device.is_isolated);
+    let hairpin_set = sets.add("within", Set::DevicePairs(hairpin_set));
+    let internal_set =
+        sets.add("internal", Set::Devices(names(networks, |device| device.is_internal)));
     let mut rules = vec![
         Rule::new([ESTABLISHED], Action::Accept),
-        accept().if_in(Key::InputAndOutput, &within),
-        drop().if_in(Key::Input, &internal),
+        accept().if_in(Key::InputAndOutput, &hairpin_set),
+        drop().if_in(Key::Input, &internal_set),
     ];
-    let internal = setup.subnets.iter().filter(|subnet| subnet.is_internal);
+    let internal_subnets = setup.subnets.iter().filter(|subnet| subnet.is_internal);
     rules
-        .extend(internal.map(|subnet| {
+        .extend(internal_subnets.map(|subnet| {
             Rule::new([input(), Match::Source(prefix(subnet.prefix))], Action::Drop)
         }));
     // A rule with `ct status` never matches an invalid or untracked packet, so this is no exception in the drop rules.
@@ -140,15 +142,15 @@ fn forward(
     let of_subnets = |(is_v4, set): &(bool, String)| {
         Rule::new([invalid()], Action::Drop).if_in(Key::Source(*is_v4), set)
     };
-    rules.extend(translated.iter().map(of_subnets));
+    rules.extend(snat_sets.iter().map(of_subnets));
     for (is_v4, icmp) in [(true, ICMP), (false, ICMPV6)] {
         let modes = [
             (GatewayMode::NatUnprotected, None),
             (GatewayMode::Routed, Some(Match::Protocol(icmp))),
         ];
         for (mode, condition) in modes {
-            let set =
-                sets.add_subnets("open", networks, is_v4, |one| one.routing.mode(is_v4) == mode);
+            let set = sets
+                .add_subnets("open", networks, is_v4, |device| device.routing.mode(is_v4) == mode);
             rules.extend(set.map(|set| {
                 Rule::new(condition, Action::Accept).if_in(Key::Destination(is_v4), &set)
             }));
@@ -166,7 +168,7 @@ fn forward(
             )
         }));
     }
-    rules.extend([drop().if_in(Key::Output, DEVICES), Rule::new([output()], Action::Drop)]);
+    rules.extend([drop().if_in(Key::Output, DEVICE_SET), Rule::new([output()], Action::Drop)]);
     rules
 }
 
@@ -182,53 +184,56 @@ fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
         };
         // Clients of published ports: endpoints, the proxy, and programs that connect to 127.0.0.1. A backend would
         // reply directly to an address in its own subnet.
-        let bridged = setup.bridged.iter().filter(|one| one.prefix.addr().is_ipv4() == is_v4);
+        let bridged_subnets =
+            setup.bridged.iter().filter(|subnet| subnet.prefix.addr().is_ipv4() == is_v4);
         let clients = [input(), Match::Source(prefix(host.into()))].into_iter();
-        let clients = clients.chain(bridged.map(|subnet| Match::Input(subnet.bridge.clone())));
+        let clients =
+            clients.chain(bridged_subnets.map(|subnet| Match::Input(subnet.bridge.clone())));
         rules.extend(
             clients.chain(is_v4.then_some(Match::Source(LOOPBACK_V4))).map(Some).map(as_host),
         );
-        rules.push(as_host(None).if_in(Key::Input, DEVICES));
+        rules.push(as_host(None).if_in(Key::Input, DEVICE_SET));
     }
     for protocol in [TCP, UDP] {
         let remap = |to: Option<Match>| {
-            let from =
+            let conditions =
                 [Match::Protocol(protocol), Match::SourcePorts(PROBE_PORTS), Match::FromLocal];
-            Rule::new(from.into_iter().chain(to), Action::SourcePorts(EPHEMERAL_PORTS))
+            Rule::new(conditions.into_iter().chain(to), Action::SourcePorts(EPHEMERAL_PORTS))
         };
-        rules.extend([remap(Some(output())), remap(None).if_in(Key::Output, DEVICES)]);
+        rules.extend([remap(Some(output())), remap(None).if_in(Key::Output, DEVICE_SET)]);
     }
     rules
 }
 
-/// SNAT of connections to external hosts. `translated` has the set of each IP version's subnets with SNAT.
-fn egress(setup: &Setup, networks: &Networks, translated: &[(bool, String)]) -> Vec<Rule> {
+/// SNAT of connections to external hosts. `snat_sets` has the set of each IP version's subnets with SNAT.
+fn egress(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
     let mut rules = vec![
-        Rule::new([], Action::Accept).if_in(Key::Output, DEVICES),
+        Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET),
         Rule::new([output()], Action::Accept),
     ];
-    for (device, is_v4) in networks.on_link().flat_map(|one| [(one, true), (one, false)]) {
+    for (device, is_v4) in networks.on_link().flat_map(|device| [(device, true), (device, false)]) {
         let Some(to) = device.routing.snat(is_v4).filter(|_| device.routing.translates(is_v4))
         else {
             continue;
         };
         let snat = |subnet| {
-            Rule::new([Match::Source(prefix(subnet))], Action::Snat(to)).if_in(Key::Input, DEVICES)
+            Rule::new([Match::Source(prefix(subnet))], Action::Snat(to))
+                .if_in(Key::Input, DEVICE_SET)
         };
         rules.extend(device.subnets(is_v4).map(snat));
     }
     let mut masquerade = |conditions: &[Match], ports: Option<RangeInclusive<u16>>| {
-        let rule = |more: Option<Match>| {
-            Rule::new(conditions.iter().cloned().chain(more), Action::Masquerade(ports.clone()))
+        let rule = |extra: Option<Match>| {
+            Rule::new(conditions.iter().cloned().chain(extra), Action::Masquerade(ports.clone()))
         };
         let of_subnets = |(is_v4, set): &(bool, String)| {
-            rule(None).if_in(Key::Input, DEVICES).if_in(Key::Source(*is_v4), set)
+            rule(None).if_in(Key::Input, DEVICE_SET).if_in(Key::Source(*is_v4), set)
         };
-        rules.extend(translated.iter().map(of_subnets).chain([rule(Some(input()))]));
+        rules.extend(snat_sets.iter().map(of_subnets).chain([rule(Some(input()))]));
     };
     for protocol in [TCP, UDP] {
-        let bypassed = setup.bypassed.iter().filter(|(own, _)| *own == protocol);
+        let bypassed = setup.bypassed.iter().filter(|(number, _)| *number == protocol);
         let ranges = free_ranges(bypassed.map(|(_, ports)| ports.clone()).collect());
         for ports in &ranges {
             masquerade(
@@ -246,26 +251,29 @@ fn egress(setup: &Setup, networks: &Networks, translated: &[(bool, String)]) -> 
 
 /// The names of the on-link devices that `filter` accepts.
 fn names(networks: &Networks, filter: impl Fn(&NetworkDevice) -> bool) -> Vec<String> {
-    networks.on_link().filter(|one| filter(one)).map(|one| one.name.clone()).collect()
+    networks.on_link().filter(|device| filter(device)).map(|device| device.name.clone()).collect()
 }
 
 /// The ranges between `bypassed` ports; none if there are no such ports. NAT takes one range and no
 /// exceptions, so a connection is masqueraded within the range of its source port.
 fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16>> {
     bypassed.sort_by_key(|ports| *ports.start());
-    let mut next = bypassed.first().map(|_| 1_u16);
+    let mut cursor = bypassed.first().map(|_| 1_u16);
     let mut gaps = Vec::new();
     for ports in &bypassed {
-        gaps.extend(next.map(|first| first..=ports.start().saturating_sub(1)));
-        next = next.zip(ports.end().checked_add(1)).map(|(next, after)| next.max(after));
+        gaps.extend(cursor.map(|first| first..=ports.start().saturating_sub(1)));
+        cursor = cursor.zip(ports.end().checked_add(1)).map(|(cursor, after)| cursor.max(after));
     }
-    gaps.extend(next.map(|first| first..=u16::MAX));
+    gaps.extend(cursor.map(|first| first..=u16::MAX));
     // An unprivileged port must not become a privileged one.
     let split = |gap: RangeInclusive<u16>| {
         let (first, last) = gap.into_inner();
         let (low, high) =
             (first..=last.min(FIRST_UNPRIVILEGED - 1), first.max(FIRST_UNPRIVILEGED)..=last);
-        [Some(low).filter(|low| !low.is_empty()), Some(high).filter(|high| high.len() >= MIN_RANGE)]
+        [
+            Some(low).filter(|low| !low.is_empty()),
+            Some(high).filter(|high| high.len() >= MIN_SNAT_RANGE_LEN),
+        ]
     };
     gaps.into_iter().flat_map(split).flatten().collect()
 }
@@ -288,18 +296,18 @@ mod tests {
     #[test]
     fn masquerade_port_ranges_exclude_xdp_ports() {
         assert_eq!(free_ranges(vec![]), []);
-        let free = free_ranges(vec![PROBE_PORTS, 8080..=8080, 80..=80, 8100..=8101]);
-        assert_eq!(free, [1..=79, 81..=1023, 1024..=8079, 8102..=61_439]);
+        let ranges = free_ranges(vec![PROBE_PORTS, 8080..=8080, 80..=80, 8100..=8101]);
+        assert_eq!(ranges, [1..=79, 81..=1023, 1024..=8079, 8102..=61_439]);
     }
 
     proptest! {
         #[test]
         fn no_free_range_has_a_bypassed_port(ports in prop::collection::vec((1_u16.., 0..3000_u16), 1..9)) {
-            let bypassed: Vec<_> = ports.iter().map(|&(first, more)| first..=first.saturating_add(more)).collect();
-            for free in free_ranges(bypassed.clone()) {
-                prop_assert_eq!(*free.start() < FIRST_UNPRIVILEGED, *free.end() < FIRST_UNPRIVILEGED);
-                let is_apart = |ports: &RangeInclusive<u16>| ports.end() < free.start() || free.end() < ports.start();
-                prop_assert!(bypassed.iter().all(is_apart), "{free:?}");
+            let bypassed: Vec<_> = ports.iter().map(|&(first, extra)| first..=first.saturating_add(extra)).collect();
+            for range in free_ranges(bypassed.clone()) {
+                prop_assert_eq!(*range.start() < FIRST_UNPRIVILEGED, *range.end() < FIRST_UNPRIVILEGED);
+                let is_apart = |ports: &RangeInclusive<u16>| ports.end() < range.start() || range.end() < ports.start();
+                prop_assert!(bypassed.iter().all(is_apart), "{range:?}");
             }
         }
     }

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use dataplane::wire::protocol::{TCP, UDP};
 use netdev::netlink::nftables::{Action, Key, Match, Rule, Set, status};
 
-use super::{DEVICES, ESTABLISHED, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, prefix};
+use super::{DEVICE_SET, ESTABLISHED, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, prefix};
 use crate::{Forward, Networks, Setup};
 
 /// A longer range that keeps its port numbers gets a rule, instead of an element of a map for each port.
@@ -47,23 +47,24 @@ impl Published {
             return rules;
         }
         let exemptions: Vec<_> = exempt(setup).collect();
-        let bridged = bridged_clients(networks, sets);
+        let bridge_rules = bridged_clients(networks, sets);
         // The kernel cannot forward these. DNAT precedes the check that drops packets for 127.0.0.1 from a link.
         let unroutable = |loopback| {
             [Match::Destination(loopback), Match::Source(LINK_LOCAL)]
                 .map(|condition| Rule::new([condition], Action::Accept))
         };
-        let start = [&exemptions[..], &redirections(setup, networks)].concat();
-        rules.prerouting = [&start[..], &bridged, &unroutable(LOOPBACK_V4)].concat();
-        rules.output = [&start[..], &unroutable(LOOPBACK_V6)].concat();
+        let first_rules = [&exemptions[..], &redirections(setup, networks)].concat();
+        rules.prerouting = [&first_rules[..], &bridge_rules, &unroutable(LOOPBACK_V4)].concat();
+        rules.output = [&first_rules[..], &unroutable(LOOPBACK_V6)].concat();
         if groups.keys().any(|key| key.protocol == UDP) {
             rules.input.push(Rule::new([Match::IsReply], Action::Accept));
-            rules.input.extend([&exemptions[..], &bridged, &unroutable(LOOPBACK_V6)].concat());
+            rules.input.extend([&exemptions[..], &bridge_rules, &unroutable(LOOPBACK_V6)].concat());
         }
         let targets = [true, false].map(|is_v4| {
-            let all = networks.forwards.iter().flat_map(Forward::dnat_sockets);
-            let own = all.filter(|to| to.is_ipv4() == is_v4).map(|to| prefix(to.ip().into()));
-            sets.add("targets", Set::Prefixes(is_v4, own.collect()))
+            let sockets = networks.forwards.iter().flat_map(Forward::dnat_sockets);
+            let prefixes =
+                sockets.filter(|to| to.is_ipv4() == is_v4).map(|to| prefix(to.ip().into()));
+            sets.add("targets", Set::Prefixes(is_v4, prefixes.collect()))
         });
         for (key, group) in groups {
             rules.add(setup, sets, key, group, &targets[usize::from(!key.is_v4)]);
@@ -74,9 +75,9 @@ impl Published {
     fn add(&mut self, setup: &Setup, sets: &mut Sets, key: GroupKey, group: Group, targets: &str) {
         let GroupKey { protocol, address, is_v4, target } = key;
         let ports = sets.add("published", Set::Ports(group.ports));
-        let at = Match::DestinationPortIn(ports.clone());
+        let port_match = Match::DestinationPortIn(ports.clone());
         let conditions =
-            [destination(address, is_v4), Match::Protocol(protocol), at, Match::ToLocal];
+            [destination(address, is_v4), Match::Protocol(protocol), port_match, Match::ToLocal];
         let dnat = match target {
             Some(target) => Rule::new(conditions.clone(), Action::Dnat(target)),
             None => {
@@ -97,12 +98,12 @@ impl Published {
             Rule::new(conditions.into_iter().chain(client), Action::Masquerade(None))
         };
         let clients = [
-            masquerade(None).if_in(Key::Input, DEVICES),
+            masquerade(None).if_in(Key::Input, DEVICE_SET),
             masquerade(Some(Match::Input(setup.device.clone()))),
             masquerade(Some(Match::FromLocal)),
         ];
         self.postrouting.extend(clients.map(|rule| {
-            let rule = rule.if_in(Key::Output, DEVICES).if_in(Key::Destination(is_v4), targets);
+            let rule = rule.if_in(Key::Output, DEVICE_SET).if_in(Key::Destination(is_v4), targets);
             rule.if_in(Key::OriginalPort, &ports)
         }));
     }
@@ -110,18 +111,20 @@ impl Published {
 
 fn groups(forwards: &[Forward]) -> BTreeMap<GroupKey, Group> {
     let mut groups = BTreeMap::<_, Group>::new();
-    for forward @ Forward { publication: one, .. } in forwards {
-        let address = one.address.filter(|address| !address.is_unspecified());
-        for first in forward.dnat_sockets() {
-            let keeps_ports = one.targets.contains(&first.ip())
-                || first.port() == *one.ports.start() && one.ports.len() > MAX_MAPPED_RANGE;
-            let (is_v4, target) = (first.is_ipv4(), keeps_ports.then(|| first.ip()));
-            let group = groups
-                .entry(GroupKey { protocol: one.protocol, address, is_v4, target })
-                .or_default();
-            group.ports.push(one.ports.clone());
-            let sockets = (first.port()..=u16::MAX).map(|port| SocketAddr::new(first.ip(), port));
-            group.sockets.extend(one.ports.clone().zip(sockets).take_while(|_| !keeps_ports));
+    for forward @ Forward { publication, .. } in forwards {
+        let address = publication.address.filter(|address| !address.is_unspecified());
+        for socket in forward.dnat_sockets() {
+            let keeps_ports = publication.targets.contains(&socket.ip())
+                || socket.port() == *publication.ports.start()
+                    && publication.ports.len() > MAX_MAPPED_RANGE;
+            let (is_v4, target) = (socket.is_ipv4(), keeps_ports.then(|| socket.ip()));
+            let key = GroupKey { protocol: publication.protocol, address, is_v4, target };
+            let group = groups.entry(key).or_default();
+            group.ports.push(publication.ports.clone());
+            let sockets = (socket.port()..=u16::MAX).map(|port| SocketAddr::new(socket.ip(), port));
+            group
+                .sockets
+                .extend(publication.ports.clone().zip(sockets).take_while(|_| !keeps_ports));
         }
     }
     groups
@@ -129,19 +132,22 @@ fn groups(forwards: &[Forward]) -> BTreeMap<GroupKey, Group> {
 
 /// Blocks internal networks' access to the proxy, which would connect them to other networks.
 fn internal_clients(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
-    let shared = setup.subnets.iter().filter(|subnet| subnet.is_internal);
-    let own = networks.on_link().filter(|device| device.is_internal);
-    let own = own.flat_map(|device| &device.addresses).map(|own| (own.trunc(), own.addr()));
+    let subnets = setup.subnets.iter().filter(|subnet| subnet.is_internal);
+    let devices = networks.on_link().filter(|device| device.is_internal);
+    let device_subnets =
+        devices.flat_map(|device| &device.addresses).map(|net| (net.trunc(), net.addr()));
     let mut rules = Vec::new();
-    for (subnet, gateway) in shared.map(|subnet| (subnet.prefix, subnet.gateway)).chain(own) {
+    for (subnet, gateway) in
+        subnets.map(|subnet| (subnet.prefix, subnet.gateway)).chain(device_subnets)
+    {
         for protocol in [TCP, UDP] {
             let is_bridged = networks.device_of(gateway).is_some_and(|device| device.is_bridge);
-            let is_proxied = |forward @ Forward { publication: one, .. }: &&Forward| {
-                one.overlaps(protocol, (gateway, *one.ports.start()).into())
+            let is_proxied = |forward @ Forward { publication, .. }: &&Forward| {
+                publication.overlaps(protocol, (gateway, *publication.ports.start()).into())
                     && (is_bridged || !forward.translates(gateway.is_ipv4()))
             };
             let ports = networks.forwards.iter().filter(is_proxied);
-            let ports: Vec<_> = ports.map(|one| one.publication.ports.clone()).collect();
+            let ports: Vec<_> = ports.map(|forward| forward.publication.ports.clone()).collect();
             if !ports.is_empty() {
                 let to = Match::DestinationPortIn(sets.add("proxied", Set::Ports(ports)));
                 let conditions = [Match::Source(prefix(subnet)), Match::Protocol(protocol), to];
@@ -158,12 +164,12 @@ fn bridged_clients(networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     let mut rules = Vec::new();
     for bridge in networks.on_link().filter(|device| device.is_bridge) {
         for protocol in [TCP, UDP] {
-            let is_hairpin = |one: &&Forward| {
-                one.publication.protocol == protocol
-                    && one.sockets.iter().any(|to| bridge.contains(to.ip()))
+            let is_hairpin = |forward: &&Forward| {
+                forward.publication.protocol == protocol
+                    && forward.sockets.iter().any(|to| bridge.contains(to.ip()))
             };
             let ports = networks.forwards.iter().filter(is_hairpin);
-            let ports: Vec<_> = ports.map(|one| one.publication.ports.clone()).collect();
+            let ports: Vec<_> = ports.map(|forward| forward.publication.ports.clone()).collect();
             if !ports.is_empty() {
                 let to = Match::DestinationPortIn(sets.add("bridged", Set::Ports(ports)));
                 let conditions = [Match::Input(bridge.name.clone()), Match::Protocol(protocol), to];
@@ -190,12 +196,16 @@ fn exempt(setup: &Setup) -> impl Iterator<Item = Rule> {
 /// Redirects the proxy's clients in a long port range to its first port, where the proxy listens.
 fn redirections(setup: &Setup, networks: &Networks) -> Vec<Rule> {
     let mut rules = Vec::new();
-    let long = networks.forwards.iter().filter(|one| setup.redirected.contains(&one.publication));
-    for forward @ Forward { publication: one, .. } in long {
-        let (port, last) = one.ports.clone().into_inner();
-        let has_version = |is_v4: &bool| one.address.is_none_or(|own| own.is_ipv4() == *is_v4);
+    let ranges =
+        networks.forwards.iter().filter(|forward| setup.redirected.contains(&forward.publication));
+    for forward @ Forward { publication, .. } in ranges {
+        let (port, last) = publication.ports.clone().into_inner();
+        let has_version =
+            |is_v4: &bool| publication.address.is_none_or(|ip| ip.is_ipv4() == *is_v4);
         let bridge = forward.sockets.iter().find_map(|to| networks.device_of(to.ip()));
-        let bridge = bridge.filter(|own| own.is_bridge).map(|own| Match::Input(own.name.clone()));
+        let bridge = bridge
+            .filter(|device| device.is_bridge)
+            .map(|device| Match::Input(device.name.clone()));
         for is_v4 in [true, false].into_iter().filter(has_version) {
             let unroutable = [Match::Destination(LOOPBACK_V6), Match::Source(LINK_LOCAL)];
             let unroutable = unroutable.into_iter().filter(|_| !is_v4).chain(bridge.clone());
@@ -203,8 +213,12 @@ fn redirections(setup: &Setup, networks: &Networks) -> Vec<Rule> {
                 if forward.translates(is_v4) { unroutable.map(Some).collect() } else { vec![None] };
             rules.extend(clients.into_iter().map(|client| {
                 let ports = Match::DestinationPorts(port.saturating_add(1)..=last);
-                let at = [destination(one.address, is_v4), Match::Protocol(one.protocol), ports];
-                let conditions = at.into_iter().chain(client).chain([Match::ToLocal]);
+                let matches = [
+                    destination(publication.address, is_v4),
+                    Match::Protocol(publication.protocol),
+                    ports,
+                ];
+                let conditions = matches.into_iter().chain(client).chain([Match::ToLocal]);
                 Rule::new(conditions, Action::DestinationPort(port))
             }));
         }

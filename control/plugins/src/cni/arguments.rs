@@ -55,11 +55,9 @@ impl StaticAddresses {
     fn parse(variable: &str) -> Self {
         let values = |key| {
             let pairs = variable.split(';').filter_map(|pair| pair.split_once('='));
-            let matching = pairs.filter(move |(name, _)| *name == key);
-            matching
-                .flat_map(|(_, list)| list.split(','))
-                .filter(|value| !value.is_empty())
-                .map(str::to_owned)
+            let matching_pairs = pairs.filter(move |(name, _)| *name == key);
+            let values = matching_pairs.flat_map(|(_, list)| list.split(','));
+            values.filter(|value| !value.is_empty()).map(str::to_owned)
         };
         Self { ips: values("IP").collect(), mac: values("MAC").next() }
     }
@@ -83,21 +81,21 @@ mod tests {
         let variable =
             "IgnoreUnknown=1;IP=10.66.0.3,fd00::3;MAC=02:00:00:00:00:03;K8S_POD_NAME=a=b";
         let subnets = ["10.66.0.0/24", "fd00::/64"].map(|net| net.parse().unwrap());
-        let of = |config: Value| {
-            let found =
+        let resolve = |config: Value| {
+            let addresses =
                 StaticAddresses::of(&serde_json::from_value(config).unwrap(), variable, &subnets);
-            format!("{} {}", found.ips.join(" "), found.mac.unwrap())
+            format!("{} {}", addresses.ips.join(" "), addresses.mac.unwrap())
         };
-        assert_eq!(of(json!({ "args": 7 })), "10.66.0.3 fd00::3 02:00:00:00:00:03");
+        assert_eq!(resolve(json!({ "args": 7 })), "10.66.0.3 fd00::3 02:00:00:00:00:03");
         let args =
             json!({ "cni": { "ips": ["10.66.0.2/24"], "mac": "02:00:00:00:00:02", "labels": [] } });
-        let all = json!({ "args": args, "runtimeConfig": { "ips": ["fd00::1"] } });
-        assert_eq!(of(all), "fd00::1 10.66.0.2/24 02:00:00:00:00:02");
+        let config = json!({ "args": args, "runtimeConfig": { "ips": ["fd00::1"] } });
+        assert_eq!(resolve(config), "fd00::1 10.66.0.2/24 02:00:00:00:00:02");
         for unusable in [
             json!({ "ips": "10.66.0.2" }),
             json!({ "ips": ["10.67.0.2", "nonsense"], "mac": "ff:ff:ff:ff:ff:ff" }),
         ] {
-            assert_eq!(of(json!({ "args": { "cni": unusable } })), of(json!({})));
+            assert_eq!(resolve(json!({ "args": { "cni": unusable } })), resolve(json!({})));
         }
     }
 }

@@ -52,7 +52,7 @@ impl Attachments {
         required: &Keys,
     ) -> Result<Network, CniError> {
         let api = self.client.heddle();
-        let found = self.client.block_on(async {
+        let existing = self.client.block_on(async {
             if let Some(network) = api.network(name).await? {
                 return Ok(network);
             }
@@ -64,10 +64,11 @@ impl Attachments {
                 created => created,
             }
         });
-        let found = found.map_err(|error| CniError::from(error).with_code(Code::InvalidConfig))?;
-        network::check(&found, required)
+        let existing =
+            existing.map_err(|error| CniError::from(error).with_code(Code::InvalidConfig))?;
+        network::check(&existing, required)
             .map_err(|error| CniError::new(Code::InvalidConfig, error.to_string()))?;
-        Ok(found)
+        Ok(existing)
     }
 
     pub(super) fn endpoint_names(&self, network: &str) -> Result<Vec<String>, CniError> {
@@ -143,10 +144,9 @@ impl Attachments {
     pub(super) fn remove_stale(&self, prefix: &str) -> Result<(), CniError> {
         let ports = self.client.block_on(self.client.heddle().ports())?;
         let is_gone = |netns: &str| netns.starts_with('/') && !Path::new(netns).exists();
-        let stale = ports.iter().filter(|port| port.netns.as_deref().is_some_and(is_gone));
-        stale
-            .filter(|port| port.name.starts_with(prefix))
-            .try_for_each(|port| self.detach(&port.name))
+        let ports = ports.iter().filter(|port| port.netns.as_deref().is_some_and(is_gone));
+        let mut stale_ports = ports.filter(|port| port.name.starts_with(prefix));
+        stale_ports.try_for_each(|port| self.detach(&port.name))
     }
 
     /// Fails, with the daemon's reason, unless the endpoint is served.
@@ -180,16 +180,16 @@ pub(super) type Mapping<'m> = (&'m str, &'m str, (u16, u16), u16);
 pub(super) fn published<'m>(
     runtime_mappings: impl Iterator<Item = Mapping<'m>>,
 ) -> Result<Vec<HostPort>, CniError> {
-    let invalid = |message: PortSyntaxError| {
+    let syntax_error = |message: PortSyntaxError| {
         CniError::new(Code::UnsupportedField, format!("port mapping: {message}"))
     };
     let mut mappings = publish::Mappings::default();
     for (protocol, address, ports, count) in runtime_mappings {
         let protocol = if protocol.is_empty() { "tcp" } else { protocol };
-        let address = publish::address(address).map_err(invalid)?;
+        let address = publish::address(address).map_err(syntax_error)?;
         mappings.add(&protocol.to_ascii_lowercase(), address, ports, count);
     }
-    mappings.coalesce().map_err(invalid)
+    mappings.coalesce().map_err(syntax_error)
 }
 
 #[cfg(test)]

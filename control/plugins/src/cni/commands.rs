@@ -24,8 +24,8 @@ pub(super) fn add(request: &Request) -> Result<Value, CniError> {
         return Err(CniError::new(Code::InvalidEnvironment, message));
     }
     let client = Attachments::at(&request.api)?;
-    let allocated = if request.uses_dhcp() { IpamResult::default() } else { ipam::add(request)? };
-    attach(request, &client, &sandbox, allocated).inspect_err(|_| {
+    let allocation = if request.uses_dhcp() { IpamResult::default() } else { ipam::add(request)? };
+    attach(request, &client, &sandbox, allocation).inspect_err(|_| {
         _ = ipam::delegate(request, "DEL");
         _ = request.endpoint().and_then(|name| client.detach(&name));
     })
@@ -50,8 +50,9 @@ pub(super) fn check(request: &Request) -> Result<(), CniError> {
         result.ok_or_else(|| CniError::new(Code::InvalidConfig, "prevResult is missing"))?;
     Attachments::at(&request.api)?.check(&request.endpoint()?)?;
     let device = &sandbox.device;
-    let gone = || CniError::new(Code::Heddle, format!("the container has no device `{device}`"));
-    let addresses = sandbox.addresses()?.ok_or_else(gone)?;
+    let no_device =
+        || CniError::new(Code::Heddle, format!("the container has no device `{device}`"));
+    let addresses = sandbox.addresses()?.ok_or_else(no_device)?;
     if let Some(lost) =
         expected_addresses(&sandbox, result).find(|address| !addresses.contains(address))
     {
@@ -70,12 +71,12 @@ pub(super) fn check(request: &Request) -> Result<(), CniError> {
 /// GC: removes the endpoints that are not valid attachments, and continues after errors.
 pub(super) fn garbage_collect(request: &Request) -> Result<(), CniError> {
     let client = Attachments::at(&request.api)?;
-    let mut stale = client.endpoint_names(&request.config.name)?;
-    stale.retain(|name| name.starts_with(&format!("{NAME_PREFIX}-")));
+    let mut names = client.endpoint_names(&request.config.name)?;
+    names.retain(|name| name.starts_with(&format!("{NAME_PREFIX}-")));
     match request.valid_endpoints()? {
-        Some(valid) => stale.retain(|name| !valid.contains(name)),
+        Some(valid) => names.retain(|name| !valid.contains(name)),
         // `cnitool gc` sends no list, after deleting all attachments that it knows.
-        None if stale.is_empty() => {}
+        None if names.is_empty() => {}
         None => {
             let message = format!(
                 "{VALID_ATTACHMENTS} is missing, but network `{}` has containers",
@@ -84,15 +85,14 @@ pub(super) fn garbage_collect(request: &Request) -> Result<(), CniError> {
             return Err(CniError::new(Code::InvalidConfig, message));
         }
     }
-    let stale = stale.into_iter();
-    let results =
-        stale.map(|name| client.detach(&name)).chain([ipam::delegate(request, "GC").map(drop)]);
+    let results = names.iter().map(|name| client.detach(name));
+    let results = results.chain([ipam::delegate(request, "GC").map(drop)]);
     let errors: Vec<_> = results.filter_map(Result::err).collect();
     if errors.is_empty() {
         return Ok(());
     }
-    let all: Vec<_> = errors.iter().map(CniError::message).collect();
-    Err(CniError::new(Code::Heddle, all.join("; ")))
+    let messages: Vec<_> = errors.iter().map(CniError::message).collect();
+    Err(CniError::new(Code::Heddle, messages.join("; ")))
 }
 
 /// STATUS: fails if ADD cannot currently succeed.
@@ -120,7 +120,7 @@ fn attach(
     request: &Request,
     client: &Attachments,
     sandbox: &Sandbox,
-    allocated: IpamResult,
+    allocation: IpamResult,
 ) -> Result<Value, CniError> {
     let options = &request.config.runtime_config;
     let mappings = options.port_mappings.iter().flatten();
@@ -128,15 +128,12 @@ fn attach(
         attachments::published(mappings.map(|port| {
             (&*port.protocol, &*port.host_ip, (port.host_port, port.container_port), 1)
         }))?;
-    let network = client.network(
-        &request.config.name,
-        &network(request, &allocated),
-        &security_keys(request.network()),
-    )?;
+    let (keys, required) = (network(request, &allocation), security_keys(request.network()));
+    let network = client.network(&request.config.name, &keys, &required)?;
     let arguments = request.variable("CNI_ARGS").unwrap_or_default();
     let static_addresses = StaticAddresses::of(&request.config, &arguments, &network.subnets);
     let addresses: Vec<String> = match request.ipam() {
-        Some(_) => allocated.ips.iter().map(|ip| ip.address.to_string()).collect(),
+        Some(_) => allocation.ips.iter().map(|ip| ip.address.to_string()).collect(),
         None => static_addresses.ips,
     };
     let name = request.endpoint()?;
@@ -153,18 +150,18 @@ fn attach(
         reuse: true,
         ..EndpointSpec::default()
     };
-    let (network, endpoint, allocated) = if request.uses_dhcp() {
+    let (network, endpoint, allocation) = if request.uses_dhcp() {
         dhcp::attach(request, client, network, spec)?
     } else {
-        (network, client.attach(&spec, Vec::new())?, allocated)
+        (network, client.attach(&spec, Vec::new())?, allocation)
     };
     client.publish(&network.name, &name, ports)?;
-    let attached = Attached::new(&endpoint, &network, &allocated);
+    let settings = Attached::new(&endpoint, &network, &allocation);
     // heddle sets default routes and no others.
-    let extra_routes = attached.routes.iter().filter(|route| route.dst.prefix_len() > 0);
+    let extra_routes = settings.routes.iter().filter(|route| route.dst.prefix_len() > 0);
     let mtu = sandbox.add_routes(&extra_routes.copied().collect::<Vec<_>>())?;
     let (name, netns) = (sandbox.device.clone(), sandbox.netns.clone());
-    Ok(attached
+    Ok(settings
         .result(request, Interface { name, sandbox: netns, mac: None, mtu: mtu.map(u64::from) }))
 }
 
@@ -173,8 +170,8 @@ fn destinations(result: &Keys) -> impl Iterator<Item = IpNet> {
 }
 
 /// The keys for creating the network. Subnets and gateways default to those of the IPAM result.
-pub(super) fn network(request: &Request, allocated: &IpamResult) -> Keys {
+pub(super) fn network(request: &Request, allocation: &IpamResult) -> Keys {
     let mut network = request.network();
-    attachments::set_subnets(&mut network, &allocated.ips);
+    attachments::set_subnets(&mut network, &allocation.ips);
     network
 }

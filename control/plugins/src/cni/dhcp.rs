@@ -17,8 +17,8 @@ pub(super) fn attach(
     spec: EndpointSpec<'_>,
 ) -> Result<(Network, Endpoint, IpamResult), CniError> {
     // The default MAC address would change with the first IPv4 address.
-    let derived = config::derive_mac([], spec.name, 0).to_string();
-    let mac = spec.mac.or(Some(&derived));
+    let derived_mac = config::derive_mac([], spec.name, 0).to_string();
+    let mac = spec.mac.or(Some(&derived_mac));
     let spec = EndpointSpec { mac, allocate: Some(false), ..spec };
     client.attach(&spec, Vec::new())?;
     let lease = ipam::add(request)?;
@@ -33,9 +33,9 @@ pub(super) fn attach(
 fn lease_patch(network: &Network, leased: &[Ip]) -> Keys {
     let mut patch = Keys::new();
     let subnets = leased.iter().map(|ip| ip.address.trunc());
-    let new: Vec<_> = subnets.filter(|subnet| !network.subnets.contains(subnet)).collect();
-    if !new.is_empty() {
-        patch.insert("subnets".to_owned(), json!([&network.subnets[..], &new].concat()));
+    let new_subnets: Vec<_> = subnets.filter(|subnet| !network.subnets.contains(subnet)).collect();
+    if !new_subnets.is_empty() {
+        patch.insert("subnets".to_owned(), json!([&network.subnets[..], &new_subnets].concat()));
     }
     let router = leased.iter().find_map(|ip| ip.gateway);
     if let Some(router) = router.filter(|_| network.next_hops().is_empty()) {

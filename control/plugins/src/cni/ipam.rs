@@ -50,25 +50,25 @@ pub(super) fn add(request: &Request) -> Result<IpamResult, CniError> {
     if output.is_null() {
         return Ok(IpamResult::default());
     }
-    let decode = |error| CniError::new(Code::Decode, format!("invalid IPAM result: {error}"));
-    serde_json::from_value(output).map_err(decode)
+    let decode_error = |error| CniError::new(Code::Decode, format!("invalid IPAM result: {error}"));
+    serde_json::from_value(output).map_err(decode_error)
 }
 
 /// Runs the configured IPAM plug-in, if there is one, and returns its output.
 pub(super) fn delegate(request: &Request, command: &str) -> Result<Value, CniError> {
     let Some(plugin) = request.ipam() else { return Ok(Value::Null) };
-    let failed =
+    let io_error =
         |error| CniError::new(Code::Io, format!("cannot run IPAM plug-in `{plugin}`: {error}"));
     let mut process = Command::new(find_plugin(plugin, &request.variable("CNI_PATH")?)?);
     process.env(COMMAND, command).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut process = process.spawn().map_err(failed)?;
+    let mut process = process.spawn().map_err(io_error)?;
     // A plug-in that reads no configuration may have exited already.
     _ = process.stdin.take().map(|mut input| input.write_all(request.text.as_bytes()));
     let mut stdout = Vec::new();
     let output =
         process.stdout.take().map(|output| output.take(MAX_INPUT_BYTES).read_to_end(&mut stdout));
-    output.transpose().map_err(failed)?;
-    let status = process.wait().map_err(failed)?;
+    output.transpose().map_err(io_error)?;
+    let status = process.wait().map_err(io_error)?;
     let stdout: Value = serde_json::from_slice(&stdout).unwrap_or_default();
     if status.success() {
         return Ok(stdout);
@@ -82,8 +82,8 @@ pub(super) fn delegate(request: &Request, command: &str) -> Result<Value, CniErr
 fn find_plugin(plugin: &str, path: &str) -> Result<PathBuf, CniError> {
     // The type must be a file name, not a path.
     let mut directories = env::split_paths(path).filter(|_| !plugin.contains('/'));
-    let found = directories
+    let executable = directories
         .find_map(|directory| Some(directory.join(plugin)).filter(|file| file.is_file()));
     let not_found = || format!("IPAM plug-in `{plugin}` not found in CNI_PATH ({path})");
-    found.ok_or_else(|| CniError::new(Code::InvalidConfig, not_found()))
+    executable.ok_or_else(|| CniError::new(Code::InvalidConfig, not_found()))
 }

@@ -46,8 +46,8 @@ pub fn run(api: &Path) -> Reply {
 fn input() -> Result<String, CniError> {
     let io_error = |message: String| CniError::new(Code::Io, format!("standard input: {message}"));
     let mut text = String::new();
-    let read = std::io::stdin().take(MAX_INPUT_BYTES + 1).read_to_string(&mut text);
-    match read.map_err(|error| io_error(error.to_string()))? {
+    let result = std::io::stdin().take(MAX_INPUT_BYTES + 1).read_to_string(&mut text);
+    match result.map_err(|error| io_error(error.to_string()))? {
         length if length as u64 > MAX_INPUT_BYTES => {
             Err(io_error(format!("more than {MAX_INPUT_BYTES} bytes")))
         }

@@ -146,26 +146,26 @@ pub(crate) fn fuzz(is_setup: bool, [api, netns]: [&Path; 2], text: &str) -> crat
 /// Creates or looks up a network, and returns Podman's description of it. heddle provides IPAM and
 /// DNS.
 fn create(api: &Path, mut network: Value) -> Result<Value, CniError> {
-    let decode = |error: serde_json::Error| CniError::new(Code::Decode, error.to_string());
-    let spec: Network = serde_json::from_value(network.clone()).map_err(decode)?;
-    let (api, requested) = spec.requested(api)?;
+    let decode_error = |error: serde_json::Error| CniError::new(Code::Decode, error.to_string());
+    let spec: Network = serde_json::from_value(network.clone()).map_err(decode_error)?;
+    let (api, requested_keys) = spec.requested(api)?;
     let client = Attachments::at(&api)?;
-    let keys = with_default_driver(requested.clone());
-    let find_or_create = |keys: &Keys| client.network(name(&requested), keys, &requested);
-    let actual = match spec.with_ipv6_subnet(&keys) {
+    let keys = with_default_driver(requested_keys.clone());
+    let find_or_create = |keys: &Keys| client.network(name(&requested_keys), keys, &requested_keys);
+    let actual_network = match spec.with_ipv6_subnet(&keys) {
         // Other settings may rule out IPv6, such as an MTU below 1280.
         Some(extended) => find_or_create(&extended).or_else(|_| find_or_create(&keys))?,
         None => find_or_create(&keys)?,
     };
-    let has_ipv6 = has_ipv6(&actual.subnets);
+    let has_ipv6 = has_ipv6(&actual_network.subnets);
     if spec.ipv6_enabled && !has_ipv6 {
         tracing::warn!(
-            network = actual.name,
+            network = actual_network.name,
             "ignoring --ipv6: this network needs an IPv6 --subnet when it is first created"
         );
     }
     network["ipv6_enabled"] = has_ipv6.into();
-    let subnets = result::ips(&actual.subnets, &actual).into_iter();
+    let subnets = result::ips(&actual_network.subnets, &actual_network).into_iter();
     let subnets = subnets.map(|ip| json!({ "subnet": ip.address, "gateway": ip.gateway }));
     network["subnets"] = subnets.collect();
     network["ipam_options"] = json!({ "driver": "none" });
@@ -175,13 +175,11 @@ fn create(api: &Path, mut network: Value) -> Result<Value, CniError> {
 
 fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, CniError> {
     let options = &container.network_options;
-    let (api, requested) = container.network.requested(api)?;
+    let (api, requested_keys) = container.network.requested(api)?;
     let client = Attachments::at(&api)?;
-    let network = client.network(
-        name(&requested),
-        &with_default_driver(requested.clone()),
-        &security_keys(requested.clone()),
-    )?;
+    let keys = with_default_driver(requested_keys.clone());
+    let required = security_keys(requested_keys.clone());
+    let network = client.network(name(&requested_keys), &keys, &required)?;
     client.remove_stale(&format!("{NAME_PREFIX}-"))?;
     let container_name = Some(&container.container_name).filter(|name| is_name(name));
     let aliases = options.aliases.iter().flatten().chain(container_name);
@@ -202,11 +200,12 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, CniErr
     let endpoint = client.attach(&spec, container.ports()?)?;
     let sandbox = Sandbox { netns: netns.to_owned(), device: options.interface_name.clone() };
     static_routes::install(&sandbox, container.network.routes.as_deref().unwrap_or_default());
-    let actual = Attached::new(&endpoint, &network, &IpamResult::default());
-    let subnets = actual.ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
-    let device = json!({ "mac_address": actual.mac, "subnets": subnets.collect::<Vec<_>>() });
+    let settings = Attached::new(&endpoint, &network, &IpamResult::default());
+    let subnets =
+        settings.ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
+    let device = json!({ "mac_address": settings.mac, "subnets": subnets.collect::<Vec<_>>() });
     Ok(json!({
-        "dns_server_ips": actual.gateways,
+        "dns_server_ips": settings.gateways,
         "dns_search_domains": [],
         "interfaces": { &options.interface_name: device },
     }))
@@ -225,17 +224,17 @@ impl Container {
 
     fn ports(&self) -> Result<Vec<HostPort>, CniError> {
         let mappings = self.port_mappings.iter().flatten();
-        let published = attachments::published(mappings.flat_map(|mapping| {
+        let host_ports = attachments::published(mappings.flat_map(|mapping| {
             let ports = (mapping.host_port, mapping.container_port);
             let protocols = mapping.protocol.split(',');
             protocols.map(move |protocol| (protocol, &*mapping.host_ip, ports, mapping.range))
         }))?;
-        if published.len() > MAX_PORTS {
+        if host_ports.len() > MAX_PORTS {
             let message =
                 format!("heddle publishes at most {MAX_PORTS} ports or ranges of a container");
             return Err(CniError::new(Code::UnsupportedField, message));
         }
-        Ok(published)
+        Ok(host_ports)
     }
 }
 
@@ -283,10 +282,7 @@ impl Network {
         let ip = |subnet: &Subnet| Ip { address: subnet.subnet, gateway: subnet.gateway };
         attachments::set_subnets(&mut keys, &subnets().map(ip).collect::<Vec<_>>());
         let api_option = keys.remove("api");
-        let api = api_option
-            .as_ref()
-            .and_then(Value::as_str)
-            .map_or_else(|| api.to_owned(), PathBuf::from);
+        let api = api_option.as_ref().and_then(Value::as_str).map_or(api, Path::new).to_owned();
         Ok((api, keys))
     }
 }

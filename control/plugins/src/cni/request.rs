@@ -109,8 +109,8 @@ impl Bandwidth {
             ("ingress", self.ingress_rate, self.ingress_burst),
             ("egress", self.egress_rate, self.egress_burst),
         ];
-        let limited = directions.into_iter().filter(|(_, rate, _)| *rate > 0);
-        let limits = limited.map(|(direction, rate, burst)| {
+        let limited_directions = directions.into_iter().filter(|(_, rate, _)| *rate > 0);
+        let limits = limited_directions.map(|(direction, rate, burst)| {
             let burst =
                 EXPLICIT_BURSTS.contains(&burst).then(|| Size(burst.div_ceil(8)).to_string());
             (direction, RateLimit { rate: BitRate(rate).to_string(), burst })
@@ -148,13 +148,13 @@ pub(super) const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
 impl Request {
     /// Parses a configuration. `api` is the default API socket.
     pub(super) fn read(api: &Path, text: &str) -> Result<Self, CniError> {
-        let decode = |error| {
+        let decode_error = |error| {
             CniError::new(Code::Decode, format!("invalid configuration on standard input: {error}"))
         };
-        let config: Config = serde_json::from_str(text).map_err(decode)?;
+        let config: Config = serde_json::from_str(text).map_err(decode_error)?;
         if !VERSIONS.contains(&&*config.cni_version) {
-            let (found, known) = (&config.cni_version, VERSIONS.join(", "));
-            let message = format!("unsupported cniVersion `{found}`; supported: {known}");
+            let (version, supported) = (&config.cni_version, VERSIONS.join(", "));
+            let message = format!("unsupported cniVersion `{version}`; supported: {supported}");
             return Err(CniError::new(Code::IncompatibleVersion, message));
         }
         if !is_identifier(&config.name) {
@@ -183,9 +183,9 @@ impl Request {
     pub(super) fn reject_unknown(&self) -> Result<(), CniError> {
         let network = self.network();
         if let Some((key, value)) = network.iter().find(|(key, _)| !NETWORK.has(key)) {
-            let nearest = NETWORK.nearest(key).map(|known| format!("; did you mean `{known}`?"));
-            let nearest = nearest.unwrap_or_default();
-            let message = format!("unknown key `{key}`, which is {value}{nearest}");
+            let suggestion = NETWORK.nearest(key).map(|known| format!("; did you mean `{known}`?"));
+            let suggestion = suggestion.unwrap_or_default();
+            let message = format!("unknown key `{key}`, which is {value}{suggestion}");
             return Err(CniError::new(Code::UnsupportedField, message));
         }
         self.reject_unknown_capabilities()
@@ -194,15 +194,15 @@ impl Request {
     /// `ipRanges` is accepted if there is an IPAM plug-in to handle it.
     fn reject_unknown_capabilities(&self) -> Result<(), CniError> {
         let is_delegated = |key: &str| key == "ipRanges" && self.ipam().is_some();
-        let mut others = self.config.runtime_config.others.iter();
+        let mut unknown_keys = self.config.runtime_config.others.iter();
         let Some((key, value)) =
-            others.find(|(key, value)| !value.is_null() && !is_delegated(key.as_str()))
+            unknown_keys.find(|(key, value)| !value.is_null() && !is_delegated(key.as_str()))
         else {
             return Ok(());
         };
-        let known = "portMappings, ips, mac, aliases, dns and bandwidth";
+        let capabilities = "portMappings, ips, mac, aliases, dns and bandwidth";
         let message =
-            format!("unsupported capability `{key}` with value {value}; supported: {known}");
+            format!("unsupported capability `{key}` with value {value}; supported: {capabilities}");
         Err(CniError::new(Code::UnsupportedField, message))
     }
 
@@ -218,14 +218,14 @@ impl Request {
 
     /// The endpoints of the runtime's valid attachments; `None` if it sent no list.
     pub(super) fn valid_endpoints(&self) -> Result<Option<BTreeSet<String>>, CniError> {
-        let Some(valid) = self.config.others.get(VALID_ATTACHMENTS) else { return Ok(None) };
-        let invalid =
+        let Some(list) = self.config.others.get(VALID_ATTACHMENTS) else { return Ok(None) };
+        let config_error =
             |error| CniError::new(Code::InvalidConfig, format!("{VALID_ATTACHMENTS}: {error}"));
-        let valid: Option<Vec<Attachment>> =
-            serde_json::from_value(valid.clone()).map_err(invalid)?;
+        let list: Option<Vec<Attachment>> =
+            serde_json::from_value(list.clone()).map_err(config_error)?;
         let name =
             |entry: Attachment| attachments::name(NAME_PREFIX, &entry.container, &entry.device);
-        Ok(Some(valid.into_iter().flatten().map(name).collect()))
+        Ok(Some(list.into_iter().flatten().map(name).collect()))
     }
 
     /// The network's keys, as a request body for the API.
@@ -246,12 +246,12 @@ impl Request {
 
 /// Checks the variables that a command requires, and reports all that are missing or invalid.
 pub(super) fn check_variables(command: &str) -> Result<(), CniError> {
-    let needed: &[&str] = match command {
+    let required_names: &[&str] = match command {
         "ADD" | "CHECK" => &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"],
         "DEL" => &["CNI_CONTAINERID", "CNI_IFNAME"],
         _ => &[],
     };
-    let invalid = needed.iter().filter_map(|name| {
+    let errors = required_names.iter().filter_map(|name| {
         let value = env::var(name).unwrap_or_default();
         let is_valid = match *name {
             "CNI_CONTAINERID" => is_identifier(&value),
@@ -260,11 +260,11 @@ pub(super) fn check_variables(command: &str) -> Result<(), CniError> {
         };
         (!is_valid).then(|| format!("{name} is `{value}`"))
     });
-    let invalid: Vec<_> = invalid.collect();
-    if invalid.is_empty() {
+    let errors: Vec<_> = errors.collect();
+    if errors.is_empty() {
         return Ok(());
     }
-    Err(CniError::new(Code::InvalidEnvironment, invalid.join(", ")))
+    Err(CniError::new(Code::InvalidEnvironment, errors.join(", ")))
 }
 
 /// Whether `text` is a valid container ID or network name.
@@ -307,11 +307,8 @@ mod tests {
         assert_eq!(request.api, Path::new("/other.sock"));
         let network = json!({ "name": "pods", "driver": "overlay", "vni": 67 });
         assert_eq!(Value::Object(request.network()), network);
-        assert_eq!(
-            request.valid_endpoints(),
-            Ok(Some(BTreeSet::new())),
-            "null differs from a missing key"
-        );
+        let endpoints = request.valid_endpoints();
+        assert_eq!(endpoints, Ok(Some(BTreeSet::new())), "null differs from a missing key");
         assert_eq!(request.reject_unknown(), Ok(()));
     }
 
@@ -344,12 +341,12 @@ mod tests {
     #[test]
     fn unsupported_capabilities_are_rejected() {
         let ranges = json!({ "ipRanges": [], "bandwidth": null });
-        let undelegated = read(json!({ "runtimeConfig": ranges })).unwrap();
-        let error = undelegated.reject_unknown().unwrap_err();
+        let request = read(json!({ "runtimeConfig": ranges })).unwrap();
+        let error = request.reject_unknown().unwrap_err();
         assert!(error.message().contains("`ipRanges`"), "{error:?}");
-        let delegated = json!({ "runtimeConfig": ranges, "ipam": { "type": "host-local" } });
-        let delegated = read(delegated).unwrap();
-        assert_eq!(delegated.ipam(), Some("host-local"));
-        assert_eq!(delegated.reject_unknown(), Ok(()));
+        let with_ipam = json!({ "runtimeConfig": ranges, "ipam": { "type": "host-local" } });
+        let with_ipam = read(with_ipam).unwrap();
+        assert_eq!(with_ipam.ipam(), Some("host-local"));
+        assert_eq!(with_ipam.reject_unknown(), Ok(()));
     }
 }

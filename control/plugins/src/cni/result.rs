@@ -104,9 +104,9 @@ impl Attached {
         dns.extend(request.config.dns.clone());
         dns.retain(|key, _| !NETWORK_DNS.contains(&key.as_str()));
         if let Some(Resolver { servers, searches, options }) = &request.config.runtime_config.dns {
-            dns.extend(servers.as_ref().map(|all| ("nameservers".to_owned(), json!(all))));
-            dns.extend(searches.as_ref().map(|all| ("search".to_owned(), json!(all))));
-            dns.extend(options.as_ref().map(|all| ("options".to_owned(), json!(all))));
+            dns.extend(servers.as_ref().map(|list| ("nameservers".to_owned(), json!(list))));
+            dns.extend(searches.as_ref().map(|list| ("search".to_owned(), json!(list))));
+            dns.extend(options.as_ref().map(|list| ("options".to_owned(), json!(list))));
         }
         dns.entry("nameservers").or_insert_with(|| json!(self.gateways));
         dns
@@ -123,10 +123,10 @@ pub(super) fn ips(addresses: &[IpNet], network: &Network) -> Vec<Ip> {
     addresses.iter().copied().map(ip).collect()
 }
 
-fn extend(list: &mut Value, more: Vec<Value>) {
+fn extend(list: &mut Value, entries: Vec<Value>) {
     match list {
-        Value::Array(list) => list.extend(more),
-        other => *other = more.into(),
+        Value::Array(list) => list.extend(entries),
+        other => *other = entries.into(),
     }
 }
 
@@ -145,7 +145,7 @@ mod tests {
             "internal": false,
         });
         let endpoint = json!({ "mac": "02:42:0a:42:00:02", "address": ["10.66.0.2/24"] });
-        let before = json!({
+        let previous = json!({
             "interfaces": [{ "name": "lo", "sandbox": "/ns" }],
             "ips": [{ "address": "127.0.0.1/8", "interface": 0 }],
             "dns": {},
@@ -154,7 +154,7 @@ mod tests {
             "cniVersion": "0.4.0",
             "name": "pods",
             "dns": { "domain": "example.org" },
-            "prevResult": before,
+            "prevResult": previous,
         });
         let request = Request::read(Path::new("/"), &config.to_string()).unwrap();
         let network = Network::deserialize(network).unwrap();
@@ -168,8 +168,8 @@ mod tests {
         });
         let expected = json!({
             "cniVersion": "0.4.0",
-            "interfaces": [before["interfaces"][0], eth0],
-            "ips": [before["ips"][0], ip],
+            "interfaces": [previous["interfaces"][0], eth0],
+            "ips": [previous["ips"][0], ip],
             "routes": [{ "dst": "0.0.0.0/0", "gw": "10.66.0.9" }],
             "dns": { "domain": "example.org", "nameservers": ["10.66.0.1"] },
         });

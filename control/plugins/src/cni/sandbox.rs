@@ -32,14 +32,14 @@ impl Sandbox {
             let link = netlink.link(&self.device)?;
             link.map(|link| work(&mut netlink, &link)).transpose()
         });
-        let failed = |error: netlink::Error| CniError::new(Code::Io, error.to_string());
-        result.map_err(netns_error)?.map_err(failed)
+        let io_error = |error: netlink::Error| CniError::new(Code::Io, error.to_string());
+        result.map_err(netns_error)?.map_err(io_error)
     }
 
     pub(super) fn addresses(&self) -> Result<Option<Vec<IpNet>>, CniError> {
-        let found = self.with_device(|netlink, link| netlink.addresses(link.index))?;
+        let prefixes = self.with_device(|netlink, link| netlink.addresses(link.index))?;
         let net = |(address, length)| IpNet::new(address, length).ok();
-        Ok(found.map(|addresses| addresses.into_iter().filter_map(net).collect()))
+        Ok(prefixes.map(|addresses| addresses.into_iter().filter_map(net).collect()))
     }
 
     /// Adds routes through the device, and returns its MTU.

@@ -97,11 +97,11 @@ mod tests {
     }
 
     #[test]
-    fn only_the_right_unlock_key_decrypts_an_intact_key() {
-        let right = unlock_key("0123456789abcdef0123456789abcdef");
-        assert!(rcgen::KeyPair::try_from(&right.decrypt(KEY).unwrap()).is_ok());
+    fn decryption_needs_the_correct_unlock_key_and_complete_pem() {
+        let correct_key = unlock_key("0123456789abcdef0123456789abcdef");
+        assert!(rcgen::KeyPair::try_from(&correct_key.decrypt(KEY).unwrap()).is_ok());
         assert!(unlock_key("wrong").decrypt(KEY).is_none());
         assert!(UnlockKey { text: String::new() }.decrypt(KEY).is_none());
-        assert!((0..KEY.len()).all(|length| right.decrypt(&KEY[..length]).is_none()));
+        assert!((0..KEY.len()).all(|length| correct_key.decrypt(&KEY[..length]).is_none()));
     }
 }

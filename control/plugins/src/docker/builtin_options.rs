@@ -10,7 +10,7 @@ pub(super) const IP_VERSIONS: [&str; 2] =
     ["com.docker.network.enable_ipv4", "com.docker.network.enable_ipv6"];
 
 /// Returns heddle's option and value for an option of Docker's, and any other unchanged. `None` if
-/// it asks for what heddle does anyway.
+/// the option selects heddle's default behaviour.
 pub(super) fn translate<'o>(
     key: &'o str,
     text: &'o str,
@@ -19,19 +19,19 @@ pub(super) fn translate<'o>(
         let (key, value) = (key.to_owned(), text.to_owned());
         if is_supported { Ok(None) } else { Err(OptionError::Unsupported { key, value, reason }) }
     };
-    let isolated = ("isolated", "true");
+    let isolated_option = ("isolated", "true");
     match key.strip_prefix("com.docker.network.").unwrap_or(key) {
         "driver.mtu" => Ok((text != "0").then_some(("mtu", text))),
         "driver.overlay.vxlanid_list" if !text.contains(',') => Ok(Some(("vni", text))),
         "driver.overlay.vxlanid_list" => {
             accept_if(false, "a network has one VNI for all its subnets")
         }
-        "bridge.enable_icc" => Ok((!flag(key, text)?).then_some(isolated)),
-        "macvlan_mode" if text == "private" => Ok(Some(isolated)),
+        "bridge.enable_icc" => Ok((!flag(key, text)?).then_some(isolated_option)),
+        "macvlan_mode" if text == "private" => Ok(Some(isolated_option)),
         "macvlan_mode" => accept_if(text == "bridge", "the modes are bridge and private"),
         "ipvlan_mode" if text == "l2" => Ok(Some(("ipvlan", "true"))),
         "ipvlan_mode" => accept_if(false, "the only mode is l2"),
-        "ipvlan_flag" if text == "private" => Ok(Some(isolated)),
+        "ipvlan_flag" if text == "private" => Ok(Some(isolated_option)),
         "ipvlan_flag" => accept_if(text == "bridge", "the flags are bridge and private"),
         "bridge.name" => Ok(Some(("bridge", text))),
         "bridge.trusted_host_interfaces" => {

@@ -88,7 +88,7 @@ impl Driver {
         if !HANDSHAKE_METHODS.contains(&method) {
             self.clean_up_once().await?;
         }
-        let empty = |()| json!({});
+        let reply = |()| json!({});
         let endpoint =
             |body| from_value(body).map(|request: EndpointRequest| object_name(&request.endpoint));
         Ok(Some(match method {
@@ -105,23 +105,23 @@ impl Driver {
                 "GlobalDefaultAddressSpace": ADDRESS_SPACES[1],
             }),
             "IpamDriver.RequestPool" => json!(self.request_pool(&from_value(body)?).await?),
-            "IpamDriver.ReleasePool" => self.release_pool(&from_value(body)?).await.map(empty)?,
+            "IpamDriver.ReleasePool" => self.release_pool(&from_value(body)?).await.map(reply)?,
             "IpamDriver.RequestAddress" => json!(self.request_address(&from_value(body)?).await?),
             "IpamDriver.ReleaseAddress" => {
-                self.release_address(&from_value(body)?).await.map(empty)?
+                self.release_address(&from_value(body)?).await.map(reply)?
             }
             "NetworkDriver.AllocateNetwork" => {
                 json!(self.allocate_network(from_value(body)?).await?)
             }
-            "NetworkDriver.FreeNetwork" => self.free_network(&from_value(body)?).map(empty)?,
+            "NetworkDriver.FreeNetwork" => self.free_network(&from_value(body)?).map(reply)?,
             "NetworkDriver.CreateNetwork" if self.scope == Scope::Swarm => {
-                self.create_swarm_network(&from_value(body)?).await.map(empty)?
+                self.create_swarm_network(&from_value(body)?).await.map(reply)?
             }
             "NetworkDriver.CreateNetwork" => {
-                self.create_network(&from_value(body)?).await.map(empty)?
+                self.create_network(&from_value(body)?).await.map(reply)?
             }
             "NetworkDriver.DeleteNetwork" => {
-                self.delete_network(&from_value(body)?).await.map(empty)?
+                self.delete_network(&from_value(body)?).await.map(reply)?
             }
             "NetworkDriver.CreateEndpoint" => {
                 json!(self.create_endpoint(&from_value(body)?).await?)
@@ -130,14 +130,14 @@ impl Driver {
                 json!({ "Value": { "heddle.endpoint": endpoint(body)? } })
             }
             "NetworkDriver.DeleteEndpoint" => {
-                self.remove_endpoint(&endpoint(body)?).await.map(empty)?
+                self.remove_endpoint(&endpoint(body)?).await.map(reply)?
             }
             "NetworkDriver.Join" => json!(self.join(&from_value(body)?).await?),
             "NetworkDriver.ProgramExternalConnectivity" => {
-                self.publish(&from_value(body)?).await.map(empty)?
+                self.publish(&from_value(body)?).await.map(reply)?
             }
             "NetworkDriver.RevokeExternalConnectivity" => {
-                self.unpublish(&endpoint(body)?).await.map(empty)?
+                self.unpublish(&endpoint(body)?).await.map(reply)?
             }
             "IpamDriver.GetCapabilities"
             | "NetworkDriver.Leave"

@@ -23,18 +23,18 @@ impl Driver {
         request: &EndpointRequest,
     ) -> Result<CreatedEndpoint> {
         let name = object_name(&request.endpoint);
-        let empty = Interface::default();
+        let no_interface = Interface::default();
         let Interface { address, address_v6, mac_address } =
-            request.interface.as_ref().unwrap_or(&empty);
+            request.interface.as_ref().unwrap_or(&no_interface);
         let nets = [address, address_v6].into_iter().filter_map(|text| text.parse().ok());
         let nets: Vec<IpNet> = nets.collect();
         let entry = match self.state.find(&request.network) {
             None => self.recover_network(&request.network, &nets)?,
-            found => found,
+            entry => entry,
         };
         let entry = entry.ok_or_else(|| DriverError::UnknownNetwork(request.network.clone()))?;
-        let others = request.options.as_ref().map(|options| &options.others);
-        let aliases = others.map(options::aliases).transpose()?.unwrap_or_default();
+        let driver_options = request.options.as_ref().map(|options| &options.others);
+        let aliases = driver_options.map(options::aliases).transpose()?.unwrap_or_default();
         let endpoint = match self.api().await.endpoint(&name).await? {
             Some(endpoint) => endpoint,
             None => {
@@ -202,7 +202,7 @@ struct Publication {
 /// Coalesces bindings with a fixed host port. They come first, so that no other binding takes one
 /// of their ports. `default` is the host address of those that name none.
 fn publications(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Vec<Publication>> {
-    let (mut fixed, mut flexible) = (publish::Mappings::default(), Vec::new());
+    let (mut mappings, mut flexible_ports) = (publish::Mappings::default(), Vec::new());
     for binding in bindings {
         let protocol = match binding.proto {
             6 => "tcp",
@@ -212,17 +212,18 @@ fn publications(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Vec
         let address = publish::address(&binding.host_ip)?.or(default);
         let (first, last) = (u32::from(binding.host_port), u32::from(binding.host_port_end));
         if first != 0 && last <= first {
-            fixed.add(protocol, address, (binding.host_port, binding.port), 1);
+            mappings.add(protocol, address, (binding.host_port, binding.port), 1);
             continue;
         }
         let ports = (first != 0).then(|| PortRange::new(first, first)).transpose()?;
         let target = PortRange::new(binding.port.into(), binding.port.into())?;
         let published = HostPorts { address, ports };
         let port = HostPort { target, protocol: protocol.to_owned(), published };
-        flexible.push(Publication { port, fallbacks: first + 1..last + 1 });
+        flexible_ports.push(Publication { port, fallbacks: first + 1..last + 1 });
     }
-    let fixed = fixed.coalesce()?.into_iter().map(|port| Publication { port, fallbacks: 0..0 });
-    Ok(fixed.chain(flexible).collect())
+    let mappings =
+        mappings.coalesce()?.into_iter().map(|port| Publication { port, fallbacks: 0..0 });
+    Ok(mappings.chain(flexible_ports).collect())
 }
 
 #[cfg(test)]
@@ -236,11 +237,11 @@ mod tests {
         };
         let bindings =
             [("", 8000, 8010, 80), ("::1", 0, 0, 81), ("", 8002, 8002, 82), ("", 8001, 0, 81)];
-        let found = publications(&bindings.map(binding), None).unwrap();
+        let actual = publications(&bindings.map(binding), None).unwrap();
         let text = |Publication { port, fallbacks }: &Publication| {
             format!("{}:{} {}", port.published, port.target, fallbacks.len())
         };
-        let found: Vec<_> = found.iter().map(text).collect();
-        assert_eq!(found, ["8001-8002:81-82 0", "8000:80 10", "[::1]:auto:81 0"]);
+        let actual: Vec<_> = actual.iter().map(text).collect();
+        assert_eq!(actual, ["8001-8002:81-82 0", "8000:80 10", "[::1]:auto:81 0"]);
     }
 }

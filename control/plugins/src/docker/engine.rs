@@ -130,8 +130,8 @@ impl Engine {
         request: request::Builder,
         body: Vec<u8>,
     ) -> Result<Response<Incoming>, EngineError> {
-        let unreachable = |source| EngineError::Unreachable { socket: self.socket.clone(), source };
-        let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
+        let io_error = |source| EngineError::Unreachable { socket: self.socket.clone(), source };
+        let stream = UnixStream::connect(&self.socket).await.map_err(io_error)?;
         let http_error = |error: hyper::Error| EngineError::Http(error.into());
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(http_error)?;
@@ -168,8 +168,8 @@ impl Events {
             return Err(EngineError::Http("an event exceeds the size limit".into()));
         }
         let end = self.buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-        let complete: Vec<_> = self.buffer.drain(..end).collect();
-        let lines = complete.split(|byte| *byte == b'\n');
+        let complete_lines: Vec<_> = self.buffer.drain(..end).collect();
+        let lines = complete_lines.split(|byte| *byte == b'\n');
         Ok(Some(lines.filter_map(|line| serde_json::from_slice(line).ok()).collect()))
     }
 }

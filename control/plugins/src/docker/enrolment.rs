@@ -191,8 +191,8 @@ impl Credentials {
 
 /// A node's ID is a DNS name in its certificate.
 fn belongs_to_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
-    let parsed = ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
-    parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
+    let pair = ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
+    pair.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
 }
 
 async fn send(
@@ -253,18 +253,18 @@ mod tests {
 
     /// The token that a client gets, which is the ID that the server has authenticated.
     async fn enrol(server: &Credentials, client: &Credentials, claimed: &str) -> Option<String> {
-        let received = exchange(server, client, Request::Invite(claimed.to_owned())).await;
-        received.map(|invitation: Invitation| invitation.token)
+        let invitation = exchange(server, client, Request::Invite(claimed.to_owned())).await;
+        invitation.map(|invitation: Invitation| invitation.token)
     }
 
     #[tokio::test]
     async fn identify_succeeds_only_with_a_manager_of_the_same_swarm() {
-        let (swarm, other) = (authority(), authority());
+        let (swarm, other_swarm) = (authority(), authority());
         let client = node(&swarm, &swarm, ["swarm-worker", "w1"]);
         for (issuer, name, expected) in [
             (&swarm, MANAGER_NAME, Some(FINGERPRINT)),
             (&swarm, "swarm-worker", None),
-            (&other, MANAGER_NAME, None),
+            (&other_swarm, MANAGER_NAME, None),
         ] {
             let server = node(&swarm, issuer, [name, "n2"]);
             assert_eq!(exchange(&server, &client, Request::Identify {}).await, expected);
@@ -273,14 +273,14 @@ mod tests {
 
     #[tokio::test]
     async fn invitation_needs_a_manager_and_a_node_of_the_same_swarm() {
-        let (swarm, other) = (authority(), authority());
+        let (swarm, other_swarm) = (authority(), authority());
         let manager = node(&swarm, &swarm, [MANAGER_NAME, "m1"]);
         let worker = node(&swarm, &swarm, ["swarm-worker", "w1"]);
         assert_eq!(enrol(&manager, &worker, "w1").await.as_deref(), Some("w1"));
         assert_eq!(enrol(&manager, &worker, "m1").await, None, "another node's ID");
         assert_eq!(enrol(&worker, &manager, "m1").await, None, "a worker as the server");
-        let foreign = node(&swarm, &other, [MANAGER_NAME, "w1"]);
-        assert_eq!(enrol(&manager, &foreign, "w1").await, None, "a client of another swarm");
-        assert_eq!(enrol(&foreign, &worker, "w1").await, None, "a server of another swarm");
+        let foreign_node = node(&swarm, &other_swarm, [MANAGER_NAME, "w1"]);
+        assert_eq!(enrol(&manager, &foreign_node, "w1").await, None, "a client of another swarm");
+        assert_eq!(enrol(&foreign_node, &worker, "w1").await, None, "a server of another swarm");
     }
 }

@@ -29,15 +29,15 @@ pub(super) struct HostServices {
     /// The services that have been applied since the last full resync.
     verified: BTreeSet<String>,
     /// The time of the last full resync.
-    resynced: Instant,
+    last_resync: Instant,
 }
 
 impl HostServices {
     /// Loads the state file from the directory `state`.
     pub(super) fn open(api: &Path, state: &Path) -> Result<Self, Error> {
         let (applied, verified) = Default::default();
-        let (state, resynced) = (StateFile::open(state)?, Instant::now());
-        Ok(Self { client: AsyncClient::at(api), state, applied, verified, resynced })
+        let (state, last_resync) = (StateFile::open(state)?, Instant::now());
+        Ok(Self { client: AsyncClient::at(api), state, applied, verified, last_resync })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -46,10 +46,10 @@ impl HostServices {
 
     /// Creates, updates and deletes services to match `desired`.
     pub(super) async fn reconcile(&mut self, desired: &Services) -> Failures {
-        if self.resynced.elapsed() > RESYNC_INTERVAL {
+        if self.last_resync.elapsed() > RESYNC_INTERVAL {
             // A user may have changed or removed a service.
             self.verified.clear();
-            self.resynced = Instant::now();
+            self.last_resync = Instant::now();
         }
         let mut failures = self.release(|name| !desired.contains_key(name)).await;
         self.announce_backends(desired).await;
@@ -138,7 +138,7 @@ fn staged(old: &ServiceSpec, new: &ServiceSpec) -> Option<ServiceSpec> {
         BackendSpec::Address { address, .. } if !old.backends.contains(backend) => {
             BackendSpec::Address { address: *address, state: "draining" }
         }
-        known => known.clone(),
+        backend => backend.clone(),
     };
     let backends: Vec<_> = new.backends.iter().map(stage).collect();
     (backends != new.backends).then(|| ServiceSpec { backends, ..new.clone() })

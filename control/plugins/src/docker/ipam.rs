@@ -51,12 +51,12 @@ impl Driver {
             Some(network) => network,
             None => self.create_pool_network(&name, body.clone(), request).await?,
         };
-        let offered = check(&network, &body).map_err(DriverError::from);
-        let offered = offered.and_then(|()| self.offer(&name, &network, request));
-        if offered.is_err() && self.state.shared_by(&name).is_empty() {
+        let result = check(&network, &body).map_err(DriverError::from);
+        let result = result.and_then(|()| self.offer(&name, &network, request));
+        if result.is_err() && self.state.shared_by(&name).is_empty() {
             self.release_network(&name).await?;
         }
-        offered
+        result
     }
 
     /// Creates a network that is removed when Docker releases it. Another host may create it first.
@@ -168,15 +168,15 @@ impl Driver {
         };
         let kind = request.options.as_ref().and_then(|options| options.get(ADDRESS_TYPE));
         if kind.is_some_and(|kind| kind == GATEWAY) {
-            let found = self.api().await.network(network).await?.unwrap_or_default();
-            return reply(gateway(&found, pool, &request.address)?);
+            let existing = self.api().await.network(network).await?.unwrap_or_default();
+            return reply(gateway(&existing, pool, &request.address)?);
         }
         let is_new = self.state.shared_by(network).is_empty();
         if is_new && self.pools.offered.borrow().contains(&request.pool) {
             // Before it creates the network, Docker requests only `--aux-address` addresses.
-            let found = self.api().await.network(network).await?.unwrap_or_default();
-            let reserved: Vec<_> = found.reserved.values().copied().collect();
-            return reply(one_of(&found, "reserved", &reserved, &request.address)?);
+            let existing = self.api().await.network(network).await?.unwrap_or_default();
+            let reserved: Vec<_> = existing.reserved.values().copied().collect();
+            return reply(one_of(&existing, "reserved", &reserved, &request.address)?);
         }
         let reservation = format!("{RESERVATION_PREFIX}{}", SecretString::random::<8>().0);
         let spec = EndpointSpec {
@@ -187,19 +187,16 @@ impl Driver {
             reuse: true,
             ..EndpointSpec::default()
         };
-        let held = self.api().await.create_endpoint(&spec).await?;
+        let endpoint = self.api().await.create_endpoint(&spec).await?;
         // Docker names its first subnet even if only another one has free addresses.
-        let is_same_family =
-            |allocated: &IpNet| allocated.addr().is_ipv4() == pool.addr().is_ipv4();
-        let Some(allocated) = held.address.into_iter().find(is_same_family) else {
+        let is_same_family = |address: &IpNet| address.addr().is_ipv4() == pool.addr().is_ipv4();
+        let Some(address) = endpoint.address.into_iter().find(is_same_family) else {
             self.api().await.delete_endpoint(&reservation).await?;
             return Err(DriverError::NoAddress { network: network.to_owned(), pool });
         };
-        self.pools
-            .reservations
-            .borrow_mut()
-            .insert((network.to_owned(), allocated.addr()), reservation);
-        Ok(Address { address: allocated, data: Empty {} })
+        let key = (network.to_owned(), address.addr());
+        self.pools.reservations.borrow_mut().insert(key, reservation);
+        Ok(Address { address, data: Empty {} })
     }
 
     pub(super) async fn release_address(&self, request: &AddressRequest) -> Result<()> {
@@ -251,19 +248,19 @@ impl Driver {
     }
 }
 
-/// The default gateway of a subnet: `wanted`, or the preferred one if that is empty.
+/// The default gateway of a subnet: `requested`, or the preferred one if that is empty.
 fn gateway(network: &Network, pool: IpNet, requested: &str) -> Result<IpAddr> {
     let mut hops = network.next_hops();
     hops.retain(|hop| pool.contains(hop));
-    let Some(&first) = hops.first() else {
+    let Some(&first_hop) = hops.first() else {
         return Err(DriverError::NoGateway { network: network.name.clone(), pool });
     };
-    let key = match (network.parent.is_some(), first) {
+    let key = match (network.parent.is_some(), first_hop) {
         (true, _) => "reserved",
         (false, IpAddr::V4(_)) => "gateway",
         (false, IpAddr::V6(_)) => "gateway6",
     };
-    if requested.is_empty() { Ok(first) } else { one_of(network, key, &hops, requested) }
+    if requested.is_empty() { Ok(first_hop) } else { one_of(network, key, &hops, requested) }
 }
 
 /// Parses `requested`, which must be one of the network's `values` for `key`.
@@ -283,8 +280,8 @@ fn one_of<T: FromStr + PartialEq + Serialize>(
 }
 
 fn parse_pool_id(pool: &str) -> Result<(&str, IpNet)> {
-    let parsed = pool
+    let parts = pool
         .split_once(POOL_ID_SEPARATOR)
         .and_then(|(name, pool)| Some((name, pool.parse().ok()?)));
-    parsed.ok_or_else(|| DriverError::UnknownPool(pool.to_owned()))
+    parts.ok_or_else(|| DriverError::UnknownPool(pool.to_owned()))
 }

@@ -85,13 +85,14 @@ pub(super) fn heddle_name(network: &Network) -> Option<&String> {
 /// The keys that the swarm does not dictate. Ports are published in a service's first network.
 fn keys(service: &Service, is_first: bool, has_vip: bool) -> Result<Keys, SpecError> {
     let mut keys = label_keys(service)?;
-    let has_label = service.spec.labels.as_ref().is_some_and(|all| all.contains_key(PORT_LABEL));
+    let has_label =
+        service.spec.labels.as_ref().is_some_and(|labels| labels.contains_key(PORT_LABEL));
     if !is_first {
         keys.remove("ports");
     }
     if !(is_first && has_label) {
-        let published = service.endpoint.ports.as_deref().filter(|_| is_first && has_vip);
-        let listeners = listeners::all_ports(published.unwrap_or_default());
+        let published_ports = service.endpoint.ports.as_deref().filter(|_| is_first && has_vip);
+        let listeners = listeners::all_ports(published_ports.unwrap_or_default());
         keys.insert("ports".to_owned(), listeners.into_iter().map(Listener::to_json).collect());
     }
     Ok(keys)
@@ -193,18 +194,18 @@ mod tests {
             ],
         });
         assert_eq!(app_spec(service(&labels)), Ok(expected));
-        let mut without = service(&labels);
-        without["Endpoint"] = json!({ "Spec": {} });
-        let without = app_spec(without).unwrap();
-        assert_eq!((&without["mode"], &without["vip"]), (&json!("dnsrr"), &Value::Null));
+        let mut without_vip = service(&labels);
+        without_vip["Endpoint"] = json!({ "Spec": {} });
+        let without_vip = app_spec(without_vip).unwrap();
+        assert_eq!((&without_vip["mode"], &without_vip["vip"]), (&json!("dnsrr"), &Value::Null));
     }
 
     #[test]
     fn a_round_robin_service_needs_no_ports() {
         let mut service = service(&json!({}));
         service["Endpoint"] = json!({});
-        let parsed = config::Service::from_json(app_spec(service).unwrap()).unwrap();
-        assert_eq!((parsed.mode, parsed.is_published()), (config::service::Mode::Dnsrr, false));
+        let spec = config::Service::from_json(app_spec(service).unwrap()).unwrap();
+        assert_eq!((spec.mode, spec.is_published()), (config::service::Mode::Dnsrr, false));
     }
 
     #[test]
@@ -220,11 +221,11 @@ mod tests {
     }
 
     #[test]
-    fn service_on_unlisted_network_is_an_error_and_on_foreign_network_is_omitted() {
+    fn service_on_unlisted_network_is_an_error_and_on_non_heddle_network_is_omitted() {
         let app = [service(&json!({ "heddle.port": "80" }))];
         assert!(translate(&app, &[], &[])["app"].is_err());
-        let others = [json!({ "Id": "n1" }), json!({ "Id": "other" })];
-        assert!(translate(&app, &others, &[]).is_empty(), "no network is heddle's");
+        let foreign_networks = [json!({ "Id": "n1" }), json!({ "Id": "other" })];
+        assert!(translate(&app, &foreign_networks, &[]).is_empty(), "no network is heddle's");
     }
 
     #[test]

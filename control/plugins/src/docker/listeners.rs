@@ -23,15 +23,15 @@ pub(super) fn all_ports(published: &[PortConfig]) -> Vec<Listener> {
         let ports: BTreeMap<_, _> =
             ports.map(|port| (port.target_port, port.published_port)).collect();
         let range = |port, count| Listener { port, protocol, published: None, count };
-        let mut covered = 0;
+        let mut last_covered = 0;
         for (target, host_port) in ports {
-            listeners.push(range(covered + 1, target - 1 - covered));
+            listeners.push(range(last_covered + 1, target - 1 - last_covered));
             let port = Some(host_port);
             let published = Published { port, is_local: false, is_swarm: true, address: None };
             listeners.push(Listener { published: Some(published), ..range(target, 1) });
-            covered = target;
+            last_covered = target;
         }
-        listeners.push(range(covered.saturating_add(1), u16::MAX - covered));
+        listeners.push(range(last_covered.saturating_add(1), u16::MAX - last_covered));
     }
     listeners.retain(|listener| listener.count > 0);
     listeners
@@ -47,7 +47,7 @@ mod tests {
             let (protocol, publish_mode) = (protocol.to_owned(), publish_mode.to_owned());
             PortConfig { protocol, publish_mode, target_port, published_port }
         };
-        let given = [
+        let published_ports = [
             ("tcp", "ingress", 81, 8081),
             ("tcp", "ingress", 80, 8080),
             ("tcp", "ingress", 80, 9090),
@@ -67,7 +67,7 @@ mod tests {
             ("udp 2-65534", None),
             ("udp 65535", Some(8)),
         ];
-        let found: Vec<_> = all_ports(&given.map(port)).iter().map(text).collect();
-        assert_eq!(found, expected.map(|(ports, published)| (ports.to_owned(), published)));
+        let actual: Vec<_> = all_ports(&published_ports.map(port)).iter().map(text).collect();
+        assert_eq!(actual, expected.map(|(ports, published)| (ports.to_owned(), published)));
     }
 }

@@ -12,39 +12,35 @@ use crate::Error;
 use serde_json::{Value, json};
 
 /// The name of the plug-in's socket, in a directory shared with Docker.
-const SOCKET: &str = "heddle.sock";
-const PROGRAM: &str = "heddle";
-/// The directories of its shared libraries.
-const LIBRARIES: [&str; 3] = ["/usr", "/lib", "/lib64"];
+const SOCKET_NAME: &str = "heddle.sock";
+const PROGRAM_NAME: &str = "heddle";
+/// The host directories with the executable's shared libraries.
+const LIBRARY_DIRS: [&str; 3] = ["/usr", "/lib", "/lib64"];
 /// Mount points of the host's directories.
-const API: &str = "/host/api";
-const STATE: &str = "/host/state";
+const API_MOUNT_POINT: &str = "/host/api";
+const STATE_MOUNT_POINT: &str = "/host/state";
 
-/// An environment variable of the plug-in that `swarm_setup` installs.
+/// An environment variable that tells the plug-in to wait for the cluster. `swarm_setup` sets it.
 pub(super) const CLUSTER_EXPECTED: &str = "HEDDLE_CLUSTER_EXPECTED";
 
 /// Creates a directory for `docker plugin create`. The plug-in uses the daemon at `api`, and keeps
-/// its state in the host directory `state`.
-///
-/// # Errors
-///
-/// [`Error`] if a file cannot be written, or the directory exists.
+/// its state in the host directory `state`. Fails if `directory` exists.
 pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
-    let failed = |path: &Path| {
+    let file_error = |path: &Path| {
         let path = path.display().to_string();
         move |error| Error::System(path, error)
     };
-    let program = env::current_exe().map_err(failed(Path::new("this program")))?;
-    let api = absolute(api).map_err(failed(api))?;
-    let state = absolute(state).map_err(failed(state))?;
+    let program = env::current_exe().map_err(file_error(Path::new("this program")))?;
+    let api = absolute(api).map_err(file_error(api))?;
+    let state = absolute(state).map_err(file_error(state))?;
     // Docker runs the contents as root, so other users must not change them.
-    DirBuilder::new().mode(0o700).create(directory).map_err(failed(directory))?;
+    DirBuilder::new().mode(0o700).create(directory).map_err(file_error(directory))?;
     let root = directory.join("rootfs");
-    fs::create_dir(&root).map_err(failed(&root))?;
-    fs::create_dir_all(&state).map_err(failed(&state))?;
-    fs::copy(&program, root.join(PROGRAM)).map_err(failed(&root))?;
+    fs::create_dir(&root).map_err(file_error(&root))?;
+    fs::create_dir_all(&state).map_err(file_error(&state))?;
+    fs::copy(&program, root.join(PROGRAM_NAME)).map_err(file_error(&root))?;
     let path = directory.join("config.json");
-    fs::write(&path, format!("{:#}\n", config(&api, &state))).map_err(failed(&path))
+    fs::write(&path, format!("{:#}\n", config(&api, &state))).map_err(file_error(&path))
 }
 
 /// The plug-in as a tar archive, for `swarm_setup`.
@@ -67,20 +63,20 @@ fn archive_of(mut program: fs::File, api: &Path, state: &Path) -> io::Result<Vec
     header.set_size(config.len() as u64);
     archive.append_data(&mut header, "config.json", config.as_bytes())?;
     archive.append_dir("rootfs", "/")?;
-    archive.append_file(Path::new("rootfs").join(PROGRAM), &mut program)?;
+    archive.append_file(Path::new("rootfs").join(PROGRAM_NAME), &mut program)?;
     archive.into_inner()
 }
 
 /// The plug-in's `config.json` (moby's `types.PluginConfig`).
 fn config(api: &Path, state: &Path) -> Value {
-    let libraries = LIBRARIES.iter().map(Path::new).filter(|path| path.exists());
+    let libraries = LIBRARY_DIRS.iter().map(Path::new).filter(|path| path.exists());
     let libraries = libraries.map(|path| mount(path, path, "ro"));
     let (api_bind, api) = api_mount(api);
-    let state_bind = mount(state, Path::new(STATE), "rw");
+    let state_bind = mount(state, Path::new(STATE_MOUNT_POINT), "rw");
     json!({
         "description": "heddle for swarm mode",
-        "entrypoint": [format!("/{PROGRAM}"), "--api", api, "docker-plugin", "--swarm", "--state", STATE],
-        "interface": { "types": ["docker.networkdriver/1.0"], "socket": SOCKET },
+        "entrypoint": [format!("/{PROGRAM_NAME}"), "--api", api, "docker-plugin", "--swarm", "--state", STATE_MOUNT_POINT],
+        "interface": { "types": ["docker.networkdriver/1.0"], "socket": SOCKET_NAME },
         "network": { "type": "none" },
         "linux": { "capabilities": [], "allowAllDevices": false, "devices": [] },
         "mounts": libraries.chain([api_bind, state_bind]).collect::<Vec<_>>(),
@@ -90,9 +86,10 @@ fn config(api: &Path, state: &Path) -> Value {
 /// The mount for the API socket, and the socket's path in the plug-in. Neither the socket nor its
 /// directory needs to exist yet.
 fn api_mount(socket: &Path) -> (Value, PathBuf) {
-    let top = socket.ancestors().take(3).last().unwrap_or(socket);
-    let path_in_plugin = Path::new(API).join(socket.strip_prefix(top).unwrap_or(socket));
-    (mount(top, Path::new(API), "ro"), path_in_plugin)
+    let source = socket.ancestors().take(3).last().unwrap_or(socket);
+    let path_in_plugin =
+        Path::new(API_MOUNT_POINT).join(socket.strip_prefix(source).unwrap_or(socket));
+    (mount(source, Path::new(API_MOUNT_POINT), "ro"), path_in_plugin)
 }
 
 /// A non-recursive bind mount: a container's namespace lives as long as it is mounted anywhere.
@@ -114,7 +111,8 @@ mod tests {
         let bytes = archive_of(program, Path::new("/run/heddle.sock"), state.path()).unwrap();
         let mut archive = tar::Archive::new(&bytes[..]);
         let mut entries = archive.entries().unwrap().map(Result::unwrap);
-        let mut entry = entries.find(|entry| entry.path().unwrap().ends_with(PROGRAM)).unwrap();
+        let mut entry =
+            entries.find(|entry| entry.path().unwrap().ends_with(PROGRAM_NAME)).unwrap();
         assert_eq!(entry.header().entry_type(), tar::EntryType::Regular);
         let mut contents = Vec::new();
         entry.read_to_end(&mut contents).unwrap();

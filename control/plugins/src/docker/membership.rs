@@ -72,27 +72,27 @@ pub(super) async fn leave(client: &AsyncClient) -> Result<(), Error> {
 pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Vec<Action<'m>> {
     let bindings = bindings(members, swarm, nodes);
     let is_bound_already = |member: &&Member| bindings.iter().all(|(other, _)| other != member);
-    let (mut promotions, mut others) = (Vec::new(), Vec::new());
-    let mut bound: Vec<_> = members.iter().filter(is_bound_already).collect();
-    bound.sort_by_key(|member| member.alive);
-    for member in bound {
+    let (mut promotions, mut other_actions) = (Vec::new(), Vec::new());
+    let mut bound_members: Vec<_> = members.iter().filter(is_bound_already).collect();
+    bound_members.sort_by_key(|member| member.alive);
+    for member in bound_members {
         let Some(id) = member.node_in(swarm) else { continue };
         let Some(node) = nodes.iter().find(|node| node.id == id) else {
-            others.push(Action::Remove(member));
+            other_actions.push(Action::Remove(member));
             continue;
         };
         let manager =
             node.manager_status.as_ref().filter(|_| node.spec.role == ClusterRole::Manager);
         match (manager, member.role) {
             (Some(manager), ClusterRole::Worker) => promotions.extend(promotion(member, manager)),
-            (None, ClusterRole::Manager) => others.push(Action::Demote(member)),
+            (None, ClusterRole::Manager) => other_actions.push(Action::Demote(member)),
             _ => {}
         }
     }
     let bind = |(member, node): (&'m Member, &Node)| {
         Action::Bind(member, SwarmObject { swarm: swarm.to_owned(), id: node.id.clone() })
     };
-    bindings.into_iter().map(bind).chain(promotions).chain(others).collect()
+    bindings.into_iter().map(bind).chain(promotions).chain(other_actions).collect()
 }
 
 /// The promotions that a demoted node can derive from the swarm's managers. It may be the cluster's
@@ -116,10 +116,10 @@ pub(super) fn needs_recovery(members: &[Member], swarm: &str, nodes: &[Node]) ->
         !member.alive && member.node_in(swarm).is_some_and(|id| in_raft(id).is_none())
     };
     let voters = members.iter().filter(|member| member.votes);
-    let lost = voters.clone().filter(is_lost).count();
+    let lost_voters = voters.clone().filter(is_lost).count();
     this_node.and_then(in_raft).is_some_and(|this_node| this_node.leader)
-        && lost > 0
-        && 2 * lost >= voters.count()
+        && lost_voters > 0
+        && 2 * lost_voters >= voters.count()
 }
 
 fn promotion<'m>(member: &'m Member, manager: &Manager) -> Option<Action<'m>> {
@@ -142,10 +142,10 @@ fn bindings<'m, 'n>(
     let mut pairs = Vec::new();
     for matches in [has_address, has_name] {
         free_members.retain(|member| {
-            let mut found =
+            let mut candidates =
                 (0..free_nodes.len()).filter(|&index| matches(member, free_nodes[index]));
-            let (Some(only), None) = (found.next(), found.next()) else { return true };
-            pairs.push((*member, free_nodes.swap_remove(only)));
+            let (Some(index), None) = (candidates.next(), candidates.next()) else { return true };
+            pairs.push((*member, free_nodes.swap_remove(index)));
             false
         });
     }
@@ -214,12 +214,12 @@ mod tests {
 
     /// Three managers, of which this host is the first, and leads the swarm.
     fn managers() -> ([Member; 3], [Node; 3]) {
-        let all = [(1, "a"), (2, "b"), (3, "c")];
+        let ids = [(1, "a"), (2, "b"), (3, "c")];
         let member = |(number, id)| Member {
             own: number == 1,
             ..member(number, "manager", Some(("s", id)))
         };
-        (all.map(member), all.map(|(number, id)| node(id, "manager", ("", number), "ready")))
+        (ids.map(member), ids.map(|(number, id)| node(id, "manager", ("", number), "ready")))
     }
 
     #[test]
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_outside_the_swarms_raft_group_become_and_stay_workers() {
+    fn managers_outside_the_swarm_raft_group_are_demoted_and_not_promoted_again() {
         let (mut members, mut nodes) = managers();
         (nodes[1].manager_status, nodes[2].manager_status) = (None, None);
         members[2].alive = false;

@@ -133,9 +133,9 @@ pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), 
     let runtime =
         runtime.map_err(|error| Error::System("starting the async runtime".into(), error))?;
     LocalSet::new().block_on(&runtime, async {
-        let failed = |error| Error::System("installing signal handlers".into(), error);
-        let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+        let signal_error = |error| Error::System("installing signal handlers".into(), error);
+        let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(signal_error)?;
         let socket = Socket::open(socket)?;
         let plugin = Plugin::open(api, socket, state, scope)?;
         tell_systemd(&[NotifyState::Ready]);
@@ -194,8 +194,8 @@ async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<B
 
 /// Reads the body as JSON, whatever its content type; an empty body is `null`.
 async fn body(request: Request<Incoming>) -> Result<Value> {
-    let collected = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect().await;
-    read(&collected.map_err(DriverError::Body)?.to_bytes())
+    let body = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect().await;
+    read(&body.map_err(DriverError::Body)?.to_bytes())
 }
 
 fn read(bytes: &[u8]) -> Result<Value> {
@@ -216,12 +216,12 @@ pub(crate) fn dry_run(method: &str, request: &str) -> Result<(), Box<dyn std::er
     Ok(())
 }
 
-/// A driver without its HTTP server.
+/// A Docker driver without its HTTP server, for fuzzing.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) struct Fuzzed(Driver);
+pub(crate) struct FuzzDriver(Driver);
 
 #[cfg(any(test, feature = "fuzzing"))]
-impl Fuzzed {
+impl FuzzDriver {
     pub(crate) fn open(api: &Path, state: &Path) -> Result<Self, Error> {
         Ok(Self(Driver::new(AsyncClient::at(api), StateFile::open(state)?, Scope::Local)))
     }

@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A node has left its swarm after this many consecutive polls in which it was inactive.
 const INACTIVE_POLLS_TO_LEAVE: u32 = 2;
-/// How long such a node waits for its engine to remove its tasks.
+/// How long a node that has left its swarm waits for its engine to remove its tasks.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The cluster is recovered after this many consecutive polls that found its quorum lost.
 const POLLS_BEFORE_RECOVERY: u32 = 3;
@@ -120,8 +120,8 @@ impl NodeSetup {
     pub async fn run(mut self) {
         let mut failures = 0;
         loop {
-            let polled = self.poll().await;
-            match &polled {
+            let result = self.poll().await;
+            match &result {
                 // Docker may be installed or started later.
                 Ok(_) | Err(SetupError::Engine(EngineError::Unreachable { .. })) => failures = 0,
                 Err(error) => {
@@ -131,7 +131,7 @@ impl NodeSetup {
                     }
                 }
             }
-            let is_idle = matches!(polled, Ok(true)) || failures >= FAILURES_BEFORE_WARNING;
+            let is_idle = matches!(result, Ok(true)) || failures >= FAILURES_BEFORE_WARNING;
             sleep(if is_idle { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
@@ -164,8 +164,8 @@ impl NodeSetup {
 
     async fn install_plugin(&self) -> Result<(), SetupError> {
         let engine = &self.apis.engine;
-        let found = find_plugin(engine).await?;
-        if found.is_none() {
+        let installed_plugin = find_plugin(engine).await?;
+        if installed_plugin.is_none() {
             let (api, state) = (self.api.clone(), self.state.clone());
             let archive = tokio::task::spawn_blocking(move || managed::archive(&api, &state)).await;
             let archive =
@@ -173,7 +173,7 @@ impl NodeSetup {
             let path = format!("/plugins/create?name={PLUGIN}");
             engine.post(&path, "application/x-tar", archive).await?;
         }
-        if !found.is_some_and(|plugin| plugin.enabled) {
+        if !installed_plugin.is_some_and(|plugin| plugin.enabled) {
             engine.post_json(&format!("/plugins/{PLUGIN}/enable?timeout=0"), &json!({})).await?;
             tracing::info!("Docker plug-in {PLUGIN} enabled");
         }
@@ -196,23 +196,23 @@ impl NodeSetup {
             self.server = JoinSet::new();
         }
         if is_active {
-            let joined = if member.is_some() { Ok(()) } else { self.join().await };
-            self.record_enrolment(joined.as_ref().err());
-            joined?;
+            let join_result = if member.is_some() { Ok(()) } else { self.join().await };
+            self.record_enrolment(join_result.as_ref().err());
+            join_result?;
         }
-        let served = if serves_enrolment { self.start_server().await } else { Ok(()) };
+        let server_result = if serves_enrolment { self.start_server().await } else { Ok(()) };
         if member.as_ref().is_some_and(|member| member.role == ClusterRole::Manager) {
             self.sync_members(is_manager).await?;
         }
-        served.map(|()| member.is_some())
+        server_result.map(|()| member.is_some())
     }
 
     /// Tells the daemon the node's advertised address, if that is not one of this host.
     async fn report_address(&mut self) -> Result<(), SetupError> {
         let info: Info = self.apis.engine.fetch("/info").await?;
         let is_foreign = |address: &IpAddr| {
-            let bound = UdpSocket::bind((*address, 0));
-            bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+            let socket = UdpSocket::bind((*address, 0));
+            socket.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
         };
         let address = info.swarm.node_addr.parse().ok().filter(is_foreign);
         swarm_api::set_address(&self.apis.client, address).await?;
@@ -231,13 +231,13 @@ impl NodeSetup {
     /// Stores why this node is not in the cluster, for the plug-in, which then refuses tasks.
     fn record_enrolment(&self, error: Option<&SetupError>) {
         let path = self.state.join(ENROLMENT_ERROR_FILE);
-        let (old, new) = (fs::read_to_string(&path).ok(), error.map(ToString::to_string));
-        let stored = match &new {
-            _ if old == new => Ok(()),
+        let (old_text, new_text) = (fs::read_to_string(&path).ok(), error.map(ToString::to_string));
+        let result = match &new_text {
+            _ if old_text == new_text => Ok(()),
             Some(text) => fs::write(&path, text),
             None => fs::remove_file(&path),
         };
-        if let Err(error) = stored {
+        if let Err(error) = result {
             tracing::debug!(%error, "cannot update {}", path.display());
         }
     }
@@ -252,14 +252,14 @@ impl NodeSetup {
         }
         let mut result = Ok(());
         let actions = if is_manager {
-            let read = async {
+            let fetch_nodes = async {
                 let swarm: Swarm = engine.fetch("/swarm").await?;
                 // A node that was skipped as malformed would count as removed.
                 let nodes: Vec<Node> = engine.fetch("/nodes").await?;
                 Ok((swarm.id, nodes))
             };
-            let read = timeout(NODES_TIMEOUT, read).await;
-            let (swarm, nodes) = read.unwrap_or(Err(EngineError::Timeout(NODES_TIMEOUT)))?;
+            let response = timeout(NODES_TIMEOUT, fetch_nodes).await;
+            let (swarm, nodes) = response.unwrap_or(Err(EngineError::Timeout(NODES_TIMEOUT)))?;
             if membership::needs_recovery(&status.members, &swarm, &nodes) {
                 if quorum_lost_polls + 1 < POLLS_BEFORE_RECOVERY {
                     self.quorum_lost_polls = quorum_lost_polls + 1;
@@ -300,8 +300,8 @@ impl NodeSetup {
         let info: Info = self.apis.engine.fetch("/info").await?;
         let credentials = Credentials::read(&self.apis.engine, &info.docker_root_dir).await?;
         let reason = match credentials.identify(address).await {
-            Ok(found) if Some(found) == member.fingerprint => return Ok(()),
-            Ok(found) => format!("its fingerprint is {found}"),
+            Ok(fingerprint) if Some(fingerprint) == member.fingerprint => return Ok(()),
+            Ok(fingerprint) => format!("its fingerprint is {fingerprint}"),
             Err(error) => error.to_string(),
         };
         Err(SetupError::Unconfirmed { member: member.name.clone(), address, reason })
@@ -311,9 +311,9 @@ impl NodeSetup {
         let Info { swarm, docker_root_dir } = &self.apis.engine.fetch("/info").await?;
         let client = &self.apis.client;
         let mut errors = Vec::new();
-        let others =
+        let other_managers =
             swarm.remote_managers.iter().flatten().filter(|manager| manager.id != swarm.node);
-        for address in others.filter_map(Manager::address) {
+        for address in other_managers.filter_map(Manager::address) {
             let credentials = Credentials::read(&self.apis.engine, docker_root_dir).await?;
             match credentials.request(address, &swarm.node).await {
                 Ok(Invitation { token, manager }) => {
@@ -359,7 +359,7 @@ impl NodeSetup {
         self.cluster_creator(&info.swarm.node).await?;
         Credentials::read(&self.apis.engine, &info.docker_root_dir).await?;
         let status = swarm_api::status(&self.apis.client).await?;
-        let Some(fingerprint) = status.own().and_then(|own| own.fingerprint) else {
+        let Some(fingerprint) = status.own().and_then(|member| member.fingerprint) else {
             return Ok(());
         };
         let addresses: [SocketAddr; 2] = [
@@ -392,11 +392,8 @@ impl LocalApis {
             let Ok((stream, _)) = listener.accept().await else { continue };
             while clients.try_join_next().is_some() {}
             if clients.len() < MAX_CLIENTS {
-                clients.spawn_local(Rc::clone(&self).respond(
-                    stream,
-                    Rc::clone(&docker_root),
-                    fingerprint,
-                ));
+                let (apis, root) = (Rc::clone(&self), Rc::clone(&docker_root));
+                clients.spawn_local(apis.respond(stream, root, fingerprint));
             }
         }
     }
@@ -408,13 +405,11 @@ impl LocalApis {
         fingerprint: Fingerprint,
     ) {
         let invite = async |node: &str| self.invite(node).await.map_err(|error| error.to_string());
-        let served = async {
-            Credentials::read(&self.engine, &docker_root)
-                .await?
-                .respond(stream, fingerprint, invite)
-                .await
+        let exchange = async {
+            let credentials = Credentials::read(&self.engine, &docker_root).await?;
+            credentials.respond(stream, fingerprint, invite).await
         };
-        if let Err(error) = served.await {
+        if let Err(error) = exchange.await {
             tracing::debug!(%error, "an enrolment failed");
         }
     }

@@ -41,7 +41,7 @@ impl OptionError {
 
 /// The key under which Docker passes `--opt` options.
 pub(super) const GENERIC: &str = "com.docker.network.generic";
-const INTERNAL: &str = "com.docker.network.internal";
+const INTERNAL_OPTION: &str = "com.docker.network.internal";
 /// The names of `--aux-address` that set the default route, with the keys that they become.
 const DEFAULT_GATEWAYS: [(&str, &str, &str); 2] =
     [("DefaultGatewayIPv4", "router", "gateway"), ("DefaultGatewayIPv6", "router6", "gateway6")];
@@ -55,11 +55,11 @@ const IPAM_OPTIONS: [(&str, &str); 5] = [
     ("reserved", "--aux-address"),
 ];
 /// The option that selects the containers' device type. It is not a key of `[[network]]`.
-const PORT: &str = "port";
+const PORT_OPTION: &str = "port";
 /// Docker's name for the option `mtu`.
-const MTU: &str = "com.docker.network.driver.mtu";
-/// The one option of a container.
-const ALIASES: &str = "aliases";
+const MTU_KEY: &str = "com.docker.network.driver.mtu";
+/// The only driver option that a container can have.
+const ALIASES_OPTION: &str = "aliases";
 /// The prefix of Docker's own options.
 const DOCKER_PREFIX: &str = "com.docker.";
 
@@ -101,7 +101,7 @@ const OPTIONS: [(&str, Kind); 25] = [
     ("gateway6", Kind::List),
     ("ip_range", Kind::List),
     ("reserved", Kind::Table),
-    (PORT, Kind::Text),
+    (PORT_OPTION, Kind::Text),
 ];
 
 /// The requested network. Its default name derives from the Docker ID.
@@ -124,9 +124,9 @@ pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
         if let Some(address) = reserved.remove(name) {
             reserved.insert(router, address);
             // `--gateway` is then heddle's own address, also with a parent.
-            let of_family =
+            let family_gateways =
                 gateways.iter().filter(|gateway| gateway.is_ipv4() == address.is_ipv4());
-            body.insert(key.to_owned(), json!(of_family.collect::<Vec<_>>()));
+            body.insert(key.to_owned(), json!(family_gateways.collect::<Vec<_>>()));
         }
     }
     if !reserved.is_empty() {
@@ -138,29 +138,29 @@ pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
 
 /// Sets `driver` to the one that the other keys need, or else to `default`, unless it is given.
 pub(super) fn infer_driver(keys: &mut Keys, default: &str) {
-    let driver = if keys.get("encrypted").is_some_and(|is| *is == true) || keys.contains_key("vni")
-    {
-        "overlay"
-    } else if keys.contains_key("vlan") {
-        "vlan"
-    } else if keys.contains_key("parent") || keys.contains_key("bridge") {
-        "bridge"
-    } else {
-        default
-    };
+    let driver =
+        if keys.get("encrypted").is_some_and(|value| *value == true) || keys.contains_key("vni") {
+            "overlay"
+        } else if keys.contains_key("vlan") {
+            "vlan"
+        } else if keys.contains_key("parent") || keys.contains_key("bridge") {
+            "bridge"
+        } else {
+            default
+        };
     keys.entry("driver").or_insert_with(|| driver.into());
 }
 
 /// The addresses that `--aux-address` makes default gateways.
 pub(super) fn default_gateways(request: &CreateNetwork) -> impl Iterator<Item = IpAddr> {
-    let named =
+    let default_gateways =
         |subnet: &Subnet| DEFAULT_GATEWAYS.map(|(name, ..)| subnet.reserved.get(name).copied());
-    subnets(request).flat_map(named).flatten().map(|net| net.addr())
+    subnets(request).flat_map(default_gateways).flatten().map(|net| net.addr())
 }
 
 /// The `--opt` options that describe the network, and not how this engine attaches containers.
 pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
-    let is_local = |key: &str| [PORT, HOST_ADDRESS, DEVICE_PREFIX].contains(&key);
+    let is_local = |key: &str| [PORT_OPTION, HOST_ADDRESS, DEVICE_PREFIX].contains(&key);
     generic_options(request)
         .filter(move |(key, _)| !is_local(key) && !IP_VERSIONS.contains(&key.as_str()))
 }
@@ -204,9 +204,9 @@ fn generic_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &V
     request.options.get(GENERIC).and_then(Value::as_object).into_iter().flatten()
 }
 
-/// Whether containers are to have veths on it. `default` applies without the option.
+/// Whether the network's containers get veth pairs. `default` applies without the option `port`.
 pub(super) fn has_veths(request: &CreateNetwork, default: bool) -> Result<bool, OptionError> {
-    let port = generic_options(request).find(|(option, _)| *option == PORT);
+    let port = generic_options(request).find(|(option, _)| *option == PORT_OPTION);
     match port.map(|(_, port)| port.as_str()) {
         None => Ok(default),
         Some(Some("tap")) => Ok(false),
@@ -216,38 +216,38 @@ pub(super) fn has_veths(request: &CreateNetwork, default: bool) -> Result<bool, 
 }
 
 pub(super) fn is_internal(request: &CreateNetwork) -> bool {
-    request.options.get(INTERNAL) == Some(&Value::Bool(true))
+    request.options.get(INTERNAL_OPTION) == Some(&Value::Bool(true))
 }
 
 /// Parses options into keys of `[[network]]`.
 pub(super) fn read_all<'o>(
     options: impl Iterator<Item = (&'o String, &'o Value)>,
 ) -> Result<Keys, OptionError> {
-    let mut found = BTreeMap::<&str, (&String, Value)>::new();
+    let mut parsed_keys = BTreeMap::<&str, (&String, Value)>::new();
     let options: Vec<_> = options.map(|(option, value)| (option, text(value))).collect();
     let has_own_mtu = options.iter().any(|(option, _)| *option == "mtu");
     for (option, text) in &options {
-        if has_own_mtu && *option == MTU {
-            tracing::warn!("ignoring {MTU}={text}: the option `mtu` takes precedence");
+        if has_own_mtu && *option == MTU_KEY {
+            tracing::warn!("ignoring {MTU_KEY}={text}: the option `mtu` takes precedence");
             continue;
         }
         let Some((key, text)) = translate(option, text)? else { continue };
         let mut value = read(key, text)?;
         // Docker has one option for each IP version.
-        if let (Some((_, Value::Array(other))), Value::Array(addresses)) =
-            (found.get_mut("snat").filter(|_| key == "snat"), &mut value)
+        if let (Some((_, Value::Array(earlier))), Value::Array(addresses)) =
+            (parsed_keys.get_mut("snat").filter(|_| key == "snat"), &mut value)
         {
-            other.append(addresses);
+            earlier.append(addresses);
             continue;
         }
-        if let Some((other, before)) = found.insert(key, (option, value.clone()))
-            && before != value
+        if let Some((earlier, previous)) = parsed_keys.insert(key, (option, value.clone()))
+            && previous != value
         {
-            return Err(OptionError::Contradiction(other.clone(), (*option).clone()));
+            return Err(OptionError::Contradiction(earlier.clone(), (*option).clone()));
         }
     }
     let mut keys: Keys =
-        found.into_iter().map(|(key, (_, value))| (key.to_owned(), value)).collect();
+        parsed_keys.into_iter().map(|(key, (_, value))| (key.to_owned(), value)).collect();
     if options.iter().any(|(option, _)| *option == "ipvlan_flag") {
         keys.entry("ipvlan").or_insert(true.into());
     }
@@ -260,11 +260,11 @@ fn split_vlan(keys: &mut Keys, has_device: impl Fn(&str) -> bool) {
     let may_split =
         !keys.contains_key("vlan") && keys.get("driver").is_none_or(|driver| driver == "vlan");
     let parent = keys.get("parent").and_then(Value::as_str).filter(|_| may_split);
-    let split = parent.and_then(|parent| {
+    let device_and_vlan = parent.and_then(|parent| {
         let (device, vlan) = parent.rsplit_once('.')?;
         Some((device.to_owned(), vlan.parse::<u32>().ok().filter(|_| !has_device(parent))?))
     });
-    if let Some((device, vlan)) = split {
+    if let Some((device, vlan)) = device_and_vlan {
         keys.extend([("parent".to_owned(), device.into()), ("vlan".to_owned(), vlan.into())]);
     }
 }
@@ -280,21 +280,21 @@ fn text(value: &Value) -> Cow<'_, str> {
 /// A container's cluster-wide DNS aliases. Docker does not pass on the names that it knows.
 pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
     let mut generic_options = others.iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX));
-    if let Some((key, _)) = generic_options.find(|(key, _)| *key != ALIASES) {
+    if let Some((key, _)) = generic_options.find(|(key, _)| *key != ALIASES_OPTION) {
         return Err(OptionError::UnknownForContainer(key.clone()));
     }
-    let names = others.get(ALIASES).and_then(Value::as_str);
+    let names = others.get(ALIASES_OPTION).and_then(Value::as_str);
     Ok(names.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect())
 }
 
 /// Docker sends 0.0.0.0/0 for a network without IPAM.
 fn subnets(request: &CreateNetwork) -> impl Iterator<Item = &Subnet> {
-    let all = [&request.v4, &request.v6].into_iter().flatten().flatten();
-    all.filter(|subnet| subnet.pool.prefix_len() > 0)
+    let subnets = [&request.v4, &request.v6].into_iter().flatten().flatten();
+    subnets.filter(|subnet| subnet.pool.prefix_len() > 0)
 }
 
 fn read(key: &str, text: &str) -> Result<Value, OptionError> {
-    let Some((_, kind)) = OPTIONS.iter().find(|(known, _)| *known == key) else {
+    let Some((_, kind)) = OPTIONS.iter().find(|(name, _)| *name == key) else {
         return Err(OptionError::Unknown(key.to_owned()));
     };
     let invalid = |expected| OptionError::invalid(key, expected, text);
@@ -317,7 +317,7 @@ mod tests {
     fn network_keys(options: &Value) -> Result<Value, String> {
         let request = json!({
             "NetworkID": "c0ffee0123456789",
-            "Options": { GENERIC: options, "com.docker.network.enable_ipv6": true, INTERNAL: true },
+            "Options": { GENERIC: options, "com.docker.network.enable_ipv6": true, INTERNAL_OPTION: true },
             "IPv4Data": [{
                 "AddressSpace": "LocalDefault",
                 "Pool": "10.66.0.0/24",
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn options_become_network_keys() {
         let body = network_keys(
-            &json!({ MTU: "1400", "encrypted": "", "driver": "overlay", "vni": "67" }),
+            &json!({ MTU_KEY: "1400", "encrypted": "", "driver": "overlay", "vni": "67" }),
         );
         let expected = json!({
             "name": "docker-c0ffee012345",
@@ -361,18 +361,18 @@ mod tests {
     }
 
     #[test]
-    fn dockers_own_options_are_translated_or_refused() {
+    fn builtin_docker_options_are_translated_or_rejected() {
         let docker = |option: &str| format!("com.docker.network.{option}");
         let vnis = docker("driver.overlay.vxlanid_list");
-        let body = network_keys(&json!({ &vnis: "67", "vni": "67", MTU: "0" })).unwrap();
+        let body = network_keys(&json!({ &vnis: "67", "vni": "67", MTU_KEY: "0" })).unwrap();
         assert_eq!(json!([body["driver"], body["vni"], body["mtu"]]), json!(["overlay", 67, null]));
-        let routed = json!({
+        let options = json!({
             docker("bridge.enable_ip_masquerade"): "False",
             docker("bridge.gateway_mode_ipv6"): "routed",
             docker("host_ipv4"): "192.0.2.7",
             docker("host_ipv6"): "2001:db8::7",
         });
-        let body = network_keys(&routed).unwrap();
+        let body = network_keys(&options).unwrap();
         let keys = json!([body["masquerade"], body["gateway_mode6"], body["snat"]]);
         assert_eq!(keys, json!([false, "routed", ["192.0.2.7", "2001:db8::7"]]));
         assert_eq!(network_keys(&json!({ "macvlan_mode": "private" })).unwrap()["isolated"], true);
@@ -390,7 +390,7 @@ mod tests {
 
     #[test]
     fn mtu_option_overrides_docker_mtu_option() {
-        assert_eq!(network_keys(&json!({ MTU: "1400", "mtu": "1300" })).unwrap()["mtu"], 1300);
+        assert_eq!(network_keys(&json!({ MTU_KEY: "1400", "mtu": "1300" })).unwrap()["mtu"], 1300);
     }
 
     #[test]

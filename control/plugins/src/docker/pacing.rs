@@ -13,6 +13,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
+    /// The duration of the last poll.
     last: Duration,
     /// The durations of the last two polls; zero for one that failed.
     successes: [Duration; 2],

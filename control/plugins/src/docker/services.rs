@@ -110,10 +110,10 @@ impl Watcher {
         let mut pacing = Pacing::default();
         loop {
             let started = Instant::now();
-            let polled = timeout(pacing.timeout(), self.poll()).await;
-            let polled = polled.unwrap_or(Err(SyncError::Timeout));
-            pacing.record(started.elapsed(), polled.is_ok());
-            let result = match polled {
+            let poll_result = timeout(pacing.timeout(), self.poll()).await;
+            let poll_result = poll_result.unwrap_or(Err(SyncError::Timeout));
+            pacing.record(started.elapsed(), poll_result.is_ok());
+            let result = match poll_result {
                 Ok(snapshot) => self.reconcile(snapshot).await,
                 // Docker may be installed or started later.
                 Err(SyncError::Engine(EngineError::Unreachable { .. }))
@@ -151,11 +151,8 @@ impl Watcher {
         }
         let networks: Vec<Network> =
             self.engine.list("/networks", &json!({ "scope": ["swarm"] })).await?;
-        let heddle_networks: BTreeSet<_> = networks
-            .iter()
-            .filter(|network| labels::heddle_name(network).is_some())
-            .map(|network| &network.id)
-            .collect();
+        let heddle_networks = networks.iter().filter(|net| labels::heddle_name(net).is_some());
+        let heddle_networks: BTreeSet<_> = heddle_networks.map(|network| &network.id).collect();
         let uses_heddle = |service: &&Service| {
             let mut targets = service.spec.task_template.networks.iter().flatten();
             targets.any(|target| target.id.as_ref().is_some_and(|id| heddle_networks.contains(id)))
@@ -204,11 +201,11 @@ impl Watcher {
         revision: u64,
         services: Services,
     ) -> Result<Failures, SyncError> {
-        let is_recent = |last: &&Submission| last.time.elapsed() < RESUBMIT_INTERVAL;
-        if let Some(last) = self.submitted.as_ref().filter(is_recent)
-            && last.services == services
+        let is_recent = |submission: &&Submission| submission.time.elapsed() < RESUBMIT_INTERVAL;
+        if let Some(submission) = self.submitted.as_ref().filter(is_recent)
+            && submission.services == services
         {
-            return Ok(last.failures.clone());
+            return Ok(submission.failures.clone());
         }
         self.submitted = None;
         let result = swarm_api::submit_services(&self.client, swarm, revision, &services).await?;
@@ -248,19 +245,19 @@ mod tests {
         let listener = UnixListener::bind(&engine).unwrap();
         let watcher = Watcher::open(&engine, &api, directory.path()).unwrap();
         let two_requests = async {
-            let mut unanswered = Vec::new();
+            let mut open_streams = Vec::new();
             let mut pings = 0;
             while pings < 2 {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                let mut start = [0; 10];
-                stream.read_exact(&mut start).await.unwrap();
-                pings += usize::from(start == *b"GET /_ping");
-                unanswered.push(stream);
+                let mut request_start = [0; 10];
+                stream.read_exact(&mut request_start).await.unwrap();
+                pings += usize::from(request_start == *b"GET /_ping");
+                open_streams.push(stream);
             }
         };
         tokio::select! {
             () = watcher.watch() => panic!("the watcher ended"),
-            polled = timeout(Duration::from_secs(25), two_requests) => polled.unwrap(),
+            result = timeout(Duration::from_secs(25), two_requests) => result.unwrap(),
         }
     }
 }

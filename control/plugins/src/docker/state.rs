@@ -44,15 +44,15 @@ impl StateFile {
     /// Loads the file from the directory `state`.
     pub(super) fn open(state: &Path) -> Result<Self, Error> {
         let path = state.join(FILE_NAME);
-        let failed = |error: &dyn std::fmt::Display| Error::State {
+        let state_error = |error: &dyn std::fmt::Display| Error::State {
             path: path.clone(),
             reason: error.to_string(),
         };
-        fs::create_dir_all(state).map_err(|error| failed(&error))?;
+        fs::create_dir_all(state).map_err(|error| state_error(&error))?;
         let networks = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
-            Err(error) => return Err(failed(&error)),
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| failed(&error))?,
+            Err(error) => return Err(state_error(&error)),
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| state_error(&error))?,
         };
         Ok(Self { state: state.to_owned(), networks: RefCell::new(networks) })
     }
@@ -68,8 +68,8 @@ impl StateFile {
     /// The entries whose keys start with `prefix`.
     pub(super) fn with_prefix(&self, prefix: &str) -> Vec<(String, Entry)> {
         let networks = self.networks.borrow();
-        let matching = networks.iter().filter(|(key, _)| key.starts_with(prefix));
-        matching.map(|(key, entry)| (key.clone(), entry.clone())).collect()
+        let entries = networks.iter().filter(|(key, _)| key.starts_with(prefix));
+        entries.map(|(key, entry)| (key.clone(), entry.clone())).collect()
     }
 
     /// The names of heddle's networks.
@@ -80,16 +80,16 @@ impl StateFile {
     /// The Docker networks that share this existing network.
     pub(super) fn shared_by(&self, name: &str) -> Vec<String> {
         let networks = self.networks.borrow();
-        let shared = networks.iter().filter(|(_, entry)| entry.name == name && !entry.is_owned);
-        shared.map(|(id, _)| id.clone()).collect()
+        let entries = networks.iter().filter(|(_, entry)| entry.name == name && !entry.is_owned);
+        entries.map(|(id, _)| id.clone()).collect()
     }
 
     /// The Docker network for which this network was created.
     pub(super) fn owner(&self, name: &str) -> Option<String> {
         let networks = self.networks.borrow();
-        let mut owned =
+        let mut owned_entries =
             networks.iter().filter(|(id, entry)| entry.is_owned && **id != pool_key(name));
-        owned.find(|(_, entry)| entry.name == name).map(|(id, _)| id.clone())
+        owned_entries.find(|(_, entry)| entry.name == name).map(|(id, _)| id.clone())
     }
 
     /// Networks created by the IPAM driver that no Docker network uses.
@@ -101,15 +101,15 @@ impl StateFile {
 
     /// Sets or removes an entry. The change takes effect only once it is on disk.
     pub(super) fn write(&self, network: &str, entry: Option<Entry>) -> Result<(), WriteError> {
-        let mut next = self.networks.borrow().clone();
+        let mut updated_entries = self.networks.borrow().clone();
         match entry {
-            Some(entry) => _ = next.insert(network.to_owned(), entry),
-            None => _ = next.remove(network),
+            Some(entry) => _ = updated_entries.insert(network.to_owned(), entry),
+            None => _ = updated_entries.remove(network),
         }
-        if *self.networks.borrow() != next {
-            let text = serde_json::to_string(&next).map_err(io::Error::from)?;
+        if *self.networks.borrow() != updated_entries {
+            let text = serde_json::to_string(&updated_entries).map_err(io::Error::from)?;
             write_private(&self.state, FILE_NAME, &text)?;
-            *self.networks.borrow_mut() = next;
+            *self.networks.borrow_mut() = updated_entries;
         }
         Ok(())
     }

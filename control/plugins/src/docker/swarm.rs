@@ -52,10 +52,10 @@ impl Driver {
         &self,
         mut request: CreateNetwork,
     ) -> Result<AllocatedNetwork> {
-        let mut shared = std::mem::take(&mut request.options);
-        shared.entry("name".to_owned()).or_insert_with(|| object_name(&request.network).into());
-        shared.entry("driver".to_owned()).or_insert_with(|| "overlay".into());
-        request.options = BTreeMap::from([(options::GENERIC.to_owned(), json!(shared))]);
+        let mut params = std::mem::take(&mut request.options);
+        params.entry("name".to_owned()).or_insert_with(|| object_name(&request.network).into());
+        params.entry("driver".to_owned()).or_insert_with(|| "overlay".into());
+        request.options = BTreeMap::from([(options::GENERIC.to_owned(), json!(params))]);
         let requested = options::network(&request)?;
         options::entry(&request, &requested)?;
         let name = requested.name.clone();
@@ -64,7 +64,7 @@ impl Driver {
         let key = format!("{ALLOCATED_PREFIX}{}", request.network);
         // A repeated request carries the returned options, or reaches the same host.
         let is_repeat = name == object_name(&request.network)
-            || shared.contains_key("vni")
+            || params.contains_key("vni")
             || self.state.find(&key).is_some();
         let network = match self.api().await.network(&name).await? {
             Some(existing) if is_repeat && matches_request(&existing, &requested) => existing,
@@ -74,9 +74,9 @@ impl Driver {
         let entry = Entry { name, is_owned: true, ..Entry::default() };
         self.state.write(&key, Some(entry))?;
         if let Some(vni) = network.vni {
-            shared.insert("vni".to_owned(), vni.to_string().into());
+            params.insert("vni".to_owned(), vni.to_string().into());
         }
-        Ok(AllocatedNetwork { options: shared })
+        Ok(AllocatedNetwork { options: params })
     }
 
     /// Marks a network allocated on this host for removal. Other hosts may still have containers on
@@ -109,8 +109,8 @@ impl Driver {
     pub(super) async fn create_swarm_network(&self, request: &CreateNetwork) -> Result<()> {
         let requested = options::network(request)?;
         let name = requested.name.clone();
-        let shared = options::entry(request, &requested)?;
-        let entry = |is_owned| Entry { is_owned, ..shared.clone() };
+        let template = options::entry(request, &requested)?;
+        let entry = |is_owned| Entry { is_owned, ..template.clone() };
         let is_ready = async || {
             let has_network = self.api().await.network(&name).await?.is_some();
             Ok(has_network && self.enrolment_error().await?.is_none())

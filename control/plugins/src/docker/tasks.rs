@@ -31,15 +31,15 @@ enum AnnounceError {
 
 /// Runs until the future is dropped.
 pub(super) async fn announce(engine: Engine, client: AsyncClient) {
-    let (mut stopping, mut reported) = (BTreeSet::new(), String::new());
+    let (mut stopping, mut last_error) = (BTreeSet::new(), String::new());
     loop {
         match announce_on_events(&engine, &client, &mut stopping).await {
             // Docker is stopping, or may be installed later.
             Ok(()) | Err(AnnounceError::Engine(EngineError::Unreachable { .. })) => {}
-            Err(error) if error.to_string() == reported => {}
+            Err(error) if error.to_string() == last_error => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot announce this node's swarm tasks; retrying");
-                reported = error.to_string();
+                last_error = error.to_string();
             }
         }
         sleep(RETRY_INTERVAL).await;
@@ -56,15 +56,15 @@ async fn announce_on_events(
     let actions = ["start", "health_status", "kill", "die", "pause", "unpause"];
     let filters = json!({ "type": ["container"], "label": [SERVICE_LABEL], "event": actions });
     let mut events = engine.events(&filters).await?;
-    let (filters, mut announced) = (json!({ "label": [SERVICE_LABEL] }), None);
+    let (filters, mut last_tasks) = (json!({ "label": [SERVICE_LABEL] }), None);
     loop {
         let containers: Vec<Container> = engine.list("/containers/json", &filters).await?;
         stopping.retain(|id| containers.iter().any(|container| container.id == *id));
         let tasks: Vec<_> =
             containers.iter().flat_map(|container| tasks(container, stopping)).collect();
-        if announced.as_ref() != Some(&tasks) {
+        if last_tasks.as_ref() != Some(&tasks) {
             swarm_api::announce_tasks(client, &tasks).await?;
-            announced = Some(tasks);
+            last_tasks = Some(tasks);
         }
         if let Ok(batch) = timeout(RESYNC_INTERVAL, events.next()).await {
             let Some(batch) = batch? else { return Ok(()) };

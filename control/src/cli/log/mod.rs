@@ -31,14 +31,12 @@ pub(super) fn start() {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(colour);
-    // The journal has its own time stamps.
-    let result = if std::env::var_os("JOURNAL_STREAM").is_some() {
+    // The systemd journal adds its own timestamps. An error means that logging is already set up.
+    let _ = if std::env::var_os("JOURNAL_STREAM").is_some() {
         log.without_time().try_init()
     } else {
         log.try_init()
     };
-    // An error means that logging has already been started.
-    let _ = result;
 }
 
 /// The default format escapes control characters only in the message.

@@ -8,11 +8,11 @@
 pub(super) fn translate(filter: &str) -> String {
     let mut directives = Vec::new();
     for directive in filter.split(',') {
-        let (target, rest) =
+        let (target, suffix) =
             directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
         match current_targets(target) {
             Some((targets, submodule)) => directives.extend(
-                targets.split(' ').map(|new| (target.len(), format!("{new}{submodule}{rest}"))),
+                targets.split(' ').map(|new| (target.len(), format!("{new}{submodule}{suffix}"))),
             ),
             None => directives.push((usize::MAX, directive.to_owned())),
         }
@@ -30,8 +30,8 @@ fn current_targets(target: &str) -> Option<(&'static str, &str)> {
     }
     let path = target.strip_prefix("control::")?;
     MODULES.iter().rev().find_map(|&(old, new)| {
-        let below = path.strip_prefix(old)?;
-        (below.is_empty() || below.starts_with("::")).then_some((new, below))
+        let subpath = path.strip_prefix(old)?;
+        (subpath.is_empty() || subpath.starts_with("::")).then_some((new, subpath))
     })
 }
 
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn control_target_covers_every_crate_unless_a_module_overrides_it() {
+    fn filter_for_control_crate_covers_all_crates_unless_overridden() {
         let filter: Targets = translate("control::cluster=debug,control=warn").parse().unwrap();
         assert!(filter.would_enable("cluster::node", &Level::DEBUG));
         assert!(filter.would_enable("protocols::dns", &Level::WARN));

@@ -14,14 +14,14 @@ const HELP: &str = "q quit  1-7 view  ←→ sort  s by name  r reverse  / filte
 pub(super) fn draw(state: &State, frame: &mut Frame<'_>) {
     let trace =
         if state.trace.is_some() { Constraint::Percentage(50) } else { Constraint::Length(0) };
-    let parts = [
+    let constraints = [
         Constraint::Length(1),
         Constraint::Min(3),
         Constraint::Length(2),
         trace,
         Constraint::Length(1),
     ];
-    let [title, body, detail, packets, help] = Layout::vertical(parts).areas(frame.area());
+    let [title, body, detail, packets, help] = Layout::vertical(constraints).areas(frame.area());
     frame.render_widget(view_tabs(state.view), title);
     match state.table() {
         Ok(table) => draw_rows(state, &table, body, detail, frame),
@@ -40,20 +40,20 @@ fn view_tabs(current: View) -> Line<'static> {
 }
 
 fn draw_rows(state: &State, table: &ViewTable, area: Rect, detail: Rect, frame: &mut Frame<'_>) {
-    let (sorted, is_reversed) = state.sorting();
-    let heading = |(column, heading): (usize, &&str)| match (column == sorted, is_reversed) {
+    let (sort_column, is_reversed) = state.sorting();
+    let heading = |(column, heading): (usize, &&str)| match (column == sort_column, is_reversed) {
         (false, _) => (*heading).to_owned(),
         (true, false) => format!("{heading}▼"),
         (true, true) => format!("{heading}▲"),
     };
     let headings: Vec<String> = table.headings.iter().enumerate().map(heading).collect();
     let widths = widths(table, &headings, area.width);
-    let all = table.rows.iter().map(|row| line(table, row.cells.iter().map(|cell| &*cell.text)));
-    let head = line(table, headings.iter().map(String::as_str)).style(Modifier::BOLD);
+    let rows = table.rows.iter().map(|row| line(table, row.cells.iter().map(|cell| &*cell.text)));
+    let header = line(table, headings.iter().map(String::as_str)).style(Modifier::BOLD);
     let selected = state.selected.min(table.rows.len().saturating_sub(1));
     let mut table_state = TableState::new().with_selected(Some(selected));
-    let drawn = Table::new(all, widths).header(head).row_highlight_style(Modifier::REVERSED);
-    frame.render_stateful_widget(drawn, area, &mut table_state);
+    let widget = Table::new(rows, widths).header(header).row_highlight_style(Modifier::REVERSED);
+    frame.render_stateful_widget(widget, area, &mut table_state);
     let text = match table.rows.get(selected) {
         Some(row) => row.detail.clone(),
         None => format!("no {}", state.view.name()),
@@ -64,8 +64,8 @@ fn draw_rows(state: &State, table: &ViewTable, area: Rect, detail: Rect, frame: 
 /// A table row, with numeric columns aligned to the right.
 fn line<'t>(table: &ViewTable, texts: impl Iterator<Item = &'t str>) -> Row<'t> {
     let cells = texts.enumerate().map(|(column, text)| {
-        let first = table.rows.first().and_then(|row| row.cells.get(column));
-        let is_number = first.is_some_and(|cell| cell.number.is_some());
+        let first_cell = table.rows.first().and_then(|row| row.cells.get(column));
+        let is_number = first_cell.is_some_and(|cell| cell.number.is_some());
         Cell::from(if is_number { Line::from(text).right_aligned() } else { Line::from(text) })
     });
     Row::new(cells)
@@ -96,8 +96,8 @@ fn draw_trace(state: &State, area: Rect, frame: &mut Frame<'_>) {
     let title = if filter.is_empty() { "all packets" } else { filter };
     let block = Block::new().borders(Borders::TOP).title(format!(" trace: {title} (t to stop) "));
     let height = usize::from(block.inner(area).height);
-    let last = lines.iter().skip(lines.len().saturating_sub(height));
-    let text: Vec<Line<'_>> = last.map(|line| Line::from(&**line)).collect();
+    let visible_lines = lines.iter().skip(lines.len().saturating_sub(height));
+    let text: Vec<Line<'_>> = visible_lines.map(|line| Line::from(&**line)).collect();
     frame.render_widget(Paragraph::new(text).block(block), area);
 }
 

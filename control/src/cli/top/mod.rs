@@ -43,12 +43,16 @@ pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
     }
     // Connect before the screen is cleared: this is the most likely error.
     client.fetch(&arguments.view.path())?;
-    let failed = |error| Failure::failed(format!("terminal error: {error}"));
+
     // `try_init` also installs a panic hook that restores the terminal.
-    let mut terminal = ratatui::try_init().map_err(failed)?;
+    let mut terminal = ratatui::try_init().map_err(terminal_error)?;
     let result = client.block_on(show(client.heddle(), arguments, &mut terminal));
-    ratatui::try_restore().map_err(failed)?;
+    ratatui::try_restore().map_err(terminal_error)?;
     result
+}
+
+fn terminal_error(error: std::io::Error) -> Failure {
+    Failure::failed(format!("terminal error: {error}"))
 }
 
 /// The tasks that poll the API and read the trace.
@@ -73,9 +77,7 @@ async fn show(
     let mut redraw = tokio::time::interval(TRACE_REDRAW_INTERVAL);
     let mut last_sample: Option<(View, Instant)> = None;
     loop {
-        terminal
-            .draw(|frame| draw::draw(&state, frame))
-            .map_err(|error| Failure::failed(format!("terminal error: {error}")))?;
+        terminal.draw(|frame| draw::draw(&state, frame)).map_err(terminal_error)?;
         tokio::select! {
             event = keys.recv() => match event {
                 Some(Event::Key(key)) if key.kind != KeyEventKind::Release => {
@@ -88,10 +90,10 @@ async fn show(
                 Some(_) => {}
                 None => return Err(Failure::failed("the terminal was closed")),
             },
-            Some((view, at, body)) = tasks.samples.recv() => {
+            Some((view, time, body)) = tasks.samples.recv() => {
                 if view == state.view {
-                    let before = last_sample.replace((view, at)).filter(|(before, _)| *before == view);
-                    let seconds = before.map_or(0.0, |(_, before)| (at - before).as_secs_f64());
+                    let previous = last_sample.replace((view, time)).filter(|(previous, _)| *previous == view);
+                    let seconds = previous.map_or(0.0, |(_, previous)| (time - previous).as_secs_f64());
                     match body {
                         Ok(body) => state.add_sample(body, seconds),
                         Err(failure) => state.error = Some(failure.to_string()),
@@ -125,12 +127,8 @@ impl BackgroundTasks {
         let (view, current_view) = watch::channel(arguments.view);
         let ((sender, samples), (_, packets)) = (channel(1), channel(1));
         let mut poller = JoinSet::new();
-        poller.spawn(poll_view(
-            heddle.clone(),
-            current_view,
-            sender,
-            arguments.interval.duration(),
-        ));
+        let interval = arguments.interval.duration();
+        poller.spawn(poll_view(heddle.clone(), current_view, sender, interval));
         let (heddle, tracer) = (heddle.clone(), JoinSet::new());
         Self { heddle, view, samples, packets, tracer, _poller: poller }
     }
@@ -157,14 +155,14 @@ async fn poll_view(
     sender: Sender<Sample>,
     interval: Duration,
 ) {
-    let mut last = None;
+    let mut last_view = None;
     loop {
         let (view, now) = (*current_view.borrow_and_update(), Instant::now());
         let body = heddle.call(Method::GET, &view.path(), None).await;
         if sender.send((view, now, body.map_err(Failure::from))).await.is_err() {
             return;
         }
-        let pause = if last.replace(view) == Some(view) {
+        let pause = if last_view.replace(view) == Some(view) {
             interval
         } else {
             interval.min(SECOND_SAMPLE_DELAY)
@@ -177,7 +175,7 @@ async fn poll_view(
 /// Sends the text of each traced packet, and finally the reason that the trace ended.
 async fn stream_trace(heddle: AsyncClient, filter: String, sender: Sender<String>) {
     let path = format!("/v1/trace?filter={}", query::encode(&filter));
-    let streamed = async {
+    let stream = async {
         let mut packets = heddle.lines(&path).await?;
         while let Some(packet) = packets.next().await? {
             let packet: Value = serde_json::from_str(&packet).unwrap_or_default();
@@ -187,6 +185,6 @@ async fn stream_trace(heddle: AsyncClient, filter: String, sender: Sender<String
         }
         Ok::<_, Failure>("the trace has ended".to_owned())
     };
-    let end = streamed.await.unwrap_or_else(|failure| failure.to_string());
-    let _ = sender.send(end).await;
+    let end_reason = stream.await.unwrap_or_else(|failure| failure.to_string());
+    let _ = sender.send(end_reason).await;
 }

@@ -71,16 +71,16 @@ impl State {
     }
 
     /// Stores an API response that was taken `seconds` after the previous one.
-    pub(super) fn add_sample(&mut self, now: Value, seconds: f64) {
-        let before = self.samples.take().map(|(before, _)| (before, seconds));
-        self.samples = Some((now, before));
+    pub(super) fn add_sample(&mut self, response: Value, seconds: f64) {
+        let previous = self.samples.take().map(|(previous, _)| (previous, seconds));
+        self.samples = Some((response, previous));
     }
 
     /// The current view's rows, filtered and sorted.
     pub(super) fn table(&self) -> Result<ViewTable, String> {
-        let Some((now, before)) = &self.samples else { return Ok(ViewTable::default()) };
-        let before = before.as_ref().map(|(before, seconds)| (before, *seconds));
-        let table = self.view.table(now, before);
+        let Some((latest, previous)) = &self.samples else { return Ok(ViewTable::default()) };
+        let previous = previous.as_ref().map(|(previous, seconds)| (previous, *seconds));
+        let table = self.view.table(latest, previous);
         let mut table = table.map_err(|error| Failure::version_mismatch(error).to_string())?;
         table.filter(&self.filter);
         let (column, is_reversed) = self.sorting();
@@ -214,10 +214,8 @@ mod tests {
             'v' => KeyCode::Down,
             letter => KeyCode::Char(letter),
         };
-        keys.chars()
-            .map(|letter| state.press(key(letter).into()))
-            .last()
-            .unwrap_or(KeyAction::Nothing)
+        let actions = keys.chars().map(|letter| state.press(key(letter).into()));
+        actions.last().unwrap_or(KeyAction::Nothing)
     }
 
     fn reasons(state: &State) -> Vec<String> {

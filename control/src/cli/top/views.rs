@@ -96,23 +96,20 @@ impl View {
 
     /// Builds the table from the latest response, and from the previous one with its age in
     /// seconds.
-    ///
-    /// # Errors
-    ///
-    /// If a body does not parse, because the daemon has another version.
+    /// Fails if a response does not parse, because the daemon has another version.
     pub(super) fn table(
         self,
-        now: &Value,
-        before: Option<(&Value, f64)>,
+        latest: &Value,
+        previous: Option<(&Value, f64)>,
     ) -> Result<ViewTable, serde_json::Error> {
         match self {
-            Self::Ports => Samples::read(now, before).map(|samples| ports_table(&samples)),
-            Self::Drops => Samples::read(now, before).map(|samples| drops_table(&samples)),
-            Self::Workers => Samples::read(now, before).map(|samples| workers_table(&samples)),
-            Self::Peers => Samples::read(now, before).map(|samples| peers_table(&samples)),
-            Self::Sas => Samples::read(now, before).map(|samples| sas_table(&samples)),
-            Self::Services => read(now).map(|view| services_table(&view)),
-            Self::Connections => read(now).map(connections_table),
+            Self::Ports => Samples::read(latest, previous).map(|samples| ports_table(&samples)),
+            Self::Drops => Samples::read(latest, previous).map(|samples| drops_table(&samples)),
+            Self::Workers => Samples::read(latest, previous).map(|samples| workers_table(&samples)),
+            Self::Peers => Samples::read(latest, previous).map(|samples| peers_table(&samples)),
+            Self::Sas => Samples::read(latest, previous).map(|samples| sas_table(&samples)),
+            Self::Services => read(latest).map(|view| services_table(&view)),
+            Self::Connections => read(latest).map(connections_table),
         }
     }
 }
@@ -142,8 +139,8 @@ impl ViewTable {
 
     /// Keeps the rows that contain `word`.
     pub(super) fn filter(&mut self, word: &str) {
-        let has = |row: &Row| row.cells.iter().any(|cell| cell.text.contains(word));
-        self.rows.retain(|row| word.is_empty() || has(row) || row.detail.contains(word));
+        let has_word = |row: &Row| row.cells.iter().any(|cell| cell.text.contains(word));
+        self.rows.retain(|row| word.is_empty() || has_word(row) || row.detail.contains(word));
     }
 }
 
@@ -153,39 +150,39 @@ fn read<V: DeserializeOwned>(body: &Value) -> Result<V, serde_json::Error> {
 
 /// The current and the previous response for a topic.
 struct Samples<V> {
-    now: V,
-    before: Option<V>,
+    latest: V,
+    previous: Option<V>,
     seconds: f64,
 }
 
 impl<V: DeserializeOwned> Samples<V> {
-    fn read(now: &Value, before: Option<(&Value, f64)>) -> Result<Self, serde_json::Error> {
-        let (before, seconds) = before.unzip();
-        let before = before.map(read).transpose()?;
-        Ok(Self { now: read(now)?, before, seconds: seconds.unwrap_or(1.0).max(1e-3) })
+    fn read(latest: &Value, previous: Option<(&Value, f64)>) -> Result<Self, serde_json::Error> {
+        let (previous, seconds) = previous.unzip();
+        let previous = previous.map(read).transpose()?;
+        Ok(Self { latest: read(latest)?, previous, seconds: seconds.unwrap_or(1.0).max(1e-3) })
     }
 
     /// The objects of the previous response, indexed by `name`.
-    fn earlier<'l, T: 'l, K: Eq + Hash>(
+    fn previous_by_name<'l, T: 'l, K: Eq + Hash>(
         &'l self,
-        all: impl Fn(&'l V) -> &'l [T],
+        items: impl Fn(&'l V) -> &'l [T],
         name: impl Fn(&'l T) -> K,
     ) -> HashMap<K, &'l T> {
-        let before = self.before.iter().flat_map(all);
-        before.map(|item| (name(item), item)).collect()
+        let items = self.previous.iter().flat_map(items);
+        items.map(|item| (name(item), item)).collect()
     }
 
     /// A counter's increase per second. It is zero for a new object or a reset counter.
-    fn rate<T>(&self, (now, before): (&T, Option<&&T>), count: impl Fn(&T) -> u64) -> f64 {
-        let delta = before.and_then(|before| count(now).checked_sub(count(before)));
+    fn rate<T>(&self, (latest, previous): (&T, Option<&&T>), count: impl Fn(&T) -> u64) -> f64 {
+        let delta = previous.and_then(|previous| count(latest).checked_sub(count(previous)));
         number(delta.unwrap_or_default()) / self.seconds
     }
 }
 
 fn ports_table(samples: &Samples<ports::View>) -> ViewTable {
-    let before = samples.earlier(|view| &*view.ports, |port| &*port.name);
+    let previous = samples.previous_by_name(|view| &*view.ports, |port| &*port.name);
     let row = |port: &ports::Port| {
-        let pair = (port, before.get(&*port.name));
+        let pair = (port, previous.get(&*port.name));
         let rate = |count: fn(&ports::Port) -> u64| samples.rate(pair, count);
         let state = if port.state == ports::State::Serving { "serving" } else { "waiting" };
         let cells = vec![
@@ -205,15 +202,15 @@ fn ports_table(samples: &Samples<ports::View>) -> ViewTable {
     };
     ViewTable {
         headings: &["port", "network", "drops/s", "rx pps", "rx bps", "tx pps", "tx bps", "state"],
-        rows: samples.now.ports.iter().map(row).collect(),
+        rows: samples.latest.ports.iter().map(row).collect(),
     }
 }
 
 fn drops_table(samples: &Samples<drops::View>) -> ViewTable {
-    let before = samples.earlier(|view| &*view.drops, |drop| &*drop.reason);
+    let previous = samples.previous_by_name(|view| &*view.drops, |drop| &*drop.reason);
     let row = |drop: &drops::Drop| {
-        let pair = (drop, before.get(&*drop.reason));
-        let ports = drop.ports.iter().map(|at| format!("{} ({})", at.port, at.count));
+        let pair = (drop, previous.get(&*drop.reason));
+        let ports = drop.ports.iter().map(|entry| format!("{} ({})", entry.port, entry.count));
         let cells = vec![
             drop.reason.clone().into(),
             Cell::amount(samples.rate(pair, |drop| drop.count)),
@@ -222,7 +219,7 @@ fn drops_table(samples: &Samples<drops::View>) -> ViewTable {
         ];
         Row { cells, detail: drop.sentence.clone() }
     };
-    let drops = samples.now.drops.iter().filter(|drop| drop.count > 0);
+    let drops = samples.latest.drops.iter().filter(|drop| drop.count > 0);
     ViewTable {
         headings: &["reason", "drops/s", "total", "top ports"],
         rows: drops.map(row).collect(),
@@ -230,24 +227,27 @@ fn drops_table(samples: &Samples<drops::View>) -> ViewTable {
 }
 
 fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
-    let before = samples.earlier(|view| &*view.workers, |worker| worker.worker);
+    let previous_workers = samples.previous_by_name(|view| &*view.workers, |worker| worker.worker);
     let tsc_hz = number(dataplane::cpu::tsc_frequency());
     let row = |worker: &workers::Worker| {
-        let earlier = before.get(&worker.worker);
-        let rate = |count: fn(&workers::Worker) -> u64| samples.rate((worker, earlier), count);
+        let previous = previous_workers.get(&worker.worker);
+        let rate = |count: fn(&workers::Worker) -> u64| samples.rate((worker, previous), count);
         let (packets, batches) = (rate(|w| w.packets), rate(|w| w.batches));
-        let asleep = earlier.map_or(0.0, |old| worker.asleep_seconds - old.asleep_seconds);
-        let busy =
-            if earlier.is_some() { (1.0 - asleep / samples.seconds).clamp(0.0, 1.0) } else { 0.0 };
-        let per = |whole: f64, parts: f64| if parts > 0.0 { whole / parts } else { 0.0 };
+        let sleep_s = previous.map_or(0.0, |old| worker.asleep_seconds - old.asleep_seconds);
+        let load = if previous.is_some() {
+            (1.0 - sleep_s / samples.seconds).clamp(0.0, 1.0)
+        } else {
+            0.0
+        };
+        let ratio = |whole: f64, parts: f64| if parts > 0.0 { whole / parts } else { 0.0 };
         let core = worker.core.map_or("any".to_owned(), |core| core.to_string());
         let cells = vec![
             Cell::new(worker.worker.to_string(), worker.worker.into()),
             core.into(),
-            Cell::new(format!("{:.1}%", busy * 100.0), busy),
+            Cell::new(format!("{:.1}%", load * 100.0), load),
             Cell::amount(packets),
-            Cell::new(format!("{:.1}", per(packets, batches)), per(packets, batches)),
-            Cell::amount(per(busy * tsc_hz, packets)),
+            Cell::new(format!("{:.1}", ratio(packets, batches)), ratio(packets, batches)),
+            Cell::amount(ratio(load * tsc_hz, packets)),
             Cell::amount(rate(|w| w.sleeps)),
         ];
         let detail = "Cycles per packet include all time awake, busy polling too.";
@@ -255,14 +255,14 @@ fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
     };
     ViewTable {
         headings: &["worker", "core", "awake", "pps", "per batch", "cycles/packet", "sleeps/s"],
-        rows: samples.now.workers.iter().map(row).collect(),
+        rows: samples.latest.workers.iter().map(row).collect(),
     }
 }
 
 fn peers_table(samples: &Samples<peers::View>) -> ViewTable {
-    let before = samples.earlier(|view| &*view.peers, |peer| &*peer.name);
+    let previous = samples.previous_by_name(|view| &*view.peers, |peer| &*peer.name);
     let row = |peer: &peers::Peer| {
-        let pair = (peer, before.get(&*peer.name));
+        let pair = (peer, previous.get(&*peer.name));
         let rate = |count: fn(&peers::Peer) -> u64| samples.rate(pair, count);
         let round_trip = peer.path.and_then(|path| path.round_trip_us);
         let round_trip = round_trip
@@ -283,15 +283,15 @@ fn peers_table(samples: &Samples<peers::View>) -> ViewTable {
     };
     ViewTable {
         headings: &["peer", "address", "drops/s", "rx pps", "rx bps", "tx pps", "tx bps", "rtt"],
-        rows: samples.now.peers.iter().map(row).collect(),
+        rows: samples.latest.peers.iter().map(row).collect(),
     }
 }
 
 fn sas_table(samples: &Samples<sas::View>) -> ViewTable {
     let name = |sa: &sas::Sa| (sa.peer.clone(), sa.direction.clone(), sa.spi.clone());
-    let before = samples.earlier(|view| &*view.sas, name);
+    let previous = samples.previous_by_name(|view| &*view.sas, name);
     let row = |sa: &sas::Sa| {
-        let pair = (sa, before.get(&name(sa)));
+        let pair = (sa, previous.get(&name(sa)));
         let cells = vec![
             sa.peer.clone().into(),
             sa.direction.clone().into(),
@@ -304,7 +304,7 @@ fn sas_table(samples: &Samples<sas::View>) -> ViewTable {
         Row { cells, detail: format!("{packets} packets so far, sequence number {number}") }
     };
     let headings = &["peer", "direction", "spi", "cipher", "pps", "bps"];
-    ViewTable { headings, rows: samples.now.sas.iter().map(row).collect() }
+    ViewTable { headings, rows: samples.latest.sas.iter().map(row).collect() }
 }
 
 fn services_table(view: &services::View) -> ViewTable {
@@ -322,9 +322,11 @@ fn services_table(view: &services::View) -> ViewTable {
                 backend.state.clone().into(),
                 health.into(),
             ];
-            let at = backend.address.map_or("unresolved".to_owned(), |at| service.with_range(at));
+            let target = backend
+                .address
+                .map_or("unresolved".to_owned(), |target| service.with_range(target));
             let (network, protocol) = (&service.network, &service.protocol);
-            Row { cells, detail: format!("{protocol} in {network}, backend address {at}") }
+            Row { cells, detail: format!("{protocol} in {network}, backend address {target}") }
         })
     });
     ViewTable {
@@ -335,7 +337,7 @@ fn services_table(view: &services::View) -> ViewTable {
 
 fn connections_table(view: connections::View) -> ViewTable {
     let connections::View { connections, omitted, capacity, .. } = view;
-    let all = connections.len() + omitted;
+    let total = connections.len() + omitted;
     let row = |connection: Connection| {
         let texts = [
             connection.protocol,
@@ -345,7 +347,7 @@ fn connections_table(view: connections::View) -> ViewTable {
             connection.state,
         ];
         let network = connection.network;
-        let detail = format!("in {network}; {all} of at most {capacity} connections");
+        let detail = format!("in {network}; {total} of at most {capacity} connections");
         Row { cells: texts.map(Cell::from).into(), detail }
     };
     let headings = &["proto", "client", "service", "backend", "state"];
@@ -375,7 +377,7 @@ impl From<String> for Cell {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "it is shown in three digits")]
+#[expect(clippy::cast_precision_loss, reason = "only three digits are shown")]
 fn number(count: u64) -> f64 {
     count as f64
 }
@@ -393,8 +395,8 @@ mod tests {
     #[test]
     fn amounts_are_abbreviated_with_si_prefixes() {
         let text = |number| Cell::amount(number).text;
-        let all = [0.0, 0.25, 1.0, 67.0, 999.0, 1234.0, 99_960.0, 1e9, 1e15].map(text);
-        assert_eq!(all, ["0", "0.2", "1", "67", "999", "1.2k", "100k", "1.0G", "1000T"]);
+        let texts = [0.0, 0.25, 1.0, 67.0, 999.0, 1234.0, 99_960.0, 1e9, 1e15].map(text);
+        assert_eq!(texts, ["0", "0.2", "1", "67", "999", "1.2k", "100k", "1.0G", "1000T"]);
     }
 
     #[test]

@@ -62,9 +62,9 @@ fn overlay_frames_enter_and_leave_by_the_underlay_capture() {
     assert_eq!(outcomes[1], (json!("reply"), Value::Null, json!(["w1"])));
     assert_eq!(outcomes[2], (json!("forward"), Value::Null, json!(["w1"])));
     assert_eq!(outcomes[3], (json!("drop"), json!("unknown_peer"), json!([])));
-    let outer = replay.output_of("eth0");
-    assert_eq!(outer.len(), 1);
-    assert_eq!((outer[0].0, &outer[0].1[50..]), (0, &outbound[..]));
+    let underlay_frames = replay.output_of("eth0");
+    assert_eq!(underlay_frames.len(), 1);
+    assert_eq!((underlay_frames[0].0, &underlay_frames[0].1[50..]), (0, &outbound[..]));
     assert_eq!(replay.output_of("w1")[1], (2, inbound));
     assert!(!replay.options.out.join("host-b.pcap").exists());
 }

@@ -36,11 +36,12 @@ fn conntrack_table_is_as_large_as_in_the_daemon() {
 fn closed_connections_no_longer_count_for_a_backend() {
     let configuration = with_service("least_connections");
     let mut frames_in: Vec<_> = (1000..1020).map(|port| to_vip(0, port, false)).collect();
-    let first = Replay::with(&configuration, &frames_in);
-    first.run();
+    let warm_up = Replay::with(&configuration, &frames_in);
+    warm_up.run();
     let source_port = |frame: &[u8]| u16::from_be_bytes([frame[34], frame[35]]);
-    frames_in
-        .extend(first.output_of("w2").iter().map(|(_, frame)| to_vip(1, source_port(frame), true)));
+    frames_in.extend(
+        warm_up.output_of("w2").iter().map(|(_, frame)| to_vip(1, source_port(frame), true)),
+    );
     frames_in.extend((2000..2006).map(|port| to_vip(2_000_000_000, port, false)));
     let replay = Replay::with(&configuration, &frames_in);
     replay.run();
@@ -58,7 +59,7 @@ fn missing_mac_addresses_are_derived() {
 }
 
 #[test]
-fn early_fragments_wait_for_the_first() {
+fn out_of_order_fragments_are_held_until_the_first_fragment_arrives() {
     let fragment = |offset: u16| {
         let mut frame = segment([W1, GATEWAY], VIP, 1000, false);
         frame.extend([0; 4]);
@@ -67,10 +68,10 @@ fn early_fragments_wait_for_the_first() {
         dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
         frame
     };
-    let (first, later) = (("w1", 500_000_000, fragment(0)), ("w1", 0, fragment(3)));
-    let replay = Replay::with(&with_service("maglev"), &[later.clone(), first]);
+    let (head, tail) = (("w1", 500_000_000, fragment(0)), ("w1", 0, fragment(3)));
+    let replay = Replay::with(&with_service("maglev"), &[tail.clone(), head]);
     assert_eq!(replay.run().0.ports.values().map(|port| port.frames_out).sum::<u64>(), 2);
     assert_eq!(replay.output_of("w2").len() + replay.output_of("w3").len(), 2);
-    let dropped = Replay::with(&with_service("maglev"), &[later]).run().0.dropped;
+    let dropped = Replay::with(&with_service("maglev"), &[tail]).run().0.dropped;
     assert_eq!(dropped, BTreeMap::from([(pipelines::drops::EARLY_FRAGMENT, 1)]));
 }

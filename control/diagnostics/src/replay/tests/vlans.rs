@@ -67,16 +67,16 @@ mac     = "02:00:00:00:99:02"
 const H: [u8; 6] = [2, 0, 0, 0, 0x57, 0x70];
 const A: [u8; 6] = [2, 0, 0, 0, 0x10, 2];
 const VM: [u8; 6] = [2, 0, 0, 0, 0x99, 1];
-const ALL: [u8; 6] = [0xff; 6];
+const BCAST: [u8; 6] = [0xff; 6];
 /// heddle's MAC address in `house`.
-const HEDDLE: [u8; 6] = [2, 0x42, 192, 168, 57, 11];
+const HEDDLE_MAC: [u8; 6] = [2, 0x42, 192, 168, 57, 11];
 /// Hosts on the parent's link, one in each VLAN.
 const UNTAGGED: [u8; 6] = [2, 0, 0, 0, 1, 1];
 const IN_10: [u8; 6] = [2, 0, 0, 0, 1, 10];
 const IN_20: [u8; 6] = [2, 0, 0, 0, 1, 20];
 
-const CUSTOMER: u16 = 0x8100;
-const SERVICE: u16 = 0x88a8;
+const CUSTOMER_TPID: u16 = 0x8100;
+const SERVICE_TPID: u16 = 0x88a8;
 
 fn tagged(protocol: u16, priority: u16, vid: u16, frame: &[u8]) -> Vec<u8> {
     let tag = [protocol.to_be_bytes(), (priority << 13 | vid).to_be_bytes()].concat();
@@ -87,7 +87,7 @@ fn data(source: [u8; 6], destination: [u8; 6]) -> Vec<u8> {
     let address = |mac: [u8; 6]| match mac {
         H => [192, 168, 57, 70],
         A => [10, 0, 10, 2],
-        ALL => [255; 4],
+        BCAST => [255; 4],
         other => [192, 168, 57, other[5]],
     };
     udp(source, destination, address(source), address(destination))
@@ -110,50 +110,51 @@ const fn drop(port: &'static str, index: u64, reason: &'static str) -> Expected 
 }
 
 /// The input frames, one nanosecond apart, and their expected outcomes.
-fn script() -> Vec<(&'static str, Vec<u8>, Expected)> {
-    let in_vlan = |vid, frame: &[u8]| tagged(CUSTOMER, 0, vid, frame);
-    let wire: Vec<(Vec<u8>, Expected)> = vec![
-        (data(UNTAGGED, ALL), flood("eth1", 0, &["h", "vm", "router"])),
-        (tagged(CUSTOMER, 5, 10, &data(IN_10, A)), forward("eth1", 1, &["a"])),
-        (tagged(SERVICE, 3, 20, &data(IN_20, ALL)), flood("eth1", 2, &["vm", "router"])),
-        (in_vlan(30, &data(IN_20, ALL)), drop("eth1", 3, "unknown_vlan")),
+fn test_cases() -> Vec<(&'static str, Vec<u8>, Expected)> {
+    let in_vlan = |vid, frame: &[u8]| tagged(CUSTOMER_TPID, 0, vid, frame);
+    let uplink_cases: Vec<(Vec<u8>, Expected)> = vec![
+        (data(UNTAGGED, BCAST), flood("eth1", 0, &["h", "vm", "router"])),
+        (tagged(CUSTOMER_TPID, 5, 10, &data(IN_10, A)), forward("eth1", 1, &["a"])),
+        (tagged(SERVICE_TPID, 3, 20, &data(IN_20, BCAST)), flood("eth1", 2, &["vm", "router"])),
+        (in_vlan(30, &data(IN_20, BCAST)), drop("eth1", 3, "unknown_vlan")),
         // The native VLAN is accepted untagged or tagged.
         (in_vlan(1, &data(UNTAGGED, H)), forward("eth1", 4, &["h"])),
-        (tagged(CUSTOMER, 7, 0, &data(UNTAGGED, H)), forward("eth1", 5, &["h"])),
+        (tagged(CUSTOMER_TPID, 7, 0, &data(UNTAGGED, H)), forward("eth1", 5, &["h"])),
         // An inner tag is carried, except where it would become the outermost one.
         (
-            in_vlan(10, &in_vlan(7, &data(IN_10, ALL))),
+            in_vlan(10, &in_vlan(7, &data(IN_10, BCAST))),
             flood("eth1", 6, &["a", "b", "vm", "router"]),
         ),
         (
-            in_vlan(1, &in_vlan(7, &data(UNTAGGED, ALL))),
+            in_vlan(1, &in_vlan(7, &data(UNTAGGED, BCAST))),
             ("eth1", 7, "flood", Some("native_tag"), &["h"]),
         ),
         (arp_for_gateway(), ("eth1", 8, "reply", None, &["eth1"])),
         (in_vlan(1, &arp_for_gateway()), ("eth1", 9, "reply", None, &["eth1"])),
     ];
-    let back: Vec<(&str, Vec<u8>, Expected)> = vec![
+    let port_cases: Vec<(&str, Vec<u8>, Expected)> = vec![
         ("a", data(A, IN_10), forward("a", 0, &["eth1"])),
-        ("a", data(A, ALL), flood("a", 1, &["eth1", "b", "vm", "router"])),
-        ("a", in_vlan(10, &data(A, ALL)), drop("a", 2, "own_vlan")),
+        ("a", data(A, BCAST), flood("a", 1, &["eth1", "b", "vm", "router"])),
+        ("a", in_vlan(10, &data(A, BCAST)), drop("a", 2, "own_vlan")),
         ("h", data(H, UNTAGGED), forward("h", 0, &["eth1"])),
         ("vm", data(VM, UNTAGGED), forward("vm", 0, &["eth1"])),
-        ("vm", tagged(CUSTOMER, 6, 10, &data(VM, A)), forward("vm", 1, &["a"])),
-        ("vm", tagged(SERVICE, 2, 20, &data(VM, IN_20)), forward("vm", 2, &["eth1"])),
-        ("vm", in_vlan(30, &data(VM, ALL)), drop("vm", 3, "unknown_vlan")),
+        ("vm", tagged(CUSTOMER_TPID, 6, 10, &data(VM, A)), forward("vm", 1, &["a"])),
+        ("vm", tagged(SERVICE_TPID, 2, 20, &data(VM, IN_20)), forward("vm", 2, &["eth1"])),
+        ("vm", in_vlan(30, &data(VM, BCAST)), drop("vm", 3, "unknown_vlan")),
         // A MAC address is looked up only in the frame's VLAN.
         ("vm", in_vlan(20, &data(VM, IN_10)), flood("vm", 4, &["eth1", "router"])),
         // Learned earlier in VLAN 10, behind a trunk.
         ("a", data(A, VM), forward("a", 3, &["vm"])),
     ];
-    wire.into_iter().map(|(frame, outcome)| ("eth1", frame, outcome)).chain(back).collect()
+    let uplink_cases = uplink_cases.into_iter().map(|(frame, outcome)| ("eth1", frame, outcome));
+    uplink_cases.chain(port_cases).collect()
 }
 
 #[test]
 fn parent_vlans_are_demultiplexed_and_tagged_again() {
     let (mut frames_in, mut outcomes) = (Vec::new(), Vec::new());
-    for (at, (port, frame, outcome)) in (0..).zip(script()) {
-        frames_in.push((port, at, frame));
+    for (time_ns, (port, frame, outcome)) in (0..).zip(test_cases()) {
+        frames_in.push((port, time_ns, frame));
         outcomes.push(outcome);
     }
     let replay = Replay::with(CONFIG, &frames_in);
@@ -164,34 +165,35 @@ fn parent_vlans_are_demultiplexed_and_tagged_again() {
     let output_of = |port: &str| -> Vec<Vec<u8>> {
         replay.output_of(port).into_iter().map(|(_, frame)| frame).collect()
     };
-    let in_vlan = |vid, frame: &[u8]| tagged(CUSTOMER, 0, vid, frame);
+    let in_vlan = |vid, frame: &[u8]| tagged(CUSTOMER_TPID, 0, vid, frame);
     // An access port never gets its network's tag.
-    let nested = in_vlan(7, &data(IN_10, ALL));
-    let untagged = [data(UNTAGGED, ALL), data(UNTAGGED, H), data(UNTAGGED, H)];
+    let nested = in_vlan(7, &data(IN_10, BCAST));
+    let untagged = [data(UNTAGGED, BCAST), data(UNTAGGED, H), data(UNTAGGED, H)];
     assert_eq!(output_of("h")[..3], untagged);
-    assert_eq!(output_of("h")[3..], [in_vlan(7, &data(UNTAGGED, ALL))]);
+    assert_eq!(output_of("h")[3..], [in_vlan(7, &data(UNTAGGED, BCAST))]);
     assert_eq!(output_of("a"), [data(IN_10, A), nested.clone(), data(VM, A)]);
-    assert_eq!(output_of("b"), [nested.clone(), data(A, ALL)]);
+    assert_eq!(output_of("b"), [nested.clone(), data(A, BCAST)]);
     // A trunk gets the original tags, and the native VLAN untagged.
-    let service = tagged(SERVICE, 3, 20, &data(IN_20, ALL));
-    let to_trunk = [data(UNTAGGED, ALL), service, in_vlan(10, &nested), in_vlan(10, &data(A, ALL))];
+    let service = tagged(SERVICE_TPID, 3, 20, &data(IN_20, BCAST));
+    let to_trunk =
+        [data(UNTAGGED, BCAST), service, in_vlan(10, &nested), in_vlan(10, &data(A, BCAST))];
     assert_eq!(output_of("vm")[..4], to_trunk);
     assert_eq!(output_of("vm")[4..], [in_vlan(10, &data(A, VM))]);
     assert_eq!(output_of("router")[..4], to_trunk);
     assert_eq!(output_of("router")[4..], [in_vlan(20, &data(VM, IN_10))]);
     // The frames that return to the parent.
-    let wire = output_of("eth1");
-    for reply in &wire[..2] {
-        assert_eq!((&reply[..6], &reply[6..12]), (&UNTAGGED[..], &HEDDLE[..]));
+    let to_parent = output_of("eth1");
+    for reply in &to_parent[..2] {
+        assert_eq!((&reply[..6], &reply[6..12]), (&UNTAGGED[..], &HEDDLE_MAC[..]));
         assert_eq!(reply[12..14], [8, 6]);
     }
-    let back = [
+    let expected = [
         in_vlan(10, &data(A, IN_10)),
-        in_vlan(10, &data(A, ALL)),
+        in_vlan(10, &data(A, BCAST)),
         data(H, UNTAGGED),
         data(VM, UNTAGGED),
-        tagged(SERVICE, 2, 20, &data(VM, IN_20)),
+        tagged(SERVICE_TPID, 2, 20, &data(VM, IN_20)),
         in_vlan(20, &data(VM, IN_10)),
     ];
-    assert_eq!(wire[2..], back);
+    assert_eq!(to_parent[2..], expected);
 }

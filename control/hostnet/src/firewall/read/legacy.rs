@@ -17,13 +17,14 @@ pub(in super::super) fn tables() -> Result<Vec<Table>, ProgramError> {
     tables_among(&TABLES[1..])
 }
 
-/// Reads the tables among `known` that exist. Listing an absent one would create it and load its module.
-pub(super) fn tables_among(known: &[(&str, i32)]) -> Result<Vec<Table>, ProgramError> {
+/// Reads the tables among `candidates` that exist. Listing an absent one would create it and load its module.
+pub(super) fn tables_among(candidates: &[(&str, i32)]) -> Result<Vec<Table>, ProgramError> {
     let mut tables = Vec::new();
     for version in [Version::V4, Version::V6] {
         let file = format!("/proc/thread-self/net/{}_tables_names", version.select("ip", "ip6"));
         let names = fs::read_to_string(file).unwrap_or_default();
-        for table in known.iter().copied().filter(|(name, _)| names.lines().any(|one| one == *name))
+        for table in
+            candidates.iter().copied().filter(|(name, _)| names.lines().any(|line| line == *name))
         {
             // Unlike `iptables -S`, this takes no xtables lock, so it never fails another program.
             let save = Program::iptables(Backend::Legacy, version, "-save")?;
@@ -33,7 +34,7 @@ pub(super) fn tables_among(known: &[(&str, i32)]) -> Result<Vec<Table>, ProgramE
     Ok(tables)
 }
 
-/// The tables with the priority of their chains. The first cannot drop.
+/// The iptables tables with the priority of their chains. The first, `nat`, cannot drop packets.
 pub(super) const TABLES: [(&str, i32); 5] =
     [("nat", 100), ("filter", 0), ("raw", -300), ("mangle", -150), ("security", 50)];
 
@@ -53,7 +54,7 @@ fn parse(text: &str, version: Version, (table, priority): (&str, i32)) -> Table 
                 chains.insert(name[1..].to_owned(), chain);
             }
             [command, name, options @ ..] if command == "-A" => {
-                let rule = rule(options, version, &chains);
+                let rule = parse_rule(options, version, &chains);
                 if let Some(Chain { rules, .. }) = chains.get_mut(name) {
                     rules.push(Rule { number: rules.len() as u64 + 1, ..rule });
                 }
@@ -81,7 +82,7 @@ fn words(line: &str) -> Vec<String> {
     words
 }
 
-fn rule(options: &[String], version: Version, chains: &BTreeMap<String, Chain>) -> Rule {
+fn parse_rule(options: &[String], version: Version, chains: &BTreeMap<String, Chain>) -> Rule {
     let mut rule = Rule::default();
     let mut words = options.iter().map(String::as_str).peekable();
     while let Some(word) = words.next() {
@@ -108,7 +109,8 @@ fn rule(options: &[String], version: Version, chains: &BTreeMap<String, Chain>) 
             "--invert" | "--loose" | "--validmark" | "--accept-local" => {}
             "-m" if DECODED_MATCHES.contains(&value) => {}
             _ => {
-                let condition = condition(option, value, version).unwrap_or(Condition::Unknown);
+                let condition =
+                    parse_condition(option, value, version).unwrap_or(Condition::Unknown);
                 rule.conditions.push(condition.negated_if(negated));
             }
         }
@@ -126,7 +128,7 @@ fn target(name: &str, chains: &BTreeMap<String, Chain>) -> Action {
     }
 }
 
-fn condition(option: &str, value: &str, version: Version) -> Option<Condition> {
+fn parse_condition(option: &str, value: &str, version: Version) -> Option<Condition> {
     Some(match option {
         "-i" => Condition::device(Field::InputName, value),
         "-o" => Condition::device(Field::OutputName, value),

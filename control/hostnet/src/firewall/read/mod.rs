@@ -23,9 +23,7 @@ pub(super) fn all_tables(device: &str) -> Result<Ruleset, Error> {
 impl Ruleset {
     /// Reads all nftables tables except those that heddle names after `device`, and the tables of
     /// legacy iptables that can drop. `iptables-legacy-save` runs only for a table that exists.
-    ///
-    /// # Errors
-    /// [`enum@Error`], for example without `CAP_NET_ADMIN`.
+    /// It needs `CAP_NET_ADMIN`.
     pub fn load(device: &str) -> Result<Self, Error> {
         let mut tables = nft_tables(&mut Nftables::open()?, device)?;
         tables.extend(legacy_tables()?);

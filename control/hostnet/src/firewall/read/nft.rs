@@ -28,11 +28,11 @@ pub(super) fn tables_matching(
     device: &str,
     filter: impl Fn(&Table) -> bool,
 ) -> Result<Vec<Table>, Error> {
-    let own = [config::nft_identifier(device), crate::ruleset::guard_name(device)];
+    let own_names = [config::nft_identifier(device), crate::ruleset::guard_name(device)];
     let mut tables = BTreeMap::new();
     for ListedChain { id, hook, drops } in nftables.chains()? {
         let version = match id.family {
-            1 if !own.contains(&id.table) => None,
+            1 if !own_names.contains(&id.table) => None,
             2 => Some(Version::V4),
             10 => Some(Version::V6),
             _ => continue,
@@ -54,23 +54,22 @@ pub(super) fn tables_matching(
     if tables.is_empty() {
         return Ok(Vec::new());
     }
-    for listed in nftables.rules(None)? {
-        let id = &listed.chain;
+    for entry in nftables.rules(None)? {
+        let id = &entry.chain;
         let Some(table) = tables.get_mut(&(id.family, id.table.clone())) else { continue };
         let Some(chain) = table.chains.get_mut(&id.name) else { continue };
         let line = chain.rules.last().map_or(1, |rule| rule.number + 1);
-        chain.rules.extend(decode(&listed, table.iptables.map_or(listed.handle, |_| line)));
+        chain.rules.extend(decode(&entry, table.iptables.map_or(entry.handle, |_| line)));
     }
     Ok(tables.into_values().collect())
 }
 
 fn is_iptables_chain(table: &str, base_chain: &str) -> bool {
     ["filter", "nat", "mangle", "raw", "security"].contains(&table)
-        && BUILT_IN.contains(&base_chain)
+        && IPTABLES_CHAINS.contains(&base_chain)
 }
 
-/// The base chains of iptables.
-const BUILT_IN: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"];
+const IPTABLES_CHAINS: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"];
 
 /// The register that was written last. Comparisons of other registers, as in concatenations, are
 /// unknown.
@@ -80,36 +79,37 @@ struct LoadedRegister {
     mask: Vec<u8>,
 }
 
-fn decode(listed: &ListedRule, number: u64) -> Vec<Rule> {
+fn decode(entry: &ListedRule, number: u64) -> Vec<Rule> {
     let mut rule = Rule { number, ..Rule::default() };
     let mut loaded: Option<LoadedRegister> = None;
-    for expression in &listed.expressions {
-        let data = Attributes(&expression.data);
+    for expression in &entry.expressions {
+        let attrs = Attributes(&expression.data);
         match expression.name.as_str() {
             name @ ("meta" | "ct" | "payload" | "fib") => {
                 let load = |(register, field)| LoadedRegister { register, field, mask: Vec::new() };
-                loaded = data.number(1).zip(field(name, data)).map(load);
+                loaded = attrs.number(1).zip(field(name, attrs)).map(load);
             }
-            "bitwise" => loaded = loaded.and_then(|loaded| bitwise(loaded, data)),
-            "cmp" => rule.conditions.push(test(&loaded, data.number(1), comparison(data))),
-            "range" => rule.conditions.push(test(&loaded, data.number(1), range(data))),
+            "bitwise" => loaded = loaded.and_then(|loaded| bitwise(loaded, attrs)),
+            "cmp" => rule.conditions.push(condition(&loaded, attrs.number(1), comparison(attrs))),
+            "range" => rule.conditions.push(condition(&loaded, attrs.number(1), range(attrs))),
             "lookup" => {
-                let elements = data.text(1).and_then(|set| sets::elements(&listed.chain, &set));
-                if data.number(3) == Some(VERDICT_REGISTER) {
-                    return verdict_map(rule, &loaded, data.number(2), elements);
+                let elements = attrs.text(1).and_then(|set| sets::elements(&entry.chain, &set));
+                if attrs.number(3) == Some(VERDICT_REGISTER) {
+                    return verdict_map(rule, &loaded, attrs.number(2), elements);
                 }
-                let keys = elements.map(|all| all.into_iter().map(|one| one.keys).collect());
-                let negated = data.number(5).is_some_and(|flags| flags & 1 != 0);
-                rule.conditions.push(test(&loaded, data.number(2), keys.zip(Some(negated))));
+                let keys = elements
+                    .map(|elements| elements.into_iter().map(|element| element.keys).collect());
+                let negated = attrs.number(5).is_some_and(|flags| flags & 1 != 0);
+                rule.conditions.push(condition(&loaded, attrs.number(2), keys.zip(Some(negated))));
             }
-            "immediate" if data.number(1) == Some(VERDICT_REGISTER) => {
-                rule.action = verdict(data.nested(2));
+            "immediate" if attrs.number(1) == Some(VERDICT_REGISTER) => {
+                rule.action = verdict(attrs.nested(2));
             }
             "reject" => rule.action = Action::Drop,
             "nat" | "masq" | "redir" => rule.action = Action::Translate,
             "queue" | "synproxy" => rule.action = Action::Unknown,
-            "match" => xtables::add_match(&mut rule, data),
-            "target" => rule.action = xtables::target(&data.text(1).unwrap_or_default()),
+            "match" => xtables::add_match(&mut rule, attrs),
+            "target" => rule.action = xtables::target(&attrs.text(1).unwrap_or_default()),
             "counter" | "log" | "flow_offload" | "last" => {}
             "immediate" | "byteorder" | "exthdr" | "rt" => loaded = None,
             _ => {
@@ -121,9 +121,9 @@ fn decode(listed: &ListedRule, number: u64) -> Vec<Rule> {
     vec![rule]
 }
 
-fn field(expression: &str, data: Attributes<'_>) -> Option<Field> {
-    let size = |kind| usize::try_from(data.number(kind)?).ok();
-    Some(match (expression, data.number(2)?) {
+fn field(expression: &str, attrs: Attributes<'_>) -> Option<Field> {
+    let size = |kind| usize::try_from(attrs.number(kind)?).ok();
+    Some(match (expression, attrs.number(2)?) {
         ("meta", 1) => Field::EtherType,
         ("meta", 4) => Field::InputIndex,
         ("meta", 5) => Field::OutputIndex,
@@ -136,22 +136,22 @@ fn field(expression: &str, data: Attributes<'_>) -> Option<Field> {
         ("payload", 1) => Field::Network(size(3)?, size(4)?),
         ("payload", 2) => Field::Transport(size(3)?, size(4)?),
         // `fib daddr type`.
-        ("fib", 3) if data.number(3) == Some(2) => Field::DestinationType,
+        ("fib", 3) if attrs.number(3) == Some(2) => Field::DestinationType,
         // `fib saddr oif`, by `NFTA_FIB_F_SADDR` and `NFTA_FIB_F_PRESENT`.
-        ("fib", 1) if data.number(3)? & 0x21 == 0x21 => Field::HasReversePath,
-        ("fib", 1) if data.number(3)? & 0x01 != 0 => Field::ReverseIndex,
+        ("fib", 1) if attrs.number(3)? & 0x21 == 0x21 => Field::HasReversePath,
+        ("fib", 1) if attrs.number(3)? & 0x01 != 0 => Field::ReverseIndex,
         _ => return None,
     })
 }
 
 /// Applies a mask. Shifts and XOR are not implemented.
-fn bitwise(loaded: LoadedRegister, data: Attributes<'_>) -> Option<LoadedRegister> {
-    let is_plain = data.number(1) == Some(loaded.register)
+fn bitwise(loaded: LoadedRegister, attrs: Attributes<'_>) -> Option<LoadedRegister> {
+    let is_plain = attrs.number(1) == Some(loaded.register)
         && loaded.mask.is_empty()
-        && value(data, 5)?.iter().all(|byte| *byte == 0);
+        && value(attrs, 5)?.iter().all(|byte| *byte == 0);
     is_plain.then_some(LoadedRegister {
-        register: data.number(2)?,
-        mask: value(data, 4)?,
+        register: attrs.number(2)?,
+        mask: value(attrs, 4)?,
         ..loaded
     })
 }
@@ -159,7 +159,7 @@ fn bitwise(loaded: LoadedRegister, data: Attributes<'_>) -> Option<LoadedRegiste
 /// Ranges of values, and whether the test is negated.
 type Values = (Vec<RangeInclusive<Vec<u8>>>, bool);
 
-fn test(
+fn condition(
     loaded: &Option<LoadedRegister>,
     register: Option<u32>,
     values: Option<Values>,
@@ -172,11 +172,11 @@ fn test(
     }
 }
 
-fn comparison(data: Attributes<'_>) -> Option<Values> {
-    let value = value(data, 3)?;
+fn comparison(attrs: Attributes<'_>) -> Option<Values> {
+    let value = value(attrs, 3)?;
     let (lowest, highest) = (vec![0; value.len()], vec![u8::MAX; value.len()]);
     // `enum nft_cmp_ops`: ==, !=, <, <=, >, >=.
-    Some(match data.number(2)? {
+    Some(match attrs.number(2)? {
         operator @ (0 | 1) => (vec![value.clone()..=value], operator == 1),
         operator @ (2 | 5) => (vec![value..=highest], operator == 2),
         operator @ (3 | 4) => (vec![lowest..=value], operator == 4),
@@ -184,8 +184,8 @@ fn comparison(data: Attributes<'_>) -> Option<Values> {
     })
 }
 
-fn range(data: Attributes<'_>) -> Option<Values> {
-    Some((vec![value(data, 3)?..=value(data, 4)?], data.number(2)? == 1))
+fn range(attrs: Attributes<'_>) -> Option<Values> {
+    Some((vec![value(attrs, 3)?..=value(attrs, 4)?], attrs.number(2)? == 1))
 }
 
 fn verdict_map(
@@ -197,15 +197,15 @@ fn verdict_map(
     let Some(elements) = elements else { return vec![Rule { action: Action::Unknown, ..rule }] };
     let expand = |sets::Element { keys, data }| {
         let mut rule = Rule { action: verdict(Attributes(&data)), ..rule.clone() };
-        rule.conditions.push(test(loaded, register, Some((vec![keys], false))));
+        rule.conditions.push(condition(loaded, register, Some((vec![keys], false))));
         rule
     };
     elements.into_iter().map(expand).collect()
 }
 
 /// Decodes `NFTA_DATA_VERDICT`; the codes are `NF_DROP`, `NF_ACCEPT` and `enum nft_verdicts`.
-fn verdict(data: Attributes<'_>) -> Action {
-    let verdict = data.nested(2);
+fn verdict(attrs: Attributes<'_>) -> Action {
+    let verdict = attrs.nested(2);
     match (verdict.number(1).map(u32::cast_signed), verdict.text(2)) {
         (Some(0), _) => Action::Drop,
         (Some(1), _) => Action::Accept,
@@ -218,8 +218,8 @@ fn verdict(data: Attributes<'_>) -> Action {
 }
 
 /// Decodes the `NFTA_DATA_VALUE` inside an attribute.
-fn value(data: Attributes<'_>, kind: u16) -> Option<Vec<u8>> {
-    data.nested(kind).bytes(1).map(<[u8]>::to_vec)
+fn value(attrs: Attributes<'_>, kind: u16) -> Option<Vec<u8>> {
+    attrs.nested(kind).bytes(1).map(<[u8]>::to_vec)
 }
 
 /// `NFT_REG_VERDICT`.

@@ -48,8 +48,11 @@ fn request(chain: &ChainId, set: &str) -> Option<Vec<u8>> {
         body.extend(text.bytes());
         body.resize((body.len() + 1).next_multiple_of(4), 0);
     }
-    let length = u32::try_from(HEADER + body.len()).ok()?.to_ne_bytes();
-    Some([&length[..], &GET_ELEMENTS.to_ne_bytes(), &DUMP.to_ne_bytes(), &[0; 8], &body].concat())
+    let length = u32::try_from(HEADER_LEN + body.len()).ok()?.to_ne_bytes();
+    Some(
+        [&length[..], &MSG_GETSETELEM.to_ne_bytes(), &DUMP_FLAGS.to_ne_bytes(), &[0; 8], &body]
+            .concat(),
+    )
 }
 
 fn dump(request: &[u8]) -> Option<Vec<Bound>> {
@@ -66,15 +69,15 @@ fn dump(request: &[u8]) -> Option<Vec<Bound>> {
         while let Some(&[a, b, c, d, e, f]) = messages.first_chunk() {
             let length = usize::try_from(u32::from_ne_bytes([a, b, c, d])).ok()?;
             match u16::from_ne_bytes([e, f]) {
-                DONE => return Some(bounds),
-                NEW_ELEMENTS => {}
+                NLMSG_DONE => return Some(bounds),
+                MSG_NEWSETELEM => {}
                 _ => return None,
             }
-            for (_, element) in Attributes(messages.get(HEADER + 4..length)?).nested(3) {
+            for (_, element) in Attributes(messages.get(HEADER_LEN + 4..length)?).nested(3) {
                 let element = Attributes(element);
                 bounds.push(Bound {
                     key: element.nested(1).bytes(1)?.to_vec(),
-                    is_start: element.number(3).is_none_or(|flags| flags & INTERVAL_END == 0),
+                    is_start: element.number(3).is_none_or(|flags| flags & INTERVAL_END_FLAG == 0),
                     data: element.nested(2).0.to_vec(),
                 });
             }
@@ -95,15 +98,14 @@ fn predecessor(mut key: Vec<u8>) -> Vec<u8> {
     key
 }
 
-/// Bounds the time and memory that a large block list costs.
+/// The largest set that is read. It bounds the time and memory that a large block list costs.
 const MAX_ELEMENTS: usize = 4096;
 /// The size of `struct nlmsghdr`.
-const HEADER: usize = 16;
+const HEADER_LEN: usize = 16;
 /// `NLM_F_REQUEST | NLM_F_DUMP`.
-const DUMP: u16 = 0x301;
-/// `NLMSG_DONE`.
-const DONE: u16 = 3;
-const NEW_ELEMENTS: u16 = 10 << 8 | 12;
-const GET_ELEMENTS: u16 = 10 << 8 | 13;
+const DUMP_FLAGS: u16 = 0x301;
+const NLMSG_DONE: u16 = 3;
+const MSG_NEWSETELEM: u16 = 10 << 8 | 12;
+const MSG_GETSETELEM: u16 = 10 << 8 | 13;
 /// `NFT_SET_ELEM_INTERVAL_END`.
-const INTERVAL_END: u32 = 1;
+const INTERVAL_END_FLAG: u32 = 1;

@@ -7,13 +7,13 @@ use super::super::packet::{Field, LOCAL, TCP_FLAGS, UNICAST};
 use super::super::ruleset::{Action, Condition, Rule};
 
 /// Adds the conditions of a `match` expression to a rule.
-pub(super) fn add_match(rule: &mut Rule, data: Attributes<'_>) {
-    let (name, revision) = (data.text(1).unwrap_or_default(), data.number(2).unwrap_or(0));
+pub(super) fn add_match(rule: &mut Rule, attrs: Attributes<'_>) {
+    let (name, revision) = (attrs.text(1).unwrap_or_default(), attrs.number(2).unwrap_or(0));
     if name == "comment" {
-        rule.comment = data.text(3);
+        rule.comment = attrs.text(3);
         return;
     }
-    let conditions = conditions(&name, revision, Info(data.bytes(3).unwrap_or_default()));
+    let conditions = conditions(&name, revision, Info(attrs.bytes(3).unwrap_or_default()));
     rule.conditions.extend(conditions.unwrap_or_else(|| vec![Condition::Unknown]));
 }
 
@@ -28,8 +28,8 @@ pub(super) fn target(name: &str) -> Action {
 
 /// The destination has one of these route types; bit `n` is for `RTN_*` number `n`.
 pub(super) fn destination_type(types: u16) -> Condition {
-    let listed = [UNICAST, LOCAL].into_iter().filter(|kind| types & 1 << kind != 0);
-    let ranges = listed.map(|kind| kind.to_ne_bytes().to_vec()..=kind.to_ne_bytes().to_vec());
+    let route_types = [UNICAST, LOCAL].into_iter().filter(|kind| types & 1 << kind != 0);
+    let ranges = route_types.map(|kind| kind.to_ne_bytes().to_vec()..=kind.to_ne_bytes().to_vec());
     Condition::within(Field::DestinationType, ranges.collect())
 }
 
@@ -46,15 +46,15 @@ pub(super) fn icmp_type(kind: u8) -> Condition {
 struct Info<'a>(&'a [u8]);
 
 impl Info<'_> {
-    fn byte(self, offset: usize) -> Option<u8> {
+    fn u8_at(self, offset: usize) -> Option<u8> {
         self.0.get(offset).copied()
     }
 
-    fn short(self, offset: usize) -> Option<u16> {
+    fn u16_at(self, offset: usize) -> Option<u16> {
         Some(u16::from_ne_bytes(*self.0.get(offset..)?.first_chunk()?))
     }
 
-    fn word(self, offset: usize) -> Option<u32> {
+    fn u32_at(self, offset: usize) -> Option<u32> {
         Some(u32::from_ne_bytes(*self.0.get(offset..)?.first_chunk()?))
     }
 }
@@ -62,17 +62,17 @@ impl Info<'_> {
 fn conditions(name: &str, revision: u32, info: Info<'_>) -> Option<Vec<Condition>> {
     let condition = match (name, revision) {
         ("tcp", 0) => return tcp(info),
-        ("udp", 0) => return ports(info, info.byte(8)?),
+        ("udp", 0) => return ports(info, info.u8_at(8)?),
         ("multiport", 1) => multiport(info)?,
-        ("state", 0) => Condition::any_bit(Field::State, info.word(0)?),
+        ("state", 0) => Condition::any_bit(Field::State, info.u32_at(0)?),
         ("conntrack", 2 | 3) => conntrack(info)?,
-        ("icmp" | "icmp6", 0) => icmp_type(info.byte(0)?).negated_if(info.byte(3)? & 1 != 0),
+        ("icmp" | "icmp6", 0) => icmp_type(info.u8_at(0)?).negated_if(info.u8_at(3)? & 1 != 0),
         // Only the destination's type, and only `XT_ADDRTYPE_INVERT_DEST` among the flags.
-        ("addrtype", 1) if info.short(0)? == 0 && info.word(4)? & !2 == 0 => {
-            destination_type(info.short(2)?).negated_if(info.word(4)? != 0)
+        ("addrtype", 1) if info.u16_at(0)? == 0 && info.u32_at(4)? & !2 == 0 => {
+            destination_type(info.u16_at(2)?).negated_if(info.u32_at(4)? != 0)
         }
         // Evaluated packets arrive by the route to their source. The flag is `XT_RPFILTER_INVERT`.
-        ("rpfilter", 0) => Condition::Constant(info.byte(0)? & 8 == 0),
+        ("rpfilter", 0) => Condition::Constant(info.u8_at(0)? & 8 == 0),
         // Evaluated packets have no IPv6 routing header.
         ("rt", _) => Condition::Constant(false),
         _ => return None,
@@ -82,45 +82,46 @@ fn conditions(name: &str, revision: u32, info: Info<'_>) -> Option<Vec<Condition
 
 /// `struct xt_tcp`.
 fn tcp(info: Info<'_>) -> Option<Vec<Condition>> {
-    let (option, mask, flags, inverted) =
-        (info.byte(8)?, info.byte(9)?, info.byte(10)?, info.byte(11)?);
+    let (option, mask, flags, invert_flags) =
+        (info.u8_at(8)?, info.u8_at(9)?, info.u8_at(10)?, info.u8_at(11)?);
     let flags = Condition::masked(Field::Transport(TCP_FLAGS, 1), vec![mask], vec![flags]);
-    let mut conditions = ports(info, inverted)?;
-    conditions.push(flags.negated_if(inverted & 4 != 0));
+    let mut conditions = ports(info, invert_flags)?;
+    conditions.push(flags.negated_if(invert_flags & 4 != 0));
     (option == 0).then_some(conditions)
 }
 
 /// The source and destination port ranges at the start of `struct xt_tcp` and `struct xt_udp`.
-fn ports(info: Info<'_>, inverted: u8) -> Option<Vec<Condition>> {
+fn ports(info: Info<'_>, invert_flags: u8) -> Option<Vec<Condition>> {
     let side = |offset: usize, bit: u8| {
-        let condition = match (info.short(2 * offset)?, info.short(2 * offset + 2)?) {
+        let condition = match (info.u16_at(2 * offset)?, info.u16_at(2 * offset + 2)?) {
             (0, u16::MAX) => Condition::Constant(true),
             range => Condition::ports(offset, [range]),
         };
-        Some(condition.negated_if(inverted & bit != 0))
+        Some(condition.negated_if(invert_flags & bit != 0))
     };
     Some(vec![side(0, 1)?, side(2, 2)?])
 }
 
 /// `struct xt_multiport_v1`: side, count, 15 ports, 15 flags that mark the start of a range, invert.
 fn multiport(info: Info<'_>) -> Option<Condition> {
-    let offset = *[0, 2].get(usize::from(info.byte(0)?))?;
+    let offset = *[0, 2].get(usize::from(info.u8_at(0)?))?;
     let (mut ranges, mut index) = (Vec::new(), 0);
-    while index < usize::from(info.byte(1)?) {
-        let last = index + usize::from(info.byte(32 + index)? != 0);
-        ranges.push((info.short(2 + 2 * index)?, info.short(2 + 2 * last)?));
+    while index < usize::from(info.u8_at(1)?) {
+        let last = index + usize::from(info.u8_at(32 + index)? != 0);
+        ranges.push((info.u16_at(2 + 2 * index)?, info.u16_at(2 + 2 * last)?));
         index = last + 1;
     }
-    Some(Condition::ports(offset, ranges).negated_if(info.byte(47)? != 0))
+    Some(Condition::ports(offset, ranges).negated_if(info.u8_at(47)? != 0))
 }
 
 /// `struct xt_conntrack_mtinfo2` and `3`, if only the state is tested.
 fn conntrack(info: Info<'_>) -> Option<Condition> {
-    const STATE: u16 = 1;
-    const STATE_ALIAS: u16 = 1 << 13;
-    let (tested, inverted, states) = (info.short(146)?, info.short(148)?, info.short(150)?);
+    const STATE_FLAG: u16 = 1;
+    const ALIAS_FLAG: u16 = 1 << 13;
+    let (flags, invert_flags, states) = (info.u16_at(146)?, info.u16_at(148)?, info.u16_at(150)?);
     let condition = Condition::any_bit(Field::XtState, states.into());
-    (tested & !STATE_ALIAS == STATE).then(|| condition.negated_if(inverted & STATE != 0))
+    (flags & !ALIAS_FLAG == STATE_FLAG)
+        .then(|| condition.negated_if(invert_flags & STATE_FLAG != 0))
 }
 
 #[cfg(test)]
@@ -131,13 +132,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_struct_is_decoded_without_a_panic(
+        fn arbitrary_match_data_is_decoded_without_a_panic(
             name in "tcp|udp|multiport|state|conntrack|icmp|addrtype",
             revision in 0..4_u32,
             bytes in prop::collection::vec(any::<u8>(), 0..167),
         ) {
-            let decoded = conditions(&name, revision, Info(&bytes));
-            prop_assert!(decoded.is_none() || bytes.len() >= 4);
+            let result = conditions(&name, revision, Info(&bytes));
+            prop_assert!(result.is_none() || bytes.len() >= 4);
         }
     }
 }

@@ -59,12 +59,12 @@ fn suggested_commands_override_policies_before_and_after_routing() {
             .map(|chain| format!("iptables-{backend} -w -t {chain} DROP"))
     });
     let hooks = ["prerouting priority -300", "prerouting priority 0", "postrouting priority 0"];
-    let native = hooks.map(|hook| {
+    let nft_scripts = hooks.map(|hook| {
         format!(
             "nft 'table inet own {{ chain edge {{ type filter hook {hook}; policy drop; }}; }}'"
         )
     });
-    for firewall in iptables.chain(native) {
+    for firewall in iptables.chain(nft_scripts) {
         on_host(|_| assert_fixes_work(&firewall));
     }
 }
@@ -72,8 +72,8 @@ fn suggested_commands_override_policies_before_and_after_routing() {
 fn assert_fixes_work(firewall: &str) {
     sh(firewall);
     assert!(outcomes().contains('b'), "{firewall}");
-    for one in report().forwarding {
-        if let Outcome::Blocked(blocker) = one.now {
+    for entry in report().forwarding {
+        if let Outcome::Blocked(blocker) = entry.now {
             sh(&blocker.fix);
         }
     }

@@ -21,12 +21,12 @@ fn an_unusual_device_name_gets_no_allow_rules() {
 
 #[test]
 fn suggested_commands_quote_names_and_allow_no_other_device() {
-    let native = "nft 'add table ip own
+    let nft_script = "nft 'add table ip own
         add chain ip own through { type filter hook forward priority 0; policy drop; }'";
     let iptables = "iptables-nft -P FORWARD DROP";
     let egress =
         |name| inspect(name, &[SUBNETS[0].parse().unwrap()]).unwrap().forwarding.swap_remove(0).now;
-    for firewall in [native, iptables] {
+    for firewall in [nft_script, iptables] {
         on_host(|_| {
             sh(firewall);
             for name in NAMES {
