@@ -53,16 +53,16 @@ impl Api {
         kind: Kind,
         body: &mut Value,
     ) -> Result<(), ApiResponse> {
-        let (mut last, mut repeats) = (None, 0);
+        let (mut last_request, mut repeats) = (None, 0);
         for _ in 0..MAX_REQUESTS {
             let Some(request) = self.daemon.borrow().needs(kind, body) else { break };
-            repeats = if last.as_ref() == Some(&request) { repeats + 1 } else { 0 };
+            repeats = if last_request.as_ref() == Some(&request) { repeats + 1 } else { 0 };
             // Another request may use up a grant, but the same request recurring this often makes
             // no progress.
             if repeats == MAX_RETRIES {
                 break;
             }
-            last = Some(request.clone());
+            last_request = Some(request.clone());
             let is_auto_port = matches!(request, AllocRequest::Publish { port: None, .. });
             if let Grant::Port { protocol, port, .. } = self.require_grant(request).await?
                 && is_auto_port
@@ -113,11 +113,11 @@ impl Api {
     /// Requests an allocation from the managers, and applies the grant locally. The daemon is not
     /// borrowed while waiting.
     pub(crate) async fn request_grant(&self, request: AllocRequest) -> Result<Grant, GrantError> {
-        let waiting = self.daemon.borrow().wait();
+        let wait_state = self.daemon.borrow().wait();
         let reply = self.daemon.borrow().cluster().ask(request);
-        let ended = || GrantError::Unanswered("the cluster thread has exited".to_owned());
-        let grant = reply.await.unwrap_or_else(|_| Err(ended()))?;
-        self.daemon.borrow_mut().take(grant.clone(), &waiting);
+        let thread_exited = || GrantError::Unanswered("the cluster thread has exited".to_owned());
+        let grant = reply.await.unwrap_or_else(|_| Err(thread_exited()))?;
+        self.daemon.borrow_mut().take(grant.clone(), &wait_state);
         Ok(grant)
     }
 

@@ -9,7 +9,6 @@ use serde_json::Value;
 use super::CLIENT_TIMEOUT;
 use super::response::ApiResponse;
 
-/// Maximum size of a request body.
 pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// Reads a body as JSON, whatever its content type. An empty body is an empty object.
@@ -22,12 +21,12 @@ where
         tokio::time::timeout(CLIENT_TIMEOUT, Limited::new(body, limit_bytes).collect()).await;
     let bytes = match collected {
         Err(_) => {
-            let late = format!("request body not received within {CLIENT_TIMEOUT:?}");
-            return Err(ApiResponse::error(StatusCode::REQUEST_TIMEOUT, late));
+            let message = format!("request body not received within {CLIENT_TIMEOUT:?}");
+            return Err(ApiResponse::error(StatusCode::REQUEST_TIMEOUT, message));
         }
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            let long = format!("request body exceeds {limit_bytes} bytes");
-            return Err(ApiResponse::error(StatusCode::PAYLOAD_TOO_LARGE, long));
+            let message = format!("request body exceeds {limit_bytes} bytes");
+            return Err(ApiResponse::error(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
         Ok(Err(error)) => {
             return Err(ApiResponse::error(StatusCode::BAD_REQUEST, error.to_string()));

@@ -56,25 +56,24 @@ impl Api {
     /// Starts the capture that the query describes.
     pub(crate) fn capture(&self, query_string: Option<&str>) -> Result<ApiResponse, ApiResponse> {
         let request = parse_request(query_string)?;
-        if self.capturing.get() != CaptureState::Off {
+        if self.capture_state.get() != CaptureState::Off {
             let error = "a capture is already running; only one can run at a time";
             return Err(ApiResponse::error(StatusCode::CONFLICT, error));
         }
         let capture = Capture::start(self.daemon.borrow().switch(), &request)?;
-        self.capturing.set(CaptureState::On);
-        let (daemon, state) = (Rc::clone(&self.daemon), Rc::clone(&self.capturing));
+        self.capture_state.set(CaptureState::On);
+        let (daemon, state) = (Rc::clone(&self.daemon), Rc::clone(&self.capture_state));
         let (chunks, client) = channel(QUEUE_LEN);
         let active = ActiveCapture { daemon, state, capture: Some(capture), chunks };
         tokio::task::spawn_local(active.run());
         Ok(ApiResponse::pcapng(client))
     }
 
-    /// Stops the running capture.
     pub(crate) fn end_capture(&self) -> Result<ApiResponse, ApiResponse> {
-        if self.capturing.get() == CaptureState::Off {
+        if self.capture_state.get() == CaptureState::Off {
             return Err(ApiResponse::error(StatusCode::NOT_FOUND, "no capture is running"));
         }
-        self.capturing.set(self.capturing.get().ending());
+        self.capture_state.set(self.capture_state.get().ending());
         Ok(ApiResponse::ok(json!({})))
     }
 }
@@ -82,30 +81,30 @@ impl Api {
 impl ActiveCapture {
     async fn run(mut self) {
         loop {
-            let ending = self.state.get() == CaptureState::Ending;
-            let (blocks, is_over) = self.poll(ending);
+            let is_ending = self.state.get() == CaptureState::Ending;
+            let (blocks, is_over) = self.poll(is_ending);
             if !blocks.is_empty() {
                 if !self.send(blocks).await {
                     return;
                 }
                 // Lets the control thread's other tasks run.
                 tokio::task::yield_now().await;
-            } else if ending || is_over {
+            } else if is_ending || is_over {
                 break;
             } else if timeout(POLL_INTERVAL, self.chunks.closed()).await.is_ok() {
                 return;
             }
         }
         let capture = self.stop();
-        let end = capture.map(|capture| capture.finish(self.daemon.borrow().switch()));
-        self.send(end.unwrap_or_default()).await;
+        let last_blocks = capture.map(|capture| capture.finish(self.daemon.borrow().switch()));
+        self.send(last_blocks.unwrap_or_default()).await;
     }
 
     /// Returns the next pcapng blocks, and whether the capture is over.
-    fn poll(&mut self, ending: bool) -> (Vec<u8>, bool) {
+    fn poll(&mut self, is_ending: bool) -> (Vec<u8>, bool) {
         let Some(capture) = &mut self.capture else { return (Vec::new(), true) };
         let daemon = self.daemon.borrow();
-        if ending {
+        if is_ending {
             capture.stop(daemon.switch());
         }
         (capture.look(daemon.switch(), CHUNK_BYTES), capture.is_over())

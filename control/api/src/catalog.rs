@@ -48,7 +48,7 @@ impl Api {
                 return Ok(ApiResponse::ok(self.daemon.borrow().inspect(kind, name)?));
             }
         }
-        Err(contended(kind, name))
+        Err(contention_error(kind, name))
     }
 
     pub(crate) async fn remove_service(&self, name: &str) -> Result<ApiResponse, ApiResponse> {
@@ -63,10 +63,10 @@ impl Api {
                 return Ok(ApiResponse::ok(json!({})));
             }
         }
-        Err(contended(kind, name))
+        Err(contention_error(kind, name))
     }
 
-    /// Returns `None` for a network that does not belong to the cluster.
+    /// Updates a cluster network; `None` if the network does not belong to the cluster.
     pub(crate) async fn update_network(
         &self,
         name: &str,
@@ -82,7 +82,7 @@ impl Api {
                 return Ok(Some(ApiResponse::ok(self.daemon.borrow().inspect(kind, name)?)));
             }
         }
-        Err(contended(kind, name))
+        Err(contention_error(kind, name))
     }
 
     async fn update_local_service(
@@ -107,8 +107,8 @@ impl Api {
                 tracing::warn!(name, error, "the service still belongs to this host");
                 Ok(())
             }
-            // If another host was first, this host's service is replaced or takes precedence here.
-            done => done.map(drop),
+            // If another host created it first, this host's service is replaced or takes precedence here.
+            result => result.map(drop),
         }
     }
 
@@ -126,18 +126,18 @@ impl Api {
             Err(GrantError::Refused(AllocError::NotHeld)) => false,
             Err(error) => return Err(error),
         };
-        let arrived = async {
+        let new_revision = async {
             while self.daemon.borrow().catalog_revision(kind, name) == revision {
                 sleep(VIEW_POLL_INTERVAL).await;
             }
         };
         // The change is committed, so a timeout is no failure.
-        let _ = timeout(VIEW_TIMEOUT, arrived).await;
+        let _ = timeout(VIEW_TIMEOUT, new_revision).await;
         Ok(is_applied)
     }
 }
 
-fn contended(kind: Kind, name: &str) -> ApiResponse {
+fn contention_error(kind: Kind, name: &str) -> ApiResponse {
     let error = format!("other hosts keep changing the {kind} `{name}`: try again");
     ApiResponse::error(StatusCode::CONFLICT, error)
 }

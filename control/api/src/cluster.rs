@@ -126,7 +126,7 @@ impl Api {
 
     async fn cluster_health(&self) -> Result<ApiResponse, ApiResponse> {
         // Each request connects to other members.
-        let _guard = self.doctor.lock().await;
+        let _guard = self.doctor_lock.lock().await;
         let health = self.daemon.borrow().cluster().health();
         let health = health.await.map_err(|_| {
             ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, Error::Ended.to_string())
@@ -134,15 +134,15 @@ impl Api {
         Ok(ApiResponse::ok(doctor::Node::new(self.daemon.borrow().host(), Some(health))))
     }
 
-    /// Lets the next request see the change. It is committed, so a timeout is no failure.
+    /// Waits until the daemon has the new membership. It is committed, so a timeout is no failure.
     pub(crate) async fn wait_for_membership(&self, is_member: bool) {
         let is_pending = || self.daemon.borrow().known_of_cluster().members.is_empty() == is_member;
-        let applied = async {
+        let wait = async {
             while is_pending() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let _ = tokio::time::timeout(MEMBERSHIP_TIMEOUT, applied).await;
+        let _ = tokio::time::timeout(MEMBERSHIP_TIMEOUT, wait).await;
     }
 
     /// Waits until this host is a Raft voter, if it is a manager.

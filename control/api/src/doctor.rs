@@ -40,20 +40,20 @@ impl Api {
         let mut setup = setup(&self.daemon.borrow());
         let spoofing = self.daemon.borrow().switch().spoofing.findings().map(Into::into).collect();
         let netns = self.daemon.borrow().host().netns.clone();
-        // Finding the owner of a port reads all of /proc, so requests take turns.
-        let _guard = self.doctor.lock().await;
-        let completed = tokio::task::spawn_blocking(move || {
+        // Finding the owner of a port reads all of /proc, so requests are serialised.
+        let _guard = self.doctor_lock.lock().await;
+        let task = tokio::task::spawn_blocking(move || {
             doctor::find_conflicts(&mut setup.ports, &netns);
             DoctorInput { setup, spoofing }
         });
-        completed.await.map(ApiResponse::ok).map_err(|error| {
+        task.await.map(ApiResponse::ok).map_err(|error| {
             ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
         })
     }
 
     /// Probes the paths to all peers, which takes up to three seconds.
     pub(crate) async fn probe_paths(&self) -> ApiResponse {
-        let _guard = self.probing.lock().await;
+        let _guard = self.probe_lock.lock().await;
         self.daemon.borrow_mut().start_path_probes();
         loop {
             let results = self.daemon.borrow_mut().tick_path_probes();
@@ -68,7 +68,7 @@ impl Api {
 fn setup(daemon: &Daemon) -> Setup {
     let (switch, cluster) = (daemon.switch(), show::cluster::View::of(daemon));
     let ports = show::ports::View::of(switch).ports.into_iter();
-    let devices = ports.filter_map(device).collect();
+    let devices = ports.filter_map(host_device).collect();
     // `[host]` keeps its values from the start of the process. The objects come from the model.
     let Config { outside, encryption, cluster: listen, sas, .. } = daemon.config();
     let config = Config {
@@ -85,21 +85,20 @@ fn setup(daemon: &Daemon) -> Setup {
         cluster.members.iter().map(|member| (&member.name, member)).collect();
     let keys = show::keys::View::of(daemon).peers.into_iter();
     let mut failures: HashMap<_, _> = keys.map(|peer| (peer.name, peer.failure)).collect();
-    // Both are in the model's order.
-    for (peer, shown) in setup.peers.iter_mut().zip(show::peers::View::of(switch).peers) {
+    // Both lists of peers are in the model's order.
+    for (peer, row) in setup.peers.iter_mut().zip(show::peers::View::of(switch).peers) {
         let member = members.get(&peer.name);
         peer.cluster = member.map(|member| member.address);
         peer.is_alive = member.map(|member| member.state == Liveness::Alive);
         peer.key_failure = failures.remove(&peer.name).flatten();
-        peer.path_mtu =
-            shown.path.filter(|path| path.state == State::Complete).map(|path| path.mtu);
-        peer.unreachable = shown.reason;
+        peer.path_mtu = row.path.filter(|path| path.state == State::Complete).map(|path| path.mtu);
+        peer.unreachable = row.reason;
     }
     setup
 }
 
 /// The device of a port, if it is one of the host's own.
-fn device(port: show::ports::Port) -> Option<Device> {
+fn host_device(port: show::ports::Port) -> Option<Device> {
     let show::ports::Port { name, kind, io, device, netns, reason, .. } = port;
     let is_of_host = matches!(&*kind, "underlay" | "uplink" | "device") && netns.is_none();
     is_of_host.then(|| Device { name: device.unwrap_or(name), kind, io, problem: reason })

@@ -13,10 +13,10 @@ impl Api {
     pub(crate) async fn explain(&self, body: Value) -> Result<ApiResponse, ApiResponse> {
         let query: Question = body::parse(body)?;
         let simulator = Simulator::of(self.daemon.borrow().switch());
-        let explained = tokio::task::spawn_blocking(move || simulator.explain(&query)).await;
+        let result = tokio::task::spawn_blocking(move || simulator.explain(&query)).await;
         let internal_error =
             |error: String| ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, error);
-        match explained.map_err(|error| internal_error(error.to_string()))? {
+        match result.map_err(|error| internal_error(error.to_string()))? {
             Ok(explanation) => Ok(ApiResponse::ok(explanation)),
             Err(Error::Refused(reason)) => {
                 Err(ApiResponse::error(StatusCode::UNPROCESSABLE_ENTITY, reason.to_string()))
@@ -47,11 +47,11 @@ mod tests {
         let (source, destination) = ("a".parse().unwrap(), "b:80".parse().unwrap());
         let protocol = serde_json::from_value(json!("tcp")).unwrap();
         let flow = Flow { protocol, source, destination, payload: 0, vlan: None };
-        let explained =
+        let explanation =
             simulator.explain(&Question { from: None, packet: Packet::Flow(flow) }).unwrap();
-        assert_eq!(explained.to, ["b"], "{}", explained.text);
+        assert_eq!(explanation.to, ["b"], "{}", explanation.text);
         // Only the simulation learned the source address.
-        assert!(explained.text.contains("learn"), "{}", explained.text);
+        assert!(explanation.text.contains("learn"), "{}", explanation.text);
         let plane = &fixture.daemon.switch().plane;
         assert!(plane.fdb().is_empty());
         assert_eq!(plane.connections().iter(plane.now().tick()).count(), 0);

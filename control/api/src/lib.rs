@@ -84,15 +84,14 @@ pub struct Api {
     /// Limits read-only clients, so that they cannot lock out administrators.
     viewer_slots: Semaphore,
     /// Limits the clients that watch plugin data.
-    watchers: Arc<Semaphore>,
+    watcher_slots: Arc<Semaphore>,
     /// Whether a trace is running.
     is_tracing: Rc<Cell<bool>>,
-    /// Whether a capture is running.
-    capturing: Rc<Cell<capture::CaptureState>>,
-    /// Held while port conflicts are searched for.
-    doctor: Mutex<()>,
-    /// Held while paths are probed.
-    probing: Mutex<()>,
+    capture_state: Rc<Cell<capture::CaptureState>>,
+    /// Serialises the port conflict search and the cluster health check.
+    doctor_lock: Mutex<()>,
+    /// Serialises path probes.
+    probe_lock: Mutex<()>,
     /// Passes upgrade requests to the event loop.
     upgrades: Option<UnboundedSender<UpgradeRequest>>,
 }
@@ -103,11 +102,11 @@ impl Api {
         Self {
             daemon,
             viewer_slots: Semaphore::new(MAX_CLIENTS / 2),
-            watchers: Arc::new(Semaphore::new(records::MAX_WATCHERS)),
+            watcher_slots: Arc::new(Semaphore::new(records::MAX_WATCHERS)),
             is_tracing: Rc::default(),
-            capturing: Rc::default(),
-            doctor: Mutex::default(),
-            probing: Mutex::default(),
+            capture_state: Rc::default(),
+            doctor_lock: Mutex::default(),
+            probe_lock: Mutex::default(),
             upgrades: None,
         }
     }
@@ -149,9 +148,9 @@ impl Api {
             }
         }
         // A running capture ends with a complete file.
-        api.capturing.set(api.capturing.get().ending());
-        let drained = async { while clients.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, drained).await;
+        api.capture_state.set(api.capture_state.get().ending());
+        let drain = async { while clients.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, drain).await;
         socket
     }
 
@@ -162,12 +161,12 @@ impl Api {
         if let Some(Err(_)) = permit {
             return;
         }
-        let streaming = Rc::new(Cell::new(false));
+        let is_streaming = Rc::new(Cell::new(false));
         let service = service_fn(|request: Request<Incoming>| {
-            let (api, streaming) = (Rc::clone(&self), Rc::clone(&streaming));
+            let (api, is_streaming) = (Rc::clone(&self), Rc::clone(&is_streaming));
             async move {
                 let response = api.handle(request, role).await;
-                streaming.set(response.is_stream());
+                is_streaming.set(response.is_stream());
                 Ok::<_, Infallible>(response.into_response())
             }
         });
@@ -176,15 +175,15 @@ impl Api {
         let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
         loop {
             tokio::select! {
-                ended = connection.as_mut() => {
-                    if let Err(error) = ended {
+                result = connection.as_mut() => {
+                    if let Err(error) = result {
                         tracing::debug!(%error, "API client disconnected");
                     }
                     return;
                 }
                 () = tokio::time::sleep(CLIENT_TIMEOUT) => {
                     // A stream has its own timeout for a client that stops reading.
-                    if !streaming.get() {
+                    if !is_streaming.get() {
                         return;
                     }
                 }

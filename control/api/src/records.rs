@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::response::ApiResponse;
 use super::{Api, CLIENT_TIMEOUT, body, query};
 
-/// Watchers hold API connections, so they get only some of them.
+/// Maximum number of watchers. Each occupies an API connection, so it is below the client limit.
 pub(crate) const MAX_WATCHERS: usize = 32;
 /// Changes within this time are combined, which bounds a watcher's share of the control thread.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
@@ -116,7 +116,7 @@ impl Api {
 
     fn watch(&self, network: &str, table: &str) -> Result<ApiResponse, ApiResponse> {
         self.daemon.borrow().table(network, table)?;
-        let permit = Arc::clone(&self.watchers).try_acquire_owned().map_err(|_| {
+        let permit = Arc::clone(&self.watcher_slots).try_acquire_owned().map_err(|_| {
             let error = format!("at most {MAX_WATCHERS} clients can watch records");
             ApiResponse::error(StatusCode::CONFLICT, error)
         })?;
@@ -140,25 +140,25 @@ struct Watch {
 impl Watch {
     /// Sends differences until the client, the daemon or the network is gone.
     async fn run(self) -> Option<()> {
-        let mut changed = self.daemon.upgrade()?.borrow().watch_tables();
-        let mut known = self.send_changes(&Table::new()).await?;
+        let mut changes = self.daemon.upgrade()?.borrow().watch_tables();
+        let mut last_table = self.send_changes(&Table::new()).await?;
         self.send(Event::Synced).await?;
         loop {
             tokio::select! {
                 () = self.lines.closed() => return None,
-                signalled = changed.changed() => signalled.ok()?,
+                result = changes.changed() => result.ok()?,
             }
-            known = self.send_changes(&known).await?;
+            last_table = self.send_changes(&last_table).await?;
             sleep(WATCH_INTERVAL).await;
         }
     }
 
-    async fn send_changes(&self, known: &Table) -> Option<Table> {
+    async fn send_changes(&self, old_table: &Table) -> Option<Table> {
         let table = self.daemon.upgrade()?.borrow().table(&self.network, &self.table).ok()?;
-        for deleted in known.iter().filter(|(id, _)| !table.contains_key(id)) {
+        for deleted in old_table.iter().filter(|(id, _)| !table.contains_key(id)) {
             self.send(Event::Delete(Record::of(deleted))).await?;
         }
-        for new in table.iter().filter(|(id, value)| known.get(id) != Some(value)) {
+        for new in table.iter().filter(|(id, value)| old_table.get(id) != Some(value)) {
             self.send(Event::Put(Record::of(new))).await?;
         }
         Some(table)

@@ -36,7 +36,6 @@ impl ApiResponse {
         Self::with(StatusCode::OK, body)
     }
 
-    /// Any status with a JSON body.
     pub(crate) fn with(status: StatusCode, body: impl Serialize) -> Self {
         match serde_json::to_value(body) {
             Ok(body) => Self { status, contents: Contents::Json(body) },
@@ -89,12 +88,10 @@ impl ApiResponse {
         Self::with(status, json!({ "error": error, "problems": problems }))
     }
 
-    /// Whether the body is streamed.
     pub(crate) fn is_stream(&self) -> bool {
         matches!(self.contents, Contents::Stream(..))
     }
 
-    /// The HTTP response.
     pub(crate) fn into_response(self) -> Response<Either<Full<Bytes>, Stream>> {
         let (kind, body) = match self.contents {
             Contents::Json(json) => {

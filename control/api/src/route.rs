@@ -116,7 +116,7 @@ impl Api {
             Target::Doctor if head.method == Method::POST => Ok(self.probe_paths().await),
             Target::Records(path) => self.records(&head.method, path, head.uri.query(), body),
             Target::Upgrade => self.upgrade(&head.method, body).await,
-            target => match self.prepare(&head.method, &target, &mut body).await {
+            target => match self.run_cluster_part(&head.method, &target, &mut body).await {
                 Ok(None) => self.dispatch(&head.method, target, head.uri.query(), body),
                 Ok(Some(response)) => Ok(response),
                 Err(error) => Err(error),
@@ -126,7 +126,7 @@ impl Api {
     }
 
     /// Performs the cluster's part of a request. Returns the response if no local part remains.
-    async fn prepare(
+    async fn run_cluster_part(
         &self,
         method: &Method,
         target: &Target<'_>,
@@ -145,35 +145,27 @@ impl Api {
         &self,
         method: &Method,
         target: Target<'_>,
-        query_string: Option<&str>,
+        query: Option<&str>,
         body: Value,
     ) -> Result<ApiResponse, ApiResponse> {
         // Streaming handlers borrow the daemon themselves.
         match (method, &target) {
-            (&Method::GET, Target::Trace) => return self.trace(query_string),
-            (&Method::GET, Target::Capture) => return self.capture(query_string),
+            (&Method::GET, Target::Trace) => return self.trace(query),
+            (&Method::GET, Target::Capture) => return self.capture(query),
             (&Method::DELETE, Target::Capture) => return self.end_capture(),
             _ => {}
         }
         let daemon = &mut *self.daemon.borrow_mut();
         match (method, target) {
-            (&Method::GET, Target::Topic(topic)) => show(daemon, topic, query_string),
+            (&Method::GET, Target::Topic(topic)) => show(daemon, topic, query),
             (&Method::GET, Target::Secrets) => {
                 Ok(ApiResponse::ok(Secrets::of(daemon.switch().ways())))
             }
-            (&Method::GET, Target::Objects(Kind::Network)) => {
-                show(daemon, Topic::Networks, query_string)
-            }
-            (&Method::GET, Target::Objects(Kind::Endpoint)) => {
-                show(daemon, Topic::Ports, query_string)
-            }
-            (&Method::GET, Target::Objects(Kind::Peer)) => show(daemon, Topic::Peers, query_string),
-            (&Method::GET, Target::Objects(Kind::Remote)) => {
-                show(daemon, Topic::Neighbors, query_string)
-            }
-            (&Method::GET, Target::Objects(Kind::Service)) => {
-                show(daemon, Topic::Services, query_string)
-            }
+            (&Method::GET, Target::Objects(Kind::Network)) => show(daemon, Topic::Networks, query),
+            (&Method::GET, Target::Objects(Kind::Endpoint)) => show(daemon, Topic::Ports, query),
+            (&Method::GET, Target::Objects(Kind::Peer)) => show(daemon, Topic::Peers, query),
+            (&Method::GET, Target::Objects(Kind::Remote)) => show(daemon, Topic::Neighbors, query),
+            (&Method::GET, Target::Objects(Kind::Service)) => show(daemon, Topic::Services, query),
             (&Method::GET, Target::Object(kind, name)) => {
                 daemon.inspect(kind, name).map(ApiResponse::ok).map_err(ApiResponse::from)
             }
@@ -257,34 +249,29 @@ impl<'a> Target<'a> {
     }
 }
 
-fn show(
-    daemon: &Daemon,
-    topic: Topic,
-    query_string: Option<&str>,
-) -> Result<ApiResponse, ApiResponse> {
+fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Result<ApiResponse, ApiResponse> {
     let switch = daemon.switch();
     switch.plane.sweep_flows();
     Ok(match topic {
-        Topic::Flows => ApiResponse::ok(show::flows::View::of(switch, limit(query_string)?)),
+        Topic::Flows => ApiResponse::ok(show::flows::View::of(switch, row_limit(query)?)),
         Topic::Ports => ApiResponse::ok(show::ports::View::of(switch)),
         Topic::Networks => ApiResponse::ok(show::networks::View::of(daemon)),
-        Topic::Fdb => ApiResponse::ok(show::fdb::View::of(switch, limit(query_string)?)),
-        Topic::Neighbors => ApiResponse::ok(show::neighbors::View::of(
-            switch.inventory.model(),
-            limit(query_string)?,
-        )),
-        Topic::Groups => ApiResponse::ok(show::groups::View::of(switch, limit(query_string)?)),
-        Topic::Rules => ApiResponse::ok(show::rules::View::of(switch, limit(query_string)?)),
+        Topic::Fdb => ApiResponse::ok(show::fdb::View::of(switch, row_limit(query)?)),
+        Topic::Neighbors => {
+            ApiResponse::ok(show::neighbors::View::of(switch.inventory.model(), row_limit(query)?))
+        }
+        Topic::Groups => ApiResponse::ok(show::groups::View::of(switch, row_limit(query)?)),
+        Topic::Rules => ApiResponse::ok(show::rules::View::of(switch, row_limit(query)?)),
         Topic::Peers => ApiResponse::ok(show::peers::View::of(switch)),
         Topic::Sas => ApiResponse::ok(show::sas::View::of(switch)),
         Topic::Keys => ApiResponse::ok(show::keys::View::of(daemon)),
         Topic::Cluster => ApiResponse::ok(show::cluster::View::of(daemon)),
         Topic::Services => ApiResponse::ok(show::services::View::of(switch)),
         Topic::Connections => {
-            ApiResponse::ok(show::connections::View::of(switch, limit(query_string)?))
+            ApiResponse::ok(show::connections::View::of(switch, row_limit(query)?))
         }
         Topic::Duplicates => ApiResponse::ok(show::duplicates::View::of(switch)),
-        Topic::Dns => ApiResponse::ok(show::dns::View::of(switch, limit(query_string)?)),
+        Topic::Dns => ApiResponse::ok(show::dns::View::of(switch, row_limit(query)?)),
         Topic::Drops => ApiResponse::ok(show::drops::View::of(switch)),
         Topic::Counters => ApiResponse::ok(show::counters::View::of(switch)),
         Topic::Workers => ApiResponse::ok(show::workers::View::of(switch).map_err(|error| {
@@ -293,8 +280,8 @@ fn show(
     })
 }
 
-fn limit(query_string: Option<&str>) -> Result<usize, ApiResponse> {
-    Ok(query::number(query_string, "limit")?.unwrap_or(show::fdb::LIMIT))
+fn row_limit(query: Option<&str>) -> Result<usize, ApiResponse> {
+    Ok(query::number(query, "limit")?.unwrap_or(show::fdb::LIMIT))
 }
 
 fn create(daemon: &mut Daemon, kind: Kind, body: Value) -> Result<ApiResponse, ApiResponse> {

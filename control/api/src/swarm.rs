@@ -97,18 +97,18 @@ impl Api {
     }
 
     async fn submit(&self, services: &SwarmServices) -> Result<ApiResponse, ApiResponse> {
-        let planned = self.daemon.borrow().swarm_changes(services);
-        let errors = planned.errors.iter().map(|(name, error)| (name.clone(), error.to_string()));
-        let mut response = Submitted { complete: !planned.is_stale, errors: errors.collect() };
-        let mut applied = 0;
-        for (name, change) in planned.changes {
-            if applied == MAX_CHANGES {
+        let plan = self.daemon.borrow().swarm_changes(services);
+        let errors = plan.errors.iter().map(|(name, error)| (name.clone(), error.to_string()));
+        let mut response = Submitted { complete: !plan.is_stale, errors: errors.collect() };
+        let mut applied_count = 0;
+        for (name, change) in plan.changes {
+            if applied_count == MAX_CHANGES {
                 response.complete = false;
                 break;
             }
             match self.request_grant(change.to_request()).await {
-                Ok(_) => applied += 1,
-                // Another manager's watcher was first.
+                Ok(_) => applied_count += 1,
+                // Another manager's watcher has already changed the service.
                 Err(GrantError::Refused(AllocError::NotHeld)) => response.complete = false,
                 Err(GrantError::Refused(reason)) => {
                     response.errors.insert(name, self.daemon.borrow().reason(&reason));

@@ -35,10 +35,10 @@ pub(crate) fn with_server<F: Future<Output = ()>>(
         let (daemon, end) = (Rc::new(RefCell::new(daemon)), Rc::new(Notify::new()));
         let socket = Socket::bind(&path, None).unwrap();
         let api = Api::new(Rc::clone(&daemon));
-        let served = tokio::task::spawn_local(api.serve(socket, Rc::clone(&end)));
+        let server = tokio::task::spawn_local(api.serve(socket, Rc::clone(&end)));
         client(path.clone(), daemon).await;
         end.notify_one();
-        drop(served.await.unwrap());
+        drop(server.await.unwrap());
         assert!(!path.exists());
     });
 }
@@ -51,7 +51,7 @@ async fn send(socket: &PathBuf, bytes: &[u8]) -> (u16, Value) {
     stream.read_to_end(&mut response).await.unwrap();
     // A capture's body is not UTF-8.
     let response = String::from_utf8_lossy(&response);
-    let status = response.split(' ').nth(1).and_then(|expected| expected.parse().ok()).unwrap_or(0);
+    let status = response.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
     let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     (status, serde_json::from_str(body).unwrap_or(Value::Null))
 }
@@ -87,13 +87,13 @@ fn every_show_topic_is_served_and_can_be_formatted() {
 fn endpoints_can_be_created_updated_and_deleted() {
     with_server(FILE, async |socket, _| {
         let endpoint = r#"{"network": "web", "name": "x", "kind": "memory"}"#;
-        let (status, created) = http_request(&socket, "POST", "/v1/endpoints", endpoint).await;
-        assert_eq!((status, &created["origin"]), (201, &json!("api")));
+        let (status, created_body) = http_request(&socket, "POST", "/v1/endpoints", endpoint).await;
+        assert_eq!((status, &created_body["origin"]), (201, &json!("api")));
         assert_eq!(http_request(&socket, "POST", "/v1/endpoints", endpoint).await.0, 409);
         let patch = r#"{"aliases": ["db"]}"#;
-        let (status, changed) = http_request(&socket, "PATCH", "/v1/endpoints/x", patch).await;
-        assert_eq!((status, &changed["aliases"]), (200, &json!(["db"])));
-        assert_eq!(http_request(&socket, "GET", "/v1/endpoints/x", "").await.1, changed);
+        let (status, patched_body) = http_request(&socket, "PATCH", "/v1/endpoints/x", patch).await;
+        assert_eq!((status, &patched_body["aliases"]), (200, &json!(["db"])));
+        assert_eq!(http_request(&socket, "GET", "/v1/endpoints/x", "").await.1, patched_body);
         assert_eq!(http_request(&socket, "DELETE", "/v1/endpoints/x", "").await.0, 200);
         assert_eq!(http_request(&socket, "GET", "/v1/endpoints/x", "").await.0, 404);
         assert_eq!(http_request(&socket, "DELETE", "/v1/endpoints/web-1", "").await.0, 409);
@@ -115,20 +115,20 @@ fn invalid_requests_get_specific_statuses_and_problems() {
         assert_eq!(http_request(&socket, "GET", "/v1/nothing", "").await.0, 404);
         assert_eq!(http_request(&socket, "GET", "/v1/fdb?limit=all", "").await.0, 400);
         assert_eq!(http_request(&socket, "POST", "/v1/stop", r#"{"dettach": true}"#).await.0, 400);
-        let long = " ".repeat(body::MAX_BODY_BYTES + 1);
-        assert_eq!(http_request(&socket, "POST", "/v1/networks", &long).await.0, 413);
+        let oversized = " ".repeat(body::MAX_BODY_BYTES + 1);
+        assert_eq!(http_request(&socket, "POST", "/v1/networks", &oversized).await.0, 413);
     });
 }
 
 #[test]
 fn slow_clients_do_not_block_other_requests() {
     with_server(FILE, async |socket, _| {
-        let mut slow = Vec::new();
+        let mut slow_clients = Vec::new();
         for _ in 0..67 {
             let mut stream = UnixStream::connect(&socket).await.unwrap();
             let head = b"POST /v1/networks HTTP/1.1\r\nhost: heddle\r\ncontent-length: 99\r\n\r\n{";
             stream.write_all(head).await.unwrap();
-            slow.push(stream);
+            slow_clients.push(stream);
         }
         assert_eq!(http_request(&socket, "GET", "/v1/ports", "").await.0, 200);
     });
@@ -165,14 +165,14 @@ fn only_one_trace_runs_at_a_time() {
             stream.read_exact(&mut status).await.unwrap();
             (stream, status.ends_with(b"200"))
         };
-        let (stream, accepted) = start_trace().await;
-        assert!(accepted);
+        let (stream, is_accepted) = start_trace().await;
+        assert!(is_accepted);
         assert_eq!(http_request(&socket, "GET", "/v1/trace", "").await.0, 409);
         assert_eq!(http_request(&socket, "GET", "/v1/trace?filter=nonsense", "").await.0, 400);
         assert_eq!(http_request(&socket, "GET", "/v1/ports", "").await.0, 200);
         drop(stream);
-        let again = async { while !start_trace().await.1 {} };
-        tokio::time::timeout(CLIENT_TIMEOUT, again).await.expect("the trace slot was not released");
+        let retry = async { while !start_trace().await.1 {} };
+        tokio::time::timeout(CLIENT_TIMEOUT, retry).await.expect("the trace slot was not released");
     });
 }
 
@@ -215,18 +215,18 @@ fn only_one_capture_runs_at_a_time_and_it_stops_on_disconnect() {
         assert_eq!(capture(&socket, "port=all").await.1, 409);
         assert!(is_capturing(&socket).await);
         drop(stream);
-        let off = async { while is_capturing(&socket).await {} };
-        tokio::time::timeout(CLIENT_TIMEOUT, off).await.expect("the capture outlived its client");
+        let stop = async { while is_capturing(&socket).await {} };
+        tokio::time::timeout(CLIENT_TIMEOUT, stop).await.expect("the capture outlived its client");
         let (mut stream, status) = capture(&socket, "port=all&buffer=131072").await;
         assert_eq!(status, 200);
         assert_eq!(http_request(&socket, "DELETE", "/v1/capture", "").await.0, 200);
-        let mut rest = Vec::new();
-        stream.read_to_end(&mut rest).await.unwrap();
-        let contains = |text: &str| rest.windows(text.len()).any(|bytes| bytes == text.as_bytes());
+        let mut bytes = Vec::new();
+        stream.read_to_end(&mut bytes).await.unwrap();
+        let contains = |text: &str| bytes.windows(text.len()).any(|bytes| bytes == text.as_bytes());
         assert!(
             contains("application/x-pcapng") && contains("web-1") && contains("gateway of web")
         );
-        assert!(rest.ends_with(b"0\r\n\r\n"), "the chunked body is not terminated");
+        assert!(bytes.ends_with(b"0\r\n\r\n"), "the chunked body is not terminated");
         assert!(!is_capturing(&socket).await);
     });
 }
@@ -240,9 +240,9 @@ fn removing_a_port_ends_its_capture() {
         assert_eq!(status, 200);
         assert_eq!(http_request(&socket, "DELETE", "/v1/endpoints/x", "").await.0, 200);
         assert_eq!(http_request(&socket, "POST", "/v1/endpoints", endpoint).await.0, 201);
-        let mut rest = Vec::new();
-        let end = stream.read_to_end(&mut rest);
-        tokio::time::timeout(CLIENT_TIMEOUT, end)
+        let mut response = Vec::new();
+        let read_all = stream.read_to_end(&mut response);
+        tokio::time::timeout(CLIENT_TIMEOUT, read_all)
             .await
             .expect("the capture continued on the new port")
             .unwrap();
@@ -281,14 +281,14 @@ fn arbitrary_request_bodies_cause_no_server_error() {
     let requests =
         (prop::sample::select(methods.to_vec()), prop::sample::select(paths.to_vec()), value());
     let mut runner = TestRunner::new(Config::with_cases(257));
-    let ran = runner.run(&requests, |(method, path, body)| {
+    let result = runner.run(&requests, |(method, path, body)| {
         let request = Request::builder().method(method).uri(format!("/v1/{path}"));
         let request = request.body(Full::new(Bytes::from(body.to_string()))).unwrap();
         let response = runtime.block_on(api.handle(request, Role::Root)).into_response();
         prop_assert_ne!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
         Ok(())
     });
-    ran.unwrap();
+    result.unwrap();
 }
 
 #[test]

@@ -81,7 +81,6 @@ impl Api {
     }
 }
 
-/// Installs a tracer on every worker.
 fn install_tracers(daemon: &Daemon, filter: Filter) -> Result<Vec<RingReader>, ApiResponse> {
     let workers = daemon.switch().plane.workers().iter();
     let readers = workers.map(|worker| {
@@ -142,19 +141,19 @@ impl RingReader {
     /// Returns the complete packets. A packet is complete when the next one starts, or when no
     /// event has arrived since the last poll.
     fn poll(&mut self) -> Vec<Vec<TraceEvent>> {
-        let mut complete = Vec::new();
-        let waiting = self.ring.slots();
-        if waiting == 0 && !self.pending.is_empty() {
-            complete.push(std::mem::take(&mut self.pending));
+        let mut packets = Vec::new();
+        let queued_events = self.ring.slots();
+        if queued_events == 0 && !self.pending.is_empty() {
+            packets.push(std::mem::take(&mut self.pending));
         }
-        for _ in 0..waiting {
+        for _ in 0..queued_events {
             let Ok(event) = self.ring.pop() else { break };
             if matches!(event, TraceEvent::Entered { .. }) && !self.pending.is_empty() {
-                complete.push(std::mem::take(&mut self.pending));
+                packets.push(std::mem::take(&mut self.pending));
             }
             self.pending.push(event);
         }
-        complete
+        packets
     }
 }
 

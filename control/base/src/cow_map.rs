@@ -12,7 +12,6 @@ use std::sync::Arc;
 /// Maximum number of entries in a chunk.
 const MAX_CHUNK_LEN: usize = 128;
 
-/// A chunk of entries in the order of their keys.
 type Chunk<K, V> = Arc<Vec<(K, V)>>;
 
 /// An ordered map, stored as a list of non-empty chunks. A change copies one chunk, and also the
@@ -60,7 +59,7 @@ impl<K, V> Map<K, V> {
     where
         K: Borrow<Q>,
     {
-        let chunk = self.chunks.get(self.chunk(key))?;
+        let chunk = self.chunks.get(self.chunk_index(key))?;
         let position = search(chunk, key).ok()?;
         Some(&chunk[position].1)
     }
@@ -81,8 +80,8 @@ impl<K, V> Map<K, V> {
     where
         K: Borrow<Q>,
     {
-        let first = self.chunk(key);
-        let chunks = self.chunks.get(first..).unwrap_or_default();
+        let start = self.chunk_index(key);
+        let chunks = self.chunks.get(start..).unwrap_or_default();
         let skipped =
             chunks.first().map_or(0, |chunk| chunk.partition_point(|(k, _)| k.borrow() < key));
         let entries = chunks.iter().flat_map(|chunk| chunk.iter());
@@ -94,7 +93,7 @@ impl<K, V> Map<K, V> {
     where
         K: Borrow<Q>,
     {
-        let index = self.chunks.partition_point(|chunk| first(chunk).borrow() <= key);
+        let index = self.chunks.partition_point(|chunk| first_key(chunk).borrow() <= key);
         let chunk = self.chunks.get(index.checked_sub(1)?)?;
         let position = chunk.partition_point(|(k, _)| k.borrow() <= key);
         let (key, value) = chunk.get(position.checked_sub(1)?)?;
@@ -102,11 +101,11 @@ impl<K, V> Map<K, V> {
     }
 
     /// The index of the chunk that contains `key`, or that it would be inserted into.
-    fn chunk<Q: Ord + ?Sized>(&self, key: &Q) -> usize
+    fn chunk_index<Q: Ord + ?Sized>(&self, key: &Q) -> usize
     where
         K: Borrow<Q>,
     {
-        self.chunks.partition_point(|chunk| first(chunk).borrow() <= key).saturating_sub(1)
+        self.chunks.partition_point(|chunk| first_key(chunk).borrow() <= key).saturating_sub(1)
     }
 }
 
@@ -162,8 +161,8 @@ impl<'a, K, V> Cursor<'a, K, V> {
     fn skip_shared(&mut self, other: &mut Self) {
         if self.offset == 0 && other.offset == 0 {
             let pairs = self.chunks.iter().zip(other.chunks);
-            let shared = pairs.take_while(|(left, other)| Arc::ptr_eq(left, other)).count();
-            (self.chunks, other.chunks) = (&self.chunks[shared..], &other.chunks[shared..]);
+            let shared_len = pairs.take_while(|(ours, other)| Arc::ptr_eq(ours, other)).count();
+            (self.chunks, other.chunks) = (&self.chunks[shared_len..], &other.chunks[shared_len..]);
         }
     }
 }
@@ -171,7 +170,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
 impl<K: Ord + Clone, V: Clone> Map<K, V> {
     /// Inserts an entry, and returns the key's previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let index = self.chunk(&key);
+        let index = self.chunk_index(&key);
         let chunks = Arc::make_mut(&mut self.chunks);
         let Some(chunk) = chunks.get_mut(index) else {
             chunks.push(Arc::new(vec![(key, value)]));
@@ -185,8 +184,8 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         }
         self.len += 1;
         if chunk.len() > MAX_CHUNK_LEN {
-            let upper = chunk.split_off(MAX_CHUNK_LEN / 2);
-            chunks.insert(index + 1, Arc::new(upper));
+            let upper_half = chunk.split_off(MAX_CHUNK_LEN / 2);
+            chunks.insert(index + 1, Arc::new(upper_half));
         }
         None
     }
@@ -196,7 +195,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
     where
         K: Borrow<Q>,
     {
-        let index = self.chunk(key);
+        let index = self.chunk_index(key);
         let position = search(self.chunks.get(index)?, key).ok()?;
         let chunks = Arc::make_mut(&mut self.chunks);
         let (_, value) = Arc::make_mut(&mut chunks[index]).remove(position);
@@ -205,8 +204,8 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
             chunks.remove(index);
         } else {
             merge_with_next(chunks, index);
-            if let Some(before) = index.checked_sub(1) {
-                merge_with_next(chunks, before);
+            if let Some(previous) = index.checked_sub(1) {
+                merge_with_next(chunks, previous);
             }
         }
         Some(value)
@@ -217,13 +216,13 @@ impl<K: Ord + Clone, V: Clone> FromIterator<(K, V)> for Map<K, V> {
     /// For duplicate keys, the last entry wins.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<(K, V)> = entries.into_iter().collect();
-        entries.sort_by(|(left, _), (other, _)| left.cmp(other));
-        entries.dedup_by(|later, kept| {
-            let same = later.0 == kept.0;
-            if same {
-                std::mem::swap(later, kept);
+        entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+        entries.dedup_by(|later, earlier| {
+            let is_duplicate = later.0 == earlier.0;
+            if is_duplicate {
+                std::mem::swap(later, earlier);
             }
-            same
+            is_duplicate
         });
         let len = entries.len();
         let chunks = entries.chunks(MAX_CHUNK_LEN / 4 * 3).map(|chunk| Arc::new(chunk.to_vec()));
@@ -242,7 +241,7 @@ impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Index<&Q> for Map<K, V> {
     }
 }
 
-/// Ignores chunk boundaries.
+/// Compares the entries, whatever the chunk boundaries are.
 impl<K: PartialEq, V: PartialEq> PartialEq for Map<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.len == other.len && self.iter().eq(other.iter())
@@ -254,14 +253,14 @@ impl<K: Eq, V: Eq> Eq for Map<K, V> {}
 /// Merges a chunk with the next if they are at most half full together, which bounds the number of
 /// chunks.
 fn merge_with_next<K: Clone, V: Clone>(chunks: &mut Vec<Chunk<K, V>>, index: usize) {
-    let Some([left, next]) = chunks.get(index..index + 2) else { return };
-    if left.len() + next.len() <= MAX_CHUNK_LEN / 2 {
+    let Some([chunk, next]) = chunks.get(index..index + 2) else { return };
+    if chunk.len() + next.len() <= MAX_CHUNK_LEN / 2 {
         let next = chunks.remove(index + 1);
         Arc::make_mut(&mut chunks[index]).extend(next.iter().cloned());
     }
 }
 
-fn first<K, V>(chunk: &[(K, V)]) -> &K {
+fn first_key<K, V>(chunk: &[(K, V)]) -> &K {
     &chunk[0].0
 }
 
@@ -303,7 +302,7 @@ mod tests {
             let mut map: Map<u16, u32> = initial.iter().copied().collect();
             let mut model: BTreeMap<u16, u32> = initial.into_iter().collect();
             assert_same_entries(&map, &model)?;
-            let before = (map.clone(), model.clone());
+            let snapshot = (map.clone(), model.clone());
             for (key, value) in edits {
                 match value {
                     Some(value) => prop_assert_eq!(map.insert(key, value), model.insert(key, value)),
@@ -311,31 +310,31 @@ mod tests {
                 }
             }
             assert_same_entries(&map, &model)?;
-            assert_same_entries(&before.0, &before.1)?;
-            let keys: BTreeSet<_> = model.keys().chain(before.1.keys()).collect();
-            let changes = keys.into_iter().map(|key| (key, before.1.get(key), model.get(key)));
-            prop_assert!(map.changes(&before.0).eq(changes.filter(|(_, old, new)| old != new)));
+            assert_same_entries(&snapshot.0, &snapshot.1)?;
+            let keys: BTreeSet<_> = model.keys().chain(snapshot.1.keys()).collect();
+            let changes = keys.into_iter().map(|key| (key, snapshot.1.get(key), model.get(key)));
+            prop_assert!(map.changes(&snapshot.0).eq(changes.filter(|(_, old, new)| old != new)));
         }
     }
 
     #[test]
-    fn changes_skips_shared_chunks() {
+    fn diff_of_two_maps_skips_shared_chunks() {
         // NaN differs from itself, so every entry that is compared counts as changed.
         let old: Map<u32, f32> = (0..100_003).map(|key| (2 * key, f32::NAN)).collect();
         let mut new = old.clone();
         (0..67).for_each(|key| _ = new.insert(2 * key + 1, 0.0));
         new.remove(&150_000);
-        let seen = new.changes(&old).count();
-        assert!((68..3 * MAX_CHUNK_LEN).contains(&seen), "{seen}");
+        let compared = new.changes(&old).count();
+        assert!((68..3 * MAX_CHUNK_LEN).contains(&compared), "{compared}");
     }
 
     #[test]
-    fn a_change_copies_one_chunk() {
+    fn insert_into_a_cloned_map_copies_only_one_chunk() {
         let old: Map<u32, u32> = (0..100_003).map(|key| (key, key)).collect();
         let mut new = old.clone();
         new.insert(67, 1);
-        let shared = old.chunks.iter().zip(new.chunks.iter());
-        assert_eq!(shared.filter(|(left, other)| !Arc::ptr_eq(left, other)).count(), 1);
+        let pairs = old.chunks.iter().zip(new.chunks.iter());
+        assert_eq!(pairs.filter(|(a, b)| !Arc::ptr_eq(a, b)).count(), 1);
         (0..100_003).filter(|key| key % 257 != 0).for_each(|key| _ = new.remove(&key));
         assert_eq!(new.len(), 390);
         assert!(new.chunks.len() < 20, "{} chunks are left", new.chunks.len());

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 /// Readable and writable only by the owner.
-const MODE: u32 = 0o600;
+const FILE_MODE: u32 = 0o600;
 
 /// A directory of private files, real or simulated. File names are relative to it.
 pub trait Directory {
@@ -30,7 +30,7 @@ impl<P: AsRef<Path> + ?Sized> Directory for P {
 
     fn create(&self, name: &str, text: &str) -> io::Result<()> {
         let mut options = OpenOptions::new();
-        let options = options.write(true).create_new(true).mode(MODE);
+        let options = options.write(true).create_new(true).mode(FILE_MODE);
         let mut file = options.open(self.as_ref().join(name))?;
         file.write_all(text.as_bytes())?;
         file.sync_all()

@@ -16,9 +16,9 @@ const SOCKET_TABLES: [(&str, u8); 4] = [
     ("udp6", protocol::UDP),
 ];
 /// The state of a listening TCP socket (`include/net/tcp_states.h`).
-const LISTENING: &str = "0A";
+const STATE_LISTEN: &str = "0A";
 /// The state of a UDP socket that is not connected (`TCP_CLOSE`).
-const UNCONNECTED: &str = "07";
+const STATE_UNCONNECTED: &str = "07";
 
 /// A listening TCP socket or an unconnected UDP socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,8 +105,9 @@ fn owner_of_inode(inode: u64) -> Option<String> {
 pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
     const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
     let range = fs::read_to_string(format!("/proc/sys/{EPHEMERAL_RANGE}")).unwrap_or_default();
-    let last = range.split_whitespace().nth(1).and_then(|last| last.parse::<u16>().ok());
-    if last.is_some_and(|last| last >= *ports.start()) {
+    let range_end =
+        range.split_whitespace().nth(1).and_then(|range_end| range_end.parse::<u16>().ok());
+    if range_end.is_some_and(|range_end| range_end >= *ports.start()) {
         return Some(format!(
             "{EPHEMERAL_RANGE} is {}, and should end below {}",
             range.trim(),
@@ -123,22 +124,22 @@ fn sockets() -> Vec<Socket> {
     SOCKET_TABLES.into_iter().flat_map(read_table).collect()
 }
 
-fn read_table((list, protocol): (&str, u8)) -> Vec<Socket> {
-    let text = fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
+fn read_table((table, protocol): (&str, u8)) -> Vec<Socket> {
+    let text = fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default();
     text.lines().filter_map(|line| parse_row(line, protocol)).collect()
 }
 
-/// `0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345 …`
+/// Parses a row such as `0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345`.
 fn parse_row(line: &str, protocol: u8) -> Option<Socket> {
     let mut columns = line.split_ascii_whitespace();
     let (address, port) = columns.nth(1)?.rsplit_once(':')?;
     let (address, port) = (parse_address(address)?, u16::from_str_radix(port, 16).ok()?);
-    let listening_state = if protocol == protocol::TCP { LISTENING } else { UNCONNECTED };
+    let listening_state = if protocol == protocol::TCP { STATE_LISTEN } else { STATE_UNCONNECTED };
     let is_listening = columns.nth(1)? == listening_state;
     Some(Socket { protocol, address, port, is_listening, inode: columns.nth(5)?.parse().ok()? })
 }
 
-/// The kernel prints an address as 32-bit words in host byte order.
+/// Parses an address that the kernel has printed as 32-bit words in host byte order.
 fn parse_address(hex: &str) -> Option<IpAddr> {
     let word = |index: usize| {
         u32::from_str_radix(hex.get(index * 8..index * 8 + 8)?, 16).ok().map(u32::to_ne_bytes)
@@ -162,8 +163,8 @@ mod tests {
         let udp = UdpSocket::bind("[::1]:0").unwrap();
         let connected = UdpSocket::bind("[::1]:0").unwrap();
         connected.connect(udp.local_addr().unwrap()).unwrap();
-        let all = listeners();
-        let find = |key| all.iter().find(|found| (found.protocol, found.address) == key);
+        let snapshot = listeners();
+        let find = |key| snapshot.iter().find(|entry| (entry.protocol, entry.address) == key);
         let owner = find((protocol::TCP, tcp.local_addr().unwrap())).unwrap().owner().unwrap();
         assert!(owner.ends_with(&format!("(pid {})", std::process::id())), "{owner}");
         assert!(find((protocol::UDP, udp.local_addr().unwrap())).is_some());
@@ -174,19 +175,19 @@ mod tests {
     fn port_owner_and_conflict_are_found_in_proc() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = UdpSocket::bind("[::1]:0").unwrap();
-        let bound = [
+        let bound_ports = [
             (protocol::TCP, listener.local_addr().unwrap().port()),
             (protocol::UDP, socket.local_addr().unwrap().port()),
         ];
         let ports = ports();
-        for (protocol, port) in bound {
+        for (protocol, port) in bound_ports {
             assert!(ports.contains(&(protocol, port)));
             let owner = owner(protocol, port).unwrap();
             assert!(owner.ends_with(&format!("(pid {})", std::process::id())), "{owner}");
         }
         drop(listener);
-        assert_eq!(owner(bound[0].0, bound[0].1), None);
-        let port = bound[1].1;
+        assert_eq!(owner(bound_ports[0].0, bound_ports[0].1), None);
+        let port = bound_ports[1].1;
         let reason = port_conflict(port..=port).unwrap();
         // The port is also in the ephemeral range.
         assert!(reason.contains("ip_local_port_range"), "{reason}");

@@ -106,10 +106,6 @@ impl Config {
 
     /// Like [`Config::load`], and also returns the routing keys, for which [`Network`] has no
     /// fields.
-    ///
-    /// # Errors
-    ///
-    /// As [`Config::load`].
     pub fn load_with_routing(path: &FilePath) -> Result<(Self, Routings), Report> {
         let name = path.display().to_string();
         let text = read_text(path, SETTLE_TIME).map_err(|error| {
@@ -121,10 +117,6 @@ impl Config {
     }
 
     /// Parses a configuration. `file_name` is used in error messages.
-    ///
-    /// # Errors
-    ///
-    /// All errors in the text.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
         Self::parse_with_routing(text, file_name).map(|(config, _)| config)
     }
@@ -167,9 +159,9 @@ pub(crate) fn read_text(path: &FilePath, settle_time: Duration) -> std::io::Resu
         (&file).take(limit).read_to_end(&mut bytes)?;
         let metadata = file.metadata()?;
         // Don't wait if the modification time is missing or in the future, or for a pipe.
-        let modified = metadata.modified().ok().filter(|_| metadata.is_file());
-        let modified = modified.and_then(|time| time.elapsed().ok());
-        match modified.and_then(|age| settle_time.checked_sub(age)) {
+        let file_age = metadata.modified().ok().filter(|_| metadata.is_file());
+        let file_age = file_age.and_then(|time| time.elapsed().ok());
+        match file_age.and_then(|age| settle_time.checked_sub(age)) {
             Some(remaining) => std::thread::sleep(remaining),
             None => break,
         }
@@ -206,9 +198,9 @@ fn parse_toml(text: &str) -> Result<Spanned<DeTable<'_>>, Vec<toml::de::Error>> 
             return Err(errors);
         }
     }
-    DeTable::parse(text).map_err(|first| {
-        let errors = errors_until(first.span().map_or(0, |span| span.end) + ERROR_WINDOW);
-        if errors.is_empty() { vec![first] } else { errors }
+    DeTable::parse(text).map_err(|first_error| {
+        let errors = errors_until(first_error.span().map_or(0, |span| span.end) + ERROR_WINDOW);
+        if errors.is_empty() { vec![first_error] } else { errors }
     })
 }
 

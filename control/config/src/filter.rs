@@ -61,17 +61,17 @@ pub fn parse_filter<S: AsRef<str>>(
 ) -> Result<Filter, FilterError> {
     let words: Vec<&str> = words.iter().flat_map(|part| part.as_ref().split_whitespace()).collect();
     let mut parser = Parser { words: words.into_iter(), find_port, filter: Filter::default() };
-    let mut first = true;
+    let mut is_first = true;
     while let Some(word) = parser.words.next() {
         match word {
-            "and" if !first => {
+            "and" if !is_first => {
                 let missing = || FilterError::Missing { word: word.into(), expected: CONDITIONS };
-                let next = parser.words.next().ok_or_else(missing)?;
-                parser.condition(next)?;
+                let next_word = parser.words.next().ok_or_else(missing)?;
+                parser.condition(next_word)?;
             }
             _ => parser.condition(word)?,
         }
-        first = false;
+        is_first = false;
     }
     Ok(parser.filter)
 }

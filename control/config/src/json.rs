@@ -1,4 +1,5 @@
 //! Reads single objects from JSON: API bodies, stored objects and records of other hosts.
+//! A reader returns all errors in the object itself, and does not check conflicts with other objects.
 
 use crate::document::fields::Fields;
 use crate::document::report::Problem;
@@ -15,10 +16,6 @@ use crate::underlay::peer::{PEER, Peer};
 
 impl Network {
     /// Reads a network from an API body: JSON with the keys of `[[network]]`.
-    ///
-    /// # Errors
-    ///
-    /// All errors in the object itself. Conflicts with other objects are not checked.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         read_object(json, &NETWORK, Self::read)
     }
@@ -26,10 +23,6 @@ impl Network {
 
 impl Port {
     /// Reads an endpoint from an API body: JSON with the keys of `[[port]]`.
-    ///
-    /// # Errors
-    ///
-    /// All errors in the object itself. Conflicts with other objects are not checked.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         read_object(json, &PORT, Self::read)
     }
@@ -37,10 +30,6 @@ impl Port {
 
 impl Peer {
     /// Reads a peer from an API body: JSON with the keys of `[[peer]]`.
-    ///
-    /// # Errors
-    ///
-    /// All errors in the object itself. Conflicts with other objects are not checked.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         read_object(json, &PEER, Self::read)
     }
@@ -48,10 +37,6 @@ impl Peer {
 
 impl Remote {
     /// Reads a remote from an API body: JSON with the keys of `[[remote]]`. `name` is required.
-    ///
-    /// # Errors
-    ///
-    /// All errors in the object itself. Conflicts with other objects are not checked.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         read_object(json, &REMOTE, Self::read_named)
     }
@@ -59,19 +44,11 @@ impl Remote {
 
 impl Service {
     /// Reads a service from an API body: JSON with the keys of `[[service]]`.
-    ///
-    /// # Errors
-    ///
-    /// All errors in the object itself. Conflicts with other objects are not checked.
     pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         read_object(json, &SERVICE, Self::read)
     }
 
     /// Reads a service from the store, where another host's service also has the key `host`.
-    ///
-    /// # Errors
-    ///
-    /// As [`Service::from_json`].
     pub fn from_stored(mut json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         let host = json.as_object_mut().and_then(|keys| keys.remove("host"));
         let host = host.and_then(|host| host.as_str().map(str::to_owned));
@@ -79,10 +56,6 @@ impl Service {
     }
 
     /// Reads a service received from another host, ignoring keys that only a newer version knows.
-    ///
-    /// # Errors
-    ///
-    /// As [`Service::from_json`].
     pub fn from_other(mut json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         SERVICE.remove_unknown_keys(&mut json);
         Self::from_json(json)

@@ -16,7 +16,7 @@ use super::{Endpoint, MacKey, Model, Remote};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AddressIndex {
     addresses: Map<(SegmentId, IpAddr), MacAddr>,
-    /// Keyed by a hash of the name, and by MAC address because names may repeat across hosts.
+    /// The remotes, by a hash of the name and by MAC address, because names may repeat across hosts.
     names: Map<(SegmentId, u64, MacAddr), ()>,
 }
 
@@ -56,7 +56,7 @@ impl AddressIndex {
         }
     }
 
-    /// Keeps the entries that have since been assigned to another MAC address.
+    /// Removes the addresses, except those that have since been assigned to another MAC address.
     pub(crate) fn remove(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
         for entry in addresses.iter().map(|net| (segment, net.addr())) {
             if self.addresses.get(&entry) == Some(&mac) {
@@ -75,7 +75,7 @@ impl Model {
                 let local = self.endpoints.get(name).filter(|endpoint| endpoint.segment == segment);
                 local
                     .map(|endpoint| EndpointRef::from(&**endpoint))
-                    .or_else(|| self.remote(segment, name))
+                    .or_else(|| self.remote_by_name(segment, name))
             }
             BackendTarget::Address(address, _) => {
                 let mac_key = (segment, *self.whereabouts.addresses.get(&(segment, *address))?);
@@ -96,28 +96,27 @@ impl Model {
         target: &BackendTarget,
         (is_ipv4, port): (bool, u16),
     ) -> Option<(SocketAddr, EndpointRef<'_>)> {
-        let resident = self.resident(segment, target)?;
+        let endpoint = self.resident(segment, target)?;
         let (address, port) = match *target {
             BackendTarget::Endpoint(_) => {
-                let mut addresses = resident.addresses.iter().map(IpNet::addr);
+                let mut addresses = endpoint.addresses.iter().map(IpNet::addr);
                 (addresses.find(|address| address.is_ipv4() == is_ipv4)?, port)
             }
             BackendTarget::Address(address, backend_port) => {
                 (address, backend_port.unwrap_or(port))
             }
         };
-        (address.is_ipv4() == is_ipv4).then_some((SocketAddr::new(address, port), resident))
+        (address.is_ipv4() == is_ipv4).then_some((SocketAddr::new(address, port), endpoint))
     }
 
     /// The name of the peer that hosts `target`, unless it is local.
     pub fn host(&self, segment: SegmentId, target: &BackendTarget) -> Option<&str> {
-        let resident =
-            self.resident(segment, target).filter(|resident| resident.endpoint.is_none())?;
-        Some(&self.remotes.get(&(segment, resident.mac))?.spec.peer)
+        let remote = self.resident(segment, target).filter(|remote| remote.endpoint.is_none())?;
+        Some(&self.remotes.get(&(segment, remote.mac))?.spec.peer)
     }
 
-    fn remote(&self, segment: SegmentId, name: &str) -> Option<EndpointRef<'_>> {
-        let (_, hash, _) = key(segment, name, MacAddr::default());
+    fn remote_by_name(&self, segment: SegmentId, name: &str) -> Option<EndpointRef<'_>> {
+        let (_, hash, _) = hashed_key(segment, name, MacAddr::default());
         let same_hash = self.whereabouts.names.from(&(segment, hash, MacAddr::default()));
         let same_hash =
             same_hash.map(|(key, ())| *key).take_while(|key| (key.0, key.1) == (segment, hash));
@@ -140,9 +139,9 @@ impl<'m> From<&'m Remote> for EndpointRef<'m> {
 }
 
 fn name_key(remote: &Remote) -> Option<(SegmentId, u64, MacAddr)> {
-    Some(key(remote.segment, remote.spec.name.as_deref()?, remote.mac))
+    Some(hashed_key(remote.segment, remote.spec.name.as_deref()?, remote.mac))
 }
 
-fn key(segment: SegmentId, name: &str, mac: MacAddr) -> (SegmentId, u64, MacAddr) {
+fn hashed_key(segment: SegmentId, name: &str, mac: MacAddr) -> (SegmentId, u64, MacAddr) {
     (segment, fnv1a(name.bytes()), mac)
 }

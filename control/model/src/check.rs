@@ -227,12 +227,12 @@ fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Re
     properties
         .extend(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, text)| (*text).to_owned()));
     if let Some((overlay, vni)) = network.overlay.zip(vni) {
-        let allocated = if overlay.vni.is_none() { " (allocated)" } else { "" };
-        properties.insert(0, format!("vni {vni}{allocated}"));
+        let suffix = if overlay.vni.is_none() { " (allocated)" } else { "" };
+        properties.insert(0, format!("vni {vni}{suffix}"));
         properties.extend(overlay.encrypted.then(|| "encrypted between hosts".to_owned()));
-        let unknown = overlay.unknown_neighbor == UnknownNeighbor::Drop;
+        let drops_unknown = overlay.unknown_neighbor == UnknownNeighbor::Drop;
         properties.extend(
-            unknown.then(|| "ARP/ND requests for unknown neighbours are dropped".to_owned()),
+            drops_unknown.then(|| "ARP/ND requests for unknown neighbours are dropped".to_owned()),
         );
     }
     writeln!(f, "network {} ({}), {}", network.name, attachment(network), properties.join("; "))?;
@@ -248,9 +248,9 @@ fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Re
         writeln!(f)?;
     }
     for reserved in &network.reserved {
-        let routes = network.next_hops().any(|next_hop| next_hop == reserved.address);
-        let routes = if routes { " (default route)" } else { "" };
-        writeln!(f, "  reserved {} for {}{routes}", reserved.address, reserved.name)?;
+        let is_router = network.next_hops().any(|next_hop| next_hop == reserved.address);
+        let note = if is_router { " (default route)" } else { "" };
+        writeln!(f, "  reserved {} for {}{note}", reserved.address, reserved.name)?;
     }
     let (ageing, limit) = (network.ageing, network.mac_limit);
     writeln!(f, "  learns   up to {limit} MAC addresses per port, ageing time {ageing}")
@@ -286,8 +286,8 @@ fn show_endpoint(f: &mut fmt::Formatter<'_>, endpoint: &Endpoint) -> fmt::Result
     io.map_or(Ok(()), |io| write!(f, " using {io}"))?;
     write!(f, ", mac {}", endpoint.mac)?;
     for net in &endpoint.addresses {
-        let automatic = !spec.addresses.iter().any(|explicit| explicit.ip == IpNet::addr(net));
-        write!(f, ", {net}{}", if automatic { " (automatic)" } else { "" })?;
+        let is_automatic = !spec.addresses.iter().any(|explicit| explicit.ip == IpNet::addr(net));
+        write!(f, ", {net}{}", if is_automatic { " (automatic)" } else { "" })?;
     }
     if !spec.aliases.is_empty() {
         write!(f, ", aliases {}", comma_separated(&spec.aliases))?;

@@ -93,7 +93,8 @@ impl Skipped {
     }
 }
 
-/// All objects that should exist, validated against each other.
+/// All objects that should exist, validated against each other. The `add_` methods fail with all
+/// conflicts with other objects, and then add nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Desired {
     pub(crate) networks: Vec<(Origin, config::Network)>,
@@ -134,8 +135,8 @@ impl Desired {
             );
         }
         for service in &config.services {
-            let added = desired.add_service(Origin::File, Arc::clone(service));
-            record_conflict(&mut skipped, &service.name, added);
+            let result = desired.add_service(Origin::File, Arc::clone(service));
+            record_conflict(&mut skipped, &service.name, result);
         }
         for port in &config.ports {
             record_conflict(
@@ -171,11 +172,11 @@ impl Desired {
         let is_published = self.services.iter().any(|(_, service)| service.is_published());
         let has_bridge = self.networks.iter().any(|(_, network)| network.bridge().is_some());
         if outside.masquerade && has_host || is_published || has_bridge {
-            let added = self.insert_network(Origin::File, outside.network());
+            let result = self.insert_network(Origin::File, outside.network());
             record_conflict(
                 skipped,
                 OUTSIDE,
-                added.and_then(|()| self.insert_port(Origin::File, outside.port())),
+                result.and_then(|()| self.insert_port(Origin::File, outside.port())),
             );
         }
     }
@@ -235,14 +236,15 @@ impl Desired {
     pub fn number(&mut self, vnis: &BTreeMap<&str, (Vni, &[IpNet])>) {
         let explicit_vni =
             |network: &config::Network| network.overlay.and_then(|overlay| overlay.vni);
-        let explicit: HashSet<Vni> =
+        let explicit_vnis: HashSet<Vni> =
             self.networks.iter().filter_map(|(_, n)| explicit_vni(n)).collect();
         for (_, network) in &mut self.networks {
             let subnets: BTreeSet<_> = network.subnets.iter().map(|subnet| subnet.prefix).collect();
             let allocated = vnis.get(&*network.name);
             let allocated =
                 allocated.filter(|(_, prefixes)| subnets == prefixes.iter().copied().collect());
-            let allocated = allocated.map(|(vni, _)| *vni).filter(|vni| !explicit.contains(vni));
+            let allocated =
+                allocated.map(|(vni, _)| *vni).filter(|vni| !explicit_vnis.contains(vni));
             if let Some(overlay) = &mut network.overlay {
                 overlay.vni = overlay.vni.or(allocated);
             }
@@ -287,10 +289,6 @@ impl Desired {
     }
 
     /// Adds a peer.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts with other objects. Nothing is added then.
     pub fn add_peer(&mut self, origin: Origin, peer: config::Peer) -> Result<(), Vec<Problem>> {
         self.validator.add_peer(&peer)?;
         self.peers.push((origin, peer));
@@ -298,10 +296,6 @@ impl Desired {
     }
 
     /// Adds a remote, after its network and its peer.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts with other objects. Nothing is added then.
     pub fn add_remote(
         &mut self,
         origin: Origin,
@@ -313,10 +307,6 @@ impl Desired {
     }
 
     /// Adds a service, after its network.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts with other objects. Nothing is added then.
     pub fn add_service(
         &mut self,
         origin: Origin,
@@ -328,19 +318,11 @@ impl Desired {
     }
 
     /// Adds a network that was created at run time.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts with other objects. Nothing is added then.
     pub fn add_network(&mut self, network: config::Network) -> Result<(), Vec<Problem>> {
         self.insert_network(Origin::Api, network)
     }
 
     /// Adds an endpoint that was created at run time.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts with other objects. Nothing is added then.
     pub fn add_port(&mut self, port: config::Port) -> Result<(), Vec<Problem>> {
         self.insert_port(Origin::Api, port)
     }
@@ -363,8 +345,8 @@ impl Desired {
 }
 
 fn record_conflict(skipped: &mut Vec<Skipped>, name: &str, result: Result<(), Vec<Problem>>) {
-    let first = result.err().and_then(|problems| problems.into_iter().next());
+    let problem = result.err().and_then(|problems| problems.into_iter().next());
     skipped.extend(
-        first.map(|problem| Skipped::Clash { name: name.to_owned(), problem: Box::new(problem) }),
+        problem.map(|problem| Skipped::Clash { name: name.to_owned(), problem: Box::new(problem) }),
     );
 }

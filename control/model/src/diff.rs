@@ -194,8 +194,8 @@ fn diff_peer(old: &Model, new: &Arc<Peer>) -> Option<Change> {
     }
 }
 
-/// Merges the two sorted maps, since they may be large. Unchanged remotes are shared, and so
-/// compare equal by pointer.
+/// Adds the changes of remotes by merging the two sorted maps, which may be large. Unchanged
+/// remotes are shared, and so compare equal by pointer.
 fn diff_remotes(old: &Model, new: &Model, changes: &mut Vec<Change>) {
     let mut removed = Vec::new();
     let mut old_remotes = old.remotes.iter().peekable();

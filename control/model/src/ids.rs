@@ -84,9 +84,9 @@ impl IdPool {
     }
 
     fn retire(&mut self, id: u16) -> Result<(), Error> {
-        let allocated = self.range.contains(&id) && self.fresh.is_none_or(|fresh| id < fresh);
-        let in_use = allocated && !self.free.contains(&id) && self.retired.insert(id);
-        in_use.then_some(()).ok_or(Error::NotInUse { what: self.what, id })
+        let was_allocated = self.range.contains(&id) && self.fresh.is_none_or(|fresh| id < fresh);
+        let was_in_use = was_allocated && !self.free.contains(&id) && self.retired.insert(id);
+        was_in_use.then_some(()).ok_or(Error::NotInUse { what: self.what, id })
     }
 
     fn release(&mut self, id: u16) -> Result<(), Error> {
@@ -168,23 +168,15 @@ impl Ids {
         }
     }
 
-    /// Allocates a segment ID.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Exhausted`] if none is free.
+    /// Allocates a segment ID, if one is free.
     pub fn allocate_segment(&mut self) -> Result<SegmentId, Error> {
         self.segments.allocate().map(SegmentId)
     }
 
-    /// Allocates a port ID, and advances its generation.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Exhausted`] if none is free.
+    /// Allocates a port ID, if one is free, and advances its generation.
     pub fn allocate_port(&mut self) -> Result<PortId, Error> {
         let port = self.ports.allocate().map(PortId)?;
-        let next = self.generations.get(&port).map_or(PortGeneration::FIRST, |used| used.next());
+        let next = self.generations.get(&port).map_or(PortGeneration::FIRST, |last| last.next());
         self.generations.insert(port, next);
         Ok(port)
     }
@@ -194,38 +186,22 @@ impl Ids {
         self.generations.get(&port).copied().unwrap_or(PortGeneration::FIRST)
     }
 
-    /// Starts the grace period of a segment ID.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotInUse`] if it has no owner.
+    /// Starts the grace period of a segment ID, which must be in use.
     pub fn retire_segment(&mut self, id: SegmentId) -> Result<(), Error> {
         self.segments.retire(id.0)
     }
 
-    /// Starts the grace period of a port ID.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotInUse`] if it has no owner.
+    /// Starts the grace period of a port ID, which must be in use.
     pub fn retire_port(&mut self, id: PortId) -> Result<(), Error> {
         self.ports.retire(id.0)
     }
 
-    /// Ends the grace period of a segment ID.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotRetired`] if it is not retired.
+    /// Ends the grace period of a retired segment ID.
     pub fn release_segment(&mut self, id: SegmentId) -> Result<(), Error> {
         self.segments.release(id.0)
     }
 
-    /// Ends the grace period of a port ID.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotRetired`] if it is not retired.
+    /// Ends the grace period of a retired port ID.
     pub fn release_port(&mut self, id: PortId) -> Result<(), Error> {
         self.ports.release(id.0)
     }
@@ -269,8 +245,8 @@ mod tests {
     #[test]
     fn every_segment_id_can_be_allocated() {
         let mut ids = Ids::default();
-        let allocated: HashSet<_> = std::iter::from_fn(|| ids.allocate_segment().ok()).collect();
-        assert_eq!(allocated.len(), 65_535);
+        let segments: HashSet<_> = std::iter::from_fn(|| ids.allocate_segment().ok()).collect();
+        assert_eq!(segments.len(), 65_535);
         ids.retire_segment(SegmentId(7)).unwrap();
         let error = ids.allocate_segment().unwrap_err();
         assert_eq!(error, Error::Exhausted { what: "segment", total: 65_535, retired: 1 });
@@ -281,24 +257,24 @@ mod tests {
         #[test]
         fn allocated_ids_are_never_in_use_or_retired(steps in prop::collection::vec((0_u8..3, 0_usize..8), 1..257)) {
             let mut pool = IdPool::new("test", 3..=8);
-            let (mut owned, mut retired) = (Vec::new(), Vec::new());
+            let (mut owned_ids, mut retired_ids) = (Vec::new(), Vec::new());
             for (step, index) in steps {
                 match step {
                     0 => match pool.allocate() {
                         Ok(id) => {
-                            prop_assert!(!owned.contains(&id) && !retired.contains(&id));
+                            prop_assert!(!owned_ids.contains(&id) && !retired_ids.contains(&id));
                             prop_assert!((3..=8).contains(&id));
-                            owned.push(id);
+                            owned_ids.push(id);
                         }
-                        Err(_) => prop_assert_eq!(owned.len() + retired.len(), 6),
+                        Err(_) => prop_assert_eq!(owned_ids.len() + retired_ids.len(), 6),
                     },
-                    1 if index < owned.len() => {
-                        let id = owned.remove(index);
+                    1 if index < owned_ids.len() => {
+                        let id = owned_ids.remove(index);
                         prop_assert!(pool.retire(id).is_ok());
-                        retired.push(id);
+                        retired_ids.push(id);
                     }
-                    2 if index < retired.len() => {
-                        prop_assert!(pool.release(retired.remove(index)).is_ok());
+                    2 if index < retired_ids.len() => {
+                        prop_assert!(pool.release(retired_ids.remove(index)).is_ok());
                     }
                     _ => {}
                 }

@@ -94,8 +94,8 @@ impl Service {
 
     /// Its backends, including the removed ones that drain.
     pub fn targets(&self) -> impl Iterator<Item = &BackendTarget> {
-        let listed = self.spec.backends.iter().map(|backend| &backend.place);
-        listed.chain(self.removed.iter().map(|(target, _)| target))
+        let configured = self.spec.backends.iter().map(|backend| &backend.place);
+        configured.chain(self.removed.iter().map(|(target, _)| target))
     }
 
     /// The value of [`Service::removed`] for a service that replaces `old`, or that starts with these `drains`.
@@ -128,17 +128,17 @@ impl Service {
 
     /// Whether one of its backends is on this host.
     pub fn has_backend_here(&self, model: &Model) -> bool {
-        self.targets().any(|place| {
-            model.resident(self.segment, place).is_some_and(|resident| resident.endpoint.is_some())
+        self.targets().any(|target| {
+            model.resident(self.segment, target).is_some_and(|resident| resident.endpoint.is_some())
         })
     }
 
     /// The local backends that fail their health checks.
     pub fn failing_here(&self, model: &Model) -> impl Iterator<Item = &BackendTarget> {
-        let all = self.spec.backends.iter().zip(&self.standings);
-        let failing = all.filter(|(_, status)| status.is_failing);
-        failing.map(|(backend, _)| &backend.place).filter(|place| {
-            model.resident(self.segment, place).is_some_and(|resident| resident.endpoint.is_some())
+        let statuses = self.spec.backends.iter().zip(&self.standings);
+        let failing = statuses.filter(|(_, status)| status.is_failing);
+        failing.map(|(backend, _)| &backend.place).filter(|target| {
+            model.resident(self.segment, target).is_some_and(|resident| resident.endpoint.is_some())
         })
     }
 
@@ -155,20 +155,20 @@ impl Service {
             return old.standings.clone();
         }
         let status = |backend: &config::service::Backend| {
-            let drains = backend.state == State::Draining;
+            let is_draining = backend.state == State::Draining;
             // A backend that is added again starts a new drain. The clock may have been set back.
             let was_listed =
                 |old: &Self| old.spec.backends.iter().any(|other| other.place == backend.place);
-            let drain_start =
-                drains.then(|| drain_start(&backend.place).filter(|_| old.is_none_or(was_listed)));
+            let drain_start = is_draining
+                .then(|| drain_start(&backend.place).filter(|_| old.is_none_or(was_listed)));
             let since =
                 drain_start.map(|drain_start| drain_start.map_or(now, |since| since.min(now)));
-            let before = old.filter(|_| spec.health.is_some()).and_then(|old| {
+            let old_status = old.filter(|_| spec.health.is_some()).and_then(|old| {
                 let index =
                     old.spec.backends.iter().position(|other| other.place == backend.place)?;
                 old.standings.get(index)
             });
-            let is_failing = before.is_some_and(|before| before.is_failing);
+            let is_failing = old_status.is_some_and(|old_status| old_status.is_failing);
             BackendStatus {
                 drains_since: since,
                 is_drained: has_timed_out(spec, since, now),

@@ -12,8 +12,8 @@ use crate::{Change, Endpoint, Model, Remote};
 impl Model {
     /// The services of a segment, by name.
     pub fn services_of(&self, segment: SegmentId) -> impl Iterator<Item = &Arc<Service>> {
-        let from = self.listening.from(&(segment, String::new()));
-        from.take_while(move |((other, _), _)| *other == segment).map(|(_, service)| service)
+        let entries = self.listening.from(&(segment, String::new()));
+        entries.take_while(move |((other, _), _)| *other == segment).map(|(_, service)| service)
     }
 
     /// The services that have, or had, the changed endpoint or remote as a backend. May contain
@@ -49,8 +49,8 @@ impl Model {
         segment: SegmentId,
         target: BackendTarget,
     ) -> impl Iterator<Item = &Arc<Service>> {
-        let from = self.backend_entries.from(&(segment, target.clone(), String::new()));
-        let entries = from.take_while(move |((entry_segment, entry_target, _), ())| {
+        let tail = self.backend_entries.from(&(segment, target.clone(), String::new()));
+        let entries = tail.take_while(move |((entry_segment, entry_target, _), ())| {
             (*entry_segment, entry_target) == (segment, &target)
         });
         entries.filter_map(|((.., service), ())| self.services.get(service))

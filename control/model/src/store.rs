@@ -29,36 +29,32 @@ const FORMAT: u64 = 1;
 const FILE_NAME: &str = "heddle.redb";
 const RESERVE_NAME: &str = "reserve";
 
+// Files of earlier versions have only `META`, `LEASES`, `NETWORKS`, `ENDPOINTS` and `DEVICES`.
+
 /// Metadata of the file, such as its format.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 /// Network and address to the owner's name and the end of the quarantine, if any, in nanoseconds
 /// since the Unix epoch.
 const LEASES: TableDefinition<'_, (&str, &str), (&str, Option<u64>)> =
     TableDefinition::new("leases");
-/// Names to JSON bodies.
+// These five map object names to JSON bodies.
 const NETWORKS: TableDefinition<'_, &str, &str> = TableDefinition::new("networks");
-/// Names to JSON bodies.
 const ENDPOINTS: TableDefinition<'_, &str, &str> = TableDefinition::new("endpoints");
-/// Names to JSON bodies. Files of earlier versions have no such table.
 const PEERS: TableDefinition<'_, &str, &str> = TableDefinition::new("peers");
-/// Names to JSON bodies. Files of earlier versions have no such table.
 const REMOTES: TableDefinition<'_, &str, &str> = TableDefinition::new("remotes");
-/// Names to JSON bodies. Files of earlier versions have no such table.
 const SERVICES: TableDefinition<'_, &str, &str> = TableDefinition::new("services");
 /// Namespace and name to the alias of each device that heddle has created or is about to create.
 const DEVICES: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("devices");
 
-/// Overlay network names to VNIs. Files of earlier versions have no such table.
+/// Overlay network names to VNIs.
 const VNIS: TableDefinition<'_, &str, u32> = TableDefinition::new("vnis");
 
-/// Service and backend to the start of its drain, in nanoseconds since the Unix epoch. Files of
-/// earlier versions have no such table.
+/// Service and backend to the start of its drain, in nanoseconds since the Unix epoch.
 const DRAINS: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("drains");
 
-/// Service, protocol and target port to the allocated published port. Files of earlier versions
-/// have no such table.
+/// Service, protocol and target port to the allocated published port.
 const PUBLISHED: TableDefinition<'_, (&str, u8, u16), u16> = TableDefinition::new("published");
-/// Networks, tables and keys to the values of plugin data. Files of earlier versions have no such table.
+/// Network, table and key to a value of plugin data.
 const DATA: TableDefinition<'_, (&str, &str, &str), &str> = TableDefinition::new("data");
 
 /// An error in reading or writing the state.
@@ -178,31 +174,26 @@ pub enum Edit {
 /// The open state file. Only one process has it open at a time.
 #[derive(Debug)]
 pub struct Store {
-    /// Closed after a failed write, because redb accepts no further write until it is reopened.
+    /// `None` after a failed write, because redb accepts no further write until it is reopened.
     database: Option<Database>,
     path: PathBuf,
     /// Writes that are deferred until this process has taken over from the previous one.
-    held: Option<(Vec<Record>, Vec<Edit>)>,
+    deferred: Option<(Vec<Record>, Vec<Edit>)>,
     reserve: Reserve,
 }
 
 impl Store {
     /// Opens the state in `directory`, which is created if necessary.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Directory`], [`Error::InUse`], [`Error::Newer`], [`Error::Corrupt`] and
-    /// [`Error::Storage`].
     pub fn open(directory: &Path) -> Result<Self, Error> {
-        let failed = |source| Error::Directory { path: directory.to_owned(), source };
-        fs::create_dir_all(directory).map_err(failed)?;
+        let io_error = |source| Error::Directory { path: directory.to_owned(), source };
+        fs::create_dir_all(directory).map_err(io_error)?;
         let path = directory.join(FILE_NAME);
         let database = Some(open(&path)?);
         // Syncing the directory makes the file's name durable.
-        File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+        File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error)?;
         let reserve = Reserve::new(directory.join(RESERVE_NAME));
-        let mut store = Self { database, path, held: None, reserve };
-        store.prepare()?;
+        let mut store = Self { database, path, deferred: None, reserve };
+        store.init_tables()?;
         store.reserve.fill();
         Ok(store)
     }
@@ -212,50 +203,46 @@ impl Store {
     pub fn open_on(backend: impl redb::StorageBackend) -> Result<Self, Error> {
         // With an empty path, the database can't be reopened after a failure.
         let path = PathBuf::new();
-        let opened = Database::builder().create_with_backend(backend);
-        let database = Some(opened.map_err(|error| cannot_open(&path, error))?);
-        let store = Self { database, path, held: None, reserve: Reserve::default() };
-        store.prepare()?;
+        let result = Database::builder().create_with_backend(backend);
+        let database = Some(result.map_err(|error| open_error(&path, error))?);
+        let store = Self { database, path, deferred: None, reserve: Reserve::default() };
+        store.init_tables()?;
         Ok(store)
     }
 
-    /// Reads everything.
+    /// Reads the whole state except plugin data.
     ///
     /// # Errors
     ///
     /// [`Error::Corrupt`] for an invalid entry, and [`Error::Storage`].
     pub fn load(&self) -> Result<State, Error> {
-        let read = self.read()?;
-        let leases = self.rows(read.open_table(LEASES), |(network, address), (owner, until)| {
-            let invalid = |_| self.corrupt(format!("a lease has the invalid address {address:?}"));
-            let address = address.parse().map_err(invalid)?;
+        let txn = self.read()?;
+        let leases = self.rows(txn.open_table(LEASES), |(network, address), (owner, until)| {
+            let corrupt = |_| self.corrupt(format!("a lease has the invalid address {address:?}"));
+            let address = address.parse().map_err(corrupt)?;
             let lease =
                 Lease { owner: owner.to_owned(), rests_until: until.map(Duration::from_nanos) };
             Ok(Record { network: network.to_owned(), address, lease: Some(lease) })
         })?;
-        let sites = self.rows(read.open_table(DEVICES), |(netns, name), alias| {
+        let sites = self.rows(txn.open_table(DEVICES), |(netns, name), alias| {
             Ok(DeviceLocation { netns: netns.into(), name: name.into(), alias: alias.into() })
         })?;
-        let vnis = self.optional_rows(read.open_table(VNIS), |name, vni| {
-            let invalid =
+        let vnis = self.optional_rows(txn.open_table(VNIS), |name, vni| {
+            let corrupt =
                 || self.corrupt(format!("the network {name:?} has the invalid VNI {vni}"));
-            Ok((name.to_owned(), Vni::new(vni).ok_or_else(invalid)?))
+            Ok((name.to_owned(), Vni::new(vni).ok_or_else(corrupt)?))
         })?;
-        let drains = self.optional_rows(read.open_table(DRAINS), |(service, backend), since| {
+        let drains = self.optional_rows(txn.open_table(DRAINS), |(service, backend), since| {
             Ok(((service.to_owned(), BackendTarget::named(backend)), Duration::from_nanos(since)))
         })?;
         let published = self
-            .optional_rows(read.open_table(PUBLISHED), |(service, protocol, target), port| {
+            .optional_rows(txn.open_table(PUBLISHED), |(service, protocol, target), port| {
                 Ok(((service.to_owned(), protocol, target), port))
             })?;
-        Ok(State { leases, objects: self.load_objects(&read)?, sites, vnis, drains, published })
+        Ok(State { leases, objects: self.load_objects(&txn)?, sites, vnis, drains, published })
     }
 
     /// Reads the plugin data.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Storage`].
     pub fn load_data(&self) -> Result<Vec<(DataKey, String)>, Error> {
         self.optional_rows(self.read()?.open_table(DATA), |id, value| {
             let [network, table, key] = <[&str; 3]>::from(id).map(str::to_owned);
@@ -287,9 +274,9 @@ impl Store {
         table: Result<ReadOnlyTable<K, V>, TableError>,
         convert: impl Fn(K::SelfType<'_>, V::SelfType<'_>) -> Result<T, Error>,
     ) -> Result<Vec<T>, Error> {
-        let table = table.map_err(|e| self.failed(e))?;
-        let rows = table.iter().map_err(|e| self.failed(e))?.map(|row| {
-            let (key, value) = row.map_err(|e| self.failed(e))?;
+        let table = table.map_err(|e| self.error(e))?;
+        let rows = table.iter().map_err(|e| self.error(e))?.map(|row| {
+            let (key, value) = row.map_err(|e| self.error(e))?;
             convert(key.value(), value.value())
         });
         rows.collect()
@@ -314,24 +301,24 @@ impl Store {
     /// [`Error::Storage`]. The transaction may or may not be on disk then, which shows at the next
     /// start. A later write may succeed.
     pub fn write(&mut self, records: &[Record], edits: &[Edit]) -> Result<(), Error> {
-        if let Some((held_records, held_edits)) = &mut self.held {
-            held_records.extend_from_slice(records);
-            held_edits.extend_from_slice(edits);
+        if let Some((deferred_records, deferred_edits)) = &mut self.deferred {
+            deferred_records.extend_from_slice(records);
+            deferred_edits.extend_from_slice(edits);
             return Ok(());
         }
-        let mut written = self.try_write(records, edits);
-        if written.is_err() && edits.iter().any(Edit::is_removal) && self.reserve.release() {
-            written = self.try_write(records, edits);
+        let mut result = self.try_write(records, edits);
+        if result.is_err() && edits.iter().any(Edit::is_removal) && self.reserve.release() {
+            result = self.try_write(records, edits);
         }
         self.reserve.fill();
-        written
+        result
     }
 
     fn try_write(&mut self, records: &[Record], edits: &[Edit]) -> Result<(), Error> {
         if self.database.is_none() {
             self.database = Some(open(&self.path)?);
         }
-        let written = self.transaction(|write| {
+        let result = self.transaction(|write| {
             let mut leases = write.open_table(LEASES)?;
             for Record { network, address, lease } in records {
                 let key = (network.as_str(), &*address.to_string());
@@ -345,22 +332,18 @@ impl Store {
             }
             edits.iter().try_for_each(|edit| apply(write, edit))
         });
-        written.inspect_err(|_| self.database = None)
+        result.inspect_err(|_| self.database = None)
     }
 
     /// Defers all writes until [`release`](Self::release), because the previous process may still
     /// resume with the stored state.
     pub fn hold(&mut self) {
-        self.held.get_or_insert_default();
+        self.deferred.get_or_insert_default();
     }
 
     /// Writes the deferred changes, and stops deferring.
-    ///
-    /// # Errors
-    ///
-    /// As [`write`](Self::write).
     pub fn release(&mut self) -> Result<(), Error> {
-        match self.held.take() {
+        match self.deferred.take() {
             Some((records, edits)) if !(records.is_empty() && edits.is_empty()) => {
                 self.write(&records, &edits)
             }
@@ -374,12 +357,12 @@ impl Store {
     }
 
     fn read(&self) -> Result<ReadTransaction, Error> {
-        let database = self.database.as_ref().ok_or_else(|| self.closed())?;
-        database.begin_read().map_err(|error| self.failed(error))
+        let database = self.database.as_ref().ok_or_else(|| self.closed_error())?;
+        database.begin_read().map_err(|error| self.error(error))
     }
 
     /// Creates the tables of a new file, and rejects a format that this version does not know.
-    fn prepare(&self) -> Result<(), Error> {
+    fn init_tables(&self) -> Result<(), Error> {
         let found = self.format()?;
         match found {
             Some(FORMAT) => Ok(()),
@@ -400,9 +383,9 @@ impl Store {
         let read = self.read()?;
         let meta = match read.open_table(META) {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
-            table => table.map_err(|e| self.failed(e))?,
+            table => table.map_err(|e| self.error(e))?,
         };
-        let format = meta.get("format").map_err(|e| self.failed(e))?;
+        let format = meta.get("format").map_err(|e| self.error(e))?;
         Ok(format.map(|format| format.value()))
     }
 
@@ -410,22 +393,22 @@ impl Store {
         &self,
         change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), Error> {
-        let database = self.database.as_ref().ok_or_else(|| self.closed())?;
-        let write = database.begin_write().map_err(|e| self.failed(e))?;
-        change(&write).map_err(|e| self.failed(e))?;
+        let database = self.database.as_ref().ok_or_else(|| self.closed_error())?;
+        let write = database.begin_write().map_err(|e| self.error(e))?;
+        change(&write).map_err(|e| self.error(e))?;
         // A commit is durable before it returns (`Durability::Immediate`, the default).
-        write.commit().map_err(|e| self.failed(e))
+        write.commit().map_err(|e| self.error(e))
     }
 
-    fn closed(&self) -> Error {
-        self.failed(StorageError::PreviousIo)
+    fn closed_error(&self) -> Error {
+        self.error(StorageError::PreviousIo)
     }
 
     fn corrupt(&self, detail: String) -> Error {
         Error::Corrupt { path: self.path.clone(), detail }
     }
 
-    fn failed(&self, error: impl Into<redb::Error>) -> Error {
+    fn error(&self, error: impl Into<redb::Error>) -> Error {
         match error.into() {
             redb::Error::Corrupted(detail) => self.corrupt(detail),
             error @ redb::Error::TableTypeMismatch { .. } => self.corrupt(error.to_string()),
@@ -499,7 +482,7 @@ fn set<K: redb::Key, V: redb::Value>(
     Ok(())
 }
 
-/// Keeps the row if it belongs to a newer device of the same name.
+/// Removes a device's row, unless it belongs to a newer device of the same name.
 fn remove_device(write: &WriteTransaction, device: &DeviceLocation) -> Result<(), redb::Error> {
     let netns = device.netns.to_string_lossy();
     let key = (&*netns, device.name.as_str());
@@ -510,18 +493,18 @@ fn remove_device(write: &WriteTransaction, device: &DeviceLocation) -> Result<()
     Ok(())
 }
 
-/// Saturates in the year 2554.
+/// Converts a time to nanoseconds, saturating in the year 2554.
 fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 fn open(path: &Path) -> Result<Database, Error> {
     let mut builder = Database::builder();
-    let opened = builder.set_check_integrity_on_open(true).create(path);
-    opened.map_err(|error| cannot_open(path, error))
+    let result = builder.set_check_integrity_on_open(true).create(path);
+    result.map_err(|error| open_error(path, error))
 }
 
-fn cannot_open(path: &Path, error: DatabaseError) -> Error {
+fn open_error(path: &Path, error: DatabaseError) -> Error {
     let path = path.to_owned();
     match error {
         DatabaseError::DatabaseAlreadyOpen => Error::InUse { path },

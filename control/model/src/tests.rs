@@ -63,25 +63,25 @@ fn explicit_addresses_are_claimed_before_automatic_allocation() {
 
 #[test]
 fn replanning_the_same_state_changes_nothing() {
-    let first = plan(&Inventory::default(), BASE, 0).next;
-    let again = plan(&first, BASE, 5);
-    assert_eq!((again.changes, again.records), (vec![], vec![]));
+    let inventory = plan(&Inventory::default(), BASE, 0).next;
+    let replan = plan(&inventory, BASE, 5);
+    assert_eq!((replan.changes, replan.records), (vec![], vec![]));
 }
 
 #[test]
 fn addresses_survive_a_restart() {
-    let first = plan(&Inventory::default(), BASE, 0);
-    let restored = Inventory::new(Ipam::restore(QUARANTINE, first.records, secs(9)));
-    let second = plan(&restored, BASE, 9);
-    assert_eq!(second.next.model(), first.next.model());
-    assert_eq!(second.records, []);
+    let first_plan = plan(&Inventory::default(), BASE, 0);
+    let restored = Inventory::new(Ipam::restore(QUARANTINE, first_plan.records, secs(9)));
+    let second_plan = plan(&restored, BASE, 9);
+    assert_eq!(second_plan.next.model(), first_plan.next.model());
+    assert_eq!(second_plan.records, []);
 }
 
 #[test]
 fn removed_endpoint_retires_its_port_id_and_quarantines_its_addresses() {
-    let first = plan(&Inventory::default(), BASE, 0).next;
+    let inventory = plan(&Inventory::default(), BASE, 0).next;
     let (without_b, _) = BASE.rsplit_once("[[port]]").unwrap();
-    let Plan { mut next, changes, retired, .. } = plan(&first, without_b, 10);
+    let Plan { mut next, changes, retired, .. } = plan(&inventory, without_b, 10);
     assert!(matches!(&changes[..], [Change::EndpointRemoved(b)] if b.spec.name == "b"));
     assert_eq!(retired.ports, [PortId(2)]);
 
@@ -99,24 +99,25 @@ fn removed_endpoint_retires_its_port_id_and_quarantines_its_addresses() {
 
 #[test]
 fn changed_device_gets_a_new_port_id_but_changed_alias_does_not() {
-    let first = plan(&Inventory::default(), BASE, 0).next;
-    let moved = BASE.replace("name = \"b\"\nkind = \"memory\"", "name = \"b\"\nkind = \"pcap\"");
-    let second = plan(&first, &moved, 1);
-    assert_eq!(second.retired.ports, [PortId(2)]);
-    assert_eq!(second.next.model().endpoints["b"].id, PortId(3));
-    assert_eq!(addresses(&second.next, "b"), addresses(&first, "b"));
-    assert!(matches!(&second.changes[..], [Change::EndpointRemoved(_), Change::EndpointAdded(_)]));
+    let inventory = plan(&Inventory::default(), BASE, 0).next;
+    let new_device =
+        BASE.replace("name = \"b\"\nkind = \"memory\"", "name = \"b\"\nkind = \"pcap\"");
+    let replan = plan(&inventory, &new_device, 1);
+    assert_eq!(replan.retired.ports, [PortId(2)]);
+    assert_eq!(replan.next.model().endpoints["b"].id, PortId(3));
+    assert_eq!(addresses(&replan.next, "b"), addresses(&inventory, "b"));
+    assert!(matches!(&replan.changes[..], [Change::EndpointRemoved(_), Change::EndpointAdded(_)]));
 
-    let aliased = BASE.replace("name = \"b\"", "name = \"b\"\naliases = [\"db\"]");
-    let changes = plan(&first, &aliased, 1).changes;
+    let new_alias = BASE.replace("name = \"b\"", "name = \"b\"\naliases = [\"db\"]");
+    let changes = plan(&inventory, &new_alias, 1).changes;
     assert!(matches!(&changes[..], [Change::EndpointChanged { .. }]));
 }
 
 #[test]
 fn endpoints_are_readdressed_when_the_subnet_changes() {
-    let first = plan(&Inventory::default(), BASE, 0).next;
-    let other = BASE.replace("10.0.9.", "10.1.0.");
-    let Plan { next, changes, retired, .. } = plan(&first, &other, 1);
+    let inventory = plan(&Inventory::default(), BASE, 0).next;
+    let renumbered = BASE.replace("10.0.9.", "10.1.0.");
+    let Plan { next, changes, retired, .. } = plan(&inventory, &renumbered, 1);
     assert_eq!(addresses(&next, "b"), ["10.1.0.2/24", "fd00:9::3/64"]);
     assert_eq!(addresses(&next, "a"), ["10.1.0.3/24", "fd00:9::2/64"]);
     assert_eq!(retired, Retired::default());
@@ -127,8 +128,8 @@ fn endpoints_are_readdressed_when_the_subnet_changes() {
 
 #[test]
 fn removed_network_releases_its_leases_and_ids() {
-    let first = plan(&Inventory::default(), BASE, 0).next;
-    let Plan { next, changes, records, retired, .. } = plan(&first, "", 1);
+    let inventory = plan(&Inventory::default(), BASE, 0).next;
+    let Plan { next, changes, records, retired, .. } = plan(&inventory, "", 1);
     assert_eq!(next.ipam().leases().count(), 0);
     assert!(matches!(&changes[..], [.., Change::NetworkRemoved(_)]));
     assert_eq!((changes.len(), records.iter().filter(|r| r.lease.is_none()).count()), (3, 4));
@@ -152,8 +153,8 @@ fn gateway_mac_is_rejected_and_default_mac_collision_is_avoided() {
 
 #[test]
 fn address_exhaustion_is_reported_per_endpoint() {
-    let small = BASE.replace("10.0.9.0/24", "10.0.9.0/30").replace("10.0.9.2/24", "10.0.9.2/30");
-    let errors = Inventory::default().plan(&desired(&small), secs(0)).unwrap_err();
+    let text = BASE.replace("10.0.9.0/24", "10.0.9.0/30").replace("10.0.9.2/24", "10.0.9.2/30");
+    let errors = Inventory::default().plan(&desired(&text), secs(0)).unwrap_err();
     assert!(errors[0].to_string().contains("no address is left in 10.0.9.0/30"), "{errors:?}");
     assert_eq!(errors.len(), 1);
 }
@@ -224,16 +225,16 @@ kind = "memory"
 fn networks_of_one_parent_share_its_segments() {
     let next = plan(&Inventory::default(), WITH_PARENT, 0).next;
     let model = next.model();
-    let (uplink, all) = (&model.uplinks["eth1"], &model.networks["all"]);
+    let (uplink, trunked) = (&model.uplinks["eth1"], &model.networks["all"]);
     let (house, lan10) = (&model.networks["house"], &model.networks["lan10"]);
     assert_eq!((uplink.io, uplink.mtu.bytes()), (config::Io::AfPacket, 9000));
     assert_eq!(uplink.trunk.segment(0), house.id);
     assert_eq!(uplink.trunk.segment(1), house.id);
     assert_eq!(uplink.trunk.segment(10), lan10.id);
     assert_ne!(uplink.trunk.segment(20), SegmentId::NONE);
-    assert_eq!(all.trunk.as_deref(), Some(&*uplink.trunk));
+    assert_eq!(trunked.trunk.as_deref(), Some(&*uplink.trunk));
     assert_eq!((house.vlan, lan10.vlan), (Vid::new(1), Vid::new(10)));
-    assert_eq!((all.id, model.endpoints["vm"].segment), (SegmentId::NONE, SegmentId::NONE));
+    assert_eq!((trunked.id, model.endpoints["vm"].segment), (SegmentId::NONE, SegmentId::NONE));
     assert_eq!(model.endpoints["b"].segment, lan10.id);
     // `a` gets the range's first address after the router's. A trunk's endpoints get none.
     assert_eq!(addresses(&next, "a"), ["192.168.57.65/24"]);
@@ -249,14 +250,14 @@ fn networks_of_one_parent_share_its_segments() {
 
 #[test]
 fn explicit_io_backend_overrides_prefer_offload() {
-    let prefers = "prefer_offload = true";
-    for (first, second, expected) in [
+    let prefer_offload = "prefer_offload = true";
+    for (first_key, second_key, expected) in [
         ("", "", config::Io::Auto),
-        (prefers, "", config::Io::AfPacket),
-        (prefers, "io = \"af_xdp\"", config::Io::AfXdp),
-        ("io = \"af_xdp\"", prefers, config::Io::AfXdp),
+        (prefer_offload, "", config::Io::AfPacket),
+        (prefer_offload, "io = \"af_xdp\"", config::Io::AfXdp),
+        ("io = \"af_xdp\"", prefer_offload, config::Io::AfXdp),
     ] {
-        let text = [(1, first), (2, second)].map(|(vlan, key)| {
+        let text = [(1, first_key), (2, second_key)].map(|(vlan, key)| {
             format!(
                 "[[network]]\nname = \"n{vlan}\"\ndriver = \"vlan\"\nparent = \"eth1\"\n\
                  vlan = {vlan}\n{key}\n"
@@ -269,30 +270,30 @@ fn explicit_io_backend_overrides_prefer_offload() {
 
 #[test]
 fn uplink_is_updated_and_removed_with_its_networks() {
-    let first = plan(&Inventory::default(), WITH_PARENT, 0).next;
-    let uplink = Arc::clone(&first.model().uplinks["eth1"]);
-    let smaller = WITH_PARENT.replace("trunk = [10, 20]", "trunk = [10]");
-    let Plan { next, changes, retired, .. } = plan(&first, &smaller, 1);
+    let inventory = plan(&Inventory::default(), WITH_PARENT, 0).next;
+    let uplink = Arc::clone(&inventory.model().uplinks["eth1"]);
+    let fewer_vlans = WITH_PARENT.replace("trunk = [10, 20]", "trunk = [10]");
+    let Plan { next, changes, retired, .. } = plan(&inventory, &fewer_vlans, 1);
     assert!(matches!(
         &changes[..],
         [Change::UplinkChanged { old, new }, Change::NetworkChanged { .. }]
             if old.id == new.id && new.trunk.segment(20) == SegmentId::NONE
     ));
     assert_eq!(retired.segments, [uplink.trunk.segment(20)]);
-    assert_eq!(next.model().endpoints["vm"].id, first.model().endpoints["vm"].id);
+    assert_eq!(next.model().endpoints["vm"].id, inventory.model().endpoints["vm"].id);
 
     // Renaming a VLAN network keeps its segment.
     let renamed = WITH_PARENT.replace("\"lan10\"", "\"ten\"");
-    let Plan { next, changes, retired, .. } = plan(&first, &renamed, 1);
-    assert_eq!(next.model().networks["ten"].id, first.model().networks["lan10"].id);
+    let Plan { next, changes, retired, .. } = plan(&inventory, &renamed, 1);
+    assert_eq!(next.model().networks["ten"].id, inventory.model().networks["lan10"].id);
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 1));
     assert!(matches!(
         &changes[..],
         [Change::NetworkRemoved(_), Change::NetworkAdded(_), Change::EndpointChanged { .. }]
     ));
 
-    let moved = WITH_PARENT.replace("vlan = 10", "vlan = 11");
-    let Plan { changes, retired, .. } = plan(&first, &moved, 1);
+    let other_vlan = WITH_PARENT.replace("vlan = 10", "vlan = 11");
+    let Plan { changes, retired, .. } = plan(&inventory, &other_vlan, 1);
     assert!(matches!(
         &changes[..],
         [
@@ -307,29 +308,29 @@ fn uplink_is_updated_and_removed_with_its_networks() {
     // retired.
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 2));
 
-    let Plan { next, changes, retired, .. } = plan(&first, BASE, 1);
+    let Plan { next, changes, retired, .. } = plan(&inventory, BASE, 1);
     assert!(next.model().uplinks.is_empty());
-    let removed = changes.iter().filter(|change| change.is_removal()).count();
-    assert_eq!((removed, retired.segments.len(), retired.ports.len()), (5 + 2, 3, 7));
+    let removals = changes.iter().filter(|change| change.is_removal()).count();
+    assert_eq!((removals, retired.segments.len(), retired.ports.len()), (5 + 2, 3, 7));
     assert!(retired.ports.contains(&uplink.id));
 }
 
 #[test]
 fn merging_native_and_untagged_vlans_keeps_the_untagged_segment() {
-    let apart = WITH_PARENT.replace("native = 1", "").replace("vlan = 10", "vlan = 1");
-    let first = plan(&Inventory::default(), &apart, 0).next;
-    let house = first.model().networks["house"].id;
-    let one = first.model().networks["lan10"].id;
-    assert_ne!(house, one);
-    let together = WITH_PARENT.replace("vlan = 10", "vlan = 11");
-    let second = plan(&first, &together, 1);
-    assert_eq!(second.next.model().networks["house"].id, house);
-    assert_eq!(second.next.model().uplinks["eth1"].trunk.segment(1), house);
-    assert_eq!(second.retired.segments, [one]);
+    let separate = WITH_PARENT.replace("native = 1", "").replace("vlan = 10", "vlan = 1");
+    let inventory = plan(&Inventory::default(), &separate, 0).next;
+    let house = inventory.model().networks["house"].id;
+    let vlan1 = inventory.model().networks["lan10"].id;
+    assert_ne!(house, vlan1);
+    let merged = WITH_PARENT.replace("vlan = 10", "vlan = 11");
+    let merge_plan = plan(&inventory, &merged, 1);
+    assert_eq!(merge_plan.next.model().networks["house"].id, house);
+    assert_eq!(merge_plan.next.model().uplinks["eth1"].trunk.segment(1), house);
+    assert_eq!(merge_plan.retired.segments, [vlan1]);
     // Splitting them again needs a new segment.
-    let third = plan(&second.next, &apart, 2).next;
-    assert_eq!(third.model().networks["house"].id, house);
-    assert_ne!(third.model().networks["lan10"].id, house);
+    let after_split = plan(&merge_plan.next, &separate, 2).next;
+    assert_eq!(after_split.model().networks["house"].id, house);
+    assert_ne!(after_split.model().networks["lan10"].id, house);
 }
 
 /// A configuration with up to three networks, with or without a parent, and up to nine endpoints.
@@ -348,11 +349,11 @@ fn config_text() -> impl Strategy<Value = String> {
                      subnets = [\"10.0.{n}.0/28\", \"fd00:{n}::/64\"]\n"
                 )
             };
-            let (mut names, mut fixed) = (BTreeSet::new(), BTreeSet::new());
+            let (mut names, mut used_addresses) = (BTreeSet::new(), BTreeSet::new());
             let ports = ports.into_iter().filter(|(name, network, host)| {
                 networks.contains_key(network)
                     && names.insert(*name)
-                    && host.is_none_or(|host| fixed.insert((*network, host)))
+                    && host.is_none_or(|host| used_addresses.insert((*network, host)))
             });
             let port = |(name, network, host): (u8, u8, Option<u8>)| {
                 let address = host
@@ -383,7 +384,7 @@ proptest! {
     #[test]
     fn plans_keep_ids_and_addresses_unique_and_restorable(configs in prop::collection::vec((config_text(), 0_u64..40), 1..17)) {
         let (mut inventory, mut now) = (Inventory::default(), 0);
-        let mut stored = std::collections::BTreeMap::new();
+        let mut stored_leases = std::collections::BTreeMap::new();
         let mut retired_ports: HashSet<PortId> = HashSet::new();
         let mut retired_segments: HashSet<SegmentId> = HashSet::new();
         for (config_text, pause) in configs {
@@ -398,27 +399,27 @@ proptest! {
             prop_assert_eq!(segments(model).len(), model.networks.len());
             prop_assert!(segments(model).is_disjoint(&retired_segments));
             prop_assert!(ids.is_disjoint(&retired_ports));
-            let mut seen = HashSet::new();
+            let mut seen_addresses = HashSet::new();
             for endpoint in model.endpoints.values() {
                 prop_assert_eq!(endpoint.segment, model.networks[&endpoint.spec.network].id);
                 prop_assert_eq!(endpoint.addresses.len(), 2);
-                let unique = seen.insert((endpoint.segment, endpoint.mac.to_string()));
-                prop_assert!(unique);
+                let is_unique = seen_addresses.insert((endpoint.segment, endpoint.mac.to_string()));
+                prop_assert!(is_unique);
                 for net in &endpoint.addresses {
-                    let unique = seen.insert((endpoint.segment, net.to_string()));
-                    prop_assert!(unique);
+                    let is_unique = seen_addresses.insert((endpoint.segment, net.to_string()));
+                    prop_assert!(is_unique);
                     let lease = plan.next.ipam().lease(&endpoint.spec.network, net.addr());
                     prop_assert_eq!(&lease.unwrap().owner, &endpoint.spec.name);
                 }
             }
-            let removed = &port_ids(inventory.model()) - &ids;
-            prop_assert_eq!(&removed, &plan.retired.ports.iter().copied().collect());
-            let removed = &segments(inventory.model()) - &segments(model);
-            prop_assert_eq!(&removed, &plan.retired.segments.iter().copied().collect());
+            let removed_ids = &port_ids(inventory.model()) - &ids;
+            prop_assert_eq!(&removed_ids, &plan.retired.ports.iter().copied().collect());
+            let removed_ids = &segments(inventory.model()) - &segments(model);
+            prop_assert_eq!(&removed_ids, &plan.retired.segments.iter().copied().collect());
             for record in plan.records {
-                stored.insert((record.network.clone(), record.address), record);
+                stored_leases.insert((record.network.clone(), record.address), record);
             }
-            let restored = Ipam::restore(QUARANTINE, stored.values().cloned(), secs(now));
+            let restored = Ipam::restore(QUARANTINE, stored_leases.values().cloned(), secs(now));
             prop_assert!(restored.leases().eq(plan.next.ipam().leases()));
             inventory = plan.next;
             retired_ports.extend(&plan.retired.ports);
@@ -434,26 +435,26 @@ proptest! {
 
 #[test]
 fn explicit_address_moves_to_another_endpoint_without_quarantine() {
-    let first = plan(&Inventory::default(), BASE, 0).next;
+    let inventory = plan(&Inventory::default(), BASE, 0).next;
     let renamed = BASE.replace("name = \"b\"", "name = \"c\"");
-    let next = plan(&first, &renamed, 1).next;
+    let next = plan(&inventory, &renamed, 1).next;
     assert_eq!(addresses(&next, "c")[0], "10.0.9.2/24");
     assert!(next.model().endpoints.get("b").is_none());
 }
 
 #[test]
 fn default_mac_of_an_existing_endpoint_cannot_be_taken() {
-    let first = plan(&Inventory::default(), BASE, 0).next;
-    let [mac, other] = ["02:42:0a:00:09:03", "02:42:0a:00:09:07"];
+    let inventory = plan(&Inventory::default(), BASE, 0).next;
+    let [mac, free_mac] = ["02:42:0a:00:09:03", "02:42:0a:00:09:07"];
     let with_new_port = |mac| {
         format!(
             "{BASE}[[port]]\nnetwork = \"lan\"\nname = \"c\"\nkind = \"memory\"\nmac = \"{mac}\"\n"
         )
     };
-    let errors = first.plan(&desired(&with_new_port(mac)), secs(1)).unwrap_err();
+    let errors = inventory.plan(&desired(&with_new_port(mac)), secs(1)).unwrap_err();
     assert!(matches!(&errors[..], [PlanError::TakenMac { owner, .. }] if owner == "a"));
-    let both = plan(&first, &with_new_port(other), 1).next;
+    let extended = plan(&inventory, &with_new_port(free_mac), 1).next;
     // Existing endpoints keep their MAC addresses.
-    let next = plan(&both, &with_new_port(other), 2).next;
-    assert_eq!(next.model(), both.model());
+    let next = plan(&extended, &with_new_port(free_mac), 2).next;
+    assert_eq!(next.model(), extended.model());
 }

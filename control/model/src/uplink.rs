@@ -156,8 +156,8 @@ impl<'d> UplinkSpec<'d> {
         };
         let untagged = untagged.map(|ageing| (Tagging::Native(self.native), ageing));
         let tagged = self.vlans.into_iter().map(|(vid, ageing)| (Tagging::Tagged(vid), ageing));
-        let all = untagged.into_iter().chain(tagged);
-        all.map(|(tagging, ageing)| (tagging, ageing.interval())).collect()
+        let segments = untagged.into_iter().chain(tagged);
+        segments.map(|(tagging, ageing)| (tagging, ageing.interval())).collect()
     }
 }
 
@@ -166,7 +166,7 @@ impl Ageing {
         match (self, other) {
             (Self::Access(_), _) => self,
             (_, Self::Access(_)) => other,
-            (Self::Trunk(one), Self::Trunk(other)) => Self::Trunk(one.max(other)),
+            (Self::Trunk(a), Self::Trunk(other)) => Self::Trunk(a.max(other)),
         }
     }
 

@@ -36,7 +36,7 @@ const PORT_COUNTERS: [PortCounter; 17] = [
     ("af_xdp_quarantined_frames_total", "af_xdp.quarantined", |c| c.af_xdp.map(|x| x.quarantined)),
 ];
 
-const DROPPED: &str = "Dropped frames by reason; `heddle show drops` explains each reason.";
+const DROPS_HELP: &str = "Dropped frames by reason; `heddle show drops` explains each reason.";
 
 /// A DNS counter: the family name, its HELP text and an accessor.
 type DnsCounter = (&'static str, &'static str, fn(&Questions) -> u64);
@@ -56,18 +56,18 @@ const DNS_COUNTERS: [DnsCounter; 9] = [
 /// Formats a snapshot.
 pub(super) fn page(snapshot: &MetricsSnapshot) -> String {
     let mut page = Page::default();
-    host(&mut page, snapshot);
-    workers(&mut page, snapshot);
-    ports(&mut page, snapshot);
-    networks(&mut page, snapshot);
-    peers(&mut page, snapshot);
-    services(&mut page, snapshot);
-    dns(&mut page, snapshot);
-    cluster(&mut page, snapshot);
+    write_host(&mut page, snapshot);
+    write_workers(&mut page, snapshot);
+    write_ports(&mut page, snapshot);
+    write_networks(&mut page, snapshot);
+    write_peers(&mut page, snapshot);
+    write_services(&mut page, snapshot);
+    write_dns(&mut page, snapshot);
+    write_cluster(&mut page, snapshot);
     page.into_text()
 }
 
-fn host(page: &mut Page, snapshot: &MetricsSnapshot) {
+fn write_host(page: &mut Page, snapshot: &MetricsSnapshot) {
     let pid = std::process::id();
     let cpu = dataplane::procfs::cpu_time(pid).unwrap_or_default().as_secs_f64();
     let memory = dataplane::procfs::own_memory(pid).unwrap_or_default();
@@ -85,17 +85,17 @@ fn host(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.gauges("metrics_omitted", help, omitted);
 }
 
-fn workers(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let named = snapshot.workers.iter().map(|worker| (worker.worker.to_string(), worker));
-    let all: Vec<(String, &Worker)> = named.collect();
-    let each = || all.iter().map(|(name, worker)| ([("worker", &**name)], worker));
+fn write_workers(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let names = snapshot.workers.iter().map(|worker| (worker.worker.to_string(), worker));
+    let workers: Vec<(String, &Worker)> = names.collect();
+    let labelled = || workers.iter().map(|(name, worker)| ([("worker", &**name)], worker));
     let help = "Batches processed by the pipeline.";
-    page.counters("worker_batches_total", help, each().map(|(l, worker)| (l, worker.batches)));
+    page.counters("worker_batches_total", help, labelled().map(|(l, worker)| (l, worker.batches)));
     let help = "Packets processed by the pipeline.";
-    page.counters("worker_packets_total", help, each().map(|(l, worker)| (l, worker.packets)));
+    page.counters("worker_packets_total", help, labelled().map(|(l, worker)| (l, worker.packets)));
     let help = "Times that the worker went to sleep.";
-    page.counters("worker_sleeps_total", help, each().map(|(l, worker)| (l, worker.sleeps)));
-    let asleep = each().map(|(labels, worker)| (labels, worker.asleep_seconds));
+    page.counters("worker_sleeps_total", help, labelled().map(|(l, worker)| (l, worker.sleeps)));
+    let asleep = labelled().map(|(labels, worker)| (labels, worker.asleep_seconds));
     page.counters("worker_asleep_seconds_total", "Time that the worker spent asleep.", asleep);
 }
 
@@ -103,16 +103,16 @@ fn labels(row: &Row) -> [Label<'_>; 2] {
     [("port", &row.port), ("network", &row.network)]
 }
 
-fn ports(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let served = snapshot.ports.iter().map(|row| (labels(row), row.served));
+fn write_ports(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let samples = snapshot.ports.iter().map(|row| (labels(row), row.served));
     let help = "Whether the port forwards frames: 0 while its container or device is missing.";
-    page.gauges("port_served", help, served);
+    page.gauges("port_served", help, samples);
     let rows = snapshot.ports.iter().map(|row| (labels(row), &row.counts));
-    port_counters(page, "port", &rows.collect::<Vec<_>>());
+    write_port_counters(page, "port", &rows.collect::<Vec<_>>());
 }
 
 /// Adds the counter families of ports or tunnels.
-fn port_counters<'r, L: AsRef<[Label<'r>]>>(
+fn write_port_counters<'r, L: AsRef<[Label<'r>]>>(
     page: &mut Page,
     prefix: &str,
     rows: &[(L, &'r Counts)],
@@ -127,7 +127,7 @@ fn port_counters<'r, L: AsRef<[Label<'r>]>>(
             .iter()
             .map(move |(reason, count)| (with_reason(labels.as_ref(), reason), count))
     });
-    page.counters(&format!("{prefix}_dropped_packets_total"), DROPPED, drops);
+    page.counters(&format!("{prefix}_dropped_packets_total"), DROPS_HELP, drops);
 }
 
 /// Appends the label `reason`.
@@ -135,26 +135,28 @@ fn with_reason<'r>(labels: &[Label<'r>], reason: &'r str) -> Vec<Label<'r>> {
     labels.iter().copied().chain([("reason", reason)]).collect()
 }
 
-fn networks(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let each = || snapshot.networks.iter().map(|network| ([("network", &*network.name)], network));
-    let endpoints = each().map(|(labels, network)| (labels, network.endpoints));
+fn write_networks(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let by_name =
+        || snapshot.networks.iter().map(|network| ([("network", &*network.name)], network));
+    let endpoints = by_name().map(|(labels, network)| (labels, network.endpoints));
     page.gauges("network_endpoints", "Endpoints of this host in the network.", endpoints);
-    let left = snapshot.networks.iter().flat_map(|network| {
-        let left = network.left.iter();
-        left.map(|(range, left)| ([("network", &*network.name), ("range", &**range)], left))
+    let free_counts = snapshot.networks.iter().flat_map(|network| {
+        let free_counts = network.free_addresses.iter();
+        free_counts
+            .map(|(range, count)| ([("network", &*network.name), ("range", &**range)], count))
     });
     let help = "Free addresses in an allocation range.";
-    page.gauges("network_free_addresses", help, left);
-    let received = each().map(|(labels, network)| (labels, network.received));
+    page.gauges("network_free_addresses", help, free_counts);
+    let received = by_name().map(|(labels, network)| (labels, network.received));
     let help = "Packets received by heddle's host stack.";
     page.counters("host_stack_received_packets_total", help, received);
-    let sent = each().map(|(labels, network)| (labels, network.sent));
+    let sent = by_name().map(|(labels, network)| (labels, network.sent));
     let help = "Packets sent by heddle's host stack.";
     page.counters("host_stack_transmitted_packets_total", help, sent);
-    let drops = each().flat_map(|(labels, network)| {
+    let drops = by_name().flat_map(|(labels, network)| {
         network.drops.iter().map(move |(reason, count)| (with_reason(&labels, reason), count))
     });
-    page.counters("host_stack_dropped_packets_total", DROPPED, drops);
+    page.counters("host_stack_dropped_packets_total", DROPS_HELP, drops);
     let learned = [(NONE, snapshot.learned_macs)];
     page.gauges("learned_addresses", descriptions::of("stations"), learned);
     let outcomes = snapshot.learning.named().map(|(name, count)| ([("outcome", name)], count));
@@ -166,13 +168,13 @@ fn networks(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.gauges("multicast_listeners", help, [(NONE, snapshot.listeners)]);
 }
 
-fn peers(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let each = || snapshot.peers.iter().map(|(peer, _)| ([("peer", &*peer.name)], peer));
-    let reached = each().map(|(labels, peer)| (labels, u8::from(peer.reason.is_none())));
-    page.gauges("peer_routed", "Whether there is a route to the peer.", reached);
-    let mtus = each().map(|(labels, peer)| (labels, peer.mtu));
+fn write_peers(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let labelled = || snapshot.peers.iter().map(|(peer, _)| ([("peer", &*peer.name)], peer));
+    let samples = labelled().map(|(labels, peer)| (labels, u8::from(peer.reason.is_none())));
+    page.gauges("peer_routed", "Whether there is a route to the peer.", samples);
+    let mtus = labelled().map(|(labels, peer)| (labels, peer.mtu));
     page.gauges("peer_mtu_bytes", "The largest inner packet sent to the peer.", mtus);
-    let round_trips = each().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
+    let round_trips = labelled().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
     let round_trips = round_trips.map(|(l, us)| (l, Duration::from_micros(us).as_secs_f64()));
     page.gauges(
         "peer_round_trip_seconds",
@@ -180,38 +182,38 @@ fn peers(page: &mut Page, snapshot: &MetricsSnapshot) {
         round_trips,
     );
     let rows = snapshot.peers.iter().map(|(peer, counts)| ([("peer", &*peer.name)], counts));
-    port_counters(page, "peer", &rows.collect::<Vec<_>>());
-    associations(page, snapshot);
-    keys(page, snapshot);
+    write_port_counters(page, "peer", &rows.collect::<Vec<_>>());
+    write_associations(page, snapshot);
+    write_keys(page, snapshot);
 }
 
-fn associations(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let each = || {
+fn write_associations(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let labelled = || {
         snapshot
             .sas
             .iter()
             .map(|sa| ([("peer", &*sa.peer), ("direction", &*sa.direction), ("spi", &*sa.spi)], sa))
     };
     let help = "Packets that a security association has encrypted or decrypted.";
-    page.counters("sa_packets_total", help, each().map(|(labels, sa)| (labels, sa.packets)));
+    page.counters("sa_packets_total", help, labelled().map(|(labels, sa)| (labels, sa.packets)));
     let help = "Bytes that a security association has encrypted or decrypted.";
-    page.counters("sa_bytes_total", help, each().map(|(labels, sa)| (labels, sa.bytes)));
+    page.counters("sa_bytes_total", help, labelled().map(|(labels, sa)| (labels, sa.bytes)));
 }
 
-fn keys(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let each = || snapshot.keys.iter().map(|peer| ([("peer", &*peer.name)], peer));
-    let ages = each().filter_map(|(labels, peer)| Some((labels, peer.age?)));
+fn write_keys(page: &mut Page, snapshot: &MetricsSnapshot) {
+    let labelled = || snapshot.keys.iter().map(|peer| ([("peer", &*peer.name)], peer));
+    let ages = labelled().filter_map(|(labels, peer)| Some((labels, peer.age?)));
     let help = "Age of the keys shared with the peer.";
     page.gauges("key_age_seconds", help, ages);
-    let left = each().filter_map(|(labels, peer)| Some((labels, peer.left?)));
+    let lifetimes = labelled().filter_map(|(labels, peer)| Some((labels, peer.left?)));
     let help = "Time until the keys shared with the peer expire unless they are renewed.";
-    page.gauges("key_remaining_seconds", help, left);
-    let failing = each().map(|(labels, peer)| (labels, u8::from(peer.failure.is_some())));
+    page.gauges("key_remaining_seconds", help, lifetimes);
+    let failures = labelled().map(|(labels, peer)| (labels, u8::from(peer.failure.is_some())));
     let help = "Whether the last key negotiation with the peer failed.";
-    page.gauges("key_agreement_failing", help, failing);
+    page.gauges("key_agreement_failing", help, failures);
 }
 
-fn services(page: &mut Page, snapshot: &MetricsSnapshot) {
+fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
     // A backend of several listeners gets the sum of their connections.
     let mut backends: BTreeMap<[Label<'_>; 3], (u8, usize)> = BTreeMap::new();
     for listener in &snapshot.services.services {
@@ -243,7 +245,7 @@ fn services(page: &mut Page, snapshot: &MetricsSnapshot) {
     }
 }
 
-fn dns(page: &mut Page, snapshot: &MetricsSnapshot) {
+fn write_dns(page: &mut Page, snapshot: &MetricsSnapshot) {
     for (name, help, count) in DNS_COUNTERS {
         page.counters(name, help, [(NONE, count(&snapshot.dns_queries))]);
     }
@@ -254,7 +256,7 @@ fn dns(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.gauges("dns_containers", help, containers);
 }
 
-fn cluster(page: &mut Page, snapshot: &MetricsSnapshot) {
+fn write_cluster(page: &mut Page, snapshot: &MetricsSnapshot) {
     let View { host, members, refused, convergence } = &snapshot.cluster;
     let Some(local_host) = host else { return };
     let mut hosts: BTreeMap<[Label<'_>; 2], usize> = BTreeMap::new();
@@ -263,9 +265,9 @@ fn cluster(page: &mut Page, snapshot: &MetricsSnapshot) {
         *hosts.entry(labels).or_default() += 1;
     }
     page.gauges("cluster_hosts", "Cluster members, as seen from this host.", &hosts);
-    let leads = members.iter().any(|member| member.host == *local_host && member.leads);
+    let is_leader = members.iter().any(|member| member.host == *local_host && member.leads);
     let help = "Whether this host is the Raft leader.";
-    page.gauges("cluster_leads", help, [(NONE, u8::from(leads))]);
+    page.gauges("cluster_leads", help, [(NONE, u8::from(is_leader))]);
     let help = "Gossip datagrams that failed authentication or were malformed.";
     page.counters("cluster_refused_datagrams_total", help, [(NONE, refused)]);
     let seconds = |us: u64| [(NONE, Duration::from_micros(us).as_secs_f64())];

@@ -43,10 +43,6 @@ pub struct Metrics {
 impl Metrics {
     /// Starts serving metrics on `address`, if there is one, in the calling thread's network
     /// namespace. On return the listener accepts connections, unless the address is in use.
-    ///
-    /// # Errors
-    ///
-    /// If the thread can't be started.
     pub fn start(address: Option<SocketAddr>) -> io::Result<Self> {
         let (sender, requests) = unbounded_channel();
         let thread = address.map(|address| serve(address, sender)).transpose()?;
@@ -74,11 +70,11 @@ fn serve(
         Ok(listener)
     });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (confined, is_confined) = mpsc::channel();
+    let (ready_sender, ready_receiver) = mpsc::channel();
     let thread =
         ServiceThread::start("metrics", move |mut shutdown: UnboundedReceiver<Infallible>| {
             confine(SandboxProfile::Serve);
-            let _ = confined.send(());
+            let _ = ready_sender.send(());
             LocalSet::new().block_on(&runtime, async {
                 tokio::select! {
                     _ = shutdown.recv() => {}
@@ -87,6 +83,6 @@ fn serve(
             });
         })?;
     // heddle must not report readiness before this thread is sandboxed.
-    let _ = is_confined.recv();
+    let _ = ready_receiver.recv();
     Ok(thread)
 }

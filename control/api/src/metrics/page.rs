@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn families_are_written_with_their_labels() {
+    fn metric_families_are_written_with_escaped_labels() {
         let mut page = Page::default();
         let samples =
             [([("port", "a"), ("reason", "runt")], 67), ([("port", "q\"\\\n"), ("reason", "")], 1)];

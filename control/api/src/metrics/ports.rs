@@ -49,7 +49,7 @@ pub(super) fn read<'p>(
             port: port.label(model),
             network: networks(&port.owner, model),
             served: is_served(port).into(),
-            counts: series(port),
+            counts: port_counts(port),
         };
         return ports.map(row).collect();
     }
@@ -58,8 +58,8 @@ pub(super) fn read<'p>(
     sums.get_or_insert_default().update(ports)
 }
 
-/// The underlay has the XDP series in every I/O mode, since it changes its mode at run time.
-fn series(port: &Port) -> Counts {
+/// A port's counters. The underlay has the XDP series in every I/O mode, since its mode can change.
+fn port_counts(port: &Port) -> Counts {
     let mut counts = of_port(port);
     if matches!(port.owner, Owner::Underlay(_)) {
         counts.xdp.get_or_insert_default();
@@ -73,22 +73,22 @@ impl Sums {
         &mut self,
         ports: impl Iterator<Item = (String, bool, CountersByWorker)>,
     ) -> Vec<Row> {
-        let before = self.0.values_mut().map(|sum| {
+        let old_sums = self.0.values_mut().map(|sum| {
             sum.served = 0;
             (Arc::clone(&sum.removed), mem::take(&mut sum.ports))
         });
-        let before: Vec<_> = before.collect();
-        let mut present = HashSet::new();
+        let old_sums: Vec<_> = old_sums.collect();
+        let mut live_counters = HashSet::new();
         for (network, is_served, counters) in ports {
-            present.extend(counters.first().map(Arc::as_ptr));
+            live_counters.extend(counters.first().map(Arc::as_ptr));
             let sum = self.0.entry(network).or_default();
             sum.served += usize::from(is_served);
             sum.ports.push(counters);
         }
         let is_present = |port: &CountersByWorker| {
-            port.first().is_some_and(|first| present.contains(&Arc::as_ptr(first)))
+            port.first().is_some_and(|first| live_counters.contains(&Arc::as_ptr(first)))
         };
-        for (sum, ports) in before {
+        for (sum, ports) in old_sums {
             for port in ports.iter().filter(|port| !is_present(port)) {
                 port.iter().for_each(|counters| sum.absorb(counters));
             }
@@ -100,9 +100,9 @@ impl Sums {
 
 impl Sum {
     fn row(&self, network: &str) -> Row {
-        let all = self.ports.iter().flatten().chain([&self.removed]).cloned().collect::<Vec<_>>();
+        let parts = self.ports.iter().flatten().chain([&self.removed]).cloned().collect::<Vec<_>>();
         let (port, network) = (String::new(), network.to_owned());
-        Row { port, network, served: self.served, counts: counts(&all) }
+        Row { port, network, served: self.served, counts: counts(&parts) }
     }
 }
 
@@ -121,7 +121,7 @@ mod tests {
             counters.iter().for_each(|counters| counters.rx_packets.add(packets));
             counters
         };
-        let (one, other, third) = (port(67), port(257), port(1));
+        let (port1, port2, port3) = (port(67), port(257), port(1));
         let mut sums = Sums::default();
         let mut update = |ports: &[(&str, &CountersByWorker)]| {
             let ports = ports.iter().map(|&(name, port)| (name.to_owned(), true, port.clone()));
@@ -130,10 +130,10 @@ mod tests {
             rows.into_iter().map(row).collect::<Vec<_>>()
         };
         let row = |network: &str, served, packets| (network.to_owned(), served, packets);
-        assert_eq!(update(&[("a", &one), ("b", &other)]), [row("a", 1, 134), row("b", 1, 514)]);
+        assert_eq!(update(&[("a", &port1), ("b", &port2)]), [row("a", 1, 134), row("b", 1, 514)]);
         // Packets counted between the last scrape and the removal are included.
-        one[1].rx_packets.add(3);
-        assert_eq!(update(&[("a", &third), ("b", &other)]), [row("a", 1, 139), row("b", 1, 514)]);
-        assert_eq!(update(&[("a", &third)]), [row("a", 1, 139)]);
+        port1[1].rx_packets.add(3);
+        assert_eq!(update(&[("a", &port3), ("b", &port2)]), [row("a", 1, 139), row("b", 1, 514)]);
+        assert_eq!(update(&[("a", &port3)]), [row("a", 1, 139)]);
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::page::CONTENT_TYPE as PAGE_CONTENT_TYPE;
 use super::{ScrapeRequest, families};
 
-const PATH: &str = "/metrics";
+const METRICS_PATH: &str = "/metrics";
 /// How long a page is served from the cache.
 const PAGE_TTL: Duration = Duration::from_secs(1);
 /// Timeout for a client to send its request and read the page.
@@ -99,15 +99,15 @@ async fn serve_client(pages: &PageCache, stream: TcpStream) {
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).keep_alive(false);
-    let served = timeout(CLIENT_TIMEOUT, http.serve_connection(TokioIo::new(stream), service));
-    if let Ok(Err(error)) = served.await {
+    let connection = timeout(CLIENT_TIMEOUT, http.serve_connection(TokioIo::new(stream), service));
+    if let Ok(Err(error)) = connection.await {
         tracing::debug!(%error, "metrics client disconnected");
     }
 }
 
 impl PageCache {
     async fn respond(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
-        if path != PATH {
+        if path != METRICS_PATH {
             return error_response(StatusCode::NOT_FOUND, "the metrics are at /metrics\n");
         }
         if ![Method::GET, Method::HEAD].contains(method) {

@@ -62,7 +62,7 @@ pub(super) struct Network {
     pub(super) name: String,
     pub(super) endpoints: usize,
     /// The number of free addresses in each range.
-    pub(super) left: Vec<(String, u128)>,
+    pub(super) free_addresses: Vec<(String, u128)>,
     /// Packets that the host stack received.
     pub(super) received: u64,
     /// Packets that the host stack sent.
@@ -103,9 +103,9 @@ impl Reader {
         snapshot.read_host(switch);
         snapshot.cluster = cluster::View::of(daemon);
         let pools = snapshot.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
-        let was_used = switch.plane.entries_created()[0] > 0;
+        let has_entries = switch.plane.entries_created()[0] > 0;
         let connections = || (Arc::clone(switch.plane.connections()), switch.plane.now().tick());
-        let deferred = DeferredReads { connections: was_used.then(connections), pools };
+        let deferred = DeferredReads { connections: has_entries.then(connections), pools };
         snapshot.read_duration = start.elapsed();
         (snapshot, deferred)
     }
@@ -138,20 +138,20 @@ impl MetricsSnapshot {
             remaining_series = remaining_series.saturating_sub(service.backends().count().max(1));
             has_room
         };
-        let included: Vec<_> = model.services.values().take_while(fits).collect();
-        self.omitted.insert("services", model.services.len() - included.len());
-        self.services = services::View::of_services(switch, included.into_iter());
+        let listed_services: Vec<_> = model.services.values().take_while(fits).collect();
+        self.omitted.insert("services", model.services.len() - listed_services.len());
+        self.services = services::View::of_services(switch, listed_services.into_iter());
     }
 
     /// Converts the first `MAX_OBJECTS_PER_KIND` objects to rows, and counts the others as omitted.
     fn limited_rows<T, R>(
         &mut self,
         kind: &'static str,
-        mut all: impl Iterator<Item = T>,
+        mut objects: impl Iterator<Item = T>,
         row: impl FnMut(T) -> R,
     ) -> Vec<R> {
-        let rows = all.by_ref().take(MAX_OBJECTS_PER_KIND).map(row).collect();
-        self.omitted.insert(kind, all.count());
+        let rows = objects.by_ref().take(MAX_OBJECTS_PER_KIND).map(row).collect();
+        self.omitted.insert(kind, objects.count());
         rows
     }
 
@@ -177,14 +177,14 @@ impl MetricsSnapshot {
     /// Adds the slow parts, on the metrics thread.
     pub(super) async fn complete(&mut self, deferred: DeferredReads) {
         if let Some((table, now)) = deferred.connections {
-            let all = table.iter(now).inspect(|(connection, phase)| {
+            let entries = table.iter(now).inspect(|(connection, phase)| {
                 let kind = (
                     connections::protocol_label(connection.protocol),
                     connections::state_label(*phase),
                 );
                 *self.connections.entry(kind).or_default() += 1;
             });
-            self.services.count(all);
+            self.services.count(entries);
         }
         if let Some(pools) = deferred.pools
             && let Ok(Ok(Ok(AdminReply::Usage(usage)))) =
@@ -199,11 +199,13 @@ impl MetricsSnapshot {
 fn network(switch: &Switch, network: &model::Network, endpoints: usize) -> Network {
     let name = &network.spec.name;
     let host = switch.plane.host_counters(network);
-    let left = switch.inventory.ipam().left(name);
+    let free_counts = switch.inventory.ipam().left(name);
     Network {
         name: name.clone(),
         endpoints,
-        left: left.map(|(range, left): (IpNet, _)| (range.to_string(), left)).collect(),
+        free_addresses: free_counts
+            .map(|(range, count): (IpNet, _)| (range.to_string(), count))
+            .collect(),
         received: host.map_or(0, |host| host.received.read()),
         sent: host.map_or(0, |host| host.sent.read()),
         drops: counters::drops(|reason| switch.plane.gateway_drops(network, reason)),

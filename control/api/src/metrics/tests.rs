@@ -39,12 +39,12 @@ fn full_snapshot() -> MetricsSnapshot {
             "backends": [{ "backend": "web-1", "weight": 1, "state": "active", "connections": 3 }],
         })
     });
-    let left = vec![("10.0.9.0/24".to_owned(), 251)];
+    let free_addresses = vec![("10.0.9.0/24".to_owned(), 251)];
     MetricsSnapshot {
         read_duration: Duration::from_micros(257),
         ports: vec![ports::Row { port, network: network.clone(), served: 1, counts: counts() }],
         peers: vec![(peer, counts())],
-        networks: vec![Network { name: network, left, drops: drops.clone(), ..Network::default() }],
+        networks: vec![Network { name: network, free_addresses, drops: drops.clone(), ..Network::default() }],
         workers: read::<workers::View>(json!({ "workers": [{
             "worker": 0, "core": null, "batches": 1, "packets": 67, "packets_per_batch": 67.0,
             "sleeps": 1, "asleep_share": 0.5, "asleep_seconds": 1.5, "tracing": false,
@@ -120,15 +120,15 @@ fn page_has_a_well_formed_family_for_every_metric() {
 }
 
 /// Collects all query expressions of a dashboard.
-fn expressions<'d>(json: &'d Value, found: &mut Vec<&'d str>) {
+fn collect_queries<'d>(json: &'d Value, queries_out: &mut Vec<&'d str>) {
     match json {
         Value::Object(members) => {
             let queries =
                 ["expr", "definition"].iter().filter_map(|key| members.get(*key)?.as_str());
-            found.extend(queries);
-            members.values().for_each(|value| expressions(value, found));
+            queries_out.extend(queries);
+            members.values().for_each(|value| collect_queries(value, queries_out));
         }
-        Value::Array(values) => values.iter().for_each(|value| expressions(value, found)),
+        Value::Array(values) => values.iter().for_each(|value| collect_queries(value, queries_out)),
         _ => {}
     }
 }
@@ -139,10 +139,10 @@ fn grafana_dashboard_uses_only_existing_metrics() {
         serde_json::from_str(include_str!("../../../grafana/heddle.json")).unwrap();
     let page = families::page(&full_snapshot());
     let families = families_of(&page);
-    let mut found = Vec::new();
-    expressions(&dashboard, &mut found);
-    assert!(found.len() > 25, "{found:?}");
-    for expression in found {
+    let mut queries = Vec::new();
+    collect_queries(&dashboard, &mut queries);
+    assert!(queries.len() > 25, "{queries:?}");
+    for expression in queries {
         let words = expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let names: Vec<_> = words.filter(|word| word.starts_with("heddle_")).collect();
         assert!(!names.is_empty(), "{expression}");
@@ -160,15 +160,15 @@ fn metrics_reflect_a_running_daemon() {
     );
     let mut reader = Reader::new();
     let mut page = |fixture: &TestDaemon| families::page(&reader.read(&fixture.daemon).0);
-    let first = page(&fixture);
-    families_of(&first);
-    let free = "heddle_network_free_addresses{network=\"web\",range=\"10.0.9.0/29\"} 4";
-    assert!(first.contains(free), "{first}");
-    assert!(first.contains("heddle_port_served{port=\"web-1\",network=\"web\"} 1"), "{first}");
-    assert!(!first.contains("heddle_cluster"), "{first}");
+    let before = page(&fixture);
+    families_of(&before);
+    let free_line = "heddle_network_free_addresses{network=\"web\",range=\"10.0.9.0/29\"} 4";
+    assert!(before.contains(free_line), "{before}");
+    assert!(before.contains("heddle_port_served{port=\"web-1\",network=\"web\"} 1"), "{before}");
+    assert!(!before.contains("heddle_cluster"), "{before}");
     let endpoint = json!({ "network": "web", "name": "x", "kind": "memory" });
     fixture.daemon.create(Kind::Endpoint, endpoint).unwrap();
-    let second = page(&fixture);
-    assert!(second.contains("heddle_network_endpoints{network=\"web\"} 2"), "{second}");
-    assert!(second.contains(&free.replace("} 4", "} 3")), "{second}");
+    let after = page(&fixture);
+    assert!(after.contains("heddle_network_endpoints{network=\"web\"} 2"), "{after}");
+    assert!(after.contains(&free_line.replace("} 4", "} 3")), "{after}");
 }

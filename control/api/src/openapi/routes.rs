@@ -20,12 +20,19 @@ use crate::swarm::{Address, Binding, Submitted, SwarmNetwork, Tasks};
 use crate::upgrade::Upgrade;
 
 pub(super) fn all() -> impl Iterator<Item = Operation> {
-    let topics = Topic::ALL.into_iter().map(|topic| show(topic, &format!("/v1/{}", topic.name())));
-    let others = [records(), cluster(), swarm(), process(), diagnostics()];
-    topics.chain(KINDS.into_iter().flat_map(objects)).chain(others.into_iter().flatten())
+    let topics =
+        Topic::ALL.into_iter().map(|topic| show_route(topic, &format!("/v1/{}", topic.name())));
+    let groups = [
+        records_routes(),
+        cluster_routes(),
+        swarm_routes(),
+        process_routes(),
+        diagnostics_routes(),
+    ];
+    topics.chain(KINDS.into_iter().flat_map(object_routes)).chain(groups.into_iter().flatten())
 }
 
-fn show(topic: Topic, path: &str) -> Operation {
+fn show_route(topic: Topic, path: &str) -> Operation {
     let summary = format!("Get the data of `heddle show {}`.", topic.name());
     let operation = Operation::new("get", path, &summary).returns(component(topic.name()));
     match topic {
@@ -43,7 +50,7 @@ fn show(topic: Topic, path: &str) -> Operation {
     }
 }
 
-fn objects(kind: Kind) -> Vec<Operation> {
+fn object_routes(kind: Kind) -> Vec<Operation> {
     let (segment, keys) = collection(kind);
     let (list_path, item_path) = (format!("/v1/{segment}"), format!("/v1/{segment}/{{name}}"));
     let object = || component(&kind.to_string());
@@ -70,14 +77,14 @@ fn objects(kind: Kind) -> Vec<Operation> {
     ];
     // The other kinds are listed by the topic of the same name.
     match kind {
-        Kind::Endpoint => operations.push(show(Topic::Ports, &list_path)),
-        Kind::Remote => operations.push(show(Topic::Neighbors, &list_path)),
+        Kind::Endpoint => operations.push(show_route(Topic::Ports, &list_path)),
+        Kind::Remote => operations.push(show_route(Topic::Neighbors, &list_path)),
         _ => {}
     }
     operations
 }
 
-fn records() -> Vec<Operation> {
+fn records_routes() -> Vec<Operation> {
     let table = "/v1/networks/{name}/records/{table}";
     let record = &format!("{table}/{{key}}");
     let watch = "Stream the records and then their changes, one event per line.";
@@ -94,7 +101,7 @@ fn records() -> Vec<Operation> {
     ]
 }
 
-fn cluster() -> Vec<Operation> {
+fn cluster_routes() -> Vec<Operation> {
     let operation = |method, action: &str, summary: &str| {
         Operation::new(method, &format!("/v1/cluster/{action}"), summary).errors(&[404, 409, 500])
     };
@@ -124,7 +131,7 @@ fn cluster() -> Vec<Operation> {
     ]
 }
 
-fn swarm() -> Vec<Operation> {
+fn swarm_routes() -> Vec<Operation> {
     let put = |resource: &str, summary: &str| {
         Operation::new("put", &format!("/v1/swarm/{resource}"), summary).errors(&[409, 500, 503])
     };
@@ -146,7 +153,7 @@ fn swarm() -> Vec<Operation> {
     ]
 }
 
-fn process() -> Vec<Operation> {
+fn process_routes() -> Vec<Operation> {
     let upgrade = "Replace the daemon with a new process without packet loss. Requires root.";
     let secrets = "Get the keys of all security associations. Requires root.";
     vec![
@@ -174,7 +181,7 @@ fn process() -> Vec<Operation> {
     ]
 }
 
-fn diagnostics() -> Vec<Operation> {
+fn diagnostics_routes() -> Vec<Operation> {
     let text = || json!({ "type": "string" });
     let with_filter = |operation: Operation| {
         operation

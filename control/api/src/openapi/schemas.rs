@@ -13,8 +13,9 @@ pub(super) const KINDS: [Kind; 5] =
 
 /// The schemas that several operations share, by name.
 pub(super) fn components() -> Map<String, Value> {
-    let topics = Topic::ALL.map(|topic| (capitalise(topic.name()), view(topic)));
-    let kinds = KINDS.map(|kind| (capitalise(&kind.to_string()), inspected(collection(kind).1)));
+    let topics = Topic::ALL.map(|topic| (capitalise(topic.name()), view_schema(topic)));
+    let kinds =
+        KINDS.map(|kind| (capitalise(&kind.to_string()), object_schema(collection(kind).1)));
     topics.into_iter().chain(kinds).chain([("Refusal".to_owned(), error_body())]).collect()
 }
 
@@ -61,8 +62,8 @@ pub(super) fn patch(kind: Kind, table: &Schema) -> Value {
     if kind == Kind::Service {
         let changes =
             json!({ "type": "object", "description": "The backends to change, by name." });
-        let all = json["properties"]["backends"]["anyOf"].as_array_mut();
-        all.into_iter().for_each(|all| all.push(changes.clone()));
+        let variants = json["properties"]["backends"]["anyOf"].as_array_mut();
+        variants.into_iter().for_each(|variants| variants.push(changes.clone()));
     }
     json
 }
@@ -79,7 +80,7 @@ fn error_body() -> Value {
 }
 
 /// An object in a response: its keys and its origin.
-fn inspected(table: &Schema) -> Value {
+fn object_schema(table: &Schema) -> Value {
     let mut json = table.to_json();
     json["properties"]["origin"] = json!({
         "enum": ["file", "api", "cluster"],
@@ -90,7 +91,7 @@ fn inspected(table: &Schema) -> Value {
     json
 }
 
-fn view(topic: Topic) -> Value {
+fn view_schema(topic: Topic) -> Value {
     match topic {
         Topic::Ports => response::<show::ports::View>(),
         Topic::Networks => response::<show::networks::View>(),

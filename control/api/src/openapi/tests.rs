@@ -131,11 +131,11 @@ fn every_route_matches_the_openapi_document() {
             assert_eq!(status, expected, "{method} {path}");
             tested.insert((path, method));
         }
-        let described = document["paths"].as_object().unwrap().iter();
-        let described = described.flat_map(|(path, item)| {
+        let documented = document["paths"].as_object().unwrap().iter();
+        let documented = documented.flat_map(|(path, item)| {
             item.as_object().unwrap().keys().map(|method| (path.as_str(), method.as_str()))
         });
-        assert_eq!(described.collect::<BTreeSet<_>>(), tested);
+        assert_eq!(documented.collect::<BTreeSet<_>>(), tested);
         for &(path, _) in &tested {
             for method in ["get", "post", "patch", "delete", "put"] {
                 if !tested.contains(&(path, method)) {
@@ -158,9 +158,9 @@ async fn call(
     name_or_query: &str,
     body: &str,
 ) -> u16 {
-    let described = &document["paths"][path][method];
+    let operation = &document["paths"][path][method];
     if !body.is_empty() {
-        let schema = &described["requestBody"]["content"]["application/json"]["schema"];
+        let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
         assert_valid(document, schema, &serde_json::from_str(body).unwrap(), path);
     }
     let target = match path.contains("{name}") {
@@ -168,7 +168,7 @@ async fn call(
         false => format!("{path}{name_or_query}"),
     };
     let (status, response_body) = http_request(socket, &method.to_uppercase(), &target, body).await;
-    let response = &described["responses"][status.to_string()];
+    let response = &operation["responses"][status.to_string()];
     assert!(response.is_object(), "{method} {path}: {status} {response_body}");
     let schema = match response.get("$ref") {
         Some(_) => &document["components"]["schemas"]["Refusal"],

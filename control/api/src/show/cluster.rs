@@ -70,11 +70,11 @@ pub struct Convergence {
 
 impl Convergence {
     fn of(delays: impl Iterator<Item = Duration>, unreached: u64) -> Self {
-        let mut all: Vec<_> =
+        let mut delays_us: Vec<_> =
             delays.map(|delay| u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)).collect();
-        all.sort_unstable();
-        let delay_at = |index: usize| all.get(index).copied().unwrap_or_default();
-        let changes = all.len();
+        delays_us.sort_unstable();
+        let delay_at = |index: usize| delays_us.get(index).copied().unwrap_or_default();
+        let changes = delays_us.len();
         Self {
             changes,
             median_us: delay_at(changes / 2),
@@ -87,8 +87,8 @@ impl Convergence {
 impl View {
     /// Builds the view from the last state received from the managers.
     pub fn of(daemon: &Daemon) -> Self {
-        let (known, local_fingerprint) = (daemon.known_of_cluster(), daemon.fingerprint());
-        let members = known.members.iter().map(|(&host, member)| {
+        let (cluster, local_fingerprint) = (daemon.known_of_cluster(), daemon.fingerprint());
+        let members = cluster.members.iter().map(|(&host, member)| {
             let (state, state_for) = match daemon.liveness(host) {
                 _ if member.fingerprint == local_fingerprint => (Liveness::Alive, None),
                 Some((liveness, since)) => (liveness, Some(since.elapsed().as_secs())),
@@ -98,8 +98,8 @@ impl View {
                 host,
                 name: member.name.clone(),
                 role: member.role,
-                decides: known.deciding.contains(&host),
-                leads: known.leader == Some(host),
+                decides: cluster.deciding.contains(&host),
+                leads: cluster.leader == Some(host),
                 state,
                 state_for,
                 address: member.address,
@@ -125,8 +125,8 @@ impl View {
         let mut table = Table::new(&columns, "this host is not in a cluster");
         let is_dead = |member: &Member| member.state == Liveness::Dead;
         let voters = self.members.iter().filter(|member| member.decides);
-        let (dead, others): (Vec<_>, Vec<_>) = voters.partition(|member| is_dead(member));
-        let has_quorum = others.len() > dead.len();
+        let (dead, live): (Vec<_>, Vec<_>) = voters.partition(|member| is_dead(member));
+        let has_quorum = live.len() > dead.len();
         for member in &self.members {
             let marker = if self.host == Some(member.host) { " (this host)" } else { "" };
             let role = match (member.role, member.decides, member.leads) {

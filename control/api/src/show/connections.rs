@@ -37,7 +37,6 @@ pub struct Client {
     pub connections: usize,
 }
 
-/// Maximum number of top clients listed.
 const MAX_TOP_CLIENTS: usize = 10;
 
 /// One connection.
@@ -116,7 +115,7 @@ impl View {
                 entry.state.clone(),
             ]);
         }
-        let more = match self.omitted {
+        let footer = match self.omitted {
             0 => String::new(),
             omitted => format!("and {omitted} more\n"),
         };
@@ -128,7 +127,7 @@ impl View {
             0 | 1 => String::new(),
             _ => format!("top clients:{}\n", clients.collect::<String>()),
         };
-        format!("{table}{more}{clients}")
+        format!("{table}{footer}{clients}")
     }
 }
 

@@ -244,15 +244,15 @@ pub(crate) fn of_port(port: &Port) -> Counts {
 
 /// Sums the workers' counters.
 pub(crate) fn counts(counters: &[Arc<PortCounters>]) -> Counts {
-    let of = |counter: fn(&PortCounters) -> &Counter| sum(counters, |c| counter(c).read());
+    let total = |counter: fn(&PortCounters) -> &Counter| sum(counters, |c| counter(c).read());
     Counts {
-        rx_packets: of(|c| &c.rx_packets),
-        rx_bytes: of(|c| &c.rx_bytes),
-        tx_packets: of(|c| &c.tx_packets),
-        tx_bytes: of(|c| &c.tx_bytes),
-        copies: of(|c| &c.copies),
-        segments: of(|c| &c.segments),
-        punted: of(|c| &c.punted),
+        rx_packets: total(|c| &c.rx_packets),
+        rx_bytes: total(|c| &c.rx_bytes),
+        tx_packets: total(|c| &c.tx_packets),
+        tx_bytes: total(|c| &c.tx_bytes),
+        copies: total(|c| &c.copies),
+        segments: total(|c| &c.segments),
+        punted: total(|c| &c.punted),
         drops: drops(|reason| sum(counters, |c| c.drops.of(reason).read())),
         xdp: None,
         af_xdp: None,
@@ -261,9 +261,9 @@ pub(crate) fn counts(counters: &[Arc<PortCounters>]) -> Counts {
 
 /// The non-zero drop counts, by reason name.
 pub(crate) fn drops(count: impl Fn(Reason) -> u64) -> BTreeMap<String, u64> {
-    let counted = pipelines::drops::explanations().map(|known| (known, count(known.reason)));
-    let counted = counted.filter(|(_, count)| *count > 0);
-    counted.map(|(known, count)| (known.symbol.to_owned(), count)).collect()
+    let counts = pipelines::drops::explanations().map(|info| (info, count(info.reason)));
+    let counts = counts.filter(|(_, count)| *count > 0);
+    counts.map(|(info, count)| (info.symbol.to_owned(), count)).collect()
 }
 
 impl From<xdp::Counters> for Xdp {
@@ -282,25 +282,25 @@ impl From<XskStats> for AfXdp {
 
 /// Sums the workers' load-balancing counters.
 pub(crate) fn balanced(workers: &[Arc<Balancing>]) -> Balanced {
-    let of = |counter: fn(&Balancing) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
+    let add = |counter: fn(&Balancing) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
     Balanced {
-        begun: of(|b| &b.begun),
-        other_ports: of(|b| &b.other_ports),
-        masqueraded: of(|b| &b.masqueraded),
-        without_backend: of(|b| &b.without_backend),
-        allowed: of(|b| &b.allowed),
+        begun: add(|b| &b.begun),
+        other_ports: add(|b| &b.other_ports),
+        masqueraded: add(|b| &b.masqueraded),
+        without_backend: add(|b| &b.without_backend),
+        allowed: add(|b| &b.allowed),
     }
 }
 
 /// Sums the workers' MAC learning counters.
 pub(crate) fn learned(workers: &[Arc<Learning>]) -> Learned {
-    let of = |counter: fn(&Learning) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
+    let add = |counter: fn(&Learning) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
     Learned {
-        learned: of(|l| &l.learned),
-        moved: of(|l| &l.moved),
-        evicted: of(|l| &l.evicted),
-        refused: of(|l| &l.refused),
-        full: of(|l| &l.full),
+        learned: add(|l| &l.learned),
+        moved: add(|l| &l.moved),
+        evicted: add(|l| &l.evicted),
+        refused: add(|l| &l.refused),
+        full: add(|l| &l.full),
     }
 }
 

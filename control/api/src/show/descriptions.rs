@@ -70,7 +70,7 @@ const DESCRIPTIONS: [(&str, &str); 28] = [
 
 /// The description of a counter other than a drop reason.
 pub(crate) fn of(name: &str) -> &'static str {
-    DESCRIPTIONS.iter().find(|(known, _)| *known == name).map_or("", |(_, description)| description)
+    DESCRIPTIONS.iter().find(|(key, _)| *key == name).map_or("", |(_, description)| description)
 }
 
 /// All descriptions, including those of drop reasons, by counter name.

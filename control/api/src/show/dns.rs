@@ -66,14 +66,14 @@ pub struct Questions {
 impl View {
     /// Builds the view, with at most `limit` names.
     pub fn of(switch: &Switch, limit: usize) -> Self {
-        let mut all = dns::list(switch.inventory.model());
+        let mut entries = dns::list(switch.inventory.model());
         let name = |(network, name, addresses)| Name { network, name, addresses };
-        let mut names: Vec<Name> = all.by_ref().take(limit).map(name).collect();
+        let mut names: Vec<Name> = entries.by_ref().take(limit).map(name).collect();
         names.sort();
         let counters = switch.plane.names().counters();
         let [cached, under_way, containers] = counters.now();
         let questions = counters.into();
-        Self { names, more: all.next().is_some(), questions, cached, under_way, containers }
+        Self { names, more: entries.next().is_some(), questions, cached, under_way, containers }
     }
 
     /// Formats the view for the terminal.
@@ -87,11 +87,11 @@ impl View {
         let more = if self.more { "and more; raise --limit to show them\n" } else { "" };
         let Questions { received, own, cached, forwarded, failed, refused, crowded, lost, strange } =
             self.questions;
-        let (kept, under_way, containers) = (self.cached, self.under_way, self.containers);
+        let (cache_len, under_way, containers) = (self.cached, self.under_way, self.containers);
         format!(
             "{table}{more}\n{received} queries: {own} answered by heddle, {cached} from the cache, \
              {forwarded} forwarded\n{failed} failed, {refused} refused, {crowded} over the limit, \
-             {lost} responses lost, {strange} mismatched responses\n{kept} responses cached, \
+             {lost} responses lost, {strange} mismatched responses\n{cache_len} responses cached, \
              {under_way} queries in flight, 127.0.0.11 in {containers} containers\n"
         )
     }

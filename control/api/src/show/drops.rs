@@ -37,7 +37,6 @@ pub struct AtPort {
     pub count: u64,
 }
 
-/// Maximum number of ports listed per reason.
 const MAX_PORTS_PER_REASON: usize = 3;
 
 impl View {
@@ -51,7 +50,7 @@ impl View {
                 Drop { reason, count, ports, sentence: explanation.sentence.to_owned() }
             })
             .collect();
-        // Stable: reasons that never occurred stay in their own order.
+        // The sort is stable, so reasons with equal counts keep their order.
         drops.sort_by_key(|drop| std::cmp::Reverse(drop.count));
         Self { drops }
     }
@@ -80,7 +79,7 @@ impl View {
 
 /// The total drops for one reason, and the ports with the most.
 fn count_by_port(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
-    let counted = switch.ports.iter().map(|(_, port)| {
+    let counts = switch.ports.iter().map(|(_, port)| {
         let count = sum(&port.counters, |c| c.drops.of(reason).read());
         (count, port.label(switch.inventory.model()))
     });
@@ -91,8 +90,8 @@ fn count_by_port(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
         let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
         (sum(counters, |c| c.drops.of(reason).read()), peer.spec.name.clone())
     });
-    let counted = counted.chain(gateways).chain(peers).filter(|(count, _)| *count > 0);
-    let mut ports: Vec<(u64, String)> = counted.collect();
+    let counts = counts.chain(gateways).chain(peers).filter(|(count, _)| *count > 0);
+    let mut ports: Vec<(u64, String)> = counts.collect();
     let total = ports.iter().map(|(count, _)| count).sum();
     ports.sort_by(|a, b| b.cmp(a));
     let top_ports = ports.into_iter().take(MAX_PORTS_PER_REASON);
@@ -116,7 +115,7 @@ REASON       COUNT  PORTS       DESCRIPTION
 spoofed_mac     67  web-1 (67)  It was.
 ";
         assert_eq!(view.table().to_string(), expected);
-        let none = View { drops: vec![drop("runt", 0)] };
-        assert_eq!(none.table().to_string(), "nothing was dropped\n");
+        let no_drops = View { drops: vec![drop("runt", 0)] };
+        assert_eq!(no_drops.table().to_string(), "nothing was dropped\n");
     }
 }

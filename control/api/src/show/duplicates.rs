@@ -99,7 +99,7 @@ impl View {
         }
         match self.missed {
             0 => table.to_string(),
-            more => format!("{table}and {more} events not recorded (too many at once)\n"),
+            missed => format!("{table}and {missed} events not recorded (too many at once)\n"),
         }
     }
 }

@@ -54,10 +54,10 @@ impl View {
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let networks = switch.inventory.model().segments();
         let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
-        let mut fdb: Vec<Station> = configured(switch).take(limit).collect();
-        let mut learned = learned(switch, &networks, &ports);
+        let mut fdb: Vec<Station> = configured_entries(switch).take(limit).collect();
+        let mut learned = learned_entries(switch, &networks, &ports);
         fdb.extend(learned.by_ref().take(limit - fdb.len()));
-        let omitted = configured(switch).count().saturating_sub(limit) + learned.count();
+        let omitted = configured_entries(switch).count().saturating_sub(limit) + learned.count();
         fdb.sort();
         Self { fdb, omitted }
     }
@@ -89,9 +89,9 @@ impl View {
     }
 }
 
-/// Endpoints of trunks are left out, because their addresses are learned. A remote's port is its
-/// peer.
-fn configured(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
+/// The configured entries. Endpoints of trunks are left out, because their addresses are learned.
+/// A remote's port is its peer.
+fn configured_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     local_entries(switch).chain(remote_entries(switch))
 }
 
@@ -110,8 +110,8 @@ fn remote_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
 
 fn local_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     let endpoints = switch.inventory.model().members();
-    let located = endpoints.filter(|endpoint| endpoint.segment != SegmentId::NONE);
-    located.map(|endpoint| Station {
+    let non_trunk = endpoints.filter(|endpoint| endpoint.segment != SegmentId::NONE);
+    non_trunk.map(|endpoint| Station {
         network: endpoint.spec.network.clone(),
         mac: endpoint.mac.to_string(),
         port: endpoint.spec.name.clone(),
@@ -120,8 +120,8 @@ fn local_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     })
 }
 
-/// Skips entries of an earlier port generation, which are only waiting for removal.
-fn learned<'a>(
+/// The learned entries, except those of an earlier port generation, which await removal.
+fn learned_entries<'a>(
     switch: &'a Switch,
     networks: &'a HashMap<SegmentId, String>,
     ports: &'a HashMap<PortId, &str>,

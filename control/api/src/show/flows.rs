@@ -64,12 +64,12 @@ impl View {
         let (devices, tables) = (sweeper.devices(), switch.plane.tables());
         let ports: HashMap<_, _> = switch.inventory.model().ports().collect();
         let name = |port| ports.get(&port).map(|name| (*name).to_owned());
-        let end = |fields: &Fields| name(devices.end(&tables, fields)?.0);
-        let open = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port).ok());
-        view.ports = open.filter_map(|row| name(row.port)).collect();
+        let port_name = |fields: &Fields| name(devices.end(&tables, fields)?.0);
+        let rows = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port).ok());
+        view.ports = rows.filter_map(|row| name(row.port)).collect();
         let live = || sweeper.table().entries().filter(Entry::is_live);
         view.total = live().count();
-        view.flows = live().filter_map(|entry| Flow::of(entry, end)).take(limit).collect();
+        view.flows = live().filter_map(|entry| Flow::of(entry, port_name)).take(limit).collect();
         view
     }
 
@@ -83,7 +83,8 @@ impl View {
         let counts = ["packets", "bytes"].map(|name| (name, Align::Right));
         let mut table = Table::new(&[&columns[..], &counts].concat(), "no flows");
         for Flow { from, to, protocol, matched, translated, packets, bytes } in &self.flows {
-            let (flow, translated) = (ends(*matched), translated.map(ends).unwrap_or_default());
+            let (flow, translated) =
+                (format_ends(*matched), translated.map(format_ends).unwrap_or_default());
             let (packets, bytes) = (packets.to_string(), bytes.to_string());
             table.row([
                 from.clone(),
@@ -95,9 +96,9 @@ impl View {
                 bytes,
             ]);
         }
-        let more = if self.total > self.flows.len() { "; raise --limit to show all" } else { "" };
+        let hint = if self.total > self.flows.len() { "; raise --limit to show all" } else { "" };
         let (total, capacity, ports) = (self.total, self.capacity, self.ports.len());
-        format!("{table}\n{total} of {capacity} flows, {ports} ports with offload{more}\n")
+        format!("{table}\n{total} of {capacity} flows, {ports} ports with offload{hint}\n")
     }
 }
 
@@ -120,7 +121,7 @@ impl Flow {
     }
 }
 
-fn ends(ends: [FlowEnd; 2]) -> String {
+fn format_ends(ends: [FlowEnd; 2]) -> String {
     let text = |FlowEnd { address, port }| {
         port.map_or_else(|| address.to_string(), |port| SocketAddr::new(address, port).to_string())
     };

@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn keys_are_shown_with_their_age_or_negotiation_error() {
-        let good = Peer {
+        let keyed = Peer {
             name: "host-b".to_owned(),
             cipher: Some("aes-128-gcm".to_owned()),
             age: Some(67),
@@ -101,7 +101,7 @@ mod tests {
             left: Some(86_333),
             failure: None,
         };
-        let bad = Peer {
+        let failing = Peer {
             name: "host-c".to_owned(),
             cipher: None,
             age: None,
@@ -109,7 +109,7 @@ mod tests {
             left: None,
             failure: Some("no answer".to_owned()),
         };
-        let view = View { fingerprint: "sha256:0f".to_owned(), peers: vec![good, bad] };
+        let view = View { fingerprint: "sha256:0f".to_owned(), peers: vec![keyed, failing] };
         let expected = "\
 this host is sha256:0f
 PEER    CIPHER       AGE  REKEY IN  EXPIRES IN  PROBLEM
@@ -117,7 +117,7 @@ host-b  aes-128-gcm  67s    41000s      86333s  -
 host-c  -              -       30s           -  no answer
 ";
         assert_eq!(view.text(), expected);
-        let none = View { peers: vec![], ..view };
-        assert_eq!(none.text(), "this host is sha256:0f\nno keys negotiated with any peer\n");
+        let no_peers = View { peers: vec![], ..view };
+        assert_eq!(no_peers.text(), "this host is sha256:0f\nno keys negotiated with any peer\n");
     }
 }

@@ -40,9 +40,9 @@ pub struct Neighbor {
 impl View {
     /// At most `limit` neighbours of the model.
     pub fn of(model: &Model, limit: usize) -> Self {
-        let all = || local_neighbors(model).chain(remote_neighbors(model));
-        let mut neighbors: Vec<_> = all().take(limit).collect();
-        let omitted = all().count() - neighbors.len();
+        let bindings = || local_neighbors(model).chain(remote_neighbors(model));
+        let mut neighbors: Vec<_> = bindings().take(limit).collect();
+        let omitted = bindings().count() - neighbors.len();
         neighbors.sort();
         Self { neighbors, omitted }
     }
@@ -66,11 +66,11 @@ impl View {
 }
 
 fn local_neighbors(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
-    let of_overlay = |endpoint: &&Arc<Endpoint>| {
+    let is_on_overlay = |endpoint: &&Arc<Endpoint>| {
         let network = model.networks.get(&endpoint.spec.network);
         network.is_some_and(|network: &Arc<Network>| network.spec.overlay.is_some())
     };
-    let endpoints = model.endpoints.values().filter(of_overlay);
+    let endpoints = model.endpoints.values().filter(is_on_overlay);
     endpoints.flat_map(|endpoint| {
         endpoint.addresses.iter().map(|address| Neighbor {
             network: endpoint.spec.network.clone(),
@@ -85,7 +85,7 @@ fn local_neighbors(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
 fn remote_neighbors(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
     let peers: HashMap<PortId, &str> =
         model.peers.values().map(|peer| (peer.id, &*peer.spec.name)).collect();
-    let of = move |remote: &Remote, address: &IpNet| Neighbor {
+    let neighbor = move |remote: &Remote, address: &IpNet| Neighbor {
         network: remote.spec.network.clone(),
         address: address.addr().to_string(),
         mac: remote.mac.to_string(),
@@ -96,7 +96,7 @@ fn remote_neighbors(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
         .remotes
         .values()
         .flat_map(|remote| remote.addresses.iter().map(move |address| (remote, address)));
-    pairs.map(move |(remote, address)| of(remote, address))
+    pairs.map(move |(remote, address)| neighbor(remote, address))
 }
 
 #[cfg(test)]

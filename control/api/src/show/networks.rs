@@ -93,11 +93,11 @@ impl View {
                 if is_cluster_managed { CLUSTER.to_owned() } else { origin(network.origin) };
             let mut row = row(&network.spec, origin, count(name));
             let host = &daemon.switch().host_network;
-            for (shown, subnet) in row.subnets.iter_mut().zip(&network.spec.subnets) {
+            for (subnet_row, subnet) in row.subnets.iter_mut().zip(&network.spec.subnets) {
                 let conflict =
                     host.conflict(name, subnet.prefix).map(|reason| format!("no: {reason}"));
                 let route = host.has_route(name, subnet.prefix).then(|| "yes".to_owned());
-                shown.host_route = route.or(conflict);
+                subnet_row.host_route = route.or(conflict);
             }
             row
         });
@@ -110,7 +110,7 @@ impl View {
             Network { mtu: mtu.unwrap_or(spec.mtu).bytes(), ..row(spec, CLUSTER.to_owned(), 0) }
         });
         let mut networks: Vec<_> = networks.chain(not_joined).collect();
-        networks.sort_by(|left, other| left.name.cmp(&other.name));
+        networks.sort_by(|a, b| a.name.cmp(&b.name));
         Self { networks }
     }
 
@@ -130,8 +130,8 @@ impl View {
         ];
         let mut table = Table::new(&columns, "no networks");
         for network in &self.networks {
-            let join = |of: fn(&Subnet) -> Option<&str>| {
-                network.subnets.iter().filter_map(of).collect::<Vec<_>>().join(" ")
+            let join = |field: fn(&Subnet) -> Option<&str>| {
+                network.subnets.iter().filter_map(field).collect::<Vec<_>>().join(" ")
             };
             table.row([
                 network.name.clone(),
@@ -163,13 +163,13 @@ impl Network {
     }
 
     fn flags_cell(&self) -> String {
-        let all = [
+        let labels = [
             (self.encrypted, "encrypted"),
             (self.internal, "internal"),
             (self.isolated, "isolated"),
             (!self.anti_spoof, "any source"),
         ];
-        let flags = all.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| (*word).to_owned());
+        let flags = labels.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| (*word).to_owned());
         let unrouted = self.subnets.iter().filter_map(|subnet| {
             let reason = subnet.host_route.as_ref()?.strip_prefix("no: ")?;
             Some(format!("no host route to {}: {reason}", subnet.prefix))

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use dataplane::ids::PortId;
-use model::Peer as Planned;
+use model::Peer as ModelPeer;
 use protocols::pmtu::{State, Status as Path};
 use serde::{Deserialize, Serialize};
 use switch::Switch;
@@ -57,9 +57,9 @@ impl View {
         for remote in model.remotes.values() {
             *endpoints.entry(remote.peer).or_default() += 1;
         }
-        let endpoints = |peer: &Planned| endpoints.get(&peer.id).copied().unwrap_or_default();
+        let endpoints = |peer: &ModelPeer| endpoints.get(&peer.id).copied().unwrap_or_default();
         let names = model.segments();
-        let row = |peer: &Planned| Peer {
+        let row = |peer: &ModelPeer| Peer {
             networks: peer.segments.iter().filter_map(|s| names.get(s).cloned()).collect(),
             endpoints: endpoints(peer),
             ..with_counters(switch, peer)
@@ -129,7 +129,7 @@ fn underlay_wait_reason(switch: &Switch) -> Option<&str> {
 }
 
 /// A peer's row with its path state and tunnel counters, but without its networks and endpoints.
-pub(crate) fn with_counters(switch: &Switch, peer: &Planned) -> Peer {
+pub(crate) fn with_counters(switch: &Switch, peer: &ModelPeer) -> Peer {
     let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
     let route = switch.ways().way(peer.id);
     let not_ready =

@@ -134,7 +134,6 @@ impl Port {
     }
 }
 
-/// The name of an origin in views.
 pub(super) fn origin(origin: Origin) -> String {
     match origin {
         Origin::File => "file",

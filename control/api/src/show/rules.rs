@@ -47,20 +47,20 @@ impl View {
     /// Builds the view, with at most `limit` rows.
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let (model, tables) = (switch.inventory.model(), switch.plane.tables());
-        let of_endpoints = model.endpoints.values().filter_map(|endpoint| {
+        let endpoint_acls = model.endpoints.values().filter_map(|endpoint| {
             let compiled = tables.port(endpoint.id).policy.as_ref()?.rules.as_deref()?;
             let spec = &endpoint.spec;
             Some((endpoint.segment, &spec.network, Some(&spec.name), spec.acl.as_ref()?, compiled))
         });
-        let of_networks = model.networks.values().filter_map(|network| {
+        let network_acls = model.networks.values().filter_map(|network| {
             let compiled = tables.rules.row(network.id.index())?.as_deref()?;
             Some((network.id, &network.spec.name, None, network.spec.acl.as_ref()?, compiled))
         });
         let mut view = Self { rules: Vec::new(), omitted: 0 };
-        for (segment, network, endpoint, acl, compiled) in of_endpoints.chain(of_networks) {
-            let room = limit - view.rules.len();
-            view.omitted += acl.len().saturating_sub(room);
-            let rows = (1..).zip(acl.iter().zip(compiled.iter())).take(room);
+        for (segment, network, endpoint, acl, compiled) in endpoint_acls.chain(network_acls) {
+            let rows_left = limit - view.rules.len();
+            view.omitted += acl.len().saturating_sub(rows_left);
+            let rows = (1..).zip(acl.iter().zip(compiled.iter())).take(rows_left);
             view.rules.extend(rows.map(|(number, (rule, (_, hits)))| Row {
                 network: network.clone(),
                 endpoint: endpoint.cloned(),

@@ -18,7 +18,7 @@ use super::table::{Align, Table, or_dash};
 
 /// The most ports of a range that are checked for a local program.
 const MAX_CHECKED_PORTS: usize = 128;
-/// Gives a service without ports its rows.
+/// A placeholder listener, so that a service without ports still gets rows.
 const NO_PORT: service::Listener =
     service::Listener { port: 0, protocol: 0, published: None, count: 1 };
 
@@ -102,9 +102,9 @@ impl View {
     }
 
     /// Adds these conntrack entries to the backends' connection counts.
-    pub fn count(&mut self, all: impl Iterator<Item = (Connection, Phase)>) {
-        let live = all.filter(|(_, phase)| !phase.is_over());
-        self.count_sockets(live.map(|(entry, _)| {
+    pub fn count(&mut self, entries: impl Iterator<Item = (Connection, Phase)>) {
+        let live_entries = entries.filter(|(_, phase)| !phase.is_over());
+        self.count_sockets(live_entries.map(|(entry, _)| {
             ((entry.segment, entry.protocol), entry.service.into(), entry.backend.into())
         }));
     }
@@ -114,7 +114,7 @@ impl View {
     /// with the backend counts those connections.
     fn count_sockets(
         &mut self,
-        all: impl Iterator<Item = ((SegmentId, u8), SocketAddr, SocketAddr)>,
+        connections: impl Iterator<Item = ((SegmentId, u8), SocketAddr, SocketAddr)>,
     ) {
         // Within a range, the backend's port is at a constant distance from the service's.
         let path = |conntrack_key, service: SocketAddr, backend: SocketAddr| {
@@ -133,7 +133,7 @@ impl View {
                 }
             }
         }
-        for (conntrack_key, service, backend) in all {
+        for (conntrack_key, service, backend) in connections {
             let (path, port) = (path(conntrack_key, service, backend), service.port());
             let find = |address: Option<IpAddr>| {
                 let (_, range) =
@@ -173,13 +173,13 @@ impl View {
             let row = |[backend, target, weight, state, health, connections]: [String; 6]| {
                 let (network, service) = (listener.network.clone(), listener.service.clone());
                 let host = listener.host.as_ref().map_or(String::new(), |host| format!(": {host}"));
-                let (from, protocol) =
+                let (origin_cell, protocol) =
                     (format!("{}{host}", listener.origin), listener.protocol.clone());
                 let address = or_dash(address.as_deref());
                 [
                     network,
                     service,
-                    from,
+                    origin_cell,
                     address,
                     protocol,
                     backend,
@@ -290,8 +290,8 @@ impl ViewBuilder<'_> {
                     let v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
                     listener(port, (v4, address(*ip)), Some(published))
                 };
-                let named = published.address.as_ref().map(std::slice::from_ref);
-                named.unwrap_or(&host_addresses).iter().map(published_row).collect::<Vec<_>>()
+                let bound = published.address.as_ref().map(std::slice::from_ref);
+                bound.unwrap_or(&host_addresses).iter().map(published_row).collect::<Vec<_>>()
             });
             internal_rows.chain(published_rows).collect::<Vec<_>>()
         });
@@ -313,7 +313,7 @@ impl ViewBuilder<'_> {
         published: Option<Published>,
     ) -> Vec<Backend> {
         let segment = service.segment;
-        let all = self.model.weighted_backends(service).zip(&service.standings);
+        let weighted = self.model.weighted_backends(service).zip(&service.standings);
         let backend = |((backend, eligibility, weight), status): (
             (&service::Backend, BackendEligibility, u16),
             &BackendStatus,
@@ -353,7 +353,7 @@ impl ViewBuilder<'_> {
             let row = backend(((&spec, BackendEligibility::Old, 0), &status));
             row.filter(|row| row.address.is_some())
         });
-        all.filter_map(backend).chain(removed).collect()
+        weighted.filter_map(backend).chain(removed).collect()
     }
 }
 
@@ -362,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_one_row_that_counts_all_its_connections() {
+    fn port_range_is_shown_as_one_row_with_summed_connections() {
         let row = |address: &str, published: Option<&str>| {
             serde_json::json!({
                 "network": "web", "service": "rtp", "origin": "api", "protocol": "udp",

@@ -42,7 +42,7 @@ impl Table {
     pub(super) fn text(&self, omitted: usize) -> String {
         match omitted {
             0 => self.to_string(),
-            more => format!("{self}and {more} more; raise --limit to show them\n"),
+            count => format!("{self}and {count} more; raise --limit to show them\n"),
         }
     }
 
@@ -50,12 +50,12 @@ impl Table {
     pub fn with_rates(&self, before: Option<(Duration, &Self)>) -> Self {
         let counts = |column: &(&str, Align)| column.1 == Align::Count;
         // The columns before the first counter identify a row.
-        let names = self.columns.iter().position(counts).unwrap_or(self.columns.len());
+        let key_len = self.columns.iter().position(counts).unwrap_or(self.columns.len());
         let (elapsed, old) = before.unzip();
         let old = old.iter().flat_map(|old| &old.rows);
-        let old: HashMap<_, _> = old.map(|row| (&row[..names.min(row.len())], row)).collect();
+        let old: HashMap<_, _> = old.map(|row| (&row[..key_len.min(row.len())], row)).collect();
         let row = |row: &Vec<String>| {
-            let old = old.get(&row[..names]);
+            let old = old.get(&row[..key_len]);
             let cells = self.columns.iter().enumerate().flat_map(|(index, column)| {
                 let rate = || rate(&row[index], old?.get(index)?, elapsed?);
                 let rate = counts(column).then(|| rate().unwrap_or_else(|| "-".to_owned()));
@@ -138,7 +138,7 @@ d           1    -  1500
 a           8  0.5  1500
 ";
         assert_eq!(new.with_rates(Some((Duration::from_secs(2), &old))).to_string(), expected);
-        let first = "NAME  PACKETS  /S   MTU\na           7   -  1500\n";
-        assert_eq!(table(&[("a", 7)]).with_rates(None).to_string(), first);
+        let expected = "NAME  PACKETS  /S   MTU\na           7   -  1500\n";
+        assert_eq!(table(&[("a", 7)]).with_rates(None).to_string(), expected);
     }
 }

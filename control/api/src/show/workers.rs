@@ -50,7 +50,7 @@ impl View {
     ///
     /// [`WorkerError::Ended`] if a worker has exited.
     pub fn of(switch: &Switch) -> Result<Self, WorkerError> {
-        let elapsed = Nanos::from(switch.plane.uptime()).0;
+        let uptime_ns = Nanos::from(switch.plane.uptime()).0;
         let workers = switch.plane.workers().iter().zip(switch.cores());
         let workers = workers.map(|(handle, &core)| {
             let (tracing, capturing) = handle.ask(|worker| {
@@ -59,7 +59,7 @@ impl View {
             })?;
             let counters = handle.counters();
             let (batches, packets) = (counters.batches.read(), counters.packets.read());
-            let asleep = counters.asleep_ns.read();
+            let asleep_ns = counters.asleep_ns.read();
             Ok(Worker {
                 worker: handle.id().0,
                 core,
@@ -67,8 +67,8 @@ impl View {
                 packets,
                 packets_per_batch: ratio(packets, batches),
                 sleeps: counters.sleeps.read(),
-                asleep_share: ratio(asleep, elapsed).min(1.0),
-                asleep_seconds: Duration::from_nanos(asleep).as_secs_f64(),
+                asleep_share: ratio(asleep_ns, uptime_ns).min(1.0),
+                asleep_seconds: Duration::from_nanos(asleep_ns).as_secs_f64(),
                 tracing,
                 capturing,
             })

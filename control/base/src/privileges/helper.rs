@@ -27,9 +27,9 @@ impl PrivilegedHelper {
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        let (done, result) = channel();
-        // If the thread has exited, the job is dropped along with `done`, and `recv` fails.
-        self.0.ask(Box::new(move || _ = done.send(job())));
+        let (sender, result) = channel();
+        // If the thread has exited, the job is dropped along with `sender`, and `recv` fails.
+        self.0.ask(Box::new(move || _ = sender.send(job())));
         result.recv().map_err(|_| io::Error::other("the privileged helper thread has exited"))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | thread | capabilities | system calls |
 //! |---|---|---|
-//! | control, `porter`, and their threads that enter a namespace | `CONTROL` | all |
+//! | control, `porter`, and their threads that enter a namespace | `CONTROL_CAPS` | all |
 //! | `firewall`, and the programs that it runs | network administration, raw sockets | all |
 //! | workers, `host` | raised scheduling priority | I/O on open file descriptors |
 //! | `names`, `proxy`, `pulse` | none | the same, and sockets |
@@ -48,7 +48,7 @@ pub enum SandboxProfile {
 
 /// The control thread's capabilities: for devices, namespaces, all kinds of sockets, other users'
 /// files and processes, and dropping the capabilities of other threads.
-const CONTROL: CapabilitySet = CapabilitySet::NET_ADMIN
+const CONTROL_CAPS: CapabilitySet = CapabilitySet::NET_ADMIN
     .union(CapabilitySet::NET_RAW)
     .union(CapabilitySet::NET_BIND_SERVICE)
     .union(CapabilitySet::SYS_ADMIN)
@@ -69,7 +69,7 @@ pub fn harden_process() {
         ("can't disable core dumps and debugger access", disable_dumps),
         ("can't lock memory, so keys may be swapped out", lock_memory),
         ("can't set no_new_privs", || Ok(set_no_new_privs(true)?)),
-        ("can't drop unneeded capabilities", || retain_capabilities(CONTROL)),
+        ("can't drop unneeded capabilities", || retain_capabilities(CONTROL_CAPS)),
         ("can't install seccomp filters", probe_seccomp),
     ];
     let failures = steps
@@ -85,7 +85,7 @@ pub fn harden_process() {
 /// [`harden_process`] has already warned of it.
 pub fn confine(profile: SandboxProfile) {
     if let Err(error) =
-        retain_capabilities(profile.capabilities()).and_then(|()| seccomp::filter(profile))
+        retain_capabilities(profile.capabilities()).and_then(|()| seccomp::install_filter(profile))
     {
         tracing::debug!(?profile, %error, "can't sandbox this thread");
     }
@@ -94,8 +94,8 @@ pub fn confine(profile: SandboxProfile) {
 /// Restricts the calling thread to the capabilities that `iptables` needs. It gets no seccomp
 /// filter, because the programs that it runs would inherit it.
 pub fn confine_to_firewall() {
-    let needed = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW | CapabilitySet::IPC_LOCK;
-    if let Err(error) = retain_capabilities(needed) {
+    let required_caps = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW | CapabilitySet::IPC_LOCK;
+    if let Err(error) = retain_capabilities(required_caps) {
         tracing::debug!(%error, "can't drop the capabilities of the firewall thread");
     }
 }
@@ -127,31 +127,31 @@ fn lock_memory() -> io::Result<()> {
     if is_limited {
         setrlimit(Resource::Memlock, Rlimit { current: Some(0), maximum: limit.maximum })?;
     }
-    let locked = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT);
+    let result = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT);
     if is_limited {
         setrlimit(Resource::Memlock, limit)?;
     }
-    Ok(locked?)
+    Ok(result?)
 }
 
 /// Drops all other capabilities of the calling thread and of the threads that it starts.
 fn retain_capabilities(kept: CapabilitySet) -> io::Result<()> {
-    for (_, other) in kept.complement().iter_names() {
-        // Older kernels don't know all of them.
-        if capability_is_in_bounding_set(other).unwrap_or(false) {
-            match remove_capability_from_bounding_set(other) {
+    for (_, capability) in kept.complement().iter_names() {
+        // Older kernels don't know all capabilities.
+        if capability_is_in_bounding_set(capability).unwrap_or(false) {
+            match remove_capability_from_bounding_set(capability) {
                 // Without `CAP_SETPCAP` the thread is already restricted, and can't regain
                 // capabilities.
                 Err(Errno::PERM) if !has_capability(CapabilitySet::SETPCAP)? => {}
-                removed => removed?,
+                result => result?,
             }
         }
     }
-    let remaining = capabilities(None)?.permitted.intersection(kept);
+    let retained_caps = capabilities(None)?.permitted.intersection(kept);
     let inheritable = CapabilitySet::empty();
     Ok(set_capabilities(
         None,
-        CapabilitySets { effective: remaining, permitted: remaining, inheritable },
+        CapabilitySets { effective: retained_caps, permitted: retained_caps, inheritable },
     )?)
 }
 
@@ -161,7 +161,8 @@ fn has_capability(capability: CapabilitySet) -> io::Result<bool> {
 
 /// Tests on a short-lived thread whether seccomp filters can be installed.
 fn probe_seccomp() -> io::Result<()> {
-    let result = thread::Builder::new().spawn(|| seccomp::filter(SandboxProfile::Packets))?.join();
+    let result =
+        thread::Builder::new().spawn(|| seccomp::install_filter(SandboxProfile::Packets))?.join();
     result.unwrap_or_else(|_| Err(io::Error::other("the seccomp probe thread panicked")))
 }
 
@@ -189,14 +190,14 @@ mod tests {
     #[test]
     fn profile_restricts_system_calls_and_capabilities() {
         on_a_thread(|| {
-            let open = File::open("/etc/passwd").unwrap();
+            let file = File::open("/etc/passwd").unwrap();
             confine(SandboxProfile::Packets);
             assert!(
-                io::read_to_string(&open).unwrap().contains("root"),
+                io::read_to_string(&file).unwrap().contains("root"),
                 "open files stay readable"
             );
-            let failures = File::open("/etc/passwd").unwrap_err();
-            assert_eq!(failures.kind(), io::ErrorKind::PermissionDenied);
+            let error = File::open("/etc/passwd").unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
         });
         let [permitted, seccomp, privileges] = on_a_thread(|| {
             confine(SandboxProfile::Record);
@@ -212,7 +213,7 @@ mod tests {
 
     #[test]
     fn thread_started_by_a_confined_thread_can_be_confined_further() {
-        let bounds = on_a_thread(|| {
+        let caps = on_a_thread(|| {
             confine(SandboxProfile::Record);
             on_a_thread(|| {
                 let status_file = File::open("/proc/thread-self/status").unwrap();
@@ -220,6 +221,6 @@ mod tests {
                 field(&io::read_to_string(status_file).unwrap(), "CapEff")
             })
         });
-        assert_eq!(u64::from_str_radix(&bounds, 16).unwrap() & !CapabilitySet::IPC_LOCK.bits(), 0);
+        assert_eq!(u64::from_str_radix(&caps, 16).unwrap() & !CapabilitySet::IPC_LOCK.bits(), 0);
     }
 }

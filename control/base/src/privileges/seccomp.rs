@@ -98,7 +98,7 @@ const SOCKET_CALLS: &[c_long] = &[
     libc::SYS_ioctl,
 ];
 
-/// Also needed for name lookups, which run the system resolver on separate threads.
+/// File and thread calls. Name lookups need them too: the system resolver runs on other threads.
 const FILE_AND_THREAD_CALLS: &[c_long] = &[
     libc::SYS_socket,
     libc::SYS_socketpair,
@@ -197,7 +197,7 @@ const FAILING_CALLS: &[c_long] = &[
 
 /// Installs the profile's filter on the calling thread and the threads that it starts. Any other
 /// system call terminates the process.
-pub(super) fn filter(profile: SandboxProfile) -> io::Result<()> {
+pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
     sigsys::install_handler()?;
     // The first clock read opens a file to locate the vDSO, which the filter would forbid.
     let _ = clock_gettime(ClockId::Monotonic);
@@ -214,10 +214,10 @@ pub(super) fn filter(profile: SandboxProfile) -> io::Result<()> {
         rules.extend(allow_all(&[FAILING_CALLS]));
         // With two filters, the stricter action wins.
         let access_denied = Errno(libc::EACCES.unsigned_abs());
-        apply_filter(&program(allow_all(&[FAILING_CALLS]), access_denied, Allow)?)
+        apply_filter(&compile(allow_all(&[FAILING_CALLS]), access_denied, Allow)?)
             .map_err(io::Error::other)?;
     }
-    apply_filter(&program(rules, Allow, Trap)?).map_err(io::Error::other)
+    apply_filter(&compile(rules, Allow, Trap)?).map_err(io::Error::other)
 }
 
 /// Allows these calls with any arguments.
@@ -227,8 +227,8 @@ fn allow_all(groups: &[&[c_long]]) -> Rules {
 
 /// Allows `mmap` and `mprotect` without `PROT_EXEC`.
 fn non_executable_memory() -> io::Result<Rules> {
-    let execute = u64::from(libc::PROT_EXEC.unsigned_abs());
-    let not_executable = SeccompCmpOp::MaskedEq(execute);
+    let exec_flag = u64::from(libc::PROT_EXEC.unsigned_abs());
+    let not_executable = SeccompCmpOp::MaskedEq(exec_flag);
     let not_executable =
         SeccompCondition::new(2, SeccompCmpArgLen::Dword, not_executable, 0).map_err(io_error)?;
     let rule = SeccompRule::new(vec![not_executable]).map_err(io_error)?;
@@ -245,7 +245,7 @@ fn one_of(argument: u8, values: &[i32]) -> io::Result<Vec<SeccompRule>> {
     values.iter().map(rule).collect::<Result<_, _>>().map_err(io_error)
 }
 
-fn program(
+fn compile(
     rules: Rules,
     matched: SeccompAction,
     default_action: SeccompAction,

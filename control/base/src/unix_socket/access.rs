@@ -82,7 +82,7 @@ impl Accounts {
     }
 
     fn allowed_clients(&self, viewers: &[String]) -> AllowedClients {
-        let id = |text, name: &String| entry(text, 0, name)?.get(2)?.parse().ok();
+        let id = |text, name: &String| find_entry(text, 0, name)?.get(2)?.parse().ok();
         let group = |name: &str| id(&self.groups, &name.to_owned());
         AllowedClients {
             admins: group(ADMIN_GROUP),
@@ -92,7 +92,7 @@ impl Accounts {
     }
 
     fn role(&self, uid: u32, gid: u32, viewers: &[String]) -> Role {
-        let user = entry(&self.users, 2, &uid.to_string());
+        let user = find_entry(&self.users, 2, &uid.to_string());
         let name = user.and_then(|user| user.first().copied());
         if self.is_member(ADMIN_GROUP, name, gid) {
             return Role::Admin;
@@ -107,7 +107,7 @@ impl Accounts {
 
     /// Whether `group` is the user's primary group or one of its supplementary groups.
     fn is_member(&self, group: &str, name: Option<&str>, gid: u32) -> bool {
-        let Some(group) = entry(&self.groups, 0, group) else { return false };
+        let Some(group) = find_entry(&self.groups, 0, group) else { return false };
         let members = group.get(3).into_iter().flat_map(|members| members.split(','));
         let is_primary = group.get(2).is_some_and(|id| *id == gid.to_string());
         is_primary || name.is_some_and(|name| members.into_iter().any(|member| member == name))
@@ -115,7 +115,7 @@ impl Accounts {
 }
 
 /// The line of a text whose `field`, counted from zero, is `value`.
-fn entry<'t>(text: &'t str, field: usize, value: &str) -> Option<Vec<&'t str>> {
+fn find_entry<'t>(text: &'t str, field: usize, value: &str) -> Option<Vec<&'t str>> {
     let mut entries = text.lines().map(|line| line.split(':').collect::<Vec<_>>());
     entries.find(|fields| fields.get(field) == Some(&value))
 }

@@ -6,23 +6,23 @@ use std::path::Path;
 
 use rustix::fs::{XattrFlags, setxattr};
 
-const ATTRIBUTE: &str = "system.posix_acl_access";
-const VERSION: u32 = 2;
+const XATTR_NAME: &str = "system.posix_acl_access";
+const XATTR_VERSION: u32 = 2;
 /// The entry tags (`linux/posix_acl.h`), in the order that the kernel requires.
-const OWNER: u16 = 1;
-const USER: u16 = 2;
-const OWNING_GROUP: u16 = 4;
-const GROUP: u16 = 8;
-const MASK: u16 = 16;
-const OTHERS: u16 = 32;
+const TAG_OWNER: u16 = 1;
+const TAG_USER: u16 = 2;
+const TAG_OWNING_GROUP: u16 = 4;
+const TAG_GROUP: u16 = 8;
+const TAG_MASK: u16 = 16;
+const TAG_OTHERS: u16 = 32;
 /// The ID of entries that name no user or group.
 const UNDEFINED_ID: u32 = u32::MAX;
-const READ_AND_WRITE: u16 = 6;
+const READ_WRITE: u16 = 6;
 
 /// Grants read and write access to `users` and `groups`, besides the file's owner and group, and
 /// denies it to others.
 pub(crate) fn share(path: &Path, users: &[u32], groups: &[u32]) -> io::Result<()> {
-    Ok(setxattr(path, ATTRIBUTE, &encode(users, groups), XattrFlags::empty())?)
+    Ok(setxattr(path, XATTR_NAME, &encode(users, groups), XattrFlags::empty())?)
 }
 
 fn encode(users: &[u32], groups: &[u32]) -> Vec<u8> {
@@ -30,21 +30,21 @@ fn encode(users: &[u32], groups: &[u32]) -> Vec<u8> {
         let mut ids = ids.to_vec();
         ids.sort_unstable();
         ids.dedup();
-        ids.into_iter().map(move |id| (tag, READ_AND_WRITE, id))
+        ids.into_iter().map(move |id| (tag, READ_WRITE, id))
     };
     let unnamed_entry = |tag, permissions| [(tag, permissions, UNDEFINED_ID)];
     let entries =
-        unnamed_entry(OWNER, READ_AND_WRITE).into_iter().chain(named_entries(USER, users));
+        unnamed_entry(TAG_OWNER, READ_WRITE).into_iter().chain(named_entries(TAG_USER, users));
     let entries = entries
-        .chain(unnamed_entry(OWNING_GROUP, READ_AND_WRITE))
-        .chain(named_entries(GROUP, groups));
+        .chain(unnamed_entry(TAG_OWNING_GROUP, READ_WRITE))
+        .chain(named_entries(TAG_GROUP, groups));
     let entries =
-        entries.chain(unnamed_entry(MASK, READ_AND_WRITE)).chain(unnamed_entry(OTHERS, 0));
+        entries.chain(unnamed_entry(TAG_MASK, READ_WRITE)).chain(unnamed_entry(TAG_OTHERS, 0));
     let bytes = entries.flat_map(|(tag, permissions, id)| {
         let [tag, permissions] = [tag, permissions].map(u16::to_le_bytes);
         [&tag[..], &permissions, &id.to_le_bytes()].concat()
     });
-    VERSION.to_le_bytes().into_iter().chain(bytes).collect()
+    XATTR_VERSION.to_le_bytes().into_iter().chain(bytes).collect()
 }
 
 #[cfg(test)]

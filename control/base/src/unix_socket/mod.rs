@@ -48,47 +48,39 @@ pub enum SocketError {
 }
 
 /// Connecting needs write permission, which the owner and the group get.
-const MODE: u32 = 0o660;
+const SOCKET_MODE: u32 = 0o660;
 /// The mode of a newly created parent directory.
 const DIRECTORY_MODE: u32 = 0o755;
 
 impl Socket {
     /// Listens on `path`, creating its directory if necessary and replacing a stale socket.
     /// `clients` may connect too.
-    ///
-    /// # Errors
-    ///
-    /// [`SocketError`].
     pub fn bind(path: &Path, clients: Option<&AllowedClients>) -> Result<Self, SocketError> {
-        let failed = |operation, path: &Path| {
+        let io_error = |operation, path: &Path| {
             let path = path.to_owned();
             move |source| SocketError::System { operation, path, source }
         };
         if let Some(directory) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             let mut builder = fs::DirBuilder::new();
-            let created = builder.recursive(true).mode(DIRECTORY_MODE).create(directory);
-            created.map_err(failed("create", directory))?;
+            let result = builder.recursive(true).mode(DIRECTORY_MODE).create(directory);
+            result.map_err(io_error("create", directory))?;
         }
         remove_stale_socket(path)?;
-        let listener = UnixListener::bind(path).map_err(failed("listen on", path))?;
+        let listener = UnixListener::bind(path).map_err(io_error("listen on", path))?;
         let socket = Self { listener, path: path.to_owned() };
         let admins = clients.and_then(|clients| clients.admins);
         if admins.is_some() {
-            let changed = std::os::unix::fs::chown(path, None, admins);
-            changed.map_err(failed("change the group of", path))?;
+            let result = std::os::unix::fs::chown(path, None, admins);
+            result.map_err(io_error("change the group of", path))?;
         }
-        let allowed = fs::set_permissions(path, Permissions::from_mode(MODE));
-        allowed.map_err(failed("change the mode of", path))?;
+        let result = fs::set_permissions(path, Permissions::from_mode(SOCKET_MODE));
+        result.map_err(io_error("change the mode of", path))?;
         clients.into_iter().for_each(|clients| grant_read_only_access(clients, path));
         Ok(socket)
     }
 
     /// Uses systemd's socket for `path` if there is one, whose path is then not removed on drop.
     /// Otherwise binds it.
-    ///
-    /// # Errors
-    ///
-    /// [`SocketError`].
     pub fn open(path: &Path) -> Result<Self, SocketError> {
         match socket_activation::listener(path) {
             Some(listener) => Self::taken_over(Path::new(""), listener),
@@ -104,19 +96,15 @@ impl Socket {
     pub fn taken_over(path: &Path, socket: OwnedFd) -> Result<Self, SocketError> {
         let listener = net::UnixListener::from(socket);
         let listener = listener.set_nonblocking(true).and_then(|()| listener.try_into());
-        let failed = |source| SocketError::System {
+        let io_error = |source| SocketError::System {
             operation: "take over the socket",
             path: path.to_owned(),
             source,
         };
-        Ok(Self { listener: listener.map_err(failed)?, path: path.to_owned() })
+        Ok(Self { listener: listener.map_err(io_error)?, path: path.to_owned() })
     }
 
     /// Duplicates the descriptor, for a hot restart.
-    ///
-    /// # Errors
-    ///
-    /// If no file descriptor is available.
     pub fn copy(&self) -> io::Result<OwnedFd> {
         self.listener.as_fd().try_clone_to_owned()
     }
@@ -138,10 +126,6 @@ impl Socket {
     }
 
     /// Accepts the next connection.
-    ///
-    /// # Errors
-    ///
-    /// If no file descriptor is available.
     pub async fn accept(&self) -> io::Result<UnixStream> {
         self.listener.accept().await.map(|(stream, _)| stream)
     }
@@ -168,13 +152,13 @@ fn grant_read_only_access(AllowedClients { users, groups, .. }: &AllowedClients,
 /// Removes a stale socket, on which no process accepts connections.
 fn remove_stale_socket(path: &Path) -> Result<(), SocketError> {
     use std::os::unix::fs::FileTypeExt;
-    let system = |operation| {
+    let io_error = |operation| {
         let path = path.to_owned();
         move |source| SocketError::System { operation, path, source }
     };
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(system("stat")(error)),
+        Err(error) => return Err(io_error("stat")(error)),
         Ok(metadata) if !metadata.file_type().is_socket() => {
             return Err(SocketError::NotASocket(path.to_owned()));
         }
@@ -182,7 +166,7 @@ fn remove_stale_socket(path: &Path) -> Result<(), SocketError> {
     }
     match Probe::connect(path) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            fs::remove_file(path).map_err(system("remove"))
+            fs::remove_file(path).map_err(io_error("remove"))
         }
         // Any other result may mean that a process is listening.
         _ => Err(SocketError::InUse(path.to_owned())),
@@ -199,7 +183,7 @@ mod tests {
         let path = directory.path().join("run/heddle.sock");
         let socket = Socket::bind(&path, None).unwrap();
         let mode = fs::metadata(&path).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, MODE);
+        assert_eq!(mode & 0o777, SOCKET_MODE);
         assert!(matches!(Socket::bind(&path, None), Err(SocketError::InUse(_))));
         drop(socket);
         assert!(!path.exists());

@@ -139,8 +139,8 @@ impl<'a> Fields<'a> {
         for (index, item) in items.iter().enumerate() {
             let path = path.index(index);
             match expand(item) {
-                Ok(expanded) => {
-                    let table = expanded.as_ref().unwrap_or(item);
+                Ok(long_form) => {
+                    let table = long_form.as_ref().unwrap_or(item);
                     tables.extend(Fields::read(table, path, schema, self.problems, read).flatten());
                 }
                 Err(mismatch) => self.report(mismatch.at(path, item)),

@@ -93,8 +93,8 @@ impl fmt::Display for Path {
 /// Formats a key as in TOML: quoted unless it is a bare key. Long keys are truncated.
 fn format_key(key: &str) -> String {
     let is_bare = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-    let truncated: String = key.chars().take(60).collect();
-    if !key.is_empty() && key.chars().all(is_bare) { truncated } else { format!("{truncated:?}") }
+    let prefix: String = key.chars().take(60).collect();
+    if !key.is_empty() && key.chars().all(is_bare) { prefix } else { format!("{prefix:?}") }
 }
 
 impl Node {
@@ -156,11 +156,11 @@ impl Node {
     /// The span of the value at `path`, or of its key if `at_key`. If the path does not exist, the
     /// span of its closest ancestor that does.
     pub(crate) fn locate(&self, path: &Path, at_key: bool) -> Span {
-        let (mut current, mut span) = (self, self.span.clone());
+        let (mut parent, mut span) = (self, self.span.clone());
         for segment in &path.0 {
-            let Some((node, key_span)) = current.child(segment) else { break };
+            let Some((node, key_span)) = parent.child(segment) else { break };
             span = if at_key { key_span } else { node.span.clone() };
-            current = node;
+            parent = node;
         }
         span
     }

@@ -137,8 +137,8 @@ impl Report {
     /// Builds a report, and looks up the errors' positions in `root`, the tree of `text`.
     pub(crate) fn new(file: &str, text: &str, root: &Node, problems: Vec<Problem>) -> Self {
         let span = |problem: &Problem| root.locate(&problem.key, problem.at_key);
-        let located = problems.into_iter().map(|problem| (span(&problem), problem)).collect();
-        Self::at(file, text, located)
+        let spans = problems.into_iter().map(|problem| (span(&problem), problem)).collect();
+        Self::at(file, text, spans)
     }
 
     /// Builds a report of errors whose byte ranges in `text` are known.
@@ -211,24 +211,24 @@ impl Place {
         let line_start = text[..start].rfind('\n').map_or(0, |newline| newline + 1);
         let line_end = text[start..].find('\n').map_or(text.len(), |newline| start + newline);
         let line = text[..line_start].matches('\n').count() + 1;
-        let before = text[line_start..start].chars().count();
+        let chars_before = text[line_start..start].chars().count();
         let width = text[start..end.min(line_end).max(start)].chars().count();
-        let skipped = if before + width > EXCERPT_WIDTH {
-            before.saturating_sub(EXCERPT_WIDTH / 4)
+        let skipped_chars = if chars_before + width > EXCERPT_WIDTH {
+            chars_before.saturating_sub(EXCERPT_WIDTH / 4)
         } else {
             0
         };
-        let excerpt = text[line_start..line_end].chars().skip(skipped).take(EXCERPT_WIDTH);
+        let excerpt = text[line_start..line_end].chars().skip(skipped_chars).take(EXCERPT_WIDTH);
         let excerpt = excerpt.map(printable).collect::<String>().trim_end().to_owned();
-        let offset = before - skipped;
+        let offset = chars_before - skipped_chars;
         let width = width.min(EXCERPT_WIDTH - offset).max(1);
-        Self { line, column: before + 1, excerpt, offset, width }
+        Self { line, column: chars_before + 1, excerpt, offset, width }
     }
 }
 
 /// The first character boundary at or after `byte`, clamped to the text's length.
 fn next_char_boundary(text: &str, byte: usize) -> usize {
-    (byte..text.len()).find(|&at| text.is_char_boundary(at)).unwrap_or(text.len())
+    (byte..text.len()).find(|&offset| text.is_char_boundary(offset)).unwrap_or(text.len())
 }
 
 /// Replaces tabs and control characters, which would misalign the carets or control the terminal.

@@ -59,14 +59,14 @@ impl Cluster {
     /// The addresses at which to try a manager. One without an explicit port is tried at `port`
     /// first.
     pub fn seeds_for(&self, manager: Seed) -> Vec<Seed> {
-        let at_custom_port = self.port.and_then(|port| match &manager {
+        let custom_seed = self.port.and_then(|port| match &manager {
             Seed::Address(address) if address.port() == CLUSTER_PORT => {
                 Some(Seed::Address((address.ip(), port).into()))
             }
             Seed::Name(name, CLUSTER_PORT) => Some(Seed::Name(name.clone(), port)),
             _ => None,
         });
-        at_custom_port.into_iter().chain([manager]).collect()
+        custom_seed.into_iter().chain([manager]).collect()
     }
 
     pub(crate) fn read(fields: &mut Fields<'_>) -> Self {

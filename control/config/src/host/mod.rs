@@ -16,7 +16,7 @@ use crate::units::Size;
 
 /// The minimum memory budget, which holds the smallest packet arena and its tables.
 pub const MEMORY_FLOOR: Size = Size(64 << 20);
-/// A [`WorkerId`](dataplane::ids::WorkerId) has eight bits.
+/// Maximum number of workers: a [`WorkerId`](dataplane::ids::WorkerId) has eight bits.
 const MAX_WORKERS: usize = 255;
 
 /// Process-wide settings.
@@ -180,21 +180,21 @@ impl Host {
 
 fn parse_workers(node: &Node) -> Result<Workers, Mismatch> {
     let expected = "\"auto\" or a list of different cores such as [2, 3]";
-    let invalid = |advice: &str| Mismatch::bad_value(expected, advice);
+    let bad_value = |advice: &str| Mismatch::bad_value(expected, advice);
     match &node.value {
         Value::Text(text) if text == "auto" => Ok(Workers::Auto),
-        Value::Text(_) => Err(invalid("")),
-        Value::List(items) if items.is_empty() => Err(invalid("list at least one core")),
+        Value::Text(_) => Err(bad_value("")),
+        Value::List(items) if items.is_empty() => Err(bad_value("list at least one core")),
         Value::List(items) if items.len() > MAX_WORKERS => {
-            Err(invalid("at most 255 workers are supported"))
+            Err(bad_value("at most 255 workers are supported"))
         }
         Value::List(items) => {
             let mut cores = Vec::with_capacity(items.len());
             for item in items {
                 let core = values::parse_integer(item, 0..=65_535, Some)
-                    .map_err(|_| invalid("a core is a number from 0 to 65535"))?;
+                    .map_err(|_| bad_value("a core is a number from 0 to 65535"))?;
                 if cores.contains(&core) {
-                    return Err(invalid(&format!("list core {core} only once")));
+                    return Err(bad_value(&format!("list core {core} only once")));
                 }
                 cores.push(core);
             }

@@ -38,35 +38,27 @@ pub struct UnresolvedSeeds(String);
 
 impl Seed {
     /// Resolves the seed to its current addresses. The system resolver runs on a blocking thread.
-    ///
-    /// # Errors
-    ///
-    /// The resolver's error, or a timeout.
     pub async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         match self {
             Self::Address(address) => Ok(vec![*address]),
             Self::Name(name, port) => {
-                let found = timeout(RESOLVE_TIMEOUT, lookup_host((name.as_str(), *port))).await;
-                Ok(found.map_err(|_| io::ErrorKind::TimedOut)??.collect())
+                let result = timeout(RESOLVE_TIMEOUT, lookup_host((name.as_str(), *port))).await;
+                Ok(result.map_err(|_| io::ErrorKind::TimedOut)??.collect())
             }
         }
     }
 }
 
 /// Resolves all seeds, and returns at least one address.
-///
-/// # Errors
-///
-/// [`UnresolvedSeeds`] if no seed resolves.
 pub async fn resolve_seeds(seeds: &[Seed]) -> Result<Vec<SocketAddr>, UnresolvedSeeds> {
-    let (mut found, mut failed) = (Vec::new(), Vec::new());
+    let (mut resolved, mut errors) = (Vec::new(), Vec::new());
     for seed in seeds {
         match seed.resolve().await {
-            Ok(addresses) => found.extend(addresses),
-            Err(error) => failed.push(format!("{seed}: {error}")),
+            Ok(addresses) => resolved.extend(addresses),
+            Err(error) => errors.push(format!("{seed}: {error}")),
         }
     }
-    if found.is_empty() { Err(UnresolvedSeeds(failed.join("; "))) } else { Ok(found) }
+    if resolved.is_empty() { Err(UnresolvedSeeds(errors.join("; "))) } else { Ok(resolved) }
 }
 
 impl FromStr for Seed {
@@ -134,7 +126,7 @@ mod tests {
             assert_eq!(seed.to_string(), canonical);
             assert_eq!(canonical.parse(), Ok(seed));
         }
-        for bad in [
+        for text in [
             "",
             ":67",
             "192.0.2",
@@ -151,7 +143,7 @@ mod tests {
             "-manager",
             "http://manager",
         ] {
-            assert_eq!(bad.parse::<Seed>(), Err(BadSeed), "{bad}");
+            assert_eq!(text.parse::<Seed>(), Err(BadSeed), "{text}");
         }
     }
 
@@ -159,13 +151,13 @@ mod tests {
     fn seed_names_resolve_through_the_system_resolver() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let found = Seed::Name("localhost".to_owned(), 67).resolve().await.unwrap();
+            let addresses = Seed::Name("localhost".to_owned(), 67).resolve().await.unwrap();
             assert!(
-                found.iter().any(|address| address.ip().is_loopback() && address.port() == 67),
-                "{found:?}"
+                addresses.iter().any(|address| address.ip().is_loopback() && address.port() == 67),
+                "{addresses:?}"
             );
-            let unresolvable = Seed::Name("nowhere.invalid".to_owned(), 67).resolve().await;
-            assert!(unresolvable.is_err(), "{unresolvable:?}");
+            let result = Seed::Name("nowhere.invalid".to_owned(), 67).resolve().await;
+            assert!(result.is_err(), "{result:?}");
         });
     }
 }

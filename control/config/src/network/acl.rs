@@ -16,7 +16,6 @@ use crate::document::report::{Kind, Problem};
 use crate::document::values;
 use crate::schema::shape::Shape;
 
-/// Maximum number of rules in one list.
 const MAX_RULES: usize = 10_000;
 
 /// An access rule. A field that is `None` matches everything.
@@ -140,16 +139,16 @@ impl FromStr for Rule {
         let keyword = |word: &str| {
             ["from", "to", "port"].into_iter().find(|key| key.eq_ignore_ascii_case(word))
         };
-        let first = words.next_if(|word| keyword(word).is_none());
-        let protocol = first.map(parse_protocol).transpose()?.flatten();
+        let protocol_word = words.next_if(|word| keyword(word).is_none());
+        let protocol = protocol_word.map(parse_protocol).transpose()?.flatten();
         let mut rule = Self { allows, protocol, from: None, to: None, ports: None };
-        let mut seen = Vec::new();
+        let mut seen_keys = Vec::new();
         while let Some(word) = words.next() {
             let key = keyword(word).ok_or_else(|| BadRule::Word(word.to_owned()))?;
-            if seen.contains(&key) {
+            if seen_keys.contains(&key) {
                 return Err(BadRule::Twice(key));
             }
-            seen.push(key);
+            seen_keys.push(key);
             let value = words.next().ok_or(BadRule::Missing(key))?;
             match key {
                 "from" => rule.from = Some(parse_target(value)?),
@@ -158,7 +157,7 @@ impl FromStr for Rule {
             }
         }
         let protocols_with_ports = [protocol::TCP, protocol::UDP, protocol::SCTP].map(Some);
-        match first {
+        match protocol_word {
             Some(word) if rule.ports.is_some() && !protocols_with_ports.contains(&protocol) => {
                 Err(BadRule::NoPorts(word.to_owned()))
             }
@@ -172,11 +171,11 @@ fn parse_protocol(word: &str) -> Result<Option<u8>, BadRule> {
     if word.eq_ignore_ascii_case("any") {
         return Ok(None);
     }
-    let known = PROTOCOLS
+    let named_number = PROTOCOLS
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(word))
         .map(|(_, number)| *number);
-    let number = known.or_else(|| word.parse().ok());
+    let number = named_number.or_else(|| word.parse().ok());
     number.map(Some).ok_or_else(|| BadRule::Word(word.to_owned()))
 }
 
@@ -188,11 +187,11 @@ fn parse_target(word: &str) -> Result<RuleTarget, BadRule> {
         return Ok(RuleTarget::Prefix(address.into()));
     }
     if let Ok(prefix) = word.parse::<IpNet>() {
-        let (written, prefix) = (prefix, prefix.trunc());
-        let has_no_host_bits = written == prefix;
+        let (input, prefix) = (prefix, prefix.trunc());
+        let has_no_host_bits = input == prefix;
         return has_no_host_bits
             .then_some(RuleTarget::Prefix(prefix))
-            .ok_or(BadRule::Prefix(written, prefix));
+            .ok_or(BadRule::Prefix(input, prefix));
     }
     let name = values::is_name(word).then(|| RuleTarget::Name(word.to_owned()));
     name.ok_or_else(|| BadRule::Who(word.to_owned()))

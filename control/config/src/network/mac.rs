@@ -33,8 +33,8 @@ pub fn mac_seed(
     mut addresses: impl Iterator<Item = IpAddr>,
     name: &str,
 ) -> String {
-    let shared = network.is_shared();
-    let v6 = addresses.find(IpAddr::is_ipv6).filter(|_| shared);
+    let spans_hosts = network.is_shared();
+    let v6 = addresses.find(IpAddr::is_ipv6).filter(|_| spans_hosts);
     v6.map_or_else(|| name.to_owned(), |v6| v6.to_string())
 }
 
@@ -53,7 +53,7 @@ pub fn gateway_mac(network: &Network) -> MacAddr {
     default_mac(network, || network.gateways(), &format!("gateway of {}", network.name))
 }
 
-/// Uses 40 bits of a hash that must never change, because containers keep their MAC addresses.
+/// Builds a MAC address from 40 bits of a hash that must never change: containers keep their MACs.
 fn from_seed(seed: &str, attempt: u32) -> MacAddr {
     let hash = fnv1a(seed.bytes().chain(attempt.to_be_bytes()));
     let [_, _, _, a, b, c, d, e] = (hash ^ (hash >> 40)).to_be_bytes();

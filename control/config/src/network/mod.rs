@@ -171,7 +171,7 @@ fn check_ipv6_mtu(fields: &mut Fields<'_>, network: &Network) {
     }
 }
 
-/// A trunk carries several networks, each with its own rules and subnets.
+/// Rejects rules and subnets on a trunk: it carries several networks, each with its own.
 fn check_trunk(fields: &mut Fields<'_>, network: &Network) {
     if !network.is_trunk() {
         return;
@@ -187,27 +187,28 @@ fn check_trunk(fields: &mut Fields<'_>, network: &Network) {
 
 fn read_anti_spoof(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
     let is_trunk = parent.is_some_and(Parent::is_trunk);
-    let explicit = fields.explicit(Keys::anti_spoof);
-    if is_trunk && explicit == Some(true) {
+    let configured = fields.explicit(Keys::anti_spoof);
+    if is_trunk && configured == Some(true) {
         let expected = "anti_spoof = false: hosts behind a trunk use their own addresses";
         fields.conflict("anti_spoof", true, expected);
     }
-    if explicit == Some(false) && parent.is_some_and(|parent| parent.kind == ParentKind::Ipvlan) {
+    if configured == Some(false) && parent.is_some_and(|parent| parent.kind == ParentKind::Ipvlan) {
         let expected = "anti_spoof = true: `ipvlan` finds endpoints by their known IP addresses";
         fields.conflict("anti_spoof", false, expected);
     }
-    explicit.unwrap_or(Keys::anti_spoof.default() && !is_trunk)
+    configured.unwrap_or(Keys::anti_spoof.default() && !is_trunk)
 }
 
-/// A parent's LAN has its own queriers, and listeners that this host can't query.
+/// Reads `multicast_snooping`. It is off with a parent, whose LAN has its own queriers, and
+/// listeners that this host can't query.
 fn read_multicast_snooping(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
-    let explicit = fields.explicit(Keys::multicast_snooping);
-    if parent.is_some() && explicit == Some(true) {
+    let configured = fields.explicit(Keys::multicast_snooping);
+    if parent.is_some() && configured == Some(true) {
         let expected = "multicast_snooping = false with `parent`: the external switches track \
             their own multicast listeners";
         fields.conflict("multicast_snooping", true, expected);
     }
-    explicit.unwrap_or(Keys::multicast_snooping.default() && parent.is_none())
+    configured.unwrap_or(Keys::multicast_snooping.default() && parent.is_none())
 }
 
 /// Reads the subnets with their gateways and ranges. With a parent there is no default gateway,
@@ -236,12 +237,12 @@ fn read_subnets(fields: &mut Fields<'_>) -> Vec<Subnet> {
 
 /// Assigns each listed gateway to the subnet that contains it.
 fn read_gateways(fields: &mut Fields<'_>, subnets: &mut [Subnet], key: Key<IpAddr>, is_v4: bool) {
-    let mut assigned = HashSet::new();
+    let mut seen_prefixes = HashSet::new();
     let family = if is_v4 { "v4" } else { "v6" };
     for (path, address) in fields.list_with_paths(key) {
-        let contains = |subnet: &&mut Subnet| subnet.is_v4() == is_v4 && subnet.is_host(address);
-        let (expected, advice) = match subnets.iter_mut().find(contains) {
-            Some(subnet) if assigned.insert(subnet.prefix) => {
+        let has_address = |subnet: &&mut Subnet| subnet.is_v4() == is_v4 && subnet.is_host(address);
+        let (expected, advice) = match subnets.iter_mut().find(has_address) {
+            Some(subnet) if seen_prefixes.insert(subnet.prefix) => {
                 subnet.gateway = Some(address);
                 continue;
             }
@@ -259,10 +260,10 @@ fn read_gateways(fields: &mut Fields<'_>, subnets: &mut [Subnet], key: Key<IpAdd
 
 /// Assigns each allocation range to the subnet that contains it.
 fn read_ranges(fields: &mut Fields<'_>, subnets: &mut [Subnet]) {
-    let mut assigned = HashSet::new();
+    let mut seen_prefixes = HashSet::new();
     for (path, range) in fields.list_with_paths(Keys::ip_range) {
         let expected = match subnets.iter_mut().find(|subnet| subnet.prefix.contains(&range)) {
-            Some(subnet) if assigned.insert(subnet.prefix) => {
+            Some(subnet) if seen_prefixes.insert(subnet.prefix) => {
                 subnet.range = range;
                 continue;
             }

@@ -65,8 +65,8 @@ pub fn overlay_mtu(underlay_mtu: Mtu, v6: bool, encrypted: bool) -> Option<Mtu> 
     const INNER_HEADERS: u16 = 8 + 8 + 14;
     const ESP_IN_UDP: u16 = 8 + 8 + 8 + 16;
     const ESP_TRAILER: u16 = 2;
-    let ip = if v6 { 40 } else { 20 };
-    let payload = underlay_mtu.bytes().checked_sub(ip)?;
+    let ip_header_len = if v6 { 40 } else { 20 };
+    let payload = underlay_mtu.bytes().checked_sub(ip_header_len)?;
     let payload = if encrypted {
         let ciphertext = payload.checked_sub(ESP_IN_UDP)?;
         (ciphertext - ciphertext % 4).checked_sub(ESP_TRAILER)?
@@ -99,8 +99,8 @@ mod tests {
     fn encrypted_overlay_mtu_is_the_largest_that_fits_the_underlay() {
         for mtu in 300..=9001 {
             let inner = overlay_mtu(Mtu::new(mtu).unwrap(), true, true).unwrap().bytes();
-            let outer = |inner: u16| 40 + 8 + 8 + 8 + (inner + 30 + 2).next_multiple_of(4) + 16;
-            assert!(outer(inner) <= mtu && outer(inner + 1) > mtu, "{mtu}: {inner}");
+            let wire_len = |inner: u16| 40 + 8 + 8 + 8 + (inner + 30 + 2).next_multiple_of(4) + 16;
+            assert!(wire_len(inner) <= mtu && wire_len(inner + 1) > mtu, "{mtu}: {inner}");
         }
     }
 }

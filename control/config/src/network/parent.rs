@@ -127,7 +127,8 @@ impl Parent {
     }
 }
 
-/// ipvlan's MAC address translation needs known IP addresses, and frames that pass through tc.
+/// Checks the keys of an ipvlan network. MAC address translation needs known IP addresses, and
+/// frames that pass through tc.
 fn check_ipvlan(fields: &mut Fields<'_>, io: Io) {
     if !fields.has("parent") {
         let allowed = "with `parent`, whose MAC address it shares";
@@ -164,12 +165,12 @@ fn read_vlans(fields: &mut Fields<'_>) -> Option<Lan> {
 fn read_trunk(fields: &mut Fields<'_>) -> Trunk {
     let native = fields.explicit(Keys::native);
     let mut tagged = BTreeSet::new();
-    let listed = fields.list_with_paths(Keys::trunk);
-    if listed.is_empty() {
+    let listed_vids = fields.list_with_paths(Keys::trunk);
+    if listed_vids.is_empty() {
         let (path, advice) = (fields.path("trunk"), "or write `vlan` for a network of one VLAN");
         fields.report(Problem::new(Kind::BadValue, path, "none", "at least one VLAN", advice));
     }
-    for (path, vid) in listed {
+    for (path, vid) in listed_vids {
         if Some(vid) == native {
             fields.conflict_at(path, vid, "a VLAN other than the native one, which is untagged");
         } else if !tagged.insert(vid) {

@@ -15,7 +15,7 @@ pub type Routings = BTreeMap<String, Routing>;
 /// The keys of `[[network]]` that concern only the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routing {
-    /// For IPv4 and IPv6.
+    /// The gateway modes of IPv4 and IPv6.
     modes: [GatewayMode; 2],
     masquerade: bool,
     snat: Vec<IpAddr>,
@@ -56,7 +56,7 @@ impl Routing {
         for (key, mode) in MODE_KEYS.into_iter().zip(routing.modes) {
             let expected = match mode {
                 GatewayMode::Nat => continue,
-                _ if network.is_on_lan() => NO_PARENT,
+                _ if network.is_on_lan() => EXPECTED_NO_PARENT,
                 GatewayMode::Isolated if network.internal => continue,
                 GatewayMode::Isolated => "a network with `internal = true`",
                 _ if network.internal => "\"nat\" or \"isolated\" with `internal = true`",
@@ -67,7 +67,7 @@ impl Routing {
         for (index, address) in routing.snat.iter().enumerate() {
             let is_v4 = address.is_ipv4();
             let expected = if network.is_on_lan() {
-                NO_PARENT
+                EXPECTED_NO_PARENT
             } else if address.is_unspecified() || address.is_multicast() || address.is_loopback() {
                 "an address that external hosts can reply to"
             } else if routing.snat[..index].iter().any(|other| other.is_ipv4() == is_v4) {
@@ -130,7 +130,7 @@ impl Routing {
     }
 }
 
-const NO_PARENT: &str = "a network without `parent`: the host does not route for a LAN";
+const EXPECTED_NO_PARENT: &str = "a network without `parent`: the host does not route for a LAN";
 
 #[cfg(test)]
 mod tests {

@@ -21,8 +21,8 @@ pub struct Subnet {
 impl Subnet {
     /// A subnet whose gateway is its first host address, and whose range is the whole prefix.
     pub fn new(prefix: IpNet) -> Self {
-        let skip = u32::from(has_network_address(&prefix));
-        Self { prefix, gateway: Some(add_offset(prefix.network(), skip)), range: prefix }
+        let offset = u32::from(has_network_address(&prefix));
+        Self { prefix, gateway: Some(add_offset(prefix.network(), offset)), range: prefix }
     }
 
     /// A subnet of a LAN that is shared with other hosts. heddle has no gateway address in it.
@@ -86,8 +86,8 @@ impl Family {
 }
 
 /// Whether the prefixes share an address.
-pub(crate) fn overlap(left: &IpNet, other: &IpNet) -> bool {
-    left.contains(other) || other.contains(left)
+pub(crate) fn overlap(a: &IpNet, b: &IpNet) -> bool {
+    a.contains(b) || b.contains(a)
 }
 
 /// The special-purpose address block that `prefix` overlaps, if any.
@@ -132,11 +132,11 @@ mod tests {
 
     #[test]
     fn network_and_broadcast_addresses_are_not_host_addresses() {
-        let host = |prefix: &str, address: &str| subnet(prefix).is_host(address.parse().unwrap());
-        assert!(!host("10.0.9.0/24", "10.0.9.0") && !host("10.0.9.0/24", "10.0.9.255"));
-        assert!(host("10.0.9.0/24", "10.0.9.254") && !host("10.0.9.0/24", "10.0.10.1"));
-        assert!(host("10.0.9.0/31", "10.0.9.0") && host("10.0.9.0/31", "10.0.9.1"));
-        assert!(!host("fd00::/64", "fd00::") && host("fd00::/64", "fd00::ffff:ffff:ffff:ffff"));
-        assert!(!host("10.0.9.0/24", "fd00::1"));
+        let valid = |prefix: &str, address: &str| subnet(prefix).is_host(address.parse().unwrap());
+        assert!(!valid("10.0.9.0/24", "10.0.9.0") && !valid("10.0.9.0/24", "10.0.9.255"));
+        assert!(valid("10.0.9.0/24", "10.0.9.254") && !valid("10.0.9.0/24", "10.0.10.1"));
+        assert!(valid("10.0.9.0/31", "10.0.9.0") && valid("10.0.9.0/31", "10.0.9.1"));
+        assert!(!valid("fd00::/64", "fd00::") && valid("fd00::/64", "fd00::ffff:ffff:ffff:ffff"));
+        assert!(!valid("10.0.9.0/24", "fd00::1"));
     }
 }

@@ -10,7 +10,7 @@ use crate::document::{Node, Value};
 use crate::schema::shape::Shape;
 
 /// The named codepoints other than AF and CS (RFC 3246, RFC 5865, RFC 8622).
-const NAMES: [(&str, u8); 4] = [("ef", 46), ("va", 44), ("le", 1), ("be", 0)];
+const DSCP_NAMES: [(&str, u8); 4] = [("ef", 46), ("va", 44), ("le", 1), ("be", 0)];
 
 /// A DSCP value, which is displayed by its name if it has one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,12 +41,12 @@ fn parse(node: &Node) -> Result<Option<Dscp>, Mismatch> {
         .ok_or_else(|| Mismatch::bad_value(expected, ""))
 }
 
-/// Assured forwarding is `af`, a class from 1 to 4 and a drop precedence from 1 to 3 (RFC 2597); a class selector is `cs`
-/// and a number from 0 to 7 (RFC 2474, 4.2.2).
+/// Looks up a DSCP name. Assured forwarding is `af`, a class from 1 to 4 and a drop precedence from
+/// 1 to 3 (RFC 2597); a class selector is `cs` and a number from 0 to 7 (RFC 2474, 4.2.2).
 fn codepoint_by_name(name: &str) -> Option<u8> {
-    let known = NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
+    let number = DSCP_NAMES.iter().find(|(key, _)| *key == name).map(|(_, number)| *number);
     let digit = |digit: u8, max: u8| digit.checked_sub(b'0').filter(|digit| *digit <= max);
-    known.or_else(|| match *name.as_bytes() {
+    number.or_else(|| match *name.as_bytes() {
         [b'c', b's', class] => Some(digit(class, 7)? << 3),
         [b'a', b'f', class @ b'1'..=b'4', precedence @ b'1'..=b'3'] => {
             Some(digit(class, 4)? << 3 | digit(precedence, 3)? << 1)
@@ -58,7 +58,7 @@ fn codepoint_by_name(name: &str) -> Option<u8> {
 impl fmt::Display for Dscp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let number = self.0.number();
-        match NAMES.iter().find(|(_, known)| *known == number) {
+        match DSCP_NAMES.iter().find(|(_, codepoint)| *codepoint == number) {
             Some((name, _)) => f.write_str(name),
             None if number.is_multiple_of(8) => write!(f, "cs{}", number / 8),
             None if number.is_multiple_of(2) && matches!(number, 8..=39) => {
@@ -86,8 +86,8 @@ mod tests {
         for (name, expected) in [("af41", 34), ("cs6", 48), ("ef", 46)] {
             assert_eq!(read(name.into()).unwrap().unwrap().0.number(), expected);
         }
-        for invalid in ["af40", "af51", "cs8", "EF", ""] {
-            assert!(read(invalid.into()).is_err(), "{invalid}");
+        for name in ["af40", "af51", "cs8", "EF", ""] {
+            assert!(read(name.into()).is_err(), "{name}");
         }
         assert!(read(64.into()).is_err());
         assert_eq!(read("trust".into()).unwrap(), None);

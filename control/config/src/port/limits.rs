@@ -108,11 +108,11 @@ const STORM_RATE: Format<PacketRate> = Format::new(
 
 impl Limits {
     pub(super) fn read(fields: &mut Fields<'_>) -> Self {
-        let common = Rates::read(fields, LimitsKeys::rate, LimitsKeys::burst);
+        let default_rates = Rates::read(fields, LimitsKeys::rate, LimitsKeys::burst);
         let [egress, ingress] = [LimitsKeys::egress, LimitsKeys::ingress].map(|key| {
             let rates =
                 fields.table(key, |table| Rates::read(table, RatesKeys::rate, RatesKeys::burst));
-            rates.unwrap_or_default().or(common)
+            rates.unwrap_or_default().or(default_rates)
         });
         Self { storm: fields.explicit(LimitsKeys::storm), egress, ingress }
     }
@@ -128,12 +128,12 @@ impl Rates {
     fn read(fields: &mut Fields<'_>, rate: Key<Rate>, burst: Key<Size>) -> Self {
         let mut rates = Self { burst: fields.explicit(burst), ..Self::default() };
         for (path, rate) in fields.list_with_paths(rate) {
-            let previous = match rate {
+            let earlier_rate = match rate {
                 Rate::Bits(rate) => text::optional(rates.bits.replace(rate)),
                 Rate::Packets(rate) => text::optional(rates.packets.replace(rate)),
             };
-            if let Some(previous) = previous {
-                let expected = format!("one rate of each kind; {previous} is already set");
+            if let Some(earlier_rate) = earlier_rate {
+                let expected = format!("one rate of each kind; {earlier_rate} is already set");
                 fields.conflict_at(path, "a second one", &expected);
             }
         }
@@ -174,7 +174,7 @@ impl Rates {
     }
 }
 
-/// `1Gbps and 100kpps`.
+/// Formats as `1Gbps and 100kpps`.
 impl fmt::Display for Rates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.bits, self.packets) {

@@ -53,14 +53,13 @@ const FILTER: Format<(Filter, String)> =
         Ok((filter.map_err(|error| Mismatch::bad_value(expected, error.to_string()))?, text))
     });
 
-/// A mirrored packet includes at least its Ethernet header.
+/// A snap length. A mirrored packet includes at least its Ethernet header.
 const SNAPLEN: Format<Size> = Format::new(SIZE, |node| {
     let range = Size(14)..=Size(u32::MAX.into());
     values::parse_in_range(node, "a size such as \"128B\"", range, "a size of at least 14B")
 });
 
 impl Mirror {
-    /// Reads a port's key `mirror_to`.
     pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
         if let document::Value::Table(_) = fields.node("mirror_to")?.value {
             return fields.table(PortKeys::mirror_to, Self::read_table)?;

@@ -13,8 +13,8 @@ pub(crate) fn nearest<'c>(
     }
     let word = word.to_lowercase();
     let distance = |candidate: &&str| strsim::damerau_levenshtein(&word, candidate);
-    let best = candidates.min_by_key(distance)?;
-    (distance(&best) <= (length / 3).max(1)).then_some(best)
+    let closest = candidates.min_by_key(distance)?;
+    (distance(&closest) <= (length / 3).max(1)).then_some(closest)
 }
 
 #[cfg(test)]

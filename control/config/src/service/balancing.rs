@@ -126,16 +126,16 @@ impl FromStr for Affinity {
     type Err = BadAffinity;
 
     fn from_str(text: &str) -> Result<Self, BadAffinity> {
-        let invalid = || BadAffinity(text.to_owned());
+        let error = || BadAffinity(text.to_owned());
         match text.split_once(' ') {
             None if text == "none" => Ok(Self(None)),
             // The default timeout of Kubernetes' ClientIP affinity.
             None if text == "client_ip" => Ok(Self(Some(Interval::from_secs(3 * 3600)))),
             Some(("client_ip", time)) => {
                 let time = time.parse().ok().filter(|time| TIMEOUTS.contains(time));
-                time.map(|time| Self(Some(time))).ok_or_else(invalid)
+                time.map(|time| Self(Some(time))).ok_or_else(error)
             }
-            _ => Err(invalid()),
+            _ => Err(error()),
         }
     }
 }

@@ -24,28 +24,28 @@ pub struct PortClaims {
 impl PortClaims {
     /// A published port of `listener` that is already claimed, and its owner.
     pub fn conflict(&self, listener: Listener) -> Option<(u16, &str)> {
-        let ((protocol, scope), first, last) = claim(listener)?;
-        let overlap = |ranges| overlap(ranges, first, last);
+        let ((protocol, scope), first, last) = claimed_range(listener)?;
+        let overlap = |ranges| find_overlap(ranges, first, last);
         if let Some(address) = scope.filter(|address| !address.is_unspecified()) {
             let scopes = [None, Some(unspecified(address.is_ipv4())), scope].into_iter();
-            return scopes.filter_map(|one| self.scopes.get(&(protocol, one))).find_map(overlap);
+            return scopes.filter_map(|key| self.scopes.get(&(protocol, key))).find_map(overlap);
         }
-        let overlapping = self.scopes.iter().filter(|((other_protocol, other), _)| {
+        let scopes = self.scopes.iter().filter(|((other_protocol, other), _)| {
             *other_protocol == protocol && addresses_overlap(scope, *other)
         });
-        overlapping.map(|(_, ranges)| ranges).find_map(overlap)
+        scopes.map(|(_, ranges)| ranges).find_map(overlap)
     }
 
     /// Claims the published ports of a listener that has no [conflict](Self::conflict).
     pub fn insert(&mut self, listener: Listener, owner: &str) {
-        if let Some((key, first, last)) = claim(listener) {
+        if let Some((key, first, last)) = claimed_range(listener) {
             self.scopes.entry(key).or_default().insert(first, (last, owner.to_owned()));
         }
     }
 
     /// Releases the published ports of a listener that was inserted.
     pub fn remove(&mut self, listener: Listener) {
-        let Some((key, first, _)) = claim(listener) else { return };
+        let Some((key, first, _)) = claimed_range(listener) else { return };
         let Some(ranges) = self.scopes.get_mut(&key) else { return };
         ranges.remove(&first);
         if ranges.is_empty() {
@@ -56,10 +56,9 @@ impl PortClaims {
 
 /// Whether two host addresses have an address in common. `None` is all addresses, and an
 /// unspecified address is all addresses of its IP version.
-pub fn addresses_overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
-    one.zip(other).is_none_or(|(one, other)| {
-        one.is_ipv4() == other.is_ipv4()
-            && (one == other || one.is_unspecified() || other.is_unspecified())
+pub fn addresses_overlap(a: Option<IpAddr>, b: Option<IpAddr>) -> bool {
+    a.zip(b).is_none_or(|(a, b)| {
+        a.is_ipv4() == b.is_ipv4() && (a == b || a.is_unspecified() || b.is_unspecified())
     })
 }
 
@@ -68,14 +67,14 @@ pub fn unspecified(is_ipv4: bool) -> IpAddr {
     if is_ipv4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
-/// The protocol and scope, and the first and last port.
-fn claim(listener: Listener) -> Option<((u8, Scope), u16, u16)> {
+/// A listener's protocol and scope, and its first and last published port.
+fn claimed_range(listener: Listener) -> Option<((u8, Scope), u16, u16)> {
     let (published, ports) = (listener.published?, listener.published_ports()?);
     let scope = published.address.filter(|_| published.is_local);
     Some(((listener.protocol, scope), *ports.start(), *ports.end()))
 }
 
-fn overlap(ranges: &Ranges, first: u16, last: u16) -> Option<(u16, &str)> {
+fn find_overlap(ranges: &Ranges, first: u16, last: u16) -> Option<(u16, &str)> {
     let (start, (end, owner)) = ranges.range(..=last).next_back()?;
     (*end >= first).then_some((first.max(*start), owner))
 }

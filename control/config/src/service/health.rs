@@ -9,7 +9,7 @@ use crate::document::values::{self, DURATION, PORT_NUMBER};
 use crate::schema::shape::Shape;
 use crate::units::Interval;
 
-/// Many servers reject a longer request line.
+/// Maximum length of an HTTP check's path. Many servers reject a longer request line.
 const MAX_PATH_BYTES: usize = 1024;
 
 /// The health check of a service's backends.
@@ -75,7 +75,7 @@ keys! {
 
 serialize_with!(Health, HealthKeys::to_json);
 
-/// With a shorter time, a backend could not answer before the next check.
+/// A check interval or timeout. Below 100 ms, a backend could not answer before the next check.
 const CHECK_TIME: Format<Interval> = Format::new(DURATION, |node| {
     let range = Interval::from_millis(100)..=Interval::from_secs(3600);
     values::parse_duration(node, "a duration such as \"2s\"", range)

@@ -97,8 +97,8 @@ const PROTOCOL: Format<u8> = Format::new(
     ]),
     |node| {
         let text = node.as_str().unwrap_or_default();
-        let found = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(text));
-        found.map_or_else(|| values::parse_keyword(node, PROTOCOLS), |(_, number)| Ok(*number))
+        let entry = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(text));
+        entry.map_or_else(|| values::parse_keyword(node, PROTOCOLS), |(_, number)| Ok(*number))
     },
 );
 

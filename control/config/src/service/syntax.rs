@@ -55,10 +55,6 @@ pub enum PortSyntaxError {
 
 impl PortRange {
     /// The ports from `first` to `last`, inclusive.
-    ///
-    /// # Errors
-    ///
-    /// [`PortSyntaxError::Port`] or [`PortSyntaxError::Reversed`].
     pub fn new(first: u32, last: u32) -> Result<Self, PortSyntaxError> {
         let port = |number: u32| match u16::try_from(number) {
             Ok(port @ 1..) => Ok(port),
@@ -162,9 +158,9 @@ pub fn short_port(text: &str) -> Result<Value, PortSyntaxError> {
     let mut listener = json!({ "target": target.parse::<PortRange>()?, "protocol": protocol });
     if let Some(text) = published {
         // An address without a port, as in Docker's `127.0.0.1::80`, means `auto`.
-        let with_auto = || format!("{}:auto", text.strip_suffix(':').unwrap_or(text)).parse().ok();
+        let as_auto = || format!("{}:auto", text.strip_suffix(':').unwrap_or(text)).parse().ok();
         listener["published"] =
-            json!(text.parse::<HostPorts>().or_else(|error| with_auto().ok_or(error))?);
+            json!(text.parse::<HostPorts>().or_else(|error| as_auto().ok_or(error))?);
     }
     if let Some(mode) = mode {
         listener["mode"] = mode.into();
@@ -174,19 +170,15 @@ pub fn short_port(text: &str) -> Result<Value, PortSyntaxError> {
 
 /// Parses an address, without brackets, on which a port can be published. An IPv4-mapped address
 /// is returned as IPv4.
-///
-/// # Errors
-///
-/// [`PortSyntaxError::Address`], [`PortSyntaxError::Zoned`] or [`PortSyntaxError::NotUnicast`].
 pub fn host_address(text: &str) -> Result<IpAddr, PortSyntaxError> {
-    let zoned = || PortSyntaxError::Zoned(text.to_owned());
+    let zoned_error = || PortSyntaxError::Zoned(text.to_owned());
     match text.parse().map(|address: IpAddr| address.to_canonical()) {
-        Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => Err(zoned()),
+        Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => Err(zoned_error()),
         Ok(address) if address.is_multicast() || address == Ipv4Addr::BROADCAST => {
             Err(PortSyntaxError::NotUnicast(address))
         }
         Ok(address) => Ok(address),
-        Err(_) if text.contains('%') => Err(zoned()),
+        Err(_) if text.contains('%') => Err(zoned_error()),
         Err(_) => Err(PortSyntaxError::Address(text.to_owned())),
     }
 }

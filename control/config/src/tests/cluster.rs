@@ -12,13 +12,13 @@ fn parses_every_cluster_key() {
     for text in ["", "[cluster]", "[cluster]\njoin = []"] {
         assert_eq!(parse(text).unwrap().cluster, Cluster::default(), "{text}");
     }
-    let short = "[cluster]\nlisten = \"2001:db8::11\"\njoin = \"manager\"";
-    let Cluster { listen, join, .. } = parse(short).unwrap().cluster;
+    let text = "[cluster]\nlisten = \"2001:db8::11\"\njoin = \"manager\"";
+    let Cluster { listen, join, .. } = parse(text).unwrap().cluster;
     assert_eq!(listen.unwrap().to_string(), "[2001:db8::11]:7946");
     assert_eq!(join, ["manager".parse().unwrap()]);
-    let moved = parse("[cluster]\nport = 7950\njoin = [\"a\", \"b:7000\"]").unwrap().cluster;
-    assert_eq!(moved.address([192, 0, 2, 11].into()).to_string(), "192.0.2.11:7950");
-    assert_eq!(moved.join, ["a:7950", "a:7946", "b:7000"].map(|seed| seed.parse().unwrap()));
+    let custom = parse("[cluster]\nport = 7950\njoin = [\"a\", \"b:7000\"]").unwrap().cluster;
+    assert_eq!(custom.address([192, 0, 2, 11].into()).to_string(), "192.0.2.11:7950");
+    assert_eq!(custom.join, ["a:7950", "a:7946", "b:7000"].map(|seed| seed.parse().unwrap()));
 }
 
 #[test]

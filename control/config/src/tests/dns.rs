@@ -23,12 +23,12 @@ fn dns_upstreams_parse_and_round_trip_through_json() {
     for (text, upstreams, loopback) in cases {
         let config = parse(&network(text)).unwrap();
         let dns = &config.networks[0].dns;
-        let written = dns.upstreams.as_ref().map(|all| all.iter().map(ToString::to_string));
-        let expected = upstreams.map(|all| all.iter().map(ToString::to_string).collect());
-        assert_eq!(written.map(Iterator::collect::<Vec<_>>), expected, "{text}");
+        let actual = dns.upstreams.as_ref().map(|list| list.iter().map(ToString::to_string));
+        let expected = upstreams.map(|list| list.iter().map(ToString::to_string).collect());
+        assert_eq!(actual.map(Iterator::collect::<Vec<_>>), expected, "{text}");
         assert_eq!(dns.loopback, loopback, "{text}");
-        let again = Network::from_json(config.networks[0].to_json()).unwrap();
-        assert_eq!(again, config.networks[0], "{text}");
+        let reparsed = Network::from_json(config.networks[0].to_json()).unwrap();
+        assert_eq!(reparsed, config.networks[0], "{text}");
     }
 }
 
@@ -44,8 +44,8 @@ fn invalid_dns_upstreams_are_rejected() {
         let text = network(&format!("dns = {{ upstreams = {upstreams} }}"));
         assert_rejected(&text, 4, column, key, kind);
     }
-    let many = ["\"192.0.2.53\""; 9].join(", ");
-    let text = network(&format!("dns = {{ upstreams = [{many}] }}"));
+    let addresses = ["\"192.0.2.53\""; 9].join(", ");
+    let text = network(&format!("dns = {{ upstreams = [{addresses}] }}"));
     assert_rejected(&text, 4, 21, key, Kind::BadValue);
     let text = network("internal = true\ndns = { upstreams = \"192.0.2.53\" }");
     assert_rejected(&text, 5, 9, key, Kind::Conflict);

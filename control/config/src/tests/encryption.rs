@@ -60,7 +60,7 @@ fn raw_esp_requires_an_af_xdp_underlay() {
     assert_rejected(&text("udp"), 5, 13, "encryption.udp_encap", Kind::Conflict);
 }
 
-/// The fingerprint is all that identifies a connecting peer.
+/// Fingerprints must be unique, because only the fingerprint identifies a connecting peer.
 #[test]
 fn duplicate_peer_fingerprint_is_rejected() {
     let peer = |name: &str, address: &str| {

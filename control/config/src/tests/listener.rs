@@ -26,7 +26,7 @@ fn report(services: &[&str]) -> Option<String> {
 
 #[test]
 fn port_ranges_are_serialised_in_canonical_form() {
-    for (given, written) in [
+    for (input, expected) in [
         (json!([80, 65_535]), json!([80, 65_535])),
         (json!([80, "auto"]), json!([80, "auto"])),
         (json!(["80", "8080"]), json!([80, 8080])),
@@ -36,9 +36,9 @@ fn port_ranges_are_serialised_in_canonical_form() {
         (json!([80, "[::ffff:127.0.0.1]:8080"]), json!([80, "127.0.0.1:8080"])),
         (json!(["80-90", "[::]:8080-8090"]), json!(["80-90", "[::]:8080-8090"])),
     ] {
-        let listener = read(&json!({ "target": given[0], "published": given[1] })).unwrap();
+        let listener = read(&json!({ "target": input[0], "published": input[1] })).unwrap();
         let json = listener.to_json();
-        assert_eq!(json!([json["target"], json["published"]]), written);
+        assert_eq!(json!([json["target"], json["published"]]), expected);
     }
     let range = read(&json!({ "target": "80-90", "published": "[::1]:8080-8090" })).unwrap();
     assert_eq!((range.ports(), range.published_ports()), (80..=90, Some(8080..=8090)));
@@ -95,7 +95,7 @@ fn only_host_mode_listeners_on_different_addresses_share_a_port() {
     let keys = |(published, mode): (&str, &str)| {
         format!("ports = [{{ target = 80, published = \"{published}\", mode = \"{mode}\" }}]")
     };
-    for (one, other, is_accepted) in [
+    for (a, b, is_accepted) in [
         (("0.0.0.0:80", "host"), ("[::]:80", "host"), true),
         (("127.0.0.1:80", "host"), ("127.0.0.2:80", "host"), true),
         (("127.0.0.1:80", "host"), ("0.0.0.0:80", "host"), false),
@@ -103,9 +103,9 @@ fn only_host_mode_listeners_on_different_addresses_share_a_port() {
         (("[::1]:80", "host"), ("80", "host"), false),
         (("127.0.0.1:80", "ingress"), ("127.0.0.2:80", "host"), false),
     ] {
-        let (one, other) = (keys(one), keys(other));
-        assert_eq!(report(&[&one, &other]).is_none(), is_accepted, "{one} {other}");
-        assert_eq!(report(&[&other, &one]).is_none(), is_accepted, "{other} {one}");
+        let (a, b) = (keys(a), keys(b));
+        assert_eq!(report(&[&a, &b]).is_none(), is_accepted, "{a} {b}");
+        assert_eq!(report(&[&b, &a]).is_none(), is_accepted, "{b} {a}");
     }
 }
 
@@ -153,20 +153,20 @@ proptest! {
     fn port_claims_match_a_brute_force_comparison(
         steps in prop::collection::vec((listener(), any::<bool>()), 1..67),
     ) {
-        let (mut claims, mut held) = (PortClaims::default(), Vec::new());
+        let (mut claims, mut listeners) = (PortClaims::default(), Vec::new());
         for (listener, releases_oldest) in steps {
-            let taken: Vec<_> = held.iter().copied().flat_map(sockets).collect();
-            let shared: Vec<_> = sockets(listener).into_iter().filter(|one| taken.contains(one)).collect();
+            let used_sockets: Vec<_> = listeners.iter().copied().flat_map(sockets).collect();
+            let collisions: Vec<_> = sockets(listener).into_iter().filter(|socket| used_sockets.contains(socket)).collect();
             match claims.conflict(listener).map(|(port, _)| port) {
-                Some(port) => prop_assert!(shared.iter().any(|one| one.2 == port)),
+                Some(port) => prop_assert!(collisions.iter().any(|socket| socket.2 == port)),
                 None => {
-                    prop_assert!(shared.is_empty());
+                    prop_assert!(collisions.is_empty());
                     claims.insert(listener, "owner");
-                    held.push(listener);
+                    listeners.push(listener);
                 }
             }
-            if releases_oldest && held.len() > 5 {
-                claims.remove(held.remove(0));
+            if releases_oldest && listeners.len() > 5 {
+                claims.remove(listeners.remove(0));
             }
         }
     }
@@ -180,8 +180,8 @@ fn ports_accept_docker_short_syntax() {
              [[service]]\nname = \"front\"\nnetwork = \"web\"\nports = [{ports}]\n"
         ))
     };
-    let long = "{ target = 80, published = 8080, protocol = \"TCP\" }, { target = 53, protocol = \"udp\" }, { target = 443 }";
-    assert_eq!(service("\"8080:80/tcp\", \"53/UDP\", 443").unwrap(), service(long).unwrap());
+    let table_form = "{ target = 80, published = 8080, protocol = \"TCP\" }, { target = 53, protocol = \"udp\" }, { target = 443 }";
+    assert_eq!(service("\"8080:80/tcp\", \"53/UDP\", 443").unwrap(), service(table_form).unwrap());
     let error = service("\"8080:http\"").unwrap_err().to_string();
     assert!(
         error.contains("service[0].ports[0]") && error.contains("`http` is not a port"),

@@ -41,15 +41,15 @@ fn parses_underlay_peer_overlay_and_remote_keys() {
     let peer = &config.peers[0];
     assert_eq!((&*peer.name, peer.address), ("host-b", "192.0.2.12".parse().unwrap()));
     assert_eq!(peer.fingerprint.unwrap().0[31], 31);
-    let far = config.networks[5].overlay.unwrap();
-    assert_eq!(far.vni, dataplane::ids::Vni::new(5000));
-    assert_eq!((far.unknown_neighbor, far.derives_mtu), (UnknownNeighbor::Drop, false));
-    let [named, plain] = &config.remotes[..] else { panic!("two remotes") };
-    assert_eq!((named.to_string(), plain.to_string()), {
+    let overlay = config.networks[5].overlay.unwrap();
+    assert_eq!(overlay.vni, dataplane::ids::Vni::new(5000));
+    assert_eq!((overlay.unknown_neighbor, overlay.derives_mtu), (UnknownNeighbor::Drop, false));
+    let [named_remote, unnamed_remote] = &config.remotes[..] else { panic!("two remotes") };
+    assert_eq!((named_remote.to_string(), unnamed_remote.to_string()), {
         ("`far-2` on `host-b`".to_owned(), "10.0.20.71 on `host-b`".to_owned())
     });
-    assert_eq!(named.addresses.len(), 2);
-    assert_eq!(plain.station(&config.networks[5]).to_string(), "02:42:0a:00:14:47");
+    assert_eq!(named_remote.addresses.len(), 2);
+    assert_eq!(unnamed_remote.station(&config.networks[5]).to_string(), "02:42:0a:00:14:47");
 }
 
 #[test]
@@ -81,33 +81,34 @@ fn remote_mac_defaults_to_the_one_derived_on_its_host() {
     assert_eq!(mac_of("address = [\"fd00:9::7\", \"10.0.9.7\"]"), "02:42:0a:00:09:07");
     assert_eq!(mac_of("mac = \"02:00:00:00:00:03\""), "02:00:00:00:00:03");
     // The name is not used, because names may repeat across hosts.
-    let named = |name: &str| mac_of(&format!("address = \"fd00:9::7\"\nname = \"{name}\""));
-    assert_eq!(named("x"), named("y"));
+    let mac_with_name = |name: &str| mac_of(&format!("address = \"fd00:9::7\"\nname = \"{name}\""));
+    assert_eq!(mac_with_name("x"), mac_with_name("y"));
 }
 
 #[test]
 fn invalid_underlay_and_overlay_values_are_rejected() {
-    let underlay = |line: &str, column, key: &str, kind| {
+    let reject = |line: &str, column, key: &str, kind| {
         assert_rejected(&overlay(line, "", REMOTE), 3, column, &format!("underlay.{key}"), kind)
     };
-    underlay("vxlan_port = 0", 14, "vxlan_port", Kind::BadValue);
-    underlay("vxlan_port = 65536", 14, "vxlan_port", Kind::BadValue);
-    underlay("io = \"af_packet\"", 6, "io", Kind::BadValue);
-    underlay("mtu = 67", 7, "mtu", Kind::BadValue);
-    for bad in ["0.0.0.0", "255.255.255.255", "224.0.0.1", "fe80::1", "::", "::ffff:192.0.2.1", "x"]
+    reject("vxlan_port = 0", 14, "vxlan_port", Kind::BadValue);
+    reject("vxlan_port = 65536", 14, "vxlan_port", Kind::BadValue);
+    reject("io = \"af_packet\"", 6, "io", Kind::BadValue);
+    reject("mtu = 67", 7, "mtu", Kind::BadValue);
+    for value in
+        ["0.0.0.0", "255.255.255.255", "224.0.0.1", "fe80::1", "::", "::ffff:192.0.2.1", "x"]
     {
-        underlay(&format!("address = \"{bad}\""), 11, "address", Kind::BadValue);
+        reject(&format!("address = \"{value}\""), 11, "address", Kind::BadValue);
     }
-    underlay("addres = \"192.0.2.1\"", 1, "addres", Kind::UnknownKey);
-    let web = |line: &str, column, key: &str, kind| {
+    reject("addres = \"192.0.2.1\"", 1, "addres", Kind::UnknownKey);
+    let reject_web = |line: &str, column, key: &str, kind| {
         assert_rejected(&overlay("", line, REMOTE), 15, column, &format!("network[0].{key}"), kind)
     };
-    for bad in ["0", "16777216", "-1"] {
-        web(&format!("vni = {bad}"), 7, "vni", Kind::BadValue);
+    for value in ["0", "16777216", "-1"] {
+        reject_web(&format!("vni = {value}"), 7, "vni", Kind::BadValue);
     }
-    web("unknown_neighbor = \"ask\"", 20, "unknown_neighbor", Kind::BadValue);
-    web("mtu = 67", 7, "mtu", Kind::BadValue);
-    web("encrypted = \"yes\"", 13, "encrypted", Kind::WrongType);
+    reject_web("unknown_neighbor = \"ask\"", 20, "unknown_neighbor", Kind::BadValue);
+    reject_web("mtu = 67", 7, "mtu", Kind::BadValue);
+    reject_web("encrypted = \"yes\"", 13, "encrypted", Kind::WrongType);
     assert_rejected("[underlay]\nmtu = 1500", 1, 1, "underlay.device", Kind::MissingKey);
     let peer = "[[peer]]\nname = \"d\"\naddress = \"192.0.2.14\"\nfingerprint = \"sha256:00\"";
     assert_rejected(&with_tables(peer), 29, 15, "peer[2].fingerprint", Kind::BadValue);
@@ -120,28 +121,28 @@ fn encrypted(io: &str, sas: &[&str]) -> String {
     overlay(&io, "encrypted = true", &format!("{REMOTE}{}", sas.collect::<String>()))
 }
 
-const OUT: &str = "peer = \"b\"\ndirection = \"out\"\nspi = \"0x1001\"";
-const IN: &str = "peer = \"b\"\ndirection = \"in\"\nspi = 4098";
+const OUTBOUND_SA: &str = "peer = \"b\"\ndirection = \"out\"\nspi = \"0x1001\"";
+const INBOUND_SA: &str = "peer = \"b\"\ndirection = \"in\"\nspi = 4098";
 
 #[test]
 fn static_sas_are_validated_and_required_in_both_directions() {
-    let config = parse(&encrypted("udp", &[OUT, IN])).unwrap();
+    let config = parse(&encrypted("udp", &[OUTBOUND_SA, INBOUND_SA])).unwrap();
     assert!(config.networks[0].is_encrypted());
-    let [out, inbound] = &config.sas[..] else { panic!("two associations") };
+    let [outbound, inbound] = &config.sas[..] else { panic!("two associations") };
     assert_eq!(
-        (out.direction, out.spi.to_u32(), inbound.spi.to_u32()),
+        (outbound.direction, outbound.spi.to_u32(), inbound.spi.to_u32()),
         (Direction::Out, 4097, 4098)
     );
     assert_eq!(
-        (out.esn, out.window, out.cipher.to_string()),
+        (outbound.esn, outbound.window, outbound.cipher.to_string()),
         (true, 1024, "aes-128-gcm".to_owned())
     );
-    let message = conflict_message(&encrypted("udp", &[OUT]), 24, 8, "remote[0].peer");
+    let message = conflict_message(&encrypted("udp", &[OUTBOUND_SA]), 24, 8, "remote[0].peer");
     assert!(message.contains("for both directions"), "{message}");
 
     let assert_invalid = |io, lines: &str, line, column, key: &str, kind| {
         assert_rejected(
-            &encrypted(io, &[OUT, IN, lines]),
+            &encrypted(io, &[OUTBOUND_SA, INBOUND_SA, lines]),
             line,
             column,
             &format!("sa[2].{key}"),
@@ -162,11 +163,11 @@ fn static_sas_are_validated_and_required_in_both_directions() {
         let lines = format!("peer = \"b\"\ndirection = \"in\"\nspi = {spi}");
         assert_invalid("udp", &lines, 40, 7, "spi", Kind::BadValue);
     }
-    let extra = "peer = \"c\"\ndirection = \"in\"\nspi = 257\n";
-    assert_invalid("udp", &format!("{extra}window = 31"), 41, 10, "window", Kind::BadValue);
-    assert_invalid("udp", &format!("{extra}mode = \"beet\""), 41, 8, "mode", Kind::BadValue);
-    let valid = format!("{extra}window = 0\nesn = false\nudp_encap = false");
-    assert!(parse(&encrypted("af_xdp", &[OUT, IN, &valid])).is_ok());
+    let base_keys = "peer = \"c\"\ndirection = \"in\"\nspi = 257\n";
+    assert_invalid("udp", &format!("{base_keys}window = 31"), 41, 10, "window", Kind::BadValue);
+    assert_invalid("udp", &format!("{base_keys}mode = \"beet\""), 41, 8, "mode", Kind::BadValue);
+    let valid_keys = format!("{base_keys}window = 0\nesn = false\nudp_encap = false");
+    assert!(parse(&encrypted("af_xdp", &[OUTBOUND_SA, INBOUND_SA, &valid_keys])).is_ok());
 }
 
 #[test]
@@ -182,9 +183,9 @@ fn driver_specific_keys_are_rejected_with_other_drivers() {
     let text = "[[network]]\nname = \"n\"\ndriver = \"overlay\"";
     assert_eq!(conflict_message(text, 3, 10, "network[0].driver"), "an [underlay] for it");
     // An invalid underlay is not also reported as missing.
-    let broken =
+    let bad_underlay =
         format!("[underlay]\ndevice = 1\n{text}\n[[peer]]\nname = \"b\"\naddress = \"10.0.0.1\"");
-    assert_rejected(&broken, 2, 10, "underlay.device", Kind::WrongType);
+    assert_rejected(&bad_underlay, 2, 10, "underlay.device", Kind::WrongType);
 }
 
 #[test]
@@ -201,10 +202,10 @@ fn explicit_overlay_mtu_must_fit_the_underlay_mtu() {
     let message = conflict_message(&text("mtu = 1400", 1351), 15, 7, "network[0].mtu");
     assert!(message.contains("1350") && message.contains("1400"), "{message}");
     assert!(parse(&text("", 9000)).is_ok());
-    let v6 =
+    let ipv6_config =
         |mtu| text("address = \"2001:db8::1\"\nmtu = 1400", mtu).replace("192.0.2.", "2001:db8::");
-    assert!(parse(&v6(1330)).is_ok());
-    conflict_message(&v6(1331), 16, 7, "network[0].mtu");
+    assert!(parse(&ipv6_config(1330)).is_ok());
+    conflict_message(&ipv6_config(1331), 16, 7, "network[0].mtu");
 }
 
 #[test]
@@ -225,9 +226,9 @@ fn peer_names_and_addresses_must_not_conflict() {
     assert_eq!(address("192.0.2.12"), "an address not used by peer `b`");
     assert!(address("192.0.2.11").contains("this host's own"));
     assert_eq!(address("2001:db8::1"), "an IPv4 address, to match [underlay]");
-    let other = with_tables("[[peer]]\nname = \"d\"\naddress = \"2001:db8::1\"");
+    let mixed_families = with_tables("[[peer]]\nname = \"d\"\naddress = \"2001:db8::1\"");
     assert_eq!(
-        conflict_message(&other, 28, 11, "peer[2].address"),
+        conflict_message(&mixed_families, 28, 11, "peer[2].address"),
         "an IPv4 address, to match peer `b`"
     );
     let underlay = |lines: &str| {
@@ -254,9 +255,9 @@ fn ports_and_parents_must_not_use_peer_or_underlay_names() {
         conflict_message(&with_tables(&table), 29, 10, "network[1].parent")
     };
     parent("b");
-    let shared = "[[network]]\nname = \"x\"\ndriver = \"bridge\"\nparent = \"eth0\"\n";
-    assert!(Config::parse(&with_tables(shared), "test").is_ok());
-    conflict_message(&with_tables(&format!("{shared}io = \"af_xdp\"")), 30, 6, "network[1].io");
+    let table = "[[network]]\nname = \"x\"\ndriver = \"bridge\"\nparent = \"eth0\"\n";
+    assert!(Config::parse(&with_tables(table), "test").is_ok());
+    conflict_message(&with_tables(&format!("{table}io = \"af_xdp\"")), 30, 6, "network[1].io");
 }
 
 #[test]
@@ -281,15 +282,15 @@ fn remote_addresses_must_be_free_and_in_a_subnet() {
         "each address of this remote listed once"
     });
     assert_rejected(&overlay("", "", ""), 22, 1, "remote[0].address", Kind::MissingKey);
-    let second =
+    let with_second_remote =
         |lines: &str| with_tables(&format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\n{lines}"));
-    let message = conflict_message(&second(REMOTE), 29, 11, "remote[1].address");
+    let message = conflict_message(&with_second_remote(REMOTE), 29, 11, "remote[1].address");
     assert_eq!(message, "an address not used by remote 10.0.9.70 on `b`");
     // The first remote's default MAC address.
-    conflict_message(&second("mac = \"02:42:0a:00:09:46\""), 29, 7, "remote[1].mac");
-    let default = "address = \"10.0.9.3\"\n[[remote]]\nnetwork = \"web\"\npeer = \"b\"\n\
+    conflict_message(&with_second_remote("mac = \"02:42:0a:00:09:46\""), 29, 7, "remote[1].mac");
+    let colliding_macs = "address = \"10.0.9.3\"\n[[remote]]\nnetwork = \"web\"\npeer = \"b\"\n\
                    mac = \"02:42:0a:00:09:03\"";
-    conflict_message(&second(default), 33, 7, "remote[2].mac");
+    conflict_message(&with_second_remote(colliding_macs), 33, 7, "remote[2].mac");
 }
 
 #[test]

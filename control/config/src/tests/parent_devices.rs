@@ -38,9 +38,9 @@ fn parses_each_port_kind() {
     assert_eq!(config.ports[2].device, veth);
     let device = Device::Existing { netns: None, name: "vm0".to_owned(), io: Io::Auto };
     assert_eq!(config.ports[3].device, device);
-    let elsewhere = &config.ports[4].device;
-    assert_eq!(elsewhere.netns(), Some(&Netns::Path("/run/netns/router".into())));
-    assert_eq!((elsewhere.name(), elsewhere.io()), (Some("wan"), Some(Io::AfPacket)));
+    let netns_device = &config.ports[4].device;
+    assert_eq!(netns_device.netns(), Some(&Netns::Path("/run/netns/router".into())));
+    assert_eq!((netns_device.name(), netns_device.io()), (Some("wan"), Some(Io::AfPacket)));
     let kinds: Vec<&str> = config.ports.iter().map(|port| port.device.kind()).collect();
     assert_eq!(kinds, ["tap", "memory", "veth", "device", "device"]);
 }
@@ -48,7 +48,7 @@ fn parses_each_port_kind() {
 #[test]
 fn parses_untagged_vlan_and_trunk_parents() {
     let config = parse(FULL).unwrap();
-    let [_, _, lan10, all, house, _] = &config.networks[..] else { panic!("six networks") };
+    let [_, _, lan10, trunked, house, _] = &config.networks[..] else { panic!("six networks") };
     let parent = |device: &str, io, lan| {
         Some(Parent {
             device: device.to_owned(),
@@ -61,11 +61,11 @@ fn parses_untagged_vlan_and_trunk_parents() {
     let vid = Vid::new(10).unwrap();
     assert_eq!(lan10.parent, parent("eth1", Io::AfPacket, Lan::Vlan(vid)));
     let trunk = Trunk { tagged: vids(&[10, 20]), native: Vid::new(1) };
-    assert_eq!(all.parent, parent("eth1", Io::Auto, Lan::Trunk(trunk)));
-    let prefers = |parent| Parent { prefer_offload: true, ..parent };
-    assert_eq!(house.parent, parent("eth2", Io::Auto, Lan::Untagged).map(prefers));
+    assert_eq!(trunked.parent, parent("eth1", Io::Auto, Lan::Trunk(trunk)));
+    let with_offload = |parent| Parent { prefer_offload: true, ..parent };
+    assert_eq!(house.parent, parent("eth2", Io::Auto, Lan::Untagged).map(with_offload));
     // Hosts behind a trunk use their own addresses.
-    assert!(lan10.anti_spoof && !all.anti_spoof && house.anti_spoof);
+    assert!(lan10.anti_spoof && !trunked.anti_spoof && house.anti_spoof);
     // On a LAN, heddle does not take the first address as its gateway.
     assert_eq!(lan10.subnets[0].gateway, None);
     assert_eq!(house.subnets[0].gateway, Some("192.168.57.11".parse().unwrap()));
@@ -82,14 +82,14 @@ fn default_routes_go_to_routers_before_gateways() {
     assert_eq!(next_hops(0), [""; 0]);
     assert_eq!(next_hops(2), ["192.168.10.1"]);
     assert_eq!(next_hops(4), ["192.168.57.1", "fd00:57::1", "192.168.57.11"]);
-    let alone = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = \"10.0.9.0/24\"\n";
+    let bridge = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = \"10.0.9.0/24\"\n";
     let router = |reserved: &str| {
-        let config = parse(&format!("{alone}reserved = {{ {reserved} }}")).unwrap();
+        let config = parse(&format!("{bridge}reserved = {{ {reserved} }}")).unwrap();
         config.networks[0].next_hops().next().unwrap().to_string()
     };
     assert_eq!(router("r = \"10.0.9.9\""), "10.0.9.1");
     assert_eq!(router("router = \"10.0.9.9\""), "10.0.9.9");
-    let text = format!("{alone}reserved = {{ router6 = \"10.0.9.9\" }}");
+    let text = format!("{bridge}reserved = {{ router6 = \"10.0.9.9\" }}");
     assert!(expected(&text, "network[0].reserved.router6").starts_with("an IPv6 address"));
 }
 
@@ -103,12 +103,12 @@ fn keys_of_other_drivers_and_port_kinds_are_rejected() {
         assert_rejected(&text, 5, &format!("network[0].{name}"), Kind::Conflict);
     }
     assert_rejected(&with_parent("n", "vlan", ""), 1, "network[0].vlan", Kind::MissingKey);
-    let both = with_parent("n", "vlan", "vlan = 10\ntrunk = [20]");
-    assert_rejected(&both, 6, "network[0].trunk", Kind::Conflict);
-    let native = with_parent("n", "vlan", "vlan = 10\nnative = 1");
-    assert_rejected(&native, 6, "network[0].native", Kind::Conflict);
-    let alone = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nio = \"auto\"";
-    assert_rejected(alone, 4, "network[0].io", Kind::Conflict);
+    let vlan_and_trunk = with_parent("n", "vlan", "vlan = 10\ntrunk = [20]");
+    assert_rejected(&vlan_and_trunk, 6, "network[0].trunk", Kind::Conflict);
+    let vlan_and_native = with_parent("n", "vlan", "vlan = 10\nnative = 1");
+    assert_rejected(&vlan_and_native, 6, "network[0].native", Kind::Conflict);
+    let io_without_parent = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nio = \"auto\"";
+    assert_rejected(io_without_parent, 4, "network[0].io", Kind::Conflict);
     let without_parent = "[[network]]\nname = \"n\"\ndriver = \"vlan\"\nvlan = 10";
     assert_rejected(without_parent, 1, "network[0].parent", Kind::MissingKey);
     assert_rejected(&memory("io = \"auto\""), 10, "port[0].io", Kind::Conflict);
@@ -138,45 +138,45 @@ fn invalid_vlan_ids_and_trunks_are_rejected() {
     assert_invalid("trunk = [1, 10]\nnative = 1", 10, "trunk[0]", Kind::Conflict);
     assert_invalid("subnets = [\"10.0.0.0/24\"]\ntrunk = [10]", 11, "subnets", Kind::Conflict);
     assert_invalid("anti_spoof = true\ntrunk = [10]", 14, "anti_spoof", Kind::Conflict);
-    let all: Vec<String> = (1..=4094).map(|vid| vid.to_string()).collect();
-    let config = parse(&with_parent("n", "vlan", &format!("trunk = [{}]", all.join(",")))).unwrap();
+    let ids: Vec<String> = (1..=4094).map(|vid| vid.to_string()).collect();
+    let config = parse(&with_parent("n", "vlan", &format!("trunk = [{}]", ids.join(",")))).unwrap();
     assert_eq!(Network::from_json(config.networks[0].to_json()).as_ref(), Ok(&config.networks[0]));
 }
 
 #[test]
 fn networks_on_one_parent_must_use_different_vlans() {
     let house = with_parent("house", "bridge", "");
-    let (ten, one) =
+    let (vlan10, vlan1) =
         (with_parent("ten", "vlan", "vlan = 10"), with_parent("one", "vlan", "vlan = 1"));
     let trunk = with_parent("trunk", "vlan", "trunk = [10, 20]\nnative = 1");
-    let same = with_parent("same", "vlan", "trunk = [20]\nnative = 1");
-    for good in [[&house, &ten, &trunk, &same], [&one, &ten, &same, &trunk]] {
-        parse(&good.map(String::as_str).concat()).unwrap();
+    let trunk2 = with_parent("same", "vlan", "trunk = [20]\nnative = 1");
+    for networks in [[&house, &vlan10, &trunk, &trunk2], [&vlan1, &vlan10, &trunk2, &trunk]] {
+        parse(&networks.map(String::as_str).concat()).unwrap();
     }
     let conflict = |networks: &[&String], key: &str| {
         let text: String = networks.iter().map(|network| network.as_str()).collect();
         expected(&text, &format!("network[{}].{key}", networks.len() - 1))
     };
-    let again = house.replace("house", "again");
-    let message = conflict(&[&house, &again], "parent");
+    let house2 = house.replace("house", "again");
+    let message = conflict(&[&house, &house2], "parent");
     assert_eq!(
         message,
         "a parent other than eth1, whose untagged frames belong to network `house`"
     );
-    let message = conflict(&[&ten, &ten.replace("\"ten\"", "\"more\"")], "vlan");
+    let message = conflict(&[&vlan10, &vlan10.replace("\"ten\"", "\"more\"")], "vlan");
     assert_eq!(message, "a VLAN of eth1 not used by network `ten`");
-    let message = conflict(&[&trunk, &same.replace("native = 1", "native = 2")], "native");
+    let message = conflict(&[&trunk, &trunk2.replace("native = 1", "native = 2")], "native");
     assert_eq!(message, "1, the native VLAN of eth1 set by network `trunk`");
     // Two networks would own the native VLAN, in any order of definition.
     assert!(
-        conflict(&[&trunk, &one, &house], "parent")
+        conflict(&[&trunk, &vlan1, &house], "parent")
             .contains("(set by `trunk`) belongs to network `one`")
     );
     assert!(
-        conflict(&[&trunk, &house, &one], "vlan")
+        conflict(&[&trunk, &house, &vlan1], "vlan")
             .contains("(set by `trunk`), which belongs to network `house`")
     );
-    assert!(conflict(&[&house, &one, &trunk], "native").contains("`one`, since the untagged"));
+    assert!(conflict(&[&house, &vlan1, &trunk], "native").contains("`one`, since the untagged"));
 }
 
 #[test]
@@ -204,12 +204,12 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
     assert_eq!(message, "a name not used by the parent of network `lan`");
     // In another namespace it is another device.
     parse(&(lan.clone() + &port("p", "device = \"eth1\"\nnetns = \"n\""))).unwrap();
-    let twice = port("p", "device = \"a\"") + &port("q", "device = \"a\"");
-    let message = expected(&(lan.clone() + &twice), "port[1].device");
+    let same_device = port("p", "device = \"a\"") + &port("q", "device = \"a\"");
+    let message = expected(&(lan.clone() + &same_device), "port[1].device");
     assert_eq!(message, "a device not used by port `p` in heddle's namespace");
-    let mixed = port("p", "device = \"a\"\nnetns = \"n\"")
+    let device_and_veth = port("p", "device = \"a\"\nnetns = \"n\"")
         + &port("q", "device = \"a\"\nnetns = \"n\"").replace("\"device\"", "\"veth\"");
-    assert_eq!(problems(&(lan.clone() + &mixed)).len(), 1);
+    assert_eq!(problems(&(lan.clone() + &device_and_veth)).len(), 1);
 
     // A network made at run time comes after the file's ports.
     let mut validator = ObjectValidator::default();
@@ -251,16 +251,16 @@ fn af_xdp_parent_rejects_networks_with_unknown_mac_addresses() {
         unrestricted_network(&(no_anti_spoof.clone() + &xdp), "network[1].io"),
         network("open")
     );
-    for alone in [trunk, no_anti_spoof] {
-        let text = alone + "io = \"af_xdp\"\n";
+    for keys in [trunk, no_anti_spoof] {
+        let text = keys + "io = \"af_xdp\"\n";
         assert_eq!(unrestricted_network(&text, "network[0].io").as_deref(), Some("this network"));
         let advice = &parse(&text).unwrap_err().problems[0].advice;
-        let end = "(at most 4096) and leaves the rest to the host; af_packet has no such limit";
-        assert!(advice.ends_with(end), "{advice}");
+        let suffix = "(at most 4096) and leaves the rest to the host; af_packet has no such limit";
+        assert!(advice.ends_with(suffix), "{advice}");
     }
 }
 
-/// Each network's gateway MAC address counts too.
+/// The limit includes each network's gateway MAC address.
 #[test]
 fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
     let subnet = |number: u8| format!("subnets = [\"10.{number}.0.0/16\"]");
@@ -282,7 +282,7 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
     let message = expected(&with_io("af_xdp", 4095), "port[4094].network");
     assert_eq!(message, "at most 4096 MAC addresses on eth1, which uses af_xdp");
     // Objects that are made at run time come in any order.
-    let full = |io: &str, count| {
+    let filled = |io: &str, count| {
         let config = parse(&with_io(io, count)).unwrap();
         let mut validator = ObjectValidator::default();
         config.networks.iter().for_each(|network| validator.add_network(network).unwrap());
@@ -290,12 +290,12 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
         validator
     };
     let af_xdp_network = parse(&network(3, "io = \"af_xdp\"")).unwrap().networks.remove(0);
-    full("auto", 4093).add_network(&af_xdp_network).unwrap();
-    let problem = full("auto", 4094).add_network(&af_xdp_network).unwrap_err().remove(0);
+    filled("auto", 4093).add_network(&af_xdp_network).unwrap();
+    let problem = filled("auto", 4094).add_network(&af_xdp_network).unwrap_err().remove(0);
     assert_eq!(problem.key.to_string(), "io");
     assert!(problem.expected.ends_with("eth1 has 4097 MAC addresses"), "{problem}");
     let auto_network = parse(&network(3, "")).unwrap().networks.remove(0);
-    let problem = full("af_xdp", 4094).add_network(&auto_network).unwrap_err().remove(0);
+    let problem = filled("af_xdp", 4094).add_network(&auto_network).unwrap_err().remove(0);
     assert_eq!(
         (problem.key.to_string(), &*problem.found),
         ("parent".to_owned(), "eth1 has 4097 MAC addresses")
@@ -304,14 +304,14 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
 
 #[test]
 fn ipvlan_and_named_bridges_reject_incompatible_keys() {
-    let plain = |lines: &str| format!("[[network]]\nname = \"n\"\ndriver = \"bridge\"\n{lines}\n");
+    let bridge = |lines: &str| format!("[[network]]\nname = \"n\"\ndriver = \"bridge\"\n{lines}\n");
     let ipvlan = |driver, lines: &str| with_parent("n", driver, &format!("ipvlan = true\n{lines}"));
     for (text, key) in [
-        (plain("ipvlan = true"), "ipvlan"),
+        (bridge("ipvlan = true"), "ipvlan"),
         (ipvlan("vlan", "trunk = [10]"), "ipvlan"),
         (ipvlan("bridge", "io = \"af_xdp\""), "io"),
         (ipvlan("bridge", "anti_spoof = false"), "anti_spoof"),
-        (plain("bridge = \"brnet\"\nparent = \"eth1\""), "parent"),
+        (bridge("bridge = \"brnet\"\nparent = \"eth1\""), "parent"),
         (with_parent("n", "vlan", "vlan = 10\nbridge = \"brnet\""), "bridge"),
     ] {
         expected(&text, &format!("network[0].{key}"));

@@ -89,28 +89,28 @@ fn reserved_keys_are_reported_as_unsupported() {
 
 #[test]
 fn wrong_types_units_and_ranges_are_rejected() {
-    let web = |line: &str, column, key: &str, kind| {
+    let reject = |line: &str, column, key: &str, kind| {
         assert_rejected(&network(line), 4, column, &format!("network[0].{key}"), kind)
     };
-    web("internal = \"yes\"", 12, "internal", Kind::WrongType);
-    web("subnets = [1]", 12, "subnets[0]", Kind::WrongType);
-    web("subnets = [\"10.0.9.0\"]", 12, "subnets[0]", Kind::BadValue);
-    web("subnets = [\"224.0.0.0/4\"]", 12, "subnets[0]", Kind::BadValue);
-    web("subnets = [\"0.0.0.0/0\"]", 12, "subnets[0]", Kind::BadValue);
-    web("subnets = [\"fe80::/64\"]", 12, "subnets[0]", Kind::BadValue);
-    web("mtu = 67", 7, "mtu", Kind::BadValue);
-    web("mtu = 65536", 7, "mtu", Kind::BadValue);
-    web("mtu = 99999999999999999999999", 7, "mtu", Kind::BadValue);
-    web("mtu = -1", 7, "mtu", Kind::BadValue);
-    web("mtu = \"big\"", 7, "mtu", Kind::WrongType);
-    web("ageing = \"0s\"", 10, "ageing", Kind::BadValue);
-    web("mac_limit = 0", 13, "mac_limit", Kind::BadValue);
-    web("multicast_snooping = 1", 22, "multicast_snooping", Kind::WrongType);
-    let snooped = "parent = \"eth1\"\nmulticast_snooping = true";
-    let text = format!("[[network]]\nname = \"n\"\ndriver = \"bridge\"\n{snooped}");
+    reject("internal = \"yes\"", 12, "internal", Kind::WrongType);
+    reject("subnets = [1]", 12, "subnets[0]", Kind::WrongType);
+    reject("subnets = [\"10.0.9.0\"]", 12, "subnets[0]", Kind::BadValue);
+    reject("subnets = [\"224.0.0.0/4\"]", 12, "subnets[0]", Kind::BadValue);
+    reject("subnets = [\"0.0.0.0/0\"]", 12, "subnets[0]", Kind::BadValue);
+    reject("subnets = [\"fe80::/64\"]", 12, "subnets[0]", Kind::BadValue);
+    reject("mtu = 67", 7, "mtu", Kind::BadValue);
+    reject("mtu = 65536", 7, "mtu", Kind::BadValue);
+    reject("mtu = 99999999999999999999999", 7, "mtu", Kind::BadValue);
+    reject("mtu = -1", 7, "mtu", Kind::BadValue);
+    reject("mtu = \"big\"", 7, "mtu", Kind::WrongType);
+    reject("ageing = \"0s\"", 10, "ageing", Kind::BadValue);
+    reject("mac_limit = 0", 13, "mac_limit", Kind::BadValue);
+    reject("multicast_snooping = 1", 22, "multicast_snooping", Kind::WrongType);
+    let snooping_keys = "parent = \"eth1\"\nmulticast_snooping = true";
+    let text = format!("[[network]]\nname = \"n\"\ndriver = \"bridge\"\n{snooping_keys}");
     assert_rejected(&text, 5, 22, "network[0].multicast_snooping", Kind::Conflict);
-    web("reserved = [\"10.0.0.1\"]", 12, "reserved", Kind::WrongType);
-    let problem = web("ageing = \"300\"", 10, "ageing", Kind::BadValue);
+    reject("reserved = [\"10.0.0.1\"]", 12, "reserved", Kind::WrongType);
+    let problem = reject("ageing = \"300\"", 10, "ageing", Kind::BadValue);
     assert!(problem.advice.contains("has no unit"));
     assert_rejected("[host]\nmemory = \"63MiB\"", 2, 10, "host.memory", Kind::BadValue);
     assert_rejected("[host]\nstate = \"var\"", 2, 9, "host.state", Kind::BadValue);
@@ -126,23 +126,23 @@ fn wrong_types_units_and_ranges_are_rejected() {
 
 #[test]
 fn gateways_ranges_and_reservations_must_fit_the_subnets() {
-    let web = |lines: &str, line, column, key: &str| {
+    let reject = |lines: &str, line, column, key: &str| {
         assert_rejected(&network(lines), line, column, &format!("network[0].{key}"), Kind::Conflict)
     };
-    web("subnets = [\"10.0.0.0/16\", \"10.0.9.0/24\"]", 4, 27, "subnets[1]");
-    let with = |line: &str| format!("subnets = [\"10.0.9.0/24\", \"fd00::/64\"]\n{line}");
-    web(&with("gateway = \"10.0.8.1\""), 5, 11, "gateway");
-    web(&with("gateway = \"10.0.9.0\""), 5, 11, "gateway");
-    web(&with("gateway = \"10.0.9.255\""), 5, 11, "gateway");
-    web(&with("gateway = \"fd00::1\""), 5, 11, "gateway");
-    web(&with("gateway = [\"10.0.9.1\", \"10.0.9.2\"]"), 5, 24, "gateway[1]");
-    web(&with("gateway6 = \"fd00::\""), 5, 12, "gateway6");
-    web(&with("ip_range = \"10.0.8.0/26\""), 5, 12, "ip_range");
-    web(&with("ip_range = \"10.0.0.0/16\""), 5, 12, "ip_range");
-    web(&with("reserved = { a = \"10.0.9.1\" }"), 5, 18, "reserved.a");
-    web(&with("reserved = { a = \"10.0.8.1\" }"), 5, 18, "reserved.a");
-    web(&with("reserved = { a = \"10.0.9.3\", b = \"10.0.9.3\" }"), 5, 34, "reserved.b");
-    web(&with("mtu = 1279"), 5, 7, "mtu");
+    reject("subnets = [\"10.0.0.0/16\", \"10.0.9.0/24\"]", 4, 27, "subnets[1]");
+    let keys = |line: &str| format!("subnets = [\"10.0.9.0/24\", \"fd00::/64\"]\n{line}");
+    reject(&keys("gateway = \"10.0.8.1\""), 5, 11, "gateway");
+    reject(&keys("gateway = \"10.0.9.0\""), 5, 11, "gateway");
+    reject(&keys("gateway = \"10.0.9.255\""), 5, 11, "gateway");
+    reject(&keys("gateway = \"fd00::1\""), 5, 11, "gateway");
+    reject(&keys("gateway = [\"10.0.9.1\", \"10.0.9.2\"]"), 5, 24, "gateway[1]");
+    reject(&keys("gateway6 = \"fd00::\""), 5, 12, "gateway6");
+    reject(&keys("ip_range = \"10.0.8.0/26\""), 5, 12, "ip_range");
+    reject(&keys("ip_range = \"10.0.0.0/16\""), 5, 12, "ip_range");
+    reject(&keys("reserved = { a = \"10.0.9.1\" }"), 5, 18, "reserved.a");
+    reject(&keys("reserved = { a = \"10.0.8.1\" }"), 5, 18, "reserved.a");
+    reject(&keys("reserved = { a = \"10.0.9.3\", b = \"10.0.9.3\" }"), 5, 34, "reserved.b");
+    reject(&keys("mtu = 1279"), 5, 7, "mtu");
 }
 
 #[test]
@@ -160,8 +160,8 @@ fn invalid_port_values_are_rejected() {
         address(value);
     }
     assert_invalid("address = \"10.0.9\"", 11, "address", Kind::BadValue);
-    let twice = "address = [\"10.0.9.2\", \"10.0.9.2/24\"]";
-    assert_invalid(twice, 24, "address[1]", Kind::Conflict);
+    let duplicates = "address = [\"10.0.9.2\", \"10.0.9.2/24\"]";
+    assert_invalid(duplicates, 24, "address[1]", Kind::Conflict);
     assert_invalid("mac = \"01:00:00:00:00:00\"", 7, "mac", Kind::BadValue);
     assert_invalid("mac = \"00:00:00:00:00:00\"", 7, "mac", Kind::BadValue);
     assert_invalid("netns = \"x\"", 1, "netns", Kind::Conflict);
@@ -184,10 +184,10 @@ fn invalid_port_values_are_rejected() {
         "limits.egress.burst",
         Kind::WrongType,
     );
-    let twice = "limits = { rate = [\"1Gbps\", \"67kpps\", \"2Gbps\"] }";
-    assert_invalid(twice, 39, "limits.rate[2]", Kind::Conflict);
-    let missing = assert_rejected(&port("kind = \"tap\""), 6, 1, "port[0].netns", Kind::MissingKey);
-    assert!(missing.advice.contains("add `netns`"));
+    let duplicates = "limits = { rate = [\"1Gbps\", \"67kpps\", \"2Gbps\"] }";
+    assert_invalid(duplicates, 39, "limits.rate[2]", Kind::Conflict);
+    let problem = assert_rejected(&port("kind = \"tap\""), 6, 1, "port[0].netns", Kind::MissingKey);
+    assert!(problem.advice.contains("add `netns`"));
     for device in ["", "sixteen-bytes-xx", "a/b", "..", "a b"] {
         let text = port(&format!("kind = \"tap\"\nnetns = \"n\"\ndevice = \"{device}\""));
         assert_rejected(&text, 11, 10, "port[0].device", Kind::BadValue);
@@ -196,18 +196,18 @@ fn invalid_port_values_are_rejected() {
 
 #[test]
 fn duplicate_names_addresses_and_devices_are_rejected() {
-    let twice = |one: &str, other: &str| {
-        let second = format!("\n[[port]]\nnetwork = \"web\"\n{other}");
-        problems(&(port(one) + &second))
+    let problems_of_two = |first_keys: &str, second_keys: &str| {
+        let second = format!("\n[[port]]\nnetwork = \"web\"\n{second_keys}");
+        problems(&(port(first_keys) + &second))
     };
-    let a = "kind = \"tap\"\nnetns = \"n\"\naddress = \"10.0.9.2\"\nmac = \"02:00:00:00:00:01\"";
-    let found = twice(a, &format!("name = \"p\"\n{a}"));
-    let keys: Vec<&str> = found.iter().map(|(_, _, key, _)| &**key).collect();
+    let tap = "kind = \"tap\"\nnetns = \"n\"\naddress = \"10.0.9.2\"\nmac = \"02:00:00:00:00:01\"";
+    let errors = problems_of_two(tap, &format!("name = \"p\"\n{tap}"));
+    let keys: Vec<&str> = errors.iter().map(|(_, _, key, _)| &**key).collect();
     // Without a `device` key, the error points at the port's table.
     assert_eq!(keys, ["port[1].device", "port[1].name", "port[1].address", "port[1].mac"]);
-    assert!(found.iter().all(|(.., kind)| *kind == Kind::Conflict));
-    let again = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\n".repeat(2);
-    assert_rejected(&again, 5, 8, "network[1].name", Kind::Conflict);
+    assert!(errors.iter().all(|(.., kind)| *kind == Kind::Conflict));
+    let same_name = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\n".repeat(2);
+    assert_rejected(&same_name, 5, 8, "network[1].name", Kind::Conflict);
 }
 
 #[test]
@@ -222,46 +222,45 @@ fn unknown_network_name_gets_a_suggestion() {
 
 #[test]
 fn toml_syntax_errors_have_positions() {
-    let found = problems("[host]\nname = \"a\nmemory = 1 1\n[host]\n");
-    assert!(found.iter().all(|(.., kind)| *kind == Kind::Syntax), "{found:?}");
-    assert!(found.len() >= 2 && found[0].0 == 2, "{found:?}");
+    let errors = problems("[host]\nname = \"a\nmemory = 1 1\n[host]\n");
+    assert!(errors.iter().all(|(.., kind)| *kind == Kind::Syntax), "{errors:?}");
+    assert!(errors.len() >= 2 && errors[0].0 == 2, "{errors:?}");
     assert_rejected("[host]\nname = \"a\"\nname = \"b\"", 3, 1, "", Kind::Syntax);
 }
 
 #[test]
 fn error_count_and_file_size_are_bounded() {
-    let many = "[[network]]\nname = \"n\"\n".repeat(257);
-    let report = parse(&many).unwrap_err();
+    let networks = "[[network]]\nname = \"n\"\n".repeat(257);
+    let report = parse(&networks).unwrap_err();
     assert_eq!((report.problems.len(), report.omitted), (50, 207));
     assert!(report.to_string().ends_with("are not shown"));
-    let hostile =
-        format!("[host]\n{}", (0..100_003).map(|n| format!("k{n}=1\n")).collect::<String>());
-    assert!(parse(&hostile).unwrap_err().to_string().ends_with("are not shown"));
-    let hostile = format!("[[network]]\nsubnets = [{}]", "1,".repeat(100_003));
-    assert!(parse(&hostile).unwrap_err().to_string().contains("at least 1000 errors"));
-    let long = " ".repeat(MAX_FILE_BYTES + 1);
-    assert!(parse(&long).unwrap_err().to_string().contains("16 MiB"));
+    let text = format!("[host]\n{}", (0..100_003).map(|n| format!("k{n}=1\n")).collect::<String>());
+    assert!(parse(&text).unwrap_err().to_string().ends_with("are not shown"));
+    let text = format!("[[network]]\nsubnets = [{}]", "1,".repeat(100_003));
+    assert!(parse(&text).unwrap_err().to_string().contains("at least 1000 errors"));
+    let oversized = " ".repeat(MAX_FILE_BYTES + 1);
+    assert!(parse(&oversized).unwrap_err().to_string().contains("16 MiB"));
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("long.toml");
-    std::fs::write(&path, long).unwrap();
+    std::fs::write(&path, oversized).unwrap();
     assert!(Config::load(&path).unwrap_err().to_string().contains("16 MiB"));
     std::fs::write(&path, b"# \xff").unwrap();
     assert!(Config::load(&path).unwrap_err().to_string().contains("offset 2"));
 }
 
 #[test]
-fn file_is_read_only_after_writes_have_stopped() {
+fn loading_waits_until_the_file_is_no_longer_written() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("heddle.toml");
     let mut file = std::fs::File::create(&path).unwrap();
     assert!(Config::load(&path).unwrap_err().to_string().contains("an empty file"));
     let text = thread::scope(|scope| {
-        let read = scope.spawn(|| read_text(&path, Duration::from_millis(500)));
+        let reader = scope.spawn(|| read_text(&path, Duration::from_millis(500)));
         for line in 1..=7 {
             thread::sleep(Duration::from_millis(3));
             writeln!(file, "# {line}").unwrap();
         }
-        read.join().unwrap().unwrap()
+        reader.join().unwrap().unwrap()
     });
     assert_eq!(text.lines().count(), 7);
 }

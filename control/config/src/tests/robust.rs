@@ -57,11 +57,11 @@ pub(super) fn mutate(text: &str, mutation: &Mutation) -> String {
             return before + fragment + &after;
         }
         Mutation::Remove(position, count) => {
-            let kept = text
+            let kept_chars = text
                 .chars()
                 .enumerate()
                 .filter(|(i, _)| !(*position..position + count).contains(i));
-            return kept.map(|(_, c)| c).collect();
+            return kept_chars.map(|(_, c)| c).collect();
         }
         Mutation::Copy(from, to) => {
             let line = lines.get(*from).cloned().unwrap_or_default();

@@ -14,7 +14,7 @@ use crate::schema::KeySpec;
 use crate::schema::shape::Shape;
 
 /// The keys that [`FULL`] does not have.
-const REST: &str = r#"
+const OTHER_KEYS: &str = r#"
 [host]
 docker = "/run/docker/plugins/heddle.sock"
 swarm  = "/run/docker.sock"
@@ -129,7 +129,7 @@ fn validator() -> Validator {
 }
 
 fn examples() -> [Value; 2] {
-    [FULL, REST].map(|text| toml::from_str(text).unwrap())
+    [FULL, OTHER_KEYS].map(|text| toml::from_str(text).unwrap())
 }
 
 /// The key, kind and "expected" text of each error that the reader reports.
@@ -144,28 +144,28 @@ fn collect_keys(
     keys: &'static [KeySpec],
     document: &Value,
     pointer: &str,
-    found: &mut Vec<KeyLocation>,
+    locations: &mut Vec<KeyLocation>,
 ) {
     for key in keys {
         let Some(value) = document.get(key.name) else { continue };
         let pointer = format!("{pointer}/{}", key.name);
         match key.shape {
-            Shape::Table(schema) => collect_keys(schema.keys, value, &pointer, found),
+            Shape::Table(schema) => collect_keys(schema.keys, value, &pointer, locations),
             Shape::Tables(schema) => {
                 for (index, table) in value.as_array().unwrap().iter().enumerate() {
-                    collect_keys(schema.keys, table, &format!("{pointer}/{index}"), found);
+                    collect_keys(schema.keys, table, &format!("{pointer}/{index}"), locations);
                 }
             }
             _ => {}
         }
-        found.push((key, pointer));
+        locations.push((key, pointer));
     }
 }
 
 fn keys_in(document: &Value) -> Vec<KeyLocation> {
-    let mut found = Vec::new();
-    collect_keys(ROOT.keys, document, "", &mut found);
-    found
+    let mut locations = Vec::new();
+    collect_keys(ROOT.keys, document, "", &mut locations);
+    locations
 }
 
 fn with_value(document: &Value, pointer: &str, value: Value) -> Value {
@@ -181,27 +181,27 @@ fn without_key(document: &Value, pointer: &str) -> Value {
 }
 
 fn all_descriptions(keys: &'static [KeySpec]) -> Vec<*const str> {
-    let inner = |key: &'static KeySpec| match key.shape {
+    let child = |key: &'static KeySpec| match key.shape {
         Shape::Table(schema) | Shape::Tables(schema) => all_descriptions(schema.keys),
         _ => Vec::new(),
     };
-    keys.iter().flat_map(|key| inner(key).into_iter().chain([key.markdown as *const str])).collect()
+    keys.iter().flat_map(|key| child(key).into_iter().chain([key.markdown as *const str])).collect()
 }
 
 #[test]
 fn examples_have_every_key_and_are_valid() {
     let validator = validator();
-    let mut known = all_descriptions(ROOT.keys);
+    let mut missing_keys = all_descriptions(ROOT.keys);
     for example in examples() {
         assert_eq!(problems(&example), []);
         let errors: Vec<String> = validator.iter_errors(&example).map(|e| e.to_string()).collect();
         assert_eq!(errors, [""; 0]);
-        let present = keys_in(&example);
-        known.retain(|markdown| {
-            !present.iter().any(|(key, _)| std::ptr::eq(key.markdown, *markdown))
+        let example_keys = keys_in(&example);
+        missing_keys.retain(|markdown| {
+            !example_keys.iter().any(|(key, _)| std::ptr::eq(key.markdown, *markdown))
         });
     }
-    assert_eq!(known.len(), 0, "keys without an example");
+    assert_eq!(missing_keys.len(), 0, "keys without an example");
 }
 
 /// Both reject values of the wrong type, which shows that each key is read. The reader accepts the
@@ -222,15 +222,15 @@ fn the_reader_and_the_schema_agree_on_each_key() {
         for (key, pointer) in keys_in(&example) {
             let mut rejections = 0;
             for value in &types {
-                let changed = with_value(&example, &pointer, value.clone());
+                let document = with_value(&example, &pointer, value.clone());
                 let is_wrong = |kind: &Kind| matches!(kind, Kind::WrongType | Kind::UnknownKey);
-                let reader_rejects = problems(&changed).iter().any(|(_, kind, _)| is_wrong(kind));
+                let reader_rejects = problems(&document).iter().any(|(_, kind, _)| is_wrong(kind));
                 assert!(
-                    !reader_rejects || !validator.is_valid(&changed),
+                    !reader_rejects || !validator.is_valid(&document),
                     "{pointer} = {value}: only the reader refuses"
                 );
                 assert!(
-                    validator.is_valid(&changed) || !problems(&changed).is_empty(),
+                    validator.is_valid(&document) || !problems(&document).is_empty(),
                     "{pointer} = {value}: only the schema refuses"
                 );
                 rejections += usize::from(reader_rejects);
@@ -243,12 +243,12 @@ fn the_reader_and_the_schema_agree_on_each_key() {
 
 fn agree_on_values(example: &Value, shape: Shape, pointer: &str) {
     let value_error = |value: Value| {
-        let dotted = pointer.trim_start_matches('/').replace('/', ".");
+        let key_path = pointer.trim_start_matches('/').replace('/', ".");
         let is_bad = |kind: &Kind| matches!(kind, Kind::BadValue | Kind::WrongType);
-        let found = problems(&with_value(example, pointer, value))
+        let problem = problems(&with_value(example, pointer, value))
             .into_iter()
             .find(|(_, kind, _)| is_bad(kind));
-        found.map(|(_, _, expected)| (dotted, expected))
+        problem.map(|(_, _, expected)| (key_path, expected))
     };
     match shape {
         Shape::Keywords(keywords) => {
@@ -256,8 +256,8 @@ fn agree_on_values(example: &Value, shape: Shape, pointer: &str) {
                 assert_eq!(value_error(json!(word)), None, "{word}");
             }
             let (_, expected) = value_error(json!("no such word")).unwrap();
-            if let Some(known) = expected.strip_prefix("one of ") {
-                assert_eq!(known, keywords.join(", "), "{pointer}");
+            if let Some(listed) = expected.strip_prefix("one of ") {
+                assert_eq!(listed, keywords.join(", "), "{pointer}");
             }
         }
         Shape::Integer(first, last) => {
@@ -272,7 +272,9 @@ fn agree_on_values(example: &Value, shape: Shape, pointer: &str) {
         Shape::Text { example: text, .. } => {
             assert_eq!(value_error(json!(text)), None, "{pointer}")
         }
-        Shape::AnyOf(all) => all.iter().for_each(|one| agree_on_values(example, *one, pointer)),
+        Shape::AnyOf(shapes) => {
+            shapes.iter().for_each(|shape| agree_on_values(example, *shape, pointer))
+        }
         Shape::OneOrList(item) => agree_on_values(example, *item, pointer),
         _ => {}
     }
@@ -286,19 +288,19 @@ fn omitted_keys_equal_their_documented_defaults() {
         let config = read(&Node::from_json(document.clone()), &mut problems);
         problems.is_empty().then_some(config)
     };
-    let mut unconfirmed: Vec<&KeySpec> = Vec::new();
-    let mut confirmed = Vec::new();
+    let mut mismatches: Vec<&KeySpec> = Vec::new();
+    let mut matches_default = Vec::new();
     for example in examples() {
         for (key, pointer) in keys_in(&example) {
             let Some(default) = key.default else { continue };
-            let written = config(&with_value(&example, &pointer, default()));
-            let omitted = config(&without_key(&example, &pointer));
-            let is_equivalent = written.is_some() && written == omitted;
-            if is_equivalent { confirmed.push(key) } else { unconfirmed.push(key) }
+            let with_default = config(&with_value(&example, &pointer, default()));
+            let without_value = config(&without_key(&example, &pointer));
+            let is_equivalent = with_default.is_some() && with_default == without_value;
+            if is_equivalent { matches_default.push(key) } else { mismatches.push(key) }
         }
     }
-    unconfirmed.retain(|key| !confirmed.iter().any(|other| std::ptr::eq(*other, *key)));
-    assert!(unconfirmed.is_empty(), "{unconfirmed:#?}");
+    mismatches.retain(|key| !matches_default.iter().any(|other| std::ptr::eq(*other, *key)));
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 
 /// Covers the manual's examples and the fuzz corpus. Conflicts are ignored, since examples are
@@ -313,14 +315,14 @@ fn schema_accepts_the_examples_in_the_repository() {
     let blocks = texts.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
     let corpus = fs::read_dir(format!("{root}/fuzz/corpus/config")).unwrap();
     let corpus = corpus.filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
-    let mut valid = 0;
+    let mut valid_count = 0;
     for text in blocks.map(str::to_owned).chain(corpus) {
         let Ok(document) = toml::from_str::<Value>(&text) else { continue };
         let is_refused = problems(&document).iter().any(|(_, kind, _)| *kind != Kind::Conflict);
         assert!(is_refused || validator.is_valid(&document), "{text}");
-        valid += usize::from(!is_refused);
+        valid_count += usize::from(!is_refused);
     }
-    assert!(valid > 7, "{valid}");
+    assert!(valid_count > 7, "{valid_count}");
 }
 
 proptest! {

@@ -42,10 +42,10 @@ fn parses_vip_ports_backends_and_drain() {
     assert_eq!(service.backends, backends.map(backend));
     assert_eq!(service.drain.to_string(), "1m");
     // A port can't use the service's VIP.
-    let taken = format!(
+    let port_on_vip = format!(
         "{text}[[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\naddress = \"10.0.9.2\"\n"
     );
-    let problem = assert_rejected(&taken, 16, 11, "port[0].address", Kind::Conflict);
+    let problem = assert_rejected(&port_on_vip, 16, 11, "port[0].address", Kind::Conflict);
     assert!(problem.expected.contains("service `a`"), "{problem}");
 }
 
@@ -61,25 +61,25 @@ fn service_vip_network_and_name_are_validated() {
         assert!(problem.expected.contains(expected), "{problem}");
     }
     let text = service(&format!("vip = \"10.0.9.2\"\n{PORTS}"));
-    let isolated = text.replace("driver", "isolated = true\ndriver");
-    assert_rejected(&isolated, 8, 11, "service[0].network", Kind::Conflict);
-    let nowhere = text.replace("network = \"web\"", "network = \"lan\"");
-    assert_rejected(&nowhere, 7, 11, "service[0].network", Kind::Conflict);
-    let twice =
+    let isolated_network = text.replace("driver", "isolated = true\ndriver");
+    assert_rejected(&isolated_network, 8, 11, "service[0].network", Kind::Conflict);
+    let unknown_network = text.replace("network = \"web\"", "network = \"lan\"");
+    assert_rejected(&unknown_network, 7, 11, "service[0].network", Kind::Conflict);
+    let duplicate_name =
         format!("{text}{}", &service(&format!("vip = \"10.0.9.3\"\n{PORTS}"))[NETWORK.len()..]);
-    assert_rejected(&twice, 11, 8, "service[1].name", Kind::Conflict);
+    assert_rejected(&duplicate_name, 11, 8, "service[1].name", Kind::Conflict);
 }
 
 #[test]
 fn service_requires_ports_and_one_target_per_backend() {
     assert_rejected(&service("vip = \"10.0.9.2\""), 5, 1, "service[0].ports", Kind::MissingKey);
-    let with =
+    let text =
         |backend: &str| service(&format!("vip = \"10.0.9.2\"\n{PORTS}\nbackends = [{backend}]"));
-    assert_rejected(&with("{}"), 10, 13, "service[0].backends[0].endpoint", Kind::MissingKey);
-    let both = with("{ endpoint = \"b\", address = \"10.0.9.3\" }");
-    assert_rejected(&both, 10, 31, "service[0].backends[0].address", Kind::Conflict);
-    let place = with("{ address = \"here\" }");
-    assert_rejected(&place, 10, 25, "service[0].backends[0].address", Kind::BadValue);
+    assert_rejected(&text("{}"), 10, 13, "service[0].backends[0].endpoint", Kind::MissingKey);
+    let two_targets = text("{ endpoint = \"b\", address = \"10.0.9.3\" }");
+    assert_rejected(&two_targets, 10, 31, "service[0].backends[0].address", Kind::Conflict);
+    let bad_address = text("{ address = \"here\" }");
+    assert_rejected(&bad_address, 10, 25, "service[0].backends[0].address", Kind::BadValue);
 }
 
 #[test]
@@ -103,17 +103,17 @@ fn a_round_robin_service_needs_a_port_only_for_its_health_check() {
 
 #[test]
 fn vip_is_allocated_except_with_dnsrr_or_on_overlays() {
-    let parsed = |extra: &str| parse(&service(&format!("{PORTS}\n{extra}"))).unwrap();
-    assert!(parsed("").services[0].is_allocated());
-    let by_name = parsed("mode = \"dnsrr\"");
-    assert!(!by_name.services[0].is_allocated());
-    let both = service(&format!("{PORTS}\nmode = \"dnsrr\"\nvip = \"10.0.9.2\""));
-    assert_rejected(&both, 10, 1, "service[0].vip", Kind::Conflict);
+    let parse_with = |extra: &str| parse(&service(&format!("{PORTS}\n{extra}"))).unwrap();
+    assert!(parse_with("").services[0].is_allocated());
+    let dnsrr = parse_with("mode = \"dnsrr\"");
+    assert!(!dnsrr.services[0].is_allocated());
+    let dnsrr_with_vip = service(&format!("{PORTS}\nmode = \"dnsrr\"\nvip = \"10.0.9.2\""));
+    assert_rejected(&dnsrr_with_vip, 10, 1, "service[0].vip", Kind::Conflict);
     // Without a gateway, nothing answers for the VIP. On an overlay, each host would allocate
     // another.
     let text = service(PORTS);
-    let plain = text.replace("subnets = [\"10.0.9.0/24\"]\n", "");
-    assert_rejected(&plain, 6, 11, "service[0].network", Kind::Conflict);
+    let no_subnets = text.replace("subnets = [\"10.0.9.0/24\"]\n", "");
+    assert_rejected(&no_subnets, 6, 11, "service[0].network", Kind::Conflict);
     let overlay = text.replace("bridge", "overlay");
     let overlay = format!("[underlay]\ndevice = \"eth0\"\n{overlay}");
     let problem = assert_rejected(&overlay, 7, 1, "service[0].vip", Kind::Conflict);
@@ -132,9 +132,9 @@ fn services_round_trip_through_json() {
 }
 
 #[test]
-fn health_has_defaults_and_limits() {
-    let with = |health: &str| service(&format!("{PORTS}\nhealth = {{ {health} }}"));
-    let health = |text: &str| parse(&with(text)).unwrap().services[0].health.clone().unwrap();
+fn health_check_keys_have_defaults_and_reject_invalid_values() {
+    let toml = |health: &str| service(&format!("{PORTS}\nhealth = {{ {health} }}"));
+    let health = |text: &str| parse(&toml(text)).unwrap().services[0].health.clone().unwrap();
     let tcp = health("check = \"tcp\"");
     assert_eq!((tcp.interval.to_string(), tcp.timeout.to_string()), ("2s".into(), "1s".into()));
     assert_eq!((tcp.rise, tcp.fall, tcp.port), (2, 3, None));
@@ -148,7 +148,7 @@ fn health_has_defaults_and_limits() {
         ("check = \"tcp\", timeout = \"3s\"", "timeout", Kind::Conflict),
         ("check = \"tcp\", fall = 0", "fall", Kind::BadValue),
     ] {
-        let report = parse(&with(text)).unwrap_err();
+        let report = parse(&toml(text)).unwrap_err();
         let [problem] = &report.problems[..] else { panic!("{report}") };
         assert_eq!(
             (problem.key.to_string(), problem.kind),
@@ -170,31 +170,30 @@ fn published_ports_need_no_underlay_and_belong_to_one_service() {
         listener.published,
         Some(Published { port: Some(8080), is_local: false, is_swarm: false, address: None })
     );
-    let is_refused = |text: &str, expected: &str| {
+    let assert_error = |text: &str, expected: &str| {
         let problems = parse(text).unwrap_err();
         assert!(problems.to_string().contains(expected), "{problems}");
     };
     parse(&text.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
     parse(&text.replace("\"eth0\"", "\"eth0\"\nio = \"udp\"")).unwrap();
-    is_refused(&format!("{text}{}", published("b", port)), "not used by service `a`");
-    let other =
-        published("b", "target = 80, published = 8080, protocol = \"udp\", mode = \"host\"");
+    assert_error(&format!("{text}{}", published("b", port)), "not used by service `a`");
+    let udp = published("b", "target = 80, published = 8080, protocol = \"udp\", mode = \"host\"");
     assert!(
-        parse(&format!("{text}{other}")).unwrap().services[1].ports[0].published.unwrap().is_local
+        parse(&format!("{text}{udp}")).unwrap().services[1].ports[0].published.unwrap().is_local
     );
-    is_refused(&service("ports = [{ target = 80, mode = \"host\" }]"), "`mode`");
-    let chosen = text.replace("8080", "\"auto\"");
-    let service = &parse(&chosen).unwrap().services[0];
+    assert_error(&service("ports = [{ target = 80, mode = \"host\" }]"), "`mode`");
+    let auto_port = text.replace("8080", "\"auto\"");
+    let service = &parse(&auto_port).unwrap().services[0];
     assert_eq!(
         service.ports[0].published,
         Some(Published { port: None, is_local: false, is_swarm: false, address: None })
     );
     assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
-    parse(&chosen.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
+    parse(&auto_port.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
     // Each host would allocate a different port, which is acceptable only in host mode.
     let overlay =
-        chosen.replace("bridge", "overlay").replace("\nports", "\nvip = \"10.0.9.2\"\nports");
-    is_refused(&overlay, "the same on every host");
+        auto_port.replace("bridge", "overlay").replace("\nports", "\nvip = \"10.0.9.2\"\nports");
+    assert_error(&overlay, "the same on every host");
     assert!(parse(&overlay.replace("\"auto\"", "\"auto\", mode = \"host\"")).is_ok());
 }
 

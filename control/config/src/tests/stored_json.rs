@@ -5,8 +5,8 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn a_service_writes_every_key() {
-    let stored = json!({
+fn stored_service_json_round_trips_with_every_key() {
+    let body = json!({
         "name": "web", "network": "front", "host": "b", "mode": "vip", "vip": ["10.0.9.2"],
         "ports": [
             { "target": 53, "protocol": "udp" },
@@ -25,11 +25,11 @@ fn a_service_writes_every_key() {
         "drain": "30s", "balance": "least_connections", "affinity": "client_ip 3h",
         "idle": { "tcp": "2h", "udp": "30s" }, "masquerade": true,
     });
-    assert_eq!(Service::from_stored(stored.clone()).unwrap().to_json(), stored);
+    assert_eq!(Service::from_stored(body.clone()).unwrap().to_json(), body);
 }
 
 #[test]
-fn a_service_omits_unset_keys() {
+fn service_json_omits_unset_keys() {
     let second = units::Interval::from_secs(1);
     let mut service = Service {
         name: "web".into(),
@@ -43,11 +43,11 @@ fn a_service_omits_unset_keys() {
         health: None,
         sharing: BalancingPolicy::default(),
     };
-    let mut stored = json!({
+    let mut body = json!({
         "name": "web", "network": "front", "mode": "dnsrr", "ports": [], "backends": [],
         "drain": "1s", "balance": "maglev", "affinity": "none", "masquerade": false,
     });
-    assert_eq!(service.to_json(), stored);
+    assert_eq!(service.to_json(), body);
 
     service.sharing.idle.udp = Some(second);
     service.health = Some(Health {
@@ -58,20 +58,21 @@ fn a_service_omits_unset_keys() {
         fall: 3,
         port: None,
     });
-    stored["idle"] = json!({ "udp": "1s" });
-    stored["health"] =
+    body["idle"] = json!({ "udp": "1s" });
+    body["health"] =
         json!({ "check": "tcp", "interval": "1s", "timeout": "1s", "rise": 2, "fall": 3 });
-    assert_eq!(service.to_json(), stored);
+    assert_eq!(service.to_json(), body);
 }
 
 #[test]
-fn a_remote_writes_only_the_keys_that_are_set() {
-    let stored = json!({
+fn remote_json_omits_unset_keys() {
+    let body = json!({
         "network": "front", "peer": "b", "name": "db", "aliases": ["sql"],
         "address": ["10.0.9.5/24", "fd00::5"], "mac": "02:42:0a:00:09:05",
     });
-    let full = Remote::from_json(stored.clone()).unwrap();
-    assert_eq!(full.to_json(), stored);
-    let bare = Remote { name: None, aliases: Vec::new(), addresses: Vec::new(), mac: None, ..full };
+    let remote = Remote::from_json(body.clone()).unwrap();
+    assert_eq!(remote.to_json(), body);
+    let bare =
+        Remote { name: None, aliases: Vec::new(), addresses: Vec::new(), mac: None, ..remote };
     assert_eq!(bare.to_json(), json!({ "network": "front", "peer": "b" }));
 }

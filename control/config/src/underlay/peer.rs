@@ -86,16 +86,16 @@ impl FromStr for Fingerprint {
     type Err = BadFingerprint;
 
     fn from_str(text: &str) -> Result<Self, BadFingerprint> {
-        let invalid = || BadFingerprint(text.chars().take(80).collect());
-        let hex = text.strip_prefix("sha256:").ok_or_else(invalid)?.as_bytes();
+        let error = || BadFingerprint(text.chars().take(80).collect());
+        let hex = text.strip_prefix("sha256:").ok_or_else(error)?.as_bytes();
         if hex.len() != 64 {
-            return Err(invalid());
+            return Err(error());
         }
         let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|d| u8::try_from(d).ok());
         let mut octets = [0; 32];
         for (octet, pair) in octets.iter_mut().zip(hex.chunks_exact(2)) {
             let [high, low] = [pair[0], pair[1]].map(digit);
-            *octet = high.zip(low).map(|(high, low)| high << 4 | low).ok_or_else(invalid)?;
+            *octet = high.zip(low).map(|(high, low)| high << 4 | low).ok_or_else(error)?;
         }
         Ok(Self(octets))
     }

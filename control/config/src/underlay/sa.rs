@@ -13,7 +13,7 @@ use crate::document::key::{Format, choice, integer, keys, keywords};
 use crate::document::values::{BOOLEAN, CIPHER, Mismatch, NAME, PATH};
 use crate::schema::shape::Shape;
 
-/// The XDP program passes packets with this SPI or a higher one to the host's own IPsec.
+/// The lowest SPI that the XDP program passes to the host's own IPsec.
 pub const FIRST_FOREIGN_SPI: u32 = 1 << 31;
 
 /// A security association (RFC 4301, 4.1) for one direction of one peer, with its key in a file.

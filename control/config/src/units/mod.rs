@@ -73,7 +73,7 @@ pub enum BadUnit {
 /// A unit's name, and its size in the smallest unit.
 type Unit = (&'static str, u64);
 
-/// Largest first, so that formatting uses the largest unit that divides the value.
+/// Units of time, largest first, so that formatting uses the largest unit that divides the value.
 const TIME_UNITS: [Unit; 7] = [
     ("d", 86_400_000_000_000),
     ("h", 3_600_000_000_000),
@@ -135,14 +135,14 @@ impl FromStr for Interval {
     type Err = BadUnit;
 
     fn from_str(text: &str) -> Result<Self, BadUnit> {
-        let (mut total, mut rest, mut previous) = (0_u64, text, u64::MAX);
+        let (mut total, mut rest, mut previous_scale) = (0_u64, text, u64::MAX);
         loop {
             let (value, scale, after) = parse_quantity(text, rest, spelling::time, TIME_NAMES)?;
-            if scale >= previous {
+            if scale >= previous_scale {
                 return Err(BadUnit::Order { text: text.to_owned() });
             }
             total = total.checked_add(value).ok_or_else(|| too_large(text))?;
-            (rest, previous) = (after, scale);
+            (rest, previous_scale) = (after, scale);
             if rest.is_empty() {
                 return Ok(Self(total));
             }
@@ -220,8 +220,8 @@ fn parse_quantity<'t>(
     let digits = |rest: &'t str| {
         rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()))
     };
-    let (whole, rest) = digits(rest);
-    if whole.is_empty() {
+    let (integer, rest) = digits(rest);
+    if integer.is_empty() {
         return Err(BadUnit::NoNumber { text: text.to_owned() });
     }
     let (fraction, rest) = rest.strip_prefix('.').map_or(("", rest), digits);
@@ -244,10 +244,10 @@ fn parse_quantity<'t>(
     // Horner's method, from the last digit on, rounds down exactly.
     let scaled_fraction =
         fraction.bytes().rfold(0, |sum, digit| (sum + u64::from(digit - b'0') * scale) / 10);
-    let value = whole
+    let value = integer
         .parse::<u64>()
         .ok()
-        .and_then(|whole| whole.checked_mul(scale)?.checked_add(scaled_fraction));
+        .and_then(|integer| integer.checked_mul(scale)?.checked_add(scaled_fraction));
     Ok((value.ok_or_else(|| too_large(text))?, scale, rest.trim_start_matches(' ')))
 }
 

@@ -25,9 +25,10 @@ pub(super) fn time(unit: &str) -> Option<Scale> {
     }))
 }
 
-/// The exact SI spellings are powers of 1,000. All others are powers of 1,024, as for Docker and tc.
+/// Parses a size unit. Exact SI spellings are powers of 1,000; all others are powers of 1,024, as
+/// for Docker and tc.
 pub(super) fn size(unit: &str) -> Option<Scale> {
-    let (power, rest) = prefix(unit);
+    let (power, rest) = split_prefix(unit);
     let base: u64 = if matches!(unit, "kB" | "MB" | "GB" | "TB") { 1000 } else { 1024 };
     let rest = rest.to_ascii_lowercase();
     let is_size = rest == "b" || power > 0 && matches!(&*rest, "" | "i" | "ib");
@@ -35,15 +36,15 @@ pub(super) fn size(unit: &str) -> Option<Scale> {
 }
 
 pub(super) fn bit_rate(unit: &str) -> Option<Scale> {
-    let (power, rest) = prefix(unit);
+    let (power, rest) = split_prefix(unit);
     if matches!(unit, "mbps" | "gbps" | "tbps") || rest == "BPS" {
         let prefix = ["", "k", "M", "G", "T"].get(power as usize)?;
         return Some(Scale::Ambiguous(format!(
             "bytes per second, as for tc (`{prefix}B/s`), or bits (`{prefix}bit`)"
         )));
     }
-    let binary = rest.strip_prefix(['i', 'I']).filter(|_| power > 0);
-    let (base, rest): (u64, _) = binary.map_or((1000, rest), |rest| (1024, rest));
+    let binary_rest = rest.strip_prefix(['i', 'I']).filter(|_| power > 0);
+    let (base, rest): (u64, _) = binary_rest.map_or((1000, rest), |rest| (1024, rest));
     let bits = match rest {
         "Bps" | "B/s" => 8,
         "bps" | "b/s" => 1,
@@ -56,12 +57,12 @@ pub(super) fn bit_rate(unit: &str) -> Option<Scale> {
 }
 
 pub(super) fn packet_rate(unit: &str) -> Option<Scale> {
-    let (power, rest) = prefix(unit);
+    let (power, rest) = split_prefix(unit);
     (power <= 2 && rest.eq_ignore_ascii_case("pps")).then(|| Scale::Factor(1000_u64.pow(power)))
 }
 
 /// Splits off a leading k, M, G or T in either case, and returns its exponent (1 to 4, or 0).
-fn prefix(unit: &str) -> (u32, &str) {
+fn split_prefix(unit: &str) -> (u32, &str) {
     let mut prefixes = (1..).zip([['k', 'K'], ['m', 'M'], ['g', 'G'], ['t', 'T']]);
     prefixes
         .find_map(|(power, letters)| Some((power, unit.strip_prefix(letters)?)))

@@ -60,9 +60,9 @@ impl AddressOwners {
         let mut problems = Vec::new();
         let is_list = addresses.len() > 1;
         let key_path = Path::default().key(key);
-        let mut seen = HashSet::new();
+        let mut seen_ips = HashSet::new();
         for (index, address) in addresses.iter().enumerate() {
-            let expected = if seen.insert(address.ip) {
+            let expected = if seen_ips.insert(address.ip) {
                 self.check_address(address, network)
             } else {
                 Some(format!("each address of this {object_kind} listed once"))
@@ -85,7 +85,7 @@ impl AddressOwners {
             return Some(format!("an address in a subnet of `{}` ({subnets})", network.name));
         };
         let length = subnet.prefix.prefix_len();
-        if address.prefix_len.is_some_and(|given| given != length) {
+        if address.prefix_len.is_some_and(|prefix_len| prefix_len != length) {
             return Some(format!("{ip}/{length}, to match the subnet {}", subnet.prefix));
         }
         if Some(ip) == subnet.gateway {

@@ -35,16 +35,16 @@ use crate::underlay::Underlay;
 use crate::underlay::peer::Peer;
 use crate::underlay::sa::Sa;
 
-/// Maximum number of remotes.
 const MAX_REMOTES: usize = 1_000_000;
 
 /// Identifies a device: its namespace (`None` for heddle's own) and its name there.
 type DeviceKey = (Option<Netns>, String);
 
-/// Indexes the objects accepted so far, and validates each new object against them.
+/// Indexes the objects accepted so far, and validates each new object against them. The `add_`
+/// methods fail with all conflicts, whose paths are relative to the object.
 #[derive(Debug, Clone, Default)]
 pub struct ObjectValidator {
-    /// `None` marks an invalid network, whose ports are not checked against it.
+    /// The networks by name. `None` marks an invalid one, whose ports are not checked against it.
     networks: BTreeMap<String, Option<Network>>,
     ports: HashSet<String>,
     services: HashSet<String>,
@@ -70,17 +70,13 @@ impl ObjectValidator {
     }
 
     /// Validates a peer against the other objects, and adds it.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts, with paths relative to the peer.
     pub fn add_peer(&mut self, peer: &Peer) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.peer_conflicts(peer);
         let name_in_use = if self.ports.contains(&peer.name) {
             Some(format!("a name not used by port `{}`", peer.name))
         } else {
-            let user = self.parents.user(&peer.name);
-            user.map(|network| format!("a name not used by the parent of network `{network}`"))
+            let network = self.parents.network_on(&peer.name);
+            network.map(|network| format!("a name not used by the parent of network `{network}`"))
         };
         problems.extend(name_in_use.map(|expected| name_conflict("name", &peer.name, expected)));
         if !problems.is_empty() {
@@ -96,10 +92,6 @@ impl ObjectValidator {
     }
 
     /// Validates a static SA against the other objects, and adds it.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts, with paths relative to the SA.
     pub fn add_sa(&mut self, sa: &Sa) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.sa_conflicts(sa);
         if !self.tunnels.is_peer(&sa.peer) {
@@ -113,10 +105,6 @@ impl ObjectValidator {
     }
 
     /// Validates a network against the other objects, and adds it.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts, with paths relative to the network.
     pub fn add_network(&mut self, network: &Network) -> Result<(), Vec<Problem>> {
         let mut problems = Vec::new();
         if self.networks.contains_key(&network.name) {
@@ -146,17 +134,13 @@ impl ObjectValidator {
     }
 
     /// Validates a port against the other objects, and adds it.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts, with paths relative to the port.
     pub fn add_port(&mut self, port: &Port) -> Result<(), Vec<Problem>> {
         let mut problems = Vec::new();
         if self.ports.contains(&port.name) {
             problems.push(duplicate_name(&port.name, "port"));
         } else if self.ports.len() >= MAX_OBJECTS {
             problems.push(too_many("ports"));
-        } else if let Some(network) = self.parents.user(&port.name) {
+        } else if let Some(network) = self.parents.network_on(&port.name) {
             let expected = format!("a name not used by the parent of network `{network}`");
             problems.push(name_conflict("name", &port.name, expected));
         } else if let Some(owner) = self.tunnels.name_owner(&port.name) {
@@ -189,10 +173,6 @@ impl ObjectValidator {
     }
 
     /// Validates a service against the other objects, and adds it. Its backends need not exist yet.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts, with paths relative to the service.
     pub fn add_service(&mut self, service: &Service) -> Result<(), Vec<Problem>> {
         let mut problems = Vec::new();
         if self.services.contains(&service.name) {
@@ -218,10 +198,6 @@ impl ObjectValidator {
     }
 
     /// Validates a remote against the other objects, and adds it.
-    ///
-    /// # Errors
-    ///
-    /// All conflicts, with paths relative to the remote.
     pub fn add_remote(&mut self, remote: &Remote) -> Result<(), Vec<Problem>> {
         let mut problems = Vec::new();
         if self.remotes >= MAX_REMOTES {
@@ -338,14 +314,14 @@ impl ObjectValidator {
     }
 
     fn published_port_conflict(&self, service: &Service) -> Option<Problem> {
-        let mut seen = PortClaims::default();
+        let mut own_claims = PortClaims::default();
         service.ports.iter().find_map(|&listener| {
             let (port, expected) = if let Some((port, owner)) = self.published.conflict(listener) {
                 (port, format!("a published port not used by {owner}"))
-            } else if let Some((port, _)) = seen.conflict(listener) {
+            } else if let Some((port, _)) = own_claims.conflict(listener) {
                 (port, "each published port once".to_owned())
             } else {
-                seen.insert(listener, "");
+                own_claims.insert(listener, "");
                 return None;
             };
             let found = format!("{} {port}", protocol_name(listener.protocol));
@@ -373,8 +349,8 @@ impl ObjectValidator {
         unknown_reference(name, "network", self.networks.keys().map(String::as_str))
     }
 
-    /// Ports and parents must use different devices, and different names, since commands accept
-    /// either.
+    /// Rejects a parent that shares its device or its name with a port. Names must differ, since
+    /// commands accept either.
     fn parent_device_conflict(&self, parent: &Parent) -> Option<Problem> {
         let device = &parent.device;
         let expected = if let Some(port) = self.devices.get(&(None, device.clone())) {
@@ -402,7 +378,7 @@ impl ObjectValidator {
         let expected = if let Some(owner) = self.devices.get(&key) {
             let netns = netns.as_ref().map_or("heddle's namespace".to_owned(), Netns::to_string);
             format!("a device not used by port `{owner}` in {netns}")
-        } else if let Some(network) = self.parents.user(name).filter(|_| netns.is_none()) {
+        } else if let Some(network) = self.parents.network_on(name).filter(|_| netns.is_none()) {
             format!("a device that is not the parent of network `{network}`")
         } else if self.tunnels.is_underlay_device(name) && netns.is_none() {
             "a device that is not the underlay's".to_owned()

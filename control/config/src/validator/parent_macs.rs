@@ -9,7 +9,7 @@ use crate::document::report::Problem;
 use crate::network::Network;
 use crate::network::parent::Parent;
 
-const ADVICE: &str = "AF_XDP receives only frames for known MAC addresses (at most 4096) and \
+const AF_XDP_ADVICE: &str = "AF_XDP receives only frames for known MAC addresses (at most 4096) and \
     leaves the rest to the host; af_packet has no such limit";
 const _: () = assert!(MAX_MACS == 4096);
 
@@ -84,5 +84,5 @@ impl ParentMacs {
 }
 
 fn conflict(key: &str, found: String, expected: String) -> Problem {
-    problems::conflict(key, found, expected, ADVICE)
+    problems::conflict(key, found, expected, AF_XDP_ADVICE)
 }

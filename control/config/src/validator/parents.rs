@@ -17,7 +17,7 @@ pub(crate) struct Parents(BTreeMap<String, ParentUsage>);
 /// Which networks use one parent, and for what.
 #[derive(Debug, Clone, Default)]
 struct ParentUsage {
-    /// Any one of the networks.
+    /// The name of one network on this parent, for error messages.
     user: String,
     /// The explicit I/O backend, and the network that sets it.
     io: Option<(Io, String)>,
@@ -32,7 +32,7 @@ struct ParentUsage {
 
 impl Parents {
     /// A network that the device is the parent of, if there is one.
-    pub(crate) fn user(&self, device: &str) -> Option<&str> {
+    pub(crate) fn network_on(&self, device: &str) -> Option<&str> {
         self.0.get(device).map(|usage| &*usage.user)
     }
 

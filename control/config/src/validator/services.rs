@@ -24,8 +24,8 @@ impl Service {
         }
         let sctp = self.ports.iter().find(|port| port.protocol == protocol::SCTP);
         let overrides_port = |backend: &&Backend| {
-            let other = |port: &Listener| Some(port.port);
-            matches!(backend.place, BackendTarget::Address(_, Some(backend_port)) if sctp.and_then(other) != Some(backend_port))
+            let first_port = |port: &Listener| Some(port.port);
+            matches!(backend.place, BackendTarget::Address(_, Some(backend_port)) if sctp.and_then(first_port) != Some(backend_port))
         };
         if let Some(backend) = self.backends.iter().find(overrides_port).filter(|_| sctp.is_some())
         {
@@ -66,23 +66,23 @@ impl Service {
 
     /// A listener whose ports overlap those of another.
     fn repeated_listener(&self) -> Option<Listener> {
-        let mut sorted = self.ports.clone();
-        sorted.sort_by_key(|listener| (listener.protocol, listener.port));
-        let overlap = |pair: &&[Listener]| {
+        let mut listeners = self.ports.clone();
+        listeners.sort_by_key(|listener| (listener.protocol, listener.port));
+        let overlaps = |pair: &&[Listener]| {
             pair[0].protocol == pair[1].protocol && pair[0].ports().contains(&pair[1].port)
         };
-        sorted.windows(2).find(overlap).map(|pair| pair[1])
+        listeners.windows(2).find(overlaps).map(|pair| pair[1])
     }
 
-    /// A backend's own port is the first of each range, so the longest range must fit above it.
+    /// Checks that the longest port range fits above each backend's own port, which is its first.
     fn backend_port_overflow(&self) -> Option<Problem> {
         let count = self.ports.iter().map(|listener| listener.count).max()?;
-        let highest = u16::MAX - count.saturating_sub(1);
-        let mut places = self.backends.iter().map(|backend| &backend.place);
-        let place = places.find(
-            |place| matches!(place, BackendTarget::Address(_, Some(backend_port)) if *backend_port > highest),
+        let max_port = u16::MAX - count.saturating_sub(1);
+        let mut targets = self.backends.iter().map(|backend| &backend.place);
+        let target = targets.find(
+            |target| matches!(target, BackendTarget::Address(_, Some(backend_port)) if *backend_port > max_port),
         )?;
-        let expected = format!("a port of at most {highest}, so that {count} ports end by 65535");
-        Some(conflict("backends", place.to_string(), expected, ""))
+        let expected = format!("a port of at most {max_port}, so that {count} ports end by 65535");
+        Some(conflict("backends", target.to_string(), expected, ""))
     }
 }

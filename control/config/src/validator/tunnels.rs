@@ -17,9 +17,9 @@ use crate::underlay::{self, Transport, Underlay};
 /// The underlay, peers, static SAs and explicit VNIs.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tunnels {
-    /// `Some(None)` marks an invalid underlay, against which nothing is checked.
+    /// The underlay. `Some(None)` marks an invalid one, against which nothing is checked.
     underlay: Option<Option<Underlay>>,
-    /// `None` marks an invalid peer.
+    /// The peers by name. `None` marks an invalid peer.
     peers: BTreeMap<String, Option<Peer>>,
     /// The direction, peer and SPI of each static SA.
     sas: BTreeSet<(Direction, String, Spi)>,
@@ -83,14 +83,14 @@ impl Tunnels {
     /// Checks that there are keys for a peer that hosts a remote of an encrypted network. A peer
     /// with static SAs does not negotiate keys, so it needs both directions.
     pub(crate) fn missing_keys(&self, peer: &str, network: &Network) -> Option<Problem> {
-        let known = self.peers.get(peer)?.as_ref().filter(|_| network.is_encrypted())?;
+        let spec = self.peers.get(peer)?.as_ref().filter(|_| network.is_encrypted())?;
         let has_sa = |direction| {
             self.sas
                 .iter()
                 .any(|(sa_direction, sa_peer, _)| (*sa_direction, &**sa_peer) == (direction, peer))
         };
         let can_encrypt = match (has_sa(Direction::In), has_sa(Direction::Out)) {
-            (false, false) => known.fingerprint.is_some(),
+            (false, false) => spec.fingerprint.is_some(),
             (inbound, outbound) => inbound && outbound,
         };
         (!can_encrypt).then(|| {
@@ -138,9 +138,9 @@ impl Tunnels {
     /// Checks an overlay's explicit MTU against the underlay's explicit MTU.
     fn mtu_conflict(&self, network: &Network) -> Option<Problem> {
         let outer = self.underlay.as_ref()?.as_ref()?.mtu?;
-        let v6 = self.family_reference()?.0.is_ipv6();
+        let ipv6 = self.family_reference()?.0.is_ipv6();
         let overlay = network.overlay?;
-        let max_mtu = overlay_mtu(outer, v6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
+        let max_mtu = overlay_mtu(outer, ipv6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
         (!overlay.derives_mtu && network.mtu.bytes() > max_mtu).then(|| {
             let expected = format!("at most {max_mtu}, the limit for an underlay mtu of {outer}");
             conflict(
@@ -157,7 +157,8 @@ impl Tunnels {
         let mut problems = Vec::new();
         let name = &peer.name;
         if self.is_peer(name) {
-            problems.push(conflict("name", format!("`{name}` again"), UNIQUE_NAME, ""));
+            let expected = "a name that no other peer has";
+            problems.push(conflict("name", format!("`{name}` again"), expected, ""));
         } else if self.peers.len() >= MAX_OBJECTS {
             let expected = format!("at most {MAX_OBJECTS} peers");
             problems.push(conflict("name", "one more", expected, ""));
@@ -188,9 +189,8 @@ impl Tunnels {
                 underlay::family_name(other)
             )));
         }
-        let known =
-            peer.fingerprint.and_then(|known| Some((known, self.fingerprints.get(&known)?)));
-        if let Some((fingerprint, owner)) = known {
+        let clash = peer.fingerprint.and_then(|hash| Some((hash, self.fingerprints.get(&hash)?)));
+        if let Some((fingerprint, owner)) = clash {
             let expected = format!("a fingerprint not used by peer `{owner}`");
             problems.push(conflict("fingerprint", fingerprint.to_string(), expected, ""));
         }
@@ -229,5 +229,3 @@ impl Tunnels {
         }
     }
 }
-
-const UNIQUE_NAME: &str = "a name that no other peer has";

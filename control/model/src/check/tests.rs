@@ -5,12 +5,16 @@ use super::*;
 /// A configuration with every key.
 const FULL: &str = include_str!("../../../config/src/tests/full.toml");
 
-#[test]
-fn check_summarises_networks_ports_and_the_underlay() {
+fn check_text(text: &str) -> Result<Summary, Report> {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("heddle.toml");
-    std::fs::write(&path, FULL).unwrap();
-    let summary = check(&path).unwrap().to_string();
+    std::fs::write(&path, text).unwrap();
+    check(&path)
+}
+
+#[test]
+fn check_summarises_networks_ports_and_the_underlay() {
+    let summary = check_text(FULL).unwrap().to_string();
     for line in [
         "6 networks, 5 ports",
         "underlay eth0, address 192.0.2.11, mtu 1400, io udp, VXLAN on port 8472",
@@ -32,25 +36,21 @@ fn check_summarises_networks_ports_and_the_underlay() {
         ("auto", ", without checksums when using af_xdp\n"),
     ] {
         let text = FULL.replace("udp_checksum = true", "").replace("\"udp\"", &format!("\"{io}\""));
-        std::fs::write(&path, text).unwrap();
-        let (summary, line) = (check(&path).unwrap().to_string(), format!("port 8472{checksums}"));
+        let (summary, line) =
+            (check_text(&text).unwrap().to_string(), format!("port 8472{checksums}"));
         assert!(summary.contains(&line), "{io}: {summary}");
     }
-    std::fs::write(&path, FULL.replace("10.0.9.64/26", "10.0.9.65/32")).unwrap();
-    assert!(check(&path).is_ok());
-    let automatic = FULL.replace("address = [\"10.0.9.65/24\", \"fd00:9::65\"]", "");
-    std::fs::write(&path, automatic.replace("\"10.0.9.64/26\"", "\"10.0.9.9/32\"")).unwrap();
-    let report = check(&path).unwrap_err().to_string();
+    assert!(check_text(&FULL.replace("10.0.9.64/26", "10.0.9.65/32")).is_ok());
+    let without_addresses = FULL.replace("address = [\"10.0.9.65/24\", \"fd00:9::65\"]", "");
+    let text = without_addresses.replace("\"10.0.9.64/26\"", "\"10.0.9.9/32\"");
+    let report = check_text(&text).unwrap_err().to_string();
     assert!(report.contains("no address is left in 10.0.9.9/32"), "{report}");
     assert_eq!(check(Path::new("/nonexistent")).unwrap_err().problems[0].kind, Kind::Unreadable);
 }
 
 #[test]
 fn check_shows_vlan_tagging_on_parents() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("heddle.toml");
-    std::fs::write(&path, FULL).unwrap();
-    let summary = check(&path).unwrap().to_string();
+    let summary = check_text(FULL).unwrap().to_string();
     for line in [
         "parent eth1, mtu 1500, io af_packet\n  untagged vlan 1, trunk only\n  \
          tagged   vlan 10, lan10\n  tagged   vlan 20, trunk only\n",
@@ -72,18 +72,10 @@ fn check_shows_vlan_tagging_on_parents() {
 #[test]
 fn check_lists_changes_to_the_host() {
     let network = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("heddle.toml");
-    let summary_with = |extra: &str| {
-        std::fs::write(&file, format!("{network}{extra}")).unwrap();
-        check(&file).unwrap().to_string()
-    };
+    let summary_with = |extra: &str| check_text(&format!("{network}{extra}")).unwrap().to_string();
     assert!(summary_with("").contains("nftables table inet heddle-out"));
-    let internal = summary_with("internal = true\n");
-    assert!(
-        internal.contains("link to the host") && !internal.contains("forwarding"),
-        "{internal}"
-    );
+    let summary = summary_with("internal = true\n");
+    assert!(summary.contains("link to the host") && !summary.contains("forwarding"), "{summary}");
     assert!(!summary_with("[outside]\nmasquerade = false\n").contains("nftables"));
     for (value, warnings) in [(true, 1), (false, 0)] {
         let summary =
@@ -94,20 +86,15 @@ fn check_lists_changes_to_the_host() {
 
 #[test]
 fn check_shows_a_published_range_as_one_entry() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("heddle.toml");
     let text = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
                 [[service]]\nname = \"a\"\nnetwork = \"web\"\n\
                 ports = [{ target = \"80-90\", published = \"[::1]:8080-8090\" }, { target = 91 }]\n";
-    std::fs::write(&path, text).unwrap();
-    let summary = check(&path).unwrap().to_string();
+    let summary = check_text(text).unwrap().to_string();
     assert!(summary.contains("tcp 80-90 published as [::1]:8080-8090, tcp 91,"), "{summary}");
 }
 
 #[test]
 fn check_warns_of_backends_that_get_no_connections() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("heddle.toml");
     let text = r#"
         [[network]]
         name = "web"
@@ -127,12 +114,11 @@ fn check_warns_of_backends_that_get_no_connections() {
             { endpoint = "web-1" }, { endpoint = "wbe-1" }, { address = "10.9.9.9" },
             { address = "10.0.9.66:0" }, { address = "10.0.9.2" },
         ]"#;
-    std::fs::write(&path, text).unwrap();
     let expected = [
         "backend `wbe-1` of service front is no endpoint of its network, and gets no connections yet",
         "backend `10.9.9.9` of service front is outside the network's subnets, and can never be reached",
         "backend `10.0.9.66:0` of service front has port 0, and can never be reached",
         "backend `10.0.9.2` of service front is the service's own address, and can never be reached",
     ];
-    assert_eq!(unresolved_references(&check(&path).unwrap().model), expected);
+    assert_eq!(unresolved_references(&check_text(text).unwrap().model), expected);
 }

@@ -47,10 +47,10 @@ pub fn unresolved_references(model: &Model) -> Vec<String> {
     }
     for service in model.services.values().filter(|service| service.spec.host.is_none()) {
         warnings.extend(service.spec.backends.iter().filter_map(|backend| {
-            let (place, name) = (&backend.place, &service.spec.name);
+            let (target, name) = (&backend.place, &service.spec.name);
             Some(format!(
-                "backend `{place}` of service {name} {}",
-                backend_warning(model, service, place)?
+                "backend `{target}` of service {name} {}",
+                backend_warning(model, service, target)?
             ))
         }));
     }
@@ -86,10 +86,10 @@ pub fn unknown_names<'r>(model: &Model, segment: SegmentId, rule: &'r Rule) -> V
 fn backend_warning(
     model: &Model,
     service: &Service,
-    place: &BackendTarget,
+    target: &BackendTarget,
 ) -> Option<&'static str> {
     let subnets = &model.networks.get(&service.spec.network)?.spec.subnets;
-    match place {
+    match target {
         BackendTarget::Address(_, Some(0)) => Some("has port 0, and can never be reached"),
         BackendTarget::Address(address, _) if service.vips.contains(address) => {
             Some("is the service's own address, and can never be reached")
@@ -100,7 +100,7 @@ fn backend_warning(
             Some("is outside the network's subnets, and can never be reached")
         }
         _ => model
-            .resident(service.segment, place)
+            .resident(service.segment, target)
             .is_none()
             .then_some("is no endpoint of its network, and gets no connections yet"),
     }

@@ -141,7 +141,7 @@ pub enum Error {
 #[derive(Debug, Clone)]
 pub struct Ipam {
     quarantine: Duration,
-    /// Copy-on-write.
+    /// The state of each network, copy-on-write.
     networks: BTreeMap<String, Arc<Network>>,
     /// This host's address blocks in networks whose addresses the cluster manages.
     address_blocks: Arc<BTreeMap<String, Vec<AddressBlock>>>,
@@ -200,9 +200,9 @@ impl Ipam {
     pub fn set_network(&mut self, network: &config::Network) -> Vec<Record> {
         let name = &network.name;
         let state = Arc::make_mut(self.networks.entry(name.clone()).or_default());
-        let allowed = |address: &IpAddr| network.subnet_of(*address).is_some();
+        let is_in_subnet = |address: &IpAddr| network.subnet_of(*address).is_some();
         let outside_subnets: Vec<IpAddr> =
-            state.leases.keys().copied().filter(|a| !allowed(a)).collect();
+            state.leases.keys().copied().filter(|a| !is_in_subnet(a)).collect();
         for address in &outside_subnets {
             state.leases.remove(address);
         }
@@ -241,12 +241,12 @@ impl Ipam {
 
     /// The number of free addresses in one block.
     pub fn left_in(&self, network: &str, block: AddressBlock, now: Duration) -> usize {
-        let all = pool::addresses(block);
-        let Some(state) = self.networks.get(network) else { return all.count() };
+        let addresses = pool::addresses(block);
+        let Some(state) = self.networks.get(network) else { return addresses.count() };
         let is_free = |address: &IpAddr| {
             state.pools.iter().any(|pool| pool.is_free(*address, state.in_use(), now))
         };
-        all.filter(is_free).count()
+        addresses.filter(is_free).count()
     }
 
     /// The number of free addresses in each allocation range of a network.
@@ -259,14 +259,14 @@ impl Ipam {
     /// Replaces the addresses that endpoints on other hosts use, which are not allocated here.
     /// Existing leases are unaffected.
     pub fn set_elsewhere(&mut self, network: &str, addresses: impl IntoIterator<Item = IpAddr>) {
-        if let Ok(state) = self.state(network) {
+        if let Ok(state) = self.network_mut(network) {
             state.remote = addresses.into_iter().map(|address| (address, ())).collect();
         }
     }
 
     /// Marks or unmarks one address as used by an endpoint on another host.
     pub fn move_elsewhere(&mut self, network: &str, address: IpAddr, is_remote: bool) {
-        let Ok(state) = self.state(network) else { return };
+        let Ok(state) = self.network_mut(network) else { return };
         if is_remote {
             state.remote.insert(address, ());
         } else {
@@ -277,10 +277,10 @@ impl Ipam {
     /// The network, address and owner of each local lease whose address another host uses too.
     pub fn held_elsewhere(&self) -> impl Iterator<Item = (&str, IpAddr, &str)> {
         self.networks.iter().flat_map(|(name, state)| {
-            let held = state.leases.iter().filter(|(address, lease)| {
+            let leases = state.leases.iter().filter(|(address, lease)| {
                 lease.rests_until.is_none() && state.is_remote(**address)
             });
-            held.map(|(address, lease)| (name.as_str(), *address, lease.owner.as_str()))
+            leases.map(|(address, lease)| (name.as_str(), *address, lease.owner.as_str()))
         })
     }
 
@@ -292,7 +292,7 @@ impl Ipam {
 
     /// Ends an address's quarantine, for a caller with its own IPAM.
     pub fn wake(&mut self, network: &str, address: IpAddr) {
-        if let Ok(state) = self.state(network)
+        if let Ok(state) = self.network_mut(network)
             && state.leases.get(&address).is_some_and(|lease| lease.rests_until.is_some())
         {
             state.leases.remove(&address);
@@ -300,11 +300,6 @@ impl Ipam {
     }
 
     /// Leases a specific address to `owner`. Only its last owner can claim a quarantined address.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NoNetwork`], [`Error::Outside`], [`Error::NotForEndpoints`], [`Error::Taken`] and
-    /// [`Error::Resting`].
     pub fn claim(
         &mut self,
         network: &str,
@@ -312,7 +307,7 @@ impl Ipam {
         owner: &str,
         now: Duration,
     ) -> Result<(IpNet, Record), Error> {
-        let state = self.state(network)?;
+        let state = self.network_mut(network)?;
         let name = || network.to_owned();
         let pool = state.pools.iter().find(|pool| pool.subnet.prefix.contains(&address));
         let pool = pool.ok_or_else(|| Error::Outside { network: name(), address })?;
@@ -321,7 +316,7 @@ impl Ipam {
         }
         let net = pool.with_prefix(address);
         match state.leases.get(&address).filter(|l| l.owner != owner && l.blocks(now)) {
-            None => Ok((net, state.hold(network, address, owner))),
+            None => Ok((net, state.add_lease(network, address, owner))),
             Some(Lease { owner, rests_until: None }) => {
                 Err(Error::Taken { network: name(), address, owner: owner.clone() })
             }
@@ -333,10 +328,6 @@ impl Ipam {
     }
 
     /// Leases the next free address of `family` to `owner`, from the first subnet that has one.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NoNetwork`], [`Error::NoSubnet`] and [`Error::Exhausted`].
     pub fn allocate(
         &mut self,
         network: &str,
@@ -345,17 +336,13 @@ impl Ipam {
         now: Duration,
     ) -> Result<(IpNet, Record), Error> {
         let is_candidate = |pool: &Pool| pool.family() == family;
-        if !self.state(network)?.pools.iter().any(is_candidate) {
+        if !self.network_mut(network)?.pools.iter().any(is_candidate) {
             return Err(Error::NoSubnet { network: network.to_owned(), family });
         }
         self.allocate_from(network, is_candidate, owner, now)
     }
 
     /// Leases the next free address of one subnet to `owner`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NoNetwork`] and [`Error::Exhausted`].
     pub fn allocate_in(
         &mut self,
         network: &str,
@@ -375,26 +362,22 @@ impl Ipam {
     ) -> Result<(IpNet, Record), Error> {
         let address_blocks = Arc::clone(&self.address_blocks);
         let local_blocks = address_blocks.get(network).map_or(&[][..], Vec::as_slice);
-        let state = self.state(network)?;
+        let state = self.network_mut(network)?;
         let Network { pools, leases, remote } = &mut *state;
         let in_use = InUse { leases, remote };
         let mut candidates: Vec<_> = pools.iter_mut().filter(|pool| is_candidate(pool)).collect();
         let in_local_block = candidates
             .iter_mut()
             .find_map(|pool| pool.next_free_in_blocks(local_blocks, in_use, now));
-        let free = in_local_block
+        let free_net = in_local_block
             .or_else(|| candidates.iter_mut().find_map(|pool| pool.next_free(in_use, now)));
-        match free {
-            Some(net) => Ok((net, state.hold(network, net.addr(), owner))),
-            None => Err(state.exhausted(network, is_candidate, now)),
+        match free_net {
+            Some(net) => Ok((net, state.add_lease(network, net.addr(), owner))),
+            None => Err(state.exhausted_error(network, is_candidate, now)),
         }
     }
 
     /// Releases `owner`'s address, and starts its quarantine at `now`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NoNetwork`] and [`Error::NotHeld`].
     pub fn release(
         &mut self,
         network: &str,
@@ -403,7 +386,7 @@ impl Ipam {
         now: Duration,
     ) -> Result<Record, Error> {
         let until = now.saturating_add(self.quarantine);
-        let state = self.state(network)?;
+        let state = self.network_mut(network)?;
         let lease = state.leases.get(&address);
         let lease = lease.filter(|lease| lease.owner == owner && lease.rests_until.is_none());
         let Some(lease) = lease else {
@@ -453,7 +436,7 @@ impl Ipam {
         self.networks.keys().map(String::as_str)
     }
 
-    fn state(&mut self, network: &str) -> Result<&mut Network, Error> {
+    fn network_mut(&mut self, network: &str) -> Result<&mut Network, Error> {
         let state = self.networks.get_mut(network).map(Arc::make_mut);
         state.ok_or_else(|| Error::NoNetwork(network.to_owned()))
     }
@@ -474,21 +457,21 @@ impl Network {
         let mut pools: Vec<Pool> =
             network.subnets.iter().map(|subnet| Pool::new(subnet, network, &self.leases)).collect();
         for pool in &mut pools {
-            let same = self.pools.iter().find(|old| old.subnet == pool.subnet);
-            if let Some(old) = same {
+            let unchanged_pool = self.pools.iter().find(|old| old.subnet == pool.subnet);
+            if let Some(old) = unchanged_pool {
                 pool.cursor = old.cursor;
             }
         }
         self.pools = pools;
     }
 
-    fn hold(&mut self, network: &str, address: IpAddr, owner: &str) -> Record {
+    fn add_lease(&mut self, network: &str, address: IpAddr, owner: &str) -> Record {
         let lease = Lease { owner: owner.to_owned(), rests_until: None };
         self.leases.insert(address, lease.clone());
         Record { network: network.to_owned(), address, lease: Some(lease) }
     }
 
-    fn exhausted(
+    fn exhausted_error(
         &self,
         network: &str,
         is_candidate: impl Fn(&Pool) -> bool,
@@ -496,9 +479,9 @@ impl Network {
     ) -> Error {
         let pools: Vec<&Pool> = self.pools.iter().filter(|pool| is_candidate(pool)).collect();
         let ranges: Vec<String> = pools.iter().map(|pool| pool.subnet.range.to_string()).collect();
-        let inside = |address: &IpAddr| pools.iter().any(|p| p.subnet.range.contains(address));
+        let is_in_pools = |address: &IpAddr| pools.iter().any(|p| p.subnet.range.contains(address));
         let (mut held, mut resting) = (0, 0);
-        for (_, lease) in self.leases.iter().filter(|(address, _)| inside(address)) {
+        for (_, lease) in self.leases.iter().filter(|(address, _)| is_in_pools(address)) {
             match lease.rests_until {
                 None => held += 1,
                 Some(until) if now < until => resting += 1,

@@ -38,9 +38,9 @@ impl Pool {
         let excluded = reserved.filter(|address| subnet.prefix.contains(address));
         let excluded = excluded.chain(subnet.gateway).collect();
         let mut pool = Self { subnet: subnet.clone(), cursor: 0, excluded };
-        let highest = leases.last_up_to(&subnet.range.broadcast());
-        let highest = highest.filter(|(address, _)| **address >= subnet.range.network());
-        pool.cursor = highest.map_or(0, |(address, _)| to_number(*address).saturating_add(1));
+        let last_lease = leases.last_up_to(&subnet.range.broadcast());
+        let last_lease = last_lease.filter(|(address, _)| **address >= subnet.range.network());
+        pool.cursor = last_lease.map_or(0, |(address, _)| to_number(*address).saturating_add(1));
         pool
     }
 
@@ -73,12 +73,12 @@ impl Pool {
         let (first, last) = (range.network(), range.broadcast());
         let boundaries = BTreeSet::from([prefix.network(), prefix.broadcast()]);
         let boundaries = boundaries.iter().filter(|boundary| !self.subnet.is_host(**boundary));
-        let unusable =
+        let unusable_count =
             boundaries.chain(&self.excluded).filter(|address| range.contains(*address)).count();
-        let held = leases.from(&first).take_while(|(address, _)| **address <= last).count();
+        let lease_count = leases.from(&first).take_while(|(address, _)| **address <= last).count();
         let remote_count = remote.from(&first).take_while(|(address, _)| **address <= last).count();
-        let all = (to_number(last) - to_number(first)).saturating_add(1);
-        all.saturating_sub((unusable + held + remote_count) as u128)
+        let range_size = (to_number(last) - to_number(first)).saturating_add(1);
+        range_size.saturating_sub((unusable_count + lease_count + remote_count) as u128)
     }
 
     /// Allocates the first free address of `blocks` at or after the cursor, wrapping around, and
@@ -89,12 +89,13 @@ impl Pool {
         in_use: InUse<'_>,
         now: Duration,
     ) -> Option<IpNet> {
-        let all = || blocks.iter().flat_map(|block| addresses(*block));
-        let free = || all().filter(|address| self.is_free(*address, in_use, now));
-        let next = free().filter(|address| to_number(*address) >= self.cursor).min();
-        let found = next.or_else(|| free().min())?;
-        self.cursor = to_number(found).saturating_add(1);
-        Some(self.with_prefix(found))
+        let candidates = || blocks.iter().flat_map(|block| addresses(*block));
+        let free_addresses = || candidates().filter(|address| self.is_free(*address, in_use, now));
+        let after_cursor =
+            free_addresses().filter(|address| to_number(*address) >= self.cursor).min();
+        let address = after_cursor.or_else(|| free_addresses().min())?;
+        self.cursor = to_number(address).saturating_add(1);
+        Some(self.with_prefix(address))
     }
 
     /// Allocates the first free address at or after the cursor, wrapping around, and advances the
@@ -113,7 +114,7 @@ impl Pool {
         }
         let range_span = last - first;
         for _ in 0..=u128::try_from(max_in_use).unwrap_or(u128::MAX).min(range_span) {
-            let address = address(candidate, self.family());
+            let address = from_number(candidate, self.family());
             let next = if candidate == last { first } else { candidate + 1 };
             if self.is_free(address, in_use, now) {
                 self.cursor = next;
@@ -127,7 +128,7 @@ impl Pool {
 
 pub(super) fn addresses((first, last): AddressBlock) -> impl Iterator<Item = IpAddr> {
     let family = Family::of(first);
-    (to_number(first)..=to_number(last)).map(move |bits| address(bits, family))
+    (to_number(first)..=to_number(last)).map(move |bits| from_number(bits, family))
 }
 
 fn to_number(address: IpAddr) -> u128 {
@@ -137,8 +138,8 @@ fn to_number(address: IpAddr) -> u128 {
     }
 }
 
-/// The inverse of [`number`]; a v4 address is the low 32 bits.
-fn address(value: u128, family: Family) -> IpAddr {
+/// The inverse of [`to_number`]; an IPv4 address is the low 32 bits.
+fn from_number(value: u128, family: Family) -> IpAddr {
     match (family, u32::try_from(value)) {
         (Family::V4, Ok(bits)) => Ipv4Addr::from_bits(bits).into(),
         _ => Ipv6Addr::from_bits(value).into(),

@@ -55,11 +55,11 @@ fn free_count_equals_the_number_of_allocatable_addresses() {
         let free_counts = |ipam: &Ipam| ipam.left("lan").map(|(_, left)| left).collect::<Vec<_>>();
         assert_eq!(free_counts(&ipam), left);
         ipam.set_elsewhere("lan", [ip("10.0.9.9"), ip("10.0.7.1")]);
-        let mut allocated = 0;
+        let mut allocations = 0;
         while allocate_next(&mut ipam, Family::V4, "a", 0).is_ok() {
-            allocated += 1;
+            allocations += 1;
         }
-        assert_eq!((allocated, free_counts(&ipam)), (left[0] + left[1] - 1, vec![0, 0, left[2]]));
+        assert_eq!((allocations, free_counts(&ipam)), (left[0] + left[1] - 1, vec![0, 0, left[2]]));
     }
     assert_eq!(Ipam::default().left("lan").count(), 0);
 }
@@ -102,21 +102,21 @@ fn gateway_reserved_and_broadcast_addresses_cannot_be_claimed() {
         let error = ipam.claim("lan", ip(address), "a", secs(0)).unwrap_err();
         assert!(matches!(error, Error::NotForEndpoints { .. }), "{address}");
     }
-    let outside = ipam.claim("lan", ip("10.0.10.1"), "a", secs(0));
-    assert!(matches!(outside, Err(Error::Outside { .. })));
+    let result = ipam.claim("lan", ip("10.0.10.1"), "a", secs(0));
+    assert!(matches!(result, Err(Error::Outside { .. })));
     assert_eq!(allocate_next(&mut ipam, Family::V4, "a", 0).unwrap(), "10.0.9.1/24");
     assert_eq!(allocate_next(&mut ipam, Family::V6, "a", 0).unwrap(), "fd00::2/64");
 }
 
 #[test]
 fn point_to_point_subnets_have_no_network_or_broadcast_address() {
-    let mut pair = ipam(json!({ "subnets": ["10.0.9.6/31", "fd00::4/127"] }));
-    assert_eq!(allocate_next(&mut pair, Family::V4, "a", 0).unwrap(), "10.0.9.7/31");
-    assert_eq!(allocate_next(&mut pair, Family::V6, "a", 0).unwrap(), "fd00::5/127");
-    assert!(matches!(allocate_next(&mut pair, Family::V4, "b", 0), Err(Error::Exhausted { .. })));
-    let mut alone = ipam(json!({ "subnets": ["10.0.9.6/32"] }));
-    assert!(matches!(allocate_next(&mut alone, Family::V4, "a", 0), Err(Error::Exhausted { .. })));
-    assert!(matches!(allocate_next(&mut alone, Family::V6, "a", 0), Err(Error::NoSubnet { .. })));
+    let mut p2p = ipam(json!({ "subnets": ["10.0.9.6/31", "fd00::4/127"] }));
+    assert_eq!(allocate_next(&mut p2p, Family::V4, "a", 0).unwrap(), "10.0.9.7/31");
+    assert_eq!(allocate_next(&mut p2p, Family::V6, "a", 0).unwrap(), "fd00::5/127");
+    assert!(matches!(allocate_next(&mut p2p, Family::V4, "b", 0), Err(Error::Exhausted { .. })));
+    let mut host = ipam(json!({ "subnets": ["10.0.9.6/32"] }));
+    assert!(matches!(allocate_next(&mut host, Family::V4, "a", 0), Err(Error::Exhausted { .. })));
+    assert!(matches!(allocate_next(&mut host, Family::V6, "a", 0), Err(Error::NoSubnet { .. })));
 }
 
 #[test]
@@ -197,17 +197,18 @@ impl Reference {
     }
 
     fn free(&self, now: u64) -> HashSet<IpAddr> {
-        let free = |a: &IpAddr| !self.held.contains_key(a) && !self.is_quarantined(*a, now);
-        Self::usable().into_iter().filter(free).collect()
+        let is_free = |a: &IpAddr| !self.held.contains_key(a) && !self.is_quarantined(*a, now);
+        Self::usable().into_iter().filter(is_free).collect()
     }
 
     /// Whether `owner` may claim `address`.
     fn may_claim(&self, address: IpAddr, owner: &str, now: u64) -> bool {
-        let last = self.released.get(&address).is_some_and(|(last, _)| last == owner);
+        let was_owner = self.released.get(&address).is_some_and(|(last, _)| last == owner);
         match self.held.get(&address) {
             Some(current_owner) => current_owner == owner,
             None => {
-                Self::usable().contains(&address) && (last || !self.is_quarantined(address, now))
+                Self::usable().contains(&address)
+                    && (was_owner || !self.is_quarantined(address, now))
             }
         }
     }
@@ -251,15 +252,15 @@ impl Harness {
     }
 
     fn allocate(&mut self, owner: &str) -> Result<(), TestCaseError> {
-        let free = self.reference.free(self.now);
+        let free_addresses = self.reference.free(self.now);
         match self.ipam.allocate("lan", Family::V4, owner, secs(self.now)) {
             Ok((net, record)) => {
-                prop_assert!(free.contains(&net.addr()));
+                prop_assert!(free_addresses.contains(&net.addr()));
                 self.reference.hold(net.addr(), owner);
                 self.store(record);
             }
             Err(Error::Exhausted { held, resting, .. }) => {
-                prop_assert!(free.is_empty());
+                prop_assert!(free_addresses.is_empty());
                 prop_assert_eq!(held, self.reference.held.len());
                 prop_assert_eq!(held + resting, Reference::usable().len());
             }

@@ -6,7 +6,7 @@ use crate::{Ids, Inventory, Model};
 impl Inventory {
     /// Exports the ID assignments.
     pub fn register(&self) -> IdTable {
-        self.ids.export(segments(&self.model), ports(&self.model))
+        self.ids.export(segment_owners(&self.model), port_owners(&self.model))
     }
 
     /// Imports the previous process's ID assignments, which apply until
@@ -22,7 +22,7 @@ impl Inventory {
     }
 }
 
-fn segments(model: &Model) -> Owners {
+fn segment_owners(model: &Model) -> Owners {
     let without_uplink = model.networks.values().filter(|network| !network.spec.is_on_lan());
     let without_uplink =
         without_uplink.map(|network| (Owner::of_segment(&network.spec).to_string(), network.id.0));
@@ -33,14 +33,14 @@ fn segments(model: &Model) -> Owners {
     without_uplink.chain(on_uplinks).collect()
 }
 
-fn ports(model: &Model) -> Owners {
+fn port_owners(model: &Model) -> Owners {
     let networks = model.networks.iter().map(|(name, n)| (Owner::Gateway(name), n.host));
     let endpoints = model.endpoints.iter().map(|(name, e)| (Owner::Endpoint(name), e.id));
     let uplinks = model.uplinks.iter().map(|(device, u)| (Owner::Uplink(device), u.id));
     let peers = model.peers.iter().map(|(name, peer)| (Owner::Peer(name), peer.id));
     let underlay = model.underlay.iter().map(|u| (Owner::Underlay(&u.spec.device), u.id));
-    let all = networks.chain(endpoints).chain(uplinks).chain(peers).chain(underlay);
-    all.map(|(owner, port)| (owner.to_string(), port.0)).collect()
+    let owners = networks.chain(endpoints).chain(uplinks).chain(peers).chain(underlay);
+    owners.map(|(owner, port)| (owner.to_string(), port.0)).collect()
 }
 
 #[cfg(test)]

@@ -132,10 +132,6 @@ impl Inventory {
     }
 
     /// Like [`Inventory::plan`], with `link` as the state of the underlay's device.
-    ///
-    /// # Errors
-    ///
-    /// As [`Inventory::plan`].
     pub fn plan_over(
         &self,
         desired: &Desired,

@@ -37,8 +37,8 @@ impl Macs {
         }
         let addresses = || addresses.iter().map(IpNet::addr);
         let seed = config::mac_seed(&network.spec, addresses(), &port.name);
-        let default = |attempt| config::derive_mac(addresses(), &seed, attempt);
-        let mut free = |mac: &MacAddr| !is_remote(*mac) && self.taken.insert((network.host, *mac));
-        (0..=u32::MAX).map(default).find(|mac| free(mac))
+        let derive = |attempt| config::derive_mac(addresses(), &seed, attempt);
+        let mut claim = |mac: &MacAddr| !is_remote(*mac) && self.taken.insert((network.host, *mac));
+        (0..=u32::MAX).map(derive).find(|mac| claim(mac))
     }
 }

@@ -31,41 +31,43 @@ impl Planner<'_> {
     pub(crate) fn plan_underlay(&mut self, desired: &Desired, link: &Link) {
         let Some(spec) = &desired.underlay else { return };
         let device = &spec.device;
-        let v4 = desired.peers.first().is_none_or(|(_, peer)| peer.address.is_ipv4());
-        let is_peer_family = |address: &IpAddr| address.is_ipv4() == v4;
-        let unchanged = self.old.underlay.as_ref().filter(|old| old.spec.device == *device);
+        let is_ipv4 = desired.peers.first().is_none_or(|(_, peer)| peer.address.is_ipv4());
+        let is_peer_family = |address: &IpAddr| address.is_ipv4() == is_ipv4;
+        let old_underlay = self.old.underlay.as_ref().filter(|old| old.spec.device == *device);
         // The address in use is preferred while the device has it, because peers know it.
-        let in_use = unchanged.map(|old| old.address).filter(|old| link.addresses.contains(old));
-        let candidates = in_use.into_iter().chain(link.addresses.iter().copied());
+        let current_address =
+            old_underlay.map(|old| old.address).filter(|old| link.addresses.contains(old));
+        let candidates = current_address.into_iter().chain(link.addresses.iter().copied());
         let mut candidates = candidates.filter(|address| !address.is_unspecified());
-        let on_link = candidates.clone().find(is_peer_family);
+        let link_address = candidates.clone().find(is_peer_family);
         // Without peers, either family will do.
-        let any = || candidates.next().filter(|_| desired.peers.is_empty());
+        let any_family = || candidates.next().filter(|_| desired.peers.is_empty());
         let placeholder = || link.addresses.iter().copied().find(is_peer_family);
-        let address = spec.address.or(on_link).or_else(any).or_else(placeholder);
+        let address = spec.address.or(link_address).or_else(any_family).or_else(placeholder);
         let Some(address) = address else {
-            let (device, family) = (device.clone(), if v4 { Family::V4 } else { Family::V6 });
+            let (device, family) = (device.clone(), if is_ipv4 { Family::V4 } else { Family::V6 });
             return self.errors.push(PlanError::NoUnderlayAddress { device, family });
         };
         if let Some((_, peer)) = desired.peers.iter().find(|(_, peer)| peer.address == address) {
             let peer = peer.name.clone();
             return self.errors.push(PlanError::PeerIsSelf { peer, address });
         }
-        let previous =
-            unchanged.map(|old| old.address).filter(|old| old.is_ipv4() == address.is_ipv4());
+        let old_address =
+            old_underlay.map(|old| old.address).filter(|old| old.is_ipv4() == address.is_ipv4());
         // A removed address is kept, because it is likely to return.
-        let address = Some(address).filter(|a| !a.is_unspecified()).or(previous).unwrap_or(address);
-        let is_other = |other: &IpAddr| other.is_ipv4() != address.is_ipv4();
+        let address =
+            Some(address).filter(|a| !a.is_unspecified()).or(old_address).unwrap_or(address);
+        let is_other_family = |other: &IpAddr| other.is_ipv4() != address.is_ipv4();
         let previous_other =
-            unchanged.and_then(|old| old.other).filter(|old| link.addresses.contains(old));
+            old_underlay.and_then(|old| old.other).filter(|old| link.addresses.contains(old));
         let candidates = previous_other.into_iter().chain(link.addresses.iter().copied());
-        let mut candidates =
-            candidates.filter(|candidate| !candidate.is_unspecified() && is_other(candidate));
+        let mut candidates = candidates
+            .filter(|candidate| !candidate.is_unspecified() && is_other_family(candidate));
         let other = spec.other.or_else(|| candidates.next());
-        let mtu = spec.mtu.or(link.mtu).or(unchanged.map(|old| old.mtu));
+        let mtu = spec.mtu.or(link.mtu).or(old_underlay.map(|old| old.mtu));
         self.is_underlay_mtu_known = spec.mtu.or(link.mtu).is_some();
         let owner = Owner::Underlay(device);
-        let id = unchanged.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.id));
+        let id = old_underlay.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.id));
         let Some(id) = self.check_id(device, id) else { return };
         let underlay = Underlay {
             id,
@@ -87,25 +89,25 @@ impl Planner<'_> {
             let overlay = network.overlay?;
             Some((&network.name, overlay.vni))
         });
-        let (explicit, others): (Vec<_>, Vec<_>) = overlays.partition(|(_, vni)| vni.is_some());
-        let mut taken: HashSet<Vni> = explicit.iter().filter_map(|(_, vni)| *vni).collect();
-        let (kept, others): (Vec<_>, Vec<_>) = others
+        let (explicit, automatic): (Vec<_>, Vec<_>) = overlays.partition(|(_, vni)| vni.is_some());
+        let mut used: HashSet<Vni> = explicit.iter().filter_map(|(_, vni)| *vni).collect();
+        let (kept_vnis, automatic): (Vec<_>, Vec<_>) = automatic
             .into_iter()
             .map(|(name, _)| (name, self.next.vnis.get(name).copied()))
-            .partition(|(_, previous)| previous.is_some_and(|vni| taken.insert(vni)));
-        let mut free = (FIRST_VNI..1 << 24).filter_map(Vni::new);
-        let allocated =
-            others.into_iter().map(|(name, _)| (name, free.find(|vni| taken.insert(*vni))));
-        let all = explicit.into_iter().chain(kept).chain(allocated);
+            .partition(|(_, previous)| previous.is_some_and(|vni| used.insert(vni)));
+        let mut free_vnis = (FIRST_VNI..1 << 24).filter_map(Vni::new);
+        let new_vnis =
+            automatic.into_iter().map(|(name, _)| (name, free_vnis.find(|vni| used.insert(*vni))));
+        let assignments = explicit.into_iter().chain(kept_vnis).chain(new_vnis);
         let vnis: BTreeMap<String, Vni> =
-            all.filter_map(|(name, vni)| Some((name.clone(), vni?))).collect();
-        let old = std::mem::replace(&mut self.next.vnis, vnis);
+            assignments.filter_map(|(name, vni)| Some((name.clone(), vni?))).collect();
+        let old_vnis = std::mem::replace(&mut self.next.vnis, vnis);
         let vnis = &self.next.vnis;
         let record = |network: &String, vni| VniRecord { network: network.clone(), vni };
-        let released = old.keys().filter(|network| !vnis.contains_key(*network));
+        let released = old_vnis.keys().filter(|network| !vnis.contains_key(*network));
         self.vnis.extend(released.map(|network| record(network, None)));
-        let new = vnis.iter().filter(|(network, vni)| old.get(*network) != Some(vni));
-        self.vnis.extend(new.map(|(network, vni)| record(network, Some(*vni))));
+        let changed = vnis.iter().filter(|(network, vni)| old_vnis.get(*network) != Some(vni));
+        self.vnis.extend(changed.map(|(network, vni)| record(network, Some(*vni))));
     }
 
     /// The network's MTU: the explicit one, or the maximum that the underlay allows. `None` if the
@@ -117,8 +119,8 @@ impl Planner<'_> {
         let Some(overlay) = &spec.overlay else { return Some(spec.mtu) };
         let underlay = self.next.model.underlay.as_ref()?;
         let max_mtu = overlay_mtu(underlay.mtu, underlay.address.is_ipv6(), overlay.encrypted);
-        let v6 = spec.subnets.iter().any(|subnet| !subnet.is_v4());
-        let min_mtu = Mtu::new(if v6 { MIN_IPV6_MTU } else { 68 })?;
+        let has_ipv6 = spec.subnets.iter().any(|subnet| !subnet.is_v4());
+        let min_mtu = Mtu::new(if has_ipv6 { MIN_IPV6_MTU } else { 68 })?;
         let old = self.old.networks.get(&spec.name).map(|old| &old.spec);
         let previous = old.filter(|_| underlay.spec.mtu.is_none());
         // Enabling encryption must lower the MTU, so the previous one is not kept then.
@@ -134,10 +136,10 @@ impl Planner<'_> {
             IpAddr::V4(_) => 20,
             IpAddr::V6(_) => 40,
         };
-        let derived =
+        let derived_mtu =
             max_mtu.and_then(|max_mtu| Mtu::new(max_mtu.bytes().checked_sub(tunnel_overhead)?));
         let mtu = match overlay.derives_mtu {
-            true => min_mtu.max(derived.unwrap_or(min_mtu)).max(previous.unwrap_or(min_mtu)),
+            true => min_mtu.max(derived_mtu.unwrap_or(min_mtu)).max(previous.unwrap_or(min_mtu)),
             false => spec.mtu,
         };
         let fits = max_mtu.is_some_and(|max_mtu| mtu <= max_mtu);
@@ -222,7 +224,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Unchanged remotes are shared with the previous model.
+    /// Plans the remotes. Unchanged ones are shared with the previous model.
     fn plan_remotes(&mut self, desired: &Desired, peers: &HashMap<&str, PortId>) {
         let networks = &self.next.model.networks;
         let resolve = |(origin, spec): &(Origin, Arc<config::Remote>)| {

@@ -75,10 +75,10 @@ impl<'a> Planner<'a> {
             let Some(id) = self.check_id(network, id) else { continue };
             let (mut trunk, mut ageing) = (Trunk::default(), BTreeMap::new());
             for (tagging, interval) in spec.into_segments() {
-                let kept = old.and_then(|old| uplink::existing_segment(&old.trunk, tagging));
-                let kept = kept.filter(|segment| !ageing.contains_key(segment));
+                let old_segment = old.and_then(|old| uplink::existing_segment(&old.trunk, tagging));
+                let old_segment = old_segment.filter(|segment| !ageing.contains_key(segment));
                 let owner = Owner::Vlan(device, tagging);
-                let segment = kept.map_or_else(|| self.next.ids.segment_of(owner), Ok);
+                let segment = old_segment.map_or_else(|| self.next.ids.segment_of(owner), Ok);
                 let Some(segment) = self.check_id(network, segment) else { return };
                 ageing.insert(segment, interval);
                 let Some(extended) = self.check_vlans(network, trunk.with(segment, tagging)) else {
@@ -101,8 +101,8 @@ impl<'a> Planner<'a> {
         }
         self.next.model.routings = Arc::new(desired.routings.clone());
         let networks = &self.next.model.networks;
-        let removed = self.next.ipam.networks().filter(|name| !networks.contains_key(*name));
-        for name in removed.map(str::to_owned).collect::<Vec<_>>() {
+        let removed_names = self.next.ipam.networks().filter(|name| !networks.contains_key(*name));
+        for name in removed_names.map(str::to_owned).collect::<Vec<_>>() {
             self.records.extend(self.next.ipam.remove_network(&name));
         }
     }
@@ -125,16 +125,16 @@ impl<'a> Planner<'a> {
             trunk = segments;
             id
         } else {
-            let same = old.filter(|old| !old.spec.is_on_lan());
+            let reused = old.filter(|old| !old.spec.is_on_lan());
             let owner = Owner::of_segment(spec);
-            let id = same.map_or_else(|| self.next.ids.segment_of(owner), |old| Ok(old.id));
+            let id = reused.map_or_else(|| self.next.ids.segment_of(owner), |old| Ok(old.id));
             let Some(id) = self.check_id(&spec.name, id) else { return };
             id
         };
         let Some(mtu) = self.resolve_mtu(spec, desired) else { return };
-        let same = old.filter(|old| old.id == id);
+        let reused = old.filter(|old| old.id == id);
         let owner = Owner::Gateway(&spec.name);
-        let host = same.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.host));
+        let host = reused.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.host));
         let Some(host) = self.check_id(&spec.name, host) else { return };
         self.records.extend(self.next.ipam.set_network(spec));
         let network = Network {
@@ -159,7 +159,7 @@ impl<'a> Planner<'a> {
         let services: HashMap<&str, &config::Service> =
             desired.services.iter().map(|(_, service)| (&*service.name, &**service)).collect();
         let Inventory { model, ipam, .. } = &self.next;
-        let mut unused = Vec::new();
+        let mut unused_leases = Vec::new();
         for (network, address, lease) in ipam.leases().filter(|(.., l)| l.rests_until.is_none()) {
             let spec = model.networks.get(network).map(|network| &network.spec);
             let kept = self.addresses.entry(lease.owner.clone()).or_default();
@@ -178,12 +178,12 @@ impl<'a> Planner<'a> {
                 port.zip(spec).is_some_and(|(port, spec)| keeps_address(port, spec, address, kept))
             };
             if !is_kept {
-                unused.push((network.to_owned(), address, lease.owner.clone()));
+                unused_leases.push((network.to_owned(), address, lease.owner.clone()));
             }
         }
-        for (network, address, owner) in unused {
-            let released = self.next.ipam.release(&network, address, &owner, now);
-            self.records.extend(released);
+        for (network, address, owner) in unused_leases {
+            let record = self.next.ipam.release(&network, address, &owner, now);
+            self.records.extend(record);
             self.released_addresses.insert((network, address));
         }
         self.next.ipam.forget_yielded();
@@ -210,9 +210,9 @@ impl<'a> Planner<'a> {
         if self.released_addresses.contains(&(network.to_owned(), address)) {
             self.next.ipam.wake(network, address);
         }
-        let before = self.next.ipam.lease(network, address).cloned();
+        let old_lease = self.next.ipam.lease(network, address).cloned();
         let claim = self.next.ipam.claim(network, address, owner, now);
-        self.record_lease(owner, before, claim);
+        self.record_lease(owner, old_lease, claim);
     }
 
     pub(super) fn allocate_missing(&mut self, desired: &Desired, now: Duration) {
@@ -231,9 +231,9 @@ impl<'a> Planner<'a> {
         for (_, spec) in &desired.services {
             let Some(network) = self.next.model.networks.get(&spec.network) else { continue };
             let owner = service::owner(&spec.name);
-            let kept = self.addresses.get(&owner).map_or(&[][..], Vec::as_slice);
+            let kept_nets = self.addresses.get(&owner).map_or(&[][..], Vec::as_slice);
             let ipam = &mut self.next.ipam;
-            for lease_result in service::allocate(ipam, spec, &network.spec, kept, now) {
+            for lease_result in service::allocate(ipam, spec, &network.spec, kept_nets, now) {
                 self.record_lease(&owner, None, lease_result);
             }
         }
@@ -249,13 +249,13 @@ impl<'a> Planner<'a> {
     fn record_lease(
         &mut self,
         owner: &str,
-        before: Option<ipam::Lease>,
+        old_lease: Option<ipam::Lease>,
         lease_result: Result<(IpNet, ipam::Record), ipam::Error>,
     ) {
         match lease_result {
             Ok((net, record)) => {
                 self.addresses.entry(owner.to_owned()).or_default().push(net);
-                self.records.extend((before != record.lease).then_some(record));
+                self.records.extend((old_lease != record.lease).then_some(record));
             }
             // The network's own error is already reported.
             Err(ipam::Error::NoNetwork(_)) if !self.errors.is_empty() => {}
@@ -270,10 +270,10 @@ impl<'a> Planner<'a> {
         }
         // Explicit MAC addresses are claimed first, so that no other endpoint gets one as its
         // default.
-        let (explicit, others): (Vec<_>, Vec<_>) =
+        let (with_mac, without_mac): (Vec<_>, Vec<_>) =
             desired.ports.iter().partition(|(_, port)| port.mac.is_some());
-        self.reject_macs_in_use(&explicit, &others);
-        for (origin, port) in explicit.into_iter().chain(others) {
+        self.reject_macs_in_use(&with_mac, &without_mac);
+        for (origin, port) in with_mac.into_iter().chain(without_mac) {
             self.plan_endpoint(*origin, port, &mut macs);
         }
     }
@@ -282,20 +282,20 @@ impl<'a> Planner<'a> {
     /// neighbours have cached it.
     fn reject_macs_in_use(
         &mut self,
-        explicit: &[&(Origin, config::Port)],
-        others: &[&(Origin, config::Port)],
+        with_mac: &[&(Origin, config::Port)],
+        without_mac: &[&(Origin, config::Port)],
     ) {
-        if explicit.is_empty() {
+        if with_mac.is_empty() {
             return;
         }
         let mut default_owners = HashMap::new();
-        for (_, port) in others {
+        for (_, port) in without_mac {
             let old = self.old.endpoints.get(&port.name);
             if let Some(old) = old.filter(|old| old.spec.network == port.network) {
                 default_owners.insert((&*port.network, old.mac), &port.name);
             }
         }
-        for (_, port) in explicit {
+        for (_, port) in with_mac {
             let Some(mac) = port.mac else { continue };
             let is_new = self.old.endpoints.get(&port.name).is_none_or(|old| old.mac != mac);
             if let Some(owner) = default_owners.get(&(&*port.network, mac)).filter(|_| is_new) {
@@ -322,12 +322,12 @@ impl<'a> Planner<'a> {
         };
         let old = self.old.endpoints.get(&port.name);
         let keeps_port = |old: &&Arc<Endpoint>| {
-            let same = segment != SegmentId::NONE || old.spec.network == port.network;
-            old.segment == segment && same && old.spec.device.is_as_good_as(&port.device)
+            let is_same_network = segment != SegmentId::NONE || old.spec.network == port.network;
+            old.segment == segment && is_same_network && old.spec.device.is_as_good_as(&port.device)
         };
-        let same = old.filter(keeps_port);
+        let reused = old.filter(keeps_port);
         let owner = Owner::Endpoint(&port.name);
-        let id = same.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.id));
+        let id = reused.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.id));
         let Some(id) = self.check_id(&port.name, id) else { return };
         let generation = self.next.ids.generation(id);
         let spec = port.clone();
@@ -409,7 +409,7 @@ pub(crate) fn is_family(family: Family, address: IpAddr) -> bool {
 
 /// Sorts IPv4 before IPv6, and then in the configured order.
 pub(crate) fn sort_addresses(port: &config::Port, mut addresses: Vec<IpNet>) -> Vec<IpNet> {
-    let explicit = |net: &IpNet| port.addresses.iter().position(|a| a.ip == net.addr());
-    addresses.sort_by_key(|net| (net.addr().is_ipv6(), explicit(net)));
+    let position = |net: &IpNet| port.addresses.iter().position(|a| a.ip == net.addr());
+    addresses.sort_by_key(|net| (net.addr().is_ipv6(), position(net)));
     addresses
 }

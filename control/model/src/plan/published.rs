@@ -58,27 +58,27 @@ impl Planner<'_> {
     /// Allocates the automatic published ports. A listener keeps the port that it has.
     pub(crate) fn allocate_published_ports(&mut self, desired: &Desired) {
         let services = || desired.services.iter().map(|(_, spec)| &**spec);
-        let all = || services().flat_map(|spec| spec.ports.iter().map(move |port| (spec, port)));
-        let mut explicit = PortClaims::default();
-        all().for_each(|(spec, port)| explicit.insert(*port, &spec.name));
-        let automatic: Vec<_> = all()
+        let ports = || services().flat_map(|spec| spec.ports.iter().map(move |port| (spec, port)));
+        let mut claims = PortClaims::default();
+        ports().for_each(|(spec, port)| claims.insert(*port, &spec.name));
+        let auto_listeners: Vec<_> = ports()
             .filter(|(_, port)| port.published.is_some_and(|published| published.port.is_none()))
             .map(|(spec, port)| (listener_key(spec, port), *port))
             .collect();
         let old = std::mem::take(&mut self.next.published);
-        let (mut allocated, mut taken) = (AllocatedPorts::default(), HashSet::new());
-        for (key, listener) in &automatic {
+        let (mut allocated, mut used_ports) = (AllocatedPorts::default(), HashSet::new());
+        for (key, listener) in &auto_listeners {
             let Some(&port) = old.get(key) else { continue };
             let published =
                 listener.published.map(|current| Published { port: Some(port), ..current });
-            if let Some((_, service)) = explicit.conflict(Listener { published, ..*listener }) {
+            if let Some((_, service)) = claims.conflict(Listener { published, ..*listener }) {
                 let (service, owner) = (service.to_owned(), key.0.clone());
                 self.errors.push(PlanError::Published { service, port, owner });
             }
-            taken.insert((listener.protocol, port));
+            used_ports.insert((listener.protocol, port));
             allocated.insert(key.clone(), port);
         }
-        for (key, listener) in automatic {
+        for (key, listener) in auto_listeners {
             if allocated.contains_key(&key) {
                 continue;
             }
@@ -91,24 +91,25 @@ impl Planner<'_> {
                     is_swarm: false,
                     address: None,
                 });
-                !taken.contains(&(protocol, port))
+                !used_ports.contains(&(protocol, port))
                     && !desired.occupied.contains(&(protocol, port))
-                    && explicit.conflict(Listener { published, ..listener }).is_none()
+                    && claims.conflict(Listener { published, ..listener }).is_none()
             };
-            let free = candidates(&key).find(is_free);
-            let Some(port) = free else {
+            let free_port = candidates(&key).find(is_free);
+            let Some(port) = free_port else {
                 self.errors.push(PlanError::NoPort { service: key.0 });
                 continue;
             };
-            taken.insert((protocol, port));
+            used_ports.insert((protocol, port));
             allocated.insert(key, port);
         }
         let record =
             |listening: &ListenerKey, port| PublishedRecord { listening: listening.clone(), port };
         let released =
             old.keys().filter(|key| !allocated.contains_key(*key)).map(|key| record(key, None));
-        let new = allocated.iter().filter(|(key, port)| old.get(*key) != Some(port));
-        self.published = released.chain(new.map(|(key, port)| record(key, Some(*port)))).collect();
+        let changed = allocated.iter().filter(|(key, port)| old.get(*key) != Some(port));
+        self.published =
+            released.chain(changed.map(|(key, port)| record(key, Some(*port)))).collect();
         self.next.published = allocated;
     }
 }
@@ -159,33 +160,33 @@ mod tests {
         let plan = |inventory: &Inventory, services: &[(&str, &str)]| {
             inventory.plan(&desired(services), Duration::ZERO)
         };
-        let first = plan(&Inventory::default(), &[("a", auto)]).unwrap();
-        let original = published(&first.next, "a");
+        let first_plan = plan(&Inventory::default(), &[("a", auto)]).unwrap();
+        let first_ports = published(&first_plan.next, "a");
         assert!(
-            original[0] == original[1] && ALLOCATION_RANGE.contains(&original[0]),
-            "{original:?}"
+            first_ports[0] == first_ports[1] && ALLOCATION_RANGE.contains(&first_ports[0]),
+            "{first_ports:?}"
         );
-        let stored =
-            first.published.iter().map(|entry| (entry.listening.clone(), entry.port.unwrap()));
+        let stored_ports =
+            first_plan.published.iter().map(|entry| (entry.listening.clone(), entry.port.unwrap()));
         // The stored port wins over the one that would be allocated now.
-        let moved =
-            stored.map(|(entry, port)| (entry, if port == 30_000 { 30_001 } else { port - 1 }));
-        let again = Inventory::default().publishing(moved);
-        let plan_again = plan(&again, &[("a", auto), ("b", auto)]).unwrap();
-        let now = published(&plan_again.next, "a");
-        assert_ne!(now, original);
+        let shifted_ports = stored_ports
+            .map(|(entry, port)| (entry, if port == 30_000 { 30_001 } else { port - 1 }));
+        let restored = Inventory::default().publishing(shifted_ports);
+        let second_plan = plan(&restored, &[("a", auto), ("b", auto)]).unwrap();
+        let second_ports = published(&second_plan.next, "a");
+        assert_ne!(second_ports, first_ports);
         assert!(
-            plan_again.published.iter().all(|entry| entry.listening.0 == "b"),
+            second_plan.published.iter().all(|entry| entry.listening.0 == "b"),
             "a's port is stored already"
         );
-        let errors =
-            plan(&plan_again.next, &[("a", auto), ("c", &now[0].to_string())]).unwrap_err();
+        let errors = plan(&second_plan.next, &[("a", auto), ("c", &second_ports[0].to_string())])
+            .unwrap_err();
         let message = errors[0].to_string();
         assert!(message.contains("service `c`") && message.contains("service `a`"), "{message}");
-        let released = plan(&plan_again.next, &[("b", auto)]).unwrap();
+        let removal_plan = plan(&second_plan.next, &[("b", auto)]).unwrap();
         let record =
             |protocol| PublishedRecord { listening: ("a".to_owned(), protocol, 53), port: None };
-        assert_eq!(released.published, [protocol::TCP, protocol::UDP].map(record));
+        assert_eq!(removal_plan.published, [protocol::TCP, protocol::UDP].map(record));
     }
 
     #[test]
@@ -211,11 +212,11 @@ mod tests {
     #[test]
     fn ports_used_by_host_programs_are_not_allocated() {
         let mut desired_state = desired(&[("a", "\"auto\"")]);
-        let all = ALLOCATION_RANGE.map(|port| (protocol::TCP, port));
-        desired_state.leave_out(all.clone().filter(|(_, port)| *port != 31_067).collect());
+        let tcp_ports = ALLOCATION_RANGE.map(|port| (protocol::TCP, port));
+        desired_state.leave_out(tcp_ports.clone().filter(|(_, port)| *port != 31_067).collect());
         let plan = Inventory::default().plan(&desired_state, Duration::ZERO).unwrap();
         assert_eq!(published(&plan.next, "a")[0], 31_067);
-        desired_state.leave_out(all.collect());
+        desired_state.leave_out(tcp_ports.collect());
         let errors = Inventory::default().plan(&desired_state, Duration::ZERO).unwrap_err();
         assert_eq!(errors, [PlanError::NoPort { service: "a".to_owned() }]);
     }

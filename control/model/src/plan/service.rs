@@ -25,18 +25,19 @@ pub(crate) fn update_drains(
     name: &str,
     service: Option<&Service>,
 ) -> Vec<DrainRecord> {
-    let before: BTreeMap<BackendTarget, Duration> =
+    let old: BTreeMap<BackendTarget, Duration> =
         drains_of(drains, name).map(|(place, since)| (place.clone(), since)).collect();
-    let after = service.into_iter().flat_map(|service| {
-        let all = service.spec.backends.iter().zip(&service.standings);
-        all.filter_map(|(backend, status)| Some((&backend.place, status.drains_since?)))
+    let new_drains = service.into_iter().flat_map(|service| {
+        let statuses = service.spec.backends.iter().zip(&service.standings);
+        statuses
+            .filter_map(|(backend, status)| Some((&backend.place, status.drains_since?)))
             .chain(service.removed.iter().map(|(place, since)| (place, *since)))
     });
-    let after: BTreeMap<&BackendTarget, Duration> = after.collect();
-    let removed_entries =
-        before.keys().filter(|place| !after.contains_key(place)).map(|place| (place, None));
-    let new = after.iter().filter(|(place, since)| before.get(**place) != Some(since));
-    let changes = removed_entries.chain(new.map(|(place, since)| (*place, Some(*since))));
+    let new_drains: BTreeMap<&BackendTarget, Duration> = new_drains.collect();
+    let ended =
+        old.keys().filter(|place| !new_drains.contains_key(place)).map(|place| (place, None));
+    let started = new_drains.iter().filter(|(place, since)| old.get(**place) != Some(since));
+    let changes = ended.chain(started.map(|(place, since)| (*place, Some(*since))));
     let record = |(backend, since): (&BackendTarget, Option<Duration>)| {
         let key = (name.to_owned(), backend.clone());
         match since {
@@ -75,7 +76,7 @@ impl Inventory {
             return Ok(Vec::new());
         };
         let results = allocate(&mut self.ipam.clone(), service, &network.spec, &[], now);
-        let address = |results: Result<(IpNet, _), _>| results.map(|(net, _)| net.addr());
+        let address = |result: Result<(IpNet, _), _>| result.map(|(net, _)| net.addr());
         let results: Result<_, _> = results.into_iter().map(address).collect();
         results.map_err(|source| PlanError::address(&owner(&service.name), source))
     }
@@ -131,8 +132,8 @@ impl Planner<'_> {
                 Some(_) => spec.vips.clone(),
                 None => sort_addresses(spec, &network.spec, nets),
             };
-            let drain_start = |place: &BackendTarget| {
-                self.next.drains.get(&(spec.name.clone(), place.clone())).copied()
+            let drain_start = |target: &BackendTarget| {
+                self.next.drains.get(&(spec.name.clone(), target.clone())).copied()
             };
             let old = self.old.services.get(&spec.name).map(|old| &**old);
             let standings = Service::standings(old, spec, drain_start, now);
@@ -143,9 +144,9 @@ impl Planner<'_> {
             self.next.model.insert_service(Arc::new(service));
         }
         let Inventory { model, drains, .. } = &mut self.next;
-        let removed_entries = drains.keys().map(|(service, _)| service.clone());
+        let draining_services = drains.keys().map(|(service, _)| service.clone());
         let names: BTreeSet<String> =
-            removed_entries.chain(model.services.keys().cloned()).collect();
+            draining_services.chain(model.services.keys().cloned()).collect();
         for name in names {
             let service = model.services.get(&name).map(|service| &**service);
             self.drains.extend(update_drains(drains, &name, service));
@@ -177,9 +178,9 @@ pub(crate) fn keeps_address(
         return service.host.is_none() && service.vips.contains(&address);
     }
     let subnet = network.subnet_of(address).filter(|subnet| {
-        let has_one = kept.iter().any(|net| subnet.prefix.contains(net));
+        let has_vip = kept.iter().any(|net| subnet.prefix.contains(net));
         let is_free = subnet.is_host(address) && network.reservation(address).is_none();
-        !has_one && is_free && subnet.gateway.is_some_and(|gateway| gateway != address)
+        !has_vip && is_free && subnet.gateway.is_some_and(|gateway| gateway != address)
     });
     let net = subnet.map(|s| IpNet::new_assert(address, s.prefix.prefix_len()));
     kept.extend(net);
@@ -195,8 +196,8 @@ pub(crate) fn allocate(
     now: Duration,
 ) -> Vec<Result<(IpNet, ipam::Record), ipam::Error>> {
     let subnets = network.subnets.iter().filter(|subnet| {
-        let has_one = kept.iter().any(|net| subnet.prefix.contains(net));
-        service.is_allocated() && subnet.gateway.is_some() && !has_one
+        let has_vip = kept.iter().any(|net| subnet.prefix.contains(net));
+        service.is_allocated() && subnet.gateway.is_some() && !has_vip
     });
     let owner = owner(&service.name);
     subnets.map(|subnet| ipam.allocate_in(&network.name, subnet.prefix, &owner, now)).collect()

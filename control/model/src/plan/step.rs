@@ -26,17 +26,13 @@ type Planned<T> = Result<Option<T>, Vec<PlanError>>;
 impl Inventory {
     /// Plans a step that [`ObjectValidator::step`](config::ObjectValidator::step) has accepted,
     /// without modifying `self`. Returns `None` if a full plan is needed.
-    ///
-    /// # Errors
-    ///
-    /// As [`Inventory::plan`].
     pub fn step(&self, step: &Step, now: Duration) -> Planned<Plan> {
         let mut stepper =
             Stepper { old: self, plan: Plan { next: self.clone(), ..Plan::default() } };
-        let planned = match step {
-            Step::Peer { old, new } => Ok(stepper.peer(old.as_ref(), new.as_ref())),
-            Step::Remote { old, new } => stepper.remote(old.as_ref(), new.as_ref()),
-            Step::Service { old, new } => stepper.service(old.as_ref(), new.as_ref(), now),
+        let result = match step {
+            Step::Peer { old, new } => Ok(stepper.plan_peer(old.as_ref(), new.as_ref())),
+            Step::Remote { old, new } => stepper.plan_remote(old.as_ref(), new.as_ref()),
+            Step::Service { old, new } => stepper.plan_service(old.as_ref(), new.as_ref(), now),
             // Only a full plan can reassign fallback MAC addresses.
             _ if self.has_fallback_mac => Ok(None),
             Step::Endpoint { old: None, new: Some(new) } => stepper.add_endpoint(new, now),
@@ -44,7 +40,7 @@ impl Inventory {
             Step::Endpoint { old: Some(old), new: Some(new) } => Ok(stepper.move_device(old, new)),
             Step::Endpoint { .. } => Ok(None),
         };
-        Ok(planned?.map(|()| stepper.plan))
+        Ok(result?.map(|()| stepper.plan))
     }
 }
 
@@ -77,9 +73,9 @@ struct Stepper<'a> {
 }
 
 impl Stepper<'_> {
-    /// The underlay's IP version follows the peers'. The first peer, the last peer and one of
-    /// another IP version therefore need a full plan.
-    fn peer(&mut self, old: Option<&config::Peer>, new: Option<&config::Peer>) -> Option<()> {
+    /// Plans a peer's change. The underlay's IP version follows the peers', so the first peer, the
+    /// last peer and one of another IP version need a full plan.
+    fn plan_peer(&mut self, old: Option<&config::Peer>, new: Option<&config::Peer>) -> Option<()> {
         let model = &self.old.model;
         let underlay = model.underlay.as_ref()?;
         let fits_underlay = |peer: &config::Peer| {
@@ -94,16 +90,16 @@ impl Stepper<'_> {
         match (old, new) {
             (None, Some(new)) => self.add_peer(new),
             (Some(old), Some(new)) => {
-                let before = Arc::clone(model.peers.get(&old.name)?);
+                let old_peer = Arc::clone(model.peers.get(&old.name)?);
                 // Without a fingerprint, its remotes may become invalid in encrypted networks.
                 if new.fingerprint.is_none()
                     && old.fingerprint.is_some()
-                    && !before.segments.is_empty()
+                    && !old_peer.segments.is_empty()
                 {
                     return None;
                 }
-                let after = Peer { spec: new.clone(), ..(*before).clone() };
-                self.change_peer(before, after);
+                let new_peer = Peer { spec: new.clone(), ..(*old_peer).clone() };
+                self.change_peer(old_peer, new_peer);
                 Some(())
             }
             (Some(old), None) => self.remove_peer(old),
@@ -130,7 +126,7 @@ impl Stepper<'_> {
         }
     }
 
-    /// Removing a peer that has remotes needs a full plan.
+    /// Plans the removal of a peer. One that has remotes needs a full plan.
     fn remove_peer(&mut self, spec: &config::Peer) -> Option<()> {
         let peer = self.plan.next.model.peers.remove(&spec.name)?;
         if !peer.segments.is_empty() {
@@ -141,31 +137,31 @@ impl Stepper<'_> {
         Some(())
     }
 
-    /// A removal is ordered after the addition that replaces it.
-    fn remote(
+    /// Plans a remote's change. A removal is ordered after the addition that replaces it.
+    fn plan_remote(
         &mut self,
         old: Option<&Arc<config::Remote>>,
         new: Option<&Arc<config::Remote>>,
     ) -> Planned<()> {
-        let Some(removed_object) = require_found(old.map(|spec| self.current_remote(spec))) else {
+        let Some(removed) = require_found(old.map(|spec| self.current_remote(spec))) else {
             return Ok(None);
         };
         // Removing a remote may give an endpoint its default MAC address back.
         if self.old.has_fallback_mac {
             return Ok(None);
         }
-        if let Some(removed_object) = &removed_object {
-            self.remove_remote(removed_object);
+        if let Some(removed) = &removed {
+            self.remove_remote(removed);
         }
-        let added_object = match new {
+        let added = match new {
             Some(spec) => match self.add_remote(spec)? {
                 Some(remote) => Some(remote),
                 None => return Ok(None),
             },
             None => None,
         };
-        self.update_remote_counts(removed_object.as_ref(), added_object.as_ref());
-        self.plan.changes.extend(remote_changes(removed_object, added_object));
+        self.update_remote_counts(removed.as_ref(), added.as_ref());
+        self.plan.changes.extend(remote_changes(removed, added));
         Ok(Some(()))
     }
 
@@ -203,32 +199,28 @@ impl Stepper<'_> {
     }
 
     /// Updates the remote counts, and the segments of the affected peers.
-    fn update_remote_counts(
-        &mut self,
-        removed_object: Option<&Arc<Remote>>,
-        added_object: Option<&Arc<Remote>>,
-    ) {
+    fn update_remote_counts(&mut self, removed: Option<&Arc<Remote>>, added: Option<&Arc<Remote>>) {
         let count_key = |remote: &Arc<Remote>| (remote.peer, remote.segment);
         let remote_counts = &mut self.plan.next.remote_counts;
-        if let Some(key) = removed_object.map(count_key) {
+        if let Some(key) = removed.map(count_key) {
             match remote_counts.get(&key).copied().unwrap_or_default() {
                 0 | 1 => _ = remote_counts.remove(&key),
                 count => _ = remote_counts.insert(key, count - 1),
             }
         }
-        if let Some(key) = added_object.map(count_key) {
-            let before = remote_counts.get(&key).copied().unwrap_or_default();
-            remote_counts.insert(key, before + 1);
+        if let Some(key) = added.map(count_key) {
+            let old_count = remote_counts.get(&key).copied().unwrap_or_default();
+            remote_counts.insert(key, old_count + 1);
         }
         let mut names: Vec<&str> =
-            removed_object.into_iter().chain(added_object).map(|r| &*r.spec.peer).collect();
+            removed.into_iter().chain(added).map(|r| &*r.spec.peer).collect();
         names.sort_unstable();
         names.dedup();
         for name in names {
             let Some(peer) = self.old.model.peers.get(name).cloned() else { continue };
             let segments = self.plan.next.segments_of(peer.id);
-            let after = Peer { segments, ..(*peer).clone() };
-            self.change_peer(peer, after);
+            let new_peer = Peer { segments, ..(*peer).clone() };
+            self.change_peer(peer, new_peer);
         }
     }
 
@@ -238,7 +230,7 @@ impl Stepper<'_> {
         if network.id == SegmentId::NONE {
             return Ok(None);
         }
-        let addresses = self.lease(spec, network, now)?;
+        let addresses = self.lease_addresses(spec, network, now)?;
         let mac = spec.mac.unwrap_or_else(|| default_mac(spec, &network.spec, &addresses));
         let (next, key) = (&mut self.plan.next, (network.id, mac));
         let is_taken = next.model.residents.contains_key(&key)
@@ -259,8 +251,8 @@ impl Stepper<'_> {
 
     /// Handles a container engine moving the endpoint's device. Any other change needs a full plan.
     fn move_device(&mut self, old: &config::Port, new: &config::Port) -> Option<()> {
-        let same = config::Port { device: old.device.clone(), ..new.clone() };
-        if same != *old || !old.device.is_as_good_as(&new.device) {
+        let with_old_device = config::Port { device: old.device.clone(), ..new.clone() };
+        if with_old_device != *old || !old.device.is_as_good_as(&new.device) {
             return None;
         }
         if old == new {
@@ -275,7 +267,7 @@ impl Stepper<'_> {
     }
 
     /// Claims a new port's explicit addresses, and allocates its automatic ones.
-    fn lease(
+    fn lease_addresses(
         &mut self,
         port: &config::Port,
         network: &Network,
@@ -307,8 +299,8 @@ impl Stepper<'_> {
         results: Vec<Result<(IpNet, ipam::Record), ipam::Error>>,
     ) -> Result<Vec<IpNet>, Vec<PlanError>> {
         let (mut addresses, mut errors) = (Vec::new(), Vec::new());
-        for results in results {
-            match results {
+        for result in results {
+            match result {
                 Ok((net, record)) => {
                     addresses.push(net);
                     self.plan.records.push(record);
@@ -323,18 +315,18 @@ impl Stepper<'_> {
         let next = &mut self.plan.next;
         let endpoint = next.model.remove_endpoint(&spec.name)?;
         for address in endpoint.addresses.iter().map(IpNet::addr) {
-            let released = next.ipam.release(&spec.network, address, &spec.name, now);
-            self.plan.records.extend(released);
+            let record = next.ipam.release(&spec.network, address, &spec.name, now);
+            self.plan.records.extend(record);
         }
         self.retire(endpoint.id);
         self.plan.changes.push(Change::EndpointRemoved(endpoint));
         Some(())
     }
 
-    /// A full plan is needed if the service or its network is not in the model, if automatic
-    /// published ports are involved, or if the network gains its first or loses its last published
-    /// port.
-    fn service(
+    /// Plans a service's change. A full plan is needed if the service or its network is not in the
+    /// model, if automatic published ports are involved, or if the network gains its first or loses
+    /// its last published port.
+    fn plan_service(
         &mut self,
         old: Option<&Arc<config::Service>>,
         new: Option<&Arc<config::Service>>,
@@ -344,10 +336,9 @@ impl Stepper<'_> {
             return Ok(None);
         }
         let model = &mut self.plan.next.model;
-        let removed_object = old.map(|spec| model.remove_service(&spec.name));
+        let previous = old.map(|spec| model.remove_service(&spec.name));
         let network = new.map(|spec| model.networks.get(&spec.network).cloned());
-        let (Some(removed_object), Some(network)) =
-            (require_found(removed_object), require_found(network))
+        let (Some(previous), Some(network)) = (require_found(previous), require_found(network))
         else {
             return Ok(None);
         };
@@ -357,45 +348,42 @@ impl Stepper<'_> {
                 new.filter(|_| network.as_ref().is_some_and(|network| network.id == segment));
             others.chain(replacement).any(|spec| spec.is_published())
         };
-        let touched = removed_object
+        let networks = previous
             .iter()
-            .map(|removed_object| &removed_object.spec.network)
+            .map(|previous| &previous.spec.network)
             .chain(new.map(|new| &new.network));
-        let mut touched = touched.filter_map(|name| self.old.model.networks.get(name));
-        if touched.any(|network| network.publishes != publishes(network.id)) {
+        let mut networks = networks.filter_map(|name| self.old.model.networks.get(name));
+        if networks.any(|network| network.publishes != publishes(network.id)) {
             return Ok(None);
         }
         let spec = new.zip(network.as_deref());
-        let nets = removed_object
+        let nets = previous
             .as_deref()
-            .map_or(Vec::new(), |removed_object| self.release_vips(removed_object, spec, now));
+            .map_or(Vec::new(), |previous| self.release_vips(previous, spec, now));
         let Some((spec, network)) = spec else {
-            if let Some(removed_object) = removed_object {
-                let drains = service::update_drains(
-                    &mut self.plan.next.drains,
-                    &removed_object.spec.name,
-                    None,
-                );
+            if let Some(previous) = previous {
+                let drains =
+                    service::update_drains(&mut self.plan.next.drains, &previous.spec.name, None);
                 self.plan.drains = drains;
-                self.plan.changes.push(Change::ServiceRemoved(removed_object));
+                self.plan.changes.push(Change::ServiceRemoved(previous));
             }
             return Ok(Some(()));
         };
         let vips = match spec.host {
-            Some(_) => self.reserve(spec)?,
-            None => self.claim(spec, network, nets, now)?,
+            Some(_) => self.mark_remote_vips(spec)?,
+            None => self.claim_vips(spec, network, nets, now)?,
         };
         let drains = &mut self.plan.next.drains;
         let drain_start =
-            |place: &BackendTarget| drains.get(&(spec.name.clone(), place.clone())).copied();
-        let standings = Service::standings(removed_object.as_deref(), spec, drain_start, now);
-        let removed = Service::removed(removed_object.as_deref(), spec, drains, now);
+            |target: &BackendTarget| drains.get(&(spec.name.clone(), target.clone())).copied();
+        let standings = Service::standings(previous.as_deref(), spec, drain_start, now);
+        let removed = Service::removed(previous.as_deref(), spec, drains, now);
         let (segment, origin, ports) = (network.id, Origin::of(spec), spec.ports.clone());
         let spec = Arc::clone(spec);
         let new = Arc::new(Service { segment, origin, spec, ports, vips, standings, removed });
         self.plan.drains = service::update_drains(drains, &new.spec.name, Some(&new));
         self.plan.next.model.insert_service(Arc::clone(&new));
-        self.plan.changes.extend(match removed_object {
+        self.plan.changes.extend(match previous {
             None => Some(Change::ServiceAdded(new)),
             Some(old) if old == new => None,
             Some(old) => Some(Change::ServiceChanged { old, new }),
@@ -405,7 +393,7 @@ impl Stepper<'_> {
 
     /// Claims a service's explicit VIPs that are not in `nets` yet, or allocates the missing
     /// automatic ones.
-    fn claim(
+    fn claim_vips(
         &mut self,
         spec: &config::Service,
         network: &Network,
@@ -413,16 +401,16 @@ impl Stepper<'_> {
         now: Duration,
     ) -> Result<Vec<IpAddr>, Vec<PlanError>> {
         let (ipam, owner) = (&mut self.plan.next.ipam, service::owner(&spec.name));
-        let fixed = spec.vips.iter().filter(|vip| !nets.iter().any(|net| net.addr() == **vip));
-        let fixed = fixed.map(|vip| ipam.claim(&spec.network, *vip, &owner, now));
-        let mut results: Vec<_> = fixed.collect();
+        let claims = spec.vips.iter().filter(|vip| !nets.iter().any(|net| net.addr() == **vip));
+        let claims = claims.map(|vip| ipam.claim(&spec.network, *vip, &owner, now));
+        let mut results: Vec<_> = claims.collect();
         results.extend(service::allocate(ipam, spec, &network.spec, &nets, now));
         nets.extend(self.record_leases(&owner, results)?);
         Ok(service::sort_addresses(spec, &network.spec, nets))
     }
 
     /// Excludes the VIPs of another host's service from local allocation.
-    fn reserve(&mut self, spec: &config::Service) -> Result<Vec<IpAddr>, Vec<PlanError>> {
+    fn mark_remote_vips(&mut self, spec: &config::Service) -> Result<Vec<IpAddr>, Vec<PlanError>> {
         let addresses = spec.vips.iter().copied();
         self.mark_remote(&spec.network, addresses, || spec.title())?;
         Ok(spec.vips.clone())
@@ -438,8 +426,8 @@ impl Stepper<'_> {
         let ipam = &mut self.plan.next.ipam;
         let mut errors = Vec::new();
         for address in addresses {
-            let held = ipam.lease(network, address).filter(|lease| lease.rests_until.is_none());
-            errors.extend(held.map(|lease| {
+            let lease = ipam.lease(network, address).filter(|lease| lease.rests_until.is_none());
+            errors.extend(lease.map(|lease| {
                 let (remote, network) = (remote_name(), network.to_owned());
                 PlanError::RemoteAddress { remote, network, address, owner: lease.owner.clone() }
             }));
@@ -451,38 +439,37 @@ impl Stepper<'_> {
     /// Releases the VIPs that the service's `next` version does not keep, and returns the others.
     fn release_vips(
         &mut self,
-        removed_object: &Service,
+        service: &Service,
         next: Option<(&Arc<config::Service>, &Network)>,
         now: Duration,
     ) -> Vec<IpNet> {
-        let (network, owner) =
-            (&removed_object.spec.network, service::owner(&removed_object.spec.name));
-        if removed_object.spec.host.is_some() {
-            for vip in &removed_object.vips {
+        let (network, owner) = (&service.spec.network, service::owner(&service.spec.name));
+        if service.spec.host.is_some() {
+            for vip in &service.vips {
                 self.plan.next.ipam.move_elsewhere(network, *vip, false);
             }
             return Vec::new();
         }
         let next = next.filter(|(spec, _)| spec.network == *network);
-        let (mut vips, mut kept) = (removed_object.vips.clone(), Vec::new());
+        let (mut vips, mut kept_nets) = (service.vips.clone(), Vec::new());
         vips.sort_unstable();
         for vip in vips {
             let is_kept = |(spec, network): (&Arc<config::Service>, &Network)| {
-                service::keeps_address(spec, &network.spec, vip, &mut kept)
+                service::keeps_address(spec, &network.spec, vip, &mut kept_nets)
             };
             if !next.is_some_and(is_kept) {
-                let released = self.plan.next.ipam.release(network, vip, &owner, now);
-                self.plan.records.extend(released);
-            } else if !kept.iter().any(|net| net.addr() == vip) {
-                kept.push(vip.into());
+                let record = self.plan.next.ipam.release(network, vip, &owner, now);
+                self.plan.records.extend(record);
+            } else if !kept_nets.iter().any(|net| net.addr() == vip) {
+                kept_nets.push(vip.into());
             }
         }
-        kept
+        kept_nets
     }
 
     fn retire(&mut self, port: PortId) {
-        let retired = self.plan.next.ids.retire_port(port);
-        self.plan.retired.ports.extend(retired.is_ok().then_some(port));
+        let result = self.plan.next.ids.retire_port(port);
+        self.plan.retired.ports.extend(result.is_ok().then_some(port));
     }
 }
 
@@ -491,19 +478,16 @@ fn require_found<T>(found: Option<Option<T>>) -> Option<Option<T>> {
     found.map_or(Some(None), |found| found.map(Some))
 }
 
-/// A remote with the same segment and MAC address is changed; any other is replaced.
-fn remote_changes(
-    removed_object: Option<Arc<Remote>>,
-    added_object: Option<Arc<Remote>>,
-) -> Vec<Change> {
-    match (removed_object, added_object) {
+/// The changes of a replaced remote: one change if it keeps its segment and MAC address.
+fn remote_changes(removed: Option<Arc<Remote>>, added: Option<Arc<Remote>>) -> Vec<Change> {
+    match (removed, added) {
         (Some(old), Some(new)) if old == new => Vec::new(),
         (Some(old), Some(new)) if old.station() == new.station() => {
             vec![Change::RemoteChanged { old, new }]
         }
-        (removed_object, added_object) => {
-            let added_object = added_object.map(Change::RemoteAdded);
-            added_object.into_iter().chain(removed_object.map(Change::RemoteRemoved)).collect()
+        (removed, added) => {
+            let added = added.map(Change::RemoteAdded);
+            added.into_iter().chain(removed.map(Change::RemoteRemoved)).collect()
         }
     }
 }

@@ -4,7 +4,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Read};
 use std::path::PathBuf;
 
-/// Enough for the recovery after a failed write and for one transaction.
+/// The size of the reserve: enough for the recovery after a failed write and for one transaction.
 const RESERVE_BYTES: u64 = 1 << 20;
 
 /// A file of zeroes beside the state file. Errors are ignored, because only removals on a full disk
@@ -26,8 +26,8 @@ impl Reserve {
         let Some(path) = self.path.as_ref().filter(|_| !self.is_full) else { return };
         let append = || {
             let mut file = OpenOptions::new().create(true).append(true).open(path)?;
-            let missing = RESERVE_BYTES.saturating_sub(file.metadata()?.len());
-            io::copy(&mut io::repeat(0).take(missing), &mut file)
+            let missing_bytes = RESERVE_BYTES.saturating_sub(file.metadata()?.len());
+            io::copy(&mut io::repeat(0).take(missing_bytes), &mut file)
         };
         self.is_full = append().is_ok();
     }

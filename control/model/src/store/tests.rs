@@ -45,20 +45,20 @@ fn leases_and_objects_survive_reopening() {
 }
 
 #[test]
-fn removing_a_replaced_device_keeps_its_successor() {
+fn removing_an_old_device_record_keeps_a_newer_one_of_the_same_name() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = Store::open(directory.path()).unwrap();
     let location = |name: &str, alias: &str| {
         let (netns, name, alias) = ("web-1".into(), name.to_owned(), alias.to_owned());
         DeviceLocation { netns, name, alias }
     };
-    let (first, other, next) =
+    let (old_eth0, eth1, new_eth0) =
         (location("eth0", "a"), location("eth1", "a"), location("eth0", "b"));
-    store.write(&[], &[Edit::Occupy(first.clone()), Edit::Occupy(other.clone())]).unwrap();
-    assert_eq!(store.load().unwrap().sites, [first.clone(), other.clone()]);
-    store.write(&[], &[Edit::Occupy(next.clone())]).unwrap();
-    store.write(&[], &[Edit::Vacate(first), Edit::Vacate(other)]).unwrap();
-    assert_eq!(store.load().unwrap().sites, [next]);
+    store.write(&[], &[Edit::Occupy(old_eth0.clone()), Edit::Occupy(eth1.clone())]).unwrap();
+    assert_eq!(store.load().unwrap().sites, [old_eth0.clone(), eth1.clone()]);
+    store.write(&[], &[Edit::Occupy(new_eth0.clone())]).unwrap();
+    store.write(&[], &[Edit::Vacate(old_eth0), Edit::Vacate(eth1)]).unwrap();
+    assert_eq!(store.load().unwrap().sites, [new_eth0]);
 }
 
 #[test]
@@ -66,15 +66,15 @@ fn published_ports_survive_reopening() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = Store::open(directory.path()).unwrap();
     assert_eq!(store.load().unwrap().published, []);
-    let listening = |service: &str| (service.to_owned(), 6, 80);
+    let listener_key = |service: &str| (service.to_owned(), 6, 80);
     let publish = |service: &str, port: Option<u16>| {
-        Edit::Publish(PublishedRecord { listening: listening(service), port })
+        Edit::Publish(PublishedRecord { listening: listener_key(service), port })
     };
     store.write(&[], &[publish("a", Some(30_067)), publish("b", Some(30_257))]).unwrap();
     store.write(&[], &[publish("a", None)]).unwrap();
     drop(store);
     let store = Store::open(directory.path()).unwrap();
-    assert_eq!(store.load().unwrap().published, [(listening("b"), 30_257)]);
+    assert_eq!(store.load().unwrap().published, [(listener_key("b"), 30_257)]);
 }
 
 #[test]
@@ -82,11 +82,11 @@ fn vnis_survive_reopening_and_invalid_ones_are_corruption() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = Store::open(directory.path()).unwrap();
     assert_eq!(store.load().unwrap().vnis, []);
-    let number = |network: &str, vni: Option<u32>| {
+    let set_vni = |network: &str, vni: Option<u32>| {
         Edit::Number(VniRecord { network: network.to_owned(), vni: vni.and_then(Vni::new) })
     };
-    store.write(&[], &[number("x", Some(4096)), number("y", Some(0x00ff_ffff))]).unwrap();
-    store.write(&[], &[number("x", None), number("z", None)]).unwrap();
+    store.write(&[], &[set_vni("x", Some(4096)), set_vni("y", Some(0x00ff_ffff))]).unwrap();
+    store.write(&[], &[set_vni("x", None), set_vni("z", None)]).unwrap();
     drop(store);
     let store = Store::open(directory.path()).unwrap();
     assert_eq!(store.load().unwrap().vnis, [("y".to_owned(), Vni::new(0x00ff_ffff).unwrap())]);
@@ -134,9 +134,10 @@ fn flipped_bits_never_cause_a_partial_load() {
     drop(store);
     let path = directory.path().join(FILE_NAME);
     let original = fs::read(&path).unwrap();
-    let used: Vec<usize> = (0..original.len()).filter(|&offset| original[offset] != 0).collect();
-    let mut rejected = 0;
-    for &offset in used.iter().step_by(used.len().div_ceil(67)) {
+    let nonzero_offsets: Vec<usize> =
+        (0..original.len()).filter(|&offset| original[offset] != 0).collect();
+    let mut rejections = 0;
+    for &offset in nonzero_offsets.iter().step_by(nonzero_offsets.len().div_ceil(67)) {
         let mut damaged = original.clone();
         damaged[offset] ^= 0x40;
         fs::write(&path, &damaged).unwrap();
@@ -144,11 +145,11 @@ fn flipped_bits_never_cause_a_partial_load() {
             Ok(state) => assert_eq!(state.leases.len(), leases.len(), "byte {offset}"),
             Err(error) => {
                 assert!(error.to_string().contains(FILE_NAME), "byte {offset}: {error}");
-                rejected += 1;
+                rejections += 1;
             }
         }
     }
-    assert!(rejected > 0);
+    assert!(rejections > 0);
 }
 
 /// The child process writes until it is killed. The parent kills children at different moments, and
@@ -184,27 +185,27 @@ fn kill_after(directory: &Path, count: usize) -> Vec<u64> {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let mut next =
+    let mut next_ack =
         || lines.find_map(|line| Some(line.ok()?.rsplit_once("stored ")?.1.parse().ok()));
-    let mut acknowledged: Vec<u64> = (0..count).filter_map(|_| next().flatten()).collect();
+    let mut acknowledged: Vec<u64> = (0..count).filter_map(|_| next_ack().flatten()).collect();
     child.kill().unwrap();
     child.wait().unwrap();
-    acknowledged.extend(std::iter::from_fn(|| next().flatten()));
+    acknowledged.extend(std::iter::from_fn(|| next_ack().flatten()));
     acknowledged
 }
 
 fn write_until_killed(directory: &Path) {
     let mut store = Store::open(directory).unwrap();
-    let first = u64::try_from(store.load().unwrap().leases.len()).unwrap();
+    let start = u64::try_from(store.load().unwrap().leases.len()).unwrap();
     // Bounded, in case the parent fails to kill this process.
-    for number in first..first + 100_000 {
+    for number in start..start + 100_000 {
         let owner = number.to_string();
         let address = std::net::Ipv6Addr::from_bits((0xfd << 120) | u128::from(number));
         let object = Stored::Network(json!({ "name": owner }));
         let record = lease("lan", &address.to_string(), &owner, None);
         store.write(&[record], &[Edit::Put(object)]).unwrap();
-        let mut out = std::io::stdout().lock();
-        if writeln!(out, "stored {number}").and_then(|()| out.flush()).is_err() {
+        let mut stdout = std::io::stdout().lock();
+        if writeln!(stdout, "stored {number}").and_then(|()| stdout.flush()).is_err() {
             return;
         }
     }
@@ -212,7 +213,7 @@ fn write_until_killed(directory: &Path) {
 
 #[test]
 fn older_redb_format_is_not_reported_as_damage() {
-    let error = cannot_open(Path::new("state.redb"), DatabaseError::UpgradeRequired(2)).to_string();
+    let error = open_error(Path::new("state.redb"), DatabaseError::UpgradeRequired(2)).to_string();
     assert!(
         error.contains("format 2") && error.contains("keep the file") && !error.contains("damaged"),
         "{error}"

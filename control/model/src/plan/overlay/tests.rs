@@ -58,15 +58,15 @@ fn plan(inventory: &Inventory, text: &str) -> Plan {
     try_plan(inventory, text).unwrap()
 }
 
-fn first(text: &str) -> Inventory {
+fn inventory_of(text: &str) -> Inventory {
     plan(&Inventory::default(), text).next
 }
 
 fn remote(model: &Model) -> Arc<Remote> {
     let mut remotes = model.remotes.values();
-    let one = remotes.next().unwrap();
+    let remote = remotes.next().unwrap();
     assert!(remotes.next().is_none());
-    Arc::clone(one)
+    Arc::clone(remote)
 }
 
 #[test]
@@ -101,13 +101,13 @@ fn plans_underlay_peers_vni_and_remotes() {
     assert_eq!(ports.len(), 5);
     assert_eq!(model.port("b"), Some(model.peers["b"].id));
     assert_eq!((model.port("eth0"), model.port("x")), (Some(underlay.id), None));
-    let again = plan(&next, BASE);
-    assert_eq!((again.changes, again.vnis, again.records), (vec![], vec![], vec![]));
+    let replan = plan(&next, BASE);
+    assert_eq!((replan.changes, replan.vnis, replan.records), (vec![], vec![], vec![]));
 }
 
 #[test]
 fn remote_moving_to_another_peer_is_a_single_change() {
-    let inventory = first(BASE);
+    let inventory = inventory_of(BASE);
     let Plan { next, changes, retired, .. } =
         plan(&inventory, &BASE.replace("peer = \"b\"", "peer = \"c\""));
     let peers = &next.model().peers;
@@ -123,12 +123,12 @@ fn remote_moving_to_another_peer_is_a_single_change() {
 
 #[test]
 fn endpoint_migrating_here_is_added_before_its_remote_is_removed() {
-    let inventory = first(BASE);
-    let (without, _) = BASE.split_once("[[remote]]").unwrap();
-    let here = format!(
-        "{without}[[port]]\nnetwork = \"web\"\nname = \"q\"\nkind = \"memory\"\naddress = \"10.0.9.2\""
+    let inventory = inventory_of(BASE);
+    let (without_remote, _) = BASE.split_once("[[remote]]").unwrap();
+    let migrated = format!(
+        "{without_remote}[[port]]\nnetwork = \"web\"\nname = \"q\"\nkind = \"memory\"\naddress = \"10.0.9.2\""
     );
-    let Plan { next, changes, .. } = plan(&inventory, &here);
+    let Plan { next, changes, .. } = plan(&inventory, &migrated);
     let [changed, added, removed] = &changes[..] else { panic!("{changes:?}") };
     assert!(matches!(changed, Change::PeerChanged { .. }));
     let Change::EndpointAdded(endpoint) = added else { panic!("{added:?}") };
@@ -146,14 +146,15 @@ fn endpoint_migrating_here_is_added_before_its_remote_is_removed() {
 
 #[test]
 fn peer_keeps_its_port_id_when_its_address_changes() {
-    let inventory = first(BASE);
+    let inventory = inventory_of(BASE);
     let Plan { changes, retired, .. } = plan(&inventory, &BASE.replace(".0.2.12", ".0.2.14"));
     let [Change::PeerChanged { old, new }] = &changes[..] else { panic!("{changes:?}") };
     assert_eq!((old.id, old.generation), (new.id, new.generation));
     assert_eq!(retired.ports, []);
 
-    let (rest, _) = BASE.split_once("[[remote]]").unwrap();
-    let without_b = rest.replace("[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n", "");
+    let (without_remote, _) = BASE.split_once("[[remote]]").unwrap();
+    let without_b =
+        without_remote.replace("[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n", "");
     let Plan { mut next, changes, retired, .. } = plan(&inventory, &without_b);
     let [Change::PeerRemoved(removed), Change::RemoteRemoved(remote)] = &changes[..] else {
         panic!("{changes:?}")
@@ -162,14 +163,14 @@ fn peer_keeps_its_port_id_when_its_address_changes() {
     // The port ID is not reused until it is released.
     assert_ne!(plan(&next, BASE).next.model().peers["b"].id, removed.id);
     next.release(&retired).unwrap();
-    let again = plan(&next, BASE).next;
-    let again = &again.model().peers["b"];
-    assert_eq!((again.id, again.generation), (removed.id, removed.generation.next()));
+    let readded = plan(&next, BASE).next;
+    let readded = &readded.model().peers["b"];
+    assert_eq!((readded.id, readded.generation), (removed.id, removed.generation.next()));
 }
 
 #[test]
 fn changing_the_underlay_device_replaces_its_port() {
-    let inventory = first(BASE);
+    let inventory = inventory_of(BASE);
     let port = BASE.replace("\"eth0\"", "\"eth0\"\nvxlan_port = 8472");
     assert!(matches!(
         &plan(&inventory, &port).changes[..],
@@ -188,32 +189,32 @@ fn changing_the_underlay_device_replaces_its_port() {
 
 #[test]
 fn overlay_mtu_is_derived_from_the_underlay_mtu() {
-    let inventory = first(BASE);
+    let inventory = inventory_of(BASE);
     let jumbo = Link { mtu: Mtu::new(9000), ..link() };
     let next = inventory.plan_over(&desired(BASE), &jumbo, Duration::ZERO).unwrap().next;
     assert_eq!(next.model().networks["web"].spec.mtu.bytes(), 8950);
-    let pinned = BASE.replace("subnets", "mtu = 1451\nsubnets");
-    let errors = try_plan(&inventory, &pinned).unwrap_err();
+    let explicit_mtu = BASE.replace("subnets", "mtu = 1451\nsubnets");
+    let errors = try_plan(&inventory, &explicit_mtu).unwrap_err();
     let message = errors[0].to_string();
     assert!(["1451", "1450", "1500"].iter().all(|figure| message.contains(figure)), "{message}");
-    assert!(inventory.plan_over(&desired(&pinned), &jumbo, Duration::ZERO).is_ok());
-    let v6 = BASE.replace("192.0.2.", "2001:db8::");
-    let next = first(&v6);
+    assert!(inventory.plan_over(&desired(&explicit_mtu), &jumbo, Duration::ZERO).is_ok());
+    let ipv6_underlay = BASE.replace("192.0.2.", "2001:db8::");
+    let next = inventory_of(&ipv6_underlay);
     assert_eq!(next.model().networks["web"].spec.mtu.bytes(), 1430);
     assert!(next.model().underlay.as_ref().unwrap().udp_checksum);
     // IPv6 inside needs 1280.
-    let inside = BASE.replace("10.0.9.0/28\"", "10.0.9.0/28\", \"fd00:9::/64\"");
+    let ipv6_subnet = BASE.replace("10.0.9.0/28\"", "10.0.9.0/28\", \"fd00:9::/64\"");
     // Enabling encryption lowers the MTU of an existing network.
-    let (alone, _) = BASE.split_once("[[remote]]").unwrap();
-    let cleartext = first(alone);
-    let encrypted = alone.replace("subnets", "encrypted = true\nsubnets");
+    let (without_remote, _) = BASE.split_once("[[remote]]").unwrap();
+    let cleartext = inventory_of(without_remote);
+    let encrypted = without_remote.replace("subnets", "encrypted = true\nsubnets");
     let encrypted = try_plan(&cleartext, &encrypted).unwrap().next;
     assert!(
         encrypted.model().networks["web"].spec.mtu < cleartext.model().networks["web"].spec.mtu
     );
     let plan_with_mtu = |mtu| {
         let link = Link { mtu: Mtu::new(mtu), ..link() };
-        Inventory::default().plan_over(&desired(&inside), &link, Duration::ZERO)
+        Inventory::default().plan_over(&desired(&ipv6_subnet), &link, Duration::ZERO)
     };
     assert!(plan_with_mtu(1330).is_ok());
     assert!(matches!(&plan_with_mtu(1329).unwrap_err()[..], [PlanError::Mtu { most: 1279, .. }]));
@@ -223,8 +224,8 @@ fn overlay_mtu_is_derived_from_the_underlay_mtu() {
 /// A derived MTU grows with the device's MTU, but never shrinks with it.
 #[test]
 fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
-    let web = |next: &Inventory| next.model().networks["web"].spec.mtu.bytes();
-    let underlay = |next: &Inventory| next.model().underlay.as_ref().unwrap().mtu.bytes();
+    let web_mtu = |next: &Inventory| next.model().networks["web"].spec.mtu.bytes();
+    let underlay_mtu = |next: &Inventory| next.model().underlay.as_ref().unwrap().mtu.bytes();
     let plan_with = |inventory: &Inventory, text: &str, mtu: Option<u16>| {
         let link = Link { mtu: mtu.and_then(Mtu::new), ..link() };
         inventory.plan_over(&desired(text), &link, Duration::ZERO).map(|plan| plan.next)
@@ -239,27 +240,27 @@ fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
         (Some(1500), (1500, 8950)),
     ] {
         inventory = plan_with(&inventory, BASE, mtu).unwrap();
-        assert_eq!((underlay(&inventory), web(&inventory)), expected, "{mtu:?}");
+        assert_eq!((underlay_mtu(&inventory), web_mtu(&inventory)), expected, "{mtu:?}");
     }
     // An explicit MTU is kept too, but a configured underlay MTU always applies.
-    let pinned = BASE.replace("subnets", "mtu = 8000\nsubnets");
-    assert!(plan_with(&Inventory::default(), &pinned, Some(1500)).is_err());
+    let explicit_mtu = BASE.replace("subnets", "mtu = 8000\nsubnets");
+    assert!(plan_with(&Inventory::default(), &explicit_mtu, Some(1500)).is_err());
     assert_eq!(
-        web(&plan_with(&Inventory::default(), &pinned, None).unwrap()),
+        web_mtu(&plan_with(&Inventory::default(), &explicit_mtu, None).unwrap()),
         8000,
         "not there yet"
     );
-    let jumbo = plan_with(&Inventory::default(), &pinned, Some(9000)).unwrap();
-    assert_eq!(web(&plan_with(&jumbo, &pinned, Some(1500)).unwrap()), 8000);
-    let configured = BASE.replace("device = \"eth0\"", "device = \"eth0\"\nmtu = 1400");
-    assert_ne!(configured, BASE);
-    assert_eq!(web(&plan_with(&inventory, &configured, Some(1500)).unwrap()), 1350);
+    let jumbo = plan_with(&Inventory::default(), &explicit_mtu, Some(9000)).unwrap();
+    assert_eq!(web_mtu(&plan_with(&jumbo, &explicit_mtu, Some(1500)).unwrap()), 8000);
+    let underlay_1400 = BASE.replace("device = \"eth0\"", "device = \"eth0\"\nmtu = 1400");
+    assert_ne!(underlay_1400, BASE);
+    assert_eq!(web_mtu(&plan_with(&inventory, &underlay_1400, Some(1500)).unwrap()), 1350);
 }
 
-/// Otherwise the next plan would miss a link change that a failed plan has seen.
+/// If a failed plan recorded the link state, the next plan would miss the change.
 #[test]
 fn link_state_is_recorded_only_by_a_successful_plan() {
-    let inventory = first(BASE);
+    let inventory = inventory_of(BASE);
     assert_eq!(inventory.link(), &link());
     let smaller_mtu = Link { mtu: Mtu::new(1400), ..link() };
     let plan_with = |text: &str| inventory.plan_over(&desired(text), &smaller_mtu, Duration::ZERO);
@@ -270,7 +271,7 @@ fn link_state_is_recorded_only_by_a_successful_plan() {
 
 /// A missing address is waited for, and a removed one is expected to return.
 #[test]
-fn the_underlay_keeps_its_address_until_it_has_another() {
+fn underlay_address_changes_only_when_a_replacement_is_assigned() {
     let plan_with_addresses = |inventory: &Inventory, addresses: &[&str]| {
         let addresses = addresses.iter().map(|a| a.parse().unwrap()).collect();
         let plan = inventory
@@ -279,8 +280,8 @@ fn the_underlay_keeps_its_address_until_it_has_another() {
         let address = plan.next.model().underlay.as_ref().unwrap().address.to_string();
         (plan.next, address)
     };
-    let (inventory, none) = plan_with_addresses(&Inventory::default(), &["0.0.0.0", "::"]);
-    assert_eq!(none, "0.0.0.0");
+    let (inventory, unassigned) = plan_with_addresses(&Inventory::default(), &["0.0.0.0", "::"]);
+    assert_eq!(unassigned, "0.0.0.0");
     let (inventory, assigned) = plan_with_addresses(&inventory, &["192.0.2.11", "0.0.0.0", "::"]);
     assert_eq!(assigned, "192.0.2.11");
     let (inventory, removed) = plan_with_addresses(&inventory, &["2001:db8::11", "0.0.0.0", "::"]);
@@ -288,33 +289,33 @@ fn the_underlay_keeps_its_address_until_it_has_another() {
     let (inventory, with_second) =
         plan_with_addresses(&inventory, &["192.0.2.14", "192.0.2.11", "0.0.0.0", "::"]);
     assert_eq!(with_second, "192.0.2.11", "the address in use is kept, because peers know it");
-    let (_, other) = plan_with_addresses(&inventory, &["192.0.2.14", "0.0.0.0", "::"]);
-    assert_eq!(other, "192.0.2.14");
+    let (_, replaced) = plan_with_addresses(&inventory, &["192.0.2.14", "0.0.0.0", "::"]);
+    assert_eq!(replaced, "192.0.2.14");
 }
 
 #[test]
 fn underlay_needs_an_address_that_no_peer_has() {
-    let none = Link::default();
-    let result = Inventory::default().plan_over(&desired(BASE), &none, Duration::ZERO);
+    let bare_link = Link::default();
+    let result = Inventory::default().plan_over(&desired(BASE), &bare_link, Duration::ZERO);
     assert!(matches!(&result.unwrap_err()[..], [PlanError::NoUnderlayAddress { .. }]));
     let same_address = BASE.replace("192.0.2.12", "192.0.2.11");
     let errors = try_plan(&Inventory::default(), &same_address).unwrap_err();
     assert!(matches!(&errors[..], [PlanError::PeerIsSelf { peer, .. }] if peer == "b"));
-    let alone = |addresses: Vec<IpAddr>| {
+    let address_without_peers = |addresses: Vec<IpAddr>| {
         let link = Link { addresses, ..Link::default() };
         let desired = desired("[underlay]\ndevice = \"eth0\"");
         let plan = Inventory::default().plan_over(&desired, &link, Duration::ZERO).unwrap();
         plan.next.model().underlay.as_ref().unwrap().address
     };
-    assert_eq!(alone(link().addresses), link().addresses[1]);
-    assert_eq!(alone(link().addresses[..1].to_vec()), link().addresses[0]);
+    assert_eq!(address_without_peers(link().addresses), link().addresses[1]);
+    assert_eq!(address_without_peers(link().addresses[..1].to_vec()), link().addresses[0]);
 }
 
 /// A configuration of overlay networks, each with an optional explicit VNI.
 fn overlays(networks: &[(&str, Option<u32>)]) -> String {
-    let pin = |vni: Option<u32>| vni.map_or(String::new(), |vni| format!("vni = {vni}\n"));
+    let vni_key = |vni: Option<u32>| vni.map_or(String::new(), |vni| format!("vni = {vni}\n"));
     let network = |(name, vni): &(&str, _)| {
-        format!("[[network]]\nname = \"{name}\"\ndriver = \"overlay\"\n{}", pin(*vni))
+        format!("[[network]]\nname = \"{name}\"\ndriver = \"overlay\"\n{}", vni_key(*vni))
     };
     let networks: String = networks.iter().map(network).collect();
     format!("[underlay]\ndevice = \"eth0\"\n{networks}")
@@ -325,7 +326,7 @@ fn allocated_vni_is_stable_while_the_network_exists() {
     let vni = |inventory: &Inventory, network: &str| {
         inventory.model().networks[network].vni.unwrap().to_u32()
     };
-    let inventory = first(&overlays(&[("x", None), ("y", Some(4097)), ("z", None)]));
+    let inventory = inventory_of(&overlays(&[("x", None), ("y", Some(4097)), ("z", None)]));
     assert_eq!(["x", "y", "z"].map(|n| vni(&inventory, n)), [4096, 4097, 4098]);
     // VNIs survive a restart, even if the networks' order changes.
     let vnis = inventory.vnis.clone();
@@ -351,8 +352,8 @@ fn allocated_vni_is_stable_while_the_network_exists() {
 
 #[test]
 fn remote_cannot_use_a_locally_leased_address() {
-    let (without, _) = BASE.split_once("[[remote]]").unwrap();
-    let inventory = first(without);
+    let (without_remote, _) = BASE.split_once("[[remote]]").unwrap();
+    let inventory = inventory_of(without_remote);
     let errors = try_plan(&inventory, BASE).unwrap_err();
     let [error] = &errors[..] else { panic!("{errors:?}") };
     assert_eq!(
@@ -366,16 +367,16 @@ fn addresses_of_remotes_are_not_allocated_locally() {
     let remote = |host| {
         format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\naddress = \"10.0.9.{host}\"\n")
     };
-    let many =
+    let with_remotes =
         |hosts: std::ops::Range<u8>| BASE.to_owned() + &hosts.map(remote).collect::<String>();
-    let next = first(&many(3..14));
+    let next = inventory_of(&with_remotes(3..14));
     assert_eq!(next.model().endpoints["p"].addresses, ["10.0.9.14/28".parse().unwrap()]);
-    let errors = try_plan(&Inventory::default(), &many(3..15)).unwrap_err();
+    let errors = try_plan(&Inventory::default(), &with_remotes(3..15)).unwrap_err();
     assert!(errors[0].to_string().contains("no address is left"), "{errors:?}");
     // A default MAC address also avoids that of a remote.
-    let taken = BASE.to_owned()
+    let mac_in_use = BASE.to_owned()
         + "[[remote]]\nnetwork = \"web\"\npeer = \"c\"\nmac = \"02:42:0a:00:09:03\"";
-    assert_eq!(first(&taken).model().endpoints["p"].mac.0[0], 0x06);
+    assert_eq!(inventory_of(&mac_in_use).model().endpoints["p"].mac.0[0], 0x06);
 }
 
 #[test]
@@ -437,12 +438,12 @@ fn config_text() -> impl Strategy<Value = String> {
                 }
             }
         };
-        let all: String = locations.iter().enumerate().filter_map(table).collect();
+        let tables: String = locations.iter().enumerate().filter_map(table).collect();
         let port = |n| format!("[[port]]\nnetwork = \"web\"\nname = \"a{n}\"\nkind = \"memory\"\n");
         let automatic: String = (0..automatic).map(port).collect();
         format!(
             "[underlay]\ndevice = \"eth{}\"\n{peers}[[network]]\nname = \"web\"\ndriver = \"overlay\"\n\
-             subnets = [\"10.0.9.0/27\"]\nip_range = \"10.0.9.8/29\"\n{all}{automatic}",
+             subnets = [\"10.0.9.0/27\"]\nip_range = \"10.0.9.8/29\"\n{tables}{automatic}",
             device / 7
         )
     })
@@ -473,7 +474,7 @@ proptest! {
     #[test]
     fn migrations_keep_addresses_and_ids_unique(configs in prop::collection::vec(config_text(), 1..17)) {
         let (mut inventory, mut replayed) = (Inventory::default(), Model::default());
-        let mut stored = BTreeMap::new();
+        let mut stored_vnis = BTreeMap::new();
         for (text, now) in configs.iter().zip(0..) {
             let now = Duration::from_secs(now * 100);
             // The plan fails if a remote takes an endpoint's automatic address.
@@ -482,14 +483,14 @@ proptest! {
             let local = model.endpoints.values().flat_map(|endpoint| &endpoint.addresses);
             let remote = model.remotes.values().flat_map(|remote| &remote.addresses);
             let addresses: Vec<&IpNet> = local.chain(remote).collect();
-            let unique: HashSet<&IpNet> = addresses.iter().copied().collect();
-            prop_assert_eq!(addresses.len(), unique.len());
+            let unique_addresses: HashSet<&IpNet> = addresses.iter().copied().collect();
+            prop_assert_eq!(addresses.len(), unique_addresses.len());
             for endpoint in model.endpoints.values() {
                 prop_assert!(!model.remotes.contains_key(&(endpoint.segment, endpoint.mac)));
             }
             for peer in model.peers.values() {
-                let hosted = model.remotes.values().filter(|remote| remote.peer == peer.id);
-                let segments: BTreeSet<SegmentId> = hosted.map(|remote| remote.segment).collect();
+                let remotes = model.remotes.values().filter(|remote| remote.peer == peer.id);
+                let segments: BTreeSet<SegmentId> = remotes.map(|remote| remote.segment).collect();
                 prop_assert_eq!(&peer.segments, &segments);
             }
             let ports: HashSet<PortId> = model.ports().map(|(id, _)| id).collect();
@@ -500,10 +501,10 @@ proptest! {
             prop_assert_eq!(&replayed.remotes, &model.remotes);
             prop_assert_eq!(&replayed.underlay, &model.underlay);
             for VniRecord { network, vni } in plan.vnis {
-                stored.insert(network, vni);
+                stored_vnis.insert(network, vni);
             }
             let vni = model.networks["web"].vni;
-            prop_assert_eq!(stored.get("web"), Some(&vni));
+            prop_assert_eq!(stored_vnis.get("web"), Some(&vni));
             inventory = plan.next;
             inventory.release(&plan.retired).unwrap();
         }

@@ -68,7 +68,7 @@ proptest! {
     fn backends_drain_until_the_timeout_across_restarts(operations in prop::collection::vec(operation(), 1..40)) {
         let mut reference = Reference { states: [(State::Active, 0); BACKENDS], timeout: 30, now: 0 };
         let mut inventory = Inventory::default();
-        let mut stored = BTreeMap::new();
+        let mut stored_drains = BTreeMap::new();
         for operation in operations {
             match operation {
                 Operation::SetState(index, state) if reference.states[index].0 != state => {
@@ -77,14 +77,14 @@ proptest! {
                 Operation::SetState(..) => {}
                 Operation::SetTimeout(seconds) => reference.timeout = seconds,
                 Operation::Wait(seconds) => reference.now += seconds,
-                Operation::Restart => inventory = Inventory::default().draining(stored.clone()),
+                Operation::Restart => inventory = Inventory::default().draining(stored_drains.clone()),
             }
             let now = Duration::from_secs(reference.now);
             let plan = inventory.plan(&reference.desired(), now).unwrap();
             for DrainRecord { service, backend, since } in plan.drains {
                 match since {
-                    Some(since) => stored.insert((service, backend), since),
-                    None => stored.remove(&(service, backend)),
+                    Some(since) => stored_drains.insert((service, backend), since),
+                    None => stored_drains.remove(&(service, backend)),
                 };
             }
             inventory = plan.next;
@@ -95,7 +95,7 @@ proptest! {
             prop_assert_eq!(eligibilities, reference.eligibilities());
             prop_assert!(inventory.pass(now).is_none(), "a second expiry must change nothing");
             let draining = reference.states.iter().filter(|(state, _)| *state == State::Draining);
-            prop_assert_eq!(stored.len(), draining.count());
+            prop_assert_eq!(stored_drains.len(), draining.count());
         }
     }
 }
@@ -107,20 +107,20 @@ fn a_removed_backend_drains_across_a_restart() {
         Desired::new(&Config::parse(FILE, "test").unwrap(), &[Stored::Service(service)]).0
     };
     let secs = Duration::from_secs;
-    let both = desired(json!([{ "endpoint": "up" }, { "endpoint": "down", "state": "down" }]));
-    let first = Inventory::default().plan(&both, secs(0)).unwrap().next;
-    let plan = first.plan(&desired(json!([])), secs(100)).unwrap();
-    let draining = [(BackendTarget::named("up"), secs(100))];
-    assert_eq!(plan.next.model.services["s"].removed, draining);
-    assert_eq!(plan.next.plan(&both, secs(110)).unwrap().next.model.services["s"].removed, []);
+    let initial = desired(json!([{ "endpoint": "up" }, { "endpoint": "down", "state": "down" }]));
+    let inventory = Inventory::default().plan(&initial, secs(0)).unwrap().next;
+    let plan = inventory.plan(&desired(json!([])), secs(100)).unwrap();
+    let expected = [(BackendTarget::named("up"), secs(100))];
+    assert_eq!(plan.next.model.services["s"].removed, expected);
+    assert_eq!(plan.next.plan(&initial, secs(110)).unwrap().next.model.services["s"].removed, []);
 
-    let stored = plan
+    let drains = plan
         .drains
         .into_iter()
         .map(|record| ((record.service, record.backend), record.since.unwrap()));
-    let restarted = Inventory::default().draining(stored).plan(&desired(json!([])), secs(120));
+    let restarted = Inventory::default().draining(drains).plan(&desired(json!([])), secs(120));
     let restarted = restarted.unwrap().next;
-    assert_eq!(restarted.model.services["s"].removed, draining);
+    assert_eq!(restarted.model.services["s"].removed, expected);
     assert!(restarted.pass(secs(129)).is_none());
     assert_eq!(restarted.pass(secs(130)).unwrap().next.model.services["s"].removed, []);
 }
