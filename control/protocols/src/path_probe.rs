@@ -104,27 +104,27 @@ impl Path {
     pub fn all(model: &Model) -> Vec<Self> {
         let mut remotes: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for remote in model.remotes.values() {
-            let some = remotes.entry((remote.peer, remote.segment)).or_default();
-            if some.len() < MAX_REMOTES {
-                some.push(Arc::clone(remote));
+            let candidates = remotes.entry((remote.peer, remote.segment)).or_default();
+            if candidates.len() < MAX_REMOTES {
+                candidates.push(Arc::clone(remote));
             }
         }
-        let usable = |network: &Arc<Network>| {
+        let with_local_mac = |network: &Arc<Network>| {
             network.spec.subnets.iter().find(|subnet| subnet.gateway.is_some())?;
-            let first = (network.id, MacAddr::default());
-            let (&(segment, local), _) = model.residents.from(&first).next()?;
+            let first_key = (network.id, MacAddr::default());
+            let (&(segment, local), _) = model.residents.from(&first_key).next()?;
             (segment == network.id).then(|| (segment, (Arc::clone(network), local)))
         };
-        let networks: BTreeMap<_, _> = model.networks.values().filter_map(usable).collect();
-        let best = |peer: &Arc<Peer>, encrypted: bool| {
-            let shared = peer.segments.iter().filter_map(|segment| networks.get(segment));
-            let shared = shared.filter(|(network, _)| network.spec.is_encrypted() == encrypted);
-            let (network, local) = shared.max_by_key(|(network, _)| network.spec.mtu)?.clone();
+        let networks: BTreeMap<_, _> = model.networks.values().filter_map(with_local_mac).collect();
+        let best_path = |peer: &Arc<Peer>, encrypted: bool| {
+            let options = peer.segments.iter().filter_map(|segment| networks.get(segment));
+            let options = options.filter(|(network, _)| network.spec.is_encrypted() == encrypted);
+            let (network, local) = options.max_by_key(|(network, _)| network.spec.mtu)?.clone();
             let remotes = remotes.get(&(peer.id, network.id))?.clone();
             Some(Self { peer: Arc::clone(peer), network, local, remotes })
         };
-        let both = |peer| [best(peer, false), best(peer, true)];
-        model.peers.values().flat_map(both).flatten().collect()
+        let both_paths = |peer| [best_path(peer, false), best_path(peer, true)];
+        model.peers.values().flat_map(both_paths).flatten().collect()
     }
 
     fn is_known_heddle(&self) -> bool {
@@ -164,11 +164,11 @@ impl PathResult {
 impl Probes {
     /// A run that has sent nothing yet.
     pub fn new(paths: impl IntoIterator<Item = Path>) -> Self {
-        let start = |path: Path| {
+        let entry = |path: Path| {
             let key = (path.peer.id, path.network.id);
             (key, Progress { path, answers: 0, sent_short: false, outcome: None })
         };
-        Self { paths: paths.into_iter().map(start).collect(), ticks: 0 }
+        Self { paths: paths.into_iter().map(entry).collect(), ticks: 0 }
     }
 
     /// Passes the Ethernet frames that are due to `send`, whose error ends the probing of that path.
@@ -176,8 +176,8 @@ impl Probes {
     pub fn tick(&mut self, mut send: impl FnMut(&Path, Vec<u8>) -> Result<(), Outcome>) -> bool {
         let (round, slot) = (self.ticks / TICKS_PER_ROUND, self.ticks % TICKS_PER_ROUND);
         self.ticks += 1;
-        let due = self.paths.values_mut().skip(slot).step_by(TICKS_PER_ROUND);
-        for progress in due.filter(|progress| progress.outcome.is_none() && round < 2 * ROUNDS) {
+        let paths = self.paths.values_mut().skip(slot).step_by(TICKS_PER_ROUND);
+        for progress in paths.filter(|progress| progress.outcome.is_none() && round < 2 * ROUNDS) {
             let mut frames = progress.frames(round).into_iter();
             progress.outcome = frames.try_for_each(|frame| send(&progress.path, frame)).err();
         }
@@ -200,10 +200,10 @@ impl Probes {
 
     /// The results. `received` is the number of frames from a peer during the run.
     pub fn results(&self, received: impl Fn(PortId) -> u64) -> Vec<PathResult> {
-        let answering = self.paths.values().filter(|progress| progress.answers > 0);
-        let answering: BTreeSet<_> = answering.map(|progress| progress.path.peer.id).collect();
+        let responders = self.paths.values().filter(|progress| progress.answers > 0);
+        let responders: BTreeSet<_> = responders.map(|progress| progress.path.peer.id).collect();
         let result = |Progress { path, answers, outcome, .. }: &Progress| {
-            let is_heddle = path.is_known_heddle() || answering.contains(&path.peer.id);
+            let is_heddle = path.is_known_heddle() || responders.contains(&path.peer.id);
             let outcome = match outcome {
                 Some(outcome) => *outcome,
                 None if *answers > 0 => Outcome::ShortOnly,

@@ -180,13 +180,13 @@ impl PeerPaths {
 
     /// All SAs, each with its peer's port and whether its key is static.
     pub fn ends(&self) -> impl Iterator<Item = (PortId, bool, Sa, SaEnd)> {
-        let statics = self.static_sas.iter();
-        let statics =
-            statics.flat_map(|(&peer, all)| all.ends().map(move |(sa, end)| (peer, true, sa, end)));
+        let static_sas = self.static_sas.iter();
+        let static_sas = static_sas
+            .flat_map(|(&peer, sas)| sas.ends().map(move |(sa, end)| (peer, true, sa, end)));
         let negotiated = self.negotiated.iter();
         let negotiated = negotiated
-            .flat_map(|(&peer, all)| all.ends().map(move |(sa, end)| (peer, false, sa, end)));
-        statics.chain(negotiated)
+            .flat_map(|(&peer, sas)| sas.ends().map(move |(sa, end)| (peer, false, sa, end)));
+        static_sas.chain(negotiated)
     }
 
     /// The discovered path MTUs, by peer.
@@ -211,21 +211,21 @@ impl PeerPaths {
 
     /// The outbound SAs for a peer. Static SAs take precedence.
     pub fn sealing(&self, peer: PortId) -> Option<&Arc<OutboundSet>> {
-        let statics = self.static_sas.get(&peer).and_then(|all| all.sealing.as_ref());
-        statics.or_else(|| self.negotiated.get(&peer)?.sealing.as_ref())
+        let static_sas = self.static_sas.get(&peer).and_then(|sas| sas.sealing.as_ref());
+        static_sas.or_else(|| self.negotiated.get(&peer)?.sealing.as_ref())
     }
 
     /// The inbound SAs of a peer.
     pub fn inbound(&self, peer: PortId) -> impl Iterator<Item = &Arc<Inbound>> {
-        let statics = self.static_sas.get(&peer).into_iter().flat_map(|all| &all.inbound);
+        let static_sas = self.static_sas.get(&peer).into_iter().flat_map(|sas| &sas.inbound);
         let negotiated = self.negotiated.get(&peer).into_iter().flat_map(NegotiatedSas::inbound);
-        statics.map(|(_, sa)| sa).chain(negotiated)
+        static_sas.map(|(_, sa)| sa).chain(negotiated)
     }
 
     /// The keys of all SAs.
     pub fn secrets(&self) -> impl Iterator<Item = Secret<'_>> {
-        let statics = self.static_sas.values().flat_map(StaticSas::secrets);
-        statics.chain(self.negotiated.values().flat_map(NegotiatedSas::secrets))
+        let static_sas = self.static_sas.values().flat_map(StaticSas::secrets);
+        static_sas.chain(self.negotiated.values().flat_map(NegotiatedSas::secrets))
     }
 
     /// Removes all state of a peer.
@@ -265,7 +265,7 @@ impl Rerouted {
     #[must_use]
     pub fn and(self, others: Self) -> Self {
         match (self, others) {
-            (Self::Peers(these), Self::Peers(others)) => Self::Peers(&these | &others),
+            (Self::Peers(peers), Self::Peers(others)) => Self::Peers(&peers | &others),
             _ => Self::All,
         }
     }

@@ -25,17 +25,17 @@ impl Switch {
             services.extend(self.health.services_with_remote_failures());
         }
         let all_changes = changes.clone();
-        let concerns_ports =
+        let affects_ports =
             changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service());
         let concerns_host = concerns_host(&changes, next.model());
-        self.host_updater().prepare(&changes, next.model());
+        self.host_updater().begin_change(&changes, next.model());
         let (removals, additions): (Vec<_>, Vec<_>) =
             changes.into_iter().partition(Change::is_removal);
         self.apply_removals(&removals, next.model())?;
-        if concerns_ports || all_changes.is_empty() {
+        if affects_ports || all_changes.is_empty() {
             self.parents.apply(next.model(), &self.plane, &self.ports, false);
         }
-        if concerns_ports {
+        if affects_ports {
             self.plane.prepare_tunnels(&mut self.ports, next.model())?;
         }
         self.apply_additions(&additions, next.model())?;
@@ -43,7 +43,7 @@ impl Switch {
             self.parents.apply(next.model(), &self.plane, &self.ports, true);
         }
         self.inventory = next;
-        if concerns_ports {
+        if affects_ports {
             self.plane.follow_ports(&mut self.ports, false)?;
         }
         self.host_network.end_handover();
@@ -124,7 +124,7 @@ impl Switch {
         if changes.iter().all(|change| change.is_of_remote() || change.is_of_service()) {
             return Ok(());
         }
-        let added: Vec<_> = changes
+        let added_ports: Vec<_> = changes
             .iter()
             .filter_map(|change| match change {
                 Change::EndpointAdded(endpoint) => Some(endpoint.id),
@@ -132,7 +132,7 @@ impl Switch {
             })
             .collect();
         self.ports.aim(&self.plane, model)?;
-        self.ports.raise(&self.plane, &added);
+        self.ports.raise(&self.plane, &added_ports);
         self.multicast.update_networks(&mut self.plane, &self.ports, model)
     }
 
@@ -238,12 +238,12 @@ fn concerns_underlay(changes: &[Change], model: &Model) -> bool {
             .iter()
             .any(|port| port.published.is_some_and(|published| published.is_local))
     };
-    let concerns = |change: &Change| match change {
+    let is_relevant = |change: &Change| match change {
         Change::NetworkAdded(_) | Change::NetworkRemoved(_) | Change::NetworkChanged { .. } => true,
         Change::EndpointAdded(_) | Change::EndpointRemoved(_) | Change::EndpointChanged { .. } => {
             model.services.values().any(is_local)
         }
         change => change.is_of_service(),
     };
-    changes.iter().any(concerns)
+    changes.iter().any(is_relevant)
 }

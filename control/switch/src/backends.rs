@@ -56,12 +56,12 @@ impl Switch {
     /// The failing backends, as pairs of service and backend names.
     pub fn failing(&self) -> BTreeSet<(String, String)> {
         let services = self.inventory.model().services.values();
-        let failing = services.flat_map(|service| {
-            let all = service.spec.backends.iter().zip(&service.standings);
-            let failing = all.filter(|(_, standing)| standing.is_failing);
-            failing.map(|(backend, _)| (service.spec.name.clone(), backend.place.to_string()))
+        let failures = services.flat_map(|service| {
+            let backends = service.spec.backends.iter().zip(&service.standings);
+            let failures = backends.filter(|(_, standing)| standing.is_failing);
+            failures.map(|(backend, _)| (service.spec.name.clone(), backend.place.to_string()))
         });
-        failing.collect()
+        failures.collect()
     }
 
     /// Marks the backends that the old process of a hot restart found failing, until a check
@@ -105,7 +105,7 @@ impl BackendHealth {
         inventory: &Inventory,
         plane: &Plane,
     ) -> Option<Plan> {
-        let mut checked: BTreeMap<&String, BTreeSet<BackendTarget>> = BTreeMap::new();
+        let mut checked_backends: BTreeMap<&String, BTreeSet<BackendTarget>> = BTreeMap::new();
         for name in services {
             let model = inventory.model();
             let service = model.services.get(name).filter(|service| service.spec.health.is_some());
@@ -113,10 +113,10 @@ impl BackendHealth {
                 service.and_then(|service| Some(model.networks.get(&service.spec.network)?.host));
             let targets = service.map_or(Vec::new(), |service| targets(model, service));
             let backends = targets.iter().map(|(target, _)| target.backend.clone());
-            checked.insert(name, backends.collect());
-            let before = self.watched.get(name).copied();
-            if let Some(before) = before.filter(|before| Some(*before) != port) {
-                plane.watch(before, self.health_watch(name, Vec::new()));
+            checked_backends.insert(name, backends.collect());
+            let old_port = self.watched.get(name).copied();
+            if let Some(old_port) = old_port.filter(|old_port| Some(*old_port) != port) {
+                plane.watch(old_port, self.health_watch(name, Vec::new()));
                 self.watched.remove(name);
             }
             if let Some(port) = port {
@@ -125,7 +125,7 @@ impl BackendHealth {
             }
         }
         let is_checked = |service: &String, backend: &BackendTarget| {
-            checked.get(service).is_none_or(|checked| checked.contains(backend))
+            checked_backends.get(service).is_none_or(|set| set.contains(backend))
         };
         self.latest.retain(|(service, backend), _| is_checked(service, backend));
         // A backend without a local check is up, unless its own host reports a failure.
@@ -187,7 +187,7 @@ impl BackendHealth {
 /// The services whose backends may have changed or moved.
 pub(crate) fn affected_services(changes: &[Change], model: &Model) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    let (mut networks, mut backed) = (BTreeSet::new(), Vec::new());
+    let (mut networks, mut backend_services) = (BTreeSet::new(), Vec::new());
     for change in changes {
         match change {
             Change::ServiceAdded(service)
@@ -198,7 +198,7 @@ pub(crate) fn affected_services(changes: &[Change], model: &Model) -> BTreeSet<S
             Change::EndpointAdded(_)
             | Change::EndpointRemoved(_)
             | Change::EndpointChanged { .. } => {
-                backed.extend(model.backed_by(change));
+                backend_services.extend(model.backed_by(change));
             }
             Change::NetworkAdded(network) | Change::NetworkChanged { new: network, .. } => {
                 networks.insert(&network.spec.name);
@@ -207,21 +207,22 @@ pub(crate) fn affected_services(changes: &[Change], model: &Model) -> BTreeSet<S
         }
     }
     let networks = networks.into_iter().filter_map(|name| model.networks.get(name));
-    let in_networks = networks.flat_map(|network| model.services_of(network.id));
-    let with_checks = in_networks.chain(backed).filter(|service| service.spec.health.is_some());
-    names.extend(with_checks.map(|service| service.spec.name.clone()));
+    let network_services = networks.flat_map(|network| model.services_of(network.id));
+    let checked_services =
+        network_services.chain(backend_services).filter(|service| service.spec.health.is_some());
+    names.extend(checked_services.map(|service| service.spec.name.clone()));
     names
 }
 
 /// The backends of a service that this host checks, each with whether it is currently up.
 fn targets(model: &Model, service: &Service) -> Vec<(Target, bool)> {
     let Some(rule) = &service.spec.health else { return Vec::new() };
-    let all = service.spec.backends.iter().zip(&service.standings);
-    let enabled = all.filter(|(backend, _)| backend.state != State::Down);
-    let checked = enabled.filter_map(|(backend, status)| {
+    let backends = service.spec.backends.iter().zip(&service.standings);
+    let enabled_backends = backends.filter(|(backend, _)| backend.state != State::Down);
+    let targets = enabled_backends.filter_map(|(backend, status)| {
         Some((target(model, service, rule, &backend.place)?, !status.is_failing))
     });
-    checked.collect()
+    targets.collect()
 }
 
 /// The health check target of a backend; `None` if it is remote, or its subnet has no gateway to

@@ -126,10 +126,10 @@ pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u6
     tables.talkative = Arc::clone(&live.talkative);
     let networks = model.networks.values().filter(|network| network.trunk.is_none());
     for network in networks {
-        let Some(before) = live.segment(network.id) else { continue };
-        tables.segments.row_mut(network.id.index()).snooping = before.snooping.clone();
+        let Some(live_row) = live.segment(network.id) else { continue };
+        tables.segments.row_mut(network.id.index()).snooping = live_row.snooping.clone();
         let services = tables.segment(network.id).and_then(|row| row.services.as_ref());
-        if let Some((services, live_services)) = services.zip(before.services.as_ref()) {
+        if let Some((services, live_services)) = services.zip(live_row.services.as_ref()) {
             let pairs = services.all().zip(live_services.all());
             pairs.for_each(|((_, service), (_, live))| service.load_like(live));
         }
@@ -403,16 +403,16 @@ fn relocate(tables: &mut Tables, port: PortId, role: &Role) {
     if tables.port(port).role == *role {
         return;
     }
-    let (old, new) = (segments(&tables.port(port).role), segments(role));
-    leave_segments(tables, port, old.into_iter().filter(|segment| !new.contains(segment)));
-    for segment in &new {
+    let (old_ids, new_ids) = (segments(&tables.port(port).role), segments(role));
+    leave_segments(tables, port, old_ids.into_iter().filter(|segment| !new_ids.contains(segment)));
+    for segment in &new_ids {
         join(tables, *segment, port);
     }
 }
 
 fn leave(tables: &mut Tables, port: PortId) {
-    let all = segments(&tables.port(port).role);
-    leave_segments(tables, port, all.into_iter());
+    let port_segments = segments(&tables.port(port).role);
+    leave_segments(tables, port, port_segments.into_iter());
 }
 
 fn leave_segments(tables: &mut Tables, port: PortId, segments: impl Iterator<Item = SegmentId>) {

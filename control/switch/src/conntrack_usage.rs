@@ -54,10 +54,10 @@ impl TopTalker {
         if self.largest + created.saturating_sub(self.created) < quota {
             return None;
         }
-        let counts = count(table, now, key);
+        let counts = count_by_key(table, now, key);
         *self = Self { largest: counts.values().copied().max().map_or(0, u64::from), created };
-        let large = counts.into_iter().filter(|(_, count)| u64::from(*count) >= quota);
-        let mut over_quota: Vec<_> = large.map(|(key, _)| key).collect();
+        let large_counts = counts.into_iter().filter(|(_, count)| u64::from(*count) >= quota);
+        let mut over_quota: Vec<_> = large_counts.map(|(key, _)| key).collect();
         over_quota.sort_unstable();
         Some(over_quota)
     }
@@ -70,8 +70,10 @@ impl ConntrackUsage {
         let [created, _] = plane.entries_created();
         if self.last_recount != (false, created) {
             let now = plane.now().tick();
-            let counted = recount_backends(model, &plane.tables(), plane.connections(), now);
-            self.last_recount = counted.map_or(self.last_recount, |has_any| (has_any, created));
+            let has_connections =
+                recount_backends(model, &plane.tables(), plane.connections(), now);
+            self.last_recount =
+                has_connections.map_or(self.last_recount, |has_any| (has_any, created));
         }
     }
 
@@ -82,24 +84,24 @@ impl ConntrackUsage {
         plane: &mut Plane,
         all_ports: &Ports,
     ) -> Result<(), SwitchError> {
-        let [created, allowed] = plane.entries_created();
+        let [created, flows_created] = plane.entries_created();
         let (tables, now) = (plane.tables(), plane.now().tick());
         let client = |entry: &Connection| tables.client_of(entry);
         let clients = self.clients.over_quota(plane.connections(), created, now, client);
         let port = |entry: &Connection| PortId(entry.segment.0);
-        let ports = self.ports.over_quota(plane.flows(), allowed, now, port);
+        let ports = self.ports.over_quota(plane.flows(), flows_created, now, port);
         let clients = clients.filter(|clients| *clients != *tables.crowding);
         let ports = ports.filter(|ports| *ports != *tables.talkative);
         if clients.is_none() && ports.is_none() {
             return Ok(());
         }
-        let mut next = (*tables).clone();
+        let mut new_tables = (*tables).clone();
         if let Some(clients) = clients {
             for client in clients.iter().filter(|client| tables.admits(**client)) {
                 let address = std::net::IpAddr::from(client.address);
                 tracing::warn!(%address, "client has too many connections; new ones are refused");
             }
-            next.crowding = Arc::new(clients);
+            new_tables.crowding = Arc::new(clients);
         }
         if let Some(ports) = ports {
             for port in ports.iter().filter(|port| tables.remembers_more_of(**port)) {
@@ -109,9 +111,9 @@ impl ConntrackUsage {
                     "port has too many ACL flows; new ones are not tracked"
                 );
             }
-            next.talkative = Arc::new(ports);
+            new_tables.talkative = Arc::new(ports);
         }
-        Ok(plane.publish(next)?)
+        Ok(plane.publish(new_tables)?)
     }
 }
 
@@ -134,18 +136,20 @@ pub fn recount_backends(
     if rows.is_empty() {
         return None;
     }
-    let counts = count(connections, now, |entry| (entry.segment, entry.protocol, entry.backend));
+    let counts =
+        count_by_key(connections, now, |entry| (entry.segment, entry.protocol, entry.backend));
     for (segment, services) in rows {
         for (protocol, service) in services.all() {
-            let of = |socket| counts.get(&(segment, protocol, socket)).copied();
+            let count_of = |socket| counts.get(&(segment, protocol, socket)).copied();
             let backends = service.backends().iter();
-            service.load(backends.map(|backend| service.sockets(backend).filter_map(of).sum()));
+            service
+                .load(backends.map(|backend| service.sockets(backend).filter_map(count_of).sum()));
         }
     }
     Some(!counts.is_empty())
 }
 
-fn count<K: Eq + Hash>(
+fn count_by_key<K: Eq + Hash>(
     table: &conntrack::Table,
     now: Tick,
     key: impl Fn(&Connection) -> K,

@@ -22,28 +22,28 @@ pub(crate) fn choose(config: &Config) -> Vec<Option<usize>> {
         return cores.iter().copied().map(Some).collect();
     }
     // The affinity mask reflects the cpuset; `available_parallelism` also reflects a CPU quota.
-    let available = std::thread::available_parallelism().map_or(1, usize::from);
-    let allowed = sched_getaffinity(None)
+    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
+    let allowed_cpus = sched_getaffinity(None)
         .map_or(Vec::new(), |set| (0..CpuSet::MAX_CPU).filter(|&cpu| set.is_set(cpu)).collect());
     let underlay = config.underlay.iter().map(|underlay| &*underlay.device);
     let parents = config.networks.iter().filter_map(|network| network.parent.as_ref());
     let mut devices = underlay.chain(parents.map(|parent| &*parent.device));
     let sysfs = Path::new("/sys");
     let node = devices.find_map(|device| numa_node(&sysfs.join("class/net").join(device)));
-    automatic(sysfs, available, &allowed, node)
+    choose_automatically(sysfs, cpu_count, &allowed_cpus, node)
 }
 
 /// One worker per two CPUs, since the containers' own work takes the larger part. Each gets a
 /// physical core of its own on `node`, if any `allowed` CPU is there; fewer cores mean fewer workers.
 /// The highest cores are taken, since the kernel's housekeeping prefers the lowest.
-fn automatic(
+fn choose_automatically(
     sysfs: &Path,
-    available: usize,
+    cpu_count: usize,
     allowed: &[usize],
     node: Option<u32>,
 ) -> Vec<Option<usize>> {
-    let count = (available / 2).clamp(1, MAX_AUTO_WORKERS);
-    if available < MIN_CPUS_TO_PIN || allowed.is_empty() {
+    let count = (cpu_count / 2).clamp(1, MAX_AUTO_WORKERS);
+    if cpu_count < MIN_CPUS_TO_PIN || allowed.is_empty() {
         return vec![None; count];
     }
     let directory = |cpu| sysfs.join(format!("devices/system/cpu/cpu{cpu}"));
@@ -69,8 +69,9 @@ fn numa_node(device: &Path) -> Option<u32> {
         let entries = fs::read_dir(device).ok()?.flatten();
         let is_lower =
             |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("lower_");
-        let lower: BTreeSet<_> = entries.filter(is_lower).map(|entry| entry.path()).collect();
-        lower.iter().find_map(|lower| numa_node(lower))
+        let lower_devices: BTreeSet<_> =
+            entries.filter(is_lower).map(|entry| entry.path()).collect();
+        lower_devices.iter().find_map(|path| numa_node(path))
     })
 }
 
@@ -96,15 +97,15 @@ mod tests {
             );
             write(&directory.join(format!("node{}", core / 4)), "");
         }
-        let all: Vec<_> = (0..16).collect();
-        let pinned = |available, allowed: &[usize], node| -> Option<Vec<usize>> {
-            automatic(sysfs.path(), available, allowed, node).into_iter().collect()
+        let all_cpus: Vec<_> = (0..16).collect();
+        let pinned_cpus = |cpu_count, allowed: &[usize], node| -> Option<Vec<usize>> {
+            choose_automatically(sysfs.path(), cpu_count, allowed, node).into_iter().collect()
         };
-        assert_eq!(pinned(16, &all, None), Some((0..8).collect()));
-        assert_eq!(pinned(16, &all, Some(0)), Some(vec![0, 1, 2, 3]));
-        assert_eq!(pinned(4, &all, Some(0)), Some(vec![2, 3]), "a quota of four CPUs");
-        assert_eq!(pinned(4, &[4, 5, 12, 13], Some(0)), Some(vec![4, 5]), "a remote cpuset");
-        assert_eq!(automatic(sysfs.path(), 3, &[0, 1, 2], Some(0)), [None]);
+        assert_eq!(pinned_cpus(16, &all_cpus, None), Some((0..8).collect()));
+        assert_eq!(pinned_cpus(16, &all_cpus, Some(0)), Some(vec![0, 1, 2, 3]));
+        assert_eq!(pinned_cpus(4, &all_cpus, Some(0)), Some(vec![2, 3]), "a quota of four CPUs");
+        assert_eq!(pinned_cpus(4, &[4, 5, 12, 13], Some(0)), Some(vec![4, 5]), "a remote cpuset");
+        assert_eq!(choose_automatically(sysfs.path(), 3, &[0, 1, 2], Some(0)), [None]);
     }
 
     #[test]

@@ -106,26 +106,24 @@ impl Duplicates {
     /// The number of events added to a record since it was last read; `None` for none.
     fn new_events_since(&mut self, from: (usize, usize), record: &DuplicateRecord) -> Option<u64> {
         let (key, seen_at) = (record.sighting.key, record.sighting.seen_at);
-        let read = self.read.insert(from, SlotState { key, seen_at, count: record.count });
-        let known = match read {
+        let old_state = self.read.insert(from, SlotState { key, seen_at, count: record.count });
+        let old_count = match old_state {
             // A lower count means that the slot was reused in between.
-            Some(read)
-                if (read.key, read.seen_at) == (key, seen_at) && read.count <= record.count =>
-            {
-                read.count
+            Some(old) if (old.key, old.seen_at) == (key, seen_at) && old.count <= record.count => {
+                old.count
             }
             _ => 0,
         };
-        (record.count > known).then(|| record.count - known)
+        (record.count > old_count).then(|| record.count - old_count)
     }
 
     fn add(&mut self, record: &DuplicateRecord, new_events: u64, names: &mut Names<'_>, now: Tick) {
         let sighting = &record.sighting;
         let key = (sighting.key.word(), sighting.seen_at);
-        let before = self.rows.get(&key).map(|row| (row.count, row.last));
-        let latest =
-            before.is_none_or(|(_, last)| last.age(record.last) > 0 || last == record.last);
-        if !latest {
+        let old_row = self.rows.get(&key).map(|row| (row.count, row.last));
+        let is_latest =
+            old_row.is_none_or(|(_, last)| last.age(record.last) > 0 || last == record.last);
+        if !is_latest {
             // Another worker has a more recent event.
             if let Some(row) = self.rows.get_mut(&key) {
                 row.count += new_events;
@@ -138,11 +136,11 @@ impl Duplicates {
             belongs: sighting.belongs.map(|port| names.location(port)),
             seen_at: names.location(sighting.seen_at),
             outcome: sighting.outcome,
-            count: before.map_or(0, |(count, _)| count) + new_events,
+            count: old_row.map_or(0, |(count, _)| count) + new_events,
             last: record.last,
         };
         self.warnings.warn(&row, now);
-        if before.is_none() && self.rows.len() >= MAX_ROWS {
+        if old_row.is_none() && self.rows.len() >= MAX_ROWS {
             let oldest = self.rows.iter().max_by_key(|(_, row)| row.last.age(now));
             let oldest = oldest.map(|(key, _)| *key);
             oldest.inspect(|oldest| _ = self.rows.remove(oldest));

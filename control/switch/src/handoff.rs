@@ -15,8 +15,8 @@ impl Switch {
     pub fn remember(&mut self, associations: &[HandoffSa], mtus: &BTreeMap<u16, u16>) {
         mtus.iter().for_each(|(peer, mtu)| self.peers.paths.set_mtu(PortId(*peer), *mtu));
         let is_outbound = |sa: &&HandoffSa| sa.direction() == Direction::Outbound;
-        let statics = associations.iter().filter(|sa| sa.is_given).filter(is_outbound);
-        let ivs = statics.filter_map(|sa| {
+        let static_sas = associations.iter().filter(|sa| sa.is_given).filter(is_outbound);
+        let ivs = static_sas.filter_map(|sa| {
             let Sa { spi, material, .. } = sa.sa()?;
             Some(((PortId(sa.peer), spi), (material, sa.first_iv)))
         });

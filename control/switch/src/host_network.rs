@@ -62,7 +62,7 @@ impl HostNetwork {
 
     /// Whether the host has a route to a subnet of a network.
     pub fn has_route(&self, network: &str, prefix: IpNet) -> bool {
-        self.host.choice().routed.get(&prefix).is_some_and(|other| other == network)
+        self.host.choice().routed.get(&prefix).is_some_and(|owner| owner == network)
     }
 
     /// The setup that is applied to the kernel.
@@ -104,8 +104,8 @@ impl HostNetwork {
     /// Removes the rules that a previous run left for its device, unless another instance owns that
     /// device.
     pub fn clear(&self, device: &DeviceLocation) {
-        let found = Netlink::open().and_then(|mut netlink| netlink.link(&device.name));
-        if found
+        let result = Netlink::open().and_then(|mut netlink| netlink.link(&device.name));
+        if result
             .is_ok_and(|link| link.is_none_or(|link| link.alias.as_ref() == Some(&device.alias)))
         {
             self.host.clear(&device.name);
@@ -127,15 +127,16 @@ impl HostNetwork {
             })
         };
         for (old, new) in pairs().filter_map(|(old, new)| Some((old?, new))) {
-            let lost = old.addresses.iter().map(IpNet::addr);
+            let old_addresses = old.addresses.iter().map(IpNet::addr);
             let is_kept = |address: &IpAddr| {
                 new.is_some_and(|new| new.addresses.iter().any(|other| other.addr() == *address))
             };
-            lost.filter(|address| !is_kept(address))
+            old_addresses
+                .filter(|address| !is_kept(address))
                 .for_each(|address| self.host.release_address(&old.spec.network, address));
         }
-        let gained = pairs().filter_map(|(_, new)| new).flat_map(|new| &new.addresses);
-        gained.for_each(|net| self.host.reuse_address(net.addr()));
+        let new_addresses = pairs().filter_map(|(_, new)| new).flat_map(|new| &new.addresses);
+        new_addresses.for_each(|net| self.host.reuse_address(net.addr()));
     }
 
     fn routes(&self) -> HostRoutes<'_> {
@@ -174,13 +175,8 @@ impl Switch {
 
     pub(crate) fn host_updater(&mut self) -> HostUpdater<'_> {
         let Self { host_network, plane, ports, peers, inventory, .. } = self;
-        HostUpdater {
-            host_network,
-            plane,
-            ports,
-            paths: &mut peers.paths,
-            model: inventory.model(),
-        }
+        let (paths, model) = (&mut peers.paths, inventory.model());
+        HostUpdater { host_network, plane, ports, paths, model }
     }
 }
 
@@ -197,7 +193,7 @@ pub(crate) struct HostUpdater<'a> {
 impl HostUpdater<'_> {
     /// The part of a change that precedes the tables. Routes are chosen first: after a restart, a
     /// routed connection must not meet heddle's own SNAT.
-    pub(crate) fn prepare(&mut self, changes: &[Change], model: &Model) {
+    pub(crate) fn begin_change(&mut self, changes: &[Change], model: &Model) {
         // Do this before the routes change: an address is tracked only if its network had the
         // route.
         self.host_network.record_addresses(changes);
@@ -321,9 +317,9 @@ impl HostUpdater<'_> {
     fn choose_routes(&mut self, model: &Model) -> bool {
         let HostNetwork { host, settings, .. } = &mut self.host_network;
         // The devices of removed networks still exist.
-        let all = self.model.networks.values().chain(model.networks.values());
+        let all_networks = self.model.networks.values().chain(model.networks.values());
         host.set_bridges(
-            all.map(|network| networks::device_name(settings, &network.spec)).collect(),
+            all_networks.map(|network| networks::device_name(settings, &network.spec)).collect(),
         );
         let has_changed =
             host.choose_routes(&settings.device_name(), &setup::candidates(model), &peers(model));
@@ -337,15 +333,17 @@ impl HostUpdater<'_> {
     fn choose_bypassed(&mut self, model: &Model) {
         // These ports bypass the host's firewall, which only direct server return needs.
         let is_needed = model.underlay.as_ref().is_some_and(|underlay| underlay.spec.direct_return);
-        let wanted: BTreeSet<_> =
+        let candidates: BTreeSet<_> =
             self.ports.reserved.held_everywhere().filter(|_| is_needed).collect();
-        let new = wanted.difference(&self.ports.bypassed);
-        let new: Vec<_> = new.map(|&(protocol, port)| (protocol, port..=port)).collect();
+        let new_ports = candidates.difference(&self.ports.bypassed);
+        let new_ports: Vec<_> =
+            new_ports.map(|&(protocol, port)| (protocol, port..=port)).collect();
         let host = &mut self.host_network.host;
-        let in_use = if new.is_empty() { BTreeSet::new() } else { host.ports_in_use(&new) };
+        let busy_ports =
+            if new_ports.is_empty() { BTreeSet::new() } else { host.ports_in_use(&new_ports) };
         self.host_network.next_bypass =
-            (!in_use.is_empty()).then(|| Instant::now() + BYPASS_INTERVAL);
-        self.ports.bypassed = &wanted - &in_use;
+            (!busy_ports.is_empty()).then(|| Instant::now() + BYPASS_INTERVAL);
+        self.ports.bypassed = &candidates - &busy_ports;
     }
 
     fn host_devices(&self) -> HostDevices {

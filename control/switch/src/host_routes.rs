@@ -22,11 +22,12 @@ impl HostRoutes<'_> {
 
     /// The gateway's address in each of a network's subnets that has a route.
     pub(crate) fn addresses(self, network: &config::Network) -> impl Iterator<Item = IpNet> {
-        let routed = network
+        let routed_subnets = network
             .subnets
             .iter()
             .filter(move |subnet| self.routed.get(&subnet.prefix) == Some(&network.name));
-        routed.filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok())
+        routed_subnets
+            .filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok())
     }
 
     pub(crate) fn is_on_link(

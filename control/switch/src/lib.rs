@@ -99,10 +99,6 @@ pub struct Switch {
 impl Switch {
     /// Starts the data plane for the host's settings, without any networks. In a hot restart,
     /// `handoff` is the old process's state.
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError`] if memory or threads cannot be allocated.
     pub fn start(
         config: &Config,
         mut handoff: Option<(PlaneHandoff, &mut FdList)>,
@@ -158,25 +154,18 @@ impl Switch {
     }
 
     /// Plans the changes that lead to `desired`, for [`Switch::carry_out`].
-    ///
-    /// # Errors
-    ///
-    /// [`SwitchError::Plan`] with every problem found.
+    /// An error lists every problem found.
     pub fn plan(&self, desired: &Desired) -> Result<Plan, SwitchError> {
-        let taken = parents::taken_bridges(&self.instance, desired, self.inventory.model());
-        if !taken.is_empty() {
-            return Err(SwitchError::Plan(taken));
+        let errors = parents::taken_bridges(&self.instance, desired, self.inventory.model());
+        if !errors.is_empty() {
+            return Err(SwitchError::Plan(errors));
         }
         let link = desired.underlay().map(|underlay| look_at(&underlay.device)).unwrap_or_default();
         self.inventory.plan_over(desired, &link, since_epoch()).map_err(SwitchError::Plan)
     }
 
     /// Plans a change of one object incrementally, without querying the underlay's device. `None`
-    /// if it needs a full plan.
-    ///
-    /// # Errors
-    ///
-    /// Every problem found.
+    /// if it needs a full plan. An error lists every problem found.
     pub fn step(&self, step: &Step) -> Result<Option<Plan>, Vec<PlanError>> {
         self.inventory.step(step, since_epoch())
     }
@@ -195,8 +184,8 @@ impl Switch {
     pub fn remove_devices(&mut self) -> Result<(), SwitchError> {
         self.host_network.close();
         self.ports.reserved.hold(Vec::new());
-        let all: Vec<_> = self.ports.iter().map(|(id, _)| *id).collect();
-        for port in all {
+        let port_ids: Vec<_> = self.ports.iter().map(|(id, _)| *id).collect();
+        for port in port_ids {
             self.ports.detach(&self.plane, port)?;
         }
         self.parents.apply(&Model::default(), &self.plane, &self.ports, false);

@@ -95,8 +95,9 @@ fn has_next_hop(tables: &Tables, peer: PortId) -> bool {
 }
 
 fn snooped_networks(model: &Model) -> BTreeMap<SegmentId, SnoopedNetwork> {
-    let snooped = model.networks.values().filter(|network| network.spec.multicast_snooping);
-    let mut networks: BTreeMap<SegmentId, SnoopedNetwork> = snooped
+    let snooped_networks =
+        model.networks.values().filter(|network| network.spec.multicast_snooping);
+    let mut networks: BTreeMap<SegmentId, SnoopedNetwork> = snooped_networks
         .map(|network| (network.id, SnoopedNetwork { host: network.host, ports: BTreeMap::new() }))
         .collect();
     for endpoint in model.endpoints.values() {

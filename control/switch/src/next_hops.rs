@@ -109,8 +109,8 @@ impl NextHopTracker {
     /// Stops monitoring, and returns the neighbour entries to the kernel.
     pub(crate) fn close(&mut self) {
         (self.routes, self.detours) = Default::default();
-        let closed = self.monitor.take().map(|(_, monitor)| monitor.close());
-        if let Some(Err(error)) = closed {
+        let result = self.monitor.take().map(|(_, monitor)| monitor.close());
+        if let Some(Err(error)) = result {
             tracing::warn!(%error, "cannot release the neighbour entries of next hops");
         }
     }
@@ -118,7 +118,7 @@ impl NextHopTracker {
     /// Starts monitoring routes on this underlay. Returns false if it already does.
     fn start(&mut self, underlay: &Underlay, model: &Model) -> Result<bool, netlink::Error> {
         let local = (underlay.spec.device.clone(), underlay.address);
-        if self.monitor.as_ref().is_some_and(|(before, _)| *before == local) {
+        if self.monitor.as_ref().is_some_and(|(old_endpoint, _)| *old_endpoint == local) {
             return Ok(false);
         }
         self.close();
@@ -142,8 +142,8 @@ impl NextHopTracker {
             return Ok(());
         }
         let addresses: Vec<_> = underlay.addresses().collect();
-        if let Some(beyond) = monitor.look_beyond(&addresses)? {
-            match &beyond {
+        if let Some(external_routes) = monitor.look_beyond(&addresses)? {
+            match &external_routes {
                 Ok(_) if paths.beyond().is_some() => {}
                 Ok(_) => {
                     let device = &underlay.spec.device;
@@ -153,7 +153,7 @@ impl NextHopTracker {
                     tracing::warn!(%reason, "replies return through the ingress host instead of directly")
                 }
             }
-            paths.look_beyond(beyond.ok());
+            paths.look_beyond(external_routes.ok());
         }
         Ok(())
     }
@@ -169,8 +169,8 @@ fn leave_to_sockets(paths: &mut PeerPaths) -> Rerouted {
 }
 
 fn log_reachability(model: &Model, peer: PortId, route: &PeerRoute) {
-    let named = model.peers.values().find(|other| other.id == peer);
-    let Some(spec) = named.map(|peer| &peer.spec) else { return };
+    let peer_entry = model.peers.values().find(|candidate| candidate.id == peer);
+    let Some(spec) = peer_entry.map(|peer| &peer.spec) else { return };
     let (peer, address) = (&spec.name, spec.address);
     match route {
         Ok(hops) => tracing::info!(peer, hops = hops.len(), "peer {peer} is reachable"),

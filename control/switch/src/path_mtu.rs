@@ -40,15 +40,15 @@ impl PmtuTracker {
 
     /// Tells the prober which paths are in use. Call it about once a second.
     pub(crate) fn note_traffic(&mut self, model: &Model, plane: &Plane) {
-        let mut total = 0;
+        let mut total_bytes = 0;
         for peer in model.peers.values() {
             let Some(counters) = plane.tunnel_counters(peer.id) else { continue };
             let sent_bytes = sum(counters, |worker| worker.tx_bytes.read());
             self.prober().inspect(|prober| prober.note_traffic(peer.id, sent_bytes));
-            total += sent_bytes;
+            total_bytes += sent_bytes;
         }
-        if total != self.traffic.0 {
-            self.traffic = (total, Some(Instant::now()));
+        if total_bytes != self.traffic.0 {
+            self.traffic = (total_bytes, Some(Instant::now()));
         }
     }
 
@@ -64,7 +64,7 @@ impl PmtuTracker {
     /// MTU is assumed for all paths.
     fn start(&mut self, underlay: &Underlay) {
         let local = (underlay.address, underlay.spec.vxlan_port);
-        if self.prober.as_ref().is_some_and(|(before, _)| *before == local) {
+        if self.prober.as_ref().is_some_and(|(old_endpoint, _)| *old_endpoint == local) {
             return;
         }
         let (address, port) = local;

@@ -34,10 +34,10 @@ impl Switch {
         let entry = model.peers.values().find(|other| other.id == peer);
         let Some(name) = entry.map(|entry| &entry.spec.name) else { return Ok(()) };
         tracing::debug!(peer = name, mtu, ?state, "path MTU");
-        let device = model.underlay.as_ref().map(|underlay| underlay.mtu.bytes());
-        let before = self.peers.paths.mtu(peer).or(device);
+        let device_mtu = model.underlay.as_ref().map(|underlay| underlay.mtu.bytes());
+        let old_mtu = self.peers.paths.mtu(peer).or(device_mtu);
         self.peers.paths.set_mtu(peer, mtu);
-        if before == Some(mtu) {
+        if old_mtu == Some(mtu) {
             return Ok(());
         }
         tracing::info!(peer = name, mtu, "path MTU changed");

@@ -40,8 +40,8 @@ impl Switch {
     /// Whether [`Switch::look_after`] is needed several times a second, even without a change of the
     /// model or a netlink event of the host.
     pub fn needs_polling(&self) -> bool {
-        let soon = Duration::from(self.plane.now()) + Duration::from_secs(1);
-        self.snooper().has_member_timer_before(soon)
+        let deadline = Duration::from(self.plane.now()) + Duration::from_secs(1);
+        self.snooper().has_member_timer_before(deadline)
             || self.plane.offloaded().is_some()
             || self.ports.iter().any(|(_, port)| port.needs_polling())
     }

@@ -80,10 +80,10 @@ impl Spoofing {
             if drops.total() == 0 {
                 continue;
             }
-            let known = previous
+            let old_record = previous
                 .remove(id)
-                .filter(|known| known.endpoint.generation == endpoint.generation);
-            let mut record = known.unwrap_or_else(|| Record::new(endpoint));
+                .filter(|old_record| old_record.endpoint.generation == endpoint.generation);
+            let mut record = old_record.unwrap_or_else(|| Record::new(endpoint));
             record.endpoint = Arc::clone(endpoint);
             record.update(drops, elapsed_secs, now);
             let network = model.networks.get(&endpoint.spec.network);
@@ -108,11 +108,13 @@ impl Record {
     }
 
     fn update(&mut self, drops: Drops, elapsed_secs: u32, now: Tick) {
-        let before = std::mem::replace(&mut self.drops, drops);
-        let added = drops.sources.saturating_sub(before.sources).saturating_mul(SOLICITATION_SECS);
-        let level = self.bucket_secs.saturating_add(added).saturating_sub(elapsed_secs.into());
-        self.bucket_secs = level.min(BUCKET_SECS);
-        if drops.claims > before.claims || level > BUCKET_SECS {
+        let old_drops = std::mem::replace(&mut self.drops, drops);
+        let added_secs =
+            drops.sources.saturating_sub(old_drops.sources).saturating_mul(SOLICITATION_SECS);
+        let level_secs =
+            self.bucket_secs.saturating_add(added_secs).saturating_sub(elapsed_secs.into());
+        self.bucket_secs = level_secs.min(BUCKET_SECS);
+        if drops.claims > old_drops.claims || level_secs > BUCKET_SECS {
             self.detected = Some(now);
         }
         self.detected = self.detected.filter(|last| last.age(now) <= FINDING_TTL_SECS);
@@ -143,7 +145,7 @@ impl Drops {
 
 /// The interval between router solicitations (RFC 4861, section 10).
 const SOLICITATION_SECS: u64 = 4;
-/// Two packets: three within two seconds exceed it.
+/// The capacity of the leaky bucket, two packets: three within two seconds exceed it.
 const BUCKET_SECS: u64 = 2 * SOLICITATION_SECS;
 /// Seconds that a finding is kept after the last drop that counted.
 const FINDING_TTL_SECS: u32 = 3600;

@@ -13,7 +13,7 @@ use super::zone::{NameMatch, Zones};
 
 /// The TTL of authoritative records, in seconds. It is short because backends change.
 pub const TTL: u32 = 5;
-/// The maximum number of SRV records in one response. Address records are not limited here.
+/// The maximum number of SRV records in one response. Address records have no such limit.
 const MAX_SRV_RECORDS: usize = 256;
 
 /// A source of unpredictable numbers.
@@ -27,13 +27,13 @@ pub fn answer(
     random: Random<'_>,
 ) -> Option<Response> {
     let name = lowercase(&question.name)?;
-    if let Some(found) = zones.find(scope, &name) {
-        return Some(addresses(&found, question, random));
+    if let Some(name_match) = zones.find(scope, &name) {
+        return Some(address_response(&name_match, question, random));
     }
-    if let Some((port, protocol, service)) = service_port(&name)
-        && let Some(found) = zones.find(scope, service)
+    if let Some((port, protocol, service)) = parse_srv_name(&name)
+        && let Some(name_match) = zones.find(scope, service)
     {
-        return Some(servers(&found, port, protocol, question));
+        return Some(srv_response(&name_match, port, protocol, question));
     }
     let net = question.name.parse_arpa_name().ok()?;
     let address = Some(net.addr()).filter(|_| net.prefix_len() == net.max_prefix_len())?;
@@ -49,31 +49,31 @@ pub(super) fn nxdomain(name: &Name) -> Response {
     Response { code: ResponseCode::NXDomain, authorities, ..Response::own() }
 }
 
-fn addresses(found: &NameMatch<'_>, question: &Query, random: Random<'_>) -> Response {
-    let mut addresses = found.addresses();
+fn address_response(name_match: &NameMatch<'_>, question: &Query, random: Random<'_>) -> Response {
+    let mut addresses = name_match.addresses();
     shuffle(&mut addresses, random);
-    let wanted = |record: &Record| matches_query_type(question, record.record_type());
+    let is_requested = |record: &Record| matches_query_type(question, record.record_type());
     let records =
         addresses.into_iter().map(|address| address_record(question.name.clone(), address));
-    records_response(question, records.filter(wanted).collect())
+    records_response(question, records.filter(is_requested).collect())
 }
 
-fn servers(found: &NameMatch<'_>, port: u16, protocol: u8, question: &Query) -> Response {
-    let mut servers = found.servers(port, protocol);
+fn srv_response(name_match: &NameMatch<'_>, port: u16, protocol: u8, question: &Query) -> Response {
+    let mut servers = name_match.servers(port, protocol);
     if servers.is_empty() {
         return nxdomain(&question.name);
     }
     servers.truncate(MAX_SRV_RECORDS);
     let (mut answers, mut additionals) = (Vec::new(), Vec::new());
     for server in servers {
-        let named = server.target.map(|name| fqdn(&name));
+        let target_name = server.target.map(|name| fqdn(&name));
         // Strip the port and protocol labels.
-        let target = named.unwrap_or_else(|| question.name.base_name().base_name());
+        let target = target_name.unwrap_or_else(|| question.name.base_name().base_name());
         let glue =
             server.addresses.into_iter().map(|address| address_record(target.clone(), address));
         additionals.extend(glue);
-        let data = RData::SRV(SRV::new(0, server.weight, server.port, target));
-        answers.push(Record::from_rdata(question.name.clone(), TTL, data));
+        let rdata = RData::SRV(SRV::new(0, server.weight, server.port, target));
+        answers.push(Record::from_rdata(question.name.clone(), TTL, rdata));
     }
     if !matches_query_type(question, RecordType::SRV) {
         return records_response(question, Vec::new());
@@ -85,8 +85,8 @@ fn ptr_response(name: &str, question: &Query) -> Response {
     if !matches_query_type(question, RecordType::PTR) {
         return records_response(question, Vec::new());
     }
-    let data = RData::PTR(PTR(fqdn(name)));
-    records_response(question, vec![Record::from_rdata(question.name.clone(), TTL, data)])
+    let rdata = RData::PTR(PTR(fqdn(name)));
+    records_response(question, vec![Record::from_rdata(question.name.clone(), TTL, rdata)])
 }
 
 /// A response for an existing name. Without records it is a NODATA response (RFC 2308, 2.2).
@@ -101,18 +101,18 @@ fn matches_query_type(question: &Query, kind: RecordType) -> bool {
 }
 
 fn address_record(name: Name, address: IpAddr) -> Record {
-    let data = match address {
+    let rdata = match address {
         IpAddr::V4(address) => RData::A(A(address)),
         IpAddr::V6(address) => RData::AAAA(AAAA(address)),
     };
-    Record::from_rdata(name, TTL, data)
+    Record::from_rdata(name, TTL, rdata)
 }
 
 /// The SOA record, whose MINIMUM field sets the negative caching TTL (RFC 2308, 4).
 fn soa_record(zone: Name) -> Record {
     let (server, mailbox) = (fqdn("heddle"), fqdn("nobody.invalid"));
-    let data = SOA::new(server, mailbox, 1, 3600, 600, 86_400, TTL);
-    Record::from_rdata(zone, TTL, RData::SOA(data))
+    let soa = SOA::new(server, mailbox, 1, 3600, 600, 86_400, TTL);
+    Record::from_rdata(zone, TTL, RData::SOA(soa))
 }
 
 /// Converts a configured name to a fully qualified one. Configured names have at most 127
@@ -139,7 +139,7 @@ fn lowercase(name: &Name) -> Option<String> {
 }
 
 /// Splits `_80._tcp.NAME` (RFC 2782). Only numeric ports are supported.
-fn service_port(name: &str) -> Option<(u16, u8, &str)> {
+fn parse_srv_name(name: &str) -> Option<(u16, u8, &str)> {
     let (port, rest) = name.strip_prefix('_')?.split_once('.')?;
     let (protocol, service) = rest.strip_prefix('_')?.split_once('.')?;
     let protocol = match protocol {
@@ -152,7 +152,6 @@ fn service_port(name: &str) -> Option<(u16, u8, &str)> {
     Some((port.parse().unwrap_or(0), protocol, service))
 }
 
-/// A Fisher-Yates shuffle.
 fn shuffle<T>(items: &mut [T], random: Random<'_>) {
     for last in (1..items.len()).rev() {
         items.swap(last, usize::from(random()) % (last + 1));

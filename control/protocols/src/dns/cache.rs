@@ -40,13 +40,8 @@ impl Key {
     pub fn new(upstreams: Arc<[SocketAddr]>, request: &Request) -> Self {
         let Query { name, query_type, query_class, .. } = &request.question;
         let flags = (request.wants_signatures(), request.checks_itself());
-        Self {
-            upstreams,
-            name: LowerName::new(name),
-            kind: *query_type,
-            class: *query_class,
-            flags,
-        }
+        let name = LowerName::new(name);
+        Self { upstreams, name, kind: *query_type, class: *query_class, flags }
     }
 
     /// Whether a response's question section matches this key.
@@ -111,22 +106,22 @@ impl Cache {
     ) {
         let seconds = lifetime(response).map(|seconds| seconds.min(max_seconds));
         let Some(seconds) = seconds.filter(|seconds| *seconds > 0) else { return };
-        let count = response.answers.len() + response.authorities.len();
-        if count > MAX_CACHED_RECORDS {
+        let record_count = response.answers.len() + response.authorities.len();
+        if record_count > MAX_CACHED_RECORDS {
             return;
         }
         self.remove(key);
         self.last_number += 1;
         let expiry = (now.saturating_add(Duration::from_secs(seconds.into())), self.last_number);
-        let bytes = bytes + ENTRY_OVERHEAD + count * RECORD_OVERHEAD;
+        let bytes = bytes + ENTRY_OVERHEAD + record_count * RECORD_OVERHEAD;
         self.bytes += bytes;
         self.by_expiry.insert(expiry, key.clone());
         let entry = Entry { response: response.clone(), cached_at: now, expiry, bytes };
         self.entries.insert(key.clone(), entry);
-        while let Some((&(until, _), first)) = self.by_expiry.first_key_value()
-            && (until <= now || self.bytes > MAX_CACHE_BYTES)
+        while let Some((&(expires_at, _), oldest_key)) = self.by_expiry.first_key_value()
+            && (expires_at <= now || self.bytes > MAX_CACHE_BYTES)
         {
-            self.remove(&first.clone());
+            self.remove(&oldest_key.clone());
         }
     }
 
@@ -141,15 +136,15 @@ impl Cache {
 /// The cache lifetime in seconds: the smallest TTL, or for a negative response that of the SOA
 /// record (RFC 2308, 5).
 fn lifetime(response: &Response) -> Option<u32> {
-    let all = || response.answers.iter().chain(&response.authorities);
+    let records = || response.answers.iter().chain(&response.authorities);
     if response.code == ResponseCode::NoError && !response.answers.is_empty() {
-        return all().map(|record| record.ttl).min().map(|ttl| ttl.min(MAX_TTL));
+        return records().map(|record| record.ttl).min().map(|ttl| ttl.min(MAX_TTL));
     }
     let negative_ttl = response.authorities.iter().find_map(|record| match &record.data {
         RData::SOA(soa) => Some(soa.minimum.min(record.ttl)),
         _ => None,
     });
-    let min_ttl = all().map(|record| record.ttl).min();
+    let min_ttl = records().map(|record| record.ttl).min();
     negative_ttl.map(|ttl| ttl.min(min_ttl.unwrap_or(ttl)).min(MAX_NEGATIVE_TTL))
 }
 

@@ -29,19 +29,19 @@ impl ConnectionLimit {
     pub(crate) fn victim<K, C: Copy + Ord>(
         self,
         client: C,
-        open: impl Iterator<Item = (K, Usage<C>)> + Clone,
+        connections: impl Iterator<Item = (K, Usage<C>)> + Clone,
     ) -> Option<K> {
-        let of_client = open.clone().filter(|(_, usage)| usage.client == client).count();
-        if of_client < self.per_client && open.clone().count() < self.total {
+        let client_count = connections.clone().filter(|(_, usage)| usage.client == client).count();
+        if client_count < self.per_client && connections.clone().count() < self.total {
             return None;
         }
         let mut counts = BTreeMap::from([(client, 1)]);
-        for (_, usage) in open.clone() {
+        for (_, usage) in connections.clone() {
             *counts.entry(usage.client).or_insert(0_usize) += 1;
         }
         let rank =
             |usage: &Usage<C>| (counts[&usage.client], !usage.is_busy, Reverse(usage.active_at));
-        open.max_by_key(|(_, usage)| rank(usage)).map(|(key, _)| key)
+        connections.max_by_key(|(_, usage)| rank(usage)).map(|(key, _)| key)
     }
 }
 
@@ -49,10 +49,10 @@ impl ConnectionLimit {
 mod tests {
     use super::*;
 
-    /// `open` has a letter for the client of each connection, oldest first; a capital one is busy.
+    /// `open` has one letter for the client of each connection, oldest first; a capital one is busy.
     fn victim(client: char, open: &str) -> Option<u64> {
-        let usages = (0..).zip(open.chars()).map(|(index, message)| {
-            let (client, is_busy) = (message.to_ascii_lowercase(), message.is_uppercase());
+        let usages = (0..).zip(open.chars()).map(|(index, letter)| {
+            let (client, is_busy) = (letter.to_ascii_lowercase(), letter.is_uppercase());
             (index, Usage { client, is_busy, active_at: Duration::from_secs(index) })
         });
         ConnectionLimit { total: 5, per_client: 3 }.victim(client, usages)

@@ -109,16 +109,8 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
     /// Creates a forwarder with a limit on in-flight queries.
     pub fn new(max_in_flight: usize) -> Self {
         let (in_flight, by_key, timers, clients, cache) = Default::default();
-        Self {
-            in_flight,
-            by_key,
-            timers,
-            clients,
-            waiting: 0,
-            max_in_flight,
-            cache,
-            last_number: 0,
-        }
+        let (waiting, last_number) = (0, 0);
+        Self { in_flight, by_key, timers, clients, waiting, max_in_flight, cache, last_number }
     }
 
     /// The number of in-flight queries.
@@ -143,15 +135,15 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         if let Some(response) = self.cache.find(&key, now) {
             return QueryOutcome::Known(waiter, response);
         }
-        let pending = self.clients.get(&client).copied().unwrap_or_default();
+        let pending_count = self.clients.get(&client).copied().unwrap_or_default();
         let query = self.by_key.get(&key).copied();
         let is_full = self.waiting >= self.max_in_flight.saturating_mul(WAITERS_PER_QUERY)
             || (query.is_none() && self.in_flight.len() >= self.max_in_flight);
-        if pending >= MAX_QUERIES_PER_CLIENT || is_full {
+        if pending_count >= MAX_QUERIES_PER_CLIENT || is_full {
             return QueryOutcome::Crowded(waiter);
         }
         self.waiting += 1;
-        self.clients.insert(client.clone(), pending + 1);
+        self.clients.insert(client.clone(), pending_count + 1);
         if let Some(query) = query.and_then(|number| self.in_flight.get_mut(&number)) {
             query.waiting.push((client, waiter));
             return QueryOutcome::Waits;
@@ -180,12 +172,12 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
     /// The index, address and message of each upstream that has been started and has not failed.
     pub fn messages(&self, query: u64) -> Vec<(usize, SocketAddr, Vec<u8>)> {
         let Some(query) = self.in_flight.get(&query) else { return Vec::new() };
-        let all =
+        let upstreams =
             query.key.upstreams.iter().zip(&query.upstream_options).enumerate().take(query.started);
-        let open = all.filter_map(|(upstream, (address, options))| {
+        let messages = upstreams.filter_map(|(upstream, (address, options))| {
             Some((upstream, *address, query.message((*options)?).to_vec().ok()?))
         });
-        open.collect()
+        messages.collect()
     }
 
     /// Processes a message from an upstream.
@@ -245,21 +237,21 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
 
     /// Returns the timers that have expired.
     pub fn tend(&mut self, now: Duration) -> Vec<QueryTimer<W>> {
-        let mut all = Vec::new();
+        let mut expired = Vec::new();
         while let Some(&(due, number)) = self.timers.first()
             && due <= now
         {
             self.timers.pop_first();
             let Some(query) = self.in_flight.get_mut(&number) else { continue };
             if now >= query.deadline() {
-                all.push(QueryTimer::Over(number, self.finish(number)));
+                expired.push(QueryTimer::Over(number, self.finish(number)));
             } else {
                 query.advance(now);
                 self.timers.insert((query.due, number));
-                all.push(QueryTimer::Again(number));
+                expired.push(QueryTimer::Again(number));
             }
         }
-        all
+        expired
     }
 
     fn finish(&mut self, number: u64) -> Vec<W> {
@@ -267,15 +259,15 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         self.by_key.remove(&query.key);
         self.timers.remove(&(query.due, number));
         self.waiting -= query.waiting.len();
-        let mut waiting = Vec::with_capacity(query.waiting.len());
+        let mut waiters = Vec::with_capacity(query.waiting.len());
         for (client, waiter) in query.waiting {
             match self.clients.get_mut(&client) {
                 Some(pending) if *pending > 1 => *pending -= 1,
                 _ => _ = self.clients.remove(&client),
             }
-            waiting.push(waiter);
+            waiters.push(waiter);
         }
-        waiting
+        waiters
     }
 }
 
@@ -295,10 +287,11 @@ impl<C, W> InFlightQuery<C, W> {
 
     /// When the next upstream is started if no earlier one fails; `None` if all have been.
     fn next_start(&self) -> Option<Duration> {
-        let last = u32::try_from(self.upstream_options.len().checked_sub(1)?).ok()?;
-        let next = u32::try_from(self.started).ok().filter(|next| *next <= last)?;
-        let delay = FAILOVER_DELAY.min(FAILOVER_PERIOD / last.max(1));
-        Some(self.started_at.saturating_add(delay * next))
+        let last_index = u32::try_from(self.upstream_options.len().checked_sub(1)?).ok()?;
+        let next_index =
+            u32::try_from(self.started).ok().filter(|next_index| *next_index <= last_index)?;
+        let delay = FAILOVER_DELAY.min(FAILOVER_PERIOD / last_index.max(1));
+        Some(self.started_at.saturating_add(delay * next_index))
     }
 
     /// Starts the next upstream if the one that was started last has failed.
@@ -355,13 +348,13 @@ impl<C, W> InFlightQuery<C, W> {
     fn is_answered_by(&self, upstream: usize, message: &Message) -> bool {
         let id = self.upstream_options.get(upstream).copied().flatten().map(|options| options.id);
         let header = &message.metadata;
-        let is_same = match &message.queries[..] {
+        let is_same_question = match &message.queries[..] {
             [question] => self.key.is(question),
             // Some servers omit the question from an error response.
             questions => questions.is_empty() && header.response_code != ResponseCode::NoError,
         };
         let is_answer = header.message_type == MessageType::Response && id == Some(header.id);
-        is_answer && is_same
+        is_answer && is_same_question
     }
 }
 

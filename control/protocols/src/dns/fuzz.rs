@@ -22,7 +22,7 @@ const CONFIG: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets 
                     [[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 80 }]\n\
                     backends = [{ endpoint = \"a\" }]\n";
 
-static DNS_PORT: LazyLock<(Zones, Vec<SegmentId>)> = LazyLock::new(|| {
+static TEST_ZONES: LazyLock<(Zones, Vec<SegmentId>)> = LazyLock::new(|| {
     let config = Config::parse(CONFIG, "names").unwrap_or_default();
     let plan = Inventory::default().plan(&Desired::new(&config, &[]).0, Duration::ZERO);
     let model = plan.map(|plan| plan.next.model().clone()).unwrap_or_default();
@@ -34,19 +34,19 @@ static DNS_PORT: LazyLock<(Zones, Vec<SegmentId>)> = LazyLock::new(|| {
 /// # Panics
 /// If a response cannot be parsed or exceeds the client's size limit.
 pub fn ask(bytes: &[u8]) {
-    let (zones, scope) = &*DNS_PORT;
+    let (zones, scope) = &*TEST_ZONES;
     for (transport, max_len) in
         [(QueryTransport::Datagram(512), 512), (QueryTransport::Stream, 65_535)]
     {
         let answer = match Request::read(bytes, transport) {
             Ok(request) => {
-                let known = answer(zones, scope, &request.question, &mut || 7);
-                request.respond(known.unwrap_or_else(|| nxdomain(&request.question.name)))
+                let response = answer(zones, scope, &request.question, &mut || 7);
+                request.respond(response.unwrap_or_else(|| nxdomain(&request.question.name)))
             }
             Err(InvalidQuery::Refused(answer)) => answer,
             Err(InvalidQuery::Noise) => continue,
         };
-        check(&answer, bytes, max_len);
+        assert_valid(&answer, bytes, max_len);
     }
     let mut decoder = FrameDecoder::default();
     for chunk in bytes.chunks(7) {
@@ -76,7 +76,8 @@ fn process_response(bytes: &[u8]) {
         assert!(matches!(ask(&mut forwarder), QueryOutcome::Begun(1)));
         let outcome = forwarder.hear(1, 0, (bytes, is_stream), Duration::ZERO);
         let UpstreamOutcome::Over(_, response) = outcome else { continue };
-        let respond = |response: Response| check(&request.respond(response), &query_bytes, 512);
+        let respond =
+            |response: Response| assert_valid(&request.respond(response), &query_bytes, 512);
         respond(response);
         if let QueryOutcome::Known((), response) = ask(&mut forwarder) {
             respond(response);
@@ -84,7 +85,7 @@ fn process_response(bytes: &[u8]) {
     }
 }
 
-fn check(answer: &[u8], question: &[u8], max_len: usize) {
+fn assert_valid(answer: &[u8], question: &[u8], max_len: usize) {
     assert!(answer.len() <= max_len && answer.get(..2) == question.get(..2), "{answer:?}");
     assert!(Message::from_vec(answer).is_ok(), "{answer:?}");
 }

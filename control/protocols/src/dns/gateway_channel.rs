@@ -83,11 +83,6 @@ pub fn open(host: Arc<Bell>, dns: Arc<Bell>) -> (DnsClientEnd, DnsServerEnd) {
         questions: RingSender::new(query_sender, Some(dns)),
         answers: response_receiver,
     };
-    (
-        client_end,
-        DnsServerEnd {
-            questions: query_receiver,
-            answers: RingSender::new(response_sender, Some(host)),
-        },
-    )
+    let answers = RingSender::new(response_sender, Some(host));
+    (client_end, DnsServerEnd { questions: query_receiver, answers })
 }

@@ -25,7 +25,7 @@ pub(super) struct HostServer {
 /// The host's name servers, as of at most [`REFRESH_INTERVAL`] ago.
 #[derive(Debug, Default)]
 pub(super) struct HostServers {
-    /// The addresses at which other programs have UDP port 53.
+    /// The addresses at which other programs have bound UDP port 53.
     bound: Vec<IpAddr>,
     /// The results of [`is_local`] since the last refresh.
     local: HashMap<IpAddr, bool>,
@@ -36,7 +36,7 @@ impl HostServer {
     /// The upstreams for a query to this server's gateway. A wildcard socket does not show that its
     /// program serves this network, or this IP version, so the `system` resolvers follow it.
     pub(super) fn upstreams(self, system: &[SocketAddr]) -> Arc<[SocketAddr]> {
-        let fallbacks = system.iter().filter(|other| self.is_wildcard && **other != self.address);
+        let fallbacks = system.iter().filter(|ip| self.is_wildcard && **ip != self.address);
         std::iter::once(self.address).chain(fallbacks.copied()).collect()
     }
 }
@@ -59,28 +59,32 @@ impl HostServers {
         let servers = network.subnets.iter().filter_map(|subnet| {
             Some((self.server_at(subnet.gateway?, helper)?, subnet.prefix.contains(&client)))
         });
-        let best = servers
+        let best_server = servers
             .min_by_key(|(server, is_client_subnet)| (server.is_wildcard, !is_client_subnet));
-        best.map(|(server, _)| server)
+        best_server.map(|(server, _)| server)
     }
 
     fn refresh(&mut self, model: &Model, helper: &PrivilegedHelper) {
         let Ok(listeners) = helper.ask(udp_listeners) else { return };
         let sockets = listeners.iter().map(|listener| listener.address);
-        let addresses = sockets.filter(|socket| socket.port() == PORT).map(|socket| socket.ip());
+        let addresses =
+            sockets.filter(|socket| socket.port() == DNS_PORT).map(|socket| socket.ip());
         self.bound = addresses.filter(|address| !is_published(model, *address)).collect();
         self.local.clear();
     }
 
     fn server_at(&mut self, gateway: IpAddr, helper: &PrivilegedHelper) -> Option<HostServer> {
-        let covers = |any: &IpAddr| any.is_unspecified() && (any.is_ipv6() || gateway.is_ipv4());
+        let is_covering = |ip: &IpAddr| ip.is_unspecified() && (ip.is_ipv6() || gateway.is_ipv4());
         let is_wildcard = !self.bound.contains(&gateway);
-        if is_wildcard && !self.bound.iter().any(covers) {
+        if is_wildcard && !self.bound.iter().any(is_covering) {
             return None;
         }
-        let address = SocketAddr::new(gateway, PORT);
-        let ask = || helper.ask(move || is_local(address)).unwrap_or(false);
-        self.local.entry(gateway).or_insert_with(ask).then_some(HostServer { address, is_wildcard })
+        let address = SocketAddr::new(gateway, DNS_PORT);
+        let check = || helper.ask(move || is_local(address)).unwrap_or(false);
+        self.local
+            .entry(gateway)
+            .or_insert_with(check)
+            .then_some(HostServer { address, is_wildcard })
     }
 }
 
@@ -88,23 +92,23 @@ impl HostServers {
 /// gateway as its upstream, which would be a forwarding loop.
 fn is_published(model: &Model, address: IpAddr) -> bool {
     model.services.values().flat_map(|service| &service.ports).any(|port| {
-        let bound = port.published.and_then(|published| published.address);
+        let ip = port.published.and_then(|published| published.address);
         port.protocol == protocol::UDP
-            && port.published_ports().is_some_and(|ports| ports.contains(&PORT))
-            && bound.map_or(address.is_unspecified(), |bound| bound == address)
+            && port.published_ports().is_some_and(|ports| ports.contains(&DNS_PORT))
+            && ip.map_or(address.is_unspecified(), |ip| ip == address)
     })
 }
 
 /// Whether the host has the address: the kernel then selects it as the source too. Otherwise a query
 /// would go to another machine, or through a `parent` device back to heddle. Sends nothing.
 fn is_local(server: SocketAddr) -> bool {
-    let any: IpAddr =
+    let unspecified: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let source = UdpSocket::bind((any, 0))
+    let source = UdpSocket::bind((unspecified, 0))
         .and_then(|socket| socket.connect(server).and_then(|()| socket.local_addr()));
     source.is_ok_and(|source| source.ip() == server.ip())
 }
 
-const PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 /// The list of sockets is read at most this often, and only for a query that is to be forwarded.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

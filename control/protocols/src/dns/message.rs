@@ -12,9 +12,9 @@ const MIN_UDP_PAYLOAD: u16 = 512;
 /// The length of the DNS header (RFC 1035, 4.1.1).
 const HEADER_LEN: usize = 12;
 
-/// The flag TC in the header's third byte.
-const TRUNCATED: u8 = 0x02;
-/// An OPT record without options (RFC 6891, 6.1.2).
+/// The TC (truncated) flag in the header's third byte.
+const TRUNCATED_FLAG: u8 = 0x02;
+/// The length of an OPT record without options (RFC 6891, 6.1.2).
 const OPT_LEN: usize = 11;
 
 /// The transport on which a query arrived.
@@ -75,10 +75,6 @@ impl Response {
 
 impl Request {
     /// Parses a client's query.
-    ///
-    /// # Errors
-    ///
-    /// [`InvalidQuery`] if the message is malformed, unsupported or not a query.
     pub fn read(bytes: &[u8], transport: QueryTransport) -> Result<Self, InvalidQuery> {
         let is_answer = bytes.get(2).is_none_or(|flags| flags & 0x80 != 0);
         if bytes.len() < HEADER_LEN || is_answer {
@@ -86,23 +82,23 @@ impl Request {
         }
         let id = u16::from_be_bytes([bytes[0], bytes[1]]);
         let Ok(message) = Message::from_vec(bytes) else {
-            return Err(refused(
+            return Err(rejection(
                 Metadata::new(id, MessageType::Query, OpCode::Query),
                 ResponseCode::FormErr,
             ));
         };
         let Message { metadata, mut queries, edns, .. } = message;
         if metadata.op_code != OpCode::Query {
-            return Err(refused(metadata, ResponseCode::NotImp));
+            return Err(rejection(metadata, ResponseCode::NotImp));
         }
         let (Some(question), true) = (queries.pop(), queries.is_empty()) else {
-            return Err(refused(metadata, ResponseCode::FormErr));
+            return Err(rejection(metadata, ResponseCode::FormErr));
         };
         let max_response_len = match transport {
             QueryTransport::Stream => usize::from(u16::MAX),
             QueryTransport::Datagram(max_len) => {
-                let wanted = edns.as_ref().map_or(MIN_UDP_PAYLOAD, Edns::max_payload);
-                usize::from(wanted.min(max_len).max(MIN_UDP_PAYLOAD))
+                let client_limit = edns.as_ref().map_or(MIN_UDP_PAYLOAD, Edns::max_payload);
+                usize::from(client_limit.min(max_len).max(MIN_UDP_PAYLOAD))
             }
         };
         // Drop the EDNS options: they are unused, and there may be thousands.
@@ -148,27 +144,27 @@ impl Request {
             edns.set_max_payload(MAX_UDP_PAYLOAD).set_dnssec_ok(requested.flags().dnssec_ok);
             edns
         });
-        self.fit(&message, &response).unwrap_or_else(|| error_response(message.metadata))
+        self.encode_records(&message, &response).unwrap_or_else(|| error_response(message.metadata))
     }
 
     fn rejection_code(&self) -> Option<ResponseCode> {
-        let transfers = [RecordType::AXFR, RecordType::IXFR];
+        let xfr_types = [RecordType::AXFR, RecordType::IXFR];
         match self.question.query_class {
             _ if self.edns.as_ref().is_some_and(|edns| edns.version() > 0) => {
                 Some(ResponseCode::BADVERS)
             }
-            DNSClass::IN | DNSClass::ANY if !transfers.contains(&self.question.query_type) => None,
+            DNSClass::IN | DNSClass::ANY if !xfr_types.contains(&self.question.query_type) => None,
             _ => Some(ResponseCode::Refused),
         }
     }
 
     /// Adds the records to an empty message. Many clients use a truncated response, and some cannot
     /// use TCP, so it has as many records as fit.
-    fn fit(&self, empty: &Message, response: &Response) -> Option<Vec<u8>> {
+    fn encode_records(&self, empty: &Message, response: &Response) -> Option<Vec<u8>> {
         let empty = empty.to_vec().ok()?;
         let opt_len = if self.edns.is_some() { OPT_LEN } else { 0 };
-        let (start, opt) = empty.split_at_checked(empty.len().checked_sub(opt_len)?)?;
-        let (header, question) = start.split_at_checked(HEADER_LEN)?;
+        let (head, opt) = empty.split_at_checked(empty.len().checked_sub(opt_len)?)?;
+        let (header, question) = head.split_at_checked(HEADER_LEN)?;
         let mut message = Compressor::new(header, question)?;
         let sections = [&response.answers, &response.authorities, &response.additionals];
         // The length of the message with no record, with one, and so on.
@@ -181,17 +177,17 @@ impl Request {
             }
             lengths.push(message.bytes.len());
         }
-        let (fitting, [answers, authorities, additionals]) =
+        let (fitting_count, [answers, authorities, additionals]) =
             (lengths.len() - 1, sections.map(Vec::len));
         let mut bytes = message.bytes;
-        let mut counts = if fitting == answers + authorities + additionals {
+        let mut counts = if fitting_count == answers + authorities + additionals {
             [answers, authorities, additionals]
-        } else if fitting >= answers + authorities {
+        } else if fitting_count >= answers + authorities {
             // Additional records are optional (RFC 2181, 9).
             [answers, authorities, 0]
         } else {
-            bytes[2] |= TRUNCATED;
-            [answers.min(fitting), 0, 0]
+            bytes[2] |= TRUNCATED_FLAG;
+            [answers.min(fitting_count), 0, 0]
         };
         bytes.truncate(lengths[counts.iter().sum::<usize>()]);
         bytes.extend(opt);
@@ -203,7 +199,7 @@ impl Request {
     }
 }
 
-fn refused(mut metadata: Metadata, code: ResponseCode) -> InvalidQuery {
+fn rejection(mut metadata: Metadata, code: ResponseCode) -> InvalidQuery {
     metadata.response_code = code;
     InvalidQuery::Refused(error_response(metadata))
 }

@@ -127,10 +127,6 @@ pub struct DnsServer {
 impl DnsServer {
     /// Starts the DNS thread with empty zones. `host` wakes the host stack, which gets the returned
     /// end of the gateway channel.
-    ///
-    /// # Errors
-    ///
-    /// If the thread or its descriptors cannot be created.
     pub fn start(host: Arc<Bell>) -> io::Result<(Self, DnsClientEnd)> {
         let poll = Poll::new()?;
         let bell: Arc<Bell> = Arc::new(Doorbell::new(Waker::new(poll.registry(), WAKER)?));

@@ -61,8 +61,8 @@ impl NetnsListeners {
     }
 
     /// Opens listeners in new containers, and closes those of removed ones, since a socket keeps
-    /// its namespace alive. `open` holds the listeners by numbers from `number`. Returns the new
-    /// numbers.
+    /// its namespace alive. `open` has the listeners by number, and `number` allocates one. Returns
+    /// the numbers of the new listeners.
     pub(super) fn scan(
         &mut self,
         helper: &PrivilegedHelper,
@@ -73,32 +73,32 @@ impl NetnsListeners {
     ) -> Vec<usize> {
         let started = Instant::now();
         let paths: Vec<String> = self.endpoints_by_netns.keys().cloned().collect();
-        let found = helper.ask(move || identities(&paths)).unwrap_or_default();
-        let is_complete = found.iter().all(Result::is_ok);
-        let existing = self.existing_namespaces(found, zones);
-        let gone: HashSet<usize> = self
+        let netns_ids = helper.ask(move || identities(&paths)).unwrap_or_default();
+        let is_complete = netns_ids.iter().all(Result::is_ok);
+        let namespaces = self.existing_namespaces(netns_ids, zones);
+        let closed_numbers: HashSet<usize> = self
             .listeners
             .iter()
-            .filter(|(id, _)| !existing.contains_key(id))
+            .filter(|(id, _)| !namespaces.contains_key(id))
             .map(|(_, listener)| *listener)
             .collect();
-        self.listeners.retain(|_, listener| !gone.contains(listener));
-        open.retain(|listener, _| !gone.contains(listener));
+        self.listeners.retain(|_, listener| !closed_numbers.contains(listener));
+        open.retain(|listener, _| !closed_numbers.contains(listener));
         self.failed
-            .retain(|id, since| existing.contains_key(id) && now < *since + BIND_RETRY_INTERVAL);
-        let mut new = Vec::new();
-        for (id, (path, scope)) in existing {
+            .retain(|id, since| namespaces.contains_key(id) && now < *since + BIND_RETRY_INTERVAL);
+        let mut new_numbers = Vec::new();
+        for (id, (path, scope)) in namespaces {
             if let Some(listener) =
                 self.listeners.get(&id).and_then(|listener| open.get_mut(listener))
             {
                 listener.scope = scope;
-            } else if new.len() < MAX_OPENS_PER_SCAN && !self.failed.contains_key(&id) {
+            } else if new_numbers.len() < MAX_OPENS_PER_SCAN && !self.failed.contains_key(&id) {
                 match NetnsListener::open(helper, &path, scope) {
                     Ok(listener) => {
                         let number = number();
                         self.listeners.insert(id, number);
                         open.insert(number, listener);
-                        new.push(number);
+                        new_numbers.push(number);
                     }
                     Err(error) => {
                         tracing::debug!(
@@ -111,13 +111,13 @@ impl NetnsListeners {
                 }
             }
         }
-        let wait = match new.len() {
+        let interval = match new_numbers.len() {
             MAX_OPENS_PER_SCAN => Duration::ZERO,
             0 if is_complete => IDLE_SCAN_INTERVAL,
             _ => SCAN_INTERVAL,
         };
-        self.due = now + wait.max(pause_after(started.elapsed()));
-        new
+        self.due = now + interval.max(pause_after(started.elapsed()));
+        new_numbers
     }
 
     /// The existing namespaces, each with a name or path and its networks. It excludes heddle's
@@ -127,25 +127,25 @@ impl NetnsListeners {
         identities: Vec<Result<Option<Identity>, netns::Error>>,
         zones: &Zones,
     ) -> HashMap<Identity, (String, Vec<SegmentId>)> {
-        let mut existing: HashMap<Identity, (String, Vec<SegmentId>)> = HashMap::new();
-        let mut disabled = HashSet::new();
+        let mut namespaces: HashMap<Identity, (String, Vec<SegmentId>)> = HashMap::new();
+        let mut disabled_ids = HashSet::new();
         for ((path, endpoints), id) in self.endpoints_by_netns.iter().zip(identities) {
             let Ok(Some(id)) = id else { continue };
-            let (_, scope) = existing.entry(id).or_insert_with(|| (path.clone(), Vec::new()));
+            let (_, scope) = namespaces.entry(id).or_insert_with(|| (path.clone(), Vec::new()));
             for segment in endpoints.values() {
                 let Some(network) = zones.network(*segment) else { continue };
                 if !network.spec.dns.loopback {
-                    disabled.insert(id);
+                    disabled_ids.insert(id);
                 }
                 if !scope.contains(segment) {
                     scope.push(*segment);
                 }
             }
         }
-        existing.retain(|id, (_, scope)| !scope.is_empty() && !disabled.contains(id));
+        namespaces.retain(|id, (_, scope)| !scope.is_empty() && !disabled_ids.contains(id));
         let name = |segment: &SegmentId| zones.network(*segment).map(|network| &network.spec.name);
-        existing.values_mut().for_each(|(_, scope)| scope.sort_by_key(name));
-        existing
+        namespaces.values_mut().for_each(|(_, scope)| scope.sort_by_key(name));
+        namespaces
     }
 
     fn add(&mut self, endpoint: &Endpoint) {

@@ -20,12 +20,12 @@ use smoltcp::wire::{
 };
 
 /// The address of Docker's embedded resolver.
-const ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
+const RESOLVER_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
 const BACKLOG: i32 = 1024;
 /// Bytes of queries that may wait in one container, as the kernel counts them.
 /// The kernel's default of 208 KiB loses part of a burst of 200 queries.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
-const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
+const SOCKET_FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 
 pub(super) struct NetnsSockets {
     /// Receives queries; [`NetnsSockets::send_to`] sends the responses.
@@ -54,8 +54,9 @@ impl NetnsSockets {
     /// Sends a response from 127.0.0.11:53.
     pub(super) fn send_to(&self, message: &[u8], client: SocketAddr) -> io::Result<usize> {
         match (&self.redirect, client) {
-            (Some((_, raw)), SocketAddr::V4(client)) => {
-                Ok(net::sendto(raw, &packet(message, client), SendFlags::empty(), &client)?)
+            (Some((_, raw_fd)), SocketAddr::V4(client)) => {
+                let packet = response_packet(message, client);
+                Ok(net::sendto(raw_fd, &packet, SendFlags::empty(), &client)?)
             }
             _ => self.datagrams.send_to(message, client),
         }
@@ -63,16 +64,20 @@ impl NetnsSockets {
 
     fn redirected(netns: &Netns) -> io::Result<Self> {
         let sockets = Self::bind(0)?;
-        let raw =
-            net::socket_with(AddressFamily::INET, SocketType::RAW, FLAGS, Some(ipproto::RAW))?;
+        let raw_fd = net::socket_with(
+            AddressFamily::INET,
+            SocketType::RAW,
+            SOCKET_FLAGS,
+            Some(ipproto::RAW),
+        )?;
         let (udp, tcp) = (sockets.datagrams.as_fd(), sockets.listener.as_fd());
-        let redirect = Redirect::attach(netns, ADDRESS, udp, tcp)?;
-        Ok(Self { redirect: Some((redirect, raw)), ..sockets })
+        let redirect = Redirect::attach(netns, RESOLVER_ADDRESS, udp, tcp)?;
+        Ok(Self { redirect: Some((redirect, raw_fd)), ..sockets })
     }
 
     fn on_port_53(cause: &io::Error) -> io::Result<Self> {
         static WARNING: Once = Once::new();
-        let sockets = Self::bind(ADDRESS.port())?;
+        let sockets = Self::bind(RESOLVER_ADDRESS.port())?;
         WARNING.call_once(|| {
             tracing::warn!(
                 error = %cause,
@@ -84,7 +89,8 @@ impl NetnsSockets {
     }
 
     fn bind(port: u16) -> io::Result<Self> {
-        let (udp, tcp) = (bound(SocketType::DGRAM, port)?, bound(SocketType::STREAM, port)?);
+        let (udp, tcp) =
+            (bind_socket(SocketType::DGRAM, port)?, bind_socket(SocketType::STREAM, port)?);
         // On failure the default size remains, which only loses bursts.
         let _ = sockopt::set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES);
         net::listen(&tcp, BACKLOG)?;
@@ -93,26 +99,26 @@ impl NetnsSockets {
     }
 }
 
-fn bound(kind: SocketType, port: u16) -> io::Result<OwnedFd> {
-    let socket = net::socket_with(AddressFamily::INET, kind, FLAGS, None)?;
+fn bind_socket(kind: SocketType, port: u16) -> io::Result<OwnedFd> {
+    let socket = net::socket_with(AddressFamily::INET, kind, SOCKET_FLAGS, None)?;
     // Accepted connections have port 53 and inherit this, so they do not block a new listener.
     sockopt::set_socket_reuseaddr(&socket, kind == SocketType::STREAM)?;
     // During a hot restart both processes bind a fixed port.
     sockopt::set_socket_reuseport(&socket, port != 0)?;
-    net::bind(&socket, &SocketAddrV4::new(*ADDRESS.ip(), port))?;
+    net::bind(&socket, &SocketAddrV4::new(*RESOLVER_ADDRESS.ip(), port))?;
     Ok(socket)
 }
 
 /// The IPv4 packet of a response. `message` is at most the EDNS payload size.
-fn packet(message: &[u8], client: SocketAddrV4) -> Vec<u8> {
+fn response_packet(message: &[u8], client: SocketAddrV4) -> Vec<u8> {
     let (src_addr, dst_addr, checksums) =
-        (*ADDRESS.ip(), *client.ip(), ChecksumCapabilities::default());
+        (*RESOLVER_ADDRESS.ip(), *client.ip(), ChecksumCapabilities::default());
     let payload_len = UDP_HEADER_LEN + message.len();
     let mut bytes = vec![0; IPV4_HEADER_LEN + payload_len];
     let mut ip = Ipv4Packet::new_unchecked(&mut bytes[..]);
     Ipv4Repr { src_addr, dst_addr, next_header: IpProtocol::Udp, payload_len, hop_limit: 64 }
         .emit(&mut ip, &checksums);
-    UdpRepr { src_port: ADDRESS.port(), dst_port: client.port() }.emit(
+    UdpRepr { src_port: RESOLVER_ADDRESS.port(), dst_port: client.port() }.emit(
         &mut UdpPacket::new_unchecked(ip.payload_mut()),
         &src_addr.into(),
         &dst_addr.into(),

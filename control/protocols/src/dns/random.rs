@@ -18,8 +18,8 @@ impl RandomPool {
         if self.used + 2 > self.bytes.len() {
             // This fails only before the kernel's entropy pool is initialised, long before heddle
             // starts.
-            let filled = getrandom(&mut self.bytes[..], GetRandomFlags::empty());
-            debug_assert!(filled.is_ok(), "{filled:?}");
+            let result = getrandom(&mut self.bytes[..], GetRandomFlags::empty());
+            debug_assert!(result.is_ok(), "{result:?}");
             self.used = 0;
         }
         let number = u16::from_ne_bytes([self.bytes[self.used], self.bytes[self.used + 1]]);

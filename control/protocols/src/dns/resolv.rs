@@ -76,14 +76,14 @@ impl ResolvConf {
     }
 
     pub(super) fn parse_with(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> Self {
-        let (mut servers, mut unusable, mut valid) = (Vec::new(), Vec::new(), 0);
+        let (mut servers, mut unusable, mut valid_count) = (Vec::new(), Vec::new(), 0);
         // Not `lines`: glibc takes a carriage return as part of the address.
         for (number, line) in (1..).zip(text.split('\n')) {
             let Some(server) = parse_line(line, &index_of) else { continue };
-            valid += usize::from(server.is_ok());
+            valid_count += usize::from(server.is_ok());
             let fault = match server {
                 Err(fault) => fault,
-                Ok(_) if valid > MAX_NAMESERVERS => LineFault::OverLimit,
+                Ok(_) if valid_count > MAX_NAMESERVERS => LineFault::OverLimit,
                 Ok(server) if lacks_zone(server) => LineFault::InvalidZone,
                 Ok(server) => {
                     servers.push(server);
@@ -93,8 +93,8 @@ impl ResolvConf {
             let text = line.chars().take(MAX_QUOTED_CHARS).collect();
             unusable.push(UnusableLine { number, text, fault });
         }
-        if valid == 0 {
-            servers.push((Ipv4Addr::LOCALHOST, PORT).into());
+        if valid_count == 0 {
+            servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
         }
         Self { servers, unusable }
     }
@@ -147,7 +147,7 @@ fn parse_line(
         return Some(Err(LineFault::Indented));
     }
     let word = words.next().unwrap_or_default();
-    let ipv4 = parse_ipv4(word).map(|address| SocketAddr::from((address, PORT)));
+    let ipv4 = parse_ipv4(word).map(|address| SocketAddr::from((address, DNS_PORT)));
     Some(ipv4.or_else(|| parse_ipv6(word, index_of)).ok_or(LineFault::InvalidAddress))
 }
 
@@ -155,9 +155,9 @@ fn parse_line(
 /// remaining bytes.
 fn parse_ipv4(word: &str) -> Option<Ipv4Addr> {
     let numbers: Vec<u32> = word.split('.').map(parse_c_integer).collect::<Option<_>>()?;
-    let (last, leading) = numbers.split_last().filter(|_| numbers.len() <= 4)?;
-    let mut octets = last.to_be_bytes();
-    for (octet, number) in octets.iter_mut().zip(leading) {
+    let (last_number, leading_numbers) = numbers.split_last().filter(|_| numbers.len() <= 4)?;
+    let mut octets = last_number.to_be_bytes();
+    for (octet, number) in octets.iter_mut().zip(leading_numbers) {
         *octet = u8::try_from(*number).ok().filter(|_| *octet == 0)?;
     }
     Some(octets.into())
@@ -177,9 +177,10 @@ fn parse_c_integer(text: &str) -> Option<u32> {
 fn parse_ipv6(word: &str, index_of: impl Fn(&str) -> Option<u32>) -> Option<SocketAddr> {
     let (address, zone) = word.split_once('%').unwrap_or((word, ""));
     let address: Ipv6Addr = address.parse().ok()?;
-    let index = || zone.parse().ok().filter(|_| !zone.starts_with('+'));
-    let scope = address.is_unicast_link_local().then(|| index_of(zone).or_else(index)).flatten();
-    Some(SocketAddrV6::new(address, PORT, 0, scope.unwrap_or(0)).into())
+    let numeric_zone = || zone.parse().ok().filter(|_| !zone.starts_with('+'));
+    let scope =
+        address.is_unicast_link_local().then(|| index_of(zone).or_else(numeric_zone)).flatten();
+    Some(SocketAddrV6::new(address, DNS_PORT, 0, scope.unwrap_or(0)).into())
 }
 
 fn lacks_zone(server: SocketAddr) -> bool {
@@ -198,7 +199,7 @@ fn is_persistent(error: &io::Error) -> bool {
 }
 
 const KEYWORD: &str = "nameserver";
-const PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 /// `MAXNS` in glibc's `resolv.h`.
 const MAX_NAMESERVERS: usize = 3;
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);

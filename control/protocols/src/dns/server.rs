@@ -128,17 +128,16 @@ impl Server {
         while self.running {
             let now = origin.elapsed();
             let mut busy = self.poll_once(now);
-            let asleep = bell.prepare();
-            // Check again after announcing the sleep: earlier work is found here, later work rings
-            // the bell.
+            let sleep_guard = bell.prepare();
+            // Poll again after setting the sleep flag: work that is queued later wakes this thread.
             busy = busy || self.poll_once(now);
             let poll_timeout = if busy { Some(Duration::ZERO) } else { self.poll_timeout(now) };
             // Treat an interrupted poll as one without events.
             let _ = self.poll.poll(&mut events, poll_timeout);
-            drop(asleep);
+            drop(sleep_guard);
             let now = origin.elapsed();
-            let ready: Vec<Token> = events.iter().map(|event| event.token()).collect();
-            for token in std::mem::take(&mut self.backlog).into_iter().chain(ready) {
+            let ready_tokens: Vec<Token> = events.iter().map(|event| event.token()).collect();
+            for token in std::mem::take(&mut self.backlog).into_iter().chain(ready_tokens) {
                 self.handle_event(token, now);
             }
         }
@@ -168,29 +167,24 @@ impl Server {
     }
 
     fn run_timers(&mut self, now: Duration) {
-        for due in self.forwarder.tend(now) {
-            match due {
+        for timer in self.forwarder.tend(now) {
+            match timer {
                 QueryTimer::Again(query_id) => self.send(query_id, None),
-                QueryTimer::Over(query_id, waiting) => {
+                QueryTimer::Over(query_id, waiters) => {
                     self.sockets.close(query_id);
                     self.counters.failed.add(1);
-                    self.reply_to_all(waiting, &Response::of(ResponseCode::ServFail));
+                    self.reply_to_all(waiters, &Response::of(ResponseCode::ServFail));
                 }
             }
         }
         if self.netns_listeners.due().is_some_and(|due| due <= now) {
             let last_socket = &mut self.last_socket;
-            let number = || {
+            let next_number = || {
                 *last_socket += 1;
                 *last_socket
             };
-            for container in self.netns_listeners.scan(
-                &self.helper,
-                &self.zones,
-                &mut self.listeners,
-                number,
-                now,
-            ) {
+            let (helper, zones, listeners) = (&self.helper, &self.zones, &mut self.listeners);
+            for container in self.netns_listeners.scan(helper, zones, listeners, next_number, now) {
                 self.register_listener(container);
             }
             self.expire_connections(now);
@@ -207,11 +201,11 @@ impl Server {
         let Some(container) = self.listeners.get_mut(&number) else { return };
         let (registry, readable) = (self.poll.registry(), Interest::READABLE);
         let datagrams = Kind::Datagrams.token(number);
-        let registered = registry.register(&mut container.sockets.datagrams, datagrams, readable);
+        let result = registry.register(&mut container.sockets.datagrams, datagrams, readable);
         let listener = Kind::Listener.token(number);
-        let registered =
-            registered.and(registry.register(&mut container.sockets.listener, listener, readable));
-        if let Err(error) = registered {
+        let result =
+            result.and(registry.register(&mut container.sockets.listener, listener, readable));
+        if let Err(error) = result {
             tracing::warn!(
                 %error,
                 "cannot poll a container's DNS sockets; its queries will not be answered"
@@ -223,13 +217,13 @@ impl Server {
         if token == WAKER {
             return;
         }
-        let more = match Kind::of(token) {
+        let has_more = match Kind::of(token) {
             (Kind::Datagrams, container) => self.read_datagrams(container, now),
             (Kind::Listener, container) => self.accept(container, now),
             (Kind::Connection, connection) => self.read_connection(connection, now),
             (Kind::Upstream, socket) => self.read_upstream(socket, now),
         };
-        if more {
+        if has_more {
             self.backlog.push(token);
         }
     }
@@ -239,20 +233,14 @@ impl Server {
         let mut bytes = [0; 4096];
         for _ in 0..POLL_BUDGET {
             let Some(container) = self.listeners.get(&number) else { return false };
-            let Ok((length, from)) = container.sockets.datagrams.recv_from(&mut bytes) else {
+            let Ok((length, client)) = container.sockets.datagrams.recv_from(&mut bytes) else {
                 return false;
             };
             let scope = container.scope.clone();
-            let to = Recipient::Datagram(number, from);
+            let to = Recipient::Datagram(number, client);
             let transport = QueryTransport::Datagram(MAX_UDP_PAYLOAD);
-            self.handle_query(
-                &bytes[..length],
-                transport,
-                &scope,
-                ClientKey::Container(number),
-                to,
-                now,
-            );
+            let client_key = ClientKey::Container(number);
+            self.handle_query(&bytes[..length], transport, &scope, client_key, to, now);
         }
         true
     }
@@ -294,9 +282,9 @@ impl Server {
                 return;
             }
         };
-        let authoritative =
+        let local_response =
             answer(&self.zones, scope, &request.question, &mut || self.random.next());
-        if let Some(response) = authoritative {
+        if let Some(response) = local_response {
             self.counters.own.add(1);
             return self.reply(to, request.respond(response));
         }
@@ -318,15 +306,15 @@ impl Server {
         self.forward(upstreams, request, client_key, to, now);
     }
 
-    fn reply_to_all(&mut self, waiting: Vec<PendingRequest>, response: &Response) {
-        for PendingRequest { request, to } in waiting {
+    fn reply_to_all(&mut self, waiters: Vec<PendingRequest>, response: &Response) {
+        for PendingRequest { request, to } in waiters {
             self.reply(to, request.respond(response.clone()));
         }
         self.dns_channel.answers.ring();
     }
 
     fn reply(&mut self, to: Recipient, message: Vec<u8>) {
-        let sent = match to {
+        let is_sent = match to {
             Recipient::Gateway(visitor) => {
                 self.dns_channel.answers.push(GatewayMessage { visitor, message }).is_ok()
             }
@@ -337,7 +325,7 @@ impl Server {
             }
             Recipient::Connection(connection) => self.write_connection(connection, &message),
         };
-        if !sent {
+        if !is_sent {
             self.counters.lost.add(1);
         }
     }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mio::net::TcpStream;
 
-const READ_CHUNK: usize = 4096;
-/// Reads before other sockets are polled.
+const READ_CHUNK_BYTES: usize = 4096;
+/// The maximum number of reads before other sockets are polled.
 const MAX_READS: usize = 16;
-/// Bytes buffered for a peer that does not read.
+/// The maximum number of bytes buffered for a peer that does not read.
 const MAX_UNSENT_BYTES: usize = 256 << 10;
 
 /// Splits received bytes into length-prefixed messages.
@@ -64,7 +64,7 @@ impl DnsConnection {
 
     /// The complete messages received, and whether there may be more.
     pub(super) fn read(&mut self) -> io::Result<(Vec<Vec<u8>>, bool)> {
-        let (mut chunk, mut messages) = ([0; READ_CHUNK], Vec::new());
+        let (mut chunk, mut messages) = ([0; READ_CHUNK_BYTES], Vec::new());
         for _ in 0..MAX_READS {
             match self.stream.read(&mut chunk) {
                 Ok(0) => {

@@ -38,21 +38,21 @@ impl Sockets {
         registry: &Registry,
         token: impl FnOnce() -> (usize, Token),
     ) -> io::Result<()> {
-        let mut datagrams = None;
+        let mut udp_socket = None;
         for socket in self.sockets_of(key) {
             match socket {
                 Socket::Stream(_) => return Ok(()),
-                Socket::Datagrams(socket) => datagrams = Some(socket),
+                Socket::Datagrams(socket) => udp_socket = Some(socket),
             }
         }
-        if let Some(socket) = datagrams {
+        if let Some(socket) = udp_socket {
             return socket.send(message).map(drop);
         }
-        let any = match address {
+        let local_address = match address {
             SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
             SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
         };
-        let mut socket = UdpSocket::bind(any)?;
+        let mut socket = UdpSocket::bind(local_address)?;
         // After `connect`, the kernel drops datagrams from other sources.
         socket.connect(address)?;
         let (number, token) = token();
@@ -85,17 +85,17 @@ impl Sockets {
     /// The messages received on a socket, and whether it is TCP; `None` if it is closed.
     pub(super) fn read(&mut self, number: usize) -> Option<(UpstreamKey, UpstreamRead)> {
         let (key, socket) = self.open.get_mut(&number)?;
-        let received = match socket {
+        let result = match socket {
             Socket::Datagrams(socket) => receive(socket).map(|messages| (messages, false)),
             Socket::Stream(connection) => {
-                let read = connection.flush().and_then(|()| connection.read());
-                read.and_then(|(messages, _)| match &messages[..] {
+                let read_result = connection.flush().and_then(|()| connection.read());
+                read_result.and_then(|(messages, _)| match &messages[..] {
                     [] if connection.has_eof() => Err(ErrorKind::UnexpectedEof.into()),
                     _ => Ok((messages, true)),
                 })
             }
         };
-        Some((*key, received))
+        Some((*key, result))
     }
 
     pub(super) fn contains(&self, key: UpstreamKey) -> bool {
@@ -110,8 +110,8 @@ impl Sockets {
 
     fn sockets_of(&self, key: UpstreamKey) -> impl Iterator<Item = &Socket> {
         let numbers = self.by_query.get(&key.0).into_iter().flatten();
-        let open = numbers.filter_map(|number| self.open.get(number));
-        open.filter(move |(other, _)| *other == key).map(|(_, socket)| socket)
+        let sockets = numbers.filter_map(|number| self.open.get(number));
+        sockets.filter(move |(socket_key, _)| *socket_key == key).map(|(_, socket)| socket)
     }
 
     fn insert(&mut self, number: usize, key: UpstreamKey, socket: Socket) {

@@ -67,9 +67,9 @@ impl Zones {
         let services = model.services.values().cloned().map(Change::ServiceAdded);
         let endpoints = model.endpoints.values().cloned().map(Change::EndpointAdded);
         let remotes = model.remotes.values().cloned().map(Change::RemoteAdded);
-        let all = networks.chain(services).chain(endpoints).chain(remotes);
+        let changes = networks.chain(services).chain(endpoints).chain(remotes);
         let mut zones = Self::default();
-        zones.follow(all, model.clone());
+        zones.follow(changes, model.clone());
         zones
     }
 
@@ -99,7 +99,7 @@ impl Zones {
     /// that its suffix names.
     pub fn find(&self, scope: &[SegmentId], name: &str) -> Option<NameMatch<'_>> {
         let zones = || scope.iter().filter_map(|segment| self.zones.get(segment));
-        let found = zones().find_map(|zone| zone.find(name)).or_else(|| {
+        let entry = zones().find_map(|zone| zone.find(name)).or_else(|| {
             zones().find_map(|zone| {
                 let network = &zone.network.as_ref()?.spec.name;
                 let (prefix, suffix) =
@@ -109,7 +109,7 @@ impl Zones {
                 zone.find(prefix)
             })
         });
-        found.map(|(owners, is_tasks)| NameMatch { model: &self.model, owners, is_tasks })
+        entry.map(|(owners, is_tasks)| NameMatch { model: &self.model, owners, is_tasks })
     }
 
     /// The reverse lookup of an address in `scope`, as `name.network`.
@@ -126,16 +126,16 @@ impl Zones {
     /// network has no parent.
     pub fn owns(&self, scope: &[SegmentId], address: IpAddr) -> bool {
         let networks = scope.iter().filter_map(|segment| self.network(*segment));
-        let mut local = networks.filter(|network| network.spec.parent.is_none());
-        local.any(|network| network.spec.subnet_of(address).is_some())
+        let mut owned_networks = networks.filter(|network| network.spec.parent.is_none());
+        owned_networks.any(|network| network.spec.subnet_of(address).is_some())
     }
 
     /// The upstream resolvers of the first network in `scope` that is not internal and has any.
     /// `None` disables forwarding; `Some(None)` selects the host's resolvers.
     pub fn upstreams(&self, scope: &[SegmentId]) -> Option<Option<Arc<[SocketAddr]>>> {
         let networks = scope.iter().filter_map(|segment| self.network(*segment));
-        let external = networks.filter(|network| !network.spec.internal);
-        let mut upstreams = external.map(|network| network.spec.dns.upstreams.clone());
+        let egress_networks = networks.filter(|network| !network.spec.internal);
+        let mut upstreams = egress_networks.map(|network| network.spec.dns.upstreams.clone());
         upstreams
             .find(|configured| configured.as_ref().is_none_or(|configured| !configured.is_empty()))
     }
@@ -144,18 +144,18 @@ impl Zones {
     #[cfg(any(test, feature = "testing"))]
     pub fn print(&self) -> Vec<String> {
         let hosts = self.hosts.iter().map(|host| format!("{host:?}"));
-        let mut all: Vec<String> = hosts.collect();
+        let mut lines: Vec<String> = hosts.collect();
         for (segment, Zone { network, names, vips }) in &self.zones {
-            all.push(format!("{segment:?} {network:?}"));
-            all.extend(vips.iter().map(|vip| format!("{segment:?} {vip:?}")));
+            lines.push(format!("{segment:?} {network:?}"));
+            lines.extend(vips.iter().map(|vip| format!("{segment:?} {vip:?}")));
             for (name, owners) in names {
                 let mut owners: Vec<_> = owners.iter().map(|owner| format!("{owner:?}")).collect();
                 owners.sort_unstable();
-                all.push(format!("{segment:?} {name} {owners:?}"));
+                lines.push(format!("{segment:?} {name} {owners:?}"));
             }
         }
-        all.sort_unstable();
-        all
+        lines.sort_unstable();
+        lines
     }
 
     fn apply(&mut self, change: Change) {
@@ -282,9 +282,9 @@ impl NameMatch<'_> {
         }
         // A backend's port corresponds to the first port of the range.
         let offset = port - listener.port;
-        let named =
+        let named_backends =
             backends(self.model, service, listener.port).filter(|backend| backend.target.is_some());
-        named
+        named_backends
             .map(|backend| SrvTarget { port: backend.port.saturating_add(offset), ..backend })
             .collect()
     }
@@ -304,8 +304,8 @@ pub fn list(model: &Model) -> impl Iterator<Item = (String, String, Vec<IpAddr>)
     let services = model.services.values().cloned().map(NameOwner::Service);
     let endpoints = model.members().cloned().map(NameOwner::Endpoint);
     let remotes = model.remotes.values().cloned().map(NameOwner::Remote);
-    let named = services.chain(endpoints).chain(remotes);
-    named.filter(|owner| owner.segment() != SegmentId::NONE).flat_map(move |owner| {
+    let all_owners = services.chain(endpoints).chain(remotes);
+    all_owners.filter(|owner| owner.segment() != SegmentId::NONE).flat_map(move |owner| {
         let owners = std::slice::from_ref(&owner);
         let addresses = NameMatch { model, owners, is_tasks: false }.addresses();
         let network = owner.network().to_owned();
@@ -319,16 +319,16 @@ fn backends<'m>(
     service: &'m Service,
     port: u16,
 ) -> impl Iterator<Item = SrvTarget> {
-    let all = model.weighted_backends(service);
-    let serving = all
+    let backends = model.weighted_backends(service);
+    let active_backends = backends
         .filter(|(_, eligibility, weight)| *eligibility == BackendEligibility::All && *weight > 0);
-    serving.filter_map(move |(backend, _, weight)| {
+    active_backends.filter_map(move |(backend, _, weight)| {
         let resolve = |v4| Some(model.backend(service.segment, &backend.place, (v4, port))?.0);
         let sockets: Vec<SocketAddr> = [true, false].into_iter().filter_map(resolve).collect();
-        let first = sockets.first()?;
-        let target = endpoint_name(model, service.segment, first.ip()).map(str::to_owned);
+        let first_socket = sockets.first()?;
+        let target = endpoint_name(model, service.segment, first_socket.ip()).map(str::to_owned);
         let addresses = sockets.iter().map(SocketAddr::ip).collect();
-        Some(SrvTarget { target, addresses, port: first.port(), weight })
+        Some(SrvTarget { target, addresses, port: first_socket.port(), weight })
     })
 }
 

@@ -38,8 +38,9 @@ impl RiseFall {
     /// Records that a check starts now. The next one is a whole number of intervals after the one
     /// that was due.
     pub fn ask(&mut self, now: Duration) {
-        let missed = now.saturating_sub(self.due).as_nanos() / self.interval.as_nanos().max(1);
-        let intervals = u32::try_from(missed).unwrap_or(u32::MAX - 1) + 1;
+        let missed_intervals =
+            now.saturating_sub(self.due).as_nanos() / self.interval.as_nanos().max(1);
+        let intervals = u32::try_from(missed_intervals).unwrap_or(u32::MAX - 1) + 1;
         self.due = self.due.saturating_add(self.interval.saturating_mul(intervals));
     }
 
@@ -85,8 +86,8 @@ mod tests {
             for (index, result) in results.iter().enumerate() {
                 state.hear(*result);
                 let streak = results[..=index].iter().rev().take_while(|other| *other == result).count();
-                let needed = if *result { rise } else { fall };
-                if streak >= usize::try_from(needed).unwrap() {
+                let threshold = if *result { rise } else { fall };
+                if streak >= usize::try_from(threshold).unwrap() {
                     is_up = *result;
                 }
                 prop_assert_eq!(state.is_up(), is_up);
@@ -101,13 +102,13 @@ mod tests {
         ) {
             let interval = Duration::from_secs(2);
             let mut state = RiseFall::new(&rule(2, 3), true, seed, Duration::ZERO);
-            let first = state.due();
-            prop_assert!(first <= interval);
+            let first_due = state.due();
+            prop_assert!(first_due <= interval);
             for wait in waits {
                 let now = state.due() + Duration::from_millis(wait);
                 state.ask(now);
                 prop_assert!(state.due() > now && state.due() <= now + interval);
-                prop_assert_eq!((state.due() - first).as_nanos() % interval.as_nanos(), 0);
+                prop_assert_eq!((state.due() - first_due).as_nanos() % interval.as_nanos(), 0);
             }
         }
     }

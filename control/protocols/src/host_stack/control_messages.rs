@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use dataplane::drops::{BAD_OFFLOAD, HANDOFF_FULL, NO_HOST_STACK, Reason};
+use dataplane::drops::{BAD_OFFLOAD, NO_HOST_STACK, Reason};
 use dataplane::engine::{Punted, WorkerMessage};
 use dataplane::ids::PortId;
 use dataplane::memory::Packet;
@@ -61,7 +61,7 @@ struct EventSender<T> {
     notify: Arc<Notify>,
 }
 
-/// The control thread's end of that ring.
+/// The control thread's end of the ring for one kind of message.
 #[derive(Debug)]
 pub(super) struct EventReceiver<T> {
     ring: Consumer<T>,
@@ -135,10 +135,10 @@ pub(super) struct Outbox(VecDeque<Outgoing>);
 impl Outbox {
     /// Queues frames. The error is the number that did not fit.
     pub(super) fn push(&mut self, frames: Vec<Outgoing>) -> Result<(), usize> {
-        let room = OUTBOX_CAPACITY - self.0.len().min(OUTBOX_CAPACITY);
-        let lost = frames.len().saturating_sub(room);
-        self.0.extend(frames.into_iter().take(room));
-        if lost == 0 { Ok(()) } else { Err(lost) }
+        let free_slots = OUTBOX_CAPACITY - self.0.len().min(OUTBOX_CAPACITY);
+        let dropped_count = frames.len().saturating_sub(free_slots);
+        self.0.extend(frames.into_iter().take(free_slots));
+        if dropped_count == 0 { Ok(()) } else { Err(dropped_count) }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -151,7 +151,7 @@ impl Outbox {
 
     /// Sends as many frames as fit. Returns whether it sent any.
     pub(super) fn send(&mut self, output: &mut StackOutput) -> bool {
-        let before = self.0.len();
+        let queued_count = self.0.len();
         while output.has_room()
             && let Some(Outgoing { host, to, frame }) = self.0.pop_front()
         {
@@ -162,8 +162,6 @@ impl Outbox {
             };
             output.push(message);
         }
-        self.0.len() < before
+        self.0.len() < queued_count
     }
 }
-
-pub(super) const OUTBOX_FULL: Reason = HANDOFF_FULL;

@@ -30,7 +30,7 @@ pub(super) struct FrameInfo {
 pub(super) fn inspect(config: &GatewayConfig, frame: &[u8]) -> Option<FrameInfo> {
     let ethernet = EthernetFrame::new_checked(frame).ok()?;
     let mac = ethernet.src_addr();
-    let (address, class, to) = match ethernet.ethertype() {
+    let (address, class, target) = match ethernet.ethertype() {
         EthernetProtocol::Arp => {
             ArpPacket::new_checked(ethernet.payload()).ok()?;
             (None, Class::Neighbor, None)
@@ -39,13 +39,14 @@ pub(super) fn inspect(config: &GatewayConfig, frame: &[u8]) -> Option<FrameInfo>
         EthernetProtocol::Ipv6 => inspect_ipv6(ethernet.payload())?,
         EthernetProtocol::Unknown(_) => return None,
     };
-    let answerable = address.is_none_or(|address| is_on_link(config, address));
-    let syn_port = to.filter(|_| class == Class::Tcp).and_then(|(_, segment)| syn_port(segment));
-    let (class, local) = match to {
-        Some((to, payload)) => destination(class, to, payload),
+    let is_valid = address.is_none_or(|address| is_on_link(config, address));
+    let syn_port =
+        target.filter(|_| class == Class::Tcp).and_then(|(_, segment)| syn_port(segment));
+    let (class, local) = match target {
+        Some((target, payload)) => destination(class, target, payload),
         None => (class, None),
     };
-    (mac.is_unicast() && answerable).then_some(FrameInfo { mac, address, class, local, syn_port })
+    (mac.is_unicast() && is_valid).then_some(FrameInfo { mac, address, class, local, syn_port })
 }
 
 fn syn_port(segment: &[u8]) -> Option<u16> {
@@ -68,14 +69,14 @@ type Inspected<'p> = (Option<IpAddr>, Class, Option<(IpAddr, &'p [u8])>);
 
 fn inspect_ipv4(packet: &[u8]) -> Option<Inspected<'_>> {
     let ip = Ipv4Packet::new_checked(packet).ok()?;
-    let fragment = ip.more_frags() || ip.frag_offset() != 0;
+    let is_fragment = ip.more_frags() || ip.frag_offset() != 0;
     // The reassembled datagram would exceed IPv4's maximum length (RFC 791, 3.2).
     let end = usize::from(ip.frag_offset()) + ip.payload().len() + usize::from(ip.header_len());
     if end > usize::from(u16::MAX) {
         return None;
     }
     let class = match ip.next_header() {
-        _ if fragment => Class::Fragment,
+        _ if is_fragment => Class::Fragment,
         IpProtocol::Icmp => Class::Icmp,
         IpProtocol::Tcp => Class::Tcp,
         IpProtocol::Udp => Class::Udp,
@@ -103,12 +104,12 @@ fn inspect_ipv6(packet: &[u8]) -> Option<Inspected<'_>> {
 
 /// Whether an address belongs to another host on the network. Later steps rely on that.
 fn is_on_link(config: &GatewayConfig, address: IpAddr) -> bool {
-    let is_own = config.addresses.iter().any(|net| net.addr() == address);
+    let is_gateway = config.addresses.iter().any(|net| net.addr() == address);
     let is_broadcast = |net: &IpNet| {
         let is_host_route = net.max_prefix_len() - net.prefix_len() < 2;
         net.addr().is_ipv4() && !is_host_route && address == net.broadcast()
     };
     let mut nets = config.addresses.iter();
     let in_subnet = nets.any(|net| net.contains(&address) && !is_broadcast(net));
-    !is_own && !address.is_multicast() && !address.is_unspecified() && in_subnet
+    !is_gateway && !address.is_multicast() && !address.is_unspecified() && in_subnet
 }

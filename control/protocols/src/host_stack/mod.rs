@@ -70,7 +70,7 @@ use stack::{Command, Stack};
 const PUNT_RING_CAPACITY: usize = 1024;
 /// How long the control thread waits for the host thread to leave a network.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long it waits for queued frames to be sent.
+/// How long the control thread waits for queued frames to be sent.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The host stack's addresses and MTU on one network.
@@ -119,10 +119,6 @@ pub struct Wiring {
 
 impl Wiring {
     /// Creates the waker, without any rings.
-    ///
-    /// # Errors
-    ///
-    /// If the descriptors cannot be created.
     pub fn new() -> io::Result<Self> {
         let poll = Poll::new()?;
         let bell = Arc::new(Doorbell::new(Waker::new(poll.registry(), Token(0))?));
@@ -182,10 +178,6 @@ pub struct Host {
 impl Host {
     /// Starts the thread without any network. It sends from `pool` over `ring` to the worker that
     /// `bell` wakes, and passes DNS queries to `dns_channel`.
-    ///
-    /// # Errors
-    ///
-    /// If the thread cannot be created.
     pub fn start(
         wiring: Wiring,
         pool: Pool,
@@ -205,15 +197,8 @@ impl Host {
             stack.run(poll, &doorbell, &bell, origin);
         })?;
         let (counters, resume_sender) = Default::default();
-        Ok(Self {
-            commands,
-            bell: host_bell,
-            thread: Some(thread),
-            counters,
-            memberships,
-            probes,
-            resume_sender,
-        })
+        let (bell, thread) = (host_bell, Some(thread));
+        Ok(Self { commands, bell, thread, counters, memberships, probes, resume_sender })
     }
 
     /// Adds the network with this host stack port, or updates its configuration.
@@ -225,10 +210,10 @@ impl Host {
     /// Removes a network. Afterwards nothing more is sent from its port, unless the thread is
     /// unresponsive. The tables must no longer refer to the port.
     pub fn leave(&mut self, port: PortId) {
-        let (done, left_network) = channel();
+        let (reply_sender, confirmation) = channel();
         self.counters.remove(&port);
-        self.send_command(Command::Leave(port, done));
-        if left_network.recv_timeout(LEAVE_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+        self.send_command(Command::Leave(port, reply_sender));
+        if confirmation.recv_timeout(LEAVE_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             tracing::error!(%port, "host stack did not leave the network within {LEAVE_TIMEOUT:?}");
         }
     }
@@ -269,9 +254,9 @@ impl Host {
     /// is removed first.
     pub fn flush(&self) {
         if self.resume_sender.borrow().is_none() {
-            let (done, flushed) = channel();
-            self.send_command(Command::Flush(done));
-            let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
+            let (flush_sender, flush_receiver) = channel();
+            self.send_command(Command::Flush(flush_sender));
+            let _ = flush_receiver.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 
@@ -286,9 +271,9 @@ impl Host {
         if self.resume_sender.borrow().is_some() {
             return None;
         }
-        let (answer, before) = channel();
-        self.send_command(Command::Schedule(policy, answer));
-        before.recv().ok()
+        let (reply_sender, previous_policy) = channel();
+        self.send_command(Command::Schedule(policy, reply_sender));
+        previous_policy.recv().ok()
     }
 
     /// Sets the scheduling policy without waiting. A paused thread applies it when it resumes.
@@ -299,11 +284,11 @@ impl Host {
     /// Pauses the thread and releases its packet memory for another process. Commands wait until it
     /// resumes.
     pub fn rest(&self, ledger: &Arc<Ledger>) {
-        let (paused_sender, paused) = channel();
-        let (resume, resumed) = channel();
-        self.send_command(Command::Pause(Arc::clone(ledger), paused_sender, resumed));
-        let _ = paused.recv();
-        self.resume_sender.replace(Some(resume));
+        let (paused_sender, paused_receiver) = channel();
+        let (resume_sender, resume_receiver) = channel();
+        self.send_command(Command::Pause(Arc::clone(ledger), paused_sender, resume_receiver));
+        let _ = paused_receiver.recv();
+        self.resume_sender.replace(Some(resume_sender));
     }
 
     /// Resumes the thread, which reclaims its share of packet memory.

@@ -37,7 +37,7 @@ impl NeighborHint {
         let mut frame = EthernetFrame::new_unchecked(&mut hint.bytes[..]);
         frame.set_src_addr(mac);
         frame.set_dst_addr(local_mac);
-        let payload = match (address, local) {
+        let payload_len = match (address, local) {
             (IpAddr::V4(address), IpAddr::V4(local)) => {
                 frame.set_ethertype(EthernetProtocol::Arp);
                 write_arp(frame.payload_mut(), mac, address, local_mac, local)
@@ -48,7 +48,7 @@ impl NeighborHint {
             }
             _ => return None,
         };
-        hint.len = EthernetFrame::<&[u8]>::header_len() + payload;
+        hint.len = EthernetFrame::<&[u8]>::header_len() + payload_len;
         Some(hint)
     }
 

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use dataplane::drops::{BAD_OFFLOAD, Reason};
+use dataplane::drops::{BAD_OFFLOAD, HANDOFF_FULL, Reason};
 use dataplane::engine::Punted;
 use dataplane::ids::PortId;
 use dataplane::memory::Packet;
@@ -17,7 +17,7 @@ use smoltcp::iface::{Config, Interface, SocketSet};
 use smoltcp::time::{Duration, Instant};
 use smoltcp::wire::{EthernetAddress, IpCidr};
 
-use super::control_messages::{self, ControlTap};
+use super::control_messages::ControlTap;
 use super::filter::{self, FrameInfo};
 use super::neighbor_hint::NeighborHint;
 use super::phy::{Phy, StackOutput};
@@ -99,7 +99,7 @@ impl Network {
     }
 
     pub(super) fn count_outbox_drops(&self, frames: usize) {
-        self.counters.drops.of(control_messages::OUTBOX_FULL).add(frames as u64);
+        self.counters.drops.of(HANDOFF_FULL).add(frames as u64);
     }
 
     /// Segments a GSO packet, and stops at the first rejected segment, so that the quotas bound its
@@ -114,8 +114,8 @@ impl Network {
             Segmentation::plan(packet.data(), packet.offload).map_err(|_| BAD_OFFLOAD)?;
         let mut scratch = std::mem::take(&mut output.scratch);
         let outcome = (0..segmentation.count()).try_for_each(|index| {
-            let written = segmentation.write(index, packet.data(), &mut scratch, Finish::Complete);
-            let (len, _) = written.map_err(|_| BAD_OFFLOAD)?;
+            let result = segmentation.write(index, packet.data(), &mut scratch, Finish::Complete);
+            let (len, _) = result.map_err(|_| BAD_OFFLOAD)?;
             self.accept(scratch.get(..len).unwrap_or_default(), output, now)
         });
         output.scratch = scratch;
@@ -158,19 +158,19 @@ impl Network {
     /// Runs health checks and expired timers. Returns whether there was any work.
     pub(super) fn run_timers(&mut self, output: &mut StackOutput, now: Nanos) -> bool {
         let has_checked = self.run_health_checks(output, now);
-        let has_timeout = self.streams.due().is_some_and(|due| Nanos::from(due) <= now);
+        let has_timeout = self.streams.due().is_some_and(|is_due| Nanos::from(is_due) <= now);
         if has_timeout {
             self.poll_streams(output, now);
         }
         let now = to_smoltcp_time(now);
-        let due =
+        let is_due =
             self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.due).is_some_and(|due| due <= now);
-        if due {
+        if is_due {
             let (mut ip_stack, mut phy) = self.take_stack(output, now);
             ip_stack.send(&mut phy, now);
             self.ip_stack = Some(ip_stack);
         }
-        due || has_checked || has_timeout
+        is_due || has_checked || has_timeout
     }
 
     pub(super) fn due(&self) -> Option<Nanos> {
@@ -178,8 +178,8 @@ impl Network {
             self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.due).map(|due| due.total_micros());
         let due =
             micros.map(|micros| Nanos(u64::try_from(micros).unwrap_or(0).saturating_mul(1000)));
-        let others = self.probes.due().into_iter().chain(self.streams.due());
-        due.into_iter().chain(others.map(Nanos::from)).min()
+        let other_timers = self.probes.due().into_iter().chain(self.streams.due());
+        due.into_iter().chain(other_timers.map(Nanos::from)).min()
     }
 
     fn neighbor_hint(&self, info: FrameInfo) -> Option<NeighborHint> {
@@ -195,12 +195,12 @@ impl Network {
         output: &'a mut StackOutput,
         now: Instant,
     ) -> (Box<IpStack>, Phy<'a>) {
-        let existing = self.ip_stack.take();
+        let existing_stack = self.ip_stack.take();
         let max_frame_len = usize::from(self.config.mtu.bytes()) + ethernet::HEADER_LEN;
         let (port, counters) = (self.port, &*self.counters);
         let mut phy = Phy { frame: None, port, max_frame_len, counters, output };
         let ip_stack =
-            existing.unwrap_or_else(|| Box::new(IpStack::new(&self.config, &mut phy, now)));
+            existing_stack.unwrap_or_else(|| Box::new(IpStack::new(&self.config, &mut phy, now)));
         (ip_stack, phy)
     }
 }
@@ -215,8 +215,8 @@ impl IpStack {
         // Every punted packet is for heddle, including those to a service's VIP.
         interface.set_any_ip(true);
         interface.update_ip_addrs(|addresses| {
-            let configured = gateway.addresses.iter();
-            for net in configured.map(|net| IpCidr::new(net.addr().into(), net.prefix_len())) {
+            let subnets = gateway.addresses.iter();
+            for net in subnets.map(|net| IpCidr::new(net.addr().into(), net.prefix_len())) {
                 // smoltcp holds eight addresses. Further gateways get only the pipeline's replies.
                 let _ = addresses.push(net);
             }

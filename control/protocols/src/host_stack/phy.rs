@@ -26,14 +26,8 @@ pub(super) struct StackOutput {
 
 impl StackOutput {
     pub(super) fn new(pool: Pool, ring: Producer<WorkerMessage>) -> Self {
-        Self {
-            pool,
-            ring,
-            sent: false,
-            scratch: vec![0; SCRATCH_LEN],
-            dns_channel: None,
-            last_number: 0,
-        }
+        let scratch = vec![0; SCRATCH_LEN];
+        Self { pool, ring, sent: false, scratch, dns_channel: None, last_number: 0 }
     }
 
     /// A unique number for a network or connection, so that late responses cannot reach a
@@ -171,8 +165,8 @@ impl TxToken for Outgoing<'_> {
                 return f(&mut output.scratch[..len]);
             }
         };
-        let fits = packet.set_len(len);
-        debug_assert!(fits, "the buffer was allocated with this length");
+        let has_room = packet.set_len(len);
+        debug_assert!(has_room, "the buffer was allocated with this length");
         // Do not leak the contents of an earlier packet.
         packet.data_mut().fill(0);
         let result = f(packet.data_mut());

@@ -78,14 +78,13 @@ impl Stack {
 
     pub(super) fn join(&mut self, port: PortId, config: GatewayConfig, counters: Arc<Counters>) {
         let network = Network::new(port, self.output.next_number(), config, counters);
-        let before = self.networks.insert(port, network);
-        if let (Some(network), Some(before)) = (self.networks.get_mut(&port), before) {
-            network.inherit_from(before);
+        let previous = self.networks.insert(port, network);
+        if let (Some(network), Some(previous)) = (self.networks.get_mut(&port), previous) {
+            network.inherit_from(previous);
         }
     }
 
-    /// Runs until [`Command::Stop`]. `bell` wakes this thread, and `worker` the one that it sends
-    /// to.
+    /// Runs until [`Command::Stop`]. `bell` wakes this thread, and `worker` wakes worker 0.
     pub(super) fn run(&mut self, mut poll: Poll, bell: &Bell, worker: &Bell, origin: Instant) {
         let mut events = Events::with_capacity(1);
         while self.running {
@@ -93,9 +92,8 @@ impl Stack {
                 self.wake(worker);
                 continue;
             }
-            let asleep = bell.prepare();
-            // Check again after announcing the sleep: earlier work is found here, later work rings
-            // the bell.
+            let sleep_guard = bell.prepare();
+            // Poll again after setting the sleep flag: work that is queued later wakes this thread.
             let now = Nanos::from(origin.elapsed());
             if self.poll_once(now) {
                 self.wake(worker);
@@ -103,7 +101,7 @@ impl Stack {
                 // Treat an interrupted poll as one without events.
                 let _ = poll.poll(&mut events, self.poll_timeout(now));
             }
-            drop(asleep);
+            drop(sleep_guard);
         }
         self.leave_all();
     }
@@ -115,10 +113,10 @@ impl Stack {
             self.flushes.clear();
         }
         for index in 0..self.punted.len() {
-            let queued = self.punted[index].slots().min(BATCH);
+            let queued_count = self.punted[index].slots().min(BATCH);
             // A network's first packet may have arrived just after its join command.
-            busy |= queued > 0 && self.run_commands(now);
-            busy |= self.take_punted(index, queued, now);
+            busy |= queued_count > 0 && self.run_commands(now);
+            busy |= self.take_punted(index, queued_count, now);
         }
         for network in self.networks.values_mut() {
             busy |= network.run_timers(&mut self.output, now);
@@ -146,15 +144,15 @@ impl Stack {
     }
 
     fn poll_timeout(&self, now: Nanos) -> Option<Duration> {
-        let next = self.networks.values().filter_map(Network::due).min();
-        let next = next.map(|next| next.since(now).into());
+        let timeout = self.networks.values().filter_map(Network::due).min();
+        let timeout = timeout.map(|timeout| timeout.since(now).into());
         // The worker does not signal when its ring has room again, so pending output is polled.
         let is_idle =
             self.outbox.is_empty() && self.flushes.is_empty() && !self.output.has_responses();
         if is_idle {
-            next
+            timeout
         } else {
-            Some(next.map_or(FULL_RING_POLL_INTERVAL, |next| FULL_RING_POLL_INTERVAL.min(next)))
+            Some(timeout.unwrap_or(FULL_RING_POLL_INTERVAL).min(FULL_RING_POLL_INTERVAL))
         }
     }
 
@@ -189,28 +187,28 @@ impl Stack {
             busy = true;
             match command {
                 Command::Join(port, config, counters) => self.join(port, config, counters),
-                Command::Leave(port, done) => {
+                Command::Leave(port, reply_sender) => {
                     // Drain its queued packets, so that they cannot reach a later network with this
                     // port.
                     self.take_all_punted(now);
                     self.networks.remove(&port);
                     self.outbox.remove_network(port);
-                    let _ = done.send(());
+                    let _ = reply_sender.send(());
                 }
                 Command::Send(frames) => {
-                    let first = frames.first().and_then(|frame| self.networks.get(&frame.host));
-                    if let (Err(lost), Some(network)) = (self.outbox.push(frames), first) {
-                        network.count_outbox_drops(lost);
+                    let network = frames.first().and_then(|frame| self.networks.get(&frame.host));
+                    if let (Err(excess), Some(network)) = (self.outbox.push(frames), network) {
+                        network.count_outbox_drops(excess);
                     }
                 }
-                Command::Flush(done) => self.flushes.push(done),
+                Command::Flush(reply_sender) => self.flushes.push(reply_sender),
                 Command::Watch(port, watch) => {
                     if let Some(network) = self.networks.get_mut(&port) {
                         network.watch(watch, now);
                     }
                 }
-                Command::Schedule(policy, before) => {
-                    let _ = before.send(policy.begin());
+                Command::Schedule(policy, policy_sender) => {
+                    let _ = policy_sender.send(policy.begin());
                 }
                 Command::Pause(ledger, paused, resumed) => {
                     self.take_all_punted(now);

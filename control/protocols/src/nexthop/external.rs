@@ -36,7 +36,7 @@ pub enum FallbackReason {
 #[derive(Debug, Default)]
 pub(super) struct FibMirror {
     last_result: Option<ExternalRoutes>,
-    /// Whether routes or neighbours have changed since.
+    /// Whether routes or neighbours have changed since the last refresh.
     is_stale: bool,
     /// The neighbours that this mirror has marked as managed, with their device.
     managed: BTreeSet<(u32, IpAddr)>,
@@ -87,7 +87,7 @@ impl FibMirror {
             }
             Some(entries) => Ok(by_prefix(&entries, device, local)),
         };
-        let found = match routes {
+        let result = match routes {
             Ok(routes) => Ok(Arc::new(self.resolve(netlink, device, &routes)?)),
             Err(reason) => {
                 self.release_unused(netlink, device, &BTreeSet::new())?;
@@ -95,11 +95,11 @@ impl FibMirror {
             }
         };
         self.is_stale = false;
-        if self.last_result.as_ref() == Some(&found) {
+        if self.last_result.as_ref() == Some(&result) {
             return Ok(None);
         }
-        self.last_result = Some(found.clone());
-        Ok(Some(found))
+        self.last_result = Some(result.clone());
+        Ok(Some(result))
     }
 
     pub(super) fn clear(&mut self, netlink: &mut Netlink) -> Result<(), Error> {
@@ -113,58 +113,59 @@ impl FibMirror {
         device: u32,
         routes: &BTreeMap<Prefix, Via>,
     ) -> Result<NextHops, Error> {
-        let known: BTreeMap<IpAddr, Neighbor> =
+        let neighbors: BTreeMap<IpAddr, Neighbor> =
             netlink.known_neighbors(device)?.into_iter().collect();
-        let mac_of = |address: &IpAddr| match known.get(address)?.answer {
+        let mac_of = |address: &IpAddr| match neighbors.get(address)?.answer {
             Resolution::At(mac) => Some(mac),
             Resolution::Pending | Resolution::Silent => None,
         };
-        let longest = Prefixes::new(routes.iter().map(|(prefix, via)| (*prefix, *via)));
+        let route_table = Prefixes::new(routes.iter().map(|(prefix, via)| (*prefix, *via)));
         let is_on_link = |address: &&IpAddr| {
             !address.is_multicast()
-                && longest.find((**address).into()) == Some(Via::Link)
+                && route_table.find((**address).into()) == Some(Via::Link)
                 && mac_of(address).is_some()
         };
-        let on_link: Vec<IpAddr> =
-            known.keys().filter(is_on_link).take(MAX_NEIGHBORS).copied().collect();
+        let on_link_hosts: Vec<IpAddr> =
+            neighbors.keys().filter(is_on_link).take(MAX_NEIGHBORS).copied().collect();
         let gateways = routes.values().filter_map(|via| match via {
             Via::Gateway(gateway) => Some(*gateway),
             Via::Link | Via::Kernel => None,
         });
-        let wanted: BTreeSet<IpAddr> = gateways.chain(on_link.iter().copied()).collect();
+        let next_hops: BTreeSet<IpAddr> = gateways.chain(on_link_hosts.iter().copied()).collect();
         let is_managed = |address: &&IpAddr| {
-            known.get(address).is_some_and(|neighbor| neighbor.keeper != Maintainer::Nobody)
+            neighbors.get(address).is_some_and(|neighbor| neighbor.keeper != Maintainer::Nobody)
         };
-        let new = wanted.iter().filter(|address| !is_managed(address));
-        for address in new {
+        let unmanaged = next_hops.iter().filter(|address| !is_managed(address));
+        for address in unmanaged {
             netlink.keep_neighbor(device, *address)?;
             self.managed.insert((device, *address));
         }
-        self.release_unused(netlink, device, &wanted)?;
-        let by_route = routes.iter().map(|(prefix, via)| match via {
+        self.release_unused(netlink, device, &next_hops)?;
+        let route_entries = routes.iter().map(|(prefix, via)| match via {
             Via::Gateway(gateway) => (*prefix, mac_of(gateway)),
             // On-link hosts get their own entries once they are resolved.
             Via::Link | Via::Kernel => (*prefix, None),
         });
         let host_prefix = |address: &IpAddr| (*address, if address.is_ipv4() { 32 } else { 128 });
-        let by_link = on_link.iter().map(|address| (host_prefix(address), mac_of(address)));
-        Ok(NextHops::new(by_route.chain(by_link)))
+        let host_entries =
+            on_link_hosts.iter().map(|address| (host_prefix(address), mac_of(address)));
+        Ok(NextHops::new(route_entries.chain(host_entries)))
     }
 
     fn release_unused(
         &mut self,
         netlink: &mut Netlink,
         device: u32,
-        wanted: &BTreeSet<IpAddr>,
+        next_hops: &BTreeSet<IpAddr>,
     ) -> Result<(), Error> {
         let is_unused =
-            |(index, address): &(u32, IpAddr)| *index != device || !wanted.contains(address);
-        let unused: Vec<_> = self.managed.iter().copied().filter(is_unused).collect();
-        for (index, address) in unused {
+            |(index, address): &(u32, IpAddr)| *index != device || !next_hops.contains(address);
+        let unused_neighbors: Vec<_> = self.managed.iter().copied().filter(is_unused).collect();
+        for (index, address) in unused_neighbors {
             match netlink.release_neighbor(index, address) {
                 // The entry was removed with its device.
                 Err(Error::Refused { .. }) => {}
-                done => done?,
+                result => result?,
             }
             self.managed.remove(&(index, address));
         }
@@ -176,12 +177,12 @@ impl FibMirror {
 fn by_prefix(entries: &[Entry], device: u32, local: &[IpAddr]) -> BTreeMap<Prefix, Via> {
     let mut ranked: BTreeMap<Prefix, ((usize, u32), Via)> = BTreeMap::new();
     for entry in entries {
-        let new = (entry.rank, via(entry, device, local));
-        let known = ranked.entry(entry.prefix).or_insert(new);
-        if entry.rank < known.0 {
-            *known = new;
-        } else if entry.rank == known.0 && *known != new {
-            known.1 = Via::Kernel;
+        let candidate = (entry.rank, via(entry, device, local));
+        let best_route = ranked.entry(entry.prefix).or_insert(candidate);
+        if entry.rank < best_route.0 {
+            *best_route = candidate;
+        } else if entry.rank == best_route.0 && *best_route != candidate {
+            best_route.1 = Via::Kernel;
         }
     }
     ranked.into_iter().map(|(prefix, (_, via))| (prefix, via)).collect()
@@ -191,10 +192,10 @@ fn by_prefix(entries: &[Entry], device: u32, local: &[IpAddr]) -> BTreeMap<Prefi
 /// `local`.
 fn via(entry: &Entry, device: u32, local: &[IpAddr]) -> Via {
     let Ok(route) = &entry.route else { return Via::Kernel };
-    let is_from_us = route.source.is_none_or(|source| local.contains(&source));
+    let has_local_source = route.source.is_none_or(|source| local.contains(&source));
     match &route.hops[..] {
         [NextHop { device: hop_device, gateway, standing: NextHopState::Usable, .. }]
-            if *hop_device == device && is_from_us =>
+            if *hop_device == device && has_local_source =>
         {
             gateway.map_or(Via::Link, Via::Gateway)
         }

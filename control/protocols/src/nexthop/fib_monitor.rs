@@ -32,9 +32,6 @@ pub struct FibMonitor {
 impl FibMonitor {
     /// Monitors the routes through `device` in the calling thread's namespace, for packets from
     /// `sources`, at most one per IP version. The device need not exist yet.
-    ///
-    /// # Errors
-    /// [`Error::Open`].
     pub fn open(device: String, sources: Vec<IpAddr>) -> Result<Self, Error> {
         // Subscribe before the first query, so that no event is missed.
         let monitor = Monitor::open()?;
@@ -68,9 +65,6 @@ impl FibMonitor {
 
     /// The next hops of external hosts for packets from `local` addresses, if they have changed.
     /// Call it after [`FibMonitor::tend`].
-    ///
-    /// # Errors
-    /// As [`NextHopResolver::tend`].
     pub fn look_beyond(&mut self, local: &[IpAddr]) -> Result<Option<ExternalRoutes>, Error> {
         let Some(device) = self.resolver.index() else { return Ok(None) };
         if !self.external.is_stale()
@@ -83,18 +77,12 @@ impl FibMonitor {
     }
 
     /// Stops mirroring the routes to external hosts.
-    ///
-    /// # Errors
-    /// As [`NextHopResolver::tend`].
     pub fn look_away(&mut self) -> Result<(), Error> {
         self.last_dump = None;
         self.external.clear(&mut self.netlink)
     }
 
     /// Releases all managed neighbour entries.
-    ///
-    /// # Errors
-    /// As [`NextHopResolver::tend`].
     pub fn close(mut self) -> Result<(), Error> {
         self.external.clear(&mut self.netlink)?;
         self.resolver.clear(&mut self.netlink)

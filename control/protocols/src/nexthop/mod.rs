@@ -139,14 +139,14 @@ impl NextHopResolver {
         }
         for prefix in &changes.routes {
             let (first, last) = address_range(*prefix);
-            let inside = self.addresses.range((first, PortId(0))..=(last, PortId(u16::MAX)));
-            self.pending.routes.extend(inside.map(|(_, id)| id));
+            let covered_peers = self.addresses.range((first, PortId(0))..=(last, PortId(u16::MAX)));
+            self.pending.routes.extend(covered_peers.map(|(_, id)| id));
         }
         let index = self.index();
-        let affected = changes.neighbors.iter().filter(|(device, address)| {
+        let affected_neighbors = changes.neighbors.iter().filter(|(device, address)| {
             Some(*device) == index && self.gateways.contains_key(address)
         });
-        self.pending.neighbors.extend(affected.map(|(_, address)| address));
+        self.pending.neighbors.extend(affected_neighbors.map(|(_, address)| address));
     }
 
     /// Does the pending lookups, and returns the peer routes that have changed.
@@ -165,9 +165,6 @@ impl NextHopResolver {
     }
 
     /// Removes all peers, and releases their neighbours.
-    ///
-    /// # Errors
-    /// As [`NextHopResolver::tend`].
     pub fn clear(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
         for id in self.peers.keys().copied().collect::<Vec<_>>() {
             self.remove(id);
@@ -181,27 +178,27 @@ impl NextHopResolver {
 
     fn query_links(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
         if self.pending.everything {
-            let found = kernel.links()?;
-            self.links = found.into_iter().map(|link| (link.index, Device::from(link))).collect();
+            let links = kernel.links()?;
+            self.links = links.into_iter().map(|link| (link.index, Device::from(link))).collect();
             self.pending.routes.extend(self.peers.keys());
             self.pending.neighbors.extend(self.gateways.keys());
             self.pending.links.clear();
         }
         while let Some(index) = self.pending.links.first().copied() {
-            let found = match kernel.link_at(index) {
-                Ok(found) => found.map(Device::from),
+            let device = match kernel.link_at(index) {
+                Ok(device) => device.map(Device::from),
                 Err(error) => NextHopError::refused(error).map(|_| None)?,
             };
-            self.update_link(index, found);
+            self.update_link(index, device);
             self.pending.links.remove(&index);
         }
-        let named = self.links.iter().find(|(_, link)| link.name == self.device);
-        let link = named.map(|(index, link)| (*index, link.mac));
+        let own_link = self.links.iter().find(|(_, link)| link.name == self.device);
+        let link = own_link.map(|(index, link)| (*index, link.mac));
         let new_index = link.map(|(index, _)| index).filter(|index| Some(*index) != self.index());
         if let Some(index) = new_index.or(self.index().filter(|_| self.pending.everything)) {
             // `release` skips those that peers turn out to need.
-            let managed = kernel.kept(index)?;
-            self.pending.releases.extend(managed.into_iter().map(|address| (index, address)));
+            let addresses = kernel.kept(index)?;
+            self.pending.releases.extend(addresses.into_iter().map(|address| (index, address)));
         }
         self.set_link(link);
         self.pending.everything = false;
@@ -210,37 +207,40 @@ impl NextHopResolver {
 
     /// Records a device's state. If it starts or stops running, routes may change without events.
     /// The routes of a new device are announced.
-    fn update_link(&mut self, index: u32, found: Option<Device>) {
-        let now = found.clone();
-        let before = match found {
-            Some(found) => self.links.insert(index, found),
+    fn update_link(&mut self, index: u32, update: Option<Device>) {
+        let new_state = update.clone();
+        let old_state = match update {
+            Some(update) => self.links.insert(index, update),
             None => self.links.remove(&index),
         };
-        let running = |device: &Device| device.running;
-        if before.as_ref().is_some_and(|before| now.as_ref().map(running) != Some(before.running)) {
+        let is_running = |device: &Device| device.running;
+        if old_state
+            .as_ref()
+            .is_some_and(|old| new_state.as_ref().map(is_running) != Some(old.running))
+        {
             self.pending.routes.extend(self.peers.keys());
-        } else if before.map(|before| before.name) != now.map(|now| now.name) {
+        } else if old_state.map(|old| old.name) != new_state.map(|new| new.name) {
             // Error messages contain the device's name.
             let uses_other_device =
                 |peer: &Peer| matches!(peer.route, Err(NextHopError::OtherDevice(_)));
-            let affected = self.peers.iter().filter(|(_, peer)| uses_other_device(peer));
-            self.pending.routes.extend(affected.map(|(id, _)| id));
+            let affected_peers = self.peers.iter().filter(|(_, peer)| uses_other_device(peer));
+            self.pending.routes.extend(affected_peers.map(|(id, _)| id));
         }
     }
 
     /// Sets the device's index and MAC address. A new index discards all routes and neighbours.
     fn set_link(&mut self, link: Option<(u32, MacAddr)>) {
-        let before = std::mem::replace(&mut self.link, link);
-        if before == link && !self.pending.everything {
+        let old_link = std::mem::replace(&mut self.link, link);
+        if old_link == link && !self.pending.everything {
             return;
         }
         self.dirty.extend(self.peers.keys());
         let index = |link: Option<(u32, MacAddr)>| link.map(|(index, _)| index);
-        if index(before) == index(link) {
+        if index(old_link) == index(link) {
             return;
         }
         for (address, _) in std::mem::take(&mut self.gateways) {
-            self.pending.releases.extend(index(before).map(|before| (before, address)));
+            self.pending.releases.extend(index(old_link).map(|old_link| (old_link, address)));
         }
         for peer in self.peers.values_mut() {
             peer.route = Ok(Vec::new());
@@ -251,11 +251,11 @@ impl NextHopResolver {
 
     /// Returns the peers whose lookup must be repeated.
     fn query_routes(&mut self, kernel: &mut impl Kernel) -> Result<Vec<PortId>, Error> {
-        let mut retry = Vec::new();
+        let mut retry_peers = Vec::new();
         let Some(index) = self.index() else {
             // All routes are looked up when the device appears.
             self.dirty.append(&mut self.pending.routes);
-            return Ok(retry);
+            return Ok(retry_peers);
         };
         while let Some(id) = self.pending.routes.first().copied() {
             if let Some(address) = self.peers.get(&id).map(|peer| peer.address) {
@@ -265,7 +265,7 @@ impl NextHopResolver {
                     Ok(Ok(route)) => self.next_hops_on(index, address, &route),
                     Ok(Err(no_route)) => Err(NextHopError::Nowhere(no_route)),
                     Err(error) => {
-                        retry.push(id);
+                        retry_peers.push(id);
                         Err(NextHopError::refused(error)?)
                     }
                 };
@@ -273,7 +273,7 @@ impl NextHopResolver {
             }
             self.pending.routes.remove(&id);
         }
-        Ok(retry)
+        Ok(retry_peers)
     }
 
     fn reroute(&mut self, id: PortId, route: Result<Vec<IpAddr>, NextHopError>) {
@@ -283,8 +283,9 @@ impl NextHopResolver {
         }
         self.detach_from_gateways(id);
         for gateway in route.iter().flatten() {
-            let new = || Gateway { resolution: Ok(Resolution::Pending), peers: BTreeSet::new() };
-            self.gateways.entry(*gateway).or_insert_with(new).peers.insert(id);
+            let new_gateway =
+                || Gateway { resolution: Ok(Resolution::Pending), peers: BTreeSet::new() };
+            self.gateways.entry(*gateway).or_insert_with(new_gateway).peers.insert(id);
             self.pending.neighbors.insert(*gateway);
         }
         if let Some(peer) = self.peers.get_mut(&id) {
@@ -306,7 +307,7 @@ impl NextHopResolver {
 
     /// Returns the neighbours whose lookup must be repeated.
     fn query_neighbors(&mut self, kernel: &mut impl Kernel) -> Result<Vec<IpAddr>, Error> {
-        let mut retry = Vec::new();
+        let mut retry_addresses = Vec::new();
         while let Some(address) = self.pending.neighbors.first().copied() {
             if let (Some(index), Some(gateway)) = (self.index(), self.gateways.get_mut(&address)) {
                 let resolution = match kernel.keep(index, address) {
@@ -317,7 +318,7 @@ impl NextHopResolver {
                     }
                     Ok(resolution) => Ok(resolution),
                     Err(error) => {
-                        retry.push(address);
+                        retry_addresses.push(address);
                         Err(NextHopError::refused(error)?)
                     }
                 };
@@ -328,13 +329,13 @@ impl NextHopResolver {
             }
             self.pending.neighbors.remove(&address);
         }
-        Ok(retry)
+        Ok(retry_addresses)
     }
 
     fn release(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
         while let Some((index, address)) = self.pending.releases.first().copied() {
-            let needed = self.index() == Some(index) && self.gateways.contains_key(&address);
-            if !needed && let Err(error) = kernel.release(index, address) {
+            let is_needed = self.index() == Some(index) && self.gateways.contains_key(&address);
+            if !is_needed && let Err(error) = kernel.release(index, address) {
                 // A refusal means that the entry was removed with its device.
                 NextHopError::refused(error)?;
             }
@@ -344,31 +345,31 @@ impl NextHopResolver {
     }
 
     fn take_changes(&mut self) -> Vec<(PortId, PeerRoute)> {
-        let mut changed = Vec::new();
+        let mut changes = Vec::new();
         for id in std::mem::take(&mut self.dirty) {
             let Some(route) = self.peers.get(&id).map(|peer| self.route_of(peer)) else { continue };
             if let Some(peer) = self.peers.get_mut(&id)
                 && peer.reported.as_ref() != Some(&route)
             {
                 peer.reported = Some(route.clone());
-                changed.push((id, route));
+                changes.push((id, route));
             }
         }
-        changed
+        changes
     }
 }
 
 fn address_range((address, length): Prefix) -> (IpAddr, IpAddr) {
     match address {
         IpAddr::V4(address) => {
-            let host = u32::MAX.checked_shr(length.into()).unwrap_or(0);
+            let mask = u32::MAX.checked_shr(length.into()).unwrap_or(0);
             let bits = address.to_bits();
-            (Ipv4Addr::from_bits(bits & !host).into(), Ipv4Addr::from_bits(bits | host).into())
+            (Ipv4Addr::from_bits(bits & !mask).into(), Ipv4Addr::from_bits(bits | mask).into())
         }
         IpAddr::V6(address) => {
-            let host = u128::MAX.checked_shr(length.into()).unwrap_or(0);
+            let mask = u128::MAX.checked_shr(length.into()).unwrap_or(0);
             let bits = address.to_bits();
-            (Ipv6Addr::from_bits(bits & !host).into(), Ipv6Addr::from_bits(bits | host).into())
+            (Ipv6Addr::from_bits(bits & !mask).into(), Ipv6Addr::from_bits(bits | mask).into())
         }
     }
 }

@@ -71,19 +71,20 @@ impl NextHopResolver {
         address: IpAddr,
         route: &Route,
     ) -> Result<Vec<IpAddr>, NextHopError> {
-        let on_device = || route.hops.iter().filter(|hop| hop.device == index);
-        let running = self.links.get(&index).is_some_and(|device| device.running);
-        let usable = on_device().filter(|hop| running && hop.standing == NextHopState::Usable);
-        let mut gateways: Vec<_> = usable.map(|hop| hop.gateway.unwrap_or(address)).collect();
+        let device_hops = || route.hops.iter().filter(|hop| hop.device == index);
+        let is_running = self.links.get(&index).is_some_and(|device| device.running);
+        let usable_hops =
+            device_hops().filter(|hop| is_running && hop.standing == NextHopState::Usable);
+        let mut gateways: Vec<_> = usable_hops.map(|hop| hop.gateway.unwrap_or(address)).collect();
         gateways.sort_unstable();
         gateways.dedup();
         if !gateways.is_empty() {
             return Ok(gateways);
         }
-        let has = |state| on_device().any(|hop| hop.standing == state);
-        Err(if has(NextHopState::Down) || has(NextHopState::Usable) {
+        let has_state = |state| device_hops().any(|hop| hop.standing == state);
+        Err(if has_state(NextHopState::Down) || has_state(NextHopState::Usable) {
             NextHopError::Down(self.device.clone())
-        } else if has(NextHopState::Encapsulated) {
+        } else if has_state(NextHopState::Encapsulated) {
             NextHopError::Encapsulated
         } else {
             NextHopError::OtherDevice(self.device_names(&route.hops))

@@ -73,8 +73,8 @@ impl ProbesInFlight {
         };
         let sent = self.sent.remove(self.sent.iter().position(matches)?)?;
         self.counts.answered += 1;
-        let measured = now.saturating_duration_since(sent.sent_at);
-        self.round_trip = Some(RoundTrip::with(self.round_trip, measured));
+        let rtt_sample = now.saturating_duration_since(sent.sent_at);
+        self.round_trip = Some(RoundTrip::with(self.round_trip, rtt_sample));
         Some(sent.probe.size)
     }
 
@@ -89,8 +89,8 @@ impl ProbesInFlight {
     /// Counts old probes as lost.
     pub(super) fn expire(&mut self, now: Instant, timing: Timing) {
         let max_age = 4 * timing.most;
-        while let Some(first) = self.sent.front()
-            && (first.sent_at + max_age <= now || self.sent.len() > MAX_IN_FLIGHT)
+        while let Some(oldest) = self.sent.front()
+            && (oldest.sent_at + max_age <= now || self.sent.len() > MAX_IN_FLIGHT)
         {
             self.sent.pop_front();
             self.counts.lost += 1;
@@ -98,9 +98,10 @@ impl ProbesInFlight {
     }
 
     pub(super) fn timeout(&self, timing: Timing) -> Duration {
-        let Timing { least, most, .. } = timing;
-        let rto = |rtt: RoundTrip| (rtt.smoothed + 4 * rtt.variation).clamp(least, most);
-        self.round_trip.map_or(most, rto)
+        let Timing { least: min_timeout, most: max_timeout, .. } = timing;
+        let rto =
+            |rtt: RoundTrip| (rtt.smoothed + 4 * rtt.variation).clamp(min_timeout, max_timeout);
+        self.round_trip.map_or(max_timeout, rto)
     }
 
     pub(super) fn round_trip(&self) -> Option<Duration> {
@@ -109,11 +110,11 @@ impl ProbesInFlight {
 }
 
 impl RoundTrip {
-    fn with(before: Option<Self>, measured: Duration) -> Self {
-        let Some(Self { smoothed, variation }) = before else {
-            return Self { smoothed: measured, variation: measured / 2 };
+    fn with(estimate: Option<Self>, rtt_sample: Duration) -> Self {
+        let Some(Self { smoothed, variation }) = estimate else {
+            return Self { smoothed: rtt_sample, variation: rtt_sample / 2 };
         };
-        let variation = (variation * 3 + smoothed.abs_diff(measured)) / 4;
-        Self { smoothed: (smoothed * 7 + measured) / 8, variation }
+        let variation = (variation * 3 + smoothed.abs_diff(rtt_sample)) / 4;
+        Self { smoothed: (smoothed * 7 + rtt_sample) / 8, variation }
     }
 }

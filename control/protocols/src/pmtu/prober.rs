@@ -30,7 +30,7 @@ pub struct Prober {
     /// A duplicate of the socket, only for readiness: tokio has no type for raw sockets, and
     /// `AsyncFd` takes a file descriptor only in unsafe code.
     readiness: UdpSocket,
-    /// Notified when the next deadline may have moved forward.
+    /// Notified when the next deadline may have become earlier.
     woken: Notify,
     inner: RefCell<Inner>,
 }
@@ -44,9 +44,6 @@ struct Inner {
 impl Prober {
     /// Opens the socket in the calling thread's namespace. Call it inside a tokio runtime. `random`
     /// must be unpredictable.
-    ///
-    /// # Errors
-    /// [`OpenError`] names the step that the kernel refused.
     pub fn open(
         options: Options,
         mut random: impl FnMut() -> u64 + 'static,
@@ -108,8 +105,8 @@ impl Prober {
     pub async fn next(&self) -> PathChange {
         loop {
             self.send();
-            if let Some(changed) = self.inner.borrow_mut().scheduler.next_change() {
-                return changed;
+            if let Some(change) = self.inner.borrow_mut().scheduler.next_change() {
+                return change;
             }
             let due = self.inner.borrow().scheduler.due();
             tokio::select! {
@@ -151,7 +148,7 @@ impl Prober {
     }
 }
 
-/// Must be called in tokio's runtime.
+/// Duplicates the socket for readiness events. Call it in tokio's runtime.
 fn readiness(socket: &Socket) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.as_fd().try_clone_to_owned()?.into())
 }

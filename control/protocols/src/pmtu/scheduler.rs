@@ -72,8 +72,8 @@ impl PathScheduler {
         }
         self.remove(peer);
         // An address that moves between peers belongs to the new one.
-        if let Some(other) = self.addresses.insert(address, peer) {
-            self.remove_path(other);
+        if let Some(previous_peer) = self.addresses.insert(address, peer) {
+            self.remove_path(previous_peer);
         }
         let start = self.next_start.max(now);
         self.next_start = start + START_SPACING;
@@ -111,8 +111,8 @@ impl PathScheduler {
         let growth = sent_bytes.wrapping_sub(replace(&mut path.sent_bytes, sent_bytes));
         let is_resumed = replace(&mut path.is_idle, growth < MIN_ACTIVE_BYTES) && !path.is_idle;
         if is_resumed {
-            let confirm = self.confirm_interval(false);
-            self.with_search(peer, |search| search.confirm_within(confirm, now));
+            let interval = self.confirm_interval(false);
+            self.with_search(peer, |search| search.confirm_within(interval, now));
         }
         is_resumed
     }
@@ -123,11 +123,11 @@ impl PathScheduler {
 
     pub(super) fn status(&self, peer: PortId, now: Instant) -> Option<Status> {
         let search = &self.paths.get(&peer)?.search;
-        let ago = |time| u64::try_from(now.saturating_duration_since(time).as_millis()).ok();
+        let age_ms = |time| u64::try_from(now.saturating_duration_since(time).as_millis()).ok();
         Some(Status {
             mtu: search.mtu(),
             state: search.state(),
-            confirmed_ms: search.confirmed().and_then(ago),
+            confirmed_ms: search.confirmed().and_then(age_ms),
             round_trip_us: search.round_trip().and_then(|t| u64::try_from(t.as_micros()).ok()),
             counts: search.counts(),
         })
@@ -149,10 +149,10 @@ impl PathScheduler {
     ) -> Option<(PortId, IpAddr, Vec<icmp::Probe>)> {
         let &(_, peer) = self.due.first().filter(|(due, _)| *due <= now)?;
         let &Path { address, is_idle, .. } = self.paths.get(&peer)?;
-        let (confirm, identifier, origin) =
+        let (interval, identifier, origin) =
             (self.confirm_interval(is_idle), self.identifier, self.origin);
         let probes = self.with_search(peer, |search| {
-            search.confirm_every(confirm);
+            search.confirm_every(interval);
             let probes = search.poll(now, random);
             if is_idle {
                 search.align(origin, IDLE_BATCH_PERIOD, now);
@@ -166,7 +166,7 @@ impl PathScheduler {
         Some((peer, address, probes.into_iter().map(probe).collect()))
     }
 
-    /// The device refused a probe of that size.
+    /// Records that the device refused a probe of `size` bytes.
     pub(super) fn refused(&mut self, peer: PortId, size: u16, now: Instant) {
         self.with_search(peer, |search| search.refused(size, now));
     }
@@ -200,9 +200,9 @@ impl PathScheduler {
     pub(super) fn next_change(&mut self) -> Option<PathChange> {
         while let Some(peer) = self.changed.pop_front() {
             let Some(path) = self.paths.get_mut(&peer) else { continue };
-            let current = PathChange { peer, mtu: path.search.mtu(), state: path.search.state() };
-            if replace(&mut path.reported, current) != current {
-                return Some(current);
+            let change = PathChange { peer, mtu: path.search.mtu(), state: path.search.state() };
+            if replace(&mut path.reported, change) != change {
+                return Some(change);
             }
         }
         None
@@ -227,24 +227,24 @@ impl PathScheduler {
     /// Calls `work` on a peer's search, and records changes of its deadline, MTU or state.
     fn with_search<T>(&mut self, peer: PortId, work: impl FnOnce(&mut Search) -> T) -> Option<T> {
         let path = self.paths.get_mut(&peer)?;
-        let before = (path.search.mtu(), path.search.state());
-        let done = work(&mut path.search);
+        let old_state = (path.search.mtu(), path.search.state());
+        let result = work(&mut path.search);
         if path.due != path.search.due() {
             self.due.remove(&(path.due, peer));
             path.due = path.search.due();
             self.due.insert((path.due, peer));
         }
-        if before != (path.search.mtu(), path.search.state()) && !self.changed.contains(&peer) {
+        if old_state != (path.search.mtu(), path.search.state()) && !self.changed.contains(&peer) {
             self.changed.push_back(peer);
         }
-        Some(done)
+        Some(result)
     }
 
     fn confirm_interval(&self, is_idle: bool) -> Duration {
-        let peers = u32::try_from(self.paths.len()).unwrap_or(u32::MAX);
+        let peer_count = u32::try_from(self.paths.len()).unwrap_or(u32::MAX);
         let spacing =
             if is_idle { IDLE_SPACING } else { Duration::from_secs(1) / MAX_CONFIRMATION_RATE };
-        self.options.timing.confirm.max(spacing * peers)
+        self.options.timing.confirm.max(spacing * peer_count)
     }
 
     fn limits(&self) -> Limits {

@@ -219,19 +219,19 @@ impl Search {
                 (self.in_flight.on_error(sequence).map_or(0, usize::from), true)
             }
         };
-        let below = if quotes_probe { self.high } else { self.mtu };
-        let plausible = u16::try_from(mtu)
+        let upper_bound = if quotes_probe { self.high } else { self.mtu };
+        let plausible_mtu = u16::try_from(mtu)
             .ok()
-            .filter(|&mtu| self.base() <= mtu && usize::from(mtu) < length && mtu < below);
-        let Some(mtu) = plausible else {
+            .filter(|&mtu| self.base() <= mtu && usize::from(mtu) < length && mtu < upper_bound);
+        let Some(mtu) = plausible_mtu else {
             self.in_flight.counts.unbelieved += 1;
             return false;
         };
         self.in_flight.counts.too_big += 1;
         if mtu >= self.mtu {
-            self.cap(mtu, now);
+            self.probe_link_mtu(mtu, now);
         } else if quotes_probe || self.trusts_icmp(now) {
-            self.lower(mtu, !quotes_probe, now);
+            self.lower_mtu(mtu, !quotes_probe, now);
         } else {
             self.confirm_early(now);
         }
@@ -251,8 +251,8 @@ impl Search {
         self.limits.most = device_mtu;
         (self.high, self.settled) = (device_mtu.saturating_add(1), 0);
         // Until the peer has answered, the device's MTU is the best estimate.
-        let optimistic = matches!(self.state, State::Base | State::Unanswered);
-        self.mtu = if optimistic { device_mtu } else { self.mtu.clamp(self.base(), device_mtu) };
+        let is_optimistic = matches!(self.state, State::Base | State::Unanswered);
+        self.mtu = if is_optimistic { device_mtu } else { self.mtu.clamp(self.base(), device_mtu) };
         self.confirm(now);
     }
 
@@ -302,8 +302,8 @@ impl Search {
         }
         let Some(trial) = &mut self.trial else { return Vec::new() };
         (trial.rounds, trial.began) = (trial.rounds + 1, now);
-        let wanted = |size: &u16| trial.answered < *size && *size < trial.refused;
-        let sizes: Vec<u16> = trial.sizes.iter().copied().filter(wanted).collect();
+        let is_undecided = |size: &u16| trial.answered < *size && *size < trial.refused;
+        let sizes: Vec<u16> = trial.sizes.iter().copied().filter(is_undecided).collect();
         self.due = now + self.in_flight.timeout(self.timing);
         sizes.into_iter().map(|size| self.in_flight.probe(size, now, random)).collect()
     }
@@ -315,12 +315,13 @@ impl Search {
 
     /// Adds smaller sizes to the trial, so that it finds a fallback if the reported MTU fails.
     fn add_smaller(&mut self) {
-        let mut smaller = sizes::common(self.base(), self.mtu.saturating_sub(1), FALLBACK_SIZES);
-        smaller.extend([MIN_SIZE, self.base(), self.mtu]);
-        smaller.sort_unstable();
-        smaller.dedup();
+        let mut trial_sizes =
+            sizes::common(self.base(), self.mtu.saturating_sub(1), FALLBACK_SIZES);
+        trial_sizes.extend([MIN_SIZE, self.base(), self.mtu]);
+        trial_sizes.sort_unstable();
+        trial_sizes.dedup();
         if let Some(trial) = &mut self.trial {
-            trial.sizes = smaller;
+            trial.sizes = trial_sizes;
         }
     }
 
@@ -365,25 +366,25 @@ impl Search {
 
     /// Lowers `high` to the smallest size that the trial lost above its largest answer.
     fn fail_above(&mut self, trial: &Trial) {
-        let lost = trial.sizes.iter().copied().find(|&size| size > trial.answered);
-        let high = lost.unwrap_or(u16::MAX).min(trial.refused);
+        let lost_size = trial.sizes.iter().copied().find(|&size| size > trial.answered);
+        let high = lost_size.unwrap_or(u16::MAX).min(trial.refused);
         if high < self.high {
             (self.high, self.is_unconfirmed) = (high, false);
         }
     }
 
-    /// The reported MTU passes: searches above it, or ends the search.
+    /// Searches above the reported MTU, which has just passed, or ends the search.
     fn advance(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
         if self.high <= self.mtu {
             self.high = self.limits.most.saturating_add(1);
         }
         let mut sizes = sizes::between(self.mtu, self.high);
-        let known = self.high == self.settled || self.high > self.limits.most;
+        let is_bound_known = self.high == self.settled || self.high > self.limits.most;
         if !sizes.is_empty() {
             sizes.insert(0, self.mtu);
             self.start_trial(Purpose::Raise, sizes, now);
             self.state = State::Searching;
-        } else if known {
+        } else if is_bound_known {
             if self.state != State::Complete {
                 self.raise_at = now + self.timing.raise;
             }
@@ -407,10 +408,10 @@ impl Search {
     /// Schedules the next confirmation, with jitter so that hosts do not synchronise.
     fn schedule_confirmation(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
         let jitter = u32::try_from(random() % 128).unwrap_or(0);
-        let confirm = self.timing.confirm - self.timing.confirm / 1024 * jitter;
+        let interval = self.timing.confirm - self.timing.confirm / 1024 * jitter;
         // Count from the last confirmation, since the search may have taken a while.
-        let last = self.confirmed.filter(|_| self.state == State::Complete);
-        self.due = (last.unwrap_or(now) + confirm).max(now);
+        let confirmed_at = self.confirmed.filter(|_| self.state == State::Complete);
+        self.due = (confirmed_at.unwrap_or(now) + interval).max(now);
         if self.mtu < self.limits.most && self.state != State::Error {
             self.due = self.due.min(self.raise_at.max(now));
         }
@@ -435,16 +436,16 @@ impl Search {
     }
 
     /// Lowers the reported MTU at once, and starts a confirmation.
-    fn lower(&mut self, mtu: u16, is_unconfirmed: bool, now: Instant) {
+    fn lower_mtu(&mut self, mtu: u16, is_unconfirmed: bool, now: Instant) {
         (self.mtu, self.high, self.is_unconfirmed) = (mtu, mtu + 1, is_unconfirmed);
         self.raise_at = now + self.timing.raise;
         self.settled = if is_unconfirmed { 0 } else { self.high };
         self.start_trial(Purpose::Confirm, vec![MIN_SIZE, mtu], now);
     }
 
-    /// A probe hit a link of `mtu` bytes, which is at least the reported MTU: probes exactly that
-    /// size.
-    fn cap(&mut self, mtu: u16, now: Instant) {
+    /// Probes exactly `mtu`, the link MTU from an ICMP error about a probe. It is at least the
+    /// reported MTU.
+    fn probe_link_mtu(&mut self, mtu: u16, now: Instant) {
         (self.high, self.settled, self.is_unconfirmed) = (mtu + 1, mtu + 1, false);
         self.start_trial(Purpose::Raise, vec![self.mtu, mtu], now);
     }

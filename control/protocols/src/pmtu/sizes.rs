@@ -4,7 +4,7 @@
 
 /// Common MTUs in bytes: the plateaus of RFC 1191, 7.1, Ethernet with and without jumbo frames,
 /// both minus tunnel overheads, and those of cloud providers.
-const COMMON: [u16; 22] = [
+const COMMON_MTUS: [u16; 22] = [
     1280, 1380, 1400, 1420, 1430, 1440, 1450, 1460, 1472, 1476, 1480, 1492, 1500, 2304, 4352, 4470,
     8500, 8896, 8950, 8951, 9000, 9001,
 ];
@@ -18,27 +18,29 @@ pub(super) fn between(low: u16, high: u16) -> Vec<u16> {
     if first > last {
         return Vec::new();
     }
-    let mut inner = common(first, last, SIZES_PER_TRIAL - 2);
-    if inner.is_empty() {
-        inner = parts(first, last);
+    let mut sizes = common(first, last, SIZES_PER_TRIAL - 2);
+    if sizes.is_empty() {
+        sizes = equal_steps(first, last);
     }
-    inner.extend([first, last]);
-    inner.sort_unstable();
-    inner.dedup();
-    inner
+    sizes.extend([first, last]);
+    sizes.sort_unstable();
+    sizes.dedup();
+    sizes
 }
 
 /// Up to `count` common sizes from `first` to `last`, spread over all of them.
 pub(super) fn common(first: u16, last: u16, count: usize) -> Vec<u16> {
-    let of_range = |size: &u16| (first..=last).contains(size);
-    let all: Vec<u16> = COMMON.into_iter().filter(of_range).collect();
-    let few = count.min(all.len());
+    let is_in_range = |size: &u16| (first..=last).contains(size);
+    let sizes: Vec<u16> = COMMON_MTUS.into_iter().filter(is_in_range).collect();
+    let part_count = count.min(sizes.len());
     // Take the largest of each equal part, since typical MTUs are near the top.
-    (1..=few).filter_map(|part| all.get((part * all.len() / few) - 1).copied()).collect()
+    (1..=part_count)
+        .filter_map(|part| sizes.get((part * sizes.len() / part_count) - 1).copied())
+        .collect()
 }
 
 /// Sizes that divide a range into equal parts.
-fn parts(first: u16, last: u16) -> Vec<u16> {
+fn equal_steps(first: u16, last: u16) -> Vec<u16> {
     let span = u32::from(last - first);
     let parts = u32::try_from(SIZES_PER_TRIAL - 1).unwrap_or(1);
     let size_at = |part| u16::try_from(u32::from(first) + span * part / parts).ok();

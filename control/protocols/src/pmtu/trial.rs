@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
-/// Rounds of a trial (`MAX_PROBES`).
-const ROUNDS: u8 = 3;
+/// The maximum number of rounds in a trial (`MAX_PROBES` in RFC 8899).
+const MAX_ROUNDS: u8 = 3;
 
 #[derive(Debug)]
 pub(super) struct Trial {
     pub(super) purpose: Purpose,
-    /// In ascending order.
+    /// The probe sizes, in ascending order.
     pub(super) sizes: Vec<u16>,
     pub(super) rounds: u8,
     /// When the last round was sent.
@@ -19,16 +19,16 @@ pub(super) struct Trial {
     pub(super) refused: u16,
 }
 
-/// The question that a trial answers.
+/// The purpose of a trial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// Does an unresponsive peer answer again?
+    /// Checks whether an unresponsive peer answers again.
     Liveness,
-    /// Does the reported MTU still pass?
+    /// Checks whether the reported MTU still passes.
     Confirm,
-    /// Which larger sizes pass?
+    /// Finds the larger sizes that pass.
     Raise,
-    /// Does `high` really fail, or was its probe lost?
+    /// Checks whether `high` really fails, or only its probe was lost.
     Recheck,
 }
 
@@ -46,6 +46,6 @@ impl Trial {
     }
 
     pub(super) fn is_over(&self) -> bool {
-        self.rounds >= if self.purpose == Purpose::Liveness { 1 } else { ROUNDS }
+        self.rounds >= if self.purpose == Purpose::Liveness { 1 } else { MAX_ROUNDS }
     }
 }

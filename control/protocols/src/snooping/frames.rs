@@ -48,7 +48,7 @@ pub(super) fn general(max_response_time: Duration, role: QuerierRole) -> [Arc<[u
         QuerierRole::Switch => (Ipv4Addr::UNSPECIFIED, MLD_SOURCE),
         QuerierRole::Router => (ROUTER_V4, ROUTER_V6),
     };
-    let interval = interval();
+    let interval = interval_secs();
     [
         ipv4_frame(v4, igmp::ALL_SYSTEMS, &igmp::query(None, max_response_time, interval)),
         ipv6_frame(v6, mld::ALL_NODES, mld::query(None, max_response_time, interval)),
@@ -58,12 +58,14 @@ pub(super) fn general(max_response_time: Duration, role: QuerierRole) -> [Arc<[u
 pub(super) fn specific(group: IpAddr, max_response_time: Duration) -> Arc<[u8]> {
     match group {
         IpAddr::V4(group) => {
-            let query = igmp::query(Some(group), max_response_time, interval());
+            let query = igmp::query(Some(group), max_response_time, interval_secs());
             ipv4_frame(Ipv4Addr::UNSPECIFIED, group, &query)
         }
-        IpAddr::V6(group) => {
-            ipv6_frame(MLD_SOURCE, group, mld::query(Some(group), max_response_time, interval()))
-        }
+        IpAddr::V6(group) => ipv6_frame(
+            MLD_SOURCE,
+            group,
+            mld::query(Some(group), max_response_time, interval_secs()),
+        ),
     }
 }
 
@@ -80,8 +82,7 @@ pub(super) fn reports(records: &[Record], is_state_change: bool) -> Vec<Arc<[u8]
     v4.chain(v6).collect()
 }
 
-/// The query interval in seconds.
-fn interval() -> u8 {
+fn interval_secs() -> u8 {
     u8::try_from(QUERY_INTERVAL.as_secs()).unwrap_or(u8::MAX)
 }
 
@@ -93,11 +94,11 @@ const ROUTER_ALERT_V6: [u8; 8] = [protocol::ICMPV6, 0, 5, 2, 0, 0, 1, 0];
 const TYPE_OF_SERVICE: u8 = 0xc0;
 
 fn ipv4_frame(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Arc<[u8]> {
-    let length = ipv4::HEADER_LEN + ROUTER_ALERT.len();
+    let header_len = ipv4::HEADER_LEN + ROUTER_ALERT.len();
     let header = ipv4::Header {
         version_ihl: 0x46,
         type_of_service: TYPE_OF_SERVICE,
-        total_length: u16::try_from(length + message.len()).unwrap_or(u16::MAX).into(),
+        total_length: u16::try_from(header_len + message.len()).unwrap_or(u16::MAX).into(),
         identification: 0.into(),
         flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
         time_to_live: igmp::TIME_TO_LIVE,
@@ -115,17 +116,17 @@ fn ipv4_frame(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Arc<[u8]> {
 
 fn ipv6_frame(source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> Arc<[u8]> {
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
-    let ends = (source.octets(), group.octets());
-    let pseudo = pseudo_v6(&ends.0, &ends.1, protocol::ICMPV6, length.into());
-    let sum = pseudo.combine(Sum::of(&message)).checksum();
+    let addresses = (source.octets(), group.octets());
+    let pseudo_header = pseudo_v6(&addresses.0, &addresses.1, protocol::ICMPV6, length.into());
+    let sum = pseudo_header.combine(Sum::of(&message)).checksum();
     message[2..4].copy_from_slice(sum.as_bytes());
     let header = ipv6::Header {
         version_class_flow: (6 << 28).into(),
         payload_length: (length + 8).into(),
         next_header: protocol::HOP_BY_HOP,
         hop_limit: mld::HOP_LIMIT,
-        source_address: ends.0,
-        destination_address: ends.1,
+        source_address: addresses.0,
+        destination_address: addresses.1,
     };
     let mac = ipv6::multicast_mac(group);
     ethernet_frame(mac, ethernet::IPV6, &[header.as_bytes(), &ROUTER_ALERT_V6, &message])
@@ -172,10 +173,10 @@ mod tests {
         let frames = reports(&records, true);
         assert_eq!(frames.len(), 4);
         assert!(frames.iter().all(|frame| frame.len() < 1300));
-        let read = frames.iter().flat_map(|frame| match parse(frame).unwrap().message {
+        let parsed_records = frames.iter().flat_map(|frame| match parse(frame).unwrap().message {
             Message::Report(records) => records,
             Message::Query(query) => panic!("{query:?}"),
         });
-        assert_eq!(read.collect::<Vec<_>>(), records);
+        assert_eq!(parsed_records.collect::<Vec<_>>(), records);
     }
 }

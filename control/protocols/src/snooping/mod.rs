@@ -170,26 +170,22 @@ impl Snooper {
     /// Sets the networks and their ports.
     pub fn follow(&mut self, networks: &BTreeMap<SegmentId, SnoopedNetwork>, now: Duration) {
         let is_kept = |segment, network: &Network| {
-            networks
-                .get(segment)
-                .is_some_and(|network_config| network.has_host_port(network_config.host))
+            networks.get(segment).is_some_and(|config| config.host == network.host)
         };
-        let removed = self.networks.iter().filter(|(segment, network)| !is_kept(*segment, network));
-        let removed: Vec<SegmentId> = removed.map(|(segment, _)| *segment).collect();
-        for segment in removed {
+        let stale_ids =
+            self.networks.iter().filter(|(segment, network)| !is_kept(*segment, network));
+        let stale_ids: Vec<SegmentId> = stale_ids.map(|(segment, _)| *segment).collect();
+        for segment in stale_ids {
             self.step(segment, now, Network::clear);
             self.networks.remove(&segment);
             // The network's row is removed from the tables anyway.
             self.updates.open.remove(&segment);
         }
-        self.hosts = networks
-            .iter()
-            .map(|(segment, network_config)| (network_config.host, *segment))
-            .collect();
-        for (&segment, network_config) in networks {
-            let network = || Network::new(segment, network_config.host);
+        self.hosts = networks.iter().map(|(segment, config)| (config.host, *segment)).collect();
+        for (&segment, config) in networks {
+            let network = || Network::new(segment, config.host);
             self.networks.entry(segment).or_insert_with(network);
-            self.step(segment, now, |network, cx| network.set_ports(&network_config.ports, cx));
+            self.step(segment, now, |network, cx| network.set_ports(&config.ports, cx));
         }
     }
 

@@ -21,10 +21,10 @@ use super::{
     Outgoing, PortKind, QUERY_INTERVAL, QUERY_RESPONSE_INTERVAL, ROBUSTNESS, Row,
 };
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Network {
     segment: SegmentId,
-    host: PortId,
+    pub(super) host: PortId,
     ports: BTreeMap<PortId, Port>,
     /// Only groups with members.
     groups: BTreeMap<IpAddr, BTreeMap<PortId, Member>>,
@@ -54,27 +54,7 @@ struct Member {
 
 impl Network {
     pub(super) fn new(segment: SegmentId, host: PortId) -> Self {
-        let (ports, groups, reported_groups, pending_reports, changed) = Default::default();
-        let (next_report, last_report, next_query) = (None, Duration::ZERO, Duration::ZERO);
-        let (has_open_ports_changed, is_requesting_all) = (true, false);
-        Self {
-            segment,
-            host,
-            ports,
-            groups,
-            reported_groups,
-            pending_reports,
-            next_report,
-            last_report,
-            next_query,
-            changed,
-            has_open_ports_changed,
-            is_requesting_all,
-        }
-    }
-
-    pub(super) fn has_host_port(&self, host: PortId) -> bool {
-        self.host == host
+        Self { segment, host, has_open_ports_changed: true, ..Self::default() }
     }
 
     pub(super) fn clear(&mut self, cx: &mut Context<'_>) {
@@ -83,10 +63,10 @@ impl Network {
     }
 
     pub(super) fn set_ports(&mut self, ports: &BTreeMap<PortId, PortKind>, cx: &mut Context<'_>) {
-        let removed =
+        let removed_id =
             |(id, port): (&PortId, &Port)| (ports.get(id) != Some(&port.kind)).then_some(*id);
-        let removed: Vec<PortId> = self.ports.iter().filter_map(removed).collect();
-        for port in removed {
+        let removed_ports: Vec<PortId> = self.ports.iter().filter_map(removed_id).collect();
+        for port in removed_ports {
             self.remove_memberships(port, cx);
             self.ports.remove(&port);
             cx.timers.set(Timer::Port(self.segment, port), None);
@@ -113,12 +93,13 @@ impl Network {
         let is_kept = |port: &Port| {
             port.kind == PortKind::Peer && port.open_count.is_some() && !is_underlay_reopened
         };
-        let changed = |(id, port): (&PortId, &Port)| {
-            let current = if is_kept(port) { port.open_count } else { open_count(*id, port.kind) };
-            (current != port.open_count).then_some((*id, current))
+        let change_of = |(id, port): (&PortId, &Port)| {
+            let new_count =
+                if is_kept(port) { port.open_count } else { open_count(*id, port.kind) };
+            (new_count != port.open_count).then_some((*id, new_count))
         };
-        let changed: Vec<_> = self.ports.iter().filter_map(changed).collect();
-        for (id, open_count) in changed {
+        let changed_ports: Vec<_> = self.ports.iter().filter_map(change_of).collect();
+        for (id, open_count) in changed_ports {
             self.remove_memberships(id, cx);
             if let Some(port) = self.ports.get_mut(&id) {
                 port.reset(open_count, cx.now);
@@ -168,14 +149,14 @@ impl Network {
 
     pub(super) fn on_port_timer(&mut self, id: PortId, cx: &mut Context<'_>) {
         let Some(port) = self.ports.get_mut(&id) else { return };
-        let before = port.open().map(|(why, _)| why);
-        let due = port.on_timer(cx.now);
-        self.has_open_ports_changed |= before != port.open().map(|(why, _)| why);
+        let old_reason = port.open().map(|(why, _)| why);
+        let actions = port.on_timer(cx.now);
+        self.has_open_ports_changed |= old_reason != port.open().map(|(why, _)| why);
         cx.timers.set(Timer::Port(self.segment, id), port.due());
-        if due.send_query {
+        if actions.send_query {
             self.send(id, frames::general(LAST_MEMBER_INTERVAL, QuerierRole::Switch), cx);
         }
-        if due.send_report {
+        if actions.send_report {
             self.send_current_state(id, cx);
         }
         self.schedule(cx);
@@ -201,8 +182,8 @@ impl Network {
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         let segment = self.segment;
-        let open = self.ports.iter().filter_map(move |(&port, known)| {
-            let (why, until) = known.open()?;
+        let open_rows = self.ports.iter().filter_map(move |(&port, state)| {
+            let (why, until) = state.open()?;
             Some(Row { segment, group: None, port, until, why })
         });
         let members = self.groups.iter().flat_map(move |(&group, members)| {
@@ -212,7 +193,7 @@ impl Network {
                 Row { segment, group: Some(group), port, until: Some(member.until), why }
             })
         });
-        open.chain(members)
+        open_rows.chain(members)
     }
 
     pub(super) fn take_updates(&mut self, updates: &mut GroupUpdates) {
@@ -222,8 +203,8 @@ impl Network {
             updates.groups.insert((self.segment, group), ports.unwrap_or_default());
         }
         if std::mem::take(&mut self.has_open_ports_changed) {
-            let open = self.ports.iter().filter(|(_, port)| port.open().is_some());
-            updates.open.insert(self.segment, open.map(|(id, _)| *id).collect());
+            let open_ports = self.ports.iter().filter(|(_, port)| port.open().is_some());
+            updates.open.insert(self.segment, open_ports.map(|(id, _)| *id).collect());
         }
     }
 
@@ -255,9 +236,9 @@ impl Network {
 
     fn join(&mut self, from: PortId, group: IpAddr, cx: &mut Context<'_>) {
         let Some(port) = self.ports.get_mut(&from) else { return };
-        let known = self.groups.get(&group);
-        let is_new = known.is_none_or(|members| !members.contains_key(&from));
-        let is_first = known.is_none();
+        let group_members = self.groups.get(&group);
+        let is_new = group_members.is_none_or(|members| !members.contains_key(&from));
+        let is_first = group_members.is_none();
         let is_table_full = self.groups.len() >= MAX_GROUPS_PER_NETWORK || *cx.groups >= MAX_LISTS;
         let is_full = port.groups.len() >= MAX_GROUPS_PER_PORT || is_first && is_table_full;
         if is_new && is_full {
@@ -312,8 +293,8 @@ impl Network {
     /// Records that a group's members have changed, and schedules a report if needed.
     fn on_members_changed(&mut self, group: IpAddr, cx: &mut Context<'_>) {
         self.changed.insert(group);
-        let wanted = self.is_wanted_here(group);
-        let is_new_state = match wanted {
+        let is_wanted = self.is_wanted_here(group);
+        let is_new_state = match is_wanted {
             true => self.reported_groups.insert(group),
             false => self.reported_groups.remove(&group),
         };
@@ -328,8 +309,8 @@ impl Network {
     /// that may have changed again.
     fn send_state_changes(&mut self, cx: &mut Context<'_>) {
         let groups: Vec<IpAddr> = self.pending_reports.keys().copied().collect();
-        let record = |group, wanted| {
-            let wish = if wanted { Interest::Wanted } else { Interest::Left };
+        let record = |group, is_wanted| {
+            let wish = if is_wanted { Interest::Wanted } else { Interest::Left };
             Record { group, wish }
         };
         let local_reports = groups.iter().map(|&group| record(group, self.is_wanted_here(group)));
@@ -340,8 +321,8 @@ impl Network {
                     self.send(id, local_reports.iter().cloned(), cx);
                 }
                 (PortKind::Endpoint, Some(_)) => {
-                    let wanted = |&group| record(group, self.is_wanted(group, id));
-                    let records: Vec<_> = groups.iter().map(wanted).collect();
+                    let to_record = |&group| record(group, self.is_wanted(group, id));
+                    let records: Vec<_> = groups.iter().map(to_record).collect();
                     self.send(id, frames::reports(&records, true), cx);
                 }
                 _ => {}
@@ -357,8 +338,8 @@ impl Network {
     /// Schedules current-state reports to all peers, whose memberships would otherwise expire.
     fn refresh(&mut self, cx: &mut Context<'_>) {
         let peers = self.ports.iter_mut().filter(|(_, port)| port.kind == PortKind::Peer);
-        let reachable = peers.filter(|(_, port)| port.open_count.is_some());
-        for (&id, port) in reachable {
+        let reachable_peers = peers.filter(|(_, port)| port.open_count.is_some());
+        for (&id, port) in reachable_peers {
             port.report_due = Some(cx.now + cx.random.below(LAST_MEMBER_INTERVAL));
             cx.timers.set(Timer::Port(self.segment, id), port.due());
         }
@@ -366,9 +347,9 @@ impl Network {
 
     /// Sends a port a report of the groups that other ports want.
     fn send_current_state(&self, to: PortId, cx: &mut Context<'_>) {
-        let wanted = self.groups.keys().filter(|group| self.is_wanted(**group, to));
+        let wanted_groups = self.groups.keys().filter(|group| self.is_wanted(**group, to));
         let records: Vec<Record> =
-            wanted.map(|&group| Record { group, wish: Interest::Wanted }).collect();
+            wanted_groups.map(|&group| Record { group, wish: Interest::Wanted }).collect();
         self.send(to, frames::reports(&records, false), cx);
         if self.is_peer(to) && self.wants_all() {
             self.send(to, frames::general(QUERY_RESPONSE_INTERVAL, QuerierRole::Router), cx);
@@ -378,11 +359,11 @@ impl Network {
     /// Sets the network's timer. Once a local port needs every group, it asks peers to forward them
     /// all.
     fn schedule(&mut self, cx: &mut Context<'_>) {
-        let wants = self.wants_all();
-        if wants && !self.is_requesting_all {
+        let wants_all = self.wants_all();
+        if wants_all && !self.is_requesting_all {
             self.refresh(cx);
         }
-        self.is_requesting_all = wants;
+        self.is_requesting_all = wants_all;
         let due = self.next_report.map_or(self.next_query, |report| report.min(self.next_query));
         cx.timers.set(Timer::Network(self.segment), Some(due));
     }

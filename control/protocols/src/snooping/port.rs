@@ -90,11 +90,11 @@ impl Port {
     }
 
     pub(super) fn due(&self) -> Option<Duration> {
-        let querying = match self.phase {
+        let query_due = match self.phase {
             Phase::Querying(_, due) => Some(due),
             Phase::Closed | Phase::Known => None,
         };
-        [querying, self.router_until, self.overflow_until, self.report_due]
+        [query_due, self.router_until, self.overflow_until, self.report_due]
             .into_iter()
             .flatten()
             .min()

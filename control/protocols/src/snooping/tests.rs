@@ -66,7 +66,7 @@ impl Rig {
     }
 
     fn apply_updates(&mut self) {
-        let GroupUpdates { groups, open } = self.snooper.news();
+        let GroupUpdates { groups, open: open_ports } = self.snooper.news();
         for ((segment, group), ports) in groups {
             assert_eq!(segment, SEGMENT);
             match ports.is_empty() {
@@ -74,7 +74,7 @@ impl Rig {
                 false => _ = self.groups.insert(group, ports),
             }
         }
-        self.open = open.into_values().next_back().unwrap_or(std::mem::take(&mut self.open));
+        self.open = open_ports.into_values().next_back().unwrap_or(std::mem::take(&mut self.open));
         let rows: Vec<_> = self.snooper.rows().collect();
         let mut members: BTreeMap<IpAddr, Vec<PortId>> = BTreeMap::new();
         for row in &rows {
@@ -83,8 +83,8 @@ impl Rig {
             }
         }
         assert_eq!(members, self.groups, "the rows match the table updates");
-        let open = rows.iter().filter(|row| row.group.is_none()).map(|row| row.port);
-        assert_eq!(open.collect::<Vec<_>>(), self.open);
+        let open_ports = rows.iter().filter(|row| row.group.is_none()).map(|row| row.port);
+        assert_eq!(open_ports.collect::<Vec<_>>(), self.open);
     }
 
     /// Advances the clock in small steps.
@@ -117,29 +117,30 @@ impl Rig {
     }
 
     fn receives(&self, port: PortId, group: IpAddr) -> bool {
-        let members = self.groups.get(&group).is_some_and(|members| members.contains(&port));
-        members || self.open.contains(&port)
+        let is_member = self.groups.get(&group).is_some_and(|is_member| is_member.contains(&port));
+        is_member || self.open.contains(&port)
     }
 
     /// The messages sent since the last call, each with its egress port.
     fn sent(&mut self) -> Vec<(Option<PortId>, Message)> {
-        let sent = self.snooper.outgoing().into_iter();
-        sent.map(|outgoing| {
-            assert_eq!(outgoing.host, HOST);
-            let message = parse(&outgoing.frame).expect("a valid frame").message;
-            (outgoing.to.map(|to| to.port), message)
-        })
-        .collect()
+        let frames = self.snooper.outgoing().into_iter();
+        frames
+            .map(|outgoing| {
+                assert_eq!(outgoing.host, HOST);
+                let message = parse(&outgoing.frame).expect("a valid frame").message;
+                (outgoing.to.map(|to| to.port), message)
+            })
+            .collect()
     }
 
     /// The report records sent to a port since the last call.
     fn reports_to(&mut self, port: PortId) -> Vec<Record> {
-        let sent = self.sent().into_iter().filter(|(to, _)| *to == Some(port));
+        let messages = self.sent().into_iter().filter(|(to, _)| *to == Some(port));
         let records = |(_, message)| match message {
             Message::Report(records) => records,
             Message::Query(_) => Vec::new(),
         };
-        sent.flat_map(records).collect()
+        messages.flat_map(records).collect()
     }
 }
 
@@ -205,8 +206,8 @@ fn membership_expires_without_reports() {
 fn general_queries_are_sent_every_query_interval() {
     let mut rig = Rig::settled();
     rig.advance(seconds(1260));
-    let general = rig.sent().into_iter().filter(|sent| *sent == (None, query(None, 10)));
-    assert_eq!(general.count(), 20, "ten times, both families");
+    let general_queries = rig.sent().into_iter().filter(|sent| *sent == (None, query(None, 10)));
+    assert_eq!(general_queries.count(), 20, "ten times, both families");
 }
 
 #[test]
@@ -250,8 +251,8 @@ fn peers_get_reports_for_the_first_join_and_the_last_leave() {
     assert_eq!(rig.reports_to(PEERS[0]), [], "one local member remains");
     rig.leave(LOCAL[1], group(2));
     rig.advance(seconds(4));
-    let left = Record { group: group(2), wish: Interest::Left };
-    assert_eq!(rig.reports_to(PEERS[0]), [left; 2]);
+    let leave_record = Record { group: group(2), wish: Interest::Left };
+    assert_eq!(rig.reports_to(PEERS[0]), [leave_record; 2]);
 }
 
 #[test]
@@ -260,11 +261,11 @@ fn rapid_state_changes_are_batched_into_few_reports() {
     for number in 0..67 {
         rig.join(LOCAL[0], group(number));
     }
-    let frames = rig.sent().into_iter().filter(|(to, _)| *to == Some(PEERS[0])).count();
-    assert_eq!(frames, 1, "the first at once");
+    let first_count = rig.sent().into_iter().filter(|(to, _)| *to == Some(PEERS[0])).count();
+    assert_eq!(first_count, 1, "the first at once");
     rig.advance(Duration::from_millis(200));
-    let sent = rig.sent().into_iter().filter(|(to, _)| *to == Some(PEERS[0])).count();
-    assert!((2..=4).contains(&sent), "{sent} frames for the others");
+    let later_count = rig.sent().into_iter().filter(|(to, _)| *to == Some(PEERS[0])).count();
+    assert!((2..=4).contains(&later_count), "{later_count} frames for the others");
 }
 
 #[test]
@@ -339,8 +340,8 @@ fn port_above_the_group_limit_receives_every_group() {
     assert!(!rig.receives(LOCAL[0], group(1000)));
     rig.join(LOCAL[0], group(256));
     assert!(rig.receives(LOCAL[0], group(1000)) && !rig.groups.contains_key(&group(256)));
-    let why: Vec<_> = rig.snooper.rows().filter(|row| row.group.is_none()).collect();
-    assert_eq!(why[0].why, ForwardReason::TooMany);
+    let open_rows: Vec<_> = rig.snooper.rows().filter(|row| row.group.is_none()).collect();
+    assert_eq!(open_rows[0].why, ForwardReason::TooMany);
     rig.join(LOCAL[1], group(256));
     assert!(
         rig.receives(LOCAL[1], group(256)) && !rig.receives(LOCAL[1], group(1000)),
@@ -382,10 +383,11 @@ fn groups_across_all_networks_are_limited() {
         snooper.hear(host(segment), PortId(port), &received, seconds(5));
     }
     assert_eq!(snooper.rows().filter(|row| row.group.is_some()).count(), MAX_LISTS);
-    let full = |row: Row| (row.why == ForwardReason::TooMany).then_some((row.segment, row.port));
-    let full: Vec<_> = snooper.rows().filter_map(full).collect();
+    let overflow =
+        |row: Row| (row.why == ForwardReason::TooMany).then_some((row.segment, row.port));
+    let overflowing_ports: Vec<_> = snooper.rows().filter_map(overflow).collect();
     assert_eq!(
-        full,
+        overflowing_ports,
         [13, 14, 15].map(|port| (SegmentId(15), PortId(port))),
         "they get every group"
     );
@@ -437,26 +439,26 @@ proptest! {
     /// match the table updates (see [`Rig::apply_updates`]).
     #[test]
     fn joins_create_memberships_and_all_state_expires(events in prop::collection::vec(event(), 1..67)) {
-        let all = [LOCAL[0], LOCAL[1], LOCAL[2], PEERS[0], PEERS[1]];
+        let all_ports = [LOCAL[0], LOCAL[1], LOCAL[2], PEERS[0], PEERS[1]];
         let mut rig = Rig::settled();
         let mut port_mask = 0xff;
         for event in events {
             match event {
                 Event::Join(port, number) => {
-                    rig.join(all[port], group(number));
+                    rig.join(all_ports[port], group(number));
                     let exists = port_mask & 1 << port != 0;
                     prop_assert_eq!(rig.groups.get(&group(number)).is_some_and(|members| {
-                        members.contains(&all[port])
+                        members.contains(&all_ports[port])
                     }), exists);
                 }
-                Event::Leave(port, number) => rig.leave(all[port], group(number)),
+                Event::Leave(port, number) => rig.leave(all_ports[port], group(number)),
                 Event::Query(port, is_switch) => {
-                    rig.receive(all[port], if is_switch { "0.0.0.0" } else { "10.0.9.7" }, query(None, 10));
+                    rig.receive(all_ports[port], if is_switch { "0.0.0.0" } else { "10.0.9.7" }, query(None, 10));
                 }
                 Event::SetPorts(ports) => {
                     port_mask = ports;
                     let exists = |number: &usize| ports & 1 << number != 0;
-                    rig.set_ports((0..5).filter(exists).map(|number| all[number]));
+                    rig.set_ports((0..5).filter(exists).map(|number| all_ports[number]));
                     rig.set_open_counts(|_| Some(1));
                 }
                 Event::Advance(tenths) => rig.advance(Duration::from_millis(100 * tenths)),

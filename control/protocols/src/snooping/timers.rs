@@ -31,12 +31,12 @@ pub(super) struct TimerQueue {
 impl TimerQueue {
     /// Sets or replaces a timer's deadline; `None` cancels it.
     pub(super) fn set(&mut self, timer: Timer, due: Option<Duration>) {
-        let before = match due {
+        let old_due = match due {
             Some(due) => self.by_timer.insert(timer, due),
             None => self.by_timer.remove(&timer),
         };
-        if let Some(before) = before {
-            self.by_time.remove(&(before, timer));
+        if let Some(old_due) = old_due {
+            self.by_time.remove(&(old_due, timer));
         }
         self.by_time.extend(due.map(|due| (due, timer)));
     }

@@ -33,7 +33,7 @@ pub(super) fn backends(
     let has_active = candidates.iter().any(takes_new);
     let prefers_local = service.spec.sharing.balance == Balance::LocalFirst
         && candidates.iter().any(|candidate| candidate.1 && takes_new(candidate));
-    let weighted =
+    let with_weight =
         |(eligibility, is_on_this_host, backend): (BackendEligibility, bool, Backend)| {
             match eligibility {
                 BackendEligibility::All if prefers_local && !is_on_this_host => {
@@ -45,7 +45,7 @@ pub(super) fn backends(
                 BackendEligibility::Rest | BackendEligibility::Nothing => None,
             }
         };
-    let mut backends: Vec<_> = candidates.into_iter().filter_map(weighted).collect();
+    let mut backends: Vec<_> = candidates.into_iter().filter_map(with_weight).collect();
     for (target, _) in &service.removed {
         let Some((address, resident)) = model.backend(service.segment, target, (is_v4, port))
         else {

@@ -81,24 +81,24 @@ mod tests {
         let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
         let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
         let internal = format!("{WEB}internal = true\n");
-        let off = format!("{WEB}[outside]\nmasquerade = false\n");
-        let steps = [(WEB, true), (&internal, true), (WEB, true), (&off, false), ("", false)];
+        let no_nat = format!("{WEB}[outside]\nmasquerade = false\n");
+        let steps = [(WEB, true), (&internal, true), (WEB, true), (&no_nat, false), ("", false)];
         for (step, (text, has_egress)) in (1..).zip(steps) {
             let config = Config::parse(text, "test").unwrap();
             let (mut desired, mut skipped) = Desired::new(&config, &[]);
             desired.lead_out(&config.outside, &mut skipped);
             assert!(skipped.is_empty(), "{skipped:?}");
-            let served = tables.served;
+            let old_revision = tables.served;
             (inventory, tables) =
                 apply_desired(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
-            let full = compile_all(inventory.model(), &PeerPaths::default(), SEED);
-            assert_eq!((&tables.exit, tables.exit.is_some()), (&full.exit, has_egress), "{text}");
+            let oracle = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+            assert_eq!((&tables.exit, tables.exit.is_some()), (&oracle.exit, has_egress), "{text}");
             let routes = |tables: &Tables| -> Vec<_> {
                 tables.segments.iter().filter_map(|row| row.routes.clone()).collect()
             };
-            assert_eq!(routes(&tables), routes(&full));
+            assert_eq!(routes(&tables), routes(&oracle));
             assert!(
-                text == WEB || step == 5 || tables.served > served,
+                text == WEB || step == 5 || tables.served > old_revision,
                 "conntrack must be revalidated"
             );
         }

@@ -52,8 +52,8 @@ fn put_host_port_mac(
         && routes.addresses(&network.spec).next().is_some();
     // A host port that is added later in this batch has no row yet.
     match (is_on_link && tables.port(port.id).bars.is_host_port(), tables.stations.find(key)) {
-        (true, found) if found != Some(port.id) => tables.stations.insert(key, port.id),
-        (false, Some(found)) if found == port.id => _ = tables.stations.remove(key),
+        (true, mapped_port) if mapped_port != Some(port.id) => tables.stations.insert(key, port.id),
+        (false, Some(mapped_port)) if mapped_port == port.id => _ = tables.stations.remove(key),
         _ => {}
     }
 }
@@ -77,8 +77,8 @@ pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAdd
     Some(Frontend::target(slot, is_v4, local.into()).into())
 }
 
-/// Peers know this host by its underlay addresses or the advertised one, and by their aliases.
-/// Released peers lack the aliases, so those are used only where no address can be.
+/// The address by which peers know this host in one IP version: an underlay address, the advertised
+/// one, or an alias. Released versions lack aliases, so one is used only if no address can be.
 fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let target = Address::from(dnat_target(model, 0, is_v4)?);
     let Some(underlay) = &model.underlay else {
@@ -86,12 +86,13 @@ fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
     };
     // A peer that is known by one address probably knows this host by one.
     let has_one_address = |peer: &Arc<model::Peer>| peer.spec.other.is_none();
-    let other = underlay.other.filter(|_| !model.peers.values().any(has_one_address));
-    let first =
-        underlay.spec.advertise.filter(|local| local.is_ipv4() == underlay.address.is_ipv4());
-    let first = first.unwrap_or(underlay.address);
-    let mut local = [first].into_iter().chain(other);
-    let local = local.find(|local| local.is_ipv4() == is_v4 && !underlay.spec.direct_return);
-    let address = local.map_or_else(|| alias(first.into(), is_v4), Address::from);
+    let other_address = underlay.other.filter(|_| !model.peers.values().any(has_one_address));
+    let primary_address =
+        underlay.spec.advertise.filter(|ip| ip.is_ipv4() == underlay.address.is_ipv4());
+    let primary_address = primary_address.unwrap_or(underlay.address);
+    let mut local_address = [primary_address].into_iter().chain(other_address);
+    let local_address =
+        local_address.find(|ip| ip.is_ipv4() == is_v4 && !underlay.spec.direct_return);
+    let address = local_address.map_or_else(|| alias(primary_address.into(), is_v4), Address::from);
     Some(Entry { target, address })
 }

@@ -66,19 +66,15 @@ pub(super) fn put_peer(tables: &mut Tables, model: &Model, paths: &PeerPaths, pe
 pub(super) fn remove_stale_sas(tables: &mut Tables, paths: &PeerPaths) {
     let is_stale =
         |sa: &&Arc<Inbound>| !paths.inbound(sa.peer).any(|current| Arc::ptr_eq(current, sa));
-    let stale: Vec<_> = tables.inbound.iter().filter(is_stale).map(|old| old.spi).collect();
-    stale.into_iter().for_each(|spi| _ = tables.inbound.remove(spi));
+    let stale_spis: Vec<_> = tables.inbound.iter().filter(is_stale).map(|old| old.spi).collect();
+    stale_spis.into_iter().for_each(|spi| _ = tables.inbound.remove(spi));
 }
 
 /// `None` if the underlay's MTU leaves no room for a packet, in which case there are no networks.
 fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) -> Option<Port> {
     let tunnel_network = |network: &Arc<Network>| {
-        let (segment, vni) = (network.id, network.vni?);
-        Some(pipelines::tables::tunnels::Network {
-            segment,
-            vni,
-            sealed: network.spec.is_encrypted(),
-        })
+        let (segment, vni, sealed) = (network.id, network.vni?, network.spec.is_encrypted());
+        Some(pipelines::tables::tunnels::Network { segment, vni, sealed })
     };
     // External clients can reach a published port through any peer, so all peers share its network.
     let is_shared =
@@ -91,7 +87,7 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         Template::new(&Ends { macs, source, destination, port: underlay.spec.vxlan_port })
     };
     let hops = paths.macs(peer.id).into_iter().filter_map(template).collect();
-    let messages = Some(super::snooping::limit(networks.len()));
+    let message_limit = Some(super::snooping::limit(networks.len()));
     let underlay_end = Arc::new(local_endpoint(underlay, paths));
     let is_encrypted = networks.iter().any(|network| network.sealed);
     let path_mtu = paths.mtu(peer.id);
@@ -120,7 +116,7 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         )?,
         bars: Bars::PEER,
         storm: Some(Arc::new(RateLimiter::new(MAX_BUM_RATE))),
-        messages,
+        messages: message_limit,
         ..Port::default()
     })
 }

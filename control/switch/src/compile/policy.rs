@@ -20,26 +20,26 @@ pub(super) fn of(
     network: &Network,
     endpoint: &Endpoint,
 ) -> Option<Arc<Policy>> {
-    let before = tables.port(endpoint.id).policy.as_ref();
+    let old_policy = tables.port(endpoint.id).policy.as_ref();
     let endpoint_rules = endpoint.spec.acl.as_ref().map(|acl| {
         let rules = acl.iter().map(|rule| of_endpoint(model, network, rule)).collect();
-        reuse_or_create(before.and_then(|before| before.rules.as_ref()), rules)
+        reuse_or_create(old_policy.and_then(|old_policy| old_policy.rules.as_ref()), rules)
     });
     let marking = endpoint.spec.dscp.map(|dscp| dscp.0);
     let has_policy = endpoint_rules.is_some() || marking.is_some() || network.spec.acl.is_some();
     has_policy.then(|| {
         let policy = Policy { rules: endpoint_rules, marking };
-        before.filter(|before| ***before == policy).cloned().unwrap_or_else(|| Arc::new(policy))
+        old_policy.filter(|old| ***old == policy).cloned().unwrap_or_else(|| Arc::new(policy))
     })
 }
 
 pub(super) fn put(tables: &mut Tables, model: &Model, network: &Network) {
-    let before = tables.rules.row(network.id.index()).cloned().flatten();
+    let old_rules = tables.rules.row(network.id.index()).cloned().flatten();
     let rules = network.spec.acl.as_ref().map(|acl| {
         let rules = acl.iter().map(|rule| of_network(model, network, rule)).collect();
-        reuse_or_create(before.as_ref(), rules)
+        reuse_or_create(old_rules.as_ref(), rules)
     });
-    if before != rules {
+    if old_rules != rules {
         *tables.rules.row_mut(network.id.index()) = rules;
     }
 }
@@ -89,13 +89,13 @@ fn names(change: &Change) -> Vec<&str> {
 }
 
 fn reuse_or_create(
-    before: Option<&Arc<Rules>>,
+    old_rules: Option<&Arc<Rules>>,
     rules: Vec<pipelines::tables::policy::Rule>,
 ) -> Arc<Rules> {
-    let same = before.filter(|before| before.iter().map(|(rule, _)| rule).eq(&rules));
-    same.cloned().unwrap_or_else(|| {
+    let unchanged_rules = old_rules.filter(|old| old.iter().map(|(rule, _)| rule).eq(&rules));
+    unchanged_rules.cloned().unwrap_or_else(|| {
         let rules = Rules::new(rules);
-        before.into_iter().for_each(|before| rules.count_on(before));
+        old_rules.into_iter().for_each(|old_rules| rules.count_on(old_rules));
         Arc::new(rules)
     })
 }
@@ -111,7 +111,7 @@ fn of_endpoint(model: &Model, network: &Network, rule: &Rule) -> pipelines::tabl
 }
 
 fn of_network(model: &Model, network: &Network, rule: &Rule) -> pipelines::tables::policy::Rule {
-    let find = |target: &Option<RuleTarget>| {
+    let resolve_target = |target: &Option<RuleTarget>| {
         let target = target.as_ref().filter(|target| **target != RuleTarget::Any)?;
         Some(resolve_addresses(model, network, target))
     };
@@ -119,8 +119,8 @@ fn of_network(model: &Model, network: &Network, rule: &Rule) -> pipelines::table
         allows: rule.allows,
         direction: None,
         protocol: rule.protocol,
-        from: find(&rule.from),
-        to: find(&rule.to),
+        from: resolve_target(&rule.from),
+        to: resolve_target(&rule.to),
         ports: rule.ports.clone(),
     }
 }
@@ -173,8 +173,8 @@ mod tests {
     const WEB: &str =
         "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
-    fn port(name: &str, more: &str) -> String {
-        format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n{more}\n")
+    fn port(name: &str, extra_keys: &str) -> String {
+        format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n{extra_keys}\n")
     }
 
     /// For the ACLs of `a` and of the network: the allocation's address, and the last rule's
@@ -183,11 +183,11 @@ mod tests {
         let model = inventory.model();
         let endpoint = tables.port(model.endpoints["a"].id).policy.clone();
         let endpoint = endpoint.and_then(|policy| policy.rules.clone());
-        let networks = tables.rules.row(model.networks["web"].id.index()).cloned().flatten();
-        [endpoint, networks].map(|rules| {
+        let network_rules = tables.rules.row(model.networks["web"].id.index()).cloned().flatten();
+        [endpoint, network_rules].map(|rules| {
             let rules = rules?;
-            let last = rules.iter().last().and_then(|(rule, _)| rule.to.clone());
-            Some((Arc::as_ptr(&rules).addr(), last))
+            let destination = rules.iter().last().and_then(|(rule, _)| rule.to.clone());
+            Some((Arc::as_ptr(&rules).addr(), destination))
         })
     }
 
@@ -195,46 +195,46 @@ mod tests {
     fn acl_names_resolve_to_current_addresses_and_keep_counters() {
         let port_a = port("a", "acl = [\"deny tcp to any port 25\", \"allow any to b\"]");
         let web = format!("{WEB}acl = [\"allow any to b\"]\n");
-        let b = |host: u8| port("b", &format!("address = \"10.0.9.{host}\""));
+        let port_b = |host: u8| port("b", &format!("address = \"10.0.9.{host}\""));
         let service = "[[service]]\nname = \"b\"\nnetwork = \"web\"\nvip = \"10.0.9.200\"\nports = [{ target = 80 }]\n";
         let steps = [
             (format!("{web}{port_a}"), None),
-            (format!("{web}{port_a}{}", b(66)), Some(66)),
-            (format!("{web}{port_a}{}{}", b(66), port("c", "")), Some(66)),
-            (format!("{web}{port_a}{}", b(67)), Some(67)),
+            (format!("{web}{port_a}{}", port_b(66)), Some(66)),
+            (format!("{web}{port_a}{}{}", port_b(66), port("c", "")), Some(66)),
+            (format!("{web}{port_a}{}", port_b(67)), Some(67)),
             (format!("{web}{port_a}{service}"), Some(200)),
             (format!("{web}{port_a}"), None),
         ];
         let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
         let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
-        let (mut before, mut hits) = ([None, None], 0);
+        let (mut old_rules, mut hits) = ([None, None], 0);
         for (step, (text, expected)) in (1..).zip(steps) {
             let desired = Desired::new(&Config::parse(&text, "test").unwrap(), &[]).0;
             (inventory, tables) =
                 apply_desired(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
-            let found = rules(&tables, &inventory);
+            let new_rules = rules(&tables, &inventory);
             let endpoint = inventory.model().endpoints.get("b");
-            let addresses = endpoint.map(|b| (ipv6::link_local(b.mac).into(), 128));
+            let addresses = endpoint.map(|port_b| (ipv6::link_local(port_b.mac).into(), 128));
             let addresses =
                 expected.map(|host| ([10, 0, 9, host].into(), 32)).into_iter().chain(addresses);
             let expected = Some(Ranges::new(addresses));
-            for rules in &found {
+            for rules in &new_rules {
                 assert_eq!(rules.as_ref().unwrap().1, expected, "step {step}");
             }
             if step == 3 {
-                assert_eq!(found, before, "unaffected rules are shared");
+                assert_eq!(new_rules, old_rules, "unaffected rules are shared");
             }
-            before = found;
+            old_rules = new_rules;
             // `a` sends the same flow in each step, and the hit counter persists.
             let policy = tables.port(inventory.model().endpoints["a"].id).policy.clone().unwrap();
             let rules = policy.rules.as_ref().unwrap();
             let socket = Socket { address: IpAddr::from([10, 0, 9, 66]).into(), port: 80 };
-            let matched = rules.judge(&Flow::new(
+            let matched_rule = rules.judge(&Flow::new(
                 Direction::Sent,
                 protocol::TCP,
                 &Ends { source: socket, destination: socket },
             ));
-            hits += u64::from(matched.is_some());
+            hits += u64::from(matched_rule.is_some());
             assert_eq!(rules.iter().last().unwrap().1, hits, "step {step}");
         }
     }

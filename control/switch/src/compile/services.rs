@@ -30,21 +30,23 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
             Change::UnderlayAdded(_) | Change::UnderlayRemoved(_) | Change::UnderlayChanged { .. }
         )
     };
-    let changed_services = || changes.iter().flat_map(services);
-    let backed = changes.iter().flat_map(|change| model.backed_by(change));
-    let (mut touched, mut changed) = (BTreeSet::new(), BTreeSet::new());
-    for service in changed_services().chain(backed) {
-        touched.insert(&*service.spec.network);
-        changed.insert(&service.spec.name);
+    let changed_services = || changes.iter().flat_map(services_of_change);
+    let backend_services = changes.iter().flat_map(|change| model.backed_by(change));
+    let (mut touched_networks, mut changed_names) = (BTreeSet::new(), BTreeSet::new());
+    for service in changed_services().chain(backend_services) {
+        touched_networks.insert(&*service.spec.network);
+        changed_names.insert(&service.spec.name);
     }
-    let all_changed: BTreeSet<&str> = changes.iter().filter_map(network).collect();
-    for network in touched.union(&all_changed).filter_map(|&name| model.networks.get(name)) {
-        let is_all_changed = all_changed.contains(&*network.spec.name);
+    let rebuilt_networks: BTreeSet<&str> = changes.iter().filter_map(rebuilt_network).collect();
+    for network in
+        touched_networks.union(&rebuilt_networks).filter_map(|&name| model.networks.get(name))
+    {
+        let is_all_changed = rebuilt_networks.contains(&*network.spec.name);
         put(tables, model, network, |service| {
-            is_all_changed || changed.contains(&service.spec.name)
+            is_all_changed || changed_names.contains(&service.spec.name)
         });
     }
-    let is_touched = !all_changed.is_empty()
+    let is_touched = !rebuilt_networks.is_empty()
         || changed_services().next().is_some()
         || changes.iter().any(is_of_underlay);
     if is_touched && publish(tables, model) {
@@ -88,12 +90,12 @@ pub(super) fn publish(tables: &mut Tables, model: &Model) -> bool {
 fn first_frontends(listener: &ListenerConfig) -> impl Iterator<Item = Frontend> + use<> {
     let protocol = listener.protocol;
     let published = listener.published.and_then(|value| Some((slot(value), value.port?)));
-    let both =
+    let both_versions =
         move |(slot, port)| [true, false].map(|is_v4| Frontend { protocol, is_v4, slot, port });
-    published.into_iter().flat_map(both)
+    published.into_iter().flat_map(both_versions)
 }
 
-fn services(change: &Change) -> Vec<&Arc<model::Service>> {
+fn services_of_change(change: &Change) -> Vec<&Arc<model::Service>> {
     match change {
         Change::ServiceAdded(service) | Change::ServiceRemoved(service) => vec![service],
         Change::ServiceChanged { old, new } => vec![old, new],
@@ -103,7 +105,7 @@ fn services(change: &Change) -> Vec<&Arc<model::Service>> {
 
 /// The network in which a change affects all services. An endpoint's removal precedes all other
 /// changes, including those of services that no longer list it.
-fn network(change: &Change) -> Option<&str> {
+fn rebuilt_network(change: &Change) -> Option<&str> {
     match change {
         Change::NetworkAdded(new) | Change::NetworkChanged { new, .. } => Some(&new.spec.name),
         Change::EndpointRemoved(endpoint) => Some(&endpoint.spec.network),
@@ -119,57 +121,57 @@ pub(super) fn put<'m>(
     network: &Network,
     may_differ: impl Fn(&model::Service) -> bool,
 ) {
-    let all = || model.services_of(network.id);
-    let before = tables.segment(network.id).and_then(|row| row.services.clone());
-    if all().next().is_none() && before.is_none() {
+    let all_services = || model.services_of(network.id);
+    let old_table = tables.segment(network.id).and_then(|row| row.services.clone());
+    if all_services().next().is_none() && old_table.is_none() {
         return;
     }
-    add_vips_to_gateway(tables, network, all().flat_map(|service| service.vips.iter().copied()));
-    let (had_services, before) = (before.is_some(), before.unwrap_or_default());
+    let vips = all_services().flat_map(|service| service.vips.iter().copied());
+    add_vips_to_gateway(tables, network, vips);
+    let (had_services, old_table) = (old_table.is_some(), old_table.unwrap_or_default());
     // The ports of a service share their Maglev rings.
     let rings = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
     let compile = |service: &'m model::Service,
                    port: &ListenerConfig,
-                   (is_v4, first, is_local),
+                   (is_v4, first_port, is_local),
                    previous: Previous| {
         if let Some(previous) = previous.filter(|_| !may_differ(service)) {
             return Arc::clone(previous);
         }
         let backends = backends(model, service, is_v4, port.port, is_local);
         let settings = settings(&service.spec.sharing, port.protocol);
-        let ports = ListenerConfig { port: first, ..*port }.ports();
+        let ports = ListenerConfig { port: first_port, ..*port }.ports();
         let mut rings = rings.borrow_mut();
-        let others = rings.entry(&service.spec.name).or_default();
+        let siblings = rings.entry(&service.spec.name).or_default();
         let previous = previous.filter(|previous| previous.is_made_of(&backends, settings, &ports));
         let compiled = match previous
-            .filter(|previous| previous.has_ring_beside(others.iter().map(|other| &**other)))
+            .filter(|previous| previous.has_ring_beside(siblings.iter().map(|other| &**other)))
         {
             Some(previous) => Arc::clone(previous),
             None => {
                 let compiled =
-                    Service::beside(others.iter().map(|other| &**other), backends, settings);
+                    Service::beside(siblings.iter().map(|other| &**other), backends, settings);
                 Arc::new(compiled.for_ports(&ports))
             }
         };
-        others.push(Arc::clone(&compiled));
+        siblings.push(Arc::clone(&compiled));
         compiled
     };
-    let ports = || all().flat_map(|service| service.ports.iter().map(move |p| (service, p)));
+    let ports =
+        || all_services().flat_map(|service| service.ports.iter().map(move |p| (service, p)));
     let listeners = ports().flat_map(|(service, port)| {
         service.vips.iter().map(|&vip| {
             let socket = Socket { address: vip.into(), port: port.port };
             let listener = Listener { protocol: port.protocol, socket };
-            (
-                listener,
-                compile(service, port, (vip.is_ipv4(), port.port, false), before.find(listener)),
-            )
+            let previous = old_table.find(listener);
+            (listener, compile(service, port, (vip.is_ipv4(), port.port, false), previous))
         })
     });
     let published = ports().flat_map(|(service, port)| {
         let is_local = port.published.is_some_and(|published| published.is_local);
-        let (compile, before) = (&compile, &before);
+        let (compile, old_table) = (&compile, &old_table);
         first_frontends(port).map(move |frontend| {
-            let previous = before.published(frontend);
+            let previous = old_table.published(frontend);
             (frontend, compile(service, port, (frontend.is_v4, frontend.port, is_local), previous))
         })
     });
@@ -181,8 +183,8 @@ pub(super) fn put<'m>(
         })
     });
     let services = Services::new(listeners, published).with_frontends(frontends);
-    let has_services = all().next().is_some();
-    if had_services == has_services && before.is_same(&services) {
+    let has_services = all_services().next().is_some();
+    if had_services == has_services && old_table.is_same(&services) {
         return;
     }
     tables.served += 1;
@@ -196,7 +198,7 @@ type Previous<'s> = Option<&'s Arc<Service>>;
 fn settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
     let defaults = Settings::of(protocol);
     let idle = |time: Interval| IdleTimeout::at_least(seconds(time));
-    let configured = match protocol {
+    let idle_time = match protocol {
         protocol::TCP => policy.idle.tcp,
         protocol::UDP => policy.idle.udp,
         _ => None,
@@ -207,7 +209,7 @@ fn settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
             config::Balance::Maglev | config::Balance::LocalFirst => Balance::Maglev,
         },
         affinity: policy.affinity.0.map(idle),
-        idle: configured.map_or(defaults.idle, idle),
+        idle: idle_time.map_or(defaults.idle, idle),
         masquerade: policy.masquerade,
     }
 }
@@ -215,10 +217,10 @@ fn settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
 /// Adds the VIPs to the gateway's addresses, so that it answers ARP and ND for them and rejects
 /// closed ports.
 fn add_vips_to_gateway(tables: &mut Tables, network: &Network, vips: impl Iterator<Item = IpAddr>) {
-    let before = tables.segment(network.id).and_then(|row| row.gateway.clone());
+    let old_identity = tables.segment(network.id).and_then(|row| row.gateway.clone());
     let gateways = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway);
     let identity = Identity::new(network.gateway_mac, gateways.chain(vips));
-    if before.is_some_and(|before| *before != identity) {
+    if old_identity.is_some_and(|old_identity| *old_identity != identity) {
         tables.segments.row_mut(network.id.index()).gateway = Some(Arc::new(identity));
     }
 }

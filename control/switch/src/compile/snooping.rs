@@ -25,10 +25,10 @@ pub(super) fn limit(networks: usize) -> Arc<RateLimiter> {
 
 /// Writes a segment's snooping state. Open ports stay open.
 pub(super) fn put(row: &mut Segment, network: &Network) {
-    let before = row.snooping.take();
+    let old_snooping = row.snooping.take();
     row.snooping = network.spec.multicast_snooping.then(|| {
-        let same = before.filter(|before| before.host == network.host);
-        same.unwrap_or_else(|| {
+        let unchanged = old_snooping.filter(|old_snooping| old_snooping.host == network.host);
+        unchanged.unwrap_or_else(|| {
             Arc::new(Snooping { host: network.host, open: row.members.to_vec() })
         })
     });
@@ -50,17 +50,17 @@ pub fn apply(tables: &Tables, updates: &GroupUpdates) -> Tables {
         let row = tables.segment(*segment);
         let snooping = row.and_then(|row| Some((row.snooping.as_ref()?, &row.members)));
         let Some((snooping, members)) = snooping else { continue };
-        let open = ports.iter().filter(|port| members.binary_search(port).is_ok());
-        let open: Vec<PortId> = open.copied().collect();
-        if snooping.open != open {
-            let next = Snooping { open, ..**snooping };
-            tables.segments.row_mut(segment.index()).snooping = Some(Arc::new(next));
+        let open_ports = ports.iter().filter(|port| members.binary_search(port).is_ok());
+        let open_ports: Vec<PortId> = open_ports.copied().collect();
+        if snooping.open != open_ports {
+            let new_snooping = Snooping { open: open_ports, ..**snooping };
+            tables.segments.row_mut(segment.index()).snooping = Some(Arc::new(new_snooping));
         }
     }
     // Remove groups first, to make room for new ones.
-    let (removed, wanted): (Vec<_>, Vec<_>) =
+    let (removed_groups, active_groups): (Vec<_>, Vec<_>) =
         updates.groups.iter().partition(|(_, ports)| ports.is_empty());
-    for (&(segment, group), ports) in removed.into_iter().chain(wanted) {
+    for (&(segment, group), ports) in removed_groups.into_iter().chain(active_groups) {
         let group = Neighbor { segment, address: group.into() };
         if !tables.groups.set(group, ports) {
             tracing::warn!(
@@ -107,8 +107,8 @@ mod tests {
         let model = inventory.model();
         let tables = compile_all(model, &PeerPaths::default(), SEED);
         let limit = tables.port(model.peers["b"].id).messages.clone().unwrap();
-        let admitted = (0..10_000).filter(|_| limit.admits(Nanos::SECOND)).count();
-        assert_eq!(admitted, 50 * NETWORKS);
+        let admitted_count = (0..10_000).filter(|_| limit.admits(Nanos::SECOND)).count();
+        assert_eq!(admitted_count, 50 * NETWORKS);
     }
 
     #[test]
@@ -119,9 +119,9 @@ mod tests {
         let entry = |number, ports: &[PortId]| ((SegmentId(1), group(number)), ports.to_vec());
         let updates = |groups| GroupUpdates { groups, ..GroupUpdates::default() };
         let port = [PortId(3)];
-        let all = (1..=MAX_LISTS).map(|number| entry(number, &port)).collect();
-        let full = apply(&Tables::new(SEED), &updates(all));
-        let tables = apply(&full, &updates([entry(0, &port), entry(MAX_LISTS, &[])].into()));
+        let all_groups = (1..=MAX_LISTS).map(|number| entry(number, &port)).collect();
+        let full_tables = apply(&Tables::new(SEED), &updates(all_groups));
+        let tables = apply(&full_tables, &updates([entry(0, &port), entry(MAX_LISTS, &[])].into()));
         let address = group(0).into();
         let list = tables.groups.find(Neighbor { segment: SegmentId(1), address });
         assert_eq!(tables.groups.ports(list), port);

@@ -65,18 +65,18 @@ fn network_body(number: usize, attachment: &Attachment, options: Options) -> Val
         "name": format!("n{number}"), "driver": "vlan", "mtu": mtu,
         "isolated": isolated, "ageing": format!("{ageing}00s"),
     });
-    let parent = |other: bool| if other { "eth1" } else { "eth0" };
+    let parent = |is_second: bool| if is_second { "eth1" } else { "eth0" };
     match attachment {
         Attachment::Nothing => body["driver"] = "bridge".into(),
-        Attachment::Untagged(other) => {
+        Attachment::Untagged(is_second) => {
             body["driver"] = "bridge".into();
-            body["parent"] = parent(*other).into();
+            body["parent"] = parent(*is_second).into();
         }
-        Attachment::Vlan(other, vid) => {
-            (body["parent"], body["vlan"]) = (parent(*other).into(), (*vid).into());
+        Attachment::Vlan(is_second, vid) => {
+            (body["parent"], body["vlan"]) = (parent(*is_second).into(), (*vid).into());
         }
-        Attachment::Trunk(other, vids, native) => {
-            body["parent"] = parent(*other).into();
+        Attachment::Trunk(is_second, vids, native) => {
+            body["parent"] = parent(*is_second).into();
             body["trunk"] = vids.iter().copied().collect();
             if let Some(native) = native {
                 body["native"] = (*native).into();
@@ -110,9 +110,11 @@ fn desired((networks, endpoints, shift): &Scenario) -> Desired {
             "kind": "memory", "limits": { "storm": format!("{}pps", 100 + number) },
         });
         if number % 3 == 0 {
-            let (neighbour, other) = ((number + 1) % 9, (number + 2) % 5);
-            body["acl"] =
-                json!([format!("allow any to p{neighbour}"), format!("deny any from n{other}")]);
+            let (next_port, other_network) = ((number + 1) % 9, (number + 2) % 5);
+            body["acl"] = json!([
+                format!("allow any to p{next_port}"),
+                format!("deny any from n{other_network}")
+            ]);
         }
         if let Some(shift) = shift {
             body["mac"] = format!("02:00:00:00:00:0{}", (number + shift) % 9).into();
@@ -171,11 +173,11 @@ pub(crate) fn apply_plan(
 fn check_members(tables: &Tables) -> Result<(), TestCaseError> {
     for (number, row) in (0u16..).zip(tables.segments.iter()) {
         let ports = (0u16..).map(PortId).zip(tables.ports.iter());
-        let carrying = ports.filter(|(_, port)| {
+        let member_ports = ports.filter(|(_, port)| {
             port.role.carries(SegmentId(number)) && !matches!(port.role, Role::Host(_))
         });
-        let carrying: Vec<PortId> = carrying.map(|(id, _)| id).collect();
-        prop_assert_eq!(&carrying, &*row.members, "segment {}", number);
+        let member_ports: Vec<PortId> = member_ports.map(|(id, _)| id).collect();
+        prop_assert_eq!(&member_ports, &*row.members, "segment {}", number);
     }
     Ok(())
 }

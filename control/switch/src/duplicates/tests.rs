@@ -37,8 +37,8 @@ fn duplicate_mac_messages_name_ports_and_networks() {
     log.note(event(model, 3, Outcome::Damped(Tick(35))), Tick(5));
     let gateway = Some(model.networks["web"].host);
     log.note(DuplicateEvent { belongs: gateway, ..event(model, 4, Outcome::Misplaced) }, Tick(5));
-    let gone = PortId(257);
-    log.note(DuplicateEvent { seen_at: gone, ..event(model, 5, Outcome::Moved) }, Tick(5));
+    let removed_port = PortId(257);
+    log.note(DuplicateEvent { seen_at: removed_port, ..event(model, 5, Outcome::Moved) }, Tick(5));
     duplicates.follow([&log].into_iter(), model, Tick(5));
     let expected = [
         "MAC 02:00:00:00:00:01 of endpoint `a` (network `web`) was seen at endpoint `b`: dropped",
@@ -77,16 +77,16 @@ fn mac_flood_is_bounded_in_rows_and_warnings() {
     let (inventory, log, mut duplicates) =
         (model(), DuplicateLog::default(), Duplicates::default());
     let model = inventory.model();
-    let mut warned = 0;
+    let mut warning_count = 0;
     for second in 0..59 {
         // Log slots are reusable after three seconds.
         let now = Tick(1000 + 4 * second);
         (0..1000).for_each(|n| {
             log.note(event(model, second * 1000 + n, Outcome::Misplaced), now);
         });
-        let before = duplicates.warnings.count;
+        let old_count = duplicates.warnings.count;
         duplicates.follow([&log].into_iter(), model, now);
-        warned += duplicates.warnings.count.saturating_sub(before);
+        warning_count += duplicates.warnings.count.saturating_sub(old_count);
         assert!(duplicates.rows().count() <= MAX_ROWS);
         assert!(
             duplicates.warnings.last_warned.len() <= 2 * usize::try_from(MAX_WARNINGS).unwrap()
@@ -94,5 +94,5 @@ fn mac_flood_is_bounded_in_rows_and_warnings() {
         assert!(duplicates.read.len() <= 256);
     }
     assert_eq!(duplicates.rows().count(), MAX_ROWS);
-    assert!(warned <= 5 * MAX_WARNINGS, "{warned} in four minutes");
+    assert!(warning_count <= 5 * MAX_WARNINGS, "{warning_count} in four minutes");
 }

@@ -14,38 +14,34 @@ impl HostNetwork {
     /// Removes the entries of addresses that change owner, and adds permanent entries for the
     /// addresses whose flows can be offloaded.
     pub(super) fn update_neighbors(&mut self, changes: &[Change], [old, next]: [&Model; 2]) {
-        let mut set = |model: &Model, network: &str, address: IpAddr, mac: Option<MacAddr>| {
-            let network =
-                model.networks.get(network).filter(|_| model.host_port(network).is_some());
-            if let Some(network) = network {
-                self.host.set_neighbor(
-                    &networks::device_name(&self.settings, &network.spec),
-                    address,
-                    mac,
-                );
-            }
-        };
-        let (mut removed, mut added) = (Vec::new(), Vec::new());
-        for change in changes {
-            let (before, after) = match change {
-                Change::EndpointAdded(new) => (Vec::new(), of_endpoint(next, new)),
-                Change::EndpointRemoved(before_change) => {
-                    (of_endpoint(old, before_change), Vec::new())
+        let mut set_entry =
+            |model: &Model, network: &str, address: IpAddr, mac: Option<MacAddr>| {
+                let network =
+                    model.networks.get(network).filter(|_| model.host_port(network).is_some());
+                if let Some(network) = network {
+                    let device = networks::device_name(&self.settings, &network.spec);
+                    self.host.set_neighbor(&device, address, mac);
                 }
-                Change::EndpointChanged { old: before_change, new } => {
-                    (of_endpoint(old, before_change), of_endpoint(next, new))
+            };
+        let (mut removals, mut additions) = (Vec::new(), Vec::new());
+        for change in changes {
+            let (old_entries, new_entries) = match change {
+                Change::EndpointAdded(new) => (Vec::new(), of_endpoint(next, new)),
+                Change::EndpointRemoved(previous) => (of_endpoint(old, previous), Vec::new()),
+                Change::EndpointChanged { old: previous, new } => {
+                    (of_endpoint(old, previous), of_endpoint(next, new))
                 }
                 Change::ServiceAdded(new) => (Vec::new(), of_service(new)),
-                Change::ServiceRemoved(before_change) => (of_service(before_change), Vec::new()),
-                Change::ServiceChanged { old: before_change, new } => {
-                    (of_service(before_change), of_service(new))
+                Change::ServiceRemoved(previous) => (of_service(previous), Vec::new()),
+                Change::ServiceChanged { old: previous, new } => {
+                    (of_service(previous), of_service(new))
                 }
                 Change::NetworkChanged { new, .. } => (of_network(old, new), of_network(next, new)),
                 _ => continue,
             };
-            if before != after {
-                removed.extend(before);
-                added.extend(after);
+            if old_entries != new_entries {
+                removals.extend(old_entries);
+                additions.extend(new_entries);
             }
         }
         // A new host port gets the entries of its network's existing endpoints and services.
@@ -54,12 +50,14 @@ impl HostNetwork {
                 && let Some(network) =
                     next.networks.get(&port.spec.network).filter(|_| port.is_host_port())
             {
-                added.extend(of_network(next, network));
+                additions.extend(of_network(next, network));
             }
         }
-        removed.into_iter().for_each(|(network, address, _)| set(old, network, address, None));
-        let permanent = added.into_iter().filter(|(.., mac)| mac.is_some());
-        permanent.for_each(|(network, address, mac)| set(next, network, address, mac));
+        removals
+            .into_iter()
+            .for_each(|(network, address, _)| set_entry(old, network, address, None));
+        let permanent = additions.into_iter().filter(|(.., mac)| mac.is_some());
+        permanent.for_each(|(network, address, mac)| set_entry(next, network, address, mac));
     }
 }
 
@@ -79,6 +77,6 @@ fn of_service(service: &Service) -> Vec<Entry<'_>> {
 
 fn of_network<'a>(model: &'a Model, network: &'a model::Network) -> Vec<Entry<'a>> {
     let endpoints =
-        model.endpoints_of(&network.spec.name).flat_map(|object| of_endpoint(model, object));
-    endpoints.chain(model.services_of(network.id).flat_map(|object| of_service(object))).collect()
+        model.endpoints_of(&network.spec.name).flat_map(|endpoint| of_endpoint(model, endpoint));
+    endpoints.chain(model.services_of(network.id).flat_map(|service| of_service(service))).collect()
 }

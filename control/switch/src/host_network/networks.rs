@@ -63,12 +63,12 @@ pub(super) fn forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forward> {
                 Forward::to_placeholders(Publication { protocol, ports, address, targets });
             for placeholder in std::mem::take(&mut forward.sockets) {
                 let is_v4 = placeholder.is_ipv4();
-                let direct = target(model, network, service, listener, is_v4);
-                let direct =
-                    direct.filter(|target| routes.is_on_link(model, &network.spec, target.ip()));
-                match (direct, model.routing(&network.spec.name).mode(is_v4)) {
-                    (Some(direct), GatewayMode::Routed) => forward.routed.push(direct),
-                    _ => forward.sockets.push(direct.unwrap_or(placeholder)),
+                let socket = target(model, network, service, listener, is_v4);
+                let socket =
+                    socket.filter(|target| routes.is_on_link(model, &network.spec, target.ip()));
+                match (socket, model.routing(&network.spec.name).mode(is_v4)) {
+                    (Some(socket), GatewayMode::Routed) => forward.routed.push(socket),
+                    _ => forward.sockets.push(socket.unwrap_or(placeholder)),
                 }
             }
             exclude_routed(&mut forward);
@@ -117,9 +117,9 @@ fn target(
 /// The published ports whose number differs from their target's.
 pub(super) fn mapped_ports(model: &Model) -> Vec<MappedPort> {
     let listeners = model.services.values().flat_map(|service| &service.ports);
-    let mapped =
+    let port_pair =
         |listener: &Listener| Some((listener.protocol, [listener.published?.port?, listener.port]));
-    listeners.filter_map(mapped).filter(|(_, [host, target])| host != target).collect()
+    listeners.filter_map(port_pair).filter(|(_, [host, target])| host != target).collect()
 }
 
 /// Whether a service's backends can have an address of this IP version.

@@ -24,9 +24,9 @@ pub(super) fn of(
         let gateway = network.subnets.iter().find(|subnet| subnet.prefix == *prefix)?.gateway?;
         Some(RoutedSubnet { prefix: *prefix, gateway, is_internal: network.internal })
     };
-    let routed =
+    let via_link =
         || routes.routed.iter().filter(|(_, network)| !routes.uses_host_port(model, network));
-    let subnets: Vec<_> = routed().filter_map(subnet).collect();
+    let subnets: Vec<_> = via_link().filter_map(subnet).collect();
     let transit = |host: &IpNet| {
         let is_v4 = host.addr().is_ipv4();
         let has_version = |network: &config::Network| {
@@ -37,14 +37,14 @@ pub(super) fn of(
             && networks.any(|network| Outside::serves(network) && has_version(network));
         let targets =
             publications.iter().flat_map(|publication| publication.targets.iter().copied());
-        let mut reachable = subnets.iter().map(|subnet| subnet.gateway).chain(targets);
+        let mut reachable_ips = subnets.iter().map(|subnet| subnet.gateway).chain(targets);
         let mut underlay = model.underlay.iter().flat_map(|underlay| underlay.addresses());
         let address =
             underlay.find(|address| address.is_ipv4() == is_v4 && !address.is_unspecified());
-        let heddle = link.spec.subnet_of(host.addr())?.gateway?;
-        let transit =
-            Transit { host: *host, heddle, client: address.unwrap_or(host.addr()), has_egress };
-        (has_egress || reachable.any(|address| address.is_ipv4() == is_v4)).then_some(transit)
+        let heddle_ip = link.spec.subnet_of(host.addr())?.gateway?;
+        let client = address.unwrap_or(host.addr());
+        let transit = Transit { host: *host, heddle: heddle_ip, client, has_egress };
+        (has_egress || reachable_ips.any(|address| address.is_ipv4() == is_v4)).then_some(transit)
     };
     Some(Setup {
         device: name.clone(),
@@ -52,7 +52,7 @@ pub(super) fn of(
         heddle_mac: link.gateway_mac,
         transits: port.addresses.iter().filter_map(transit).collect(),
         subnets,
-        bridged: routed().filter_map(|(prefix, name)| bridged(model, *prefix, name)).collect(),
+        bridged: via_link().filter_map(|(prefix, name)| bridged(model, *prefix, name)).collect(),
         publications,
         firewall: settings.firewall,
         forward_other: settings.forward_other,

@@ -45,19 +45,19 @@ impl Bridges {
 
     fn apply(&self, desired: &BTreeMap<String, Bridge>) -> Result<(), netlink::Error> {
         let mut netlink = Netlink::open()?;
-        let mut existing = netlink.links()?;
-        existing.retain(|link| link.alias.as_ref() == Some(&self.alias));
-        for link in existing.iter().filter(|link| !desired.contains_key(&link.name)) {
+        let mut own_links = netlink.links()?;
+        own_links.retain(|link| link.alias.as_ref() == Some(&self.alias));
+        for link in own_links.iter().filter(|link| !desired.contains_key(&link.name)) {
             netlink.delete(link.index)?;
         }
-        let configured = desired.iter().map(|(name, bridge)| {
-            let found = existing.iter().find(|link| link.name == *name).cloned();
-            let link = found
-                .map_or_else(|| self.create(&mut netlink, name), |existing| Ok(Some(existing)))?;
+        let results = desired.iter().map(|(name, bridge)| {
+            let old_link = own_links.iter().find(|link| link.name == *name).cloned();
+            let link = old_link
+                .map_or_else(|| self.create(&mut netlink, name), |own_links| Ok(Some(own_links)))?;
             link.map_or(Ok(()), |link| bridge.configure(&mut netlink, &link))
         });
         // Configure every bridge, even if one fails.
-        configured.fold(Ok(()), Result::and)
+        results.fold(Ok(()), Result::and)
     }
 
     fn create(&self, netlink: &mut Netlink, name: &str) -> Result<Option<Link>, netlink::Error> {
@@ -95,14 +95,14 @@ impl Bridge {
 
 /// An error for each new bridge whose name another device has.
 pub(crate) fn taken_bridges(instance: &str, desired: &Desired, model: &Model) -> Vec<PlanError> {
-    let taken = |network: &config::Network| {
-        let known = model.networks.get(&network.name).and_then(|old| old.spec.bridge());
-        let device = network.bridge().filter(|name| known != Some(name))?;
+    let conflict = |network: &config::Network| {
+        let old_bridge = model.networks.get(&network.name).and_then(|old| old.spec.bridge());
+        let device = network.bridge().filter(|name| old_bridge != Some(name))?;
         let link = Netlink::open().and_then(|mut netlink| netlink.link(device)).ok()??;
         let (network, device) = (network.name.clone(), device.to_owned());
         (link.alias != Some(alias(instance))).then_some(PlanError::BridgeTaken { network, device })
     };
-    desired.networks().filter_map(taken).collect()
+    desired.networks().filter_map(conflict).collect()
 }
 
 /// The space keeps this alias distinct from those of endpoints.

@@ -28,8 +28,8 @@ impl<T: PartialEq> Filters<T> {
         consequence: &str,
         attach: impl Fn(&mut Netlink, u32, &T) -> Result<(), ipvlan::Error>,
     ) {
-        let before = self.applied.take();
-        if before.as_ref().is_none_or(|before| !before.keys().eq(desired.keys())) {
+        let old_settings = self.applied.take();
+        if old_settings.as_ref().is_none_or(|old| !old.keys().eq(desired.keys())) {
             self.retain(&desired);
         }
         for (parent, settings) in &desired {
@@ -38,7 +38,7 @@ impl<T: PartialEq> Filters<T> {
                 fs::write(self.records.join(parent), "")?;
                 Ok(attach(&mut Netlink::open()?, self.handle, settings)?)
             };
-            if before.as_ref().and_then(|before| before.get(parent)) != Some(settings)
+            if old_settings.as_ref().and_then(|old| old.get(parent)) != Some(settings)
                 && let Err(error) = record_and_attach()
             {
                 tracing::error!(parent, %error, "{consequence}");

@@ -36,9 +36,9 @@ fn desired(model: &Model) -> Result<BTreeMap<String, Translation>, netlink::Erro
         if let Some(uplink) = parent.and_then(|parent| model.uplinks.get(&parent.device))
             && let Some(Link { index, mac, .. }) = Netlink::open()?.link(&uplink.device)?
         {
-            let (link, all) = desired.entry(uplink.device.clone()).or_default();
+            let (link, parent_stations) = desired.entry(uplink.device.clone()).or_default();
             (link.index, link.mac) = (index, mac);
-            all.extend(stations(model, network, uplink.trunk.tagging(network.id)));
+            parent_stations.extend(stations(model, network, uplink.trunk.tagging(network.id)));
         }
     }
     Ok(desired)

@@ -36,10 +36,10 @@ impl Macvlans {
             Ok(desired) => desired,
             Err(error) => return tracing::warn!(%error, "cannot list the host's macvlan devices"),
         };
-        let bypassed =
+        let xdp_parents =
             desired.extract_if(.., |_, members| members.uses_xdp).map(|(parent, _)| parent);
-        let before = std::mem::replace(&mut self.bypassed, bypassed.collect());
-        for parent in self.bypassed.difference(&before) {
+        let old_bypassed = std::mem::replace(&mut self.bypassed, xdp_parents.collect());
+        for parent in self.bypassed.difference(&old_bypassed) {
             tracing::warn!(
                 parent,
                 "the host's macvlan devices do not reach endpoints while the parent uses AF_XDP; \
@@ -60,10 +60,10 @@ fn desired(model: &Model, ports: &Ports) -> Result<BTreeMap<String, Members>, ne
         return Ok(desired);
     }
     let mut netlink = Netlink::open()?;
-    let all = netlink.bridged_macvlans()?;
-    for uplink in model.uplinks.values().filter(|_| !all.is_empty()) {
+    let macvlans = netlink.bridged_macvlans()?;
+    for uplink in model.uplinks.values().filter(|_| !macvlans.is_empty()) {
         let Some(parent) = netlink.link(&uplink.device)?.map(|link| link.index) else { continue };
-        let devices = all.iter().filter(|link| link.up && link.lower == Some(parent));
+        let devices = macvlans.iter().filter(|link| link.up && link.lower == Some(parent));
         let devices: Vec<_> = devices.map(|link| (link.index, link.mac)).collect();
         let macs = macs(model, &uplink.device);
         if !devices.is_empty() && !macs.is_empty() {

@@ -33,7 +33,7 @@ impl Bindings {
     }
 
     pub(super) fn is_in_use(&self, netns: Identity, device: u32) -> bool {
-        let first = (netns, Queue { device, number: 0 });
-        self.0.borrow().get(&first).is_some_and(|socket| socket.meter.is_open())
+        let first_queue = (netns, Queue { device, number: 0 });
+        self.0.borrow().get(&first_queue).is_some_and(|socket| socket.meter.is_open())
     }
 }

@@ -26,16 +26,17 @@ use super::private_netns::pin_directory;
 
 /// Bytes of `host.memory` for each entry of a table. The tables' own memory comes on top of that budget.
 const BYTES_PER_ENTRY: usize = 1024;
-/// The word of a table's notes that has the origin of its times, in nanoseconds of `CLOCK_MONOTONIC`.
+/// The index of the word in a table's notes that holds its time origin, in nanoseconds of
+/// `CLOCK_MONOTONIC`.
 const ORIGIN_NOTE: usize = 4;
 
-/// The table of NAT and that of ACLs.
+/// The NAT and ACL conntrack tables.
 pub(super) struct ConntrackTables {
-    both: [Table; 2],
-    /// The name of heddle's directory of pins, and of the tables' own in that.
+    tables: [Table; 2],
+    /// The name of heddle's directory of pins, and of the tables' subdirectory in it.
     owner: String,
     directory: String,
-    /// See [`Pins::share`].
+    /// The lock on that subdirectory: see [`Pins::share`].
     lock: Option<File>,
     /// The origin of the workers' time, by `CLOCK_MONOTONIC`.
     origin: Duration,
@@ -45,7 +46,7 @@ struct Table {
     /// The name of its pin.
     name: &'static str,
     current: Arc<conntrack::Table>,
-    /// Whether `current` is the memfd that it has started as, and no published tables have needed it.
+    /// Whether `current` is still the initial memfd, which no published tables have needed.
     is_unused: bool,
     /// Whether it can have entries that this process has not counted.
     is_inherited: bool,
@@ -56,19 +57,15 @@ struct Table {
 }
 
 enum Source {
-    /// Left by a process that has ended.
+    /// A pinned table that a process left when it exited.
     Pinned(conntrack::Table),
     /// The memfd of a hot restart's old process, which writes it until this one forwards.
     Handed(conntrack::Table),
-    /// The same in the layout of commits 147231e and 713f164.
+    /// The old process's memfd, in the layout of commits 147231e and 713f164.
     HandedLayout2(SharedLines),
 }
 
 /// The conntrack tables of NAT and of ACLs that go with a memory budget.
-///
-/// # Errors
-///
-/// [`SharedError`] when there is no memory.
 pub fn conntrack_tables(
     bytes: usize,
     seed: u64,
@@ -98,13 +95,13 @@ impl ConntrackTables {
             owners: BTreeMap::new(),
         };
         let directory = format!("conntrack-{}-{:016x}", LAYOUT.version, fnv1a(instance.bytes()));
-        let both = [table("nat", nat), table("acl", acl)];
-        Self { both, owner: owner.to_owned(), directory, lock: None, origin }
+        let tables = [table("nat", nat), table("acl", acl)];
+        Self { tables, owner: owner.to_owned(), directory, lock: None, origin }
     }
 
     /// Opens the tables that an earlier process has pinned, and continues its time.
     pub(super) fn open_pinned(&mut self) {
-        for table in &mut self.both {
+        for table in &mut self.tables {
             let path = pin_directory(&self.owner).join(&self.directory).join(table.name);
             if !path.exists() {
                 continue;
@@ -128,7 +125,7 @@ impl ConntrackTables {
         origin: Duration,
     ) -> Vec<String> {
         self.origin = origin;
-        let tables = self.both.iter_mut().zip(files).zip(["conntrack", "ACL flow"]);
+        let tables = self.tables.iter_mut().zip(files).zip(["conntrack", "ACL flow"]);
         let errors =
             tables.filter_map(|((table, file), name)| Some((name, table.take_over(file).err()?)));
         errors.map(|(name, error)| format!("the {name} table is reset: {error}")).collect()
@@ -139,34 +136,36 @@ impl ConntrackTables {
     }
 
     pub(super) const fn nat(&self) -> &Arc<conntrack::Table> {
-        &self.both[0].current
+        &self.tables[0].current
     }
 
     pub(super) const fn acl(&self) -> &Arc<conntrack::Table> {
-        &self.both[1].current
+        &self.tables[1].current
     }
 
     pub(super) fn current(&self) -> [Arc<conntrack::Table>; 2] {
         [self.nat(), self.acl()].map(Arc::clone)
     }
 
-    /// For each table, the most entries that an earlier process has created in it.
+    /// For each table, an upper bound on the entries that earlier processes have created in it.
     pub(super) fn inherited(&self) -> [u64; 2] {
-        self.both
+        self.tables
             .each_ref()
             .map(|table| if table.is_inherited { table.current.capacity() as u64 } else { 0 })
     }
 
     /// Records the numbers of new networks and endpoints, before tables name them.
     pub(super) fn record_owners(&mut self, changes: &[Change]) {
-        let [nat, acl] = &mut self.both;
+        let [nat, acl] = &mut self.tables;
         for change in changes {
             match change {
                 // A trunk network has no segment of its own, and no services.
-                Change::NetworkAdded(own) if own.trunk.is_none() => {
-                    nat.set_owner(own.id.0, &own.spec.name);
+                Change::NetworkAdded(network) if network.trunk.is_none() => {
+                    nat.set_owner(network.id.0, &network.spec.name);
                 }
-                Change::EndpointAdded(own) => acl.set_owner(own.id.0, &own.spec.name),
+                Change::EndpointAdded(endpoint) => {
+                    acl.set_owner(endpoint.id.0, &endpoint.spec.name)
+                }
                 _ => {}
             }
         }
@@ -174,18 +173,18 @@ impl ConntrackTables {
 
     /// Whether entries of a process that has ended are still to be copied.
     pub(super) fn has_pinned_source(&self) -> bool {
-        self.both.iter().any(|table| matches!(table.source, Some(Source::Pinned(_))))
+        self.tables.iter().any(|table| matches!(table.source, Some(Source::Pinned(_))))
     }
 
     /// Whether a table has not been needed yet.
     pub(super) fn has_unused(&self) -> bool {
-        self.both.iter().any(|table| table.is_unused)
+        self.tables.iter().any(|table| table.is_unused)
     }
 
     /// Moves each table that is needed for the first time into a BPF array. Returns whether there was one.
     pub(super) fn prepare(&mut self, needed: [bool; 2], now: Tick) -> bool {
         let mut has_changed = false;
-        for (table, is_needed) in self.both.iter_mut().zip(needed) {
+        for (table, is_needed) in self.tables.iter_mut().zip(needed) {
             let is_pinned = matches!(table.source, Some(Source::Pinned(_)));
             let has_entries = table.current.tracking_generation() > 0;
             if table.is_unused && (is_needed || is_pinned || has_entries) {
@@ -208,15 +207,18 @@ impl ConntrackTables {
 
     /// Copies the entries of a hot restart's old process, whose workers are paused.
     pub(super) fn import_handed(&self, now: Tick) {
-        self.both.iter().filter(|table| !table.is_unused).for_each(|table| table.copy_entries(now));
-        if self.both[0].source.is_none() && self.both[0].is_inherited {
+        self.tables
+            .iter()
+            .filter(|table| !table.is_unused)
+            .for_each(|table| table.copy_entries(now));
+        if self.tables[0].source.is_none() && self.tables[0].is_inherited {
             self.nat().recall_tracked(now);
         }
     }
 
     /// Pins the arrays in place of those of an earlier process, which must have ended.
     pub(super) fn pin(&mut self) {
-        for table in &mut self.both {
+        for table in &mut self.tables {
             table.source.take_if(|source| !matches!(source, Source::Pinned(_)));
             let mut pin = || -> Result<(), Box<dyn Error>> {
                 let pins = Pins::open(MOUNT_POINT, &self.owner)?;
@@ -238,7 +240,7 @@ impl ConntrackTables {
     pub(super) fn discard(&mut self) {
         let pins = pin_directory(&self.owner);
         if fs::remove_dir_all(pins.join(&self.directory)).is_ok() {
-            // It stays if it has other pins.
+            // This fails if the directory has other pins.
             let _ = fs::remove_dir(pins);
         }
         self.lock = None;
@@ -297,12 +299,16 @@ impl Table {
     fn copy_entries(&self, now: Tick) {
         let lost = match &self.source {
             None => 0,
-            Some(Source::Pinned(old)) => {
+            Some(Source::Pinned(source)) => {
                 let numbers: HashMap<_, _> =
                     self.owners.iter().map(|(number, owner)| (*owner, *number)).collect();
-                self.current.import(old, &|number| numbers.get(&old.owner(number)).copied(), now)
+                self.current.import(
+                    source,
+                    &|number| numbers.get(&source.owner(number)).copied(),
+                    now,
+                )
             }
-            Some(Source::Handed(old)) => self.current.import(old, &Some, now),
+            Some(Source::Handed(source)) => self.current.import(source, &Some, now),
             Some(Source::HandedLayout2(lines)) => self.current.import_layout_2(lines, now),
         };
         if lost > 0 {

@@ -49,11 +49,8 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
             // The container engine configures addresses and routes.
             let (addresses, gateways, source_routes) = Default::default();
             let config = DeviceConfig { addresses, gateways, source_routes, ..config(name) };
-            PortSpec::Engine(EngineDevice {
-                moved_to: netns.as_ref().map(path),
-                config,
-                veth_io: *io,
-            })
+            let moved_to = netns.as_ref().map(path);
+            PortSpec::Engine(EngineDevice { moved_to, config, veth_io: *io })
         }
         config::Device::Memory | config::Device::Pcap => PortSpec::Memory,
     }
@@ -87,11 +84,9 @@ pub(super) fn underlay_spec(underlay: &Underlay, model: &Model) -> PortSpec {
     let names_with_mtu = |mtu| overlays().filter(move |n| n.spec.mtu == mtu).map(|n| &*n.spec.name);
     let required_mtu = mtu.and_then(|mtu| {
         let overhead = u16::MAX - inner_mtu(Mtu::new(u16::MAX)?)?.bytes();
-        let outer = Mtu::new(mtu.bytes().saturating_add(overhead))?;
-        Some(RequiredMtu {
-            mtu: outer,
-            networks: names_with_mtu(mtu).collect::<Vec<_>>().join(" "),
-        })
+        let outer_mtu = Mtu::new(mtu.bytes().saturating_add(overhead))?;
+        let networks = names_with_mtu(mtu).collect::<Vec<_>>().join(" ");
+        Some(RequiredMtu { mtu: outer_mtu, networks })
     });
     PortSpec::Host(HostDevice::Underlay {
         name: underlay.spec.device.clone(),
@@ -149,7 +144,7 @@ fn device_config(
     endpoint: &Endpoint,
     network: &Network,
 ) -> DeviceConfig {
-    let reachable =
+    let is_reachable =
         |next_hop: &IpAddr| endpoint.addresses.iter().any(|address| address.contains(next_hop));
     DeviceConfig {
         name: name.to_owned(),
@@ -158,7 +153,7 @@ fn device_config(
         mac: endpoint.mac,
         mtu: network.spec.mtu,
         addresses: endpoint.addresses.clone(),
-        gateways: first_of_each_family(network.spec.next_hops().filter(reachable)),
+        gateways: first_of_each_family(network.spec.next_hops().filter(is_reachable)),
         source_routes: if network.publishes {
             source_routes(endpoint, network)
         } else {
@@ -175,13 +170,13 @@ fn path(netns: &config::Netns) -> PathBuf {
 }
 
 fn first_of_each_family(gateways: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
-    let mut first = Vec::new();
+    let mut first_gateways = Vec::new();
     for gateway in gateways {
-        if !first.iter().any(|other: &IpAddr| other.is_ipv4() == gateway.is_ipv4()) {
-            first.push(gateway);
+        if !first_gateways.iter().any(|other: &IpAddr| other.is_ipv4() == gateway.is_ipv4()) {
+            first_gateways.push(gateway);
         }
     }
-    first
+    first_gateways
 }
 
 #[cfg(test)]
@@ -202,10 +197,9 @@ mod tests {
 
     #[test]
     fn parent_macs_are_listed_only_without_mac_learning() {
-        let known =
-            macs_of(&format!("{LAN}{PORT}")).expect("anti-spoofing fixes the MAC addresses");
-        assert!(known.contains(&"02:00:00:00:00:67".parse().unwrap()));
-        assert_eq!(known.len(), 2, "gateway and endpoint MAC addresses");
+        let macs = macs_of(&format!("{LAN}{PORT}")).expect("anti-spoofing fixes the MAC addresses");
+        assert!(macs.contains(&"02:00:00:00:00:67".parse().unwrap()));
+        assert_eq!(macs.len(), 2, "gateway and endpoint MAC addresses");
         assert_eq!(macs_of(&format!("{LAN}anti_spoof = false\n{PORT}")), None);
         assert_eq!(macs_of(&format!("{LAN}{PORT}{TRUNK}")), None);
     }
@@ -217,8 +211,8 @@ mod tests {
             format!("[[port]]\nnetwork = \"lan\"\nname = \"p{number}\"\nkind = \"memory\"\n")
         };
         let lan_with = |ports: usize| lan.clone() + &(0..ports).map(port).collect::<String>();
-        let largest = macs_of(&lan_with(MAX_MACS - 1)).map(|macs| macs.len());
-        assert_eq!(largest, Some(MAX_MACS), "including the gateway's MAC address");
+        let mac_count = macs_of(&lan_with(MAX_MACS - 1)).map(|macs| macs.len());
+        assert_eq!(mac_count, Some(MAX_MACS), "including the gateway's MAC address");
         assert_eq!(macs_of(&lan_with(MAX_MACS)), None);
     }
 }

@@ -54,11 +54,8 @@ impl fmt::Debug for DeviceConfig {
 
 impl DeviceConfig {
     pub(super) fn location_in(&self, netns: &Path) -> DeviceLocation {
-        DeviceLocation {
-            netns: netns.to_owned(),
-            name: self.name.clone(),
-            alias: self.alias.clone(),
-        }
+        let (name, alias) = (self.name.clone(), self.alias.clone());
+        DeviceLocation { netns: netns.to_owned(), name, alias }
     }
 }
 
@@ -188,12 +185,12 @@ pub(super) fn configure(
     link: &Link,
     config: &DeviceConfig,
 ) -> Result<(), DeviceError> {
-    prepare(netlink, link, config)?;
+    configure_link(netlink, link, config)?;
     set_up(netlink, link, config)
 }
 
 /// The part of [`configure`] that works while the device is down.
-pub(super) fn prepare(
+pub(super) fn configure_link(
     netlink: &mut Netlink,
     link: &Link,
     config: &DeviceConfig,
@@ -256,12 +253,12 @@ pub(super) fn set_up(
 fn change_mac(netlink: &mut Netlink, link: &Link, mac: MacAddr) -> Result<(), DeviceError> {
     netlink.set_mac(link.index, mac)?;
     let addresses = netlink.addresses(link.index)?;
-    let old: Vec<_> =
+    let old_addresses: Vec<_> =
         addresses.into_iter().filter(|(address, _)| is_link_local(*address)).collect();
-    for address in &old {
+    for address in &old_addresses {
         netlink.remove_address(link.index, *address)?;
     }
-    if !old.is_empty() {
+    if !old_addresses.is_empty() {
         netlink.add_address(link.index, (ipv6::link_local(mac).into(), 64))?;
     }
     Ok(())

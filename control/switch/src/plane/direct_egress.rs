@@ -26,33 +26,34 @@ pub(super) fn move_to_kernel(addresses: &[IpAddr], tables: &Tables, table: &Tabl
         return;
     }
     let is_direct = |connection: &Connection| is_direct(tables, addresses, connection);
-    let open = table.iter(now).filter(|(entry, phase)| is_direct(entry) && !phase.is_over());
-    let open: Vec<_> = open.map(|(entry, _)| entry).collect();
+    let connections = table.iter(now).filter(|(entry, phase)| is_direct(entry) && !phase.is_over());
+    let connections: Vec<_> = connections.map(|(entry, _)| entry).collect();
     // Unlike an abort, this resets neither end.
     table.retain(now, |entry| !is_direct(entry));
-    if open.is_empty() {
+    if connections.is_empty() {
         return;
     }
-    tracing::info!(connections = open.len(), "moving direct egress to the kernel");
-    if let Err(error) = add_to_kernel(tables, table, &open, now) {
+    tracing::info!(connections = connections.len(), "moving direct egress to the kernel");
+    if let Err(error) = add_to_kernel(tables, table, &connections, now) {
         tracing::warn!(%error, "connections of direct egress are lost");
     }
 }
 
-/// Tries every connection, and returns the last error.
+/// Adds an SNAT entry to the kernel for each connection. Continues after an error, and returns the
+/// last one.
 fn add_to_kernel(
     tables: &Tables,
     table: &Table,
-    open: &[Connection],
+    connections: &[Connection],
     now: Tick,
 ) -> Result<(), netlink::Error> {
-    let (mut kernel, mut result) = (Conntrack::open()?, Ok(()));
-    for entry in open {
+    let (mut conntrack, mut result) = (Conntrack::open()?, Ok(()));
+    for entry in connections {
         let Some(source) = source_for_kernel(tables, table, entry, now) else { continue };
-        let original = [source, entry.client].map(SocketAddr::from);
+        let tuple = [source, entry.client].map(SocketAddr::from);
         let timeout = Duration::from_secs(entry.idle.seconds().into());
         result =
-            kernel.add_snat(entry.protocol, original, entry.service.into(), timeout).and(result);
+            conntrack.add_snat(entry.protocol, tuple, entry.service.into(), timeout).and(result);
     }
     result
 }
@@ -65,24 +66,24 @@ fn source_for_kernel(
     connection: &Connection,
     now: Tick,
 ) -> Option<Socket> {
-    let Connection { segment, protocol, client: remote, backend: own, .. } = *connection;
-    let mac = tables.neighbors.find(Neighbor { segment, address: own.address });
-    if tables.host.routes_to(segment, own.address) && mac == Some(connection.station) {
-        return Some(own);
+    let Connection { segment, protocol, client: remote, backend: local, .. } = *connection;
+    let mac = tables.neighbors.find(Neighbor { segment, address: local.address });
+    if tables.host.routes_to(segment, local.address) && mac == Some(connection.station) {
+        return Some(local);
     }
     let addresses = &tables.exit.as_ref()?.addresses;
-    let address = addresses.iter().find(|address| address.is_ipv4() == own.address.is_v4())?;
+    let address = addresses.iter().find(|address| address.is_ipv4() == local.address.is_v4())?;
     let service = Socket { address: (*address).into(), port: 0 };
-    let new = Connection { service, ..*connection };
-    let Inserted::New(new) = table.insert_outward(&new, SnatAddress::Own, now) else {
+    let snat_entry = Connection { service, ..*connection };
+    let Inserted::New(snat_entry) = table.insert_outward(&snat_entry, SnatAddress::Own, now) else {
         return None;
     };
-    let lookup = SnatLookup { segment, protocol, own, remote };
+    let lookup = SnatLookup { segment, protocol, own: local, remote };
     // These events mark the connection as established.
     for event in [Event::Answered, Event::Spoken] {
         table.outward(&lookup, SnatAddress::Own, now)?.note(event, now);
     }
-    Some(new.service)
+    Some(snat_entry.service)
 }
 
 /// Whether a connection was source-translated to one of the underlay's `addresses`. Connections to
@@ -93,5 +94,5 @@ fn is_direct(tables: &Tables, addresses: &[IpAddr], connection: &Connection) -> 
     matches!(protocol, TCP | UDP)
         && SNAT_PORTS.contains(&service.port)
         && addresses.contains(&service.address.into())
-        && services.is_none_or(|all| all.published(Frontend::at(protocol, service)).is_none())
+        && services.is_none_or(|table| table.published(Frontend::at(protocol, service)).is_none())
 }

@@ -10,7 +10,9 @@ use dataplane::port::tap::device;
 use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns};
 
-use super::device::{DeviceConfig, DeviceError, connect, delete_links, find_previous, prepare};
+use super::device::{
+    DeviceConfig, DeviceError, configure_link, connect, delete_links, find_previous,
+};
 use super::frame_match::FrameMatch;
 use super::port::{Device, PortQueues};
 use super::port_error::PortError;
@@ -73,20 +75,22 @@ impl EngineDevice {
 
     /// Whether the device is in heddle's namespace: the engine has not moved it, or has returned it.
     pub(super) fn is_unmoved(&self) -> bool {
-        let found = Netlink::open().and_then(|mut netlink| netlink.link(&self.config.name));
-        matches!(found, Ok(Some(link)) if link.alias.as_ref() == Some(&self.config.alias))
+        let result = Netlink::open().and_then(|mut netlink| netlink.link(&self.config.name));
+        matches!(result, Ok(Some(link)) if link.alias.as_ref() == Some(&self.config.alias))
     }
 
     /// Adopts the TAP of a previous process, in whichever namespace it is, or creates one.
     fn open_tap(&self, queues: usize) -> Result<Opened, DeviceError> {
-        if let Some(found) = self.find()? {
-            let queues = found.netns.run(|| device::open(&found.link.name, queues))??;
+        if let Some(device) = self.find()? {
+            let queues = device.netns.run(|| device::open(&device.link.name, queues))??;
             return Ok(Opened { queues, adopted: true });
         }
         let config = &self.config;
         // Fails if a foreign device has the name.
         find_previous(&mut Netlink::open()?, &Netns::current()?, config, "tun")?;
-        tap::create(&config.name, config, queues, |netlink, link| prepare(netlink, link, config))
+        tap::create(&config.name, config, queues, |netlink, link| {
+            configure_link(netlink, link, config)
+        })
     }
 
     /// The engine sets the far end up, and may already have moved that of an adopted veth.
@@ -109,8 +113,8 @@ impl EngineDevice {
     /// Searches the container's namespace, then heddle's. The device is deleted with its container.
     fn find(&self) -> Result<Option<Found>, DeviceError> {
         let moved_to: Option<&Path> = self.moved_to.as_deref();
-        for opened in [moved_to.map(Netns::open), Some(Netns::current())].into_iter().flatten() {
-            let netns = match opened {
+        for result in [moved_to.map(Netns::open), Some(Netns::current())].into_iter().flatten() {
+            let netns = match result {
                 Err(error) if error.is_gone() => continue,
                 netns => netns?,
             };
@@ -131,10 +135,6 @@ struct Found {
 
 /// Deletes TAPs and veths in the current namespace whose alias is `prefix` followed by an unknown
 /// endpoint name. They are left over from a process that died.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the kernel refuses.
 pub fn remove_forgotten(prefix: &str, is_known: impl Fn(&str) -> bool) -> Result<(), DeviceError> {
     Ok(delete_links(&mut Netlink::open()?, |link| {
         let name = link.alias.as_deref().and_then(|alias| alias.strip_prefix(prefix));

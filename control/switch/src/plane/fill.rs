@@ -44,14 +44,15 @@ impl Budget {
     /// that it already has. So the first few queues can absorb the segments of several GSO packets
     /// even with little memory, and hundreds of queues still fit.
     pub(super) fn grant(&self, queues: NonZeroU32) -> Option<Grant> {
-        let count = queues.get() as usize;
-        let remaining = self.frames.saturating_sub(self.granted.frames.load(Relaxed));
+        let queue_count = queues.get() as usize;
+        let remaining_frames = self.frames.saturating_sub(self.granted.frames.load(Relaxed));
         let existing_queues = self.granted.queues.load(Relaxed).div_ceil(self.workers);
-        let free = remaining.saturating_sub(self.frames / 4);
-        let depth =
-            (free / self.workers / (2 * existing_queues + count.div_ceil(self.workers) + 2))
-                .clamp(MIN_FILL_DEPTH, MAX_FILL_DEPTH);
-        (depth * count <= remaining).then_some(())?;
+        let free_frames = remaining_frames.saturating_sub(self.frames / 4);
+        let depth = (free_frames
+            / self.workers
+            / (2 * existing_queues + queue_count.div_ceil(self.workers) + 2))
+            .clamp(MIN_FILL_DEPTH, MAX_FILL_DEPTH);
+        (depth * queue_count <= remaining_frames).then_some(())?;
         Some(self.record(queues.get(), u32::try_from(depth).ok()?))
     }
 
@@ -111,9 +112,9 @@ mod tests {
     #[test]
     fn dropped_grant_returns_its_frames() {
         let budget = Budget::new(4 * 67, 1);
-        let all: Vec<_> = std::iter::from_fn(|| grant(&budget, 1)).collect();
+        let grants: Vec<_> = std::iter::from_fn(|| grant(&budget, 1)).collect();
         assert!(grant(&budget, 1).is_none());
-        drop(all);
+        drop(grants);
         assert_eq!(
             (budget.granted.frames.load(Relaxed), budget.granted.queues.load(Relaxed)),
             (0, 0)

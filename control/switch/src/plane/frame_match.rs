@@ -68,8 +68,8 @@ impl Tunnels {
         if self.address.is_unspecified() {
             return Some(MissingAddress::Unconfigured);
         }
-        let bound = UdpSocket::bind((self.address, 0));
-        let is_missing = bound.is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable);
+        let result = UdpSocket::bind((self.address, 0));
+        let is_missing = result.is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable);
         is_missing.then_some(MissingAddress::NotAssigned(self.address))
     }
 }
@@ -172,9 +172,9 @@ mod tests {
             let setting = advice.split(' ').skip(1).take(3).collect::<Vec<_>>().join(" ");
             let is_removed =
                 |line: &str| advice.split('`').nth(1).is_some_and(|key| line.starts_with(key));
-            let kept: Vec<_> = text.lines().filter(|line| !is_removed(line)).collect();
-            let advised = format!("{}\n{setting}\n", kept.join("\n"));
-            assert!(Config::parse(&advised, "test").is_ok(), "{advised}");
+            let kept_lines: Vec<_> = text.lines().filter(|line| !is_removed(line)).collect();
+            let advised_config = format!("{}\n{setting}\n", kept_lines.join("\n"));
+            assert!(Config::parse(&advised_config, "test").is_ok(), "{advised_config}");
         }
         assert_eq!(FrameMatch::All(Io::Auto).advice(), None);
     }

@@ -136,7 +136,7 @@ impl PlaneHandoff {
         files: &mut FdList,
     ) -> Result<Self, PlaneHandoffError> {
         let [addresses, counts] =
-            [0, 1].map(|index| add_copy(files, plane.fdb().files().map(|both| both[index])));
+            [0, 1].map(|index| add_copy(files, plane.fdb().files().map(|fds| fds[index])));
         let mac_table = [addresses?, counts?];
         let connections = add_copy(files, plane.connections().file())?;
         let flows = add_copy(files, plane.flows().file())?;
@@ -162,7 +162,7 @@ impl PlaneHandoff {
             packets: Some(plane.resources.memory_handoff(files)?),
             reserved_sockets: sockets
                 .into_iter()
-                .map(|(at, socket)| (at, files.add(socket)))
+                .map(|(reservation, socket)| (reservation, files.add(socket)))
                 .collect(),
             warnings: Vec::new(),
         })

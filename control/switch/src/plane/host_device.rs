@@ -145,12 +145,15 @@ mod tests {
             let (name, mtu) = ("eth1".to_owned(), Mtu::ETHERNET);
             HostDevice::Parent { name, io, macs, mtu, has_veths: false }
         };
-        let some = |number| Some(BTreeSet::from([dataplane::ids::MacAddr::from_u64(number)]));
-        let before = spec(Io::Auto, some(1));
-        assert!(!before.needs_reopening(&spec(Io::Auto, some(2))), "only the XDP rules change");
-        assert!(before.needs_reopening(&spec(Io::AfPacket, some(1))));
-        assert!(before.needs_reopening(&spec(Io::Auto, None)), "a trunk was added");
-        assert!(spec(Io::Auto, None).needs_reopening(&before), "the trunk was removed");
+        let mac_set = |number| Some(BTreeSet::from([dataplane::ids::MacAddr::from_u64(number)]));
+        let old_spec = spec(Io::Auto, mac_set(1));
+        assert!(
+            !old_spec.needs_reopening(&spec(Io::Auto, mac_set(2))),
+            "only the XDP rules change"
+        );
+        assert!(old_spec.needs_reopening(&spec(Io::AfPacket, mac_set(1))));
+        assert!(old_spec.needs_reopening(&spec(Io::Auto, None)), "a trunk was added");
+        assert!(spec(Io::Auto, None).needs_reopening(&old_spec), "the trunk was removed");
     }
 
     #[test]
@@ -161,9 +164,9 @@ mod tests {
             tunnels: Tunnels::for_test(number, vni),
             required_mtu: None,
         };
-        let before = spec(Transport::AfXdp, 11, 67);
-        assert!(!before.needs_reopening(&spec(Transport::AfXdp, 11, 257)));
-        assert!(before.needs_reopening(&spec(Transport::AfXdp, 12, 67)));
-        assert!(before.needs_reopening(&spec(Transport::Udp, 11, 67)));
+        let old_spec = spec(Transport::AfXdp, 11, 67);
+        assert!(!old_spec.needs_reopening(&spec(Transport::AfXdp, 11, 257)));
+        assert!(old_spec.needs_reopening(&spec(Transport::AfXdp, 12, 67)));
+        assert!(old_spec.needs_reopening(&spec(Transport::Udp, 11, 67)));
     }
 }

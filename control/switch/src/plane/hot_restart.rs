@@ -13,10 +13,7 @@ use super::{Plane, PlaneHandoff, PlaneHandoffError, Ports};
 
 impl Plane {
     /// Duplicates the descriptors and state that another process needs to take over the ports.
-    ///
-    /// # Errors
-    ///
-    /// [`PlaneHandoffError`]; the data plane is unchanged.
+    /// An error leaves the data plane unchanged.
     pub fn bequeath(
         &self,
         ports: &Ports,
@@ -59,8 +56,8 @@ impl Plane {
             let result = work();
             self.workers.schedule(policies).map(|_| result)
         });
-        if let Some(policies) = previous_host {
-            self.host.schedule_again(policies);
+        if let Some(policy) = previous_host {
+            self.host.schedule_again(policy);
         }
         previous.begin();
         result
@@ -75,8 +72,10 @@ impl Plane {
             self.conntrack.move_direct_egress(&self.tables(), self.now().tick());
         }
         let ledger = self.resources.ledger();
-        let lent = Arc::new(ledger.lent_by_all());
-        self.workers().iter().try_for_each(|worker| worker.resume(ledger, &lent, reclaim))?;
+        let kernel_frames = Arc::new(ledger.lent_by_all());
+        self.workers()
+            .iter()
+            .try_for_each(|worker| worker.resume(ledger, &kernel_frames, reclaim))?;
         self.host.resume(reclaim);
         Ok(())
     }

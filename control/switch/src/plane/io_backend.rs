@@ -180,8 +180,9 @@ fn open_sockets(request: &OpenRequest<'_>, why: BackendReason) -> Result<Opened,
     let Some(Ok(esp)) = tunnels.has_esp.then(|| open(wire::esp::UDP_PORT)) else {
         return Ok(Opened::sockets(request, queues, false, why));
     };
-    let both = queues.into_iter().zip(esp).map(|pair| Box::new(udp::both(pair.into())) as _);
-    Ok(Opened::sockets(request, both.collect(), true, why))
+    let paired_queues =
+        queues.into_iter().zip(esp).map(|pair| Box::new(udp::both(pair.into())) as _);
+    Ok(Opened::sockets(request, paired_queues.collect(), true, why))
 }
 
 /// Opens the VXLAN device, and returns each worker's queue for its misses. Returns no queues if no
@@ -218,8 +219,8 @@ fn packet_queues(
         frames != Frames::Nothing && request.link.kind.as_deref() != Some("veth");
     let membership = if needs_promiscuous { Membership::Promiscuous } else { Membership::None };
     let options = Options { sockets, frames, membership, ..Options::default() };
-    let receives = matches!(frames, Frames::All | Frames::ForOthers);
-    let filter = receives.then(|| offload_filter(request)).flatten();
+    let is_receiver = matches!(frames, Frames::All | Frames::ForOthers);
+    let filter = is_receiver.then(|| offload_filter(request)).flatten();
     let sockets =
         request.netns.run(|| socket::open_filtered(request.link.index, &options, filter))??;
     Ok(sockets.into_iter().map(|socket| Queue::new(request.port, socket)).collect())
@@ -255,16 +256,16 @@ mod tests {
     fn auto_uses_af_xdp_only_with_zero_copy_and_for_traffic_that_cannot_be_offloaded() {
         use BackendKind::{Sockets, Xdp};
 
-        let (listed, any) = (Some(BTreeSet::new()), None);
+        let (listed_macs, any_mac) = (Some(BTreeSet::new()), None);
         for (kind, parent_macs, has_veths, zero_copy, chosen) in [
             (Some("veth"), None, false, true, (Sockets, BackendReason::Veth)),
-            (Some("bond"), Some(&listed), false, true, (Sockets, BackendReason::Virtual)),
+            (Some("bond"), Some(&listed_macs), false, true, (Sockets, BackendReason::Virtual)),
             (None, None, false, true, (Xdp, BackendReason::Hardware)),
             (None, None, false, false, (Sockets, BackendReason::CopyMode)),
-            (None, Some(&listed), false, true, (Xdp, BackendReason::Hardware)),
-            (None, Some(&listed), false, false, (Sockets, BackendReason::CopyMode)),
-            (None, Some(&listed), true, true, (Sockets, BackendReason::Offload)),
-            (None, Some(&any), false, true, (Sockets, BackendReason::AnyMac)),
+            (None, Some(&listed_macs), false, true, (Xdp, BackendReason::Hardware)),
+            (None, Some(&listed_macs), false, false, (Sockets, BackendReason::CopyMode)),
+            (None, Some(&listed_macs), true, true, (Sockets, BackendReason::Offload)),
+            (None, Some(&any_mac), false, true, (Sockets, BackendReason::AnyMac)),
         ] {
             let frame_match = |io| match parent_macs {
                 Some(macs) => FrameMatch::Macs { io, macs, has_veths },

@@ -52,18 +52,19 @@ impl MacTable {
             // Collapse only a few pages per call, to keep it short.
             self.table.collapse(4);
         }
-        let lost = self.lost_ports.take();
+        let lost_ports = self.lost_ports.take();
         // The old process's workers also read the table, and cannot be waited for.
         if self.table.is_empty() || is_taking_over {
             return Ok(());
         }
-        let current = tables.current();
-        let keep = |row: &fdb::Row| current.remembers(row, now) && !lost.contains(&row.entry.port);
-        let retired = self.sweeper.sweep(self.sweeper.buckets(), keep);
-        if !retired.is_empty() {
+        let snapshot = tables.current();
+        let should_keep =
+            |row: &fdb::Row| snapshot.remembers(row, now) && !lost_ports.contains(&row.entry.port);
+        let retired_slots = self.sweeper.sweep(self.sweeper.buckets(), should_keep);
+        if !retired_slots.is_empty() {
             let generation = tables.advance();
             quiesce(tables, generation)?;
-            self.sweeper.recycle(retired);
+            self.sweeper.recycle(retired_slots);
         }
         Ok(())
     }

@@ -203,10 +203,7 @@ impl Plane {
     }
 
     /// Publishes tables, and waits until every worker has switched to them. Afterwards nothing
-    /// refers to removed objects, including connections and offloaded flows.
-    ///
-    /// # Errors
-    ///
+    /// refers to removed objects, including connections and offloaded flows. Fails with
     /// [`PlaneError::Stuck`] if a worker does not switch in time.
     pub fn publish(&mut self, tables: Tables) -> Result<(), PlaneError> {
         let (connections, datapath) = self.split();
@@ -221,10 +218,6 @@ impl Plane {
 
     /// Removes MAC table entries that have aged out, or whose port was reassigned or lost its
     /// device, and frees their slots. Call it about once a second.
-    ///
-    /// # Errors
-    ///
-    /// [`PlaneError::Stuck`] if a worker does not report the new generation in time.
     pub fn sweep(&mut self) -> Result<(), PlaneError> {
         self.tables.collect();
         let (now, is_taking_over) = (self.now().tick(), self.is_heir());
@@ -240,10 +233,6 @@ impl Plane {
 
     /// Attaches the offload programs to the current ports, and revokes the flows of all others.
     /// `has_link_events` is set if devices of the host have changed.
-    ///
-    /// # Errors
-    ///
-    /// [`PlaneError`] if a worker has exited, or there is no memory for probes.
     pub fn follow_ports(
         &mut self,
         ports: &mut Ports,

@@ -124,10 +124,10 @@ impl FlowOffload {
         let hook = |device: &offload::Device| ports.port(device.port).and_then(port::hook);
         let tunnel = devices.iter().find(|device| hook(device) == Some(Hook::Tunnel));
         if !is_unchanged {
-            let open = |device: &offload::Device| {
+            let open_counter = |device: &offload::Device| {
                 vxlan::LostMisses::open(resources, Arc::clone(&device.counters)).ok()
             };
-            *self.lost_misses.get_mut() = tunnel.and_then(open);
+            *self.lost_misses.get_mut() = tunnel.and_then(open_counter);
         }
         if tunnel.is_some() {
             tunnels.share_counters(sweeper.peer_counters());
@@ -165,8 +165,8 @@ impl FlowOffload {
         context: &OffloadContext<'_>,
         ports: &mut Ports,
     ) -> Vec<offload::Device> {
-        let prepare_transit = || transit::prepare(context.resources, context.programs);
-        let attach = |port: &mut Port| {
+        let prepare_transit = || transit::ensure_veth(context.resources, context.programs);
+        let attach_port = |port: &mut Port| {
             let hook = port::hook(port)?;
             let needs_transit = matches!(hook, Hook::HostLink | Hook::Parent);
             if needs_transit && !*self.has_transit.get_or_insert_with(prepare_transit) {
@@ -174,7 +174,7 @@ impl FlowOffload {
             }
             port::attach(context, port, hook)
         };
-        ports.ports.values_mut().filter_map(attach).collect()
+        ports.ports.values_mut().filter_map(attach_port).collect()
     }
 }
 

@@ -16,9 +16,9 @@ pub struct DisabledOffloads {
 /// The first of `names` that is fixed on for a device in the current namespace.
 pub(super) fn fixed_on(link: &Link, names: &[&str]) -> Result<Option<String>, IoBackendError> {
     let mut features = ethtool::features(&link.name)?.into_iter();
-    let fixed = features
+    let fixed_feature = features
         .find(|feature| feature.active && !feature.changeable && names.contains(&&*feature.name));
-    Ok(fixed.map(|feature| feature.name))
+    Ok(fixed_feature.map(|feature| feature.name))
 }
 
 impl DisabledOffloads {
@@ -55,23 +55,23 @@ impl DisabledOffloads {
     }
 
     fn disable(&mut self, link: &Link, names: &[&'static str]) -> Result<bool, IoBackendError> {
-        let active = ethtool::active(&link.name, names)?;
-        if !active.is_empty() {
-            ethtool::switch(&link.name, &active, false)?;
+        let active_features = ethtool::active(&link.name, names)?;
+        if !active_features.is_empty() {
+            ethtool::switch(&link.name, &active_features, false)?;
             tracing::info!(
                 device = link.name,
-                off = active.join(", "),
+                off = active_features.join(", "),
                 "offloads turned off for AF_XDP"
             );
         }
-        self.features.extend(&active);
-        Ok(!active.is_empty())
+        self.features.extend(&active_features);
+        Ok(!active_features.is_empty())
     }
 
     /// Enables the features again, if the device still exists. Call it in the device's namespace.
     pub(super) fn restore(&self) {
-        let found = Netlink::open().and_then(|mut netlink| netlink.link_at(self.index));
-        let Some(link) = found.ok().flatten().filter(|_| !self.features.is_empty()) else {
+        let result = Netlink::open().and_then(|mut netlink| netlink.link_at(self.index));
+        let Some(link) = result.ok().flatten().filter(|_| !self.features.is_empty()) else {
             return;
         };
         if let Err(error) = ethtool::switch(&link.name, &self.features, true) {

@@ -47,8 +47,8 @@ impl PortError {
     pub(super) fn into_waiting(self, netns: Option<Identity>) -> Device {
         let (reason, tried) = (self.to_string(), Instant::now());
         let missing = matches!(self, Self::NoDevice { .. } | Self::Address(_));
-        let left = if let Self::BackendUnavailable { left, .. } = self { left } else { None };
-        Device::Waiting { reason, tried, netns, missing, left }
+        let pins = if let Self::BackendUnavailable { left, .. } = self { left } else { None };
+        Device::Waiting { reason, tried, netns, missing, left: pins }
     }
 }
 

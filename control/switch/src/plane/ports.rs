@@ -54,8 +54,8 @@ impl Ports {
         network: &Network,
     ) -> Result<(), WorkerError> {
         let spec = endpoint_spec(instance, endpoint, network);
-        let adopted = spec.location();
-        self.orphans.retain(|orphan| Some(orphan) != adopted.as_ref());
+        let location = spec.location();
+        self.orphans.retain(|orphan| Some(orphan) != location.as_ref());
         self.add(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
     }
 

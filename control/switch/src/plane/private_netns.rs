@@ -130,7 +130,7 @@ impl PortResources {
             match netns.run(disable_ipv6)? {
                 // A kernel without IPv6.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(netns),
-                done => done.map(|()| netns).map_err(PortResourcesError::Sysctl),
+                result => result.map(|()| netns).map_err(PortResourcesError::Sysctl),
             }
         })
     }
@@ -172,10 +172,6 @@ impl PortResources {
 
     /// Removes the pins and devices that previous runs left and that are no longer configured. Call
     /// it at startup, after all ports have been opened.
-    ///
-    /// # Errors
-    ///
-    /// [`PortResourcesError`].
     pub fn sweep(&mut self) -> Result<(), PortResourcesError> {
         self.offload.adopt();
         if self.offload.loaded().is_none() {
@@ -191,10 +187,6 @@ impl PortResources {
     }
 
     /// Removes the namespace, the pins and the offload programs. Call it when no port is left.
-    ///
-    /// # Errors
-    ///
-    /// [`PortResourcesError`].
     pub fn remove(&mut self) -> Result<(), PortResourcesError> {
         (self.umem, self.private_monitor) = Default::default();
         if let Some(pins) = self.pins.take() {

@@ -62,20 +62,20 @@ pub(super) struct ProxiedSocket {
 
 impl Proxy {
     pub(super) fn start() -> io::Result<Self> {
-        let (stop, stopped) = oneshot::channel::<()>();
-        let (started_sender, started) = blocking::channel();
-        let work = move || match Builder::new_current_thread().enable_all().build() {
+        let (stop_sender, stop_receiver) = oneshot::channel::<()>();
+        let (started_sender, started_receiver) = blocking::channel();
+        let thread_main = move || match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 confine(SandboxProfile::Talk);
                 let _ = started_sender.send(Ok(runtime.handle().clone()));
-                let _ = runtime.block_on(stopped);
+                let _ = runtime.block_on(stop_receiver);
             }
             Err(error) => _ = started_sender.send(Err(error)),
         };
-        std::thread::Builder::new().name("proxy".to_owned()).spawn(work)?;
-        let runtime = started.recv().map_err(io::Error::other)??;
+        std::thread::Builder::new().name("proxy".to_owned()).spawn(thread_main)?;
+        let runtime = started_receiver.recv().map_err(io::Error::other)??;
         let client_permits = Arc::new(Semaphore::new(MAX_TOTAL_CLIENTS));
-        Ok(Self { runtime, client_permits, original_ports: None, _stop: stop })
+        Ok(Self { runtime, client_permits, original_ports: None, _stop: stop_sender })
     }
 
     /// Serves a bound UDP socket or a TCP listener. Clients go to the first of `targets` that
@@ -94,22 +94,23 @@ impl Proxy {
         let (sender, targets) = watch::channel(targets);
         let backends =
             Backends { protocol, targets, range: redirected.zip(self.original_ports.clone()) };
-        let (open, closed) = blocking::channel();
+        let (open_guard, closed_receiver) = blocking::channel();
         let client_permits = Arc::clone(&self.client_permits);
-        // Enable packet info before the first datagram is queued.
-        let prepared = if protocol == protocol::TCP { Ok(()) } else { datagram::prepare(&socket) };
+        // This must be enabled before the first datagram is queued.
+        let setup_result =
+            if protocol == protocol::TCP { Ok(()) } else { datagram::enable_packet_info(&socket) };
         let task = self.runtime.spawn(async move {
             // Dropped last, after the socket.
-            let _open = open;
-            let served = match protocol {
+            let _open_guard = open_guard;
+            let relay_result = match protocol {
                 protocol::TCP => relay_tcp_clients(socket, &backends, client_permits).await,
                 _ => relay_udp_clients(socket, &backends, client_permits).await,
             };
-            if let Err(error) = prepared.and(served) {
+            if let Err(error) = setup_result.and(relay_result) {
                 tracing::error!(%error, to = ?*backends.targets.borrow(), "the proxy cannot serve a published port");
             }
         });
-        Ok(ProxiedSocket { task: task.abort_handle(), targets: sender, closed })
+        Ok(ProxiedSocket { task: task.abort_handle(), targets: sender, closed: closed_receiver })
     }
 }
 
@@ -133,18 +134,18 @@ async fn relay_tcp_clients(
     client_permits: Arc<Semaphore>,
 ) -> io::Result<()> {
     let listener = TcpListener::from_std(socket.try_clone()?.into())?;
-    let mut open = JoinSet::new();
+    let mut tasks = JoinSet::new();
     loop {
         tokio::select! {
-            Some(_) = open.join_next() => {}
-            accepted = listener.accept(), if open.len() < MAX_CLIENTS => {
-                let Ok((client, _)) = accepted else {
+            Some(_) = tasks.join_next() => {}
+            result = listener.accept(), if tasks.len() < MAX_CLIENTS => {
+                let Ok((client, _)) = result else {
                     sleep(ACCEPT_RETRY_INTERVAL).await;
                     continue;
                 };
                 if let Ok(permit) = Arc::clone(&client_permits).try_acquire_owned() {
-                    let relayed = relay_tcp_client(client, backends.clone());
-                    open.spawn(async move { (relayed.await, permit) });
+                    let relay = relay_tcp_client(client, backends.clone());
+                    tasks.spawn(async move { (relay.await, permit) });
                 }
             }
         }
@@ -154,7 +155,7 @@ async fn relay_tcp_clients(
 /// Relays both directions of a connection until each has closed. Resets the client if the backend
 /// fails.
 async fn relay_tcp_client(mut client: TcpStream, backends: Backends) {
-    let relayed = async {
+    let relay = async {
         let targets = backends.of(client.local_addr()?, client.peer_addr()?).await;
         let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(&*targets)).await??;
         for stream in [&client, &server] {
@@ -164,7 +165,7 @@ async fn relay_tcp_client(mut client: TcpStream, backends: Backends) {
         }
         copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await
     };
-    if relayed.await.is_err() {
+    if relay.await.is_err() {
         let _ = set_socket_linger(&client, Some(Duration::ZERO));
     }
 }
@@ -174,24 +175,24 @@ async fn relay_udp_clients(
     backends: &Backends,
     client_permits: Arc<Semaphore>,
 ) -> io::Result<()> {
-    let readable = UdpSocket::from_std(socket.try_clone()?.into())?;
-    let bound = readable.local_addr()?;
+    let udp_socket = UdpSocket::from_std(socket.try_clone()?.into())?;
+    let bound_address = udp_socket.local_addr()?;
     let receive = || read(|bytes| datagram::receive(&socket, bytes));
-    let (mut clients, mut open) = (HashMap::<_, mpsc::Sender<_>>::new(), JoinSet::new());
+    let (mut clients, mut tasks) = (HashMap::<_, mpsc::Sender<_>>::new(), JoinSet::new());
     loop {
         tokio::select! {
-            Some(_) = open.join_next() => clients.retain(|_, client| !client.is_closed()),
-            received = readable.async_io(Interest::READABLE, receive) => {
-                let Ok((datagram, client)) = received else { continue };
-                let (local, remote) = client.ends(bound);
+            Some(_) = tasks.join_next() => clients.retain(|_, client| !client.is_closed()),
+            result = udp_socket.async_io(Interest::READABLE, receive) => {
+                let Ok((datagram, client)) = result else { continue };
+                let (local, remote) = client.ends(bound_address);
                 let target = backends.of(local, remote).await[0];
-                let existing = clients.get(&(client, target)).filter(|client| !client.is_closed()).cloned();
-                let Some(queue) = existing.or_else(|| {
+                let old_queue = clients.get(&(client, target)).filter(|client| !client.is_closed()).cloned();
+                let Some(queue) = old_queue.or_else(|| {
                     let permit = Arc::clone(&client_permits).try_acquire_owned().ok();
-                    let permit = permit.filter(|_| open.len() < MAX_CLIENTS)?;
-                    let (queue, queued) = mpsc::channel(CLIENT_QUEUE_LEN);
-                    let relayed = relay_udp_client(Arc::clone(&socket), client, target, queued);
-                    open.spawn(async move { (relayed.await, permit) });
+                    let permit = permit.filter(|_| tasks.len() < MAX_CLIENTS)?;
+                    let (queue, datagrams) = mpsc::channel(CLIENT_QUEUE_LEN);
+                    let relay = relay_udp_client(Arc::clone(&socket), client, target, datagrams);
+                    tasks.spawn(async move { (relay.await, permit) });
                     Some(queue)
                 }) else {
                     continue;
@@ -208,15 +209,15 @@ async fn relay_udp_client(
     socket: Arc<OwnedFd>,
     client: Client,
     target: SocketAddr,
-    mut queued: mpsc::Receiver<Vec<u8>>,
+    mut datagrams: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
-    let any =
+    let unspecified =
         if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let upstream = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    let upstream = UdpSocket::bind(SocketAddr::new(unspecified, 0)).await?;
     upstream.connect(target).await?;
     loop {
         tokio::select! {
-            Some(datagram) = queued.recv() => {
+            Some(datagram) = datagrams.recv() => {
                 upstream.send(&datagram).await?;
             }
             ready = upstream.readable() => {
@@ -251,8 +252,9 @@ mod tests {
 
     fn served<S: Into<OwnedFd>>(protocol: u8, socket: S, to: SocketAddr) -> (Proxy, ProxiedSocket) {
         let mut proxy = Proxy::start().unwrap();
-        let served = proxy.serve(protocol, Arc::new(socket.into()), vec![to], None).unwrap();
-        (proxy, served)
+        let proxied_socket =
+            proxy.serve(protocol, Arc::new(socket.into()), vec![to], None).unwrap();
+        (proxy, proxied_socket)
     }
 
     #[test]
@@ -262,8 +264,8 @@ mod tests {
         listener.set_nonblocking(true).unwrap();
         let (to, address) = (backend.local_addr().unwrap(), listener.local_addr().unwrap());
         let served = served(protocol::TCP, listener, to);
-        let sent: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
-        let expected = sent.clone();
+        let payload: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
+        let expected = payload.clone();
         // The backend replies only after it has read EOF.
         let echo = thread::spawn(move || {
             let (mut client, _) = backend.accept().unwrap();
@@ -272,15 +274,15 @@ mod tests {
             client.write_all(&received).unwrap();
         });
         let mut client = net::TcpStream::connect(address).unwrap();
-        client.write_all(&sent).unwrap();
+        client.write_all(&payload).unwrap();
         client.shutdown(Shutdown::Write).unwrap();
-        let mut got = Vec::new();
-        client.read_to_end(&mut got).unwrap();
+        let mut echoed = Vec::new();
+        client.read_to_end(&mut echoed).unwrap();
         echo.join().unwrap();
-        assert!(got == expected, "{} bytes", got.len());
+        assert!(echoed == expected, "{} bytes", echoed.len());
         // The backend has stopped listening.
-        let mut refused = net::TcpStream::connect(address).unwrap();
-        assert!(refused.read(&mut [0]).is_err(), "the client is reset");
+        let mut reset_client = net::TcpStream::connect(address).unwrap();
+        assert!(reset_client.read(&mut [0]).is_err(), "the client is reset");
         drop(served);
         assert!(net::TcpStream::connect(address).is_err(), "the listener is closed");
     }

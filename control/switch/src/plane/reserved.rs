@@ -101,19 +101,14 @@ impl PortReservations {
         let sockets =
             forwards.iter().filter(|forward| !forward.sockets.is_empty()).flat_map(|forward| {
                 let publication = &forward.publication;
-                let ports = publication.ports.clone().take(if is_long_range(publication) {
-                    1
-                } else {
-                    MAX_RESERVED_RANGE
-                });
+                let count = if is_long_range(publication) { 1 } else { MAX_RESERVED_RANGE };
+                let ports = publication.ports.clone().take(count);
                 ports.zip(0..).map(move |(port, offset)| {
                     let target = |first: &SocketAddr| {
                         SocketAddr::new(first.ip(), first.port().saturating_add(offset))
                     };
-                    let (targets, range) = (
-                        forward.sockets.iter().map(target).collect(),
-                        is_long_range(publication).then(|| publication.ports.clone()),
-                    );
+                    let targets = forward.sockets.iter().map(target).collect();
+                    let range = is_long_range(publication).then(|| publication.ports.clone());
                     (Reservation::of(publication, port), ProxyConfig { targets, range })
                 })
             });
@@ -130,26 +125,29 @@ impl PortReservations {
         }
         self.held.retain(|reservation, held| self.missing.get(reservation) == Some(&held.config));
         self.missing.retain(|reservation, _| !self.held.contains_key(reservation));
-        let before = std::mem::replace(&mut self.forwards, forwards);
+        let old_list = std::mem::replace(&mut self.forwards, forwards);
         self.bind_missing();
         // The lists are sorted, so the new entries lie between their common prefix and suffix.
-        let same = before.iter().zip(&self.forwards).take_while(|(old, new)| old == new).count();
-        let (before, rest) = (&before[same..], &self.forwards[same..]);
-        let same =
-            before.iter().rev().zip(rest.iter().rev()).take_while(|(old, new)| old == new).count();
-        let new = rest[..rest.len() - same].iter().filter(|forward| !before.contains(forward));
-        let new: Vec<_> = new.map(|forward| forward.publication.clone()).collect();
+        let prefix_len = old_list.iter().zip(&self.forwards).take_while(|(a, b)| a == b).count();
+        let (old_list, new_list) = (&old_list[prefix_len..], &self.forwards[prefix_len..]);
+        let suffix_len =
+            old_list.iter().rev().zip(new_list.iter().rev()).take_while(|(a, b)| a == b).count();
+        let added_forwards = new_list[..new_list.len() - suffix_len]
+            .iter()
+            .filter(|forward| !old_list.contains(forward));
+        let publications: Vec<_> =
+            added_forwards.map(|forward| forward.publication.clone()).collect();
         for Publication { ports, .. } in
-            new.iter().filter(|publication| publication.targets.is_empty())
+            publications.iter().filter(|publication| publication.targets.is_empty())
         {
             tracing::warn!(
                 ?ports,
                 "cannot publish: `outside.subnets` lacks the IP version of the service's backends"
             );
         }
-        let has_new_range = new.iter().any(is_long_range);
+        let has_new_range = publications.iter().any(is_long_range);
         if has_new_range || !self.missing.is_empty() || !self.conflicts.is_empty() {
-            self.scan(&new);
+            self.scan(&publications);
         }
     }
 
@@ -235,14 +233,14 @@ impl PortReservations {
 
     /// Returns whether any socket was bound.
     fn bind_missing(&mut self) -> bool {
-        let before = self.missing.len();
+        let missing_count = self.missing.len();
         for (reservation, config) in std::mem::take(&mut self.missing) {
             match self.reserve(reservation, &config) {
                 Ok(held) => _ = self.held.insert(reservation, held),
                 Err(_) => _ = self.missing.insert(reservation, config),
             }
         }
-        self.missing.len() < before
+        self.missing.len() < missing_count
     }
 
     /// Finds local programs at the `new` ports, and drops known conflicts that have ended. A
@@ -254,32 +252,32 @@ impl PortReservations {
         let own_sockets = own_sockets.chain(self.inherited.iter().map(|(_, socket)| socket));
         let own_sockets: BTreeSet<_> =
             own_sockets.filter_map(|socket| Some(rustix::fs::fstat(socket).ok()?.st_ino)).collect();
-        let conflict = |listener: Listener| {
+        let to_conflict = |listener: Listener| {
             let overlaps = |publication: &&Publication| {
                 publication.overlaps(listener.protocol, listener.address)
             };
-            let is_same = |known: &&Conflict| {
-                (known.listener.protocol, known.listener.address)
+            let is_same = |old_conflict: &&Conflict| {
+                (old_conflict.listener.protocol, old_conflict.listener.address)
                     == (listener.protocol, listener.address)
             };
-            let known = self.conflicts.iter().find(is_same);
-            let publication = if known.is_some() {
+            let old_conflict = self.conflicts.iter().find(is_same);
+            let publication = if old_conflict.is_some() {
                 self.publications().find(overlaps)
             } else {
                 new.iter().find(overlaps)
             }?;
             let ip = listener.address.ip();
             let is_loopback_only = ip.is_loopback() && publication.address != Some(ip);
-            let known = known.filter(|known| known.listener == listener);
+            let old_conflict = old_conflict.filter(|old| old.listener == listener);
             let program =
-                known.map_or_else(|| warn_of_conflict(&listener), |known| known.program.clone());
+                old_conflict.map_or_else(|| warn_of_conflict(&listener), |old| old.program.clone());
             Some(Conflict { listener, program, is_loopback_only })
         };
-        let foreign = host_listeners::listeners().into_iter().filter(|listener| {
+        let foreign_listeners = host_listeners::listeners().into_iter().filter(|listener| {
             !own_sockets.contains(&listener.inode)
                 && !self.shared_with_swarm.contains(&(listener.protocol, listener.address.port()))
         });
-        let conflicts: Vec<_> = foreign.filter_map(conflict).collect();
+        let conflicts: Vec<_> = foreign_listeners.filter_map(to_conflict).collect();
         std::mem::replace(&mut self.conflicts, conflicts) != self.conflicts
     }
 
@@ -288,14 +286,14 @@ impl PortReservations {
         reservation: Reservation,
         config: &ProxyConfig,
     ) -> io::Result<ReservedSocket> {
-        let inherited = self.inherited.iter().position(|(other, _)| *other == reservation);
-        let inherited = inherited.map(|index| self.inherited.swap_remove(index).1);
-        let is_filtered = inherited.is_none();
-        let socket = Arc::new(inherited.map_or_else(|| reservation.bind(), Ok)?);
-        let (protocol, to) = (reservation.protocol, ordered_targets(reservation, config));
+        let index = self.inherited.iter().position(|(other, _)| *other == reservation);
+        let old_socket = index.map(|index| self.inherited.swap_remove(index).1);
+        let is_filtered = old_socket.is_none();
+        let socket = Arc::new(old_socket.map_or_else(|| reservation.bind(), Ok)?);
+        let (protocol, targets) = (reservation.protocol, ordered_targets(reservation, config));
         let proxy = self.proxy.take().map_or_else(Proxy::start, Ok)?;
         let (proxy, range) = (self.proxy.insert(proxy), config.range.clone());
-        let served = proxy.serve(protocol, Arc::clone(&socket), to, range)?;
+        let served = proxy.serve(protocol, Arc::clone(&socket), targets, range)?;
         Ok(ReservedSocket { config: config.clone(), is_filtered, socket, served })
     }
 }
@@ -317,11 +315,8 @@ impl Reservation {
             match socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None) {
                 // The kernel has no IPv6.
                 Err(Errno::AFNOSUPPORT) if self.is_dual_stack && self.address.is_ipv6() => {
-                    return Self {
-                        address: (Ipv4Addr::UNSPECIFIED, self.address.port()).into(),
-                        ..self
-                    }
-                    .bind();
+                    let address = (Ipv4Addr::UNSPECIFIED, self.address.port()).into();
+                    return Self { address, ..self }.bind();
                 }
                 socket => socket?,
             };
@@ -412,8 +407,8 @@ mod tests {
         let socket = SocketAddr::new(PUBLISHED_ADDRESS, backend.local_addr().unwrap().port());
         let mut reserved = PortReservations::default();
         reserved.hold(published(socket.port()..=socket.port(), Some(PUBLISHED_ADDRESS), &[TARGET]));
-        let early = TcpStream::connect_timeout(&socket, Duration::from_millis(100)).unwrap_err();
-        assert_eq!(early.kind(), io::ErrorKind::TimedOut, "the SYN is dropped, not refused");
+        let error = TcpStream::connect_timeout(&socket, Duration::from_millis(100)).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut, "the SYN is dropped, not refused");
         reserved.open();
         let _client = TcpStream::connect_timeout(&socket, Duration::from_secs(10)).unwrap();
         backend.accept().unwrap();
@@ -428,9 +423,9 @@ mod tests {
         assert!(reserved.exempt().contains(&(protocol::TCP, socket)));
         assert_eq!(reserved.owner((protocol::TCP, socket.port())), None);
         // A program that binds later is not exempt, although heddle could not bind the port.
-        let late = TcpListener::bind((TARGET, socket.port())).unwrap();
+        let late_listener = TcpListener::bind((TARGET, socket.port())).unwrap();
         reserved.retry(Instant::now() + SCAN_INTERVAL);
-        assert!(!reserved.exempt().contains(&(protocol::TCP, late.local_addr().unwrap())));
+        assert!(!reserved.exempt().contains(&(protocol::TCP, late_listener.local_addr().unwrap())));
     }
 
     #[test]

@@ -14,8 +14,8 @@ pub(crate) type SavedCounters = BTreeMap<u16, BTreeMap<String, u64>>;
 
 pub(crate) fn save(plane: &Plane, ports: &Ports) -> SavedCounters {
     let ports = ports.iter().map(|(id, port)| (id, &port.counters));
-    let all = ports.chain(plane.gateways.iter()).chain(plane.tunnels.iter());
-    all.map(|(port, by_worker)| (port.0, sums(by_worker))).collect()
+    let all_ports = ports.chain(plane.gateways.iter()).chain(plane.tunnels.iter());
+    all_ports.map(|(port, by_worker)| (port.0, sums(by_worker))).collect()
 }
 
 /// Adds saved values to the ports' counters, as if an additional worker had counted them.
@@ -23,8 +23,8 @@ pub(crate) fn restore(plane: &mut Plane, ports: &mut Ports, saved: &SavedCounter
     for (port, counts) in saved {
         let port = PortId(*port);
         let tunnel = plane.tunnels.counters_mut(port);
-        let found = ports.counters(port).or(plane.gateways.counters_mut(port)).or(tunnel);
-        if let Some(by_worker) = found {
+        let port_counters = ports.counters(port).or(plane.gateways.counters_mut(port)).or(tunnel);
+        if let Some(by_worker) = port_counters {
             by_worker.push(restored(counts));
         }
     }
@@ -32,7 +32,7 @@ pub(crate) fn restore(plane: &mut Plane, ports: &mut Ports, saved: &SavedCounter
 
 fn sums(by_worker: &[Arc<PortCounters>]) -> BTreeMap<String, u64> {
     let mut sums = BTreeMap::new();
-    for (name, counter) in by_worker.iter().flat_map(|counters| named(counters)) {
+    for (name, counter) in by_worker.iter().flat_map(|counters| named_counters(counters)) {
         if counter.read() > 0 {
             *sums.entry(name.to_owned()).or_default() += counter.read();
         }
@@ -42,14 +42,14 @@ fn sums(by_worker: &[Arc<PortCounters>]) -> BTreeMap<String, u64> {
 
 fn restored(counts: &BTreeMap<String, u64>) -> Arc<PortCounters> {
     let counters = Arc::<PortCounters>::default();
-    for (name, counter) in named(&counters) {
+    for (name, counter) in named_counters(&counters) {
         counter.set(counts.get(name).copied().unwrap_or(0));
     }
     counters
 }
 
 /// Each counter with its name, which is the same in all versions.
-fn named(counters: &PortCounters) -> impl Iterator<Item = (&'static str, &Counter)> {
+fn named_counters(counters: &PortCounters) -> impl Iterator<Item = (&'static str, &Counter)> {
     let PortCounters {
         rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted, ..
     } = counters;

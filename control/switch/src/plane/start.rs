@@ -21,8 +21,8 @@ use super::virtual_ports::VirtualPorts;
 use super::workers::{Workers, connect_rings};
 use super::{Plane, PlaneError, PlaneHandoff, PortResources, monotonic};
 
-/// The MAC table gets this fraction of the memory: at 512 MiB, room for 400,000 addresses.
-const FDB_PART: usize = 32;
+/// The MAC table gets the memory budget divided by this: at 512 MiB, room for 400,000 addresses.
+const FDB_DIVISOR: usize = 32;
 
 /// The resources and options of the data plane.
 #[derive(Debug, Clone)]
@@ -44,10 +44,6 @@ pub struct Settings {
 impl Plane {
     /// Starts the workers with `tables`. In a hot restart, `handoff` is the old process's state,
     /// and the workers start paused.
-    ///
-    /// # Errors
-    ///
-    /// [`PlaneError`] if memory, threads or descriptors cannot be allocated.
     pub fn start(
         settings: &Settings,
         tables: Tables,
@@ -66,15 +62,15 @@ impl Plane {
         seed: [u64; 2],
         mut handoff: Option<(PlaneHandoff, &mut FdList)>,
     ) -> Result<Self, PlaneError> {
-        let count = settings.cores.len();
-        let owners = u16::try_from(count + 1).unwrap_or(u16::MAX);
-        let mut fdb = mac_table::allocate(settings.memory / FDB_PART, seed)?;
+        let worker_count = settings.cores.len();
+        let owners = u16::try_from(worker_count + 1).unwrap_or(u16::MAX);
+        let mut fdb = mac_table::allocate(settings.memory / FDB_DIVISOR, seed)?;
         let geometry = geometry(settings.memory, owners);
         let memory = handoff.as_mut().and_then(|(handoff, files)| handoff.packets(files, geometry));
         let PacketMemory { mut pools, ledger, umem } =
             memory.map_or_else(|| PacketMemory::create(geometry), Ok)?;
-        let resources =
-            PortResources::new(settings.netns.clone(), ledger, umem, count, settings.offload);
+        let netns = settings.netns.clone();
+        let resources = PortResources::new(netns, ledger, umem, worker_count, settings.offload);
         if handoff.is_none() {
             resources.offload().adopt();
         }
@@ -85,8 +81,9 @@ impl Plane {
         let first_waker = first_waker.ok_or(ArenaError::Owners(0))?;
         let mut wiring = Wiring::new().map_err(PlaneError::Host)?;
         let (rings, from_host) = connect_rings(&slots, &mut wiring);
-        let empty = conntrack_tables(settings.memory, seed[0])?;
-        let mut conntrack = ConntrackTables::new(empty, &settings.netns, instance, monotonic());
+        let empty_tables = conntrack_tables(settings.memory, seed[0])?;
+        let mut conntrack =
+            ConntrackTables::new(empty_tables, &settings.netns, instance, monotonic());
         let inherited = handoff
             .map(|(handoff, files)| InheritedState::new(handoff, files, &mut fdb, &mut conntrack));
         if inherited.is_none() {
@@ -95,7 +92,7 @@ impl Plane {
         let started = Instant::now();
         let origin =
             started.checked_sub(monotonic().saturating_sub(conntrack.origin())).unwrap_or(started);
-        let tables = Publication::new(Arc::new(tables), count);
+        let tables = Publication::new(Arc::new(tables), worker_count);
         let mut workers = Workers::new(origin);
         for (((slot, pool), rings), &core) in
             slots.into_iter().zip(pools).zip(rings).zip(&settings.cores)
@@ -135,11 +132,11 @@ pub fn memory(
     owners: u16,
     seed: [u64; 2],
 ) -> Result<(Arc<fdb::Table>, Vec<Pool>), PlaneError> {
-    Ok((mac_table::allocate(bytes / FDB_PART, seed)?, Arena::create(geometry(bytes, owners))?))
+    Ok((mac_table::allocate(bytes / FDB_DIVISOR, seed)?, Arena::create(geometry(bytes, owners))?))
 }
 
 fn geometry(bytes: usize, owners: u16) -> Geometry {
-    Geometry::within(bytes / FDB_PART * (FDB_PART - 1), owners)
+    Geometry::within(bytes / FDB_DIVISOR * (FDB_DIVISOR - 1), owners)
 }
 
 pub(super) fn worker_state(fdb: &Arc<fdb::Table>, conntrack: &ConntrackTables) -> WorkerState {

@@ -50,8 +50,9 @@ pub(super) struct Inherited {
 impl Inherited {
     /// Why the old process did not use a faster XDP mode on the device at this position.
     pub(super) fn refusal(&self, device: usize) -> String {
-        const UNKNOWN: &str = "kept from before the upgrade; a restart chooses again";
-        self.handoff.refusals.get(device).cloned().flatten().unwrap_or_else(|| UNKNOWN.to_owned())
+        const UNKNOWN_REASON: &str = "kept from before the upgrade; a restart chooses again";
+        let reason = self.handoff.refusals.get(device).cloned().flatten();
+        reason.unwrap_or_else(|| UNKNOWN_REASON.to_owned())
     }
 
     fn reopen_warning(&self) -> String {
@@ -102,11 +103,9 @@ impl InheritedState {
         for (port, mut port_handoff) in handoff.ports {
             port_handoff.queues.append(&mut port_handoff.xdp_queues);
             let take = |queue: &Queue<FdIndex>| {
-                let taken = queue.files.iter().map(|file| files.take(*file));
-                Some(Queue {
-                    files: taken.collect::<Option<_>>()?,
-                    parameters: queue.parameters.clone(),
-                })
+                let queue_files = queue.files.iter().map(|file| files.take(*file));
+                let parameters = queue.parameters.clone();
+                Some(Queue { files: queue_files.collect::<Option<_>>()?, parameters })
             };
             // A port with a missing descriptor gets no queues.
             let unadopted_rings = port_handoff.queues.iter().map(|queue| queue.parameters.clone());
@@ -130,8 +129,8 @@ impl InheritedState {
         let is_usable = |old: &Inherited| {
             !old.queues.is_empty() && spec.queue_key().as_ref() == Some(&old.handoff.queue_key)
         };
-        let taken = self.ports.borrow_mut().extract_if(port..=port, |_, old| is_usable(old)).next();
-        let (_, inherited) = taken.ok_or(PortError::Held)?;
+        let entry = self.ports.borrow_mut().extract_if(port..=port, |_, old| is_usable(old)).next();
+        let (_, inherited) = entry.ok_or(PortError::Held)?;
         if inherited.handoff.spec != format!("{spec:?}") {
             self.changed.borrow_mut().insert(port);
         }
@@ -157,9 +156,9 @@ impl InheritedState {
             worker.ask(move |worker| worker.engine().pool().take_over(&ledger, Reclaim::All))?;
         }
         host.take(ledger, Reclaim::All);
-        let Some(first) = workers.first() else { return Ok(()) };
+        let Some(first_worker) = workers.first() else { return Ok(()) };
         let (ledger, rings) = (Arc::clone(ledger), self.unadopted_rings.take());
-        first.ask(move |worker| {
+        first_worker.ask(move |worker| {
             let pool = worker.engine().pool();
             for queue in rings.values().flatten() {
                 AfXdp::forsake(&ledger, queue, |frame| pool.give(frame));

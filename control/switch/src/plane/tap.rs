@@ -83,24 +83,20 @@ fn open(netns: &Netns, config: &DeviceConfig, queues: usize) -> Result<Opened, D
     if let Some(queues) = netns.run(|| adopt(netns, config, queues))?? {
         return Ok(Opened { queues, adopted: true });
     }
-    let temporary = format!("{TEMP_NAME_PREFIX}{:06x}", config.mac.to_u64() & 0xff_ffff);
-    create(&temporary, config, queues, |netlink, created| {
-        netlink.move_to(created.index, netns)?;
+    let temp_name = format!("{TEMP_NAME_PREFIX}{:06x}", config.mac.to_u64() & 0xff_ffff);
+    create(&temp_name, config, queues, |netlink, new_link| {
+        netlink.move_to(new_link.index, netns)?;
         netns.run(|| {
             let mut netlink = Netlink::open()?;
-            let moved = link(&mut netlink, &temporary)?;
-            netlink.rename(moved.index, &config.name)?;
-            configure(&mut netlink, &moved, config)
+            let moved_link = link(&mut netlink, &temp_name)?;
+            netlink.rename(moved_link.index, &config.name)?;
+            configure(&mut netlink, &moved_link, config)
         })?
     })
 }
 
 /// Deletes TAPs with a temporary name and an alias that starts with `prefix` from the current
 /// namespace. A previous process died before it could move them into a container.
-///
-/// # Errors
-///
-/// [`DeviceError`] when the kernel refuses.
 pub fn remove_strays(prefix: &str) -> Result<(), DeviceError> {
     Ok(delete_links(&mut Netlink::open()?, |link| {
         let is_ours = link.alias.as_deref().is_some_and(|alias| alias.starts_with(prefix));
@@ -129,10 +125,10 @@ pub(super) fn create(
     set_up: impl FnOnce(&mut Netlink, &Link) -> Result<(), DeviceError>,
 ) -> Result<Opened, DeviceError> {
     let (queues, mut netlink) = (device::open(name, queues)?, Netlink::open()?);
-    let created = link(&mut netlink, name)?;
-    netlink.set_alias(created.index, &config.alias)?;
-    set_up(&mut netlink, &created)?;
-    let persisted = queues.first().map_or(Ok(()), |queue| device::set_persistent(queue.as_fd()));
-    persisted.map_err(|_| DeviceError::Vanished(config.name.clone()))?;
+    let new_link = link(&mut netlink, name)?;
+    netlink.set_alias(new_link.index, &config.alias)?;
+    set_up(&mut netlink, &new_link)?;
+    let result = queues.first().map_or(Ok(()), |queue| device::set_persistent(queue.as_fd()));
+    result.map_err(|_| DeviceError::Vanished(config.name.clone()))?;
     Ok(Opened { queues, adopted: false })
 }

@@ -16,7 +16,9 @@ use netdev::ethtool;
 use netdev::netlink::Link;
 use netdev::netns::{Identity, Netns, identity_of};
 
-use super::device::{self, DeviceConfig, DeviceError, connect, find_previous, link, prepare};
+use super::device::{
+    self, DeviceConfig, DeviceError, configure_link, connect, find_previous, link,
+};
 use super::frame_match::FrameMatch;
 use super::io_backend::{IoBackend, IoBackendError};
 use super::offload;
@@ -83,7 +85,7 @@ pub(super) struct Opened {
     pub(super) adopted: bool,
 }
 
-const KIND: &str = "veth";
+const LINK_KIND: &str = "veth";
 
 /// Bytes of a VLAN tag (IEEE 802.1Q-2018, 9.3).
 const VLAN_TAG_BYTES: u16 = 4;
@@ -126,14 +128,14 @@ fn open(
     if let Some(unfinished) = private_netlink.link(&name)?.filter(|near| near.alias.is_none()) {
         private_netlink.delete(unfinished.index)?;
     }
-    let has_far = find_previous(&mut container, netns, config, KIND)?.is_some();
-    let mut found =
+    let has_far = find_previous(&mut container, netns, config, LINK_KIND)?.is_some();
+    let mut old_near =
         private_netlink.link(&name)?.filter(|near| near.alias.as_ref() == Some(&config.alias));
-    if let Some(stale) = found.take_if(|near| !has_far || near.rx_queues != queues) {
+    if let Some(stale) = old_near.take_if(|near| !has_far || near.rx_queues != queues) {
         // Deleting one end deletes both.
         private_netlink.delete(stale.index)?;
     }
-    let adopted = found.is_some();
+    let adopted = old_near.is_some();
     if !adopted {
         private_netlink.add_veth(&name, &config.name, queues, Some(netns))?;
     }
@@ -142,17 +144,17 @@ fn open(
         private_netlink.set_mtu(near.index, near_mtu(config.mtu))?;
         let far = link(&mut container, &config.name)?;
         container.set_alias(far.index, &config.alias)?;
-        prepare(&mut container, &far, config)?;
+        configure_link(&mut container, &far, config)?;
         restrict_features(netns, &config.name)?;
         private_netlink.set_up(near.index)?;
         Ok(private_netlink.set_alias(near.index, &config.alias)?)
     };
-    let finished = finish();
-    if finished.is_err() && !adopted {
+    let result = finish();
+    if result.is_err() && !adopted {
         // Report the first error, not that of the cleanup.
         let _ = private_netlink.delete(near.index);
     }
-    finished.map(|()| Opened { near, adopted })
+    result.map(|()| Opened { near, adopted })
 }
 
 /// Calls [`open`] with one queue per worker, and enables BIG TCP on a new pair if configured.
@@ -161,8 +163,8 @@ pub(super) fn open_pair(
     netns: &Netns,
     config: &DeviceConfig,
 ) -> Result<Opened, PortError> {
-    let count = u32::try_from(queues.worker_count()).unwrap_or(1);
-    let opened = open(netns, queues.private_netns()?, config, count)?;
+    let queue_count = u32::try_from(queues.worker_count()).unwrap_or(1);
+    let opened = open(netns, queues.private_netns()?, config, queue_count)?;
     if queues.has_big_tcp() && !opened.adopted {
         enable_big_tcp(netns, config);
     }
@@ -223,23 +225,23 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
     };
     let restrict = || {
         let features = ethtool::features(name)?;
-        let unsupported = features
+        let extra_features = features
             .iter()
             .filter(|feature| feature.active && feature.changeable && !is_allowed(&feature.name));
         ethtool::set_features(
             name,
-            &unsupported.map(|feature| (&*feature.name, false)).collect::<Vec<_>>(),
+            &extra_features.map(|feature| (&*feature.name, false)).collect::<Vec<_>>(),
         )
     };
     Ok(netns.run(restrict)??)
 }
 
 fn enable_big_tcp(netns: &Netns, config: &DeviceConfig) {
-    let enabled = connect(netns).and_then(|mut netlink| {
+    let result = connect(netns).and_then(|mut netlink| {
         let far = link(&mut netlink, &config.name)?;
         Ok(netlink.enable_big_tcp(far.index)?)
     });
-    if let Err(error) = enabled {
+    if let Err(error) = result {
         tracing::warn!(%error, "`host.big_tcp` has no effect");
     }
 }
@@ -303,13 +305,13 @@ mod tests {
         private.netlink(|netlink| netlink.set_up(near.index)).unwrap();
         assert!(end(&inside, "eth0").carrier);
         for (source, external) in [("10.0.9.67", "192.0.2.1"), ("fd00:9::67", "2001:db8::1")] {
-            let routed = || UdpSocket::bind((source, 0)).unwrap().connect((external, 9)).is_ok();
-            assert!(netns.run(routed).unwrap());
+            let has_route = || UdpSocket::bind((source, 0)).unwrap().connect((external, 9)).is_ok();
+            assert!(netns.run(has_route).unwrap());
         }
 
-        let again = open();
+        let reopened = open();
         set_up();
-        assert!(again.adopted && again.near.index == near.index);
+        assert!(reopened.adopted && reopened.near.index == near.index);
         assert!(end(&inside, "eth0").carrier, "adoption keeps the carrier up");
     }
 }

@@ -33,10 +33,14 @@ impl VirtualPorts {
     /// step with the ports.
     pub(super) fn share_counters(&mut self, offloaded: &mut BTreeMap<PortId, Arc<PortCounters>>) {
         offloaded.retain(|port, counters| {
-            self.0.get(port).is_some_and(|all| all.iter().any(|other| Arc::ptr_eq(other, counters)))
+            self.0
+                .get(port)
+                .is_some_and(|by_worker| by_worker.iter().any(|other| Arc::ptr_eq(other, counters)))
         });
-        for (port, all) in &mut self.0 {
-            offloaded.entry(*port).or_insert_with(|| Arc::clone(all.push_mut(Arc::default())));
+        for (port, by_worker) in &mut self.0 {
+            offloaded
+                .entry(*port)
+                .or_insert_with(|| Arc::clone(by_worker.push_mut(Arc::default())));
         }
     }
 

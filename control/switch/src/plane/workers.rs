@@ -142,22 +142,22 @@ pub(super) fn connect_rings(
     slots: &[WorkerSlot],
     host: &mut Wiring,
 ) -> (Vec<Rings>, Producer<WorkerMessage>) {
-    let mut all: Vec<Rings> =
+    let mut rings: Vec<Rings> =
         slots.iter().map(|_| Rings { host: Some(host.way()), ..Rings::default() }).collect();
     for from in 0..slots.len() {
         for (to, slot) in slots.iter().enumerate() {
             let (producer, consumer) = RingBuffer::<WorkerMessage>::new(HANDOFF_RING_CAPACITY);
             let sender = RingSender::new(producer, Some(Arc::clone(slot.bell())));
-            all[from].to.push((to != from).then_some(sender));
+            rings[from].to.push((to != from).then_some(sender));
             if to != from {
-                all[to].from.push(consumer);
+                rings[to].from.push(consumer);
             }
         }
     }
     // No deeper than a worker drains in one batch, which its `detach` relies on.
     let (from_host, consumer) = RingBuffer::new(BATCH);
-    if let Some(first) = all.first_mut() {
+    if let Some(first) = rings.first_mut() {
         first.from.push(consumer);
     }
-    (all, from_host)
+    (rings, from_host)
 }

@@ -1,5 +1,4 @@
-//! A port's AF_XDP statistics: the kernel's counters for its
-//! sockets.
+//! A port's AF_XDP statistics: the kernel's counters for its sockets.
 
 use std::sync::Arc;
 

@@ -43,8 +43,8 @@ impl StaticSas {
         let outbound =
             self.build_outbound(&with_direction(Direction::Out).collect::<Vec<_>>(), first_iv);
         let inbound = inbound.collect();
-        let shared = outbound.iter().map(|(_, state)| Arc::clone(state));
-        let sealing = (!outbound.is_empty()).then(|| Arc::new(OutboundSet::new(shared)));
+        let outbound_sas = outbound.iter().map(|(_, state)| Arc::clone(state));
+        let sealing = (!outbound.is_empty()).then(|| Arc::new(OutboundSet::new(outbound_sas)));
         Self { inbound, outbound, sealing }
     }
 
@@ -55,16 +55,16 @@ impl StaticSas {
         configured: &[&StaticSa],
         first_iv: impl Fn(&StaticSa) -> u64,
     ) -> Vec<(StaticSa, Arc<Outbound>)> {
-        let kept =
+        let kept_sa =
             |worker: usize| self.outbound.get(worker).filter(|(sa, _)| configured.contains(&sa));
-        let kept_by_worker: Vec<_> = (0..configured.len()).map(kept).collect();
+        let kept_by_worker: Vec<_> = (0..configured.len()).map(kept_sa).collect();
         let has_worker = |sa: &StaticSa| kept_by_worker.iter().flatten().any(|(old, _)| old == sa);
-        let mut others = configured.iter().filter(|sa| !has_worker(sa));
-        let slots = kept_by_worker.iter().map(|kept| kept.cloned());
+        let mut unassigned_sas = configured.iter().filter(|sa| !has_worker(sa));
+        let slots = kept_by_worker.iter().map(|kept_sa| kept_sa.cloned());
         slots
-            .filter_map(|kept| {
-                kept.or_else(|| {
-                    let sa = others.next()?;
+            .filter_map(|kept_sa| {
+                kept_sa.or_else(|| {
+                    let sa = unassigned_sas.next()?;
                     reuse_or_create(&self.outbound, sa, || outbound_sa(sa, first_iv(sa)))
                 })
             })
@@ -82,13 +82,8 @@ impl StaticSas {
         let sa = |worker: usize, sa: &StaticSa| {
             let (spi, cipher, in_udp) = (sa.spec.spi, sa.spec.cipher, sa.in_udp);
             let worker = WorkerId(u8::try_from(worker).ok()?);
-            Some(Sa {
-                worker,
-                spi,
-                cipher,
-                material: KeyMaterial::of(cipher, sa.secret())?,
-                in_udp,
-            })
+            let material = KeyMaterial::of(cipher, sa.secret())?;
+            Some(Sa { worker, spi, cipher, material, in_udp })
         };
         let inbound = self.inbound.iter().enumerate();
         let inbound = inbound.map(move |(worker, (spec, end))| {
@@ -104,8 +99,9 @@ impl StaticSas {
     /// Whether these SAs were built from exactly this configuration.
     pub fn are_of(&self, configured: &[&StaticSa]) -> bool {
         let inbound = self.inbound.iter().map(|(sa, _)| sa);
-        let all: Vec<_> = inbound.chain(self.outbound.iter().map(|(sa, _)| sa)).collect();
-        all.len() == configured.len() && configured.iter().all(|sa| all.contains(sa))
+        let installed_sas: Vec<_> = inbound.chain(self.outbound.iter().map(|(sa, _)| sa)).collect();
+        installed_sas.len() == configured.len()
+            && configured.iter().all(|sa| installed_sas.contains(sa))
     }
 }
 
@@ -118,10 +114,10 @@ fn secret(sa: &StaticSa, last: u64) -> Secret<'_> {
 fn reuse_or_create<T>(
     previous: &[(StaticSa, Arc<T>)],
     sa: &StaticSa,
-    make: impl FnOnce() -> Option<T>,
+    create: impl FnOnce() -> Option<T>,
 ) -> Option<(StaticSa, Arc<T>)> {
-    let old = previous.iter().find(|(old, _)| old == sa).cloned();
-    old.or_else(|| Some((sa.clone(), Arc::new(make()?))))
+    let old_sa = previous.iter().find(|(old_sa, _)| old_sa == sa).cloned();
+    old_sa.or_else(|| Some((sa.clone(), Arc::new(create()?))))
 }
 
 fn inbound_sa(sa: &StaticSa, peer: PortId) -> Option<Inbound> {
@@ -172,15 +168,15 @@ mod tests {
             assert!(next.are_of(configured) && next.sealing.is_some());
             next
         };
-        let spis = |all: &StaticSas| {
-            all.outbound.iter().map(|(_, end)| end.spi.to_u32()).collect::<Vec<_>>()
+        let spis = |sas: &StaticSas| {
+            sas.outbound.iter().map(|(_, end)| end.spi.to_u32()).collect::<Vec<_>>()
         };
-        let before = follow(&StaticSas::default(), &[&a, &b]);
-        assert_eq!(spis(&before), [257, 258]);
-        let swapped = follow(&before, &[&b, &a]);
+        let old_sas = follow(&StaticSas::default(), &[&a, &b]);
+        assert_eq!(spis(&old_sas), [257, 258]);
+        let swapped = follow(&old_sas, &[&b, &a]);
         assert_eq!(spis(&swapped), [257, 258]);
-        assert!(Arc::ptr_eq(&before.outbound[0].1, &swapped.outbound[0].1));
-        assert_eq!(spis(&follow(&before, &[&b, &c])), [259, 258]);
-        assert_eq!(spis(&follow(&before, &[&c, &a, &b])), [257, 258, 259]);
+        assert!(Arc::ptr_eq(&old_sas.outbound[0].1, &swapped.outbound[0].1));
+        assert_eq!(spis(&follow(&old_sas, &[&b, &c])), [259, 258]);
+        assert_eq!(spis(&follow(&old_sas, &[&c, &a, &b])), [257, 258, 259]);
     }
 }

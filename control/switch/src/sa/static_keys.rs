@@ -13,7 +13,7 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 /// Length of a salt in bytes (RFC 4106, 4; RFC 7634, 2).
-const SALT: usize = 4;
+const SALT_LEN: usize = 4;
 
 /// A `[[sa]]` table with its key.
 #[derive(Clone, PartialEq, Eq)]
@@ -82,20 +82,16 @@ pub enum Error {
 
 impl StaticSa {
     /// Reads the keys of all `[[sa]]` tables, and checks that there are enough for `workers`.
-    ///
-    /// # Errors
-    ///
-    /// The first problem found.
     pub fn load(config: &Config, workers: usize) -> Result<Vec<Self>, Error> {
         let Some(underlay) = &config.underlay else { return Ok(Vec::new()) };
-        let mut all: Vec<Self> = Vec::with_capacity(config.sas.len());
+        let mut sas: Vec<Self> = Vec::with_capacity(config.sas.len());
         for spec in &config.sas {
             let secret = read(&spec.key_file, spec.cipher)?;
-            if let Some(other) = all.iter().find(|other| other.secret == secret) {
+            if let Some(other) = sas.iter().find(|other| other.secret == secret) {
                 let paths = [other.spec.key_file.clone(), spec.key_file.clone()];
                 return Err(Error::Shared { paths });
             }
-            all.push(Self { spec: spec.clone(), in_udp: spec.is_in_udp(underlay), secret });
+            sas.push(Self { spec: spec.clone(), in_udp: spec.is_in_udp(underlay), secret });
         }
         for peer in &config.peers {
             let is_outbound = |sa: &&Sa| sa.direction == Direction::Out && sa.peer == peer.name;
@@ -104,13 +100,13 @@ impl StaticSa {
                 return Err(Error::TooFew { peer: peer.name.clone(), found, workers });
             }
         }
-        if !all.is_empty() {
+        if !sas.is_empty() {
             tracing::warn!(
-                count = all.len(),
+                count = sas.len(),
                 "static [[sa]] keys are never rotated: use them for testing only"
             );
         }
-        Ok(all)
+        Ok(sas)
     }
 
     /// The key, then the salt.
@@ -120,7 +116,7 @@ impl StaticSa {
 
     /// The expanded key. Never `None` after [`load`](Self::load).
     pub fn key(&self) -> Option<Key> {
-        let (key, salt) = self.secret.split_last_chunk::<SALT>()?;
+        let (key, salt) = self.secret.split_last_chunk::<SALT_LEN>()?;
         Key::new(self.spec.cipher, key, *salt).ok()
     }
 }
@@ -138,7 +134,7 @@ fn read(path: &Path, cipher: Cipher) -> Result<Zeroizing<Vec<u8>>, Error> {
     if mode & 0o077 != 0 {
         return Err(Error::Exposed { path: path.to_owned(), mode });
     }
-    let length = cipher.key_length() + SALT;
+    let length = cipher.key_length() + SALT_LEN;
     // Allocate the maximum size, so that no reallocation leaves a copy of the key behind.
     let mut text = Zeroizing::new(Vec::with_capacity(256));
     file.take(255).read_to_end(&mut text).map_err(unreadable)?;
@@ -216,8 +212,8 @@ mod tests {
         assert!(matches!(load(1), Err(Error::Shared { .. })));
         write(&second, &"f0".repeat(20), 0o400);
         assert!(matches!(load(2), Err(Error::TooFew { found: 1, workers: 2, .. })));
-        let all = load(1).unwrap();
-        assert!(all.iter().all(|sa| sa.in_udp && sa.key().is_some()));
-        assert!(!format!("{all:?}").contains("15"), "secrets are not shown");
+        let sas = load(1).unwrap();
+        assert!(sas.iter().all(|sa| sa.in_udp && sa.key().is_some()));
+        assert!(!format!("{sas:?}").contains("15"), "secrets are not shown");
     }
 }

@@ -9,8 +9,8 @@ use crate::dns::connection_limit::{ConnectionLimit, Usage};
 use crate::dns::message::QueryTransport;
 use crate::dns::tcp_framing::DnsConnection;
 
-/// Connections of all containers, and of one.
-const LIMIT: ConnectionLimit = ConnectionLimit { total: 512, per_client: 32 };
+/// The limits on connections: of all containers together, and of each.
+const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { total: 512, per_client: 32 };
 /// Time allowed for the next complete query (RFC 7766, 6.2.3 suggests seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -49,9 +49,9 @@ impl Server {
         for _ in 0..POLL_BUDGET {
             let Some(container) = self.listeners.get(&number) else { return false };
             let Ok((mut stream, _)) = container.sockets.listener.accept() else { return false };
-            let open =
+            let usages =
                 self.connections.iter().map(|(connection, client)| (*connection, client.usage()));
-            if let Some(victim) = LIMIT.victim(number, open) {
+            if let Some(victim) = CONNECTION_LIMIT.victim(number, usages) {
                 self.connections.remove(&victim);
             }
             self.last_socket += 1;
@@ -69,8 +69,9 @@ impl Server {
     /// Reads and answers queries. Returns whether there may be more.
     pub(super) fn read_connection(&mut self, number: usize, now: Duration) -> bool {
         let Some(client) = self.connections.get_mut(&number) else { return false };
-        let read = client.connection.flush().and_then(|()| client.connection.read());
-        let (Ok((messages, more)), Some(container)) = (read, self.listeners.get(&client.container))
+        let result = client.connection.flush().and_then(|()| client.connection.read());
+        let (Ok((messages, has_more)), Some(container)) =
+            (result, self.listeners.get(&client.container))
         else {
             self.connections.remove(&number);
             return false;
@@ -88,7 +89,7 @@ impl Server {
             let to = Recipient::Connection(number);
             self.handle_query(&message, QueryTransport::Stream, &scope, client_key, to, now);
         }
-        more
+        has_more
     }
 
     /// Sends a response. Returns whether the connection took it.

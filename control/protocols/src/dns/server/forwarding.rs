@@ -63,10 +63,10 @@ impl Server {
 
     /// Sends a query to all of its pending upstreams, or to `only` one of them.
     pub(super) fn send(&mut self, query_id: u64, only: Option<usize>) {
-        let mut all = self.forwarder.messages(query_id);
-        all.retain(|(upstream, ..)| only.is_none_or(|only| only == *upstream));
-        let mut failed = Vec::new();
-        for (upstream, address, message) in all {
+        let mut messages = self.forwarder.messages(query_id);
+        messages.retain(|(upstream, ..)| only.is_none_or(|only| only == *upstream));
+        let mut failed_upstreams = Vec::new();
+        for (upstream, address, message) in messages {
             let (registry, last_socket) = (self.poll.registry(), &mut self.last_socket);
             let token = || {
                 *last_socket += 1;
@@ -74,11 +74,11 @@ impl Server {
             };
             if self.sockets.send((query_id, upstream), address, &message, registry, token).is_err()
             {
-                failed.push(upstream);
+                failed_upstreams.push(upstream);
             }
         }
         // After the loop, because a failure can start the next upstream or end the query.
-        for upstream in failed {
+        for upstream in failed_upstreams {
             let outcome = self.forwarder.fail(query_id, upstream);
             self.handle_outcome(query_id, outcome);
         }
@@ -86,9 +86,9 @@ impl Server {
 
     /// Sends a query to the upstream that was started last, unless that has been done.
     fn fail_over(&mut self, query_id: u64) {
-        let last = self.forwarder.messages(query_id).pop().map(|(upstream, ..)| upstream);
-        if last.is_some_and(|upstream| !self.sockets.contains((query_id, upstream))) {
-            self.send(query_id, last);
+        let last_upstream = self.forwarder.messages(query_id).pop().map(|(upstream, ..)| upstream);
+        if last_upstream.is_some_and(|upstream| !self.sockets.contains((query_id, upstream))) {
+            self.send(query_id, last_upstream);
         }
     }
 
@@ -104,18 +104,18 @@ impl Server {
         for message in messages {
             let outcome = self.forwarder.hear(query_id, upstream, (&message, is_stream), now);
             if matches!(outcome, UpstreamOutcome::Truncated) {
-                let all = self.forwarder.messages(query_id);
+                let queries = self.forwarder.messages(query_id);
                 let Some((_, address, question)) =
-                    all.into_iter().find(|message| message.0 == upstream)
+                    queries.into_iter().find(|message| message.0 == upstream)
                 else {
                     continue;
                 };
                 let (registry, last_socket) = (self.poll.registry(), &mut self.last_socket);
                 *last_socket += 1;
                 let token = (*last_socket, Kind::Upstream.token(*last_socket));
-                let sent =
+                let result =
                     self.sockets.connect((query_id, upstream), address, &question, registry, token);
-                if sent.is_err() {
+                if result.is_err() {
                     let outcome = self.forwarder.fail(query_id, upstream);
                     self.handle_outcome(query_id, outcome);
                 }
@@ -131,12 +131,12 @@ impl Server {
 
     fn handle_outcome(&mut self, query_id: u64, outcome: UpstreamOutcome<PendingRequest>) {
         match outcome {
-            UpstreamOutcome::Over(waiting, response) => {
+            UpstreamOutcome::Over(waiters, response) => {
                 self.sockets.close(query_id);
                 if response.code == ResponseCode::ServFail {
                     self.counters.failed.add(1);
                 }
-                self.reply_to_all(waiting, &response);
+                self.reply_to_all(waiters, &response);
             }
             UpstreamOutcome::Strange => self.counters.strange.add(1),
             UpstreamOutcome::Useless => self.fail_over(query_id),

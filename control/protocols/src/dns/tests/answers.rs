@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// The response in one line: its code, the sorted answer data, and the owner of its SOA record.
-fn ask(zones: &Zones, scope: &[SegmentId], name: &str, kind: RecordType) -> String {
+fn resolve(zones: &Zones, scope: &[SegmentId], name: &str, kind: RecordType) -> String {
     let request = request(name, kind);
     let Some(response) = answer(zones, scope, &request.question, &mut || 7) else {
         return "forwarded".to_owned();
@@ -21,8 +21,8 @@ fn ask(zones: &Zones, scope: &[SegmentId], name: &str, kind: RecordType) -> Stri
         answer.queries[0].name.eq_case(&request.question.name),
         "the query's letter case is preserved"
     );
-    let all = answer.answers.iter().chain(&answer.authorities);
-    all.for_each(|record| assert_eq!(record.ttl, TTL));
+    let all_records = answer.answers.iter().chain(&answer.authorities);
+    all_records.for_each(|record| assert_eq!(record.ttl, TTL));
     let mut records: Vec<String> = answer.answers.iter().map(|r| r.data.to_string()).collect();
     records.sort();
     let soa = answer.authorities.iter().map(|record| format!("SOA {}", record.name));
@@ -37,7 +37,7 @@ fn ask(zones: &Zones, scope: &[SegmentId], name: &str, kind: RecordType) -> Stri
 #[test]
 fn names_resolve_only_within_the_clients_networks() {
     use RecordType::{A, AAAA, ANY, MX, PTR, SRV};
-    let model = model();
+    let model = model_of(CONFIG);
     let zones = Zones::of(&model);
     let (web, internal) = (&["web"][..], &["Internal"][..]);
     let cases = [
@@ -60,7 +60,7 @@ fn names_resolve_only_within_the_clients_networks() {
         (&["Internal", "web"], "www.", A, "ok 10.0.9.65 10.0.9.66"),
         (&[], "www.", A, "forwarded"),
         (web, ".", A, "forwarded"),
-        // Services.
+        // Service names.
         (web, "front.", A, "ok 10.0.9.2"),
         (web, "front.", AAAA, "ok fd00:9::2"),
         (web, "tasks.front.", A, "ok 10.0.9.65 10.0.9.70"),
@@ -76,7 +76,7 @@ fn names_resolve_only_within_the_clients_networks() {
         (web, "_http._tcp.front.", SRV, "nxdomain SOA _tcp.front."),
         (web, "_80._udp.front.", SRV, "nxdomain SOA _udp.front."),
         (web, "_80._tcp.example.", SRV, "forwarded"),
-        // Addresses.
+        // Reverse lookups.
         (web, "65.9.0.10.in-addr.arpa.", PTR, "ok Web-1.web."),
         (web, "70.9.0.10.in-addr.arpa.", PTR, "ok far.web."),
         (web, "2.9.0.10.in-addr.arpa.", PTR, "ok front.web."),
@@ -87,20 +87,20 @@ fn names_resolve_only_within_the_clients_networks() {
     ];
     for (scope, name, kind, expected) in cases {
         let scope = segments(&model, scope);
-        assert_eq!(ask(&zones, &scope, name, kind), expected, "{name} {kind} in {scope:?}");
+        assert_eq!(resolve(&zones, &scope, name, kind), expected, "{name} {kind} in {scope:?}");
     }
     let ipv6_reverse = format!("5.6{}.9.0.0.0.0.0.d.f.ip6.arpa.", ".0".repeat(22));
-    assert_eq!(ask(&zones, &segments(&model, web), &ipv6_reverse, PTR), "ok Web-1.web.");
+    assert_eq!(resolve(&zones, &segments(&model, web), &ipv6_reverse, PTR), "ok Web-1.web.");
 }
 
 #[test]
 fn upstreams_come_from_the_first_non_internal_network() {
-    let model = model();
+    let model = model_of(CONFIG);
     let zones = Zones::of(&model);
     let upstreams_of = |names| zones.upstreams(&segments(&model, names));
-    let configured = ["192.0.2.53:53", "[2001:db8::53]:5353"].map(|text| text.parse().unwrap());
-    assert_eq!(upstreams_of(&["web"]).unwrap().unwrap()[..], configured);
-    assert_eq!(upstreams_of(&["Internal", "web"]).unwrap().unwrap()[..], configured);
+    let upstreams = ["192.0.2.53:53", "[2001:db8::53]:5353"].map(|text| text.parse().unwrap());
+    assert_eq!(upstreams_of(&["web"]).unwrap().unwrap()[..], upstreams);
+    assert_eq!(upstreams_of(&["Internal", "web"]).unwrap().unwrap()[..], upstreams);
     assert_eq!((upstreams_of(&["Internal"]), upstreams_of(&[])), (None, None));
     for (setting, expected) in [("\"system\"", Some(None)), ("[]", None)] {
         let text = CONFIG.replace("[\"192.0.2.53\", \"[2001:db8::53]:5353\"]", setting);
@@ -111,7 +111,7 @@ fn upstreams_come_from_the_first_non_internal_network() {
 
 #[test]
 fn address_records_are_shuffled() {
-    let model = model();
+    let model = model_of(CONFIG);
     let (zones, scope) = (Zones::of(&model), segments(&model, &["web"]));
     let (request, mut number) = (request("www.", RecordType::A), 0);
     let mut first_records: Vec<String> = (0..67)
@@ -147,29 +147,29 @@ type Change<'c> = &'c dyn Fn(&mut Message);
 
 #[test]
 fn invalid_queries_get_an_error_code_and_responses_are_ignored() {
-    let good = question("db.", RecordType::A);
-    let changed = |change: Change<'_>| {
-        let mut message = good.clone();
+    let valid_query = question("db.", RecordType::A);
+    let modified_query = |change: Change<'_>| {
+        let mut message = valid_query.clone();
         change(&mut message);
         message
     };
     let cases: [(Change<'_>, _); 6] = [
         (&|message| message.metadata.op_code = OpCode::Status, ResponseCode::NotImp),
         (&|message| message.queries.clear(), ResponseCode::FormErr),
-        (&|message| message.queries.push(good.queries[0].clone()), ResponseCode::FormErr),
+        (&|message| message.queries.push(valid_query.queries[0].clone()), ResponseCode::FormErr),
         (&|message| message.queries[0].query_type = RecordType::AXFR, ResponseCode::Refused),
         (&|message| message.queries[0].query_class = DNSClass::CH, ResponseCode::Refused),
         (&|message| _ = message.edns.as_mut().unwrap().set_version(1), ResponseCode::BADVERS),
     ];
     for (change, code) in cases {
         // BADVERS and BADSIG have the same value on the wire.
-        assert_eq!(u16::from(rejection_code(&changed(change))), u16::from(code));
+        assert_eq!(u16::from(rejection_code(&modified_query(change))), u16::from(code));
     }
     let read = |bytes: &[u8]| Request::read(bytes, QueryTransport::Stream).unwrap_err();
-    let bytes = good.to_vec().unwrap();
+    let bytes = valid_query.to_vec().unwrap();
     assert_eq!(read(&bytes[..11]), InvalidQuery::Noise);
     assert!(matches!(read(&bytes[..15]), InvalidQuery::Refused(_)));
-    let answer = changed(&|message| message.metadata.message_type = MessageType::Response);
+    let answer = modified_query(&|message| message.metadata.message_type = MessageType::Response);
     assert_eq!(read(&answer.to_vec().unwrap()), InvalidQuery::Noise);
 }
 
@@ -193,8 +193,8 @@ proptest! {
         let name = request.question.name.clone();
         let address = |number: u16| {
             let [high, low] = number.to_be_bytes();
-            let data = RData::A(A(Ipv4Addr::new(10, 0, high, low)));
-            Record::from_rdata(name.clone(), TTL, data)
+            let rdata = RData::A(A(Ipv4Addr::new(10, 0, high, low)));
+            Record::from_rdata(name.clone(), TTL, rdata)
         };
         let answers: Vec<Record> = (0..count).map(address).collect();
         let bytes = request.respond(Response { answers: answers.clone(), ..Response::own() });
@@ -225,11 +225,11 @@ proptest! {
         let owner = message.queries[0].name.clone();
         for number in 0..answers {
             message.metadata.message_type = MessageType::Response;
-            let data = match number {
+            let rdata = match number {
                 0 => RData::CNAME(hickory_proto::rr::rdata::CNAME(Name::from_ascii("b.c.").unwrap())),
                 _ => RData::A(A(Ipv4Addr::new(10, 0, 9, 7))),
             };
-            message.add_answer(Record::from_rdata(owner.clone(), 60, data));
+            message.add_answer(Record::from_rdata(owner.clone(), 60, rdata));
         }
         let mut bytes = message.to_vec().unwrap();
         for (index, byte) in corruption {
@@ -248,8 +248,9 @@ fn names_of_a_large_answer_are_compressed() {
     let address = |number: u32| RData::A(rdata::A(number.into()));
     let pointer =
         |number: u32| RData::PTR(rdata::PTR(name.prepend_label(format!("h{number}")).unwrap()));
-    for data in [&address as &dyn Fn(u32) -> RData, &pointer] {
-        let answers = (0..2_000).map(|number| Record::from_rdata(name.clone(), 60, data(number)));
+    for rdata_of in [&address as &dyn Fn(u32) -> RData, &pointer] {
+        let answers =
+            (0..2_000).map(|number| Record::from_rdata(name.clone(), 60, rdata_of(number)));
         let response = Response { answers: answers.collect(), ..Response::own() };
         let query = question(&name.to_ascii(), RecordType::ANY).to_vec().unwrap();
         let bytes =

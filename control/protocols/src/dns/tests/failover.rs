@@ -54,8 +54,9 @@ impl Lookup {
         upstream: usize,
         fill: impl FnOnce(&mut Message),
     ) -> UpstreamOutcome<()> {
-        let sent = self.forwarder.messages(1).into_iter().find(|sent| sent.0 == upstream).unwrap();
-        let mut response = Message::from_vec(&sent.2).unwrap().into_response();
+        let query =
+            self.forwarder.messages(1).into_iter().find(|query| query.0 == upstream).unwrap();
+        let mut response = Message::from_vec(&query.2).unwrap().into_response();
         response.set_edns(Edns::new());
         fill(&mut response);
         self.forwarder.hear(1, upstream, (&response.to_vec().unwrap(), false), Duration::ZERO)
@@ -101,8 +102,8 @@ fn upstream_failure_starts_the_next_upstream_at_once() {
 fn an_empty_response_is_final_unless_it_is_a_referral() {
     assert_eq!(Lookup::new(2).respond_with(0, |_| {}), UpstreamOutcome::Useless);
     assert!(matches!(Lookup::new(1).respond_with(0, |_| {}), UpstreamOutcome::Over(..)));
-    let recursive = |response: &mut Message| response.metadata.recursion_available = true;
-    assert!(matches!(Lookup::new(2).respond_with(0, recursive), UpstreamOutcome::Over(..)));
+    let set_recursive = |response: &mut Message| response.metadata.recursion_available = true;
+    assert!(matches!(Lookup::new(2).respond_with(0, set_recursive), UpstreamOutcome::Over(..)));
 }
 
 #[test]

@@ -89,10 +89,6 @@ ports = [{ target = 53, protocol = "udp" }]
 backends = [{ endpoint = "web-2" }, { endpoint = "far" }, { endpoint = "Web-1", state = "down" }]
 "#;
 
-fn model() -> Model {
-    model_of(CONFIG)
-}
-
 fn model_of(text: &str) -> Model {
     let config = Config::parse(text, "test").unwrap_or_else(|report| panic!("{report}"));
     let (desired, skipped) = Desired::new(&config, &[]);

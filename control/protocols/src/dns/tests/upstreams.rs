@@ -35,8 +35,8 @@ fn ask(
 
 fn answer(question: &[u8], ttl: u32) -> Message {
     let mut answer = Message::from_vec(question).unwrap().into_response();
-    let data = RData::A(A([192, 0, 2, 80].into()));
-    answer.add_answer(Record::from_rdata(answer.queries[0].name.clone(), ttl, data));
+    let rdata = RData::A(A([192, 0, 2, 80].into()));
+    answer.add_answer(Record::from_rdata(answer.queries[0].name.clone(), ttl, rdata));
     answer
 }
 
@@ -49,14 +49,14 @@ fn first_valid_response_answers_all_waiters_and_is_cached() {
     assert_eq!(forwarder.tend(start), [QueryTimer::Again(1)], "the first upstream is slow");
     let [first, second] = &forwarder.messages(1)[..] else { panic!("two upstreams") };
     assert_eq!((first.0, first.1.port(), second.0), (0, 53, 1));
-    let good = answer(&second.2, 60);
+    let reply = answer(&second.2, 60);
     // A wrong question, a wrong transaction ID, and a query instead of a response.
-    let mismatched = [
+    let mismatched_messages = [
         answer(&question("b.example.", RecordType::A).to_vec().unwrap(), 60),
         answer(&first.2, 60),
         Message::from_vec(&second.2).unwrap(),
     ];
-    for message in mismatched {
+    for message in mismatched_messages {
         let bytes = message.to_vec().unwrap();
         assert_eq!(forwarder.hear(1, 1, (&bytes, false), start), UpstreamOutcome::Strange);
     }
@@ -70,20 +70,20 @@ fn first_valid_response_answers_all_waiters_and_is_cached() {
     );
     assert_eq!(forwarder.messages(1).len(), 1);
 
-    let outcome = forwarder.hear(1, 1, (&good.to_vec().unwrap(), false), start);
+    let outcome = forwarder.hear(1, 1, (&reply.to_vec().unwrap(), false), start);
     let UpstreamOutcome::Over(waiting, response) = outcome else { panic!("{outcome:?}") };
     assert_eq!((waiting, response.answers[0].ttl), (vec![1, 2], 60));
     assert_eq!((forwarder.under_way(), forwarder.due()), (0, None));
     assert_eq!(
-        forwarder.hear(1, 0, (&good.to_vec().unwrap(), false), start),
+        forwarder.hear(1, 0, (&reply.to_vec().unwrap(), false), start),
         UpstreamOutcome::Strange
     );
 
-    let cached = ask(&mut forwarder, "a.EXAMPLE.", ("c", 3), start + 59 * SECOND);
-    let QueryOutcome::Known(3, response) = cached else { panic!("{cached:?}") };
+    let cached_outcome = ask(&mut forwarder, "a.EXAMPLE.", ("c", 3), start + 59 * SECOND);
+    let QueryOutcome::Known(3, response) = cached_outcome else { panic!("{cached_outcome:?}") };
     assert_eq!(response.answers[0].ttl, 1);
-    let later = ask(&mut forwarder, "a.example.", ("c", 4), start + 60 * SECOND);
-    assert_eq!(later, QueryOutcome::Begun(2));
+    let expired_outcome = ask(&mut forwarder, "a.example.", ("c", 4), start + 60 * SECOND);
+    assert_eq!(expired_outcome, QueryOutcome::Begun(2));
 }
 
 #[test]
@@ -96,19 +96,19 @@ fn negative_responses_are_cached_for_the_soa_minimum() {
         let QueryOutcome::Begun(number) = ask(&mut forwarder, &name, ("c", 1), SECOND) else {
             panic!()
         };
-        let sent = forwarder.messages(number).remove(0);
-        let mut nxdomain = Message::from_vec(&sent.2).unwrap().into_response();
+        let query = forwarder.messages(number).remove(0);
+        let mut nxdomain = Message::from_vec(&query.2).unwrap().into_response();
         nxdomain.metadata.response_code = ResponseCode::NXDomain;
         let zone = Name::from_ascii("example.").unwrap();
         nxdomain.authorities.extend(minimum.map(|minimum| {
-            let data = SOA::new(zone.clone(), zone.clone(), 1, 1, 1, 1, minimum);
-            Record::from_rdata(zone.clone(), 3600, RData::SOA(data))
+            let soa = SOA::new(zone.clone(), zone.clone(), 1, 1, 1, 1, minimum);
+            Record::from_rdata(zone.clone(), 3600, RData::SOA(soa))
         }));
         let outcome = forwarder.hear(number, 0, (&nxdomain.to_vec().unwrap(), false), SECOND);
         assert!(matches!(outcome, UpstreamOutcome::Over(..)));
-        let again = ask(&mut forwarder, &name, ("c", 1), SECOND + after * SECOND);
+        let second_outcome = ask(&mut forwarder, &name, ("c", 1), SECOND + after * SECOND);
         assert_eq!(
-            matches!(again, QueryOutcome::Known(..)),
+            matches!(second_outcome, QueryOutcome::Known(..)),
             is_cached,
             "{minimum:?} after {after} s"
         );
@@ -119,13 +119,13 @@ fn negative_responses_are_cached_for_the_soa_minimum() {
 fn truncated_response_is_retried_over_tcp() {
     let mut forwarder = TestForwarder::new(67);
     assert_eq!(ask(&mut forwarder, "long.example.", ("c", 1), SECOND), QueryOutcome::Begun(1));
-    let sent = forwarder.messages(1).remove(0);
-    let mut truncated = answer(&sent.2, 60);
+    let query = forwarder.messages(1).remove(0);
+    let mut truncated = answer(&query.2, 60);
     truncated.metadata.truncation = true;
     let truncated = truncated.to_vec().unwrap();
     assert_eq!(forwarder.hear(1, 0, (&truncated, false), SECOND), UpstreamOutcome::Truncated);
-    let complete = answer(&sent.2, 60).to_vec().unwrap();
-    assert!(matches!(forwarder.hear(1, 0, (&complete, true), SECOND), UpstreamOutcome::Over(..)));
+    let response = answer(&query.2, 60).to_vec().unwrap();
+    assert!(matches!(forwarder.hear(1, 0, (&response, true), SECOND), UpstreamOutcome::Over(..)));
 }
 
 /// The first error without EDNS triggers one retry; later responses count normally.
@@ -147,14 +147,14 @@ fn upstream_without_edns_is_retried_without_it() {
             "a duplicate error is ignored"
         );
         forwarder.tend(3 * SECOND);
-        let [again, other] = &forwarder.messages(1)[..] else { panic!("two upstreams") };
+        let [retry, second_query] = &forwarder.messages(1)[..] else { panic!("two upstreams") };
         let has_edns = |bytes| Message::from_vec(bytes).unwrap().edns.is_some();
-        assert_eq!((has_edns(&again.2), has_edns(&other.2)), (false, true));
+        assert_eq!((has_edns(&retry.2), has_edns(&second_query.2)), (false, true));
         // An error with an EDNS record is a real failure.
-        let other = refuse(&other.2, Some(Edns::new()));
-        assert_eq!(forwarder.hear(1, 1, (&other, false), SECOND), UpstreamOutcome::Useless);
-        let good = answer(&again.2, 60).to_vec().unwrap();
-        assert!(matches!(forwarder.hear(1, 0, (&good, false), SECOND), UpstreamOutcome::Over(..)));
+        let edns_error = refuse(&second_query.2, Some(Edns::new()));
+        assert_eq!(forwarder.hear(1, 1, (&edns_error, false), SECOND), UpstreamOutcome::Useless);
+        let reply = answer(&retry.2, 60).to_vec().unwrap();
+        assert!(matches!(forwarder.hear(1, 0, (&reply, false), SECOND), UpstreamOutcome::Over(..)));
     }
 }
 
@@ -189,10 +189,10 @@ fn in_flight_queries_are_limited_per_client_and_in_total() {
         QueryOutcome::Begun(_)
     ));
 
-    let mut small = TestForwarder::new(1);
-    assert_eq!(ask(&mut small, &names[0], ("c", 1), SECOND), QueryOutcome::Begun(1));
-    assert_eq!(ask(&mut small, &names[1], ("d", 2), SECOND), QueryOutcome::Crowded(2));
-    assert_eq!(ask(&mut small, &names[0], ("d", 2), SECOND), QueryOutcome::Waits);
+    let mut small_forwarder = TestForwarder::new(1);
+    assert_eq!(ask(&mut small_forwarder, &names[0], ("c", 1), SECOND), QueryOutcome::Begun(1));
+    assert_eq!(ask(&mut small_forwarder, &names[1], ("d", 2), SECOND), QueryOutcome::Crowded(2));
+    assert_eq!(ask(&mut small_forwarder, &names[0], ("d", 2), SECOND), QueryOutcome::Waits);
 }
 
 #[test]

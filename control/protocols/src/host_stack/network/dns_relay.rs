@@ -39,7 +39,7 @@ impl Network {
     pub(super) fn relay_udp_query(
         &self,
         frame: &[u8],
-        own: SocketAddr,
+        gateway: SocketAddr,
         output: &mut StackOutput,
     ) -> Option<()> {
         let ethernet = EthernetFrame::new_checked(frame).ok()?;
@@ -54,12 +54,13 @@ impl Network {
             }
         };
         let udp = UdpPacket::new_checked(payload).ok()?;
-        if udp.src_port() == 0 || !udp.verify_checksum(&source.into(), &own.ip().into()) {
+        if udp.src_port() == 0 || !udp.verify_checksum(&source.into(), &gateway.ip().into()) {
             return None;
         }
-        let headers = udp_header::HEADER_LEN + ip_header(own.ip());
-        let room = self.config.mtu.bytes().saturating_sub(u16::try_from(headers).ok()?);
-        let route = ReturnPath::Datagram { mac: MacAddr(ethernet.src_addr().0), own, room };
+        let headers_len = udp_header::HEADER_LEN + ip_header_len(gateway.ip());
+        let max_len = self.config.mtu.bytes().saturating_sub(u16::try_from(headers_len).ok()?);
+        let mac = MacAddr(ethernet.src_addr().0);
+        let route = ReturnPath::Datagram { mac, own: gateway, room: max_len };
         let client = SocketAddr::new(source, udp.src_port());
         let visitor = GatewayClient { host: self.port, network: self.number, client, route };
         output.send_query(
@@ -82,11 +83,11 @@ impl Network {
     ) {
         let GatewayMessage { visitor, message } = response;
         match visitor.route {
-            ReturnPath::Datagram { mac, own, .. } => {
+            ReturnPath::Datagram { mac, own: gateway, .. } => {
                 let max_frame_len = usize::from(self.config.mtu.bytes()) + ethernet::HEADER_LEN;
                 let (port, counters) = (self.port, &*self.counters);
                 let mut phy = Phy { frame: None, port, max_frame_len, counters, output };
-                let (from, to) = ((self.config.mac, own), (mac, visitor.client));
+                let (from, to) = ((self.config.mac, gateway), (mac, visitor.client));
                 if let Some(token) = phy.transmit(to_smoltcp_time(now)) {
                     send(token, from, to, &message);
                 }
@@ -113,22 +114,22 @@ impl Network {
 
 type Endpoint = (MacAddr, SocketAddr);
 
-fn ip_header(address: IpAddr) -> usize {
+fn ip_header_len(address: IpAddr) -> usize {
     if address.is_ipv4() { size_of::<ipv4::Header>() } else { size_of::<ipv6::Header>() }
 }
 
 fn send(token: impl TxToken, from: Endpoint, to: Endpoint, message: &[u8]) {
-    let headers = ethernet::HEADER_LEN + ip_header(from.1.ip());
-    let length = udp_header::HEADER_LEN + message.len();
+    let headers_len = ethernet::HEADER_LEN + ip_header_len(from.1.ip());
+    let udp_len = udp_header::HEADER_LEN + message.len();
     let caps = ChecksumCapabilities::default();
-    token.consume(headers + length, |frame| {
+    token.consume(headers_len + udp_len, |frame| {
         let is_ipv4 = from.1.is_ipv4();
         let ethertype = if is_ipv4 { EthernetProtocol::Ipv4 } else { EthernetProtocol::Ipv6 };
         let (src_addr, dst_addr) = (EthernetAddress(from.0.0), EthernetAddress(to.0.0));
         let ethernet = EthernetRepr { src_addr, dst_addr, ethertype };
         ethernet.emit(&mut EthernetFrame::new_unchecked(&mut *frame));
         let packet = &mut frame[ethernet::HEADER_LEN..];
-        let (next_header, payload_len, hop_limit) = (IpProtocol::Udp, length, HOP_LIMIT);
+        let (next_header, payload_len, hop_limit) = (IpProtocol::Udp, udp_len, HOP_LIMIT);
         match (from.1.ip(), to.1.ip()) {
             (IpAddr::V4(src_addr), IpAddr::V4(dst_addr)) => {
                 let ip = Ipv4Repr { src_addr, dst_addr, next_header, payload_len, hop_limit };
@@ -143,7 +144,7 @@ fn send(token: impl TxToken, from: Endpoint, to: Endpoint, message: &[u8]) {
         }
         let udp = UdpRepr { src_port: from.1.port(), dst_port: to.1.port() };
         let (source, destination) = (from.1.ip().into(), to.1.ip().into());
-        let mut datagram = UdpPacket::new_unchecked(&mut frame[headers..]);
+        let mut datagram = UdpPacket::new_unchecked(&mut frame[headers_len..]);
         let write = |payload: &mut [u8]| payload.copy_from_slice(message);
         udp.emit(&mut datagram, &source, &destination, message.len(), write, &caps);
     });

@@ -17,8 +17,9 @@ use crate::dns::connection_limit::{ConnectionLimit, Usage};
 use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 use crate::dns::{FrameDecoder, framed};
 
-/// Connections of a network, and of one MAC address. A client can have many IP addresses.
-const LIMIT: ConnectionLimit = ConnectionLimit { total: 128, per_client: 32 };
+/// The limits on connections: per network, and per MAC address, since a client can have many IP
+/// addresses.
+const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { total: 128, per_client: 32 };
 /// Unanswered queries at which a connection is no longer read. All connections of one client
 /// together can then fill only half of the ring to the DNS thread.
 const MAX_PIPELINED: usize = 16;
@@ -26,7 +27,7 @@ const MAX_PIPELINED: usize = 16;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Sizes of a socket's receive and send buffers.
-const BUFFERS: (usize, usize) = (1024, 8192);
+const BUFFER_SIZES: (usize, usize) = (1024, 8192);
 const MAX_QUERY_BYTES: usize = 4096;
 /// Response bytes buffered for a client that does not read.
 const MAX_UNSENT_BYTES: usize = 256 << 10;
@@ -72,8 +73,8 @@ impl Streams {
         if self.open.iter().any(|stream| (stream.client, stream.gateway) == (client, gateway)) {
             return;
         }
-        let open = self.open.iter().map(|stream| (stream.socket, stream.usage()));
-        if let Some(victim) = LIMIT.victim(frame.mac, open) {
+        let usages = self.open.iter().map(|stream| (stream.socket, stream.usage()));
+        if let Some(victim) = CONNECTION_LIMIT.victim(frame.mac, usages) {
             sockets.get_mut::<tcp::Socket<'_>>(victim).abort();
         }
         self.open.push(Stream {
@@ -149,8 +150,8 @@ impl Stream {
                 phy.output.send_query(GatewayMessage { visitor, message }, phy.counters),
             );
         }
-        if let Ok(sent @ 1..) = socket.send_slice(&self.unsent) {
-            self.unsent.drain(..sent);
+        if let Ok(sent_len @ 1..) = socket.send_slice(&self.unsent) {
+            self.unsent.drain(..sent_len);
             self.active_at = now;
         }
         if socket.state() == tcp::State::CloseWait && self.pending == 0 && self.unsent.is_empty() {
@@ -166,18 +167,18 @@ impl Stream {
             if let Some(message) = self.decoder.message() {
                 return Some(message);
             }
-            let take = |bytes: &mut [u8]| {
+            let append = |bytes: &mut [u8]| {
                 self.decoder.take_in(bytes);
                 (bytes.len(), bytes.len())
             };
-            socket.recv(take).ok().filter(|length| *length > 0)?;
+            socket.recv(append).ok().filter(|length| *length > 0)?;
         }
     }
 }
 
 fn listening_socket(local: SocketAddr) -> tcp::Socket<'static> {
     let buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
-    let mut socket = tcp::Socket::new(buffer(BUFFERS.0), buffer(BUFFERS.1));
+    let mut socket = tcp::Socket::new(buffer(BUFFER_SIZES.0), buffer(BUFFER_SIZES.1));
     let result = socket.listen((IpAddress::from(local.ip()), local.port()));
     debug_assert!(result.is_ok(), "{result:?}");
     socket

@@ -109,8 +109,8 @@ impl Network {
         let mut probes = std::mem::take(&mut self.probes);
         let load = PuntLoad::of(&self.counters);
         let gateway_mac = self.config.mac;
-        let due: Vec<(u32, IpAddr)> = probes.take_due(time, &self.config.addresses);
-        let hints: Vec<_> = due
+        let due_backends: Vec<(u32, IpAddr)> = probes.take_due(time, &self.config.addresses);
+        let hints: Vec<_> = due_backends
             .iter()
             .filter_map(|(backend, local)| {
                 let target = &probes.backends.get(backend)?.target;
@@ -126,7 +126,7 @@ impl Network {
             ip_stack.deliver(hint.frame(), &mut phy, instant);
         }
         let IpStack { interface, sockets, .. } = &mut *ip_stack;
-        for (backend, local) in due {
+        for (backend, local) in due_backends {
             probes.start(backend, local, interface, sockets, time, load);
         }
         probes.poll(sockets, time, load);
@@ -150,9 +150,11 @@ impl Probes {
         };
         self.backends.retain(|_, backend| is_kept(backend));
         self.timers.retain(|(_, number)| self.backends.contains_key(number));
-        let of_service = self.backends.values().filter(|backend| backend.service == service);
-        let known: Vec<Target> = of_service.map(|backend| backend.target.clone()).collect();
-        for (target, is_up) in targets.into_iter().filter(|(target, _)| !known.contains(target)) {
+        let backends = self.backends.values().filter(|backend| backend.service == service);
+        let old_targets: Vec<Target> = backends.map(|backend| backend.target.clone()).collect();
+        for (target, is_up) in
+            targets.into_iter().filter(|(target, _)| !old_targets.contains(target))
+        {
             self.last_backend = self.last_backend.wrapping_add(1);
             // Golden-ratio hashing spreads the checks evenly over the interval (Knuth, TAOCP 3,
             // 6.4).
@@ -166,8 +168,8 @@ impl Probes {
     }
 
     pub(super) fn due(&self) -> Option<Duration> {
-        let next = self.timers.first().filter(|_| self.free_slots() > 0).map(|(due, _)| *due);
-        self.open.iter().map(|probe| probe.deadline).chain(next).min()
+        let next_check = self.timers.first().filter(|_| self.free_slots() > 0).map(|(due, _)| *due);
+        self.open.iter().map(|probe| probe.deadline).chain(next_check).min()
     }
 
     fn is_due(&self, now: Duration) -> bool {
@@ -210,29 +212,27 @@ impl Probes {
         let to = (IpAddress::from(target.at.ip()), target.at.port());
         let from = IpListenEndpoint { addr: Some(local.into()), port };
         let (socket, icmp_errors) = if target.rule.check == Check::Udp {
-            let (socket, icmp_errors) = datagram(from, to);
+            let (socket, icmp_errors) = udp_probe_sockets(from, to);
             (sockets.add(socket), Some(sockets.add(icmp_errors)))
         } else {
             let buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
             let mut socket = tcp::Socket::new(buffer(512), buffer(2048));
             // This cannot fail: the target is on-link and the source port is unused.
-            let connected = socket.connect(interface.context(), to, from);
-            debug_assert!(connected.is_ok(), "{connected:?}");
+            let result = socket.connect(interface.context(), to, from);
+            debug_assert!(result.is_ok(), "{result:?}");
             (sockets.add(socket), None)
         };
         let deadline = now.saturating_add(target.rule.timeout.duration());
-        let (has_sent_request, has_result, backend) = (false, false, number);
-        let probe = Probe {
-            backend,
+        self.open.push(Probe {
+            backend: number,
             socket,
             icmp_errors,
             started_at: now,
             deadline,
-            has_sent_request,
-            has_result,
+            has_sent_request: false,
+            has_result: false,
             load,
-        };
-        self.open.push(probe);
+        });
     }
 
     /// The next source port. A port's earlier probe has ended by the time it is reused.
@@ -244,8 +244,8 @@ impl Probes {
     /// Collects the results of open probes, and removes finished ones.
     fn poll(&mut self, sockets: &mut SocketSet<'static>, now: Duration, load: PuntLoad) {
         self.has_input = false;
-        let (mut open, mut closing) = (std::mem::take(&mut self.open), 0);
-        open.retain_mut(|probe| {
+        let (mut probes, mut closing_count) = (std::mem::take(&mut self.open), 0);
+        probes.retain_mut(|probe| {
             let backend = self.backends.get_mut(&probe.backend);
             let check = backend.as_ref().map(|backend| backend.target.rule.check.clone());
             if let Some(check) = check.filter(|_| !probe.has_result) {
@@ -257,16 +257,17 @@ impl Probes {
                 }
                 probe.close(sockets, now);
             }
-            let is_open =
-                probe.is_closing(sockets) && now < probe.deadline && closing < MAX_OPEN_PROBES;
-            closing += usize::from(is_open);
+            let is_open = probe.is_closing(sockets)
+                && now < probe.deadline
+                && closing_count < MAX_OPEN_PROBES;
+            closing_count += usize::from(is_open);
             if !is_open {
                 sockets.remove(probe.socket);
                 probe.icmp_errors.map(|socket| sockets.remove(socket));
             }
             is_open
         });
-        self.open = open;
+        self.open = probes;
     }
 }
 
@@ -360,35 +361,35 @@ impl Probe {
 
 impl PuntLoad {
     fn of(counters: &Counters) -> Self {
-        let refused = counters.drops.of(PUNT_LIMIT).read();
+        let dropped_count = counters.drops.of(PUNT_LIMIT).read();
         // DNS queries have their own rate limit.
         let received = counters.received.read().saturating_sub(counters.questions.read());
-        Self { received, refused }
+        Self { received, refused: dropped_count }
     }
 
     /// Whether the rate limits may have dropped a reply, given the load since `before`.
-    fn may_have_dropped_reply(self, before: Self, time: Duration) -> bool {
+    fn may_have_dropped_reply(self, before: Self, elapsed: Duration) -> bool {
         // Nine tenths of the workers' punt limit.
-        let threshold = u128::from(HOST_STACK_LIMIT) * time.as_millis() * 9 / 10_000;
+        let threshold = u128::from(HOST_STACK_LIMIT) * elapsed.as_millis() * 9 / 10_000;
         let received = self.received.saturating_sub(before.received);
         self.refused > before.refused || u128::from(received) > threshold
     }
 }
 
 /// A UDP socket with an empty datagram queued for `to`, and an ICMP socket for its errors.
-fn datagram(
+fn udp_probe_sockets(
     from: IpListenEndpoint,
     to: (IpAddress, u16),
 ) -> (udp::Socket<'static>, icmp::Socket<'static>) {
     let buffer =
         |bytes| udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; 1], vec![0; bytes]);
     let mut socket = udp::Socket::new(buffer(2048), buffer(64));
-    let sent = socket.bind(from).is_ok() && socket.send_slice(&[], to).is_ok();
-    debug_assert!(sent, "a new socket accepts the datagram");
+    let is_queued = socket.bind(from).is_ok() && socket.send_slice(&[], to).is_ok();
+    debug_assert!(is_queued, "a new socket accepts the datagram");
     let buffer =
         |bytes| icmp::PacketBuffer::new(vec![icmp::PacketMetadata::EMPTY; 1], vec![0; bytes]);
     let mut icmp_errors = icmp::Socket::new(buffer(1280), buffer(1));
-    let bound = icmp_errors.bind(icmp::Endpoint::Udp(from));
-    debug_assert!(bound.is_ok(), "{bound:?}");
+    let result = icmp_errors.bind(icmp::Endpoint::Udp(from));
+    debug_assert!(result.is_ok(), "{result:?}");
     (socket, icmp_errors)
 }

@@ -8,8 +8,8 @@ use pipelines::drops;
 use super::frames::{self, L3};
 use super::{GATEWAY, Rig};
 
-const IPV4: usize = 20;
-const IPV6: usize = 40;
+const IPV4_HEADER_LEN: usize = 20;
+const IPV6_HEADER_LEN: usize = 40;
 
 #[test]
 fn fragmented_echo_request_gets_a_fragmented_reply() {
@@ -32,7 +32,7 @@ fn fragmented_echo_request_gets_a_fragmented_reply() {
         let offset = usize::from(header.fragments_offset().value()) * 8;
         message[offset..offset + data.len()].copy_from_slice(data);
         assert_eq!(header.more_fragments(), offset + data.len() < 8008);
-        assert!(checksum::Sum::of(&reply[L3..L3 + IPV4]).is_right());
+        assert!(checksum::Sum::of(&reply[L3..L3 + IPV4_HEADER_LEN]).is_right());
     }
     assert_eq!((message[0], &message[8..]), (0, &payload[..]));
     assert!(checksum::Sum::of(&message).is_right());
@@ -85,9 +85,9 @@ fn closed_udp_port_gets_icmp_port_unreachable() {
     let Some(TransportSlice::Icmpv4(icmp)) = packet.transport else { panic!("not ICMP") };
     let port = icmpv4::DestUnreachableHeader::Port;
     assert_eq!(icmp.icmp_type(), Icmpv4Type::DestinationUnreachable(port));
-    assert!(checksum::Sum::of(&replies[0][L3 + IPV4..]).is_right());
+    assert!(checksum::Sum::of(&replies[0][L3 + IPV4_HEADER_LEN..]).is_right());
     // The error quotes the datagram. smoltcp rebuilds the quoted IP header, so skip that.
-    assert_eq!(&icmp.payload()[IPV4..], &request[L3 + IPV4..]);
+    assert_eq!(&icmp.payload()[IPV4_HEADER_LEN..], &request[L3 + IPV4_HEADER_LEN..]);
 
     let request = frames::datagram(6, b"question");
     let replies = rig.exchange(&request);
@@ -96,7 +96,7 @@ fn closed_udp_port_gets_icmp_port_unreachable() {
     let port = icmpv6::DestUnreachableCode::Port;
     assert_eq!(icmp.icmp_type(), Icmpv6Type::DestinationUnreachable(port));
     assert!(icmp.is_checksum_valid(frames::v6(1), frames::v6(2)));
-    assert_eq!(&icmp.payload()[IPV6..], &request[L3 + IPV6..]);
+    assert_eq!(&icmp.payload()[IPV6_HEADER_LEN..], &request[L3 + IPV6_HEADER_LEN..]);
     rig.assert_no_frame_leaks();
 }
 
@@ -114,15 +114,15 @@ fn ipv6_fragment_gets_a_parameter_problem() {
 fn partial_checksum_is_completed_before_delivery() {
     let mut rig = Rig::new();
     let mut request = frames::datagram(4, b"question");
-    let pseudo = checksum::pseudo_v4(frames::CLIENT, frames::GATEWAY, 17, 16);
-    request[L3 + IPV4 + 6..][..2].copy_from_slice(&pseudo.fold().to_bytes());
+    let pseudo_header = checksum::pseudo_v4(frames::CLIENT, frames::GATEWAY, 17, 16);
+    request[L3 + IPV4_HEADER_LEN + 6..][..2].copy_from_slice(&pseudo_header.fold().to_bytes());
     assert_eq!(rig.exchange(&request).len(), 0, "without offload state the checksum is wrong");
-    let csum_start = u16::try_from(L3 + IPV4).unwrap();
-    let partial =
+    let csum_start = u16::try_from(L3 + IPV4_HEADER_LEN).unwrap();
+    let offload =
         Offload { checksum: Checksum::Partial, csum_start, csum_offset: 6, ..Offload::PLAIN };
-    rig.punt(GATEWAY, &request, partial);
+    rig.punt(GATEWAY, &request, offload);
     assert_eq!(rig.sent().len(), 1);
-    rig.punt(GATEWAY, &request, Offload { csum_start: 60_000, ..partial });
+    rig.punt(GATEWAY, &request, Offload { csum_start: 60_000, ..offload });
     assert_eq!(rig.sent().len(), 0);
     assert_eq!(rig.dropped(dataplane::drops::BAD_OFFLOAD), 1);
     rig.assert_no_frame_leaks();
@@ -132,7 +132,7 @@ fn partial_checksum_is_completed_before_delivery() {
 fn gso_packet_is_segmented_and_each_segment_gets_rst() {
     let mut rig = Rig::new();
     let frame = frames::data_segment(&[9; 3001]);
-    let csum_start = u16::try_from(L3 + IPV4).unwrap();
+    let csum_start = u16::try_from(L3 + IPV4_HEADER_LEN).unwrap();
     let (gso, gso_size, csum_offset) = (Gso::Tcp4, 1000, 16);
     let offload = Offload { checksum: Checksum::Partial, gso, gso_size, csum_start, csum_offset };
     rig.punt(GATEWAY, &frame, offload);

@@ -11,12 +11,12 @@ use proptest::prelude::*;
 
 use super::{Command, FROM, GATEWAY, Rig, frames};
 
-const OTHER: PortId = PortId(9);
+const OTHER_GATEWAY: PortId = PortId(9);
 
 #[test]
 fn flood_of_one_class_or_network_does_not_starve_others() {
     let mut rig = Rig::new();
-    rig.join(OTHER);
+    rig.join(OTHER_GATEWAY);
     for _ in 0..257 {
         rig.punt(GATEWAY, &frames::syn(4), Offload::PLAIN);
     }
@@ -25,8 +25,8 @@ fn flood_of_one_class_or_network_does_not_starve_others() {
     assert_eq!(rig.dropped(drops::PUNT_LIMIT), 57);
     assert_eq!(rig.exchange(&frames::syn(6)).len(), 0);
     assert_eq!(rig.exchange(&frames::datagram(4, b"")).len(), 1);
-    rig.punt(OTHER, &frames::syn(4), Offload::PLAIN);
-    assert_eq!(rig.sent()[0].0, OTHER);
+    rig.punt(OTHER_GATEWAY, &frames::syn(4), Offload::PLAIN);
+    assert_eq!(rig.sent()[0].0, OTHER_GATEWAY);
     rig.now.0 += 1_000_000_000;
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 1);
     rig.assert_no_frame_leaks();
@@ -79,10 +79,10 @@ fn replies_to_a_full_ring_are_counted_as_drops() {
 #[test]
 fn replies_without_packet_memory_are_counted_as_drops() {
     let mut rig = Rig::new();
-    let held: Vec<Packet> = std::iter::from_fn(|| rig.stack.hold()).collect();
+    let packets: Vec<Packet> = std::iter::from_fn(|| rig.stack.hold()).collect();
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 0);
     assert_eq!(rig.dropped(dataplane::drops::NO_MEMORY), 1);
-    held.into_iter().for_each(|packet| rig.pool.give(packet.into_frame()));
+    packets.into_iter().for_each(|packet| rig.pool.give(packet.into_frame()));
     rig.sent();
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 1);
     rig.assert_no_frame_leaks();
@@ -95,10 +95,10 @@ fn removed_network_answers_queued_packets_and_no_later_ones() {
         rig.punt(GATEWAY, &frames::fragment(0, &[8, 0, 0, 0, 0, 0, 0, 0], true), Offload::PLAIN);
     }
     rig.punt(GATEWAY, &frames::syn(4), Offload::PLAIN);
-    let (done, confirmed) = channel();
-    rig.commands.send(Command::Leave(GATEWAY, done)).unwrap();
+    let (reply_sender, confirmation) = channel();
+    rig.commands.send(Command::Leave(GATEWAY, reply_sender)).unwrap();
     rig.stack.poll_once(rig.now);
-    confirmed.try_recv().expect("one poll drains the queue and confirms the removal");
+    confirmation.try_recv().expect("one poll drains the queue and confirms the removal");
     assert_eq!(rig.sent().len(), 1);
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 0);
     rig.join(GATEWAY);

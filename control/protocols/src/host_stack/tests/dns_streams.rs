@@ -24,8 +24,8 @@ impl Connection {
         rig.now.0 += 2_000_000;
         let mut connection = Self { host, port, sequence: 100, acknowledged: 0 };
         let replies = exchange(rig, connection.segment().syn(), &[]);
-        let accepted = replies.iter().find(|tcp| tcp.syn && tcp.destination_port == port).unwrap();
-        connection.acknowledged = accepted.sequence_number.wrapping_add(1);
+        let syn_ack = replies.iter().find(|tcp| tcp.syn && tcp.destination_port == port).unwrap();
+        connection.acknowledged = syn_ack.sequence_number.wrapping_add(1);
         connection.sequence += 1;
         connection
     }
@@ -56,14 +56,14 @@ fn incomplete_queries_do_not_displace_other_clients() {
     // Below the network's connection limit, and above it.
     for hosts in [1, 5] {
         let (mut rig, mut dns_channel) = rig();
-        let mut idle = Connection::open(&mut rig, 2, 1000);
-        assert!(idle.send(&mut rig, &[]));
-        let mut in_handshake = Connection::open(&mut rig, 3, 1001);
+        let mut idle_client = Connection::open(&mut rig, 2, 1000);
+        assert!(idle_client.send(&mut rig, &[]));
+        let mut connecting_client = Connection::open(&mut rig, 3, 1001);
         for (port, host) in (2000..2257).zip((10..10 + hosts).cycle()) {
             assert!(Connection::open(&mut rig, host, port).send(&mut rig, &QUERY[..3]));
         }
-        let mut new = Connection::open(&mut rig, 4, 1002);
-        for connection in [&mut idle, &mut in_handshake, &mut new] {
+        let mut new_client = Connection::open(&mut rig, 4, 1002);
+        for connection in [&mut idle_client, &mut connecting_client, &mut new_client] {
             assert!(connection.send(&mut rig, QUERY), "host {}", connection.host);
             assert_eq!(dns_channel.questions.pop().unwrap().visitor.client.port(), connection.port);
         }
@@ -73,31 +73,33 @@ fn incomplete_queries_do_not_displace_other_clients() {
 
 #[test]
 fn a_client_at_its_limit_loses_its_oldest_connection() {
-    let (mut rig, _office) = rig();
-    let mut all: Vec<_> = (2000..2033).map(|port| Connection::open(&mut rig, 2, port)).collect();
-    let open: Vec<bool> =
-        all.iter_mut().map(|connection| connection.send(&mut rig, &[0])).collect();
-    assert_eq!(open, [&[false][..], &[true; 32]].concat());
+    let (mut rig, _dns_channel) = rig();
+    let mut connections: Vec<_> =
+        (2000..2033).map(|port| Connection::open(&mut rig, 2, port)).collect();
+    let is_open: Vec<bool> =
+        connections.iter_mut().map(|connection| connection.send(&mut rig, &[0])).collect();
+    assert_eq!(is_open, [&[false][..], &[true; 32]].concat());
 }
 
 #[test]
 fn a_repeated_syn_opens_no_second_connection() {
-    let (mut rig, _office) = rig();
-    let mut first = Connection::open(&mut rig, 2, 2000);
-    let second = Connection { sequence: 100, ..Connection::open(&mut rig, 2, 2001) };
+    let (mut rig, _dns_channel) = rig();
+    let mut first_client = Connection::open(&mut rig, 2, 2000);
+    let second_client = Connection { sequence: 100, ..Connection::open(&mut rig, 2, 2001) };
     for _ in 0..67 {
-        exchange(&mut rig, second.segment().syn(), &[]);
+        exchange(&mut rig, second_client.segment().syn(), &[]);
     }
-    assert!(first.send(&mut rig, QUERY));
+    assert!(first_client.send(&mut rig, QUERY));
 }
 
 #[test]
 fn only_complete_queries_extend_the_timeout() {
-    let (mut rig, _office) = rig();
-    let [mut slow, mut active] = [2000, 2001].map(|port| Connection::open(&mut rig, 2, port));
+    let (mut rig, _dns_channel) = rig();
+    let [mut slow_client, mut active_client] =
+        [2000, 2001].map(|port| Connection::open(&mut rig, 2, port));
     for second in 0..12 {
-        assert_eq!(slow.send(&mut rig, &[1]), second < 10, "after {second} s");
-        assert!(active.send(&mut rig, QUERY));
+        assert_eq!(slow_client.send(&mut rig, &[1]), second < 10, "after {second} s");
+        assert!(active_client.send(&mut rig, QUERY));
         rig.now.0 += Nanos::SECOND.0;
         rig.sent();
     }

@@ -16,6 +16,12 @@ pub(super) fn v6(host: u8) -> [u8; 16] {
     address
 }
 
+fn build<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
+    let mut frame = Vec::new();
+    write(&mut frame).unwrap();
+    frame
+}
+
 fn ethernet() -> etherparse::PacketBuilderStep<etherparse::Ethernet2Header> {
     PacketBuilder::ethernet2(CLIENT_MAC, GATEWAY_MAC)
 }
@@ -29,25 +35,19 @@ fn ip(version: u8) -> etherparse::PacketBuilderStep<IpHeaders> {
 
 /// An IGMPv2 report for 239.1.2.3 (RFC 2236).
 pub(super) fn membership() -> Vec<u8> {
-    let mut frame = Vec::new();
     let message = [0x16, 0, 0xf8, 0xfa, 239, 1, 2, 3];
     let ip = PacketBuilder::ethernet2(CLIENT_MAC, [1, 0, 0x5e, 1, 2, 3]);
     let ip = ip.ipv4(CLIENT, [239, 1, 2, 3], 1);
-    ip.write(&mut frame, IpNumber::IGMP, &message).unwrap();
-    frame
+    build(|frame| ip.write(frame, IpNumber::IGMP, &message))
 }
 
 /// A connection attempt to port 80, with sequence number 100.
 pub(super) fn syn(version: u8) -> Vec<u8> {
-    let mut frame = Vec::new();
-    ip(version).tcp(40_000, 80, 100, 65_535).syn().write(&mut frame, &[]).unwrap();
-    frame
+    build(|frame| ip(version).tcp(40_000, 80, 100, 65_535).syn().write(frame, &[]))
 }
 
 pub(super) fn data_segment(payload: &[u8]) -> Vec<u8> {
-    let mut frame = Vec::new();
-    ip(4).tcp(40_000, 80, 100, 65_535).ack(1).write(&mut frame, payload).unwrap();
-    frame
+    build(|frame| ip(4).tcp(40_000, 80, 100, 65_535).ack(1).write(frame, payload))
 }
 
 pub(super) fn datagram(version: u8, payload: &[u8]) -> Vec<u8> {
@@ -55,29 +55,21 @@ pub(super) fn datagram(version: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 pub(super) fn datagram_to(version: u8, port: u16, payload: &[u8]) -> Vec<u8> {
-    let mut frame = Vec::new();
-    ip(version).udp(40_000, port).write(&mut frame, payload).unwrap();
-    frame
+    build(|frame| ip(version).udp(40_000, port).write(frame, payload))
 }
 
 pub(super) fn syn_to(from: u16, to: u16) -> Vec<u8> {
-    let mut frame = Vec::new();
-    ip(4).tcp(from, to, 100, 65_535).syn().write(&mut frame, &[]).unwrap();
-    frame
+    build(|frame| ip(4).tcp(from, to, 100, 65_535).syn().write(frame, &[]))
 }
 
 /// A data segment to port 53 with this acknowledgement number.
 pub(super) fn segment_from(from: u16, acknowledged: u32, payload: &[u8]) -> Vec<u8> {
-    let mut frame = Vec::new();
-    ip(4).tcp(from, 53, 101, 65_535).ack(acknowledged).write(&mut frame, payload).unwrap();
-    frame
+    build(|frame| ip(4).tcp(from, 53, 101, 65_535).ack(acknowledged).write(frame, payload))
 }
 
 pub(super) fn datagram_from(source: [u8; 4]) -> Vec<u8> {
-    let mut frame = Vec::new();
     let builder = ethernet().ipv4(source, GATEWAY, 64).udp(40_000, 53);
-    builder.write(&mut frame, b"question").unwrap();
-    frame
+    build(|frame| builder.write(frame, b"question"))
 }
 
 /// An echo request in fragments of `size` payload bytes, a multiple of eight.
@@ -94,10 +86,8 @@ pub(super) fn fragment(offset: usize, data: &[u8], more_fragments: bool) -> Vec<
     let mut header = Ipv4Header::new(len, 64, IpNumber::ICMP, CLIENT, GATEWAY).unwrap();
     (header.identification, header.more_fragments) = (67, more_fragments);
     header.fragment_offset = IpFragOffset::try_new(u16::try_from(offset / 8).unwrap()).unwrap();
-    let mut frame = Vec::new();
     let builder = ethernet().ip(IpHeaders::Ipv4(header, Default::default()));
-    builder.write(&mut frame, IpNumber::ICMP, data).unwrap();
-    frame
+    build(|frame| builder.write(frame, IpNumber::ICMP, data))
 }
 
 /// The first fragment of an IPv6 packet.
@@ -108,8 +98,6 @@ pub(super) fn fragment_v6(data: &[u8]) -> Vec<u8> {
         fragment: Some(Ipv6FragmentHeader::new(IpNumber::IPV6_ICMP, IpFragOffset::ZERO, true, 67)),
         ..Default::default()
     };
-    let mut frame = Vec::new();
     let builder = ethernet().ip(IpHeaders::Ipv6(header, extensions));
-    builder.write(&mut frame, IpNumber::IPV6_ICMP, data).unwrap();
-    frame
+    build(|frame| builder.write(frame, IpNumber::IPV6_ICMP, data))
 }

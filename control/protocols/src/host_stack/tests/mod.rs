@@ -80,12 +80,12 @@ impl Rig {
     /// The frames that the stack has sent, each with its port.
     fn sent(&mut self) -> Vec<(PortId, Vec<u8>)> {
         while self.stack.poll_once(self.now) {}
-        let mut sent = Vec::new();
+        let mut frames = Vec::new();
         while let Ok(WorkerMessage::Walk(packet)) = self.to_worker.pop() {
-            sent.push((packet.in_port, packet.data().to_vec()));
+            frames.push((packet.in_port, packet.data().to_vec()));
             self.pool.give(packet.into_frame());
         }
-        sent
+        frames
     }
 
     /// Punts one frame without offloads, and returns the replies.
@@ -105,8 +105,8 @@ impl Rig {
         self.stack.leave_all();
         self.stack.poll_once(self.now);
         self.pool.collect();
-        let expected = (GEOMETRY.small, GEOMETRY.runs);
-        assert_eq!((self.pool.free(), self.stack.free()), (expected, expected));
+        let free_frames = (GEOMETRY.small, GEOMETRY.runs);
+        assert_eq!((self.pool.free(), self.stack.free()), (free_frames, free_frames));
     }
 }
 
@@ -131,12 +131,12 @@ fn host_thread_wakes_on_punt_replies_and_stops_on_drop() {
         let deadline = Instant::now() + Duration::from_secs(10);
         while to_worker.is_empty() {
             assert!(Instant::now() < deadline, "no reply");
-            let asleep = bell.prepare();
+            let sleep_guard = bell.prepare();
             if to_worker.is_empty() {
                 let timeout = Some(Duration::from_secs(1));
                 poll.poll(&mut mio::Events::with_capacity(1), timeout).unwrap();
             }
-            drop(asleep);
+            drop(sleep_guard);
         }
         let Ok(WorkerMessage::Walk(reply)) = to_worker.pop() else {
             panic!("expected a packet for the pipeline")
@@ -154,13 +154,13 @@ fn host_thread_wakes_on_punt_replies_and_stops_on_drop() {
 fn flush_completes_when_the_worker_has_taken_the_frames() {
     let mut rig = Rig::new();
     let frame = crate::snooping::Outgoing { host: GATEWAY, to: None, frame: [0; 60].into() };
-    let (done, flushed) = channel();
+    let (flush_sender, flush_receiver) = channel();
     rig.commands.send(Command::Send(vec![frame])).unwrap();
-    rig.commands.send(Command::Flush(done)).unwrap();
+    rig.commands.send(Command::Flush(flush_sender)).unwrap();
     while rig.stack.poll_once(rig.now) {}
-    assert_eq!(flushed.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty));
+    assert_eq!(flush_receiver.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty));
     assert_eq!(rig.sent().len(), 1);
     rig.stack.poll_once(rig.now);
-    assert_eq!(flushed.try_recv(), Err(std::sync::mpsc::TryRecvError::Disconnected));
+    assert_eq!(flush_receiver.try_recv(), Err(std::sync::mpsc::TryRecvError::Disconnected));
     rig.assert_no_frame_leaks();
 }

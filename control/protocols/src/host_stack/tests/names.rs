@@ -56,13 +56,13 @@ fn udp_query_reaches_the_dns_thread_and_its_response_the_client() {
 #[test]
 fn corrupt_queries_and_queries_beyond_the_ring_are_dropped() {
     let (mut rig, mut dns_channel) = rig();
-    let good = frames::datagram_to(4, 53, b"question");
-    let mut bad = good.clone();
-    bad[L3 + 30] ^= 1;
-    assert_eq!((rig.exchange(&bad).len(), dns_channel.questions.slots()), (0, 0));
+    let valid_query = frames::datagram_to(4, 53, b"question");
+    let mut corrupt_query = valid_query.clone();
+    corrupt_query[L3 + 30] ^= 1;
+    assert_eq!((rig.exchange(&corrupt_query).len(), dns_channel.questions.slots()), (0, 0));
     for _ in 0..1031 {
         rig.pool.collect();
-        assert_eq!(rig.exchange(&good).len(), 0);
+        assert_eq!(rig.exchange(&valid_query).len(), 0);
     }
     assert_eq!(rig.dropped(dataplane::drops::HANDOFF_FULL), 7);
     assert_eq!(rig.dropped(drops::PUNT_LIMIT), 0);
@@ -73,14 +73,14 @@ fn corrupt_queries_and_queries_beyond_the_ring_are_dropped() {
 
 #[test]
 fn new_connections_are_accepted_despite_incomplete_handshakes() {
-    let (mut rig, _office) = rig();
+    let (mut rig, _dns_channel) = rig();
     for port in 40_000..40_067 {
         let replies = rig.exchange(&frames::syn_to(port, 53));
-        let accepted = replies.iter().any(|reply| {
+        let is_accepted = replies.iter().any(|reply| {
             let packet = SlicedPacket::from_ethernet(reply).unwrap();
             matches!(packet.transport, Some(TransportSlice::Tcp(tcp)) if tcp.syn() && tcp.ack())
         });
-        assert!(accepted, "port {port}");
+        assert!(is_accepted, "port {port}");
     }
     rig.now.0 += 60_000_000_000;
     rig.sent();
@@ -91,13 +91,13 @@ fn new_connections_are_accepted_despite_incomplete_handshakes() {
 
 /// Sends a query over TCP from this port, and returns its client.
 fn query_over_tcp(rig: &mut Rig, dns_channel: &mut DnsServerEnd, port: u16) -> GatewayClient {
-    let accepted = rig.exchange(&frames::syn_to(port, 53)).into_iter().find_map(|reply| {
+    let server_sequence = rig.exchange(&frames::syn_to(port, 53)).into_iter().find_map(|reply| {
         match SlicedPacket::from_ethernet(&reply).unwrap().transport {
             Some(TransportSlice::Tcp(tcp)) if tcp.syn() => Some(tcp.sequence_number()),
             _ => None,
         }
     });
-    rig.exchange(&frames::segment_from(port, accepted.unwrap() + 1, b"\0\x08question"));
+    rig.exchange(&frames::segment_from(port, server_sequence.unwrap() + 1, b"\0\x08question"));
     dns_channel.questions.pop().unwrap().visitor
 }
 
@@ -114,17 +114,17 @@ fn late_response_reaches_only_its_own_connection_and_network() {
         sent.iter().any(|(_, frame)| frame.ends_with(b"an answer"))
     };
     rig.exchange(&frames::datagram_to(4, 53, b"question"));
-    let datagram = dns_channel.questions.pop().unwrap().visitor;
-    let first = query_over_tcp(&mut rig, &mut dns_channel, 40_000);
+    let udp_client = dns_channel.questions.pop().unwrap().visitor;
+    let first_client = query_over_tcp(&mut rig, &mut dns_channel, 40_000);
     rig.join(GATEWAY);
-    let second = query_over_tcp(&mut rig, &mut dns_channel, 40_001);
-    assert!(!reply(&mut rig, &mut dns_channel, first), "its connection is gone");
-    assert!(reply(&mut rig, &mut dns_channel, second));
-    assert!(reply(&mut rig, &mut dns_channel, datagram));
+    let second_client = query_over_tcp(&mut rig, &mut dns_channel, 40_001);
+    assert!(!reply(&mut rig, &mut dns_channel, first_client), "its connection is gone");
+    assert!(reply(&mut rig, &mut dns_channel, second_client));
+    assert!(reply(&mut rig, &mut dns_channel, udp_client));
 
-    let (done, _gone) = std::sync::mpsc::channel();
-    rig.commands.send(Command::Leave(GATEWAY, done)).unwrap();
+    let (reply_sender, _confirmation) = std::sync::mpsc::channel();
+    rig.commands.send(Command::Leave(GATEWAY, reply_sender)).unwrap();
     rig.join(GATEWAY);
-    assert!(!reply(&mut rig, &mut dns_channel, datagram));
+    assert!(!reply(&mut rig, &mut dns_channel, udp_client));
     rig.assert_no_frame_leaks();
 }

@@ -35,15 +35,15 @@ fn backend_reply(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
     let packet = SlicedPacket::from_ethernet(frame).unwrap();
     let Some(TransportSlice::Tcp(tcp)) = packet.transport else { return None };
     let Some(NetSlice::Ipv4(ip)) = packet.net else { return None };
-    let local = ip.header().destination();
+    let backend_ip = ip.header().destination();
     let builder =
-        PacketBuilder::ethernet2(CLIENT_MAC, GATEWAY_MAC).ipv4(local, frames::GATEWAY, 64);
-    let next = tcp.sequence_number().wrapping_add(1);
+        PacketBuilder::ethernet2(CLIENT_MAC, GATEWAY_MAC).ipv4(backend_ip, frames::GATEWAY, 64);
+    let ack_number = tcp.sequence_number().wrapping_add(1);
     let reply = |sequence| builder.tcp(80, tcp.source_port(), sequence, 65_535);
     let (reply, text) = match backend {
         Backend::Silent => return None,
-        Backend::Refuses => (reply(0).rst().ack(next), ""),
-        Backend::Accepts(_) if tcp.syn() => (reply(67).syn().ack(next), ""),
+        Backend::Refuses => (reply(0).rst().ack(ack_number), ""),
+        Backend::Accepts(_) if tcp.syn() => (reply(67).syn().ack(ack_number), ""),
         Backend::Accepts(text) if !tcp.payload().is_empty() => {
             let length = u32::try_from(tcp.payload().len()).unwrap();
             (reply(68).ack(tcp.sequence_number().wrapping_add(length)), text)
@@ -112,20 +112,20 @@ fn tcp_and_http_checks_report_each_kind_of_failure() {
     for (health, backend, ailment) in cases {
         let (mut rig, results) = (Rig::new(), CheckResults::default());
         let target = target(CLIENT[3], health);
-        let first = watch(vec![target.clone()], &results);
-        let checks = run_checks(&mut rig, Some(first), backend, 10_000);
+        let initial_watch = watch(vec![target.clone()], &results);
+        let checks = run_checks(&mut rig, Some(initial_watch), backend, 10_000);
         assert!((4..=5).contains(&checks.len()), "{backend:?}: {checks:?}");
         let key = ("s".to_owned(), target.backend.clone());
-        let found = results.take().remove(&key);
+        let first_result = results.take().remove(&key);
         let is_up = ailment.is_none();
-        assert_eq!(found, Some(CheckResult { is_up, ailment }), "{backend:?}");
+        assert_eq!(first_result, Some(CheckResult { is_up, ailment }), "{backend:?}");
         // A recovered backend is reported, and a removed one is no longer checked.
         run_checks(&mut rig, None, Backend::Accepts("HTTP/1.1 200 Fine\r\n"), 6000);
-        let again = results.take().remove(&key);
-        assert_eq!(again.is_some(), !is_up, "{backend:?}");
-        assert!(again.is_none_or(|result| result.is_up), "{backend:?}");
-        let none = watch(Vec::new(), &results);
-        assert_eq!(run_checks(&mut rig, Some(none), backend, 6000), []);
+        let second_result = results.take().remove(&key);
+        assert_eq!(second_result.is_some(), !is_up, "{backend:?}");
+        assert!(second_result.is_none_or(|result| result.is_up), "{backend:?}");
+        let empty_watch = watch(Vec::new(), &results);
+        assert_eq!(run_checks(&mut rig, Some(empty_watch), backend, 6000), []);
         rig.assert_no_frame_leaks();
     }
 }
@@ -148,8 +148,8 @@ fn checks_are_spread_evenly_over_the_interval() {
 fn timeouts_are_ignored_while_the_gateway_is_flooded() {
     let (mut rig, results) = (Rig::new(), CheckResults::default());
     let health = serde_json::json!({ "check": "tcp", "interval": "100ms", "fall": 1 });
-    let first = watch(vec![target(CLIENT[3], health)], &results);
-    rig.commands.send(Command::Watch(GATEWAY, first)).unwrap();
+    let health_watch = watch(vec![target(CLIENT[3], health)], &results);
+    rig.commands.send(Command::Watch(GATEWAY, health_watch)).unwrap();
     for _ in 0..1000 {
         rig.now = Nanos(rig.now.0 + 1_000_000);
         for _ in 0..5 {

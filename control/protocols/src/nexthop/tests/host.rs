@@ -33,9 +33,9 @@ struct Lan {
 
 impl Lan {
     fn new(name: &str) -> Self {
-        let make =
+        let create_netns =
             |role| Netns::create(&format!("hdlhops-{name}-{role}-{}", process::id())).unwrap();
-        let (host, routers) = (make("h"), make("r"));
+        let (host, routers) = (create_netns("h"), create_netns("r"));
         let open = || FibMonitor::open("eth0".to_owned(), vec![ip("192.0.2.100")]).unwrap();
         let monitor = host.run(open).unwrap();
         let lan = Self { host, routers, monitor, routes: BTreeMap::new() };
@@ -107,12 +107,13 @@ impl Lan {
     }
 
     fn expect_external(&mut self, is_right: impl Fn(&ExternalRoutes) -> bool) {
-        let (deadline, own) = (Instant::now() + TIMEOUT, ["192.0.2.100", "2001:db8::100"].map(ip));
+        let (deadline, local_ips) =
+            (Instant::now() + TIMEOUT, ["192.0.2.100", "2001:db8::100"].map(ip));
         let mut external = None;
         while !external.as_ref().is_some_and(&is_right) {
             assert!(Instant::now() < deadline, "{external:?}");
             self.monitor.tend().unwrap();
-            external = self.monitor.look_beyond(&own).unwrap().or(external);
+            external = self.monitor.look_beyond(&local_ips).unwrap().or(external);
             thread::sleep(Duration::from_millis(10));
         }
     }
@@ -121,20 +122,20 @@ impl Lan {
     /// kernel.
     fn expect_next_hops(&mut self, hosts: &[(&str, Option<u8>)]) {
         let is_reached = |external: &ExternalRoutes, (host, last_byte): &(&str, Option<u8>)| {
-            let found =
+            let next_hop =
                 external.as_ref().ok().and_then(|hops| hops.find(ip(host).into()).flatten());
-            found == last_byte.map(mac)
+            next_hop == last_byte.map(mac)
         };
         self.expect_external(|external| hosts.iter().all(|host| is_reached(external, host)));
     }
 
     fn managed(&self) -> BTreeSet<IpAddr> {
-        let work = || {
+        let list_neighbors = || {
             let mut netlink = Netlink::open().unwrap();
             let index = netlink.link("eth0").unwrap().unwrap().index;
             netlink.kept_neighbors(index).unwrap()
         };
-        self.host.run(work).unwrap().into_iter().collect()
+        self.host.run(list_neighbors).unwrap().into_iter().collect()
     }
 }
 
@@ -148,8 +149,8 @@ impl Drop for Lan {
 
 fn run(netns: &Netns, args: &str) {
     let name = netns.path().file_name().unwrap();
-    let done = Command::new("ip").arg("-n").arg(name).args(args.split(' ')).output().unwrap();
-    assert!(done.status.success(), "ip {args}: {}", String::from_utf8_lossy(&done.stderr));
+    let output = Command::new("ip").arg("-n").arg(name).args(args.split(' ')).output().unwrap();
+    assert!(output.status.success(), "ip {args}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]

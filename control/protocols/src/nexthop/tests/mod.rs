@@ -34,16 +34,14 @@ struct MockKernel {
 
 impl MockKernel {
     fn new() -> Self {
-        let mut fake = Self::default();
+        let mut kernel = Self::default();
         for (index, name) in [(ETH0, "eth0"), (ETH1, "eth1")] {
             let (up, carrier) = (true, true);
             let name = name.to_owned();
-            fake.links.insert(
-                index,
-                Link { index, name, mac: LOCAL_MAC, up, carrier, ..Link::default() },
-            );
+            let link = Link { index, name, mac: LOCAL_MAC, up, carrier, ..Link::default() };
+            kernel.links.insert(index, link);
         }
-        fake
+        kernel
     }
 
     fn add_route(&mut self, to: &str, hops: &[(u32, Option<&str>)]) {
@@ -68,8 +66,8 @@ impl MockKernel {
                 let source = std::io::ErrorKind::WouldBlock.into();
                 Err(Error::NoAnswer { operation, device, source })
             }
-            Some(left) => {
-                *left -= 1;
+            Some(remaining) => {
+                *remaining -= 1;
                 Ok(())
             }
             None => Ok(()),
@@ -166,9 +164,9 @@ fn next_hops_are_the_on_link_peer_or_its_sorted_gateways() {
     for (id, address) in [(7, "192.0.2.1"), (8, "2001:db8:1::1"), (9, "198.51.100.1")] {
         resolver.set(PortId(id), ip(address));
     }
-    let changed = resolver.tend(&mut kernel).unwrap();
+    let updates = resolver.tend(&mut kernel).unwrap();
     assert_eq!(
-        changed,
+        updates,
         [(PortId(7), via(&[1])), (PortId(8), via(&[2, 3])), (PortId(9), via(&[2]))]
     );
     let gateways = ["192.0.2.1", "2001:db8::2", "2001:db8::3"];
@@ -194,7 +192,7 @@ fn unreachable_peer_reports_the_reason() {
     kernel.add_route("192.0.2.4", &[(ETH0, Some("192.0.2.9"))]);
     kernel.answers.insert(ip("192.0.2.9"), Resolution::Silent);
     kernel.add_route("192.0.2.5", &[(ETH0, None)]);
-    let changed = describe(&resolver.tend(&mut kernel).unwrap());
+    let updates = describe(&resolver.tend(&mut kernel).unwrap());
     let expected = [
         "there is no route",
         "its route is a blackhole",
@@ -202,7 +200,7 @@ fn unreachable_peer_reports_the_reason() {
         "next hop 192.0.2.9 does not answer",
         "next hop 192.0.2.5 is not resolved yet",
     ];
-    assert_eq!(changed, (1..).zip(expected.map(str::to_owned)).collect::<Vec<_>>());
+    assert_eq!(updates, (1..).zip(expected.map(str::to_owned)).collect::<Vec<_>>());
     // The kernel's retry of a failed neighbour is not reported.
     kernel.answers.insert(ip("192.0.2.9"), Resolution::Pending);
     resolver.hear(&neighbor("192.0.2.9"));
@@ -213,9 +211,9 @@ fn unreachable_peer_reports_the_reason() {
     // The device disappears.
     kernel.links.remove(&ETH0);
     resolver.hear(&changes(|changes| changes.links.extend([ETH0])));
-    let changed = describe(&resolver.tend(&mut kernel).unwrap());
-    assert_eq!(changed.len(), 5);
-    assert!(changed.iter().all(|(_, message)| message == "there is no device eth0"), "{changed:?}");
+    let updates = describe(&resolver.tend(&mut kernel).unwrap());
+    assert_eq!(updates.len(), 5);
+    assert!(updates.iter().all(|(_, message)| message == "there is no device eth0"), "{updates:?}");
 }
 
 #[test]
@@ -286,8 +284,8 @@ fn lookups_are_one_per_peer_and_one_per_gateway() {
     // A gateway's new MAC address changes all routes with one lookup.
     kernel.add_neighbor("192.0.2.1", 2);
     resolver.hear(&neighbor("192.0.2.1"));
-    let changed = resolver.tend(&mut kernel).unwrap();
-    assert!(changed.len() == 2000 && changed.iter().all(|(_, route)| *route == via(&[2])));
+    let updates = resolver.tend(&mut kernel).unwrap();
+    assert!(updates.len() == 2000 && updates.iter().all(|(_, route)| *route == via(&[2])));
     assert_eq!((kernel.route_lookups, kernel.neighbor_lookups), (2250, 2));
     // A new device causes no lookups; a loss of carrier does.
     let link =
@@ -302,13 +300,13 @@ fn lookups_are_one_per_peer_and_one_per_gateway() {
 
 #[test]
 fn prefix_range_covers_first_to_last_address() {
-    let of = |text: &str, length| address_range((ip(text), length));
-    assert_eq!(of("192.0.2.77", 24), (ip("192.0.2.0"), ip("192.0.2.255")));
-    assert_eq!(of("192.0.2.77", 32), (ip("192.0.2.77"), ip("192.0.2.77")));
-    assert_eq!(of("192.0.2.77", 255), (ip("192.0.2.77"), ip("192.0.2.77")));
-    assert_eq!(of("0.0.0.0", 0), (ip("0.0.0.0"), ip("255.255.255.255")));
-    assert_eq!(of("2001:db8::1", 127), (ip("2001:db8::"), ip("2001:db8::1")));
-    let all = ip("ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff");
-    assert_eq!(of("2001:db8::1", 0), (ip("::"), all));
-    assert_eq!(of("2001:db8::1", 128), (ip("2001:db8::1"), ip("2001:db8::1")));
+    let range_of = |text: &str, length| address_range((ip(text), length));
+    assert_eq!(range_of("192.0.2.77", 24), (ip("192.0.2.0"), ip("192.0.2.255")));
+    assert_eq!(range_of("192.0.2.77", 32), (ip("192.0.2.77"), ip("192.0.2.77")));
+    assert_eq!(range_of("192.0.2.77", 255), (ip("192.0.2.77"), ip("192.0.2.77")));
+    assert_eq!(range_of("0.0.0.0", 0), (ip("0.0.0.0"), ip("255.255.255.255")));
+    assert_eq!(range_of("2001:db8::1", 127), (ip("2001:db8::"), ip("2001:db8::1")));
+    let last_address = ip("ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff");
+    assert_eq!(range_of("2001:db8::1", 0), (ip("::"), last_address));
+    assert_eq!(range_of("2001:db8::1", 128), (ip("2001:db8::1"), ip("2001:db8::1")));
 }

@@ -81,8 +81,8 @@ impl Simulation {
             }
             Event::Answer(address, answer) => {
                 self.kernel.answers.insert(ip(address), answer);
-                let everywhere = [ETH0, ETH1, 4].map(|index| (index, ip(address)));
-                self.resolver.hear(&changes(|changes| changes.neighbors.extend(everywhere)));
+                let neighbors = [ETH0, ETH1, 4].map(|index| (index, ip(address)));
+                self.resolver.hear(&changes(|changes| changes.neighbors.extend(neighbors)));
             }
             Event::Link(index, link) => self.link(index, link),
             Event::Overrun => self.resolver.hear(&RouteEvents::OfAny),
@@ -131,11 +131,11 @@ proptest! {
             simulation.apply(event);
         }
         simulation.tend(None);
-        let (mut kernel, mut fresh) = (simulation.kernel.clone(), resolver());
+        let (mut kernel, mut fresh_resolver) = (simulation.kernel.clone(), resolver());
         for (id, address) in &simulation.peers {
-            fresh.set(*id, *address);
+            fresh_resolver.set(*id, *address);
         }
-        let mut expected: BTreeMap<_, _> = fresh.tend(&mut kernel).unwrap().into_iter().collect();
+        let mut expected: BTreeMap<_, _> = fresh_resolver.tend(&mut kernel).unwrap().into_iter().collect();
         // A fresh resolver has not yet seen a neighbour fail.
         for (id, route) in &mut expected {
             if let (Err(NextHopError::Pending(address)), Some(Err(NextHopError::Silent(silent)))) =

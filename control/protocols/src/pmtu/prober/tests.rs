@@ -40,16 +40,8 @@ impl Topology {
         let lab = Lab::new(cancel.clone()).unwrap();
         let container = |name| lab.container(name).unwrap();
         let [host, middle, peer] = ["host", "middle", "peer"].map(container);
-        let topology = Self {
-            host,
-            middle,
-            peer,
-            cancel,
-            is_v4,
-            routed,
-            raise: Duration::from_secs(2),
-            _lab: lab,
-        };
+        let raise = Duration::from_secs(2);
+        let topology = Self { host, middle, peer, cancel, is_v4, routed, raise, _lab: lab };
         for (end, device) in [(&topology.host, "m0"), (&topology.peer, "m1")] {
             let add = |netlink: &mut Netlink| {
                 netlink.add_veth("nic0", device, 1, Some(topology.middle.netns()))
@@ -120,7 +112,7 @@ impl Topology {
     }
 
     fn bridge(&self) {
-        let make = |netlink: &mut Netlink| {
+        let create_bridge = |netlink: &mut Netlink| {
             netlink.add_bridge("br0")?;
             let bridge = netlink.link("br0")?.expect("the bridge exists").index;
             for device in ["m0", "m1"] {
@@ -130,15 +122,15 @@ impl Topology {
             }
             netlink.set_up(bridge)
         };
-        self.middle.netlink(make).unwrap();
+        self.middle.netlink(create_bridge).unwrap();
     }
 
     fn set_path_mtu(&self, mtu: u16) {
-        let set = |netlink: &mut Netlink| {
+        let set_mtu = |netlink: &mut Netlink| {
             let index = netlink.link("m1")?.expect("the veth").index;
             netlink.set_mtu(index, mtu.into())
         };
-        self.middle.netlink(set).unwrap();
+        self.middle.netlink(set_mtu).unwrap();
     }
 
     fn ignore_echo(&self) {
@@ -170,14 +162,14 @@ impl Topology {
     /// forbidden.
     fn send_datagram(&self, size: usize) {
         let socket = UdpSocket::bind((self.local_address(), 0)).unwrap();
-        let headers = if self.is_v4 {
+        let headers_len = if self.is_v4 {
             set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE).unwrap();
             28
         } else {
             set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE).unwrap();
             48
         };
-        socket.send_to(&vec![0; size - headers], (self.peer_address(), PORT)).unwrap();
+        socket.send_to(&vec![0; size - headers_len], (self.peer_address(), PORT)).unwrap();
     }
 }
 
@@ -198,24 +190,24 @@ fn random() -> impl FnMut() -> u64 {
 async fn wait_for(prober: &Prober, mtu: u16, state: State) -> Duration {
     let start = Instant::now();
     let wait = async { while prober.next().await != (PathChange { peer: PEER, mtu, state }) {} };
-    let done = timeout(TIMEOUT, wait).await;
-    assert!(done.is_ok(), "{mtu}, {state:?}: {:?}", prober.status(PEER));
+    let result = timeout(TIMEOUT, wait).await;
+    assert!(result.is_ok(), "{mtu}, {state:?}: {:?}", prober.status(PEER));
     start.elapsed()
 }
 
-const BOTH: [bool; 2] = [true, false];
+const BOOLS: [bool; 2] = [true, false];
 
 #[test]
 fn mtu_changes_are_detected_with_and_without_icmp_errors() {
-    for (is_v4, routed) in BOTH.into_iter().flat_map(|is_v4| BOTH.map(|routed| (is_v4, routed))) {
+    for (is_v4, routed) in BOOLS.into_iter().flat_map(|is_v4| BOOLS.map(|routed| (is_v4, routed))) {
         let topology = Topology::new(is_v4, routed);
         topology.probe(async |prober| {
             wait_for(prober, 1500, State::Complete).await;
-            let path = if is_v4 { 1237 } else { 1433 };
-            topology.set_path_mtu(path);
-            let took = wait_for(prober, path, State::Complete).await;
+            let path_mtu = if is_v4 { 1237 } else { 1433 };
+            topology.set_path_mtu(path_mtu);
+            let elapsed = wait_for(prober, path_mtu, State::Complete).await;
             let status = prober.status(PEER).unwrap();
-            assert_eq!(status.counts.too_big > 0, routed, "{took:?}, {status:?}");
+            assert_eq!(status.counts.too_big > 0, routed, "{elapsed:?}, {status:?}");
             topology.set_path_mtu(1500);
             wait_for(prober, 1500, State::Complete).await;
         });
@@ -224,7 +216,7 @@ fn mtu_changes_are_detected_with_and_without_icmp_errors() {
 
 #[test]
 fn too_big_for_a_tunnel_packet_lowers_the_mtu_and_is_confirmed() {
-    for is_v4 in BOTH {
+    for is_v4 in BOOLS {
         let topology = Topology::new(is_v4, true);
         topology.probe(async |prober| {
             wait_for(prober, 1500, State::Complete).await;
@@ -239,7 +231,7 @@ fn too_big_for_a_tunnel_packet_lowers_the_mtu_and_is_confirmed() {
 
 #[test]
 fn peer_that_ignores_echo_gets_the_mtu_from_icmp_errors() {
-    for is_v4 in BOTH {
+    for is_v4 in BOOLS {
         let topology = Topology { raise: 2 * TIMEOUT, ..Topology::new(is_v4, true) };
         topology.ignore_echo();
         topology.set_path_mtu(1400);
@@ -261,12 +253,12 @@ fn echo_replies_for_other_processes_are_ignored() {
             perf::lab::traffic::ping::ping(host, topology.peer_address(), 5, 67, &topology.cancel)
         };
         assert_eq!(ping().unwrap().lost(), 0);
-        let ignored = async {
+        let wait_for_replies = async {
             while prober.ignored().replies < 5 {
                 let _ = timeout(Duration::from_millis(1), prober.next()).await;
             }
         };
-        timeout(TIMEOUT, ignored).await.unwrap();
+        timeout(TIMEOUT, wait_for_replies).await.unwrap();
         assert_eq!(prober.mtu(PEER), Some(1500));
     });
 }

@@ -76,11 +76,11 @@ fn two_thousand_peers_share_a_thousand_probes_per_second() {
     assert_eq!(changes.len(), 2000);
     assert!(changes.iter().all(|change| (change.mtu, change.state) == (1500, State::Complete)));
     for _ in 0..20 {
-        let before = sim.sent;
+        let sent_before = sim.sent;
         sim.run(Duration::from_secs(1), 1500);
-        let sent = sim.sent - before;
+        let sent_count = sim.sent - sent_before;
         // Intervals are up to an eighth shorter.
-        assert!((900..=1200).contains(&sent), "{sent} in a second");
+        assert!((900..=1200).contains(&sent_count), "{sent_count} in a second");
     }
     assert!(sim.changes().is_empty());
     // All paths shrink without an ICMP error.
@@ -95,9 +95,9 @@ fn idle_paths_are_probed_rarely_and_confirmed_when_they_are_used() {
         assert!(!sim.scheduler.note_traffic(PortId(peer), 67, sim.now));
     }
     sim.run(Duration::from_secs(3), 1500);
-    let before = sim.sent;
+    let sent_before = sim.sent;
     sim.run(Duration::from_secs(600), 1500);
-    assert!((1000..=1150).contains(&(sim.sent - before)), "{}", sim.sent - before);
+    assert!((1000..=1150).contains(&(sim.sent - sent_before)), "{}", sim.sent - sent_before);
     for peer in 0..100 {
         assert!(sim.scheduler.note_traffic(PortId(peer), 67 + 1400, sim.now));
     }
@@ -112,9 +112,9 @@ fn icmp_error_affects_only_the_quoted_path() {
     sim.changes();
     let too_big = |quote| Ok(Message::TooBig { mtu: 1400, quote });
     // A wrong port, an unknown peer, a foreign source, and unparsable messages.
-    let mut foreign = quote(address(3), 4789);
-    foreign.source = address(4);
-    for quote in [quote(address(3), 53), quote(address(67), 4789), foreign] {
+    let mut foreign_quote = quote(address(3), 4789);
+    foreign_quote.source = address(4);
+    for quote in [quote(address(3), 53), quote(address(67), 4789), foreign_quote] {
         sim.scheduler.on_message(too_big(quote), sim.now);
     }
     sim.scheduler.on_message(Err(icmp::Ignored::Quote), sim.now);
@@ -123,8 +123,8 @@ fn icmp_error_affects_only_the_quoted_path() {
     assert!(sim.changes().is_empty());
     sim.scheduler.on_message(too_big(quote(address(3), 4789)), sim.now);
     let [PathChange { peer: PortId(3), mtu: 1400, .. }] = sim.changes()[..] else { panic!() };
-    let refused = Message::Unreachable { code: 3, quote: quote(address(5), 4789) };
-    sim.scheduler.on_message(Ok(refused), sim.now);
+    let unreachable = Message::Unreachable { code: 3, quote: quote(address(5), 4789) };
+    sim.scheduler.on_message(Ok(unreachable), sim.now);
     let status = sim.scheduler.status(PortId(5), sim.now).unwrap();
     assert_eq!((status.counts.unreachable, status.mtu), (1, 1500));
 }

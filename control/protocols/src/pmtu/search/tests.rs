@@ -15,6 +15,7 @@ const TIMING: Timing = Timing {
     most: Duration::from_secs(1),
 };
 const LIMITS: Limits = Limits { base: 1200, most: 9216 };
+const ETHERNET_LIMITS: Limits = Limits { base: 1200, most: 1500 };
 
 /// The longest time that the reported MTU may be too large: the confirmation interval, four minimum
 /// timeouts and a round trip.
@@ -78,13 +79,16 @@ impl Simulation {
 
     /// Advances the clock to the next event, if that is before `end`.
     fn step(&mut self, end: Instant) -> bool {
-        let answer = self.replies.front().map(|(at, _)| *at);
-        let next = answer.map_or(self.search.due(), |at| at.min(self.search.due()));
-        self.advance_to(next.min(end));
-        if next > end {
+        let reply_time = self.replies.front().map(|(arrival, _)| *arrival);
+        let next_event =
+            reply_time.map_or(self.search.due(), |arrival| arrival.min(self.search.due()));
+        self.now = self.now.max(next_event.min(end));
+        self.track_excess();
+        if next_event > end {
             return false;
         }
-        while let Some((_, probe)) = self.replies.pop_front_if(|(at, _)| *at <= self.now) {
+        while let Some((_, probe)) = self.replies.pop_front_if(|(arrival, _)| *arrival <= self.now)
+        {
             let Probe { size, sequence, token } = probe;
             assert!(self.search.answered(sequence, token, size.into(), self.now));
         }
@@ -93,11 +97,6 @@ impl Simulation {
         }
         self.track_excess();
         true
-    }
-
-    fn advance_to(&mut self, to: Instant) {
-        self.now = self.now.max(to);
-        self.track_excess();
     }
 
     fn track_excess(&mut self) {
@@ -144,23 +143,25 @@ fn device_mtu_is_confirmed_with_two_probes() {
     assert_eq!(sim.search.round_trip(), Some(sim.round_trip));
     // After that, one probe per confirmation interval.
     sim.run(Duration::from_secs(150));
-    let sent = sim.search.counts().sent - 2;
-    assert!((100..=115).contains(&sent), "{sent}");
+    let sent_count = sim.search.counts().sent - 2;
+    assert!((100..=115).contains(&sent_count), "{sent_count}");
 }
 
 #[test]
 fn smaller_path_mtu_is_found_exactly() {
-    for (path_mtu, most) in [(1450, 1500), (1483, 1500), (1499, 1500), (1280, 9216), (8951, 9000)] {
+    for (path_mtu, device_mtu) in
+        [(1450, 1500), (1483, 1500), (1499, 1500), (1280, 9216), (8951, 9000)]
+    {
         for sends_too_big in [false, true] {
             let mut sim = Simulation {
                 sends_too_big,
-                ..Simulation::new(path_mtu, Limits { base: 1200, most })
+                ..Simulation::new(path_mtu, Limits { base: 1200, most: device_mtu })
             };
-            let took = sim.run_to_completion();
+            let elapsed = sim.run_to_completion();
             assert_eq!(sim.reported(), (path_mtu, State::Complete));
-            let (max_millis, sent) = if sends_too_big { (10, 30) } else { (7000, 250) };
-            assert!(took < Duration::from_millis(max_millis), "{path_mtu}: {took:?}");
-            assert!(sim.search.counts().sent < sent, "{:?}", sim.search.counts());
+            let (max_millis, max_probes) = if sends_too_big { (10, 30) } else { (7000, 250) };
+            assert!(elapsed < Duration::from_millis(max_millis), "{path_mtu}: {elapsed:?}");
+            assert!(sim.search.counts().sent < max_probes, "{:?}", sim.search.counts());
             assert!(sim.longest_excess <= MAX_EXCESS, "{:?}", sim.longest_excess);
         }
     }
@@ -168,7 +169,7 @@ fn smaller_path_mtu_is_found_exactly() {
 
 #[test]
 fn only_plausible_too_big_errors_lower_the_mtu() {
-    let mut sim = Simulation::new(1500, Limits { base: 1200, most: 1500 });
+    let mut sim = Simulation::new(1500, ETHERNET_LIMITS);
     sim.run_to_completion();
     // Rejected: below the base, not below the current MTU, for a packet that fits, or above 64 KiB.
     for (length, mtu) in [(1500, 1199), (1500, 68), (1500, 0), (1500, 1500), (1400, 1400)] {
@@ -187,29 +188,29 @@ fn only_plausible_too_big_errors_lower_the_mtu() {
 
 #[test]
 fn forged_too_big_is_detected_and_later_ones_are_distrusted() {
-    let mut sim = Simulation::new(1500, Limits { base: 1200, most: 1500 });
+    let mut sim = Simulation::new(1500, ETHERNET_LIMITS);
     sim.run_to_completion();
-    let before = sim.search.counts().sent;
+    let sent_before = sim.search.counts().sent;
     assert!(sim.datagram_was_too_big(1500, 1300));
     assert_eq!(sim.search.mtu(), 1300);
     sim.run(10 * sim.round_trip);
     assert_eq!(sim.reported(), (1500, State::Complete));
-    let sent = sim.search.counts().sent - before;
-    assert!(sent < 30, "{sent}");
-    let (before, end) = (sim.search.counts().sent, sim.now + Duration::from_secs(50));
+    let sent_count = sim.search.counts().sent - sent_before;
+    assert!(sent_count < 30, "{sent_count}");
+    let (sent_before, end) = (sim.search.counts().sent, sim.now + Duration::from_secs(50));
     while sim.now < end {
         assert!(sim.datagram_was_too_big(1500, 1301));
         sim.run(Duration::from_millis(1));
         assert_eq!(sim.search.mtu(), 1500);
     }
     // At most one probe per minimum timeout.
-    let sent = sim.search.counts().sent - before;
-    assert!(sent <= 50 * 4, "{sent}");
+    let sent_count = sim.search.counts().sent - sent_before;
+    assert!(sent_count <= 50 * 4, "{sent_count}");
 }
 
 #[test]
 fn continuous_too_big_errors_do_not_stall_the_search() {
-    let mut sim = Simulation::new(1500, Limits { base: 1200, most: 1500 });
+    let mut sim = Simulation::new(1500, ETHERNET_LIMITS);
     sim.run_to_completion();
     for mtu in (1210..1490).rev() {
         sim.datagram_was_too_big(1500, mtu);
@@ -230,10 +231,10 @@ fn unresponsive_peer_uses_the_device_mtu_and_icmp_errors() {
     assert!(sim.datagram_was_too_big(4000, 1500), "the next router");
     sim.run(Duration::from_secs(30));
     assert_eq!(sim.reported(), (1500, State::Unanswered));
-    let before = sim.search.counts().sent;
+    let sent_before = sim.search.counts().sent;
     sim.run(Duration::from_secs(100));
-    let sent = sim.search.counts().sent - before;
-    assert!(sent <= 100, "{sent} small probes, or fewer than one in a second");
+    let sent_count = sim.search.counts().sent - sent_before;
+    assert!(sent_count <= 100, "{sent_count} small probes, or fewer than one in a second");
     // An unconfirmed MTU expires.
     sim.run(TIMING.raise);
     assert_eq!(sim.reported(), (9216, State::Unanswered));
@@ -246,7 +247,7 @@ fn unresponsive_peer_uses_the_device_mtu_and_icmp_errors() {
 
 #[test]
 fn peer_outage_keeps_the_last_path_mtu() {
-    let mut sim = Simulation::new(1450, Limits { base: 1200, most: 1500 });
+    let mut sim = Simulation::new(1450, ETHERNET_LIMITS);
     sim.run_to_completion();
     sim.answers = false;
     sim.run(Duration::from_secs(30));
@@ -269,7 +270,7 @@ fn path_below_the_base_mtu_is_an_error_until_it_recovers() {
 
 #[test]
 fn larger_mtu_is_found_after_the_raise_timer() {
-    let mut sim = Simulation::new(1450, Limits { base: 1200, most: 1500 });
+    let mut sim = Simulation::new(1450, ETHERNET_LIMITS);
     sim.run_to_completion();
     sim.path_mtu = 1500;
     sim.run(TIMING.raise - Duration::from_secs(2));
@@ -280,10 +281,10 @@ fn larger_mtu_is_found_after_the_raise_timer() {
     sim.path_mtu = 1450;
     sim.run(Duration::from_secs(20));
     assert_eq!(sim.reported(), (1450, State::Complete));
-    let before = sim.search.counts().lost;
+    let lost_before = sim.search.counts().lost;
     sim.run(2 * TIMING.raise);
-    let lost = sim.search.counts().lost - before;
-    assert!((3..=6).contains(&lost), "{lost}");
+    let lost_count = sim.search.counts().lost - lost_before;
+    assert!((3..=6).contains(&lost_count), "{lost_count}");
 }
 
 #[test]
@@ -313,12 +314,12 @@ fn sizes_refused_by_the_device_fail_without_a_timeout() {
     let mut sim = Simulation::new(9216, LIMITS);
     sim.run_to_completion();
     let end = sim.now + Duration::from_millis(1510);
-    let device = 1500;
+    let device_mtu = 1500;
     while sim.now < end {
         sim.now = sim.search.due().min(end);
         let (now, mut random) = (sim.now, || random(&mut sim.seed));
         for probe in sim.search.poll(now, &mut random) {
-            if probe.size > device {
+            if probe.size > device_mtu {
                 sim.search.refused(probe.size, now);
             } else {
                 sim.search.answered(probe.sequence, probe.token, probe.size.into(), now);
@@ -327,11 +328,11 @@ fn sizes_refused_by_the_device_fail_without_a_timeout() {
     }
     assert_eq!(sim.reported(), (1500, State::Complete));
     // The device's MTU is lowered, and then raised.
-    for most in [1400, 1450] {
-        sim.path_mtu = most;
-        sim.search.limit(most, sim.now);
+    for new_mtu in [1400, 1450] {
+        sim.path_mtu = new_mtu;
+        sim.search.limit(new_mtu, sim.now);
         sim.run(Duration::from_secs(1));
-        assert_eq!(sim.reported(), (most, State::Complete));
+        assert_eq!(sim.reported(), (new_mtu, State::Complete));
     }
 }
 
@@ -399,8 +400,8 @@ proptest! {
                 _ => search.unreachable(),
             }
             sim.run(Duration::from_millis(milliseconds));
-            let most = sim.search.limits.most;
-            prop_assert!(sim.search.mtu() <= most && sim.search.mtu() >= 1200.min(most));
+            let device_mtu = sim.search.limits.most;
+            prop_assert!(sim.search.mtu() <= device_mtu && sim.search.mtu() >= 1200.min(device_mtu));
             prop_assert!(sim.search.in_flight.sent.len() <= MAX_IN_FLIGHT + 16);
         }
     }

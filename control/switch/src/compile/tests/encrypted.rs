@@ -45,34 +45,36 @@ fn sealing(tables: &Tables, peer: PortId) -> &OutboundSet {
 fn unchanged_static_sas_keep_their_state_across_reloads() {
     let directory = tempfile::tempdir().unwrap();
     let config = |sas: &[(&str, u32)]| config(directory.path(), sas);
-    let first = config(&[("out", 257), ("in", 258), ("in", 259)]);
-    let plan = Inventory::default().plan(&Desired::new(&first, &[]).0, Duration::ZERO).unwrap();
+    let first_config = config(&[("out", 257), ("in", 258), ("in", 259)]);
+    let plan =
+        Inventory::default().plan(&Desired::new(&first_config, &[]).0, Duration::ZERO).unwrap();
     let (model, mut paths) = (plan.next.model(), PeerPaths::default());
     let peer = model.peers["b"].id;
     let mut tables = compile_all(model, &paths, SEED);
     let mut reload = |config: &Config, now| {
-        let changed = paths.secure(model, &StaticSa::load(config, 1).unwrap(), now);
-        tables = reroute(&tables, &changed, model, &paths);
+        let rerouted = paths.secure(model, &StaticSa::load(config, 1).unwrap(), now);
+        tables = reroute(&tables, &rerouted, model, &paths);
         assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &paths, SEED)));
-        (changed.is_empty(), tables.clone())
+        (rerouted.is_empty(), tables.clone())
     };
 
-    let (_, before) = reload(&first, NOW);
-    assert_eq!(before.inbound.iter().count(), 2);
-    assert_eq!(before.port(peer).mtu.bytes(), 1408);
-    assert!(reload(&first, 2 * NOW).0, "nothing changed");
+    let (_, old_tables) = reload(&first_config, NOW);
+    assert_eq!(old_tables.inbound.iter().count(), 2);
+    assert_eq!(old_tables.port(peer).mtu.bytes(), 1408);
+    assert!(reload(&first_config, 2 * NOW).0, "nothing changed");
 
-    let (_, after) = reload(&config(&[("in", 259), ("in", 260), ("out", 257)]), 2 * NOW);
+    let (_, new_tables) = reload(&config(&[("in", 259), ("in", 260), ("out", 257)]), 2 * NOW);
     let spis =
-        [258, 259, 260].map(|spi| after.inbound.find(dataplane::ids::Spi::new(spi).unwrap()));
+        [258, 259, 260].map(|spi| new_tables.inbound.find(dataplane::ids::Spi::new(spi).unwrap()));
     assert!(spis[0].is_none() && spis[2].is_some());
-    let kept = before.inbound.find(spis[1].unwrap().spi).unwrap();
-    assert!(Arc::ptr_eq(kept, spis[1].unwrap()), "the replay window is kept");
-    let [old, new] = [&before, &after].map(|tables| sealing(tables, peer).of(WorkerId(0)).unwrap());
+    let old_sa = old_tables.inbound.find(spis[1].unwrap().spi).unwrap();
+    assert!(Arc::ptr_eq(old_sa, spis[1].unwrap()), "the replay window is kept");
+    let [old, new] =
+        [&old_tables, &new_tables].map(|tables| sealing(tables, peer).of(WorkerId(0)).unwrap());
     assert!(std::ptr::eq(old, new), "the sequence number is kept");
 
-    let gone = [Change::PeerRemoved(Arc::clone(&model.peers["b"]))];
-    assert!(apply(&after, &gone, model, &paths).inbound.is_empty());
+    let removal = [Change::PeerRemoved(Arc::clone(&model.peers["b"]))];
+    assert!(apply(&new_tables, &removal, model, &paths).inbound.is_empty());
 }
 
 #[test]

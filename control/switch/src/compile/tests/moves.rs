@@ -63,9 +63,9 @@ fn text((endpoints, rotation, device, peers, exists, swapped): &Scenario) -> Str
     for (number, (network, location, second)) in endpoints.iter().enumerate() {
         let host = 2 + (number + rotation) % 8;
         // Request an address in each family, so that no earlier allocation is reused.
-        let more = if *second { format!(", \"10.0.9.10{host}\"") } else { String::new() };
+        let extra_address = if *second { format!(", \"10.0.9.10{host}\"") } else { String::new() };
         let fields = format!(
-            "network = \"n{}\"\nmac = \"02:00:00:00:00:0{number}\"\naddress = [\"10.0.9.{host}\", \"fd00:9::{host}\"{more}]\n",
+            "network = \"n{}\"\nmac = \"02:00:00:00:00:0{number}\"\naddress = [\"10.0.9.{host}\", \"fd00:9::{host}\"{extra_address}]\n",
             u8::from(*network)
         );
         text += &match location {

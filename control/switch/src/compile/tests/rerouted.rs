@@ -23,13 +23,13 @@ fn peer_rows_follow_resolved_next_hops() {
     let model = inventory.model();
     let (b, c) = (model.peers["b"].id, model.peers["c"].id);
 
-    let by_sockets = compile_all(model, &PeerPaths::default(), SEED);
-    assert_eq!(hops(&by_sockets, b), [template(12, MacAddr::default(), MacAddr::default())]);
-    assert!(!has_checksums(&by_sockets, b), "the kernel computes the checksum");
+    let socket_tables = compile_all(model, &PeerPaths::default(), SEED);
+    assert_eq!(hops(&socket_tables, b), [template(12, MacAddr::default(), MacAddr::default())]);
+    assert!(!has_checksums(&socket_tables, b), "the kernel computes the checksum");
 
     let mut paths = PeerPaths::default();
     paths.forget_hops();
-    let mut tables = reroute(&by_sockets, &Rerouted::All, model, &paths);
+    let mut tables = reroute(&socket_tables, &Rerouted::All, model, &paths);
     assert!(hops(&tables, b).is_empty() && hops(&tables, c).is_empty());
     assert!(has_checksums(&tables, b) && has_checksums(&tables, c));
 
@@ -44,7 +44,7 @@ fn peer_rows_follow_resolved_next_hops() {
     assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &paths, SEED)));
 
     tables = reroute(&tables, &Rerouted::All, model, &PeerPaths::default());
-    assert_eq!(print_tables(&tables), print_tables(&by_sockets));
+    assert_eq!(print_tables(&tables), print_tables(&socket_tables));
 }
 
 fn hops(tables: &Tables, peer: PortId) -> &[Template] {

@@ -35,44 +35,46 @@ const REMOTE: &str =
 
 #[test]
 fn service_tables_track_added_moved_and_removed_backends() {
-    let moved = LOCAL.replace(".65\"", ".67\"");
-    let other = WEB.replace("weight = 2", "weight = 0");
+    let moved_port = LOCAL.replace(".65\"", ".67\"");
+    let reweighted = WEB.replace("weight = 2", "weight = 0");
     let other_port = LOCAL.replace("one", "three").replace("65\"", "68\"");
-    let without = &WEB[..WEB.find("[[service]]").unwrap()];
+    let no_service = &WEB[..WEB.find("[[service]]").unwrap()];
     // Each configuration, with the expected number of IPv4 and IPv6 backends.
     let states = [
         (WEB.to_owned(), [0, 0]),
         (format!("{WEB}{LOCAL}"), [1, 1]),
         (format!("{WEB}{LOCAL}{REMOTE}"), [3, 1]),
         (format!("{WEB}{LOCAL}{REMOTE}{other_port}"), [3, 1]),
-        (format!("{WEB}{moved}{REMOTE}"), [3, 1]),
-        (format!("{other}{moved}{REMOTE}"), [3, 1]),
+        (format!("{WEB}{moved_port}{REMOTE}"), [3, 1]),
+        (format!("{reweighted}{moved_port}{REMOTE}"), [3, 1]),
         (format!("{WEB}{REMOTE}"), [2, 0]),
-        (format!("{without}{REMOTE}"), [0, 0]),
+        (format!("{no_service}{REMOTE}"), [0, 0]),
         (format!("{WEB}{LOCAL}{REMOTE}"), [3, 1]),
     ];
     let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
     let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
     for (step, (text, expected)) in (1..).zip(states) {
         let desired = Desired::new(&Config::parse(&text, "test").unwrap(), &[]).0;
-        let before = (ring(&tables), tables.served);
+        let old_state = (ring(&tables), tables.served);
         (inventory, tables) =
             apply_desired(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
         let segment = inventory.model().networks["web"].id;
         let services = tables.segment(segment).unwrap().services.clone().unwrap_or_default();
-        let found: Vec<_> = services.all().map(|(_, service)| service.backends().len()).collect();
+        let backend_counts: Vec<_> =
+            services.all().map(|(_, service)| service.backends().len()).collect();
         let [v4, v6] = expected;
-        let all = if text.contains("[[service]]") { vec![v4, v6, v4, v6] } else { vec![] };
-        assert_eq!(found, all, "{text}");
+        let expected_counts =
+            if text.contains("[[service]]") { vec![v4, v6, v4, v6] } else { vec![] };
+        assert_eq!(backend_counts, expected_counts, "{text}");
         match step {
             4 => assert_eq!(
-                before,
+                old_state,
                 (ring(&tables), tables.served),
                 "an unaffected service is shared"
             ),
             6 => {
-                assert_ne!(before.0, ring(&tables), "a new weight rebuilds the ring");
-                assert!(before.1 < tables.served, "conntrack must be revalidated");
+                assert_ne!(old_state.0, ring(&tables), "a new weight rebuilds the ring");
+                assert!(old_state.1 < tables.served, "conntrack must be revalidated");
             }
             _ => {}
         }
@@ -85,10 +87,8 @@ fn draining_backends_get_new_connections_only_without_active_ones() {
         let text = WEB.replace("weight = 2", &format!("weight = 2, state = \"{first}\""));
         let text = text.replace("8000\"", &format!("8000\", state = \"{second}\""));
         let text = text.replace("{ endpoint = \"two\" }", "").replace("}, ]", "}]");
-        let config = Config::parse(&format!("{text}{LOCAL}{REMOTE}"), "test").unwrap();
-        let plan =
-            Inventory::default().plan(&Desired::new(&config, &[]).0, Duration::ZERO).unwrap();
-        let tables = compile_all(plan.next.model(), &PeerPaths::default(), SEED);
+        let inventory = super::inventory_of(&format!("{text}{LOCAL}{REMOTE}"));
+        let tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
         let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
         let (_, service) = services.all().next().unwrap();
         service.backends().iter().map(|backend| backend.weight).collect::<Vec<_>>()

@@ -111,20 +111,20 @@ fn stored(kind: Kind, body: Value) -> Stored {
 fn step_of(kind: Kind, old: Option<Value>, new: Option<Value>) -> Step {
     match kind {
         Kind::Peer => {
-            let read = |body: Value| config::Peer::from_json(body).unwrap();
-            Step::Peer { old: old.map(read), new: new.map(read) }
+            let parse = |body: Value| config::Peer::from_json(body).unwrap();
+            Step::Peer { old: old.map(parse), new: new.map(parse) }
         }
         Kind::Endpoint => {
-            let read = |body: Value| Arc::new(config::Port::from_json(body).unwrap());
-            Step::Endpoint { old: old.map(read), new: new.map(read) }
+            let parse = |body: Value| Arc::new(config::Port::from_json(body).unwrap());
+            Step::Endpoint { old: old.map(parse), new: new.map(parse) }
         }
         Kind::Remote => {
-            let read = |body: Value| Arc::new(config::Remote::from_json(body).unwrap());
-            Step::Remote { old: old.map(read), new: new.map(read) }
+            let parse = |body: Value| Arc::new(config::Remote::from_json(body).unwrap());
+            Step::Remote { old: old.map(parse), new: new.map(parse) }
         }
         Kind::Service => {
-            let read = |body: Value| Arc::new(config::Service::from_stored(body).unwrap());
-            Step::Service { old: old.map(read), new: new.map(read) }
+            let parse = |body: Value| Arc::new(config::Service::from_stored(body).unwrap());
+            Step::Service { old: old.map(parse), new: new.map(parse) }
         }
     }
 }
@@ -132,7 +132,7 @@ fn step_of(kind: Kind, old: Option<Value>, new: Option<Value>) -> Step {
 type Objects = BTreeMap<(Kind, u8), Value>;
 
 /// The desired state, with the changed object last; `None` if an object is rejected.
-fn full(objects: &Objects, last: (Kind, u8)) -> Option<Desired> {
+fn full_desired(objects: &Objects, last: (Kind, u8)) -> Option<Desired> {
     let config = Config::parse(FILE, "test").unwrap();
     let mut sorted: Vec<_> = objects.iter().collect();
     sorted.sort_by_key(|(key, _)| **key == last);
@@ -156,14 +156,14 @@ fn assert_same_plan(plan: &Plan, full: &Plan) -> Result<(), TestCaseError> {
     prop_assert_eq!((vnis, drains, retired), (&full.vnis, &full.drains, &full.retired));
     prop_assert_eq!(published, &full.published);
     let by_address = |records: &[ipam::Record]| {
-        let of = |r: &ipam::Record| ((r.network.clone(), r.address), r.lease.clone());
-        records.iter().map(of).collect::<BTreeMap<_, _>>()
+        let entry_of = |r: &ipam::Record| ((r.network.clone(), r.address), r.lease.clone());
+        records.iter().map(entry_of).collect::<BTreeMap<_, _>>()
     };
     prop_assert_eq!(by_address(records), by_address(&full.records));
     prop_assert!(next.ipam().leases().eq(full.next.ipam().leases()));
     prop_assert_eq!(next.bookkeeping(), full.next.bookkeeping());
-    let replayed = Model::diff(full.next.model(), next.model());
-    prop_assert_eq!(replayed, vec![]);
+    let differences = Model::diff(full.next.model(), next.model());
+    prop_assert_eq!(differences, vec![]);
     Ok(())
 }
 
@@ -173,7 +173,7 @@ proptest! {
     #[test]
     fn incremental_plans_equal_full_plans(edits in prop::collection::vec(edit(), 1..40)) {
         let mut objects = Objects::new();
-        let desired = full(&objects, (Kind::Peer, 0)).unwrap();
+        let desired = full_desired(&objects, (Kind::Peer, 0)).unwrap();
         let plan = Inventory::new(Ipam::new(Duration::from_secs(3))).plan(&desired, Duration::ZERO);
         let mut inventory = plan.unwrap().next;
         let mut tables = compile::compile_all(inventory.model(), &PeerPaths::default(), SEED);
@@ -186,10 +186,10 @@ proptest! {
             if old.is_none() && new.is_none() {
                 continue;
             }
-            let mut after = objects.clone();
+            let mut new_objects = objects.clone();
             match &new {
-                Some(new) => _ = after.insert(key, new.clone()),
-                None => _ = after.remove(&key),
+                Some(new) => _ = new_objects.insert(key, new.clone()),
+                None => _ = new_objects.remove(&key),
             }
             let step = step_of(kind, old, new.clone());
             // The daemon refuses to remove a peer that still has remotes.
@@ -198,11 +198,11 @@ proptest! {
             if has_remotes {
                 continue;
             }
-            let desired = full(&after, key);
+            let desired = full_desired(&new_objects, key);
             prop_assert_eq!(validator.step(&step).is_ok(), desired.is_some(), "{:?}", step);
             let Some(desired) = desired else { continue };
             let full = inventory.plan(&desired, now);
-            let planned = match (inventory.step(&step, now), full) {
+            let result = match (inventory.step(&step, now), full) {
                 (Ok(None), full) => full,
                 (Ok(Some(plan)), Ok(full)) => {
                     assert_same_plan(&plan, &full)?;
@@ -212,17 +212,17 @@ proptest! {
                     prop_assert_eq!(Some(&errors), full.as_ref().err());
                     Err(errors)
                 }
-                (planned, full) => {
-                    return Err(TestCaseError::fail(format!("{planned:?} is not {full:?}")));
+                (result, full) => {
+                    return Err(TestCaseError::fail(format!("{result:?} is not {full:?}")));
                 }
             };
-            match planned {
+            match result {
                 Ok(plan) => {
                     let model = plan.next.model();
                     zones.follow(plan.changes.clone(), model.clone());
                     prop_assert_eq!(zones.print(), Zones::of(model).print());
                     (inventory, tables) = apply_plan(plan, &tables)?;
-                    objects = after;
+                    objects = new_objects;
                 }
                 Err(_) => validator.step(&step.inverse()).unwrap(),
             }
@@ -232,7 +232,7 @@ proptest! {
 
 #[test]
 fn single_object_changes_are_planned_incrementally() {
-    let desired = full(&Objects::new(), (Kind::Peer, 0)).unwrap();
+    let desired = full_desired(&Objects::new(), (Kind::Peer, 0)).unwrap();
     let mut inventory = Inventory::default().plan(&desired, Duration::ZERO).unwrap().next;
     let mut step_changes = |kind, old: Option<Value>, new: Option<Value>| {
         let plan = inventory.step(&step_of(kind, old, new), Duration::ZERO).unwrap();
@@ -241,7 +241,7 @@ fn single_object_changes_are_planned_incrementally() {
         plan.changes.len()
     };
     let peer = |number| body(Kind::Peer, number, (number, 0, false));
-    let remote = |of| body(Kind::Remote, 0, (of, 6, false));
+    let remote = |peer_number| body(Kind::Remote, 0, (peer_number, 6, false));
     let endpoint = || body(Kind::Endpoint, 0, (0, 0, false));
     assert_eq!(step_changes(Kind::Peer, None, Some(peer(1))), 1);
     assert_eq!(step_changes(Kind::Peer, None, Some(peer(3))), 1);
@@ -263,7 +263,7 @@ fn single_object_changes_are_planned_incrementally() {
     assert_eq!(step_changes(Kind::Service, service(1), service(2)), 1);
     assert_eq!(step_changes(Kind::Service, service(2), service(2)), 0);
     assert_eq!(step_changes(Kind::Service, service(2), None), 1);
-    let moved = json!({ "name": "h3", "address": "192.0.2.99" });
-    assert_eq!(step_changes(Kind::Peer, Some(peer(3)), Some(moved.clone())), 1);
-    assert_eq!(step_changes(Kind::Peer, Some(moved), None), 1);
+    let moved_peer = json!({ "name": "h3", "address": "192.0.2.99" });
+    assert_eq!(step_changes(Kind::Peer, Some(peer(3)), Some(moved_peer.clone())), 1);
+    assert_eq!(step_changes(Kind::Peer, Some(moved_peer), None), 1);
 }

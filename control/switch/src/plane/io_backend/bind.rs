@@ -42,14 +42,14 @@ impl Binder<'_> {
         let (ledger, mut refusal) = (request.resources.ledger(), None);
         let mut failure = mtu_error();
         for &binding in bindings {
-            let bound = if binding.carries(link.mtu) {
+            let result = if binding.carries(link.mtu) {
                 self.bind_all(sockets, |settings| AfXdp::open_bound(ledger, settings, binding))
             } else if binding.mode == Mode::ZeroCopy {
                 Err(IoBackendError::NoJumboZeroCopy { device: link.name.clone(), mtu: link.mtu })
             } else {
                 Err(mtu_error())
             };
-            failure = match bound {
+            failure = match result {
                 Ok(()) => return Ok(refusal.filter(|_| binding.mode == Mode::Copy)),
                 Err(error) if error.is_transient() => return Err(error),
                 Err(IoBackendError::Xdp(error)) if binding.mode == Mode::ZeroCopy => {
@@ -71,11 +71,11 @@ impl Binder<'_> {
         sockets: &mut Sockets,
         open: impl Fn(af_xdp::Settings) -> Result<AfXdp, af_xdp::Error> + Sync,
     ) -> Result<(), IoBackendError> {
-        let (first, open) = (sockets.queues.len(), &open);
-        let bound = (0..self.queues.max(1)).try_for_each(|number| {
+        let (first_index, open) = (sockets.queues.len(), &open);
+        let result = (0..self.queues.max(1)).try_for_each(|number| {
             let settings = settings(self.request, self.link, number, self.depth);
             // A mutable reference is `Send`; the rings are not `Sync`.
-            let sibling = sockets.queues.get_mut(first);
+            let sibling = sockets.queues.get_mut(first_index);
             let bind = move || {
                 sibling
                     .as_ref()
@@ -84,7 +84,7 @@ impl Binder<'_> {
             let socket = self.request.netns.run(move || retry_while_busy(bind))??;
             self.fill(socket, settings.queue, sockets)
         });
-        bound.inspect_err(|_| sockets.close_from(first, self.request))
+        result.inspect_err(|_| sockets.close_from(first_index, self.request))
     }
 
     /// Fills the socket from its worker's pool, after reclaiming the frames of the queue's previous

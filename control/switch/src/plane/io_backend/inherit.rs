@@ -46,7 +46,7 @@ pub(in crate::plane) fn take_over(
         .into_iter()
         .map(|inherited_queue| queue(request, inherited_queue.files, has_esp));
     let queues =
-        queues.collect::<Option<Vec<_>>>().filter(|all| all.len() == request.workers.len());
+        queues.collect::<Option<Vec<_>>>().filter(|queues| queues.len() == request.workers.len());
     Ok(queues.map(|queues| Opened::sockets(request, queues, has_esp, why)))
 }
 
@@ -63,11 +63,12 @@ fn take_over_xdp(
         return Ok(None);
     };
     let Some(why) = reason_to_keep(request, &sockets.queues)? else { return Ok(None) };
-    let (netns, mut rest, mut backends) =
+    let (netns, mut remaining_queues, mut backends) =
         (request.netns.identity()?, &sockets.queues[..], Vec::new());
     for (link, queue_counts) in stack.devices.into_iter().zip(counts) {
         let device_sockets;
-        (device_sockets, rest) = rest.split_at(queue_counts.receive.max(1) as usize);
+        (device_sockets, remaining_queues) =
+            remaining_queues.split_at(queue_counts.receive.max(1) as usize);
         for (number, socket) in (0..).zip(device_sockets) {
             let queue = settings(request, &link, number, 0).queue;
             request.resources.bindings().replace(netns, queue, socket);

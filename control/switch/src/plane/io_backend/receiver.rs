@@ -79,14 +79,14 @@ impl Receiver {
 
     /// Whether this MTU needs multi-buffer sockets, or may allow a faster mode.
     pub(super) fn is_outdated_by(&self, mtu: u32) -> bool {
-        let outgrown = !self.multi_buffer && mtu > Binding::SINGLE_BUFFER_MTU;
-        outgrown || (self.refusal.is_some() && mtu < self.link.mtu)
+        let is_outgrown = !self.multi_buffer && mtu > Binding::SINGLE_BUFFER_MTU;
+        is_outgrown || (self.refusal.is_some() && mtu < self.link.mtu)
     }
 }
 
 /// The number of queues that a device uses, which may be below its maximum.
 pub(super) fn queues(netns: &Netns, link: &Link) -> Result<Queues, IoBackendError> {
-    let all = link.rx_queues.max(1);
-    let in_use = netns.run(|| ethtool::queues(&link.name))??;
-    Ok(in_use.unwrap_or(Queues { receive: all, send: all }))
+    let max_queues = link.rx_queues.max(1);
+    let active_queues = netns.run(|| ethtool::queues(&link.name))??;
+    Ok(active_queues.unwrap_or(Queues { receive: max_queues, send: max_queues }))
 }

@@ -39,8 +39,8 @@ impl Spread {
     /// queue with its receive queue's number, so each owner's first queue must exist in both
     /// directions.
     pub(super) fn direct(queues: Queues, workers: usize) -> Self {
-        let both = usize::try_from(queues.receive.min(queues.send)).unwrap_or(usize::MAX);
-        Self { owners: both.min(workers).max(1) }
+        let duplex_queues = usize::try_from(queues.receive.min(queues.send)).unwrap_or(usize::MAX);
+        Self { owners: duplex_queues.min(workers).max(1) }
     }
 
     pub(super) fn owner(self, queue: usize) -> usize {
@@ -76,7 +76,7 @@ impl Sockets {
         }
         let mut vxlan_queues = vxlan_queues.into_iter();
         let placement = |(worker, mut sockets): (usize, Vec<Box<dyn Port>>)| {
-            let raw = match (sockets.len(), groups.take()) {
+            let xdp_port = match (sockets.len(), groups.take()) {
                 (0, _) => {
                     return Placement::At(WorkerId(
                         u8::try_from(spread.owner(worker)).unwrap_or(0),
@@ -86,7 +86,7 @@ impl Sockets {
                 (_, None) => Box::new(Bundle::new(sockets)),
                 (_, Some(groups)) => Box::new(Shared::new(Bundle::new(sockets), groups)),
             };
-            Placement::Here(vxlan_queues.next().into_iter().fold(raw, udp::beside))
+            Placement::Here(vxlan_queues.next().into_iter().fold(xdp_port, udp::beside))
         };
         Opened { placements: members.into_iter().enumerate().map(placement).collect(), backend }
     }

@@ -46,16 +46,16 @@ impl Stack {
     pub(super) fn of(link: &Link, links: &[Link]) -> Result<Self, Unsupported> {
         let (mut devices, mut vlan) = (Vec::new(), None);
         // The kernel does not allow cycles.
-        let mut pending = vec![link];
-        while let Some(next) = pending.pop() {
-            let lower = lower(next, links)?;
-            if next.vlan.is_some() && std::mem::replace(&mut vlan, next.vlan).is_some() {
-                return Err(Unsupported::StackedVlan(next.name.clone()));
+        let mut pending_links = vec![link];
+        while let Some(device) = pending_links.pop() {
+            let lower = lower_devices(device, links)?;
+            if device.vlan.is_some() && std::mem::replace(&mut vlan, device.vlan).is_some() {
+                return Err(Unsupported::StackedVlan(device.name.clone()));
             }
             if lower.is_empty() {
-                devices.push(next.clone());
+                devices.push(device.clone());
             }
-            pending.extend(lower);
+            pending_links.extend(lower);
         }
         devices.sort_by_key(|device| device.index);
         let is_lower = devices.iter().any(|device| device.index != link.index);
@@ -64,7 +64,7 @@ impl Stack {
 }
 
 /// The devices directly below `link`; empty if it receives frames itself.
-fn lower<'l>(link: &Link, links: &'l [Link]) -> Result<Vec<&'l Link>, Unsupported> {
+fn lower_devices<'l>(link: &Link, links: &'l [Link]) -> Result<Vec<&'l Link>, Unsupported> {
     let name = link.name.clone();
     if !link.is_ethernet {
         return Err(Unsupported::NotEthernet(name));
@@ -106,8 +106,8 @@ mod tests {
     #[test]
     fn vlan_on_a_bond_resolves_to_the_bond_members() {
         let members = [link(3, None, Some(2)), link(4, None, Some(2))];
-        let others = [vlan(1, 2), link(2, Some("bond"), None), link(5, None, None)];
-        let links = [&others[..], &members].concat();
+        let other_links = [vlan(1, 2), link(2, Some("bond"), None), link(5, None, None)];
+        let links = [&other_links[..], &members].concat();
         let lower = |vlan| Ok(Stack { devices: members.to_vec(), vlan, is_lower: true });
         assert_eq!(Stack::of(&links[0], &links), lower(Vid::new(10)));
         assert_eq!(Stack::of(&links[1], &links), lower(None));

@@ -151,9 +151,9 @@ impl IoBackend {
         match (self, netns) {
             (Self::Xdp { program, off, .. }, Some(netns)) => Ok(netns.run(|| {
                 // Drivers refuse LRO while a program is attached.
-                let detached = program.map_or(Ok(()), |(program, _)| program.detach());
+                let result = program.map_or(Ok(()), |(program, _)| program.detach());
                 off.iter().for_each(DisabledOffloads::restore);
-                detached
+                result
             })??),
             (Self::Xdp { program: Some((program, _)), .. }, None) => Ok(program.abandon()?),
             // Stop every device, even if one fails.
@@ -194,9 +194,9 @@ impl IoBackend {
         before: &Link,
         now: &Link,
     ) -> Option<&'static str> {
-        const MTU: &str = "the MTU of its device has changed";
+        const MTU_REASON: &str = "the MTU of its device has changed";
         match self {
-            Self::Xdp { receiver, .. } => receiver.is_outdated_by(now.mtu).then_some(MTU),
+            Self::Xdp { receiver, .. } => receiver.is_outdated_by(now.mtu).then_some(MTU_REASON),
             Self::Lower { .. } => {
                 let links = netns.run(|| Netlink::open()?.links()).ok()?.ok()?;
                 let is_current =
@@ -209,7 +209,7 @@ impl IoBackend {
             }
             // Native XDP and zero-copy may be available at the smaller MTU.
             sockets => (matches!(sockets.why(), BackendReason::NoXdp(_)) && now.mtu < before.mtu)
-                .then_some(MTU),
+                .then_some(MTU_REASON),
         }
     }
 

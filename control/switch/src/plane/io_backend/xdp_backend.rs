@@ -67,7 +67,7 @@ pub(super) fn remove_previous_program(request: &OpenRequest<'_>) -> Result<(), I
     match request.netns.run(remove)? {
         // Another port uses the program.
         Err(xdp::Error::InUse { .. }) => Ok(()),
-        removed => Ok(removed?),
+        result => Ok(result?),
     }
 }
 
@@ -110,8 +110,8 @@ fn check_offloads(link: &Link) -> Result<(), IoBackendError> {
     }
     // This applies even if only tunnels are redirected: attaching in skb mode would cause a kernel
     // warning.
-    let merging = offloads::fixed_on(link, &MERGING)?;
-    merging.map_or(Ok(()), |feature| Err(IoBackendError::Merges { device, feature }))
+    let fixed_feature = offloads::fixed_on(link, &MERGING)?;
+    fixed_feature.map_or(Ok(()), |feature| Err(IoBackendError::Merges { device, feature }))
 }
 
 fn direct_spread(
@@ -120,10 +120,10 @@ fn direct_spread(
     queue_counts: Queues,
 ) -> Result<Spread, IoBackendError> {
     let is_hardware = link.kind.is_none();
-    let in_use = is_hardware.then(|| request.netns.run(|| sysfs::transmit_queues(&link.name)));
+    let tx_queues = is_hardware.then(|| request.netns.run(|| sysfs::transmit_queues(&link.name)));
     // Without sysfs, the first queue is the only one that is certain to transmit.
-    let send = in_use.transpose()?.map_or(queue_counts.send, |count| count.unwrap_or(1));
-    Ok(Spread::direct(Queues { send, ..queue_counts }, request.workers.len()))
+    let send_count = tx_queues.transpose()?.map_or(queue_counts.send, |count| count.unwrap_or(1));
+    Ok(Spread::direct(Queues { send: send_count, ..queue_counts }, request.workers.len()))
 }
 
 /// Attaches the program to one device, and adds its queues to `sockets`.
@@ -134,35 +134,35 @@ fn open_device(
     sockets: &mut Sockets,
 ) -> Result<IoBackend, IoBackendError> {
     let (rules, link) = (receiver.rules(&request.frame_match)?, &receiver.link);
-    let (is_auto, first) = (*why == BackendReason::Hardware, sockets.queues.len());
+    let (is_auto, start) = (*why == BackendReason::Hardware, sockets.queues.len());
     // `auto` prefers kernel sockets to skb mode, which is slower. In skb mode a veth would also
     // deliver GSO packets, which AF_XDP loses.
     let allows_skb = !is_auto && link.kind.as_deref() != Some("veth");
     let mut attached = Attached::new(request, link, rules.as_deref(), allows_skb, &[])?;
-    let allows = |binding: &Binding| match binding.mode {
+    let is_allowed = |binding: &Binding| match binding.mode {
         Mode::ZeroCopy => attached.mode == xdp::Mode::Driver,
         Mode::Copy => !is_auto,
     };
-    let bindings: Vec<_> = Binding::ALL.into_iter().filter(allows).collect();
+    let bindings: Vec<_> = Binding::ALL.into_iter().filter(is_allowed).collect();
     // Count queues after attaching, which makes virtio-net use more of them.
-    let bound = queues(request.netns, link).and_then(|queue_counts| {
+    let result = queues(request.netns, link).and_then(|queue_counts| {
         if sockets.senders.is_empty() {
             sockets.spread = direct_spread(request, link, queue_counts)?;
         }
         let fill = request.resources.fill(queue_counts.receive)?;
         let binder = Binder { request, link, queues: queue_counts.receive, depth: fill.depth() };
         let refusal = binder.bind(&bindings, sockets)?;
-        let new_sockets = sockets.queues[first..].iter().map(AfXdp::socket);
+        let new_sockets = sockets.queues[start..].iter().map(AfXdp::socket);
         activate(&mut attached.program, new_sockets, rules.as_deref())?;
         (receiver.queues, receiver.refusal) = (queue_counts, attached.refusal.take().or(refusal));
         Ok(fill)
     });
-    match bound {
+    match result {
         Ok(fill) => {
-            Ok(receiver.into_backend(&sockets.queues[first..], fill, Some(attached), why.clone()))
+            Ok(receiver.into_backend(&sockets.queues[start..], fill, Some(attached), why.clone()))
         }
         Err(error) => {
-            sockets.close_from(first, request);
+            sockets.close_from(start, request);
             request.netns.run(|| attached.undo())?.and(Err(error))
         }
     }

@@ -13,11 +13,11 @@ use crate::plane::OffloadPrograms;
 
 /// Marks a parent on which heddle has set `IFF_PROMISC`. The sockets' own membership would end with
 /// the process, and the NIC would then drop the frames of offloaded flows.
-const PROMISCUOUS: &str = "promiscuous";
+const PROMISCUOUS_MARKER: &str = "promiscuous";
 /// Marks a device that has the parent program attached.
-const PARENT: &str = "parent";
+const PARENT_MARKER: &str = "parent";
 /// Marks an underlay device to which commit 713f164 has attached programs.
-const UNDERLAY: &str = "underlay";
+const UNDERLAY_MARKER: &str = "underlay";
 
 /// Attaches the tc program to a parent, and the filter to its sockets.
 pub(super) fn attach_parent(
@@ -31,10 +31,10 @@ pub(super) fn attach_parent(
     let (programs, offload) = (context.programs, context.resources.offload());
     let mut netlink = Netlink::open()?;
     let record = offload.device_records().join(link.index.to_string());
-    fs::create_dir_all(record.join(PARENT))?;
+    fs::create_dir_all(record.join(PARENT_MARKER))?;
     programs.attach_parent(&mut netlink, link.index, offload.handle())?;
     if !netlink.is_promiscuous(link.index)? {
-        fs::create_dir_all(record.join(PROMISCUOUS))?;
+        fs::create_dir_all(record.join(PROMISCUOUS_MARKER))?;
         netlink.set_promiscuous(link.index, true)?;
     }
     for worker in context.workers.handles() {
@@ -55,10 +55,10 @@ pub(in crate::plane) fn release_others(offload: &OffloadPrograms, parents: &[u32
     for (index, record) in records {
         let release = || {
             if parents.contains(&index) {
-                let Ok(()) = fs::remove_dir(record.join(UNDERLAY)) else { return Ok(()) };
+                let Ok(()) = fs::remove_dir(record.join(UNDERLAY_MARKER)) else { return Ok(()) };
                 return Netlink::open()?.remove_last_classifiers(index, offload.handle());
             }
-            if record.join(PROMISCUOUS).exists() {
+            if record.join(PROMISCUOUS_MARKER).exists() {
                 Netlink::open()?.set_promiscuous(index, false)?;
             }
             Netlink::open()?.remove_classifiers(index, offload.handle())

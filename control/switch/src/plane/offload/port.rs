@@ -64,10 +64,10 @@ pub(super) fn attach(
 ) -> Option<offload::Device> {
     let open_count = port.served()?;
     if port.offload.attached.is_none_or(|(count, _)| count != open_count) {
-        let attached = attach_program(context, port, hook).inspect_err(|error| {
+        let result = attach_program(context, port, hook).inspect_err(|error| {
             tracing::warn!(port = port.name(), %error, "workers forward all its flows");
         });
-        port.offload.attached = Some((open_count, attached.ok().flatten()));
+        port.offload.attached = Some((open_count, result.ok().flatten()));
     }
     let (id, device) = (port.id(), port.offload.attached?.1?);
     let counters =

@@ -8,25 +8,25 @@ use super::AttachError;
 use crate::plane::PortResources;
 
 /// Creates the veth or repairs it. Returns whether it is ready.
-pub(super) fn prepare(resources: &PortResources, programs: &Programs) -> bool {
-    let prepared = try_prepare(resources, programs);
+pub(super) fn ensure_veth(resources: &PortResources, programs: &Programs) -> bool {
+    let result = try_ensure_veth(resources, programs);
     let warn =
         |error: &AttachError| tracing::warn!(%error, "workers forward all flows of the host");
-    prepared.inspect_err(warn).is_ok()
+    result.inspect_err(warn).is_ok()
 }
 
-fn try_prepare(resources: &PortResources, programs: &Programs) -> Result<(), AttachError> {
+fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<(), AttachError> {
     let (name, netns) = (resources.offload().transit_name(), resources.netns()?);
     let (mut host, mut private) = (Netlink::open()?, netns.run(Netlink::open)??);
-    let (outer, inner) = (host.link(&name)?, private.link(&name)?);
-    if outer.is_none() || inner.is_none() {
-        outer.map(|link| host.delete(link.index)).transpose()?;
-        inner.map(|link| private.delete(link.index)).transpose()?;
+    let (outer_link, inner_link) = (host.link(&name)?, private.link(&name)?);
+    if outer_link.is_none() || inner_link.is_none() {
+        outer_link.map(|link| host.delete(link.index)).transpose()?;
+        inner_link.map(|link| private.delete(link.index)).transpose()?;
         host.add_veth(&name, &name, 1, Some(netns))?;
         // The host needs no address on this device. A kernel without IPv6 lacks the file.
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
     }
-    let start = |netlink: &mut Netlink, hook| {
+    let start_end = |netlink: &mut Netlink, hook| {
         let Link { index, up, .. } = netlink.link(&name)?.ok_or(AttachError::Gone)?;
         programs.attach(netlink, index, hook)?;
         if !up {
@@ -34,7 +34,8 @@ fn try_prepare(resources: &PortResources, programs: &Programs) -> Result<(), Att
         }
         Ok::<_, AttachError>(index)
     };
-    let ends = [start(&mut private, Hook::TransitInner)?, start(&mut host, Hook::TransitOuter)?];
+    let ends =
+        [start_end(&mut private, Hook::TransitInner)?, start_end(&mut host, Hook::TransitOuter)?];
     programs.table().set_transit(ends);
     Ok(())
 }

@@ -21,20 +21,20 @@ use crate::plane::PortResources;
 use crate::plane::derive_spec::can_offload;
 use crate::plane::device::delete_links;
 
-const MISSES: &str = "vxlan-misses";
+const MISS_TAP_NAME: &str = "vxlan-misses";
 /// About as many packets as an underlay's UDP socket buffers.
 const QUEUE_LENGTH: u32 = 8192;
 
 /// Whether an endpoint could have flows to peers offloaded. With direct server return, the underlay
 /// switches to AF_XDP and back, which the device would make lossy.
 pub(super) fn is_wanted(model: &Model) -> bool {
-    let qualifies = |endpoint: &Endpoint| {
+    let can_use_device = |endpoint: &Endpoint| {
         let network = model.networks.get(&endpoint.spec.network);
         can_offload(endpoint)
             && network.is_some_and(|network| network.vni.is_some() && !network.spec.is_encrypted())
     };
     model.underlay.as_ref().is_some_and(|underlay| !underlay.spec.direct_return)
-        && model.endpoints.values().any(|endpoint| qualifies(endpoint))
+        && model.endpoints.values().any(|endpoint| can_use_device(endpoint))
 }
 
 /// Whether the heddle instance with this `host.netns` has a VXLAN device on a UDP port, whether or
@@ -52,9 +52,9 @@ pub(in crate::plane) fn open(
     queues: usize,
 ) -> Option<Vec<OwnedFd>> {
     let programs = resources.offload().for_tunnels();
-    let opened = programs.map(|programs| try_open(resources, programs, local, queues));
+    let result = programs.map(|programs| try_open(resources, programs, local, queues));
     let warn = |error: &AttachError| tracing::warn!(%error, "workers forward all flows of peers");
-    let queues = opened.and_then(|opened| opened.inspect_err(warn).ok());
+    let queues = result.and_then(|result| result.inspect_err(warn).ok());
     if queues.is_none() {
         remove(resources);
     }
@@ -67,13 +67,14 @@ pub(super) fn attach(
     programs: &Programs,
     local: SocketAddr,
 ) -> Result<Option<DeviceId>, AttachError> {
-    let mut private = resources.netns()?.run(Netlink::open)??;
-    let Some((device, misses)) = private.link(&name(local.port()))?.zip(private.link(MISSES)?)
+    let mut netlink = resources.netns()?.run(Netlink::open)??;
+    let Some((device, miss_tap)) =
+        netlink.link(&name(local.port()))?.zip(netlink.link(MISS_TAP_NAME)?)
     else {
         return Ok(None);
     };
-    programs.table().set_underlay(local, misses.index);
-    programs.attach(&mut private, device.index, Hook::Tunnel)?;
+    programs.table().set_underlay(local, miss_tap.index);
+    programs.attach(&mut netlink, device.index, Hook::Tunnel)?;
     Ok(Some(DeviceId::private(device.index)))
 }
 
@@ -91,11 +92,11 @@ impl LostMisses {
         counters: Arc<PortCounters>,
     ) -> Result<Self, AttachError> {
         let mut netlink = resources.netns()?.run(Netlink::open)??;
-        Ok(Self { last_total: netlink.transmit_drops(MISSES)?, netlink, counters })
+        Ok(Self { last_total: netlink.transmit_drops(MISS_TAP_NAME)?, netlink, counters })
     }
 
     pub(super) fn count(&mut self) {
-        if let Ok(total) = self.netlink.transmit_drops(MISSES) {
+        if let Ok(total) = self.netlink.transmit_drops(MISS_TAP_NAME) {
             let new_drops = total.saturating_sub(std::mem::replace(&mut self.last_total, total));
             self.counters.count_lost(drops::QUEUE_FULL, new_drops);
         }
@@ -118,20 +119,20 @@ fn try_open(
 ) -> Result<Vec<OwnedFd>, AttachError> {
     let (netns, name) = (resources.netns()?, name(local.port()));
     remove_unless(netns, |link| link.name == name)?;
-    let mut private = netns.run(Netlink::open)??;
-    if private.link(&name)?.is_none() {
+    let mut netlink = netns.run(Netlink::open)??;
+    if netlink.link(&name)?.is_none() {
         Netlink::open()?.add_external_vxlan(&name, local.port(), netns)?;
     }
-    let queues = netns.run(|| tap::open_unsteered(MISSES, queues))??;
-    let first = queues.first().ok_or(AttachError::Gone)?;
-    tap::set_carrier(first.as_fd(), true).map_err(|_| AttachError::Gone)?;
-    let misses = private.link(MISSES)?.ok_or(AttachError::Gone)?.index;
-    private.remove_queue(misses)?;
-    private.set_queue_length(misses, QUEUE_LENGTH)?;
-    private.set_up(misses)?;
+    let queues = netns.run(|| tap::open_unsteered(MISS_TAP_NAME, queues))??;
+    let first_queue = queues.first().ok_or(AttachError::Gone)?;
+    tap::set_carrier(first_queue.as_fd(), true).map_err(|_| AttachError::Gone)?;
+    let miss_tap = netlink.link(MISS_TAP_NAME)?.ok_or(AttachError::Gone)?.index;
+    netlink.remove_queue(miss_tap)?;
+    netlink.set_queue_length(miss_tap, QUEUE_LENGTH)?;
+    netlink.set_up(miss_tap)?;
     attach(resources, programs, local)?;
-    let device = private.link(&name)?.ok_or(AttachError::Gone)?.index;
-    private.set_up(device)?;
+    let device = netlink.link(&name)?.ok_or(AttachError::Gone)?.index;
+    netlink.set_up(device)?;
     Ok(queues)
 }
 

@@ -35,8 +35,8 @@ impl DeviceCheck<'_> {
                 Some("its container is gone")
             }
             Device::Tap { carrier, .. } => {
-                let gone = !tap_device::is_there(carrier.as_fd());
-                gone.then_some("its device was deleted")
+                let is_deleted = !tap_device::is_there(carrier.as_fd());
+                is_deleted.then_some("its device was deleted")
             }
             _ if offload.is_attached() && self.has_lost_vxlan_device() => {
                 Some("its VXLAN device was deleted")
@@ -84,12 +84,12 @@ impl DeviceCheck<'_> {
         let netns = self.spec.socket_netns(&self.plane.resources).ok()?;
         match netns.run(|| Netlink::open()?.link_at(link.index)).ok()?.ok()? {
             None => Some("its device was deleted"),
-            Some(current) if host_device.is_some_and(|device| device.name() != current.name) => {
+            Some(new_link) if host_device.is_some_and(|device| device.name() != new_link.name) => {
                 Some("its device was renamed")
             }
-            Some(current) => {
-                let reason = backend.reason_to_reopen(&netns, link, &current);
-                *link = current;
+            Some(new_link) => {
+                let reason = backend.reason_to_reopen(&netns, link, &new_link);
+                *link = new_link;
                 reason
             }
         }

@@ -28,11 +28,11 @@ impl Port {
             _ => false,
         };
         let queues = PortQueues::new(plane, self);
-        let opened = match &plane.inherited {
+        let result = match &plane.inherited {
             Some(inherited) if self.spec != PortSpec::Memory => inherited.adopt(&self.spec, queues),
             _ => self.spec.open(queues),
         };
-        self.device = match opened {
+        self.device = match result {
             Ok(device) => {
                 self.open_count += 1;
                 device
@@ -53,14 +53,14 @@ impl Port {
 
     /// Tries to open a closed port, and raises its carrier.
     pub(in crate::plane) fn retry(&mut self, plane: &Plane) -> Result<(), WorkerError> {
-        let before = self.reason().map(str::to_owned);
+        let old_reason = self.reason().map(str::to_owned);
         self.open(plane)?;
         match self.reason() {
             None => {
                 carrier::raise(&plane.resources, &[self]);
                 tracing::info!(port = self.name(), "device is available");
             }
-            Some(reason) if before.as_deref() != Some(reason) => {
+            Some(reason) if old_reason.as_deref() != Some(reason) => {
                 tracing::warn!(port = self.name(), reason, "waiting for its device");
             }
             Some(_) => {}
@@ -77,21 +77,21 @@ impl Port {
     ) -> Result<(), WorkerError> {
         self.owner = owner;
         if self.limits.update(&self.owner) && self.served().is_some() {
-            let added = PortQueues::new(plane, self).add_limiters();
-            self.close_on_error(plane, added)?;
+            let result = PortQueues::new(plane, self).add_limiters();
+            self.close_on_error(plane, result)?;
         }
         if self.spec == spec {
             return Ok(());
         }
-        let before = std::mem::replace(&mut self.spec, spec);
-        if let (PortSpec::Engine(old), PortSpec::Engine(new)) = (&before, &self.spec)
+        let old_spec = std::mem::replace(&mut self.spec, spec);
+        if let (PortSpec::Engine(old), PortSpec::Engine(new)) = (&old_spec, &self.spec)
             && old.config == new.config
             && self.served().is_some()
         {
             // Only the namespace has changed, and open queues work in any namespace.
             return Ok(());
         }
-        if before.needs_reopening(&self.spec) || has_outgrown_af_xdp(self, &before) {
+        if old_spec.needs_reopening(&self.spec) || has_outgrown_af_xdp(self, &old_spec) {
             if self.served().is_none() {
                 return self.retry(plane);
             }
@@ -140,8 +140,10 @@ impl Port {
         plane.workers.detach(self.id())?;
         tracing::info!(port = self.name(), "{reason}");
         self.closed_stats = self.sockets();
-        let before = std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None));
-        let Device::Driven { link, drive: IoBackend::Xdp { program, off, fill, .. }, .. } = before
+        let old_device =
+            std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None));
+        let Device::Driven { link, drive: IoBackend::Xdp { program, off, fill, .. }, .. } =
+            old_device
         else {
             return Ok(());
         };
@@ -266,12 +268,12 @@ impl Port {
             (Device::Driven { link, .. }, Some(device)) => device.mtu_mismatch(link.mtu),
             _ => None,
         };
-        let before = std::mem::replace(&mut self.narrow, mismatch);
+        let old_mismatch = std::mem::replace(&mut self.narrow, mismatch);
         match &self.narrow {
-            Some(mismatch) if before.as_ref() != Some(mismatch) => {
+            Some(mismatch) if old_mismatch.as_ref() != Some(mismatch) => {
                 tracing::warn!(port = self.name(), "{mismatch}");
             }
-            None if before.is_some() && self.reason().is_none() => {
+            None if old_mismatch.is_some() && self.reason().is_none() => {
                 tracing::info!(port = self.name(), "its MTU is large enough now");
             }
             _ => {}
@@ -281,7 +283,7 @@ impl Port {
 
 /// Whether AF_XDP, as `auto` chose it, no longer suits the port: a parent has its first veth, or an
 /// underlay that passes VXLAN to the kernel now needs direct server return.
-fn has_outgrown_af_xdp(port: &Port, before: &PortSpec) -> bool {
+fn has_outgrown_af_xdp(port: &Port, old_spec: &PortSpec) -> bool {
     let has_veths = |spec: &PortSpec| {
         matches!(spec, PortSpec::Host(HostDevice::Parent { has_veths: true, .. }))
     };
@@ -289,7 +291,7 @@ fn has_outgrown_af_xdp(port: &Port, before: &PortSpec) -> bool {
         |backend: &&IoBackend| backend.is_xdp() && *backend.why() == BackendReason::Hardware;
     let has_direct_return = port.spec.tunnels().is_some_and(|tunnels| tunnels.direct_return);
     port.backend().filter(is_auto_xdp).is_some_and(|backend| {
-        has_veths(&port.spec) && !has_veths(before)
+        has_veths(&port.spec) && !has_veths(old_spec)
             || backend.has_kernel_vxlan() && has_direct_return
     })
 }

@@ -65,7 +65,7 @@ impl<'a> PortQueues<'a> {
     pub(in crate::plane) fn attach(self, placements: Vec<Placement>) -> Result<(), WorkerError> {
         let Self { plane, port } = self;
         let mut placements = placements.into_iter().zip(plane.workers()).zip(&port.counters);
-        let attached = placements.by_ref().try_for_each(|((placement, worker), counters)| {
+        let result = placements.by_ref().try_for_each(|((placement, worker), counters)| {
             let placement = match placement {
                 Placement::Here(queue) => {
                     match port.limits.limiter(plane, worker.id(), port.id()) {
@@ -77,7 +77,7 @@ impl<'a> PortQueues<'a> {
                         }
                     }
                 }
-                other => other,
+                remote => remote,
             };
             worker.attach(port.id(), placement, Arc::clone(counters))
         });
@@ -86,7 +86,7 @@ impl<'a> PortQueues<'a> {
                 worker.close(queue);
             }
         }
-        attached?;
+        result?;
         if port.mirror.is_some() { mirror::install(plane, port) } else { Ok(()) }
     }
 
@@ -109,10 +109,10 @@ impl<'a> PortQueues<'a> {
         let request = self.request(netns, link, frame_match);
         let io_backend::Opened { placements, backend } =
             io_backend::open(&request).map_err(|error| {
-                let hold = || hold_previous_program(self.resources(), netns, link);
-                let left = if frame_match.excludes_xdp() { None } else { hold() };
+                let hold_pins = || hold_previous_program(self.resources(), netns, link);
+                let previous_pins = if frame_match.excludes_xdp() { None } else { hold_pins() };
                 let advice = frame_match.advice().filter(|_| !error.is_transient());
-                PortError::BackendUnavailable { error: error.into(), advice, left }
+                PortError::BackendUnavailable { error: error.into(), advice, left: previous_pins }
             })?;
         match self.attach(placements) {
             Ok(()) => Ok(backend),

@@ -83,14 +83,14 @@ impl<'a> UnderlayPort<'a> {
         if !esp.should_open() {
             return Ok(());
         }
-        let opened = Netns::current().map_err(Into::into).and_then(|netns| {
+        let result = Netns::current().map_err(Into::into).and_then(|netns| {
             io_backend::udp_queues(&netns, workers.len(), id, tunnels.address, UDP_PORT)
         });
-        let queues = match opened {
+        let queues = match result {
             Ok(queues) => queues,
             Err(error) => {
                 let reason = error.to_string();
-                if !matches!(esp, esp::Sockets::Refused { reason: before, .. } if *before == reason)
+                if !matches!(esp, esp::Sockets::Refused { reason: old_reason, .. } if *old_reason == reason)
                 {
                     tracing::warn!(%error, "cannot open ESP sockets; encrypted networks are unavailable");
                 }
@@ -99,12 +99,12 @@ impl<'a> UnderlayPort<'a> {
             }
         };
         *esp = esp::Sockets::Open;
-        let extended = queues.zip(workers).zip(&self.port.counters).try_for_each(
+        let extend_result = queues.zip(workers).zip(&self.port.counters).try_for_each(
             |((esp, worker), counters)| {
                 worker.extend(id, Arc::clone(counters), |vxlan| Box::new(udp::both([vxlan, esp])))
             },
         );
-        self.port.close_on_error(self.plane, extended)
+        self.port.close_on_error(self.plane, extend_result)
     }
 
     /// Records at once that the device rules AF_XDP out. Otherwise the tables would first switch to
@@ -154,33 +154,33 @@ impl<'a> UnderlayPort<'a> {
         let Device::Driven { link, .. } = &port.device else { return Ok(()) };
         let Some(frame_match) = port.spec.frame_match() else { return Ok(()) };
         let netns = port.spec.socket_netns(&plane.resources).map_err(IoBackendError::from);
-        let opened = netns.and_then(|netns| {
+        let result = netns.and_then(|netns| {
             open(&PortQueues::new(plane, port).request(&netns, link, frame_match))
         });
-        let Opened { placements, backend } = match opened {
-            Ok(opened) => opened,
+        let Opened { placements, backend } = match result {
+            Ok(result) => result,
             Err(error) => {
                 self.record_xdp_failure(&error);
                 return Ok(());
             }
         };
-        let Device::Driven { drive: current, .. } = &mut port.device else { return Ok(()) };
-        let before = std::mem::replace(current, backend);
+        let Device::Driven { drive: active_backend, .. } = &mut port.device else { return Ok(()) };
+        let old_backend = std::mem::replace(active_backend, backend);
         // After this, the old queues receive nothing.
-        port.stop_backend(plane, before);
-        let attached = PortQueues::new(plane, port).attach(placements);
-        port.close_on_error(plane, attached)
+        port.stop_backend(plane, old_backend);
+        let attach_result = PortQueues::new(plane, port).attach(placements);
+        port.close_on_error(plane, attach_result)
     }
 
     fn record_xdp_failure(&mut self, error: &IoBackendError) {
         let Some(failure) = self.xdp_failure() else { return };
         let (reason, tried) = (error.to_string(), Instant::now());
-        if failure.as_ref().is_none_or(|before| before.reason != reason) {
+        if failure.as_ref().is_none_or(|previous| previous.reason != reason) {
             tracing::warn!(%error, "direct server return is unavailable until AF_XDP can be used");
         }
         let backoff = failure
             .as_ref()
-            .map_or(RETRY_INTERVAL, |before| MAX_RETRY_INTERVAL.min(before.backoff * 2));
+            .map_or(RETRY_INTERVAL, |previous| MAX_RETRY_INTERVAL.min(previous.backoff * 2));
         *failure = Some(XdpUnavailable { reason, tried, backoff });
     }
 

@@ -37,9 +37,9 @@ impl Client {
 }
 
 /// Makes the socket report the local address of each datagram.
-pub(super) fn prepare(socket: &OwnedFd) -> io::Result<()> {
-    let set = setsockopt(socket, Ipv6RecvPacketInfo, &true);
-    Ok(set.or_else(|_| setsockopt(socket, Ipv4PacketInfo, &true))?)
+pub(super) fn enable_packet_info(socket: &OwnedFd) -> io::Result<()> {
+    let result = setsockopt(socket, Ipv6RecvPacketInfo, &true);
+    Ok(result.or_else(|_| setsockopt(socket, Ipv4PacketInfo, &true))?)
 }
 
 pub(super) fn receive(socket: &OwnedFd, bytes: &mut [u8]) -> io::Result<(usize, Client)> {
